@@ -5,10 +5,14 @@
 
 use std::sync::Arc;
 
-/// The most items in a node. A change to a shared tree copies up to this many on each level. It is
-/// small in tests, which need deep trees.
+/// The maximum number of items in a node. A change to a shared tree copies up to this many items on
+/// each level. The number is small in tests, which need deep trees.
 pub(crate) const FANOUT: usize = if cfg!(test) { 4 } else { 64 };
 
+/// A leaf up to this capacity is not shrunk when entries are removed.
+const SMALL_LEAF_CAPACITY: usize = 8;
+
+/// A subtree with a copy of its first key.
 pub(crate) type Child<K, V> = (K, Arc<Node<K, V>>);
 
 #[derive(Clone, Debug)]
@@ -17,7 +21,9 @@ pub(crate) enum Node<K, V> {
     Branch(Vec<Child<K, V>>),
 }
 
+/// The result of an insertion into a node.
 pub(crate) enum Inserted<K, V> {
+    /// The key existed. Holds its old value.
     Replaced(V),
     /// The key is new. Holds the node's new right sibling, if the node was split.
     Added(Option<Node<K, V>>),
@@ -33,8 +39,14 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
 
     fn first_key(&self) -> &K {
         match self {
-            Node::Leaf(entries) => &entries[0].0,
-            Node::Branch(children) => &children[0].0,
+            Node::Leaf(entries) => {
+                let (key, _) = &entries[0];
+                key
+            }
+            Node::Branch(children) => {
+                let (key, _) = &children[0];
+                key
+            }
         }
     }
 
@@ -42,21 +54,22 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
         (self.first_key().clone(), Arc::new(self))
     }
 
-    /// The last leaf whose first key satisfies `is_before`, or else the first leaf. Also returns
-    /// the first key of the following leaf.
+    /// The entries of the last leaf whose first key satisfies `is_before`, or else of the first
+    /// leaf. Also returns the first key of the following leaf.
     pub(crate) fn leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
         let mut node = self;
-        let mut next = None;
+        let mut next_leaf_key = None;
         loop {
             let children = match node {
-                Node::Leaf(entries) => return (entries, next),
+                Node::Leaf(entries) => return (entries, next_leaf_key),
                 Node::Branch(children) => children,
             };
             let index = child_index(children, is_before);
-            if let Some((first, _)) = children.get(index + 1) {
-                next = Some(first);
+            if let Some((first_key, _)) = children.get(index + 1) {
+                next_leaf_key = Some(first_key);
             }
-            node = &children[index].1;
+            let (_, child) = &children[index];
+            node = child;
         }
     }
 
@@ -64,11 +77,13 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
         match self {
             Node::Leaf(entries) => {
                 let index = search(entries, key).ok()?;
-                Some(&mut entries[index].1)
+                let (_, value) = &mut entries[index];
+                Some(value)
             }
             Node::Branch(children) => {
-                let index = child_index(children, &|first| first <= key);
-                Arc::make_mut(&mut children[index].1).get_mut(key)
+                let index = child_index(children, &|first_key| first_key <= key);
+                let (_, child) = &mut children[index];
+                Arc::make_mut(child).get_mut(key)
             }
         }
     }
@@ -76,22 +91,26 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) -> Inserted<K, V> {
         match self {
             Node::Leaf(entries) => match search(entries, &key) {
-                Ok(index) => Inserted::Replaced(std::mem::replace(&mut entries[index].1, value)),
+                Ok(index) => {
+                    let (_, stored_value) = &mut entries[index];
+                    Inserted::Replaced(std::mem::replace(stored_value, value))
+                }
                 Err(index) => {
                     Inserted::Added(insert_or_split(entries, index, (key, value)).map(Node::Leaf))
                 }
             },
             Node::Branch(children) => {
-                let index = child_index(children, &|first| *first <= key);
-                let (first, child) = &mut children[index];
-                if key < *first {
-                    *first = key.clone();
+                let index = child_index(children, &|first_key| *first_key <= key);
+                let (first_key, child) = &mut children[index];
+                if key < *first_key {
+                    *first_key = key.clone();
                 }
                 match Arc::make_mut(child).insert(key, value) {
-                    Inserted::Added(Some(right)) => Inserted::Added(
-                        insert_or_split(children, index + 1, right.into_child()).map(Node::Branch),
+                    Inserted::Added(Some(right_sibling)) => Inserted::Added(
+                        insert_or_split(children, index + 1, right_sibling.into_child())
+                            .map(Node::Branch),
                     ),
-                    inserted => inserted,
+                    outcome => outcome,
                 }
             }
         }
@@ -103,29 +122,32 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
             Node::Branch(children) => children,
             Node::Leaf(entries) => {
                 let (_, value) = entries.remove(search(entries, key).ok()?);
-                if entries.capacity() > 8 && entries.len() * 4 < entries.capacity() {
+                if entries.capacity() > SMALL_LEAF_CAPACITY
+                    && entries.len() * 4 < entries.capacity()
+                {
                     entries.shrink_to_fit();
                 }
                 return Some(value);
             }
         };
-        let index = child_index(children, &|first| first <= key);
-        let (first, child) = &mut children[index];
+        let index = child_index(children, &|first_key| first_key <= key);
+        let (first_key, child) = &mut children[index];
         let value = Arc::make_mut(child).remove(key);
         if child.len() == 0 {
             children.remove(index);
             return value;
         }
-        if first == key {
-            *first = child.first_key().clone();
+        if first_key == key {
+            *first_key = child.first_key().clone();
         }
         // Sparse neighbors are merged, so that removals release memory.
-        for left in [index, index.saturating_sub(1)] {
-            if let [(_, left_child), (_, right_child), ..] = &children[left..]
+        for left_index in [index, index.saturating_sub(1)] {
+            if let [(_, left_child), (_, right_child), ..] = &children[left_index..]
                 && left_child.len() + right_child.len() <= FANOUT / 2
             {
-                let (_, mut right) = children.remove(left + 1);
-                match (Arc::make_mut(&mut children[left].1), Arc::make_mut(&mut right)) {
+                let (_, mut right_child) = children.remove(left_index + 1);
+                let (_, left_child) = &mut children[left_index];
+                match (Arc::make_mut(left_child), Arc::make_mut(&mut right_child)) {
                     (Node::Leaf(left_items), Node::Leaf(right_items)) => {
                         left_items.append(right_items);
                     }
@@ -140,17 +162,20 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
     }
 }
 
+/// The index of a key in a leaf, or else the index at which it would be inserted.
 pub(crate) fn search<K: Ord, V>(entries: &[(K, V)], key: &K) -> Result<usize, usize> {
     entries.binary_search_by(|(probe, _)| probe.cmp(key))
 }
 
+/// The index of the last child whose first key satisfies `is_before`, or else 0.
 fn child_index<K, V>(children: &[Child<K, V>], is_before: &dyn Fn(&K) -> bool) -> usize {
     // Fast path: most keys are inserted in ascending order, and decoding only appends.
-    let last = children.len() - 1;
-    if is_before(&children[last].0) {
-        return last;
+    let last_index = children.len() - 1;
+    let (last_child_key, _) = &children[last_index];
+    if is_before(last_child_key) {
+        return last_index;
     }
-    children[..last].partition_point(|(first, _)| is_before(first)).saturating_sub(1)
+    children[..last_index].partition_point(|(first_key, _)| is_before(first_key)).saturating_sub(1)
 }
 
 /// Inserts an item. A full node is split, and its upper part is returned.
@@ -164,9 +189,10 @@ fn insert_or_split<T>(items: &mut Vec<T>, index: usize, item: T) -> Option<Vec<T
         return None;
     }
     // With ascending keys, a split in the middle would leave every node half empty.
-    let middle = if index == FANOUT { FANOUT } else { FANOUT / 2 };
-    let mut upper = items.split_off(middle);
-    let (part, index) = if index < middle { (items, index) } else { (&mut upper, index - middle) };
+    let split_index = if index == FANOUT { FANOUT } else { FANOUT / 2 };
+    let mut upper = items.split_off(split_index);
+    let (part, index) =
+        if index < split_index { (items, index) } else { (&mut upper, index - split_index) };
     part.insert(index, item);
     Some(upper)
 }

@@ -14,7 +14,7 @@ use yard_common::id::Dense;
 /// A sorted map, cloned in constant time.
 #[derive(Clone, Debug)]
 pub struct Ordered<K, V> {
-    /// Absent when empty, since most arrays never need a map.
+    /// `None` if the map is empty. Many maps stay empty, and so need no allocation.
     root: Option<Arc<Node<K, V>>>,
     len: usize,
 }
@@ -38,7 +38,8 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
         self.len == 0
     }
 
-    /// See [`Node::leaf`]. Most maps are one leaf, and never pay for the dynamic call.
+    /// Like [`Node::leaf`], with a fast path: most maps have a single leaf, and need no dynamic
+    /// call of `is_before`.
     fn leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
         match self.root.as_deref() {
             None => (&[], None),
@@ -50,16 +51,19 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
     /// The value of a key.
     #[must_use]
     pub fn get(&self, key: &K) -> Option<&V> {
-        let (entries, _) = self.leaf(&|first| first <= key);
-        Some(&entries[search(entries, key).ok()?].1)
+        let (entries, _) = self.leaf(&|first_key| first_key <= key);
+        let (_, value) = &entries[search(entries, key).ok()?];
+        Some(value)
     }
 
-    /// The value of the key for which `order` returns `Equal`. `order` must be consistent with the
-    /// order of the keys.
+    /// The value of the key for which `compare` returns `Equal`. `compare` must be consistent with
+    /// the order of the keys.
     #[must_use]
-    pub fn get_by(&self, order: impl Fn(&K) -> Ordering) -> Option<&V> {
-        let (entries, _) = self.leaf(&|first| order(first).is_le());
-        Some(&entries[entries.binary_search_by(|(key, _)| order(key)).ok()?].1)
+    pub fn get_by(&self, compare: impl Fn(&K) -> Ordering) -> Option<&V> {
+        let (entries, _) = self.leaf(&|first_key| compare(first_key).is_le());
+        let index = entries.binary_search_by(|(key, _)| compare(key)).ok()?;
+        let (_, value) = &entries[index];
+        Some(value)
     }
 
     /// Whether there is such a key.
@@ -71,7 +75,7 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
     /// The value of a key, mutably. Copies the nodes on its path that a clone shares.
     #[must_use]
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        // A miss must copy nothing.
+        // Return early for a missing key, so that no node is copied.
         self.get(key)?;
         Arc::make_mut(self.root.as_mut()?).get_mut(key)
     }
@@ -81,7 +85,7 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::with_capacity(1))));
         let root = Arc::make_mut(root);
         match root.insert(key, value) {
-            Inserted::Replaced(old) => return Some(old),
+            Inserted::Replaced(old_value) => return Some(old_value),
             Inserted::Added(None) => {}
             Inserted::Added(Some(right)) => {
                 let left = std::mem::replace(root, Node::Leaf(Vec::new()));
@@ -94,6 +98,7 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
 
     /// Removes an entry, and returns its value.
     pub fn remove(&mut self, key: &K) -> Option<V> {
+        // Return early for a missing key, so that no node is copied.
         self.get(key)?;
         let value = Arc::make_mut(self.root.as_mut()?).remove(key);
         self.len -= 1;
@@ -101,9 +106,9 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
             self.root = None;
         }
         while let Some(Node::Branch(children)) = self.root.as_deref()
-            && let [(_, only)] = children.as_slice()
+            && let [(_, only_child)] = children.as_slice()
         {
-            self.root = Some(Arc::clone(only));
+            self.root = Some(Arc::clone(only_child));
         }
         value
     }
@@ -111,28 +116,30 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
     /// The first entry.
     #[must_use]
     pub fn first(&self) -> Option<(&K, &V)> {
-        self.leaf(&|_| false).0.first().map(entry_refs)
+        let (first_leaf, _) = self.leaf(&|_| false);
+        first_leaf.first().map(entry_refs)
     }
 
     /// The last entry.
     #[must_use]
     pub fn last(&self) -> Option<(&K, &V)> {
-        self.leaf(&|_| true).0.last().map(entry_refs)
+        let (last_leaf, _) = self.leaf(&|_| true);
+        last_leaf.last().map(entry_refs)
     }
 
     /// The first entry whose key does not satisfy `is_before`. The keys that satisfy it must sort
     /// before all others.
     #[must_use]
     pub fn first_from(&self, is_before: impl Fn(&K) -> bool) -> Option<(&K, &V)> {
-        let (entries, next) = self.leaf(&is_before);
-        let skipped = entries.partition_point(|(key, _)| is_before(key));
-        Iter { map: self, entries: &entries[skipped..], next }.next()
+        let (entries, next_leaf_key) = self.leaf(&is_before);
+        let start_index = entries.partition_point(|(key, _)| is_before(key));
+        Iter { map: self, entries: &entries[start_index..], next: next_leaf_key }.next()
     }
 
     /// The last entry at or before a key.
     #[must_use]
     pub fn floor(&self, key: &K) -> Option<(&K, &V)> {
-        let (entries, _) = self.leaf(&|first| first <= key);
+        let (entries, _) = self.leaf(&|first_key| first_key <= key);
         let index = match search(entries, key) {
             Ok(index) => index,
             Err(index) => index.checked_sub(1)?,
@@ -142,8 +149,8 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
 
     /// All entries in order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        let (entries, next) = self.leaf(&|_| false);
-        Iter { map: self, entries, next }
+        let (entries, next_leaf_key) = self.leaf(&|_| false);
+        Iter { map: self, entries, next: next_leaf_key }
     }
 
     /// The entries within a range of keys, in order.
@@ -157,9 +164,9 @@ impl<K: Ord + Clone, V: Clone> Ordered<K, V> {
             Bound::Excluded(start) => key <= start,
             Bound::Unbounded => false,
         };
-        let (entries, next) = self.leaf(&is_before);
-        let skipped = entries.partition_point(|(key, _)| is_before(key));
-        Iter { map: self, entries: &entries[skipped..], next }
+        let (entries, next_leaf_key) = self.leaf(&is_before);
+        let start_index = entries.partition_point(|(key, _)| is_before(key));
+        Iter { map: self, entries: &entries[start_index..], next: next_leaf_key }
     }
 }
 
@@ -171,7 +178,7 @@ struct Iter<'a, K, V> {
     map: &'a Ordered<K, V>,
     /// The rest of the current leaf.
     entries: &'a [(K, V)],
-    /// The first key of the next leaf.
+    /// The first key of the next leaf; `None` in the last leaf.
     next: Option<&'a K>,
 }
 
@@ -179,8 +186,8 @@ impl<'a, K: Ord + Clone, V: Clone> Iterator for Iter<'a, K, V> {
     type Item = (&'a K, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
-        if let ([], Some(next)) = (self.entries, self.next) {
-            (self.entries, self.next) = self.map.leaf(&|first| first <= next);
+        if let ([], Some(next_leaf_key)) = (self.entries, self.next) {
+            (self.entries, self.next) = self.map.leaf(&|first_key| first_key <= next_leaf_key);
         }
         let [(key, value), rest @ ..] = self.entries else { return None };
         self.entries = rest;
@@ -205,7 +212,8 @@ impl<'a, K: Ord + Clone, V: Clone> Iterator for Range<'a, K, V> {
     }
 }
 
-/// Lookup by an id that the caller took from another table, which must agree with this one.
+/// Lookup by id. Panics if there is no such entry: the caller took the id from another table, which
+/// must agree with this one.
 impl<K: Dense, V: Clone> Index<K> for Ordered<K, V> {
     type Output = V;
 
@@ -229,16 +237,16 @@ impl<K: Ord + Clone, V: Clone + PartialEq> PartialEq for Ordered<K, V> {
 impl<K: Ord + Clone, V: Clone + Eq> Eq for Ordered<K, V> {}
 
 impl<C, K: Ord + Clone + Encode<C>, V: Clone + Encode<C>> Encode<C> for Ordered<K, V> {
-    /// `[key, value, key, value, ..]`
+    /// Encodes the map as one array: `[key, value, key, value, ..]`.
     fn encode<W: Write>(
         &self,
-        e: &mut Encoder<W>,
+        encoder: &mut Encoder<W>,
         ctx: &mut C,
     ) -> Result<(), EncodeError<W::Error>> {
-        e.array(2 * self.len as u64)?;
+        encoder.array(2 * self.len as u64)?;
         for (key, value) in self.iter() {
-            key.encode(e, ctx)?;
-            value.encode(e, ctx)?;
+            key.encode(encoder, ctx)?;
+            value.encode(encoder, ctx)?;
         }
         Ok(())
     }
@@ -249,15 +257,16 @@ where
     K: Ord + Clone + Decode<'b, C>,
     V: Clone + Decode<'b, C>,
 {
-    fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
-        let items = d.array()?.ok_or_else(|| DecodeError::message("a map has a length"))?;
+    fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
+        let item_count =
+            decoder.array()?.ok_or_else(|| DecodeError::message("a map has a length"))?;
         let mut map = Ordered::default();
-        for _ in 0..items / 2 {
-            let key = K::decode(d, ctx)?;
-            if map.last().is_some_and(|(last, _)| *last >= key) {
+        for _ in 0..item_count / 2 {
+            let key = K::decode(decoder, ctx)?;
+            if map.last().is_some_and(|(last_key, _)| *last_key >= key) {
                 return Err(DecodeError::message("keys of a map must rise"));
             }
-            map.insert(key, V::decode(d, ctx)?);
+            map.insert(key, V::decode(decoder, ctx)?);
         }
         Ok(map)
     }
@@ -270,16 +279,19 @@ mod tests {
     use std::collections::BTreeMap;
     use std::rc::Rc;
 
-    /// Checks the invariant of the tree, and returns its height and first key.
+    /// Asserts the invariant of the tree, and returns its height and first key.
     fn check(node: &Node<u64, u64>) -> (usize, u64) {
         assert!((1..=FANOUT).contains(&node.len()));
         match node {
-            Node::Leaf(entries) => (1, entries[0].0),
+            Node::Leaf(entries) => {
+                let (first_key, _) = entries[0];
+                (1, first_key)
+            }
             Node::Branch(children) => {
                 let subtrees: Vec<_> = children.iter().map(|(_, child)| check(child)).collect();
-                let (height, first) = subtrees[0];
+                let (height, first_key) = subtrees[0];
                 assert!(children.iter().map(|(key, _)| (height, *key)).eq(subtrees));
-                (height + 1, first)
+                (height + 1, first_key)
             }
         }
     }
@@ -292,9 +304,12 @@ mod tests {
         let mut clones = Vec::new();
         let mut heights = Vec::new();
         for step in 0..8_000 {
+            // A linear congruential generator, of which only the high bits are used.
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let key = (random >> 33) % 300;
-            if step % 4_000 < 1_000 && random >> 62 > 0 {
+            // In the growth phase, three of four steps insert. All other steps remove.
+            let is_growth_phase = step % 4_000 < 1_000;
+            if is_growth_phase && random >> 62 > 0 {
                 assert_eq!(map.insert(key, step), oracle.insert(key, step));
             } else {
                 assert_eq!(map.remove(&key), oracle.remove(&key));
@@ -306,7 +321,8 @@ mod tests {
             assert_eq!((map.len(), map.last()), (oracle.len(), oracle.last_key_value()));
             let range = (Bound::Excluded(key), Bound::Included(key + 20));
             assert!(map.range(range).eq(oracle.range(range)));
-            heights.push(map.root.as_deref().map_or(0, |root| check(root).0));
+            let (height, _) = map.root.as_deref().map(check).unwrap_or_default();
+            heights.push(height);
             if step % 50 == 0 {
                 clones.push((map.clone(), oracle.clone()));
             }
@@ -318,13 +334,14 @@ mod tests {
     #[test]
     fn a_change_to_a_shared_map_copies_few_keys() {
         let mut map = Ordered::default();
-        let copies = Rc::new(());
+        // Each copy of a key increments this reference count.
+        let copy_counter = Rc::new(());
         for key in 0..20_000 {
-            map.insert((key, Rc::clone(&copies)), ());
+            map.insert((key, Rc::clone(&copy_counter)), ());
         }
         let _clone = map.clone();
-        let before = Rc::strong_count(&copies);
-        map.insert((20_000, Rc::clone(&copies)), ());
-        assert!(Rc::strong_count(&copies) - before <= 10 * FANOUT);
+        let copies_before = Rc::strong_count(&copy_counter);
+        map.insert((20_000, Rc::clone(&copy_counter)), ());
+        assert!(Rc::strong_count(&copy_counter) - copies_before <= 10 * FANOUT);
     }
 }

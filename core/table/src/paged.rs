@@ -1,7 +1,8 @@
 //! Records indexed by dense id, in reference-counted pages.
 //!
-//! Three levels: a root of branches, branches of leaves, leaves of records. A change copies at
-//! most one leaf, one branch and the root's list of branches, and only what a clone shares.
+//! There are three levels: a root of branches, branches of leaves, and leaves of records. A change
+//! copies at most one leaf, one branch and the root's list of branches, and only those of them that
+//! a clone shares.
 //!
 //! A restore from a backup skips millions of ids. Such a gap is stored as a *hole*: a range of
 //! branch numbers that takes no space in the root.
@@ -38,14 +39,15 @@ pub struct Table<K, T> {
     root: Arc<Vec<Option<Arc<Branch<T>>>>>,
     /// Sorted by their first branch.
     holes: Arc<[Hole]>,
-    /// Index of the next record.
+    /// The index of the next record that is added.
     next: usize,
     /// The number of records that are present.
     len: usize,
     key: PhantomData<K>,
 }
 
-/// The position of a record: its branch number, leaf and slot.
+/// The position of a record: its branch number, the index of its leaf in that branch, and the index
+/// of its slot in that leaf.
 fn locate(index: usize) -> (usize, usize, usize) {
     (index / (LEAF_LEN * BRANCH_LEN), index / LEAF_LEN % BRANCH_LEN, index % LEAF_LEN)
 }
@@ -80,15 +82,15 @@ impl<K: Dense, T: Clone> Table<K, T> {
     /// The record with this id.
     #[must_use]
     pub fn get(&self, id: K) -> Option<&T> {
-        let (branch, leaf, slot) = locate(id.index());
-        self.branch(branch)?[leaf].as_ref()?[slot].as_ref()
+        let (branch_number, leaf_index, slot_index) = locate(id.index());
+        self.branch(branch_number)?[leaf_index].as_ref()?[slot_index].as_ref()
     }
 
     /// The position of a branch in the root; `None` if the branch is in a hole.
-    fn root_position(&self, branch: usize) -> Option<usize> {
-        let mut position = branch;
-        for hole in self.holes.iter().take_while(|hole| hole.first <= branch) {
-            if branch - hole.first < hole.len {
+    fn root_position(&self, branch_number: usize) -> Option<usize> {
+        let mut position = branch_number;
+        for hole in self.holes.iter().take_while(|hole| hole.first <= branch_number) {
+            if branch_number - hole.first < hole.len {
                 return None;
             }
             position -= hole.len;
@@ -98,14 +100,14 @@ impl<K: Dense, T: Clone> Table<K, T> {
 
     /// The number of the branch at a position in the root.
     fn branch_at(&self, position: usize) -> usize {
-        let skip_hole = |branch: usize, hole: &Hole| {
-            if branch >= hole.first { branch + hole.len } else { branch }
+        let skip_hole = |branch_number: usize, hole: &Hole| {
+            if branch_number >= hole.first { branch_number + hole.len } else { branch_number }
         };
         self.holes.iter().fold(position, skip_hole)
     }
 
-    fn branch(&self, branch: usize) -> Option<&Arc<Branch<T>>> {
-        self.root.get(self.root_position(branch)?)?.as_ref()
+    fn branch(&self, branch_number: usize) -> Option<&Arc<Branch<T>>> {
+        self.root.get(self.root_position(branch_number)?)?.as_ref()
     }
 
     /// Ensures that no id below this one is assigned from now on.
@@ -116,11 +118,13 @@ impl<K: Dense, T: Clone> Table<K, T> {
     /// The record with this id, mutably. Copies the pages that a clone shares.
     #[must_use]
     pub fn get_mut(&mut self, id: K) -> Option<&mut T> {
-        let (branch, leaf, slot) = locate(id.index());
+        let (branch_number, leaf_index, slot_index) = locate(id.index());
+        // Return early for a missing record, so that no page is copied.
         self.get(id)?;
-        let position = self.root_position(branch)?;
+        let position = self.root_position(branch_number)?;
         let branch = Arc::make_mut(&mut self.root).get_mut(position)?.as_mut()?;
-        Arc::make_mut(Arc::make_mut(branch)[leaf].as_mut()?)[slot].as_mut()
+        let leaf = Arc::make_mut(branch)[leaf_index].as_mut()?;
+        Arc::make_mut(leaf)[slot_index].as_mut()
     }
 
     /// Whether there is such a record.
@@ -136,25 +140,26 @@ impl<K: Dense, T: Clone> Table<K, T> {
         id
     }
 
-    /// Places a record at or after the next index; used by `push` and by decoding.
+    /// Stores a record at `index`, which must not be below `next_index`. Used by `push` and by
+    /// decoding.
     fn put(&mut self, index: usize, record: T) {
         assert!(index >= self.next, "record {index} placed before the next, {}", self.next);
-        let (branch, leaf, slot) = locate(index);
-        let first = self.branch_at(self.root.len());
+        let (branch_number, leaf_index, slot_index) = locate(index);
+        let gap_start = self.branch_at(self.root.len());
         // A large gap must become a hole, since empty entries in the root could exhaust memory.
-        if branch >= first + HOLE_BRANCHES_MIN {
-            let hole = Hole { first, len: branch - first };
+        if branch_number >= gap_start + HOLE_BRANCHES_MIN {
+            let hole = Hole { first: gap_start, len: branch_number - gap_start };
             self.holes = self.holes.iter().copied().chain([hole]).collect();
         }
-        let position = self.root_position(branch).expect("holes end before what is placed");
+        let position = self.root_position(branch_number).expect("holes end before what is placed");
         let root = Arc::make_mut(&mut self.root);
         if root.len() <= position {
             root.resize(position + 1, None);
         }
         let branch = root[position].get_or_insert_with(|| Arc::new([const { None }; BRANCH_LEN]));
-        let leaf =
-            Arc::make_mut(branch)[leaf].get_or_insert_with(|| Arc::new([const { None }; LEAF_LEN]));
-        Arc::make_mut(leaf)[slot] = Some(record);
+        let leaf = Arc::make_mut(branch)[leaf_index]
+            .get_or_insert_with(|| Arc::new([const { None }; LEAF_LEN]));
+        Arc::make_mut(leaf)[slot_index] = Some(record);
         self.next = index + 1;
         self.len += 1;
     }
@@ -162,12 +167,12 @@ impl<K: Dense, T: Clone> Table<K, T> {
     /// Removes a record. Its id is not reused. Empty pages are freed.
     pub fn remove(&mut self, id: K) -> Option<T> {
         self.get(id)?;
-        let (branch_number, leaf_index, slot) = locate(id.index());
+        let (branch_number, leaf_index, slot_index) = locate(id.index());
         let position = self.root_position(branch_number)?;
         let root = Arc::make_mut(&mut self.root);
         let branch = Arc::make_mut(root[position].as_mut()?);
         let leaf = Arc::make_mut(branch[leaf_index].as_mut()?);
-        let record = leaf[slot].take();
+        let record = leaf[slot_index].take();
         self.len -= 1;
         if leaf.iter().all(Option::is_none) {
             branch[leaf_index] = None;
@@ -184,8 +189,8 @@ impl<K: Dense, T: Clone> Table<K, T> {
     }
 
     /// The records from an id on, in order.
-    pub fn iter_from(&self, from: K) -> impl Iterator<Item = (K, &T)> {
-        let mut index = from.index();
+    pub fn iter_from(&self, first_id: K) -> impl Iterator<Item = (K, &T)> {
+        let mut index = first_id.index();
         let mut slots = <&[Option<T>]>::default();
         std::iter::from_fn(move || {
             loop {
@@ -200,21 +205,21 @@ impl<K: Dense, T: Clone> Table<K, T> {
         })
     }
 
-    /// The first slot at or after `index` whose leaf exists: its index, and the leaf's slots from
-    /// there.
+    /// Finds the first slot at or after `index` whose leaf exists. Returns the index of that slot,
+    /// and the leaf's slots from that one on.
     #[inline(never)]
     fn slots_from(&self, mut index: usize) -> Option<(usize, &[Option<T>])> {
         while index < self.next {
-            let (branch, leaf, slot) = locate(index);
-            let Some(position) = self.root_position(branch) else {
-                let hole = self.holes.iter().rfind(|hole| hole.first <= branch)?;
+            let (branch_number, leaf_index, slot_index) = locate(index);
+            let Some(position) = self.root_position(branch_number) else {
+                let hole = self.holes.iter().rfind(|hole| hole.first <= branch_number)?;
                 index = (hole.first + hole.len) * BRANCH_LEN * LEAF_LEN;
                 continue;
             };
-            index = match self.root.get(position)?.as_ref().map(|leaves| &leaves[leaf]) {
-                Some(Some(slots)) => return Some((index, &slots[slot..])),
-                Some(None) => index - slot + LEAF_LEN,
-                None => (branch + 1) * BRANCH_LEN * LEAF_LEN,
+            index = match self.root.get(position)?.as_ref().map(|leaves| &leaves[leaf_index]) {
+                Some(Some(slots)) => return Some((index, &slots[slot_index..])),
+                Some(None) => index - slot_index + LEAF_LEN,
+                None => (branch_number + 1) * BRANCH_LEN * LEAF_LEN,
             };
         }
         None
@@ -233,46 +238,49 @@ impl<K: Dense, T: Clone> Table<K, T> {
                     Some(((branch_number * BRANCH_LEN + leaf_index) * LEAF_LEN, leaf.as_ref()?))
                 })
             })
-            .flat_map(|(base, leaf)| {
+            .flat_map(|(leaf_start_index, leaf)| {
                 let records = leaf.iter().enumerate().rev();
                 records.filter_map(move |(slot_index, record)| {
-                    Some((base + slot_index, record.as_ref()?))
+                    Some((leaf_start_index + slot_index, record.as_ref()?))
                 })
             })
             .skip_while(move |(index, _)| *index >= end)
             .map(|(index, record)| (K::from_index(index), record))
     }
 
-    /// Calls `visit` with each id whose record may differ from an older version of this table:
-    /// those on pages that the two do not share. Costs one pointer comparison per page.
+    /// Calls `visit` with each id whose record may differ from that in `older`, an earlier version
+    /// of this table. These are the ids on the pages that the two versions do not share. Costs one
+    /// pointer comparison per page.
     pub fn changed_since(&self, older: &Table<K, T>, mut visit: impl FnMut(K)) {
         let mut new_position = 0;
         let mut old_position = 0;
         loop {
-            let new_number = (new_position < self.root.len()).then(|| self.branch_at(new_position));
-            let old_number =
+            let new_branch_number =
+                (new_position < self.root.len()).then(|| self.branch_at(new_position));
+            let old_branch_number =
                 (old_position < older.root.len()).then(|| older.branch_at(old_position));
-            let Some(branch_number) = new_number.into_iter().chain(old_number).min() else {
+            let Some(branch_number) = new_branch_number.into_iter().chain(old_branch_number).min()
+            else {
                 return;
             };
-            new_position += usize::from(new_number == Some(branch_number));
-            old_position += usize::from(old_number == Some(branch_number));
-            let new = self.branch(branch_number);
-            let old = older.branch(branch_number);
-            if is_same_page(new, old) {
+            new_position += usize::from(new_branch_number == Some(branch_number));
+            old_position += usize::from(old_branch_number == Some(branch_number));
+            let new_branch = self.branch(branch_number);
+            let old_branch = older.branch(branch_number);
+            if is_same_page(new_branch, old_branch) {
                 continue;
             }
             for leaf_index in 0..BRANCH_LEN {
-                let new = new.and_then(|branch| branch[leaf_index].as_ref());
-                let old = old.and_then(|branch| branch[leaf_index].as_ref());
-                if is_same_page(new, old) {
+                let new_leaf = new_branch.and_then(|branch| branch[leaf_index].as_ref());
+                let old_leaf = old_branch.and_then(|branch| branch[leaf_index].as_ref());
+                if is_same_page(new_leaf, old_leaf) {
                     continue;
                 }
                 for slot_index in 0..LEAF_LEN {
-                    let present = |leaf: Option<&Arc<Leaf<T>>>| {
+                    let has_record = |leaf: Option<&Arc<Leaf<T>>>| {
                         leaf.is_some_and(|slots| slots[slot_index].is_some())
                     };
-                    if present(new) || present(old) {
+                    if has_record(new_leaf) || has_record(old_leaf) {
                         visit(K::from_index(
                             (branch_number * BRANCH_LEN + leaf_index) * LEAF_LEN + slot_index,
                         ));
@@ -311,38 +319,38 @@ impl<K: Dense, T: Clone> std::ops::IndexMut<K> for Table<K, T> {
 }
 
 impl<C, K: Dense, T: Clone + Encode<C>> Encode<C> for Table<K, T> {
-    /// `[next, [index, record, index, record, ..]]`
+    /// Encodes the table as `[next_index, [index, record, index, record, ..]]`.
     fn encode<W: Write>(
         &self,
-        e: &mut Encoder<W>,
+        encoder: &mut Encoder<W>,
         ctx: &mut C,
     ) -> Result<(), EncodeError<W::Error>> {
-        e.array(2)?.u64(self.next as u64)?.array(2 * self.len as u64)?;
+        encoder.array(2)?.u64(self.next as u64)?.array(2 * self.len as u64)?;
         for (id, record) in self.iter() {
-            e.u64(id.index() as u64)?;
-            record.encode(e, ctx)?;
+            encoder.u64(id.index() as u64)?;
+            record.encode(encoder, ctx)?;
         }
         Ok(())
     }
 }
 
 impl<'b, C, K: Dense, T: Clone + Decode<'b, C>> Decode<'b, C> for Table<K, T> {
-    fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
+    fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
         let invalid = DecodeError::message;
         let mut table = Table::default();
-        if d.array()? != Some(2) {
+        if decoder.array()? != Some(2) {
             return Err(invalid("a table is an array of two"));
         }
-        let next = d.u64()? as usize;
-        let items = d.array()?.ok_or_else(|| invalid("a table has a length"))?;
-        for _ in 0..items / 2 {
-            let index = d.u64()? as usize;
-            if index < table.next || index >= next {
+        let next_index = decoder.u64()? as usize;
+        let item_count = decoder.array()?.ok_or_else(|| invalid("a table has a length"))?;
+        for _ in 0..item_count / 2 {
+            let index = decoder.u64()? as usize;
+            if index < table.next || index >= next_index {
                 return Err(invalid("record ids of a table must rise and stay below the next"));
             }
-            table.put(index, T::decode(d, ctx)?);
+            table.put(index, T::decode(decoder, ctx)?);
         }
-        table.next = next;
+        table.next = next_index;
         Ok(table)
     }
 }
@@ -379,7 +387,7 @@ impl<K: Dense, T: Clone> Named<K, T> {
         &self.records
     }
 
-    /// The id that has this name, compared byte for byte.
+    /// The id of the record with this name, which is compared byte for byte.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<K> {
         self.names.get_by(|key| (**key).cmp(name)).copied()
@@ -403,8 +411,8 @@ impl<K: Dense, T: Clone> Named<K, T> {
     /// If the name is taken. The caller must check that with [`Named::find`].
     pub fn push(&mut self, name: &str, record: T) -> K {
         let id = self.records.push(record);
-        let taken = self.names.insert(name.into(), id);
-        assert!(taken.is_none(), "name {name} given twice");
+        let previous_id = self.names.insert(name.into(), id);
+        assert!(previous_id.is_none(), "name {name} given twice");
         id
     }
 
@@ -422,8 +430,8 @@ impl<K: Dense, T: Clone> Named<K, T> {
     /// Removes a record and frees its name.
     pub fn remove(&mut self, id: K, name: &str) -> Option<T> {
         let record = self.records.remove(id)?;
-        let freed = self.names.remove(&Box::from(name));
-        assert!(freed == Some(id), "name {name} did not belong to {id}");
+        let named_id = self.names.remove(&Box::from(name));
+        assert!(named_id == Some(id), "name {name} did not belong to {id}");
         Some(record)
     }
 
@@ -455,20 +463,20 @@ impl<K: Dense, T: Clone> std::ops::IndexMut<K> for Named<K, T> {
 impl<C, K: Dense + Encode<C>, T: Clone + Encode<C>> Encode<C> for Named<K, T> {
     fn encode<W: Write>(
         &self,
-        e: &mut Encoder<W>,
+        encoder: &mut Encoder<W>,
         ctx: &mut C,
     ) -> Result<(), EncodeError<W::Error>> {
-        e.array(2)?;
-        self.records.encode(e, ctx)?;
-        self.names.encode(e, ctx)
+        encoder.array(2)?;
+        self.records.encode(encoder, ctx)?;
+        self.names.encode(encoder, ctx)
     }
 }
 
 impl<'b, C, K: Dense + Decode<'b, C>, T: Clone + Decode<'b, C>> Decode<'b, C> for Named<K, T> {
-    fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
-        if d.array()? != Some(2) {
+    fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
+        if decoder.array()? != Some(2) {
             return Err(DecodeError::message("a named table is an array of two"));
         }
-        Ok(Named { records: Decode::decode(d, ctx)?, names: Decode::decode(d, ctx)? })
+        Ok(Named { records: Decode::decode(decoder, ctx)?, names: Decode::decode(decoder, ctx)? })
     }
 }

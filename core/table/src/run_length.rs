@@ -1,7 +1,7 @@
 //! Run-length encoding: a status for each index of a range, as runs of equal statuses.
 //!
-//! A million tasks that are all alike are one run; memory grows with the number of changes from
-//! one status to the next, not with the number of tasks.
+//! A million tasks with the same status are one run. Memory grows with the number of runs, not with
+//! the number of tasks.
 
 use super::Ordered;
 use minicbor::{Decode, Encode};
@@ -65,23 +65,26 @@ impl<S: Clone + Eq> Runs<S> {
     pub fn within(&self, range: TaskRange) -> impl Iterator<Item = (TaskRange, &S)> {
         let start = range.first.max(self.range.first);
         let end = range.end().min(self.range.end());
-        let (uniform, map) = match &self.content {
+        // Exactly one of the two is `Some`. Chaining their runs gives one iterator type for both.
+        let (uniform_status, map) = match &self.content {
             Content::Uniform(status) => (Some(status), None),
             Content::Split(map) => (None, Some(map)),
         };
-        let uniform =
-            uniform.filter(|_| start < end).map(|status| (TaskRange::between(start, end), status));
-        let from = map.and_then(|map| map.floor(&start)).map_or(start, |(first, _)| *first);
-        let split = map.into_iter().flat_map(move |map| {
-            let starts = map.range(from..end);
-            let ends = map.range(from..).skip(1).map(|(first, _)| *first);
-            starts.zip(ends.chain(std::iter::once(end))).filter(move |_| start < end).map(
-                move |((first, status), next)| {
-                    (TaskRange::between((*first).max(start), next.min(end)), status)
+        let uniform_run = uniform_status
+            .filter(|_| start < end)
+            .map(|status| (TaskRange::between(start, end), status));
+        let first_run_start =
+            map.and_then(|map| map.floor(&start)).map_or(start, |(run_start, _)| *run_start);
+        let split_runs = map.into_iter().flat_map(move |map| {
+            let runs = map.range(first_run_start..end);
+            let run_ends = map.range(first_run_start..).skip(1).map(|(run_start, _)| *run_start);
+            runs.zip(run_ends.chain(std::iter::once(end))).filter(move |_| start < end).map(
+                move |((run_start, status), run_end)| {
+                    (TaskRange::between((*run_start).max(start), run_end.min(end)), status)
                 },
             )
         });
-        uniform.into_iter().chain(split)
+        uniform_run.into_iter().chain(split_runs)
     }
 
     /// All runs in order.
@@ -104,10 +107,10 @@ impl<S: Clone + Eq> Runs<S> {
             return;
         }
         let map = match &mut self.content {
-            Content::Uniform(old) if *old == status => return,
-            Content::Uniform(old) => {
+            Content::Uniform(old_status) if *old_status == status => return,
+            Content::Uniform(old_status) => {
                 let mut map = Ordered::default();
-                map.insert(self.range.first, old.clone());
+                map.insert(self.range.first, old_status.clone());
                 self.content = Content::Split(map);
                 match &mut self.content {
                     Content::Split(map) => map,
@@ -120,8 +123,8 @@ impl<S: Clone + Eq> Runs<S> {
             split_at(map, range.end());
         }
         split_at(map, range.first);
-        while let Some(inner) = first_between(map, range.first + 1, range.end()) {
-            map.remove(&inner);
+        while let Some(covered_run_start) = first_between(map, range.first + 1, range.end()) {
+            map.remove(&covered_run_start);
         }
         map.insert(range.first, status);
         join_before(map, range.end());
@@ -134,30 +137,30 @@ impl<S: Clone + Eq> Runs<S> {
     }
 }
 
-/// The first run that starts within `from .. end`.
+/// The first index within `start..end` at which a run starts.
 fn first_between<S: Clone>(
     map: &Ordered<TaskIndex, S>,
-    from: TaskIndex,
+    start: TaskIndex,
     end: TaskIndex,
 ) -> Option<TaskIndex> {
-    map.range(from..end).next().map(|(first, _)| *first)
+    map.range(start..end).next().map(|(run_start, _)| *run_start)
 }
 
 /// Splits the run that contains `index`, so that a run starts there.
 fn split_at<S: Clone + Eq>(map: &mut Ordered<TaskIndex, S>, index: TaskIndex) {
-    if let Some((first, status)) = map.floor(&index)
-        && *first != index
+    if let Some((run_start, status)) = map.floor(&index)
+        && *run_start != index
     {
         let status = status.clone();
         map.insert(index, status);
     }
 }
 
-/// Joins the run that starts at an index with the one before it, if they are equal.
+/// Merges the run that starts at `index` into the previous run, if their statuses are equal.
 fn join_before<S: Clone + Eq>(map: &mut Ordered<TaskIndex, S>, index: TaskIndex) {
     let Some(status) = map.get(&index) else { return };
-    let Some(before) = index.checked_sub(1) else { return };
-    if map.floor(&before).is_some_and(|(_, left)| left == status) {
+    let Some(previous_index) = index.checked_sub(1) else { return };
+    if map.floor(&previous_index).is_some_and(|(_, previous_status)| previous_status == status) {
         map.remove(&index);
     }
 }

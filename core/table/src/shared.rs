@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// A value that records share with the clones of their tables, and among each other.
+/// A copy-on-write value. Clones of a record share it, and so can different records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shared<T>(Arc<T>);
 
@@ -35,15 +35,15 @@ impl<T> Deref for Shared<T> {
 impl<C, T: Encode<C>> Encode<C> for Shared<T> {
     fn encode<W: Write>(
         &self,
-        e: &mut Encoder<W>,
+        encoder: &mut Encoder<W>,
         ctx: &mut C,
     ) -> Result<(), EncodeError<W::Error>> {
-        (**self).encode(e, ctx)
+        (**self).encode(encoder, ctx)
     }
 }
 
 impl<'b, C, T: Decode<'b, C>> Decode<'b, C> for Shared<T> {
-    fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
-        T::decode(d, ctx).map(Shared::from)
+    fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
+        T::decode(decoder, ctx).map(Shared::from)
     }
 }
