@@ -25,234 +25,260 @@ fn user_of(actor: Actor) -> PrincipalId {
 }
 
 #[track_caller]
-fn apply_as_admin(lab: &mut Lab, command: Access) -> Reply {
-    lab.ok(lab.user(), Command::Access(command))
+fn apply_as_admin(cluster: &mut Lab, command: Access) -> Reply {
+    cluster.ok(cluster.user(), Command::Access(command))
 }
 
 #[track_caller]
-fn rejection_code(lab: &mut Lab, command: Access) -> ErrorCode {
-    lab.refused(lab.user(), Command::Access(command)).code()
+fn rejection_code(cluster: &mut Lab, command: Access) -> ErrorCode {
+    cluster.refused(cluster.user(), Command::Access(command)).code()
 }
 
-fn add_token(number: u128, scope: Scope) -> Access {
-    let token = TokenId::from_u128(number);
+/// A command that adds the token with this id, valid for one minute.
+fn add_token(token_id: u128, scope: Scope) -> Access {
+    let token = TokenId::from_u128(token_id);
     Access::AddToken { token, secret_sha256: SECRET, scope, life_ms: 60_000 }
 }
 
-fn redeem(number: u128, secret_sha256: [u8; 32]) -> Command {
-    Command::Access(Access::RedeemLogin { token: TokenId::from_u128(number), secret_sha256 })
+/// A command that redeems the login token with this id.
+fn redeem(token_id: u128, secret_sha256: [u8; 32]) -> Command {
+    Command::Access(Access::RedeemLogin { token: TokenId::from_u128(token_id), secret_sha256 })
 }
 
 #[test]
 fn a_new_cluster_has_an_admin_and_default_objects() {
-    let lab = Lab::new();
-    let state = &lab.state;
-    assert_eq!(state.workspaces.find("default"), Some(lab.workspace));
-    assert_eq!(state.pools.find("default"), Some(lab.pool));
-    assert_eq!(state.queues.find("default"), Some(lab.queue));
-    let admin = &state.principals[lab.admin];
+    let cluster = Lab::new();
+    let state = &cluster.state;
+    assert_eq!(state.workspaces.find("default"), Some(cluster.workspace));
+    assert_eq!(state.pools.find("default"), Some(cluster.pool));
+    assert_eq!(state.queues.find("default"), Some(cluster.queue));
+    let admin = &state.principals[cluster.admin];
     assert_eq!(admin.grants, cluster_wide(Role::Admin));
     assert_eq!(admin.unix.as_deref(), Some("ada"));
 }
 
 #[test]
 fn a_cluster_is_initialized_once_and_with_valid_names() {
-    let mut lab = Lab::new();
-    let initialise = |admin: &str, unix: &str| {
-        let cluster = ClusterId::from_u128(8);
+    let mut cluster = Lab::new();
+    let initialize = |admin: &str, unix: &str| {
+        let cluster_id = ClusterId::from_u128(8);
         let unix = Some(unix.to_string());
-        Command::Cluster(Cluster::Initialise { cluster, admin: admin.into(), unix })
+        Command::Cluster(Cluster::Initialise { cluster: cluster_id, admin: admin.into(), unix })
     };
-    let again = lab.refused(Actor::Leader, initialise("eve", "eve"));
-    assert_eq!(again.code(), ErrorCode::WrongState);
-    lab.state = State::default();
-    lab.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
+    let already_initialized = cluster.refused(Actor::Leader, initialize("eve", "eve"));
+    assert_eq!(already_initialized.code(), ErrorCode::WrongState);
+    cluster.state = State::default();
+    cluster.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
     for (admin, unix) in [("Eve", "eve"), ("", "eve"), ("eve", "root"), ("eve", "0")] {
-        let rejection = lab.refused(Actor::Leader, initialise(admin, unix));
+        let rejection = cluster.refused(Actor::Leader, initialize(admin, unix));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{admin} {unix}");
-        assert!(lab.state.cluster.is_none() && lab.state.principals.is_empty());
+        assert!(cluster.state.cluster.is_none() && cluster.state.principals.is_empty());
     }
-    let early = lab.refused(Actor::Leader, Command::Cluster(Cluster::Tick));
-    assert_eq!(early.to_string(), "the cluster is not initialized yet; try again in a moment");
-    lab.ok(Actor::Leader, initialise("eve", "eve"));
+    let not_initialized = cluster.refused(Actor::Leader, Command::Cluster(Cluster::Tick));
+    assert_eq!(
+        not_initialized.to_string(),
+        "the cluster is not initialized yet; try again in a moment"
+    );
+    cluster.ok(Actor::Leader, initialize("eve", "eve"));
 }
 
 #[test]
 fn a_new_leader_fences_the_previous_leader() {
-    let mut lab = Lab::new();
-    let old = lab.leader;
-    lab.leader = LeaderId { term: 1, member: MemberId(2) };
-    let user = lab.user();
-    let by_user = lab.refused(user, Command::Cluster(Cluster::LeaderStarted));
-    assert_eq!(by_user, Rejection::StaleLeader, "a user's command cannot change the leader");
-    lab.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
-    lab.leader = old;
+    let mut cluster = Lab::new();
+    let old_leader = cluster.leader;
+    cluster.leader = LeaderId { term: 1, member: MemberId(2) };
+    let user = cluster.user();
+    let rejection = cluster.refused(user, Command::Cluster(Cluster::LeaderStarted));
+    assert_eq!(rejection, Rejection::StaleLeader, "a user's command cannot change the leader");
+    cluster.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
+    cluster.leader = old_leader;
     for command in [Cluster::Tick, Cluster::LeaderStarted] {
-        let stale = lab.refused(Actor::Leader, Command::Cluster(command));
-        assert_eq!(stale, Rejection::StaleLeader);
+        let rejection = cluster.refused(Actor::Leader, Command::Cluster(command));
+        assert_eq!(rejection, Rejection::StaleLeader);
     }
 }
 
 #[test]
 fn membership_is_recorded_before_the_cluster_is_initialized() {
-    let mut lab = Lab::new();
-    lab.state = State::default();
+    let mut cluster = Lab::new();
+    cluster.state = State::default();
     let voters: BTreeSet<_> = (1..=3).map(MemberId).collect();
-    let members = |voters, joint| Command::Cluster(Cluster::Members { voters, joint });
-    lab.ok(Actor::Leader, members(voters.clone(), None));
-    assert_eq!(lab.state.membership.id.0, lab.state.applied);
+    let set_membership = |voters, joint| Command::Cluster(Cluster::Members { voters, joint });
+    cluster.ok(Actor::Leader, set_membership(voters.clone(), None));
+    assert_eq!(cluster.state.membership.id.0, cluster.state.applied);
     let new_voters: BTreeSet<_> = (3..=5).map(MemberId).collect();
-    lab.ok(Actor::Leader, members(voters.clone(), Some(new_voters)));
-    assert!(lab.state.membership.is_voter(MemberId(5)));
+    cluster.ok(Actor::Leader, set_membership(voters.clone(), Some(new_voters)));
+    assert!(cluster.state.membership.is_voter(MemberId(5)));
     let too_many = (0..10).map(MemberId).collect();
     for (voters, joint) in
         [(too_many, None), (BTreeSet::new(), None), (voters, Some(BTreeSet::new()))]
     {
-        let rejection = lab.refused(Actor::Leader, members(voters, joint));
+        let rejection = cluster.refused(Actor::Leader, set_membership(voters, joint));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument);
     }
-    assert!(lab.state.membership.is_voter(MemberId(5)), "the membership is unchanged");
+    assert!(cluster.state.membership.is_voter(MemberId(5)), "the membership is unchanged");
 }
 
 #[test]
 fn feature_levels_rise_one_by_one() {
-    let mut lab = Lab::at_level(feature::INITIAL);
-    let raise = |level| Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(level)));
-    let skipped = lab.refused(Actor::Leader, raise(2));
-    assert!(skipped.to_string().contains("needs feature level 1, but the cluster is at level 0"));
-    lab.ok(Actor::Leader, raise(1));
-    let unnamed = Raise { version: String::new(), ..raise_to(2) };
-    let unnamed = Command::Cluster(Cluster::RaiseFeatureLevel(unnamed));
-    assert_eq!(lab.refused(Actor::Leader, unnamed).code(), ErrorCode::InvalidArgument);
-    lab.ok(Actor::Leader, raise(2));
+    let mut cluster = Lab::at_level(feature::INITIAL);
+    let raise_level = |level| Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(level)));
+    let level_skipped = cluster.refused(Actor::Leader, raise_level(2));
+    assert!(
+        level_skipped.to_string().contains("needs feature level 1, but the cluster is at level 0")
+    );
+    cluster.ok(Actor::Leader, raise_level(1));
+    let without_version = Raise { version: String::new(), ..raise_to(2) };
+    let without_version = Command::Cluster(Cluster::RaiseFeatureLevel(without_version));
+    assert_eq!(cluster.refused(Actor::Leader, without_version).code(), ErrorCode::InvalidArgument);
+    cluster.ok(Actor::Leader, raise_level(2));
     for level in [2, 1, 0] {
-        let not_higher = lab.refused(Actor::Leader, raise(level));
+        let not_higher = cluster.refused(Actor::Leader, raise_level(level));
         assert_eq!(not_higher.code(), ErrorCode::WrongState, "{level}");
     }
 }
 
 #[test]
 fn a_restore_invalidates_allocations_leases_and_tokens() {
-    let mut lab = Lab::new();
-    let a = lab.join("a", 4, &[]);
-    let b = lab.join("b", 4, &[]);
-    let job = lab.submit(gang(2, 2));
-    let allocation = lab.place(job, TaskRange::one(0), &[a, b]);
-    apply_as_admin(&mut lab, add_token(9, Scope::Member));
-    let fence = lab.state.desired(a).unwrap().fence;
-    let lease = lab.state.nodes[a].lease;
-    let reply = lab.ok(Actor::Leader, restored(9, 0));
+    let mut cluster = Lab::new();
+    let node_a = cluster.join("a", 4, &[]);
+    let node_b = cluster.join("b", 4, &[]);
+    let job = cluster.submit(gang(2, 2));
+    let allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
+    apply_as_admin(&mut cluster, add_token(9, Scope::Member));
+    let old_fence = cluster.state.desired(node_a).unwrap().fence;
+    let old_lease = cluster.state.nodes[node_a].lease;
+    let reply = cluster.ok(Actor::Leader, restored(9, 0));
     assert_eq!(reply, Reply::Incarnation(Incarnation(9)));
-    assert!(!lab.state.allocations.contains(allocation));
-    assert_eq!(lab.state.jobs[job].state, JobState::Queued);
-    assert!(lab.state.tokens.is_empty(), "they may have been used after the backup");
-    let node = &lab.state.nodes[a];
-    assert!(node.lease > lease && node.lease.0 == Incarnation(9).first_number());
+    assert!(!cluster.state.allocations.contains(allocation));
+    assert_eq!(cluster.state.jobs[job].state, JobState::Queued);
+    assert!(cluster.state.tokens.is_empty(), "tokens may have been used after the backup");
+    let node = &cluster.state.nodes[node_a];
+    assert!(node.lease > old_lease && node.lease.0 == Incarnation(9).first_number());
     assert!(node.leftovers.iter().all(|(_, leftover)| leftover.in_doubt) && !node.is_idle());
-    assert!(lab.state.desired(a).unwrap().fence > fence);
+    assert!(cluster.state.desired(node_a).unwrap().fence > old_fence);
     assert_eq!(node.state, NodeState::Up);
-    let decoded = State::from_bytes(&lab.state.to_bytes()).unwrap();
-    assert_eq!(decoded.to_bytes(), lab.state.to_bytes());
+    let decoded = State::from_bytes(&cluster.state.to_bytes()).unwrap();
+    assert_eq!(decoded.to_bytes(), cluster.state.to_bytes());
 }
 
-fn restored(incarnation: u32, after_ms: u64) -> Command {
-    Command::Cluster(Cluster::Restored { incarnation: Incarnation(incarnation), after_ms })
+/// The command that starts `incarnation` from a backup that is `backup_age_ms` old.
+fn restored(incarnation: u32, backup_age_ms: u64) -> Command {
+    Command::Cluster(Cluster::Restored {
+        incarnation: Incarnation(incarnation),
+        after_ms: backup_age_ms,
+    })
+}
+
+/// The ids that a cluster assigns first after a restore.
+struct FirstIds {
+    job: u64,
+    allocation: u64,
+    node: u32,
+    user: u32,
 }
 
 /// Ids that were assigned after the backup, by the lost cluster or by an earlier restore of the
 /// same backup, are never assigned again.
 #[test]
 fn a_restored_cluster_reuses_no_id_of_an_earlier_incarnation() {
-    let mut lab = Lab::new();
-    let a = lab.join("a", 4, &[]);
-    let job = lab.submit(gang(1, 1));
-    let backup = lab.state.clone();
-    let ids_after_restore = |lab: &mut Lab, incarnation: u32, after_ms: u64| {
-        lab.state = backup.clone();
-        lab.ok(Actor::Leader, restored(incarnation, after_ms));
-        assert_eq!(lab.state.nodes.find("a"), Some(a));
-        let job = lab.submit(gang(1, 1));
-        let allocation = lab.place(job, TaskRange::one(0), &[a]);
-        let node = lab.join("b", 4, &[]);
-        let add = Access::AddUser { name: "eve".into(), unix: None, grants: Vec::new() };
-        apply_as_admin(lab, add);
-        let user = lab.state.principals.find("eve").unwrap();
-        (job.0, allocation.0, node.0, user.0)
+    let mut cluster = Lab::new();
+    let old_node = cluster.join("a", 4, &[]);
+    let old_job = cluster.submit(gang(1, 1));
+    let backup = cluster.state.clone();
+    let ids_after_restore = |cluster: &mut Lab, incarnation: u32, backup_age_ms: u64| {
+        cluster.state = backup.clone();
+        cluster.ok(Actor::Leader, restored(incarnation, backup_age_ms));
+        assert_eq!(cluster.state.nodes.find("a"), Some(old_node));
+        let job = cluster.submit(gang(1, 1));
+        let allocation = cluster.place(job, TaskRange::one(0), &[old_node]);
+        let node = cluster.join("b", 4, &[]);
+        let add_user = Access::AddUser { name: "eve".into(), unix: None, grants: Vec::new() };
+        apply_as_admin(cluster, add_user);
+        let user = cluster.state.principals.find("eve").unwrap();
+        FirstIds { job: job.0, allocation: allocation.0, node: node.0, user: user.0 }
     };
-    let first = ids_after_restore(&mut lab, 1_700_000_000, 3_600_000);
-    let second = ids_after_restore(&mut lab, 1_700_000_060, 3_660_000);
-    assert_eq!(first.0, 37_010_000, "a million, and ten thousand for each second, rounded up");
-    assert!(first.0 > job.0);
-    assert_eq!(second.0 - first.0, 600_000);
-    assert_eq!(first.1, 1_700_000_000 << 20);
-    assert_eq!(second.1 - first.1, 60 << 20);
-    assert_eq!((second.2 - first.2, second.3 - first.3), (240, 240));
-    assert!(first.2 - a.0 > 24_400 && first.3 > 24_400);
-    let far_future = ids_after_restore(&mut lab, 1_900_000_000, u64::MAX);
-    assert_eq!(far_future.0, 4_000_000_000_000_000);
+    // The second restore of the backup is one minute after the first.
+    let first = ids_after_restore(&mut cluster, 1_700_000_000, 3_600_000);
+    let second = ids_after_restore(&mut cluster, 1_700_000_060, 3_660_000);
+    assert_eq!(first.job, 37_010_000, "skips a million ids plus 10,000 per second of backup age");
+    assert!(first.job > old_job.0);
+    assert_eq!(second.job - first.job, 600_000);
+    // Each incarnation has its own range of 2^20 allocation ids.
+    assert_eq!(first.allocation, 1_700_000_000 << 20);
+    assert_eq!(second.allocation - first.allocation, 60 << 20);
+    // Node and user ids skip 10,000 plus 4 per second of backup age.
+    assert_eq!((second.node - first.node, second.user - first.user), (240, 240));
+    assert!(first.node - old_node.0 > 24_400 && first.user > 24_400);
+    let far_future = ids_after_restore(&mut cluster, 1_900_000_000, u64::MAX);
+    assert_eq!(far_future.job, 4_000_000_000_000_000, "the skip of job ids has a limit");
 }
 
 #[test]
 fn the_incarnation_only_increases() {
-    let mut lab = Lab::new();
-    lab.ok(Actor::Leader, restored(5, 0));
+    let mut cluster = Lab::new();
+    cluster.ok(Actor::Leader, restored(5, 0));
     for incarnation in [0, 1, 5] {
-        let rejection = lab.refused(Actor::Leader, restored(incarnation, 0));
+        let rejection = cluster.refused(Actor::Leader, restored(incarnation, 0));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{incarnation}");
     }
-    lab.ok(Actor::Leader, restored(6, 0));
+    cluster.ok(Actor::Leader, restored(6, 0));
 }
 
 #[test]
 fn users_have_valid_and_unique_names() {
-    let mut lab = Lab::new();
-    let add = |name: &str, unix: Option<&str>| Access::AddUser {
+    let mut cluster = Lab::new();
+    let add_user = |name: &str, unix_login: Option<&str>| Access::AddUser {
         name: name.into(),
-        unix: unix.map(String::from),
+        unix: unix_login.map(String::from),
         grants: Vec::new(),
     };
-    apply_as_admin(&mut lab, add("bob", Some("_bob-2")));
-    assert_eq!(rejection_code(&mut lab, add("bob", None)), ErrorCode::AlreadyExists);
+    apply_as_admin(&mut cluster, add_user("bob", Some("_bob-2")));
+    assert_eq!(rejection_code(&mut cluster, add_user("bob", None)), ErrorCode::AlreadyExists);
     for name in ["", "Bob", "-bob", "b b", "bob\n"] {
         assert_eq!(
-            rejection_code(&mut lab, add(name, None)),
+            rejection_code(&mut cluster, add_user(name, None)),
             ErrorCode::InvalidArgument,
             "{name:?}"
         );
     }
-    let long = "a".repeat(limits::LOGIN_BYTES_MAX + 1);
-    for unix in ["", "root", "Root", "0", "1000", "-x", "a b", "a\n", "a/b", "a:b", "ä", &long] {
-        let code = rejection_code(&mut lab, add("eve", Some(unix)));
-        assert_eq!(code, ErrorCode::InvalidArgument, "{unix:?}");
+    let too_long_login = "a".repeat(limits::LOGIN_BYTES_MAX + 1);
+    for unix_login in
+        ["", "root", "Root", "0", "1000", "-x", "a b", "a\n", "a/b", "a:b", "ä", &too_long_login]
+    {
+        let code = rejection_code(&mut cluster, add_user("eve", Some(unix_login)));
+        assert_eq!(code, ErrorCode::InvalidArgument, "{unix_login:?}");
     }
-    apply_as_admin(&mut lab, add("eve", Some(&long[1..])));
+    apply_as_admin(&mut cluster, add_user("eve", Some(&too_long_login[1..])));
 }
 
 #[test]
 fn domain_accounts_are_accepted_and_the_initial_level_keeps_its_rejection_keys() {
-    let accounts = ["ann.smith", "ann@corp", "ann.smith@corp.example.com"];
-    let domain = ["CORP\\ann", "Ann.Smith"];
-    let add = |name: &str, unix: &str| Access::AddUser {
+    let valid_user_names = ["ann.smith", "ann@corp", "ann.smith@corp.example.com"];
+    let valid_only_as_logins = ["CORP\\ann", "Ann.Smith"];
+    let add_user = |name: &str, unix_login: &str| Access::AddUser {
         name: name.into(),
-        unix: Some(unix.into()),
+        unix: Some(unix_login.into()),
         grants: Vec::new(),
     };
-    let mut current = Lab::new();
-    let mut initial = Lab::at_level(feature::INITIAL);
-    for (index, unix) in accounts.iter().chain(&domain).enumerate() {
+    let mut latest_cluster = Lab::new();
+    let mut initial_cluster = Lab::at_level(feature::INITIAL);
+    for (index, unix_login) in valid_user_names.iter().chain(&valid_only_as_logins).enumerate() {
         let name = format!("user-{index}");
-        apply_as_admin(&mut current, add(&name, unix));
-        let rejection = initial.refused(initial.user(), Command::Access(add(&name, unix)));
+        apply_as_admin(&mut latest_cluster, add_user(&name, unix_login));
+        let rejection = initial_cluster
+            .refused(initial_cluster.user(), Command::Access(add_user(&name, unix_login)));
         let key = "not a legal login: 1 to 32 of a-z, 0-9, _ and -, the first of them a-z or _";
         assert_eq!(
             rejection,
             Rejection::invalid("unix", Detail::from_key(key)),
-            "the key is hashed"
+            "coordinators hash the key, so it must not change"
         );
     }
-    for name in accounts {
-        apply_as_admin(&mut current, add(name, "ann"));
-        let rejection = initial.refused(initial.user(), Command::Access(add(name, "ann")));
+    for name in valid_user_names {
+        apply_as_admin(&mut latest_cluster, add_user(name, "ann"));
+        let rejection =
+            initial_cluster.refused(initial_cluster.user(), Command::Access(add_user(name, "ann")));
         let key = "not a legal name: 1 to 63 of a-z, 0-9 and -, the first of them no -";
         assert_eq!(rejection, Rejection::invalid("name", Detail::from_key(key)));
     }
@@ -260,157 +286,185 @@ fn domain_accounts_are_accepted_and_the_initial_level_keeps_its_rejection_keys()
 
 #[test]
 fn names_may_contain_underscores_from_level_1() {
-    let mut current = Lab::new();
-    let mut initial = Lab::at_level(feature::INITIAL);
-    let submit_named = |lab: &Lab, name: &str| {
-        let mut new = lab.submission(single());
-        new.plan.name = name.into();
-        Command::Job(JobCommand::Submit(Box::new(new)))
+    let mut latest_cluster = Lab::new();
+    let mut initial_cluster = Lab::at_level(feature::INITIAL);
+    let submit_named = |cluster: &Lab, name: &str| {
+        let mut submission = cluster.submission(single());
+        submission.plan.name = name.into();
+        Command::Job(JobCommand::Submit(Box::new(submission)))
     };
-    for lab in [&mut current, &mut initial] {
-        let request = lab.request();
-        let command = submit_named(lab, "train_v2");
-        let reply = lab.apply(lab.user(), Some(request), command).reply;
-        assert_eq!(reply.is_ok(), lab.state.feature_level >= feature::NODE_FAULTS, "{reply:?}");
+    for cluster in [&mut latest_cluster, &mut initial_cluster] {
+        let request = cluster.request();
+        let command = submit_named(cluster, "train_v2");
+        let reply = cluster.apply(cluster.user(), Some(request), command).reply;
+        assert_eq!(reply.is_ok(), cluster.state.feature_level >= feature::NODE_FAULTS, "{reply:?}");
     }
 }
 
 #[test]
 fn a_user_has_at_most_one_role_per_existing_workspace() {
-    let mut lab = Lab::new();
-    let here = Some(lab.workspace);
-    let add = |grants| Access::AddUser { name: "bob".into(), unix: None, grants };
+    let mut cluster = Lab::new();
+    let workspace_scope = Some(cluster.workspace);
+    let add_user = |grants| Access::AddUser { name: "bob".into(), unix: None, grants };
     let grant = |workspace, role| Grant { workspace, role };
-    let twice = vec![grant(here, Role::User), grant(here, Role::Admin)];
-    assert_eq!(rejection_code(&mut lab, add(twice)), ErrorCode::InvalidArgument);
+    let two_roles_in_workspace =
+        vec![grant(workspace_scope, Role::User), grant(workspace_scope, Role::Admin)];
+    assert_eq!(
+        rejection_code(&mut cluster, add_user(two_roles_in_workspace)),
+        ErrorCode::InvalidArgument
+    );
     let unknown_workspace = vec![grant(Some(WorkspaceId(404)), Role::User)];
-    assert_eq!(rejection_code(&mut lab, add(unknown_workspace)), ErrorCode::NotFound);
+    assert_eq!(rejection_code(&mut cluster, add_user(unknown_workspace)), ErrorCode::NotFound);
     let too_many =
         (0..=limits::GRANTS_MAX as u32).map(|id| grant(Some(WorkspaceId(id)), Role::User));
-    assert_eq!(rejection_code(&mut lab, add(too_many.collect())), ErrorCode::InvalidArgument);
-    apply_as_admin(&mut lab, add(vec![grant(here, Role::User), grant(None, Role::Viewer)]));
+    assert_eq!(
+        rejection_code(&mut cluster, add_user(too_many.collect())),
+        ErrorCode::InvalidArgument
+    );
+    apply_as_admin(
+        &mut cluster,
+        add_user(vec![grant(workspace_scope, Role::User), grant(None, Role::Viewer)]),
+    );
 }
 
 #[test]
 fn the_last_admin_cannot_be_demoted_or_disabled() {
-    let mut lab = Lab::new();
-    let first = lab.admin;
+    let mut cluster = Lab::new();
+    let first_admin = cluster.admin;
     let demote = |user| Access::SetUser { user, unix: None, grants: Vec::new() };
     let disable = |user| Access::DisableUser { user, disabled: true };
-    assert_eq!(rejection_code(&mut lab, demote(first)), ErrorCode::WrongState);
-    assert_eq!(rejection_code(&mut lab, disable(first)), ErrorCode::WrongState);
-    let workspace_admin = vec![Grant { workspace: Some(lab.workspace), role: Role::Admin }];
-    lab.add_user("of-a-workspace", workspace_admin);
-    let second = user_of(lab.add_user("second", cluster_wide(Role::Admin)));
-    apply_as_admin(&mut lab, disable(second));
+    assert_eq!(rejection_code(&mut cluster, demote(first_admin)), ErrorCode::WrongState);
+    assert_eq!(rejection_code(&mut cluster, disable(first_admin)), ErrorCode::WrongState);
+    let workspace_admin_grants =
+        vec![Grant { workspace: Some(cluster.workspace), role: Role::Admin }];
+    cluster.add_user("of-a-workspace", workspace_admin_grants);
+    let second_admin = user_of(cluster.add_user("second", cluster_wide(Role::Admin)));
+    apply_as_admin(&mut cluster, disable(second_admin));
     assert_eq!(
-        rejection_code(&mut lab, demote(first)),
+        rejection_code(&mut cluster, demote(first_admin)),
         ErrorCode::WrongState,
-        "the other is disabled"
+        "the second admin is disabled"
     );
-    apply_as_admin(&mut lab, Access::DisableUser { user: second, disabled: false });
-    apply_as_admin(&mut lab, demote(first));
-    let rejection = lab.refused(Actor::User(second), Command::Access(disable(second)));
+    apply_as_admin(&mut cluster, Access::DisableUser { user: second_admin, disabled: false });
+    apply_as_admin(&mut cluster, demote(first_admin));
+    let rejection =
+        cluster.refused(Actor::User(second_admin), Command::Access(disable(second_admin)));
     assert_eq!(rejection.code(), ErrorCode::WrongState);
 }
 
 #[test]
 fn a_token_works_once() {
-    let mut lab = Lab::new();
-    let bob = user_of(lab.add_user("bob", Vec::new()));
-    apply_as_admin(&mut lab, add_token(1, Scope::Login(bob)));
-    let wrong = lab.refused(Actor::Bearer, redeem(1, [4; 32]));
-    assert_eq!(wrong, Rejection::BadToken);
-    assert_eq!(lab.ok(Actor::Bearer, redeem(1, SECRET)), Reply::Login(bob));
-    assert_eq!(lab.refused(Actor::Bearer, redeem(1, SECRET)), Rejection::BadToken);
-    assert!(lab.state.timers.is_empty());
+    let mut cluster = Lab::new();
+    let bob = user_of(cluster.add_user("bob", Vec::new()));
+    apply_as_admin(&mut cluster, add_token(1, Scope::Login(bob)));
+    let wrong_secret = cluster.refused(Actor::Bearer, redeem(1, [4; 32]));
+    assert_eq!(wrong_secret, Rejection::BadToken);
+    assert_eq!(cluster.ok(Actor::Bearer, redeem(1, SECRET)), Reply::Login(bob));
+    assert_eq!(cluster.refused(Actor::Bearer, redeem(1, SECRET)), Rejection::BadToken);
+    assert!(cluster.state.timers.is_empty());
 }
 
 #[test]
 fn all_invalid_tokens_get_the_same_rejection() {
-    let mut lab = Lab::new();
-    let bob = user_of(lab.add_user("bob", Vec::new()));
-    let node = lab.join("a", 1, &[]);
-    apply_as_admin(&mut lab, add_token(1, Scope::Login(bob)));
-    let pool = lab.pool;
-    apply_as_admin(&mut lab, add_token(2, Scope::Join(pool)));
-    apply_as_admin(&mut lab, add_token(3, Scope::Member));
-    apply_as_admin(&mut lab, add_token(4, Scope::Renew(node)));
-    for (number, secret) in [(404, SECRET), (1, [0; 32]), (2, SECRET), (3, SECRET), (4, SECRET)] {
-        let rejection = lab.refused(Actor::Bearer, redeem(number, secret));
-        assert_eq!(rejection, Rejection::BadToken, "token {number}");
+    let mut cluster = Lab::new();
+    let bob = user_of(cluster.add_user("bob", Vec::new()));
+    let node = cluster.join("a", 1, &[]);
+    apply_as_admin(&mut cluster, add_token(1, Scope::Login(bob)));
+    let pool = cluster.pool;
+    apply_as_admin(&mut cluster, add_token(2, Scope::Join(pool)));
+    apply_as_admin(&mut cluster, add_token(3, Scope::Member));
+    apply_as_admin(&mut cluster, add_token(4, Scope::Renew(node)));
+    for (token_id, secret) in [(404, SECRET), (1, [0; 32]), (2, SECRET), (3, SECRET), (4, SECRET)] {
+        let rejection = cluster.refused(Actor::Bearer, redeem(token_id, secret));
+        assert_eq!(rejection, Rejection::BadToken, "token {token_id}");
     }
-    let join = |number| {
+    let join = |token_id| {
         let inventory = inventory("b", 1, &[], 1);
-        let token = TokenId::from_u128(number);
+        let token = TokenId::from_u128(token_id);
         let name = "b".to_string();
         Command::Node(NodeCommand::Join { token, secret_sha256: SECRET, name, inventory })
     };
-    for number in [1, 3, 4, 404] {
-        assert_eq!(lab.refused(Actor::Bearer, join(number)), Rejection::BadToken);
+    for token_id in [1, 3, 4, 404] {
+        assert_eq!(cluster.refused(Actor::Bearer, join(token_id)), Rejection::BadToken);
     }
-    lab.now_ms += 59_999;
-    lab.ok(Actor::Bearer, join(2));
-    lab.now_ms += 1;
-    let late = lab.refused(Actor::Bearer, redeem(1, SECRET));
-    assert_eq!(late, Rejection::BadToken, "the token has expired");
-    assert!(lab.state.tokens.is_empty(), "the expiry timer has fired");
+    cluster.now_ms += 59_999;
+    cluster.ok(Actor::Bearer, join(2));
+    cluster.now_ms += 1;
+    let rejection = cluster.refused(Actor::Bearer, redeem(1, SECRET));
+    assert_eq!(rejection, Rejection::BadToken, "the token has expired");
+    assert!(cluster.state.tokens.is_empty(), "the expiry timer has fired");
 }
 
 #[test]
 fn a_join_with_an_unknown_token_reveals_no_node_names() {
-    let mut lab = Lab::new();
-    lab.join("a", 1, &[]);
+    let mut cluster = Lab::new();
+    cluster.join("a", 1, &[]);
     for name in ["a", "b", "not a name"] {
         let token = TokenId::from_u128(404);
         let inventory = inventory("a", 1, &[], 1);
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256: SECRET, name, inventory };
-        assert_eq!(lab.refused(Actor::Bearer, Command::Node(join)), Rejection::BadToken);
+        assert_eq!(cluster.refused(Actor::Bearer, Command::Node(join)), Rejection::BadToken);
     }
 }
 
 #[test]
 fn a_token_needs_an_existing_scope_and_a_limited_lifetime() {
-    let mut lab = Lab::new();
+    let mut cluster = Lab::new();
     for scope in
         [Scope::Join(PoolId(404)), Scope::Renew(NodeId(404)), Scope::Login(PrincipalId(404))]
     {
-        assert_eq!(rejection_code(&mut lab, add_token(1, scope)), ErrorCode::NotFound, "{scope:?}");
+        assert_eq!(
+            rejection_code(&mut cluster, add_token(1, scope)),
+            ErrorCode::NotFound,
+            "{scope:?}"
+        );
     }
-    for life_ms in [0, limits::TOKEN_LIFE_MS_MAX + 1, u64::MAX] {
+    for lifetime_ms in [0, limits::TOKEN_LIFE_MS_MAX + 1, u64::MAX] {
         let token = TokenId::from_u128(1);
-        let add = Access::AddToken { token, secret_sha256: SECRET, scope: Scope::Member, life_ms };
-        assert_eq!(rejection_code(&mut lab, add), ErrorCode::InvalidArgument, "{life_ms}");
+        let add_token_command = Access::AddToken {
+            token,
+            secret_sha256: SECRET,
+            scope: Scope::Member,
+            life_ms: lifetime_ms,
+        };
+        assert_eq!(
+            rejection_code(&mut cluster, add_token_command),
+            ErrorCode::InvalidArgument,
+            "{lifetime_ms}"
+        );
     }
-    apply_as_admin(&mut lab, add_token(1, Scope::Member));
-    assert_eq!(rejection_code(&mut lab, add_token(1, Scope::Member)), ErrorCode::AlreadyExists);
-    let drop = Access::DropToken(TokenId::from_u128(1));
-    apply_as_admin(&mut lab, drop.clone());
-    assert_eq!(rejection_code(&mut lab, drop), ErrorCode::NotFound);
+    apply_as_admin(&mut cluster, add_token(1, Scope::Member));
+    assert_eq!(rejection_code(&mut cluster, add_token(1, Scope::Member)), ErrorCode::AlreadyExists);
+    let drop_token = Access::DropToken(TokenId::from_u128(1));
+    apply_as_admin(&mut cluster, drop_token.clone());
+    assert_eq!(rejection_code(&mut cluster, drop_token), ErrorCode::NotFound);
 }
 
 #[test]
 fn disabling_a_user_removes_their_tokens() {
-    let mut lab = Lab::new();
-    let eve = lab.add_user("eve", cluster_wide(Role::Admin));
-    let bob = user_of(lab.add_user("bob", Vec::new()));
-    apply_as_admin(&mut lab, add_token(1, Scope::Login(user_of(eve))));
-    apply_as_admin(&mut lab, add_token(2, Scope::Login(bob)));
-    lab.ok(eve, Command::Access(add_token(3, Scope::Login(bob))));
-    let user = user_of(eve);
-    apply_as_admin(&mut lab, Access::DisableUser { user, disabled: true });
-    let remaining: Vec<_> = lab.state.tokens.iter().map(|(id, _)| *id).collect();
+    let mut cluster = Lab::new();
+    let eve = cluster.add_user("eve", cluster_wide(Role::Admin));
+    let bob = user_of(cluster.add_user("bob", Vec::new()));
+    apply_as_admin(&mut cluster, add_token(1, Scope::Login(user_of(eve))));
+    apply_as_admin(&mut cluster, add_token(2, Scope::Login(bob)));
+    cluster.ok(eve, Command::Access(add_token(3, Scope::Login(bob))));
+    let eve_id = user_of(eve);
+    apply_as_admin(&mut cluster, Access::DisableUser { user: eve_id, disabled: true });
+    let remaining: Vec<_> = cluster.state.tokens.iter().map(|(id, _)| *id).collect();
     assert_eq!(remaining, [TokenId::from_u128(2)]);
-    assert_eq!(rejection_code(&mut lab, add_token(4, Scope::Login(user))), ErrorCode::Revoked);
+    assert_eq!(
+        rejection_code(&mut cluster, add_token(4, Scope::Login(eve_id))),
+        ErrorCode::Revoked
+    );
 }
 
-/// Submits an array of `tasks` tasks as `user`.
-fn submit_as(lab: &mut Lab, user: Actor, tasks: u32) -> JobId {
-    let request = lab.request();
-    let submit = lab.submission(array(tasks));
-    let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-    match lab.apply(user, Some(request), command).reply {
+/// Submits an array of `task_count` tasks as `user`.
+fn submit_as(cluster: &mut Lab, user: Actor, task_count: u32) -> JobId {
+    let request = cluster.request();
+    let submission = cluster.submission(array(task_count));
+    let command = Command::Job(JobCommand::Submit(Box::new(submission)));
+    match cluster.apply(user, Some(request), command).reply {
         Ok(Reply::Job(job)) => job,
         other => panic!("{other:?}"),
     }
@@ -418,160 +472,181 @@ fn submit_as(lab: &mut Lab, user: Actor, tasks: u32) -> JobId {
 
 #[test]
 fn no_attempt_of_a_disabled_user_starts() {
-    let mut lab = Lab::new();
-    let node = lab.join("a", 4, &[]);
-    let ben = lab.add_user("ben", cluster_wide(Role::User));
-    let [queued, sweep, held] = [1, 4, 1].map(|tasks| submit_as(&mut lab, ben, tasks));
-    let other = lab.submit(array(1));
-    lab.job(JobCommand::Hold { job: held, reason: "no data yet".into() });
-    let allocation = lab.place(sweep, TaskRange::one(0), &[node]);
-    lab.start(node, allocation, 1);
+    let mut cluster = Lab::new();
+    let node = cluster.join("a", 4, &[]);
+    let ben = cluster.add_user("ben", cluster_wide(Role::User));
+    let [queued_job, running_array, held_job] =
+        [1, 4, 1].map(|task_count| submit_as(&mut cluster, ben, task_count));
+    let admin_job = cluster.submit(array(1));
+    cluster.job(JobCommand::Hold { job: held_job, reason: "no data yet".into() });
+    let allocation = cluster.place(running_array, TaskRange::one(0), &[node]);
+    cluster.start(node, allocation, 1);
 
-    apply_as_admin(&mut lab, Access::DisableUser { user: user_of(ben), disabled: true });
-    assert_eq!(lab.states(queued), "0:Blocked");
-    assert_eq!(lab.states(sweep), "0:Running 1-3:Blocked");
-    assert_eq!(lab.states(other), "0:Queued");
-    assert_eq!(lab.state.jobs[held].waits.held.as_deref(), Some("no data yet"));
-    lab.exit(node, allocation, ExitCause::Lost(LostReason::Unknown));
-    assert_eq!(lab.states(sweep), "0:Blocked 1-3:Blocked", "the retry is held too");
-    let new = Box::new(lab.submission(array(1)));
-    lab.job(JobCommand::Replace { job: queued, revision: 0, new });
-    assert_eq!(lab.states(queued), "0:Blocked", "an operator's edit is not a release");
+    apply_as_admin(&mut cluster, Access::DisableUser { user: user_of(ben), disabled: true });
+    assert_eq!(cluster.states(queued_job), "0:Blocked");
+    assert_eq!(cluster.states(running_array), "0:Running 1-3:Blocked");
+    assert_eq!(cluster.states(admin_job), "0:Queued");
+    assert_eq!(cluster.state.jobs[held_job].waits.held.as_deref(), Some("no data yet"));
+    cluster.exit(node, allocation, ExitCause::Lost(LostReason::Unknown));
+    assert_eq!(cluster.states(running_array), "0:Blocked 1-3:Blocked", "the retry is held too");
+    let replacement = Box::new(cluster.submission(array(1)));
+    cluster.job(JobCommand::Replace { job: queued_job, revision: 0, new: replacement });
+    assert_eq!(cluster.states(queued_job), "0:Blocked", "an operator's edit is not a release");
 
-    apply_as_admin(&mut lab, Access::DisableUser { user: user_of(ben), disabled: false });
-    assert_eq!(lab.states(queued), "0:Blocked", "a thief may have submitted it");
-    lab.job(JobCommand::Release(queued));
-    assert_eq!(lab.states(queued), "0:Queued");
+    apply_as_admin(&mut cluster, Access::DisableUser { user: user_of(ben), disabled: false });
+    assert_eq!(
+        cluster.states(queued_job),
+        "0:Blocked",
+        "the job may have been submitted with a stolen key"
+    );
+    cluster.job(JobCommand::Release(queued_job));
+    assert_eq!(cluster.states(queued_job), "0:Queued");
 }
 
 #[test]
 fn jobs_are_held_when_their_owner_can_no_longer_submit_them() {
-    for (level, demoted) in
+    for (level, states_after_demotion) in
         [(feature::OPERATIONS, "0:Blocked"), (feature::PROVISIONING, "0:Queued")]
     {
-        let mut lab = Lab::at_level(level);
-        let ben = lab.add_user("ben", cluster_wide(Role::User));
-        let job = submit_as(&mut lab, ben, 1);
-        for (role, expected) in [(Role::User, "0:Queued"), (Role::Viewer, demoted)] {
-            let grants = vec![Grant { workspace: Some(lab.workspace), role }];
-            apply_as_admin(&mut lab, Access::SetUser { user: user_of(ben), unix: None, grants });
-            assert_eq!(lab.states(job), expected, "{role:?} at level {level}");
+        let mut cluster = Lab::at_level(level);
+        let ben = cluster.add_user("ben", cluster_wide(Role::User));
+        let job = submit_as(&mut cluster, ben, 1);
+        for (role, expected) in [(Role::User, "0:Queued"), (Role::Viewer, states_after_demotion)] {
+            let grants = vec![Grant { workspace: Some(cluster.workspace), role }];
+            apply_as_admin(
+                &mut cluster,
+                Access::SetUser { user: user_of(ben), unix: None, grants },
+            );
+            assert_eq!(cluster.states(job), expected, "{role:?} at level {level}");
         }
     }
 }
 
-/// The wall-clock time at which a `Lab` starts, in 2027.
+/// The wall-clock time at which a test cluster starts, in 2027.
 const FIRST_SECOND_MS: u64 = 1_800_000_001_000;
 
 #[test]
 fn certificates_issued_before_a_revocation_are_invalid() {
-    let mut lab = Lab::new();
-    let ann = lab.add_user("ann", cluster_wide(Role::Admin));
-    let bob = lab.add_user("bob", vec![]);
+    let mut cluster = Lab::new();
+    let ann = cluster.add_user("ann", cluster_wide(Role::Admin));
+    let bob = cluster.add_user("bob", vec![]);
     let ann = user_of(ann);
     let bob = user_of(bob);
-    let valid_from = |lab: &Lab, user| lab.state.principals[user].valid_from_wall_ms;
-    apply_as_admin(&mut lab, Access::DisableUser { user: bob, disabled: false });
-    assert_eq!(valid_from(&lab, bob), None, "enabling an enabled user revokes nothing");
-    apply_as_admin(&mut lab, add_token(1, Scope::Login(bob)));
-    apply_as_admin(&mut lab, Access::RevokeUser(bob));
-    assert_eq!(valid_from(&lab, bob), Some(FIRST_SECOND_MS + 1_000));
-    let user = &lab.state.principals[bob];
+    let valid_from = |cluster: &Lab, user| cluster.state.principals[user].valid_from_wall_ms;
+    apply_as_admin(&mut cluster, Access::DisableUser { user: bob, disabled: false });
+    assert_eq!(valid_from(&cluster, bob), None, "enabling an enabled user revokes nothing");
+    apply_as_admin(&mut cluster, add_token(1, Scope::Login(bob)));
+    apply_as_admin(&mut cluster, Access::RevokeUser(bob));
+    assert_eq!(valid_from(&cluster, bob), Some(FIRST_SECOND_MS + 1_000));
+    let user = &cluster.state.principals[bob];
     assert!(!user.counts(FIRST_SECOND_MS) && user.counts(FIRST_SECOND_MS + 1_000));
-    assert!(lab.state.tokens.is_empty(), "a thief of the key may have the token too");
+    assert!(cluster.state.tokens.is_empty(), "the token may have been stolen with the key");
     // The next revocation also covers a login that followed within the same second.
-    let issued_ms = lab.state.certificate_wall_ms(&lab.state.principals[bob]);
-    assert!(lab.state.principals[bob].counts(issued_ms));
-    apply_as_admin(&mut lab, Access::RevokeUser(bob));
-    assert!(!lab.state.principals[bob].counts(issued_ms));
-    for (disabled, later_s) in [(true, 3), (false, 4), (false, 4)] {
-        lab.now_ms += 1_000;
-        apply_as_admin(&mut lab, Access::DisableUser { user: bob, disabled });
-        let expected = FIRST_SECOND_MS + later_s * 1_000;
-        assert_eq!(valid_from(&lab, bob), Some(expected), "disabled: {disabled}");
+    let issued_wall_ms = cluster.state.certificate_wall_ms(&cluster.state.principals[bob]);
+    assert!(cluster.state.principals[bob].counts(issued_wall_ms));
+    apply_as_admin(&mut cluster, Access::RevokeUser(bob));
+    assert!(!cluster.state.principals[bob].counts(issued_wall_ms));
+    // Disabling the user revokes their certificates, and so does enabling them again. Enabling a
+    // user who is already enabled does not.
+    for (is_disabled, valid_from_offset_s) in [(true, 3), (false, 4), (false, 4)] {
+        cluster.now_ms += 1_000;
+        apply_as_admin(&mut cluster, Access::DisableUser { user: bob, disabled: is_disabled });
+        let expected = FIRST_SECOND_MS + valid_from_offset_s * 1_000;
+        assert_eq!(valid_from(&cluster, bob), Some(expected), "disabled: {is_disabled}");
     }
     // The next leader may have a clock that is behind.
-    lab.now_ms -= 2_000;
-    apply_as_admin(&mut lab, Access::RevokeUser(bob));
-    assert_eq!(valid_from(&lab, bob), Some(FIRST_SECOND_MS + 5_000));
-    let own = lab.refused(Actor::User(ann), Command::Access(Access::RevokeUser(ann)));
-    assert_eq!(own.code(), ErrorCode::WrongState, "users cannot revoke themselves");
+    cluster.now_ms -= 2_000;
+    apply_as_admin(&mut cluster, Access::RevokeUser(bob));
+    assert_eq!(valid_from(&cluster, bob), Some(FIRST_SECOND_MS + 5_000));
+    let self_revocation =
+        cluster.refused(Actor::User(ann), Command::Access(Access::RevokeUser(ann)));
+    assert_eq!(self_revocation.code(), ErrorCode::WrongState, "users cannot revoke themselves");
 }
 
 #[test]
 fn certificates_stay_valid_below_the_feature_level_of_user_revocation() {
-    let mut lab = Lab::at_level(feature::REQUIRED_PATHS);
-    let user = user_of(lab.add_user("bob", vec![]));
-    for disabled in [true, false] {
-        apply_as_admin(&mut lab, Access::DisableUser { user, disabled });
-        assert_eq!(lab.state.principals[user].valid_from_wall_ms, None);
+    let mut cluster = Lab::at_level(feature::REQUIRED_PATHS);
+    let user = user_of(cluster.add_user("bob", vec![]));
+    for is_disabled in [true, false] {
+        apply_as_admin(&mut cluster, Access::DisableUser { user, disabled: is_disabled });
+        assert_eq!(cluster.state.principals[user].valid_from_wall_ms, None);
     }
-    assert_eq!(rejection_code(&mut lab, Access::RevokeUser(user)), ErrorCode::FeatureLevelTooLow);
+    assert_eq!(
+        rejection_code(&mut cluster, Access::RevokeUser(user)),
+        ErrorCode::FeatureLevelTooLow
+    );
 }
 
 #[test]
 fn revocations_are_dropped_after_their_certificates_expire() {
-    let mut lab = Lab::new();
+    let mut cluster = Lab::new();
     let revoke = |serial: &[u8], expires_wall_ms| Access::Revoke {
         serial: serial.to_vec(),
         reason: "laptop lost".into(),
         expires_wall_ms,
     };
-    let now_ms = 1_800_000_000_000;
-    apply_as_admin(&mut lab, revoke(&[1], now_ms + 5_000));
-    apply_as_admin(&mut lab, revoke(&[2], now_ms + 50_000));
-    assert_eq!(rejection_code(&mut lab, revoke(&[2], u64::MAX)), ErrorCode::AlreadyExists);
-    lab.wait(10_000);
-    assert_eq!(lab.state.revocations.len(), 2);
-    apply_as_admin(&mut lab, revoke(&[3], now_ms + 50_000));
-    let remaining: Vec<_> = lab.state.revocations.iter().map(|(serial, _)| serial[0]).collect();
+    let now_wall_ms = 1_800_000_000_000;
+    apply_as_admin(&mut cluster, revoke(&[1], now_wall_ms + 5_000));
+    apply_as_admin(&mut cluster, revoke(&[2], now_wall_ms + 50_000));
+    assert_eq!(rejection_code(&mut cluster, revoke(&[2], u64::MAX)), ErrorCode::AlreadyExists);
+    cluster.wait(10_000);
+    assert_eq!(cluster.state.revocations.len(), 2);
+    apply_as_admin(&mut cluster, revoke(&[3], now_wall_ms + 50_000));
+    let remaining: Vec<_> = cluster.state.revocations.iter().map(|(serial, _)| serial[0]).collect();
     assert_eq!(remaining, [2, 3]);
     for serial in [&[][..], &[0; limits::SERIAL_BYTES_MAX + 1]] {
-        let code = rejection_code(&mut lab, revoke(serial, u64::MAX));
+        let code = rejection_code(&mut cluster, revoke(serial, u64::MAX));
         assert_eq!(code, ErrorCode::InvalidArgument, "{} bytes", serial.len());
     }
     let reason = "x".repeat(limits::REASON_BYTES_MAX + 1);
     let long_reason = Access::Revoke { serial: vec![9], reason, expires_wall_ms: u64::MAX };
-    assert_eq!(rejection_code(&mut lab, long_reason), ErrorCode::InvalidArgument);
+    assert_eq!(rejection_code(&mut cluster, long_reason), ErrorCode::InvalidArgument);
 }
 
 #[test]
 fn a_secret_is_stored_only_with_the_next_version() {
-    let mut lab = Lab::new();
-    let workspace = lab.workspace;
-    let put = |version, byte: u8| {
+    let mut cluster = Lab::new();
+    let workspace = cluster.workspace;
+    let put_secret = |version, fill_byte: u8| {
         let name = "wandb".to_string();
-        let ciphertext = vec![byte; 40];
+        let ciphertext = vec![fill_byte; 40];
         Access::PutSecret { workspace, name, ciphertext, version }
     };
-    assert_eq!(rejection_code(&mut lab, put(0, 1)), ErrorCode::Changed);
-    assert_eq!(rejection_code(&mut lab, put(2, 1)), ErrorCode::Changed);
-    apply_as_admin(&mut lab, put(1, 1));
-    assert_eq!(rejection_code(&mut lab, put(1, 2)), ErrorCode::Changed, "another writer was first");
-    apply_as_admin(&mut lab, put(2, 2));
+    assert_eq!(rejection_code(&mut cluster, put_secret(0, 1)), ErrorCode::Changed);
+    assert_eq!(rejection_code(&mut cluster, put_secret(2, 1)), ErrorCode::Changed);
+    apply_as_admin(&mut cluster, put_secret(1, 1));
+    assert_eq!(
+        rejection_code(&mut cluster, put_secret(1, 2)),
+        ErrorCode::Changed,
+        "another writer was first"
+    );
+    apply_as_admin(&mut cluster, put_secret(2, 2));
     let key = SecretName { workspace, name: "wandb".into() };
-    let secret = &lab.state.secrets.get(&key).unwrap();
+    let secret = &cluster.state.secrets.get(&key).unwrap();
     assert_eq!((secret.version, secret.ciphertext[0]), (2, 2));
-    assert_eq!(lab.state.workspaces[workspace].holds, 1);
-    let drop = |name: &str| Access::DropSecret { workspace, name: name.into() };
-    assert_eq!(rejection_code(&mut lab, drop("other")), ErrorCode::NotFound);
-    apply_as_admin(&mut lab, drop("wandb"));
-    assert_eq!(lab.state.workspaces[workspace].holds, 0);
+    assert_eq!(cluster.state.workspaces[workspace].holds, 1);
+    let drop_secret = |name: &str| Access::DropSecret { workspace, name: name.into() };
+    assert_eq!(rejection_code(&mut cluster, drop_secret("other")), ErrorCode::NotFound);
+    apply_as_admin(&mut cluster, drop_secret("wandb"));
+    assert_eq!(cluster.state.workspaces[workspace].holds, 0);
 }
 
 #[test]
 fn a_secret_needs_a_valid_name_size_and_workspace() {
-    let mut lab = Lab::new();
-    let put = |workspace, name: &str, bytes| {
+    let mut cluster = Lab::new();
+    let put_secret = |workspace, name: &str, size_bytes| {
         let name = name.to_string();
-        let ciphertext = vec![0; bytes];
+        let ciphertext = vec![0; size_bytes];
         Access::PutSecret { workspace, name, ciphertext, version: 1 }
     };
-    let here = lab.workspace;
-    assert_eq!(rejection_code(&mut lab, put(WorkspaceId(404), "a", 1)), ErrorCode::NotFound);
-    for (name, bytes) in [("A", 1), ("a", 0), ("a", limits::SECRET_BYTES_MAX + 1)] {
-        let code = rejection_code(&mut lab, put(here, name, bytes));
-        assert_eq!(code, ErrorCode::InvalidArgument, "{name} {bytes}");
+    let default_workspace = cluster.workspace;
+    assert_eq!(
+        rejection_code(&mut cluster, put_secret(WorkspaceId(404), "a", 1)),
+        ErrorCode::NotFound
+    );
+    for (name, size_bytes) in [("A", 1), ("a", 0), ("a", limits::SECRET_BYTES_MAX + 1)] {
+        let code = rejection_code(&mut cluster, put_secret(default_workspace, name, size_bytes));
+        assert_eq!(code, ErrorCode::InvalidArgument, "{name} {size_bytes}");
     }
 }
 
@@ -596,6 +671,7 @@ fn debug_output_shows_no_secret() {
         Access::PutSecret { workspace, name, ciphertext, version: 1 },
     ] {
         let text = format!("{command:?} {:?}", Command::Access(command.clone()));
+        // `Debug` would show the byte 0xab as 171, or in hexadecimal.
         assert!(!text.contains("171") && !text.contains("ab, ab"), "{text}");
     }
 }

@@ -13,54 +13,56 @@ use yard_core::provision::MachinePhase;
 use yard_core::state::{Holdings, Member, Phase, Rule, State, Tasks};
 use yard_core::table::Ordered;
 
-/// A state with jobs that are running, blocked, in backoff, finished and queued, and with a
-/// promise, a volume, a drain and a managed machine.
+/// A state with jobs that are running, blocked, in backoff, finished and queued, and with resources
+/// promised to a task, a volume, a drain and a machine of a managed pool.
 fn populated_state() -> State {
-    let mut lab = Lab::new();
-    let a = lab.join("a", 4, &["h100"]);
-    let b = lab.join("b", 4, &["h100"]);
-    let running = lab.submit(gang(2, 2));
-    lab.place(running, TaskRange::one(0), &[a, b]);
-    let mut blocked = single();
-    blocked.after.ok = vec![running];
-    lab.submit(blocked);
-    let mut plan = with_gpus(1);
-    plan.retry.user = 1;
-    let fails = lab.submit(plan);
-    let shares = vec![ShareChoice { node: a, group: 0, gpus: devices([0]) }];
-    let placement = Placement { job: fails, tasks: vec![TaskRange::one(0)], shares };
-    let allocation = lab.try_place(placement).expect("it fits");
-    lab.start(a, allocation, 1);
-    lab.exit(a, allocation, ExitCause::Exited(1));
-    let ended = lab.submit(single());
-    lab.cancel(ended, None);
-    let queued = lab.submit(single());
-    let promises = vec![Promise { job: queued, task: 0, nodes: vec![b], from_ms: 0 }];
-    lab.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
-    let workspace = lab.workspace;
+    let mut cluster = Lab::new();
+    let node_a = cluster.join("a", 4, &["h100"]);
+    let node_b = cluster.join("b", 4, &["h100"]);
+    let running_job = cluster.submit(gang(2, 2));
+    cluster.place(running_job, TaskRange::one(0), &[node_a, node_b]);
+    let mut blocked_job = single();
+    blocked_job.after.ok = vec![running_job];
+    cluster.submit(blocked_job);
+    let mut retried_job = with_gpus(1);
+    retried_job.retry.user = 1;
+    let backoff_job = cluster.submit(retried_job);
+    let assignments = vec![ShareChoice { node: node_a, group: 0, gpus: devices([0]) }];
+    let placement =
+        Placement { job: backoff_job, tasks: vec![TaskRange::one(0)], shares: assignments };
+    let allocation = cluster.try_place(placement).expect("the job fits on the node");
+    cluster.start(node_a, allocation, 1);
+    cluster.exit(node_a, allocation, ExitCause::Exited(1));
+    let finished_job = cluster.submit(single());
+    cluster.cancel(finished_job, None);
+    let queued_job = cluster.submit(single());
+    let promises = vec![Promise { job: queued_job, task: 0, nodes: vec![node_b], from_ms: 0 }];
+    cluster.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    let workspace = cluster.workspace;
     let name = "data".to_string();
     let definition = "nfs".to_string();
-    let user = lab.user();
-    lab.ok(user, Command::Holder(Holder::AddMount { workspace, name, definition }));
-    let plan = DrainPlan { in_ms: 60_000, deadline_ms: None, reason: String::new() };
-    lab.ok(user, Command::Node(NodeCommand::Drain { node: b, plan }));
-    let provider = lab.add_provider("cloud");
-    let pool = lab.add_managed_pool("gpu", machines::provisioning(provider));
-    let ordered = lab.order_machines(pool, 1);
-    lab.boot_machine(ordered[0], 2);
-    lab.state
+    let admin = cluster.user();
+    cluster.ok(admin, Command::Holder(Holder::AddMount { workspace, name, definition }));
+    let drain_plan = DrainPlan { in_ms: 60_000, deadline_ms: None, reason: String::new() };
+    cluster.ok(admin, Command::Node(NodeCommand::Drain { node: node_b, plan: drain_plan }));
+    let provider = cluster.add_provider("cloud");
+    let pool = cluster.add_managed_pool("gpu", machines::provisioning(provider));
+    let machine_ids = cluster.order_machines(pool, 1);
+    cluster.boot_machine(machine_ids[0], 2);
+    cluster.state
 }
 
 /// The rules that the audit reports as violated after `corrupt`.
 fn violated_rules(corrupt: impl Fn(&mut State)) -> BTreeSet<Rule> {
     let mut state = populated_state();
-    assert!(state.check().is_empty(), "healthy before");
+    assert!(state.check().is_empty(), "the state is consistent before the corruption");
     corrupt(&mut state);
     let violations = state.check();
     assert!(violations.iter().all(|violation| !violation.to_string().is_empty()));
     violations.into_iter().map(|violation| violation.rule).collect()
 }
 
+// The ids that `populated_state` assigns.
 const RUNNING: JobId = JobId(0);
 const BLOCKED: JobId = JobId(1);
 const ENDED: JobId = JobId(3);
@@ -84,9 +86,11 @@ fn corruptions() -> Vec<(Rule, Corruption)> {
 
 fn machine_corruptions() -> Vec<(Rule, Corruption)> {
     const MACHINE: MachineId = MachineId(1);
+    const PROVIDER: PrincipalId = PrincipalId(1);
+    const MANAGED_POOL: PoolId = PoolId(1);
     vec![
         (Rule::Services, |state| state.services = Ordered::default()),
-        (Rule::Services, |state| state.principals[PrincipalId(1)].unix = Some("ada".into())),
+        (Rule::Services, |state| state.principals[PROVIDER].unix = Some("ada".into())),
         (Rule::Machines, |state| state.machine_index.live = Ordered::default()),
         (Rule::Machines, |state| state.machine_last = 0),
         (Rule::Machines, |state| state.machines[MACHINE].provider = PrincipalId(0)),
@@ -94,7 +98,7 @@ fn machine_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::Machines, |state| state.machines[MACHINE].phase = MachinePhase::Draining),
         (Rule::Machines, |state| state.machines[MACHINE].idle_since_ms = None),
         (Rule::Machines, |state| state.nodes[NODE].machine = Some(MACHINE)),
-        (Rule::Machines, |state| state.managed_pools[PoolId(1)].initial = 9),
+        (Rule::Machines, |state| state.managed_pools[MANAGED_POOL].initial = 9),
     ]
 }
 
@@ -109,8 +113,8 @@ fn job_and_node_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::JobState, |state| state.jobs[ENDED].waits.jobs = 1),
         (Rule::Pending, |state| state.pending = Ordered::default()),
         (Rule::Pending, |state| {
-            let place = state.jobs[BLOCKED].place(BLOCKED);
-            state.pending.insert(place, ());
+            let pending_key = state.jobs[BLOCKED].place(BLOCKED);
+            state.pending.insert(pending_key, ());
         }),
         (Rule::Blocked, |state| state.jobs[QUEUED].waits.until_ms = 5),
         (Rule::Blocked, |state| state.jobs[BLOCKED].waits.jobs = 0),
@@ -190,7 +194,8 @@ fn every_corruption_is_detected() {
 
 #[test]
 fn every_rule_has_a_corruption() {
-    let tried: BTreeSet<Rule> = corruptions().into_iter().map(|(rule, _)| rule).collect();
-    let untried: Vec<_> = Rule::ALL.iter().filter(|rule| !tried.contains(rule)).collect();
-    assert!(untried.is_empty(), "{untried:?}");
+    let covered_rules: BTreeSet<Rule> = corruptions().into_iter().map(|(rule, _)| rule).collect();
+    let uncovered_rules: Vec<_> =
+        Rule::ALL.iter().filter(|rule| !covered_rules.contains(rule)).collect();
+    assert!(uncovered_rules.is_empty(), "{uncovered_rules:?}");
 }

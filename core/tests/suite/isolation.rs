@@ -1,5 +1,5 @@
 //! When the leader marks unreachable nodes `Lost`, depending on their jobs' isolation and on their
-//! arbiters, and which reason for the wait users see until then.
+//! arbiters. Also tests the reason for the delay that users see until then.
 
 use crate::support::*;
 use std::collections::BTreeSet;
@@ -27,54 +27,61 @@ struct Fleet {
 }
 
 impl Fleet {
-    fn of(nodes: u32) -> Fleet {
-        Fleet::in_lab(Lab::new(), nodes)
+    fn of(node_count: u32) -> Fleet {
+        Fleet::in_lab(Lab::new(), node_count)
     }
 
-    fn in_lab(mut lab: Lab, nodes: u32) -> Fleet {
+    fn in_lab(mut cluster: Lab, node_count: u32) -> Fleet {
         let voters = [1, 2, 3].map(MemberId).into();
-        lab.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
-        let mut fleet = Fleet { lab, detector: FailureDetector::default(), unreachable: [].into() };
-        fleet.grow(nodes);
+        cluster.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
+        let mut fleet =
+            Fleet { lab: cluster, detector: FailureDetector::default(), unreachable: [].into() };
+        fleet.grow(node_count);
         fleet.run_for(2_000);
         fleet
     }
 
-    fn grow(&mut self, nodes: u32) {
-        for _ in 0..nodes {
+    /// Adds nodes that can act as arbiters.
+    fn grow(&mut self, node_count: u32) {
+        for _ in 0..node_count {
             let node = self.lab.join(&format!("n{}", self.lab.state.nodes.len()), 4, &[]);
+            // The detail of `GANG` is the port on which the agent accepts its peers.
             let capabilities = [(capability::FENCING, ""), (capability::GANG, "7101")];
-            let to_capability = |(name, found): (&str, &str)| Capability {
+            let to_capability = |(name, details): (&str, &str)| Capability {
                 name: name.into(),
-                found: found.into(),
+                found: details.into(),
                 lacks: None,
             };
-            let facts = (*self.lab.state.nodes[node].facts).clone();
-            let inventory =
-                Inventory { capabilities: Some(capabilities.map(to_capability).into()), ..facts };
+            let old_inventory = (*self.lab.state.nodes[node].facts).clone();
+            let inventory = Inventory {
+                capabilities: Some(capabilities.map(to_capability).into()),
+                ..old_inventory
+            };
             self.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
         }
     }
 
-    /// Adds spot machines, which become the next nodes.
+    /// Orders and boots spot machines. Their nodes get the next node ids.
     fn order(&mut self, count: u64) -> Vec<MachineId> {
         let provider = self.lab.add_provider("cloud");
         let settings =
             Provisioning { capacity: Capacity::Spot, ..machines::provisioning(provider) };
         let pool = self.lab.add_managed_pool("spot", settings);
-        let ids = self.lab.order_machines(pool, count);
-        ids.iter().for_each(|id| _ = self.lab.boot_machine(*id, 0));
+        let machine_ids = self.lab.order_machines(pool, count);
+        for machine_id in &machine_ids {
+            self.lab.boot_machine(*machine_id, 0);
+        }
         self.run_for(2_000);
-        ids
+        machine_ids
     }
 
-    /// An idle node is drained and immediately shut down, which grants it a maintenance window.
+    /// Drains an idle node and immediately shuts it down, which grants it a maintenance window.
     fn shut_down(&mut self, node: u32) {
         let node = NodeId(node);
-        let plan = DrainPlan { in_ms: 0, deadline_ms: None, reason: String::new() };
-        self.lab.ok(self.lab.user(), Command::Node(NodeCommand::Drain { node, plan }));
-        let down = NodeCommand::GoesDown { node, for_ms: 120_000 };
-        self.lab.ok(Actor::Node(node), Command::Node(down));
+        let drain_plan = DrainPlan { in_ms: 0, deadline_ms: None, reason: String::new() };
+        self.lab.ok(self.lab.user(), Command::Node(NodeCommand::Drain { node, plan: drain_plan }));
+        let shutdown = NodeCommand::GoesDown { node, for_ms: 120_000 };
+        self.lab.ok(Actor::Node(node), Command::Node(shutdown));
         self.unreachable.insert(node);
     }
 
@@ -88,29 +95,37 @@ impl Fleet {
         }
     }
 
-    fn run_for(&mut self, ms: u64) {
-        for _ in 0..ms / 500 {
+    /// Advances time in steps of 500 ms. Each step runs the failure detector, commits its commands,
+    /// and lets the reachable arbiters confirm the promises that it requests from them.
+    fn run_for(&mut self, duration_ms: u64) {
+        for _ in 0..duration_ms / 500 {
             self.lab.wait(500);
-            let Verdict { commands, given_up, roll, .. } = self.sweep();
+            let Verdict { commands, given_up: arbiter_requests, roll: new_arbiter_set, .. } =
+                self.sweep();
             let commands = commands.into_iter().map(Command::Node);
-            for command in commands.chain(roll.map(Command::Cluster)) {
+            for command in commands.chain(new_arbiter_set.map(Command::Cluster)) {
                 self.lab.ok(Actor::Leader, command);
             }
             let state = &self.lab.state;
             for (id, _) in state.nodes.iter().filter(|(id, _)| !self.unreachable.contains(id)) {
-                let terms =
-                    state.terms(id, given_up.get(&id).cloned().unwrap_or_default()).unwrap();
+                let terms = state
+                    .terms(id, arbiter_requests.get(&id).cloned().unwrap_or_default())
+                    .unwrap();
                 self.detector.on_receipt(id, terms.receipt(&terms));
             }
         }
     }
 
+    /// Gives the failure detector the heartbeat ages and promises of all three coordinators, and
+    /// returns its decisions.
     fn sweep(&mut self) -> Verdict {
         let state = &self.lab.state;
         let now_ms = self.lab.now_ms;
         self.detector.prepare(state);
+        // The heartbeats of unreachable nodes are older than the lease of 3 s.
         let heartbeat_age = |id| (id, if self.unreachable.contains(&id) { 3_300 } else { 0 });
-        let silent_ms: Vec<_> = state.nodes.iter().map(|(id, _)| heartbeat_age(id)).collect();
+        let heartbeat_ages_ms: Vec<_> =
+            state.nodes.iter().map(|(id, _)| heartbeat_age(id)).collect();
         for member in [1, 2, 3].map(MemberId) {
             let promise = |&node: &NodeId| {
                 let lease = state.nodes[node].lease;
@@ -118,7 +133,7 @@ impl Fleet {
                 LeaseVote::Promised(Promise { member, node, lease, membership })
             };
             let votes: Vec<LeaseVote> = self.unreachable.iter().map(promise).collect();
-            self.detector.count(member, &silent_ms, &votes, now_ms);
+            self.detector.count(member, &heartbeat_ages_ms, &votes, now_ms);
         }
         self.detector.judge(state, |_| None, now_ms)
     }
@@ -132,8 +147,8 @@ impl Fleet {
         self.lab.state.loss_wait(NodeId(node))
     }
 
-    fn set_pool(&mut self, set: PoolChange) {
-        self.lab.ok(self.lab.user(), Command::Holder(Holder::SetPool(self.lab.pool, set)));
+    fn set_pool(&mut self, settings: PoolChange) {
+        self.lab.ok(self.lab.user(), Command::Holder(Holder::SetPool(self.lab.pool, settings)));
     }
 }
 
@@ -162,10 +177,10 @@ fn losing_most_of_a_fleet_needs_confirmation_even_if_new_nodes_join() {
     fleet.grow(20);
     fleet.run_for(120_000);
     assert_eq!((fleet.lost(), fleet.loss_wait(2)), (vec![], Some(LossWait::Confirmation)));
-    let before = fleet.lab.state.nodes[NodeId(2)].lease;
+    let old_lease = fleet.lab.state.nodes[NodeId(2)].lease;
     fleet.lab.ok(fleet.lab.user(), Command::Node(NodeCommand::ConfirmDead(NodeId(2))));
     assert_eq!(fleet.lab.states(JobId(2)), "0:Queued");
-    assert!(fleet.lab.state.nodes[NodeId(2)].lease > before, "the old lease is invalid");
+    assert!(fleet.lab.state.nodes[NodeId(2)].lease > old_lease, "the old lease is invalid");
 }
 
 #[test]
@@ -175,11 +190,11 @@ fn most_of_a_fleet_is_marked_lost_at_the_announced_reclaim_time() {
     for node in [0, 1, 2].map(NodeId) {
         let kind = NoticeKind::Gone;
         let name = "Preempt".into();
-        let plan = Some(NoticePlan { kind, name, in_ms: 30_000, lead_ms: 60_000 });
-        fleet.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
+        let notice = Some(NoticePlan { kind, name, in_ms: 30_000, lead_ms: 60_000 });
+        fleet.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan: notice }));
     }
     fleet.run_for(29_000);
-    assert_eq!(fleet.lost(), [0; 0]);
+    assert_eq!(fleet.lost(), Vec::<u32>::new());
     fleet.run_for(1_000);
     assert_eq!(fleet.lost(), [0, 1, 2]);
     assert_eq!(fleet.lab.states(JobId(2)), "0:Queued");
@@ -245,66 +260,83 @@ fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
 fn the_tolerance_period_restarts_at_each_loss() {
     let mut fleet = Fleet::of(3);
     fleet.partition(&[0], Isolation { class: IsolationClass::Tolerant, lease_ms: None });
-    let lab = &mut fleet.lab;
+    let cluster = &mut fleet.lab;
     let node = NodeId(0);
-    lab.lose(node);
-    assert_eq!(lab.state.loss_wait(node), Some(LossWait::Tolerance));
-    lab.bring_back(node);
-    lab.wait(TOLERANCE_MS - 1_000);
-    lab.lose(node);
-    lab.wait(TOLERANCE_MS - 1);
-    assert_eq!(lab.states(JobId(0)), "0:Running");
-    lab.wait(1);
-    assert_eq!(lab.states(JobId(0)), "0:Queued");
+    cluster.lose(node);
+    assert_eq!(cluster.state.loss_wait(node), Some(LossWait::Tolerance));
+    cluster.bring_back(node);
+    cluster.wait(TOLERANCE_MS - 1_000);
+    cluster.lose(node);
+    cluster.wait(TOLERANCE_MS - 1);
+    assert_eq!(cluster.states(JobId(0)), "0:Running");
+    cluster.wait(1);
+    assert_eq!(cluster.states(JobId(0)), "0:Queued");
 }
 
 #[test]
 fn a_pool_sets_the_fence_time_and_the_default_isolation() {
     let mut fleet = Fleet::of(1);
-    let cut_off_ms = |fleet: &Fleet, isolation| {
+    let partition_survival_ms = |fleet: &Fleet, isolation| {
         fleet.lab.state.cut_off_ms(&JobPlan { isolation, ..single() }, fleet.lab.queue)
     };
-    assert_eq!([FENCED, STRICT].map(|isolation| cut_off_ms(&fleet, isolation)), [60_000, 3_000]);
+    assert_eq!(
+        [FENCED, STRICT].map(|isolation| partition_survival_ms(&fleet, isolation)),
+        [60_000, 3_000]
+    );
     let strict = Some(IsolationClass::Strict);
     fleet.set_pool(PoolChange { fence_ms: Some(10_000), isolation: strict, ..Default::default() });
     // A change from a client that predates both settings keeps them.
     fleet.set_pool(PoolChange::default());
-    assert_eq!(cut_off_ms(&fleet, FENCED), 10_000);
+    assert_eq!(partition_survival_ms(&fleet, FENCED), 10_000);
     let state = &fleet.lab.state;
     let queue = fleet.lab.queue;
     assert_eq!(state.default_isolation(None, queue), IsolationClass::Strict);
     fleet.set_pool(PoolChange { lease_ms: 30_000, fence_ms: Some(0), ..PoolChange::default() });
-    assert_eq!(cut_off_ms(&fleet, FENCED), 90_000, "arbiters need time after the lease");
+    assert_eq!(partition_survival_ms(&fleet, FENCED), 90_000, "arbiters need time after the lease");
 
-    let mut lab = fleet.lab;
-    let own = Some(PoolId(0));
-    lab.ok(lab.user(), Command::Holder(Holder::AddPool("other".into(), PoolChange::default())));
-    let classes = [None, own].map(|pool| lab.state.default_isolation(pool, queue));
+    let mut cluster = fleet.lab;
+    let default_pool = Some(PoolId(0));
+    cluster.ok(
+        cluster.user(),
+        Command::Holder(Holder::AddPool("other".into(), PoolChange::default())),
+    );
+    let classes = [None, default_pool].map(|pool| cluster.state.default_isolation(pool, queue));
     assert_eq!(classes, [IsolationClass::Fenced, IsolationClass::Strict]);
-    assert_eq!(lab.state.fence_ms(PoolId(1), false), 90_000, "arbiters come from every pool");
+    let has_single_coordinator = false;
+    assert_eq!(
+        cluster.state.fence_ms(PoolId(1), has_single_coordinator),
+        90_000,
+        "arbiters come from every pool"
+    );
     for fence_ms in [FENCE_MS_MIN - 1, FENCE_MS_MAX + 1].map(Some) {
-        let set = Holder::SetPool(lab.pool, PoolChange { fence_ms, ..PoolChange::default() });
-        assert!(lab.refused(lab.user(), Command::Holder(set)).to_string().contains("fence_ms"));
+        let set_pool =
+            Holder::SetPool(cluster.pool, PoolChange { fence_ms, ..PoolChange::default() });
+        assert!(
+            cluster
+                .refused(cluster.user(), Command::Holder(set_pool))
+                .to_string()
+                .contains("fence_ms")
+        );
     }
 }
 
 #[test]
 fn a_repeated_arbiter_set_proposal_is_stale() {
-    let mut lab = Fleet::of(2).lab;
-    let call = Command::Cluster(Cluster::CallRoll { after: lab.state.rolls.number });
-    lab.ok(Actor::Leader, call.clone());
-    assert_eq!(lab.refused(Actor::Leader, call), Rejection::Stale(Object::Cluster));
+    let mut cluster = Fleet::of(2).lab;
+    let proposal = Command::Cluster(Cluster::CallRoll { after: cluster.state.rolls.number });
+    cluster.ok(Actor::Leader, proposal.clone());
+    assert_eq!(cluster.refused(Actor::Leader, proposal), Rejection::Stale(Object::Cluster));
 }
 
 #[test]
 fn a_drained_node_that_is_shut_down_does_not_delay_failover() {
-    for (level, expected) in [(feature::RESULTS, &[][..]), (feature::PROVISIONING, &[2])] {
+    for (level, expected_lost) in [(feature::RESULTS, &[][..]), (feature::PROVISIONING, &[2])] {
         let mut fleet = Fleet::in_lab(Lab::at_level(level), 3);
         fleet.shut_down(0);
         fleet.run_for(2_000);
         fleet.partition(&[2], FENCED);
         fleet.run_for(1_000);
-        assert_eq!(fleet.lost(), expected, "at level {level}");
+        assert_eq!(fleet.lost(), expected_lost, "at level {level}");
     }
 }
 
@@ -333,14 +365,14 @@ fn drained_nodes_do_not_count_toward_the_eviction_limit() {
 #[test]
 fn a_reclaim_of_most_nodes_leaves_no_other_waiting_for_an_operator() {
     let mut fleet = Fleet::of(2);
-    let ids = fleet.order(5);
+    let machine_ids = fleet.order(5);
     // A node that was installed by hand fails at the same moment.
     fleet.partition(&[0, 2, 3, 4, 5, 6], FENCED);
     fleet.run_for(5_000);
     assert_eq!((fleet.lost(), fleet.loss_wait(0)), (vec![], Some(LossWait::Confirmation)));
-    for id in ids {
-        fleet.lab.observe(id, |machine| Observation::Stopped { machine, reclaimed: true });
-        fleet.lab.observe(id, Observation::Deleted);
+    for machine_id in machine_ids {
+        fleet.lab.observe(machine_id, |machine| Observation::Stopped { machine, reclaimed: true });
+        fleet.lab.observe(machine_id, Observation::Deleted);
     }
     assert_eq!(fleet.lab.states(JobId(5)), "0:Queued");
     fleet.unreachable = [NodeId(0)].into();
