@@ -1,6 +1,9 @@
 //! Spare nodes: allocated with a gang or later, billed while they are held, and released when they
-//! become unusable. An elastic gang grows through spares: holding more than it requested ends its
-//! attempt, and the repair makes them nodes of the next attempt (docs/adr/0048).
+//! become unusable.
+//!
+//! An elastic gang also grows through spares. When an attempt holds more spares than its job
+//! requested, the attempt is stopped, and the repair that follows runs ranks on the extra nodes in
+//! the next attempt (docs/adr/0048).
 
 use super::Context;
 use crate::command::{MoreNodes, Object, Rejection};
@@ -15,27 +18,30 @@ use yard_common::ExitCause;
 use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::NodeState;
 
-/// Splits the spares off a placement's shares: they are the last ones of their group. A repair uses
-/// up the spares before its gang shrinks.
+/// Removes the spares from a placement's assignments, and returns them. The spares are the last
+/// assignments of their group. During a repair, the gang uses up its spares before it shrinks.
 pub(super) fn split_spares(
-    plan: &JobPlan,
+    compiled: &JobPlan,
     repair: Option<&Repair>,
-    shares: &mut Vec<Share>,
+    assignments: &mut Vec<Share>,
 ) -> Vec<Share> {
-    let sizing = plan.sizing();
+    let sizing = compiled.sizing();
     if sizing.spares == 0 {
         return Vec::new();
     }
-    let first = shares.partition_point(|share| share.group < sizing.group);
-    let end = shares.partition_point(|share| share.group <= sizing.group);
-    let size = (end - first).saturating_sub(sizing.spares as usize);
-    let size_min = *plan.running_nodes(sizing.group.into()).start();
-    let size = size.max(repair.map_or(size_min, |repair| repair.size) as usize);
-    shares.drain((first + size).min(end)..end).collect()
+    let group_start = assignments.partition_point(|assignment| assignment.group < sizing.group);
+    let group_end = assignments.partition_point(|assignment| assignment.group <= sizing.group);
+    let size_with_all_spares = (group_end - group_start).saturating_sub(sizing.spares as usize);
+    let size_min = *compiled.running_nodes(sizing.group.into()).start();
+    let required_size = repair.map_or(size_min, |repair| repair.size) as usize;
+    let running_size = size_with_all_spares.max(required_size);
+    let spares_start = (group_start + running_size).min(group_end);
+    assignments.drain(spares_start..group_end).collect()
 }
 
 impl State {
-    /// Gives a new allocation the spares that were placed with it.
+    /// Registers a new allocation whose job has spares or an elastic size, and allocates the spares
+    /// that were placed with it.
     pub(super) fn begin_spares(
         &mut self,
         context: &mut Context,
@@ -46,12 +52,13 @@ impl State {
         self.flexible.insert(id, ());
         if !spares.is_empty() {
             self.take_spares(context, id, spares);
-            let nodes = spares.iter().map(|share| share.node).collect();
+            let nodes = spares.iter().map(|spare| spare.node).collect();
             context.events.push(Event::Spares { allocation: id, group: sizing.group, nodes });
         }
     }
 
-    /// Adds nodes to an attempt, if it still wants them and they are still free.
+    /// Adds spare nodes to an attempt, if it still needs them and they are still free. If the
+    /// attempt then has more spares than its job requested, stops it so that the gang can grow.
     pub(super) fn add_nodes(
         &mut self,
         context: &mut Context,
@@ -63,53 +70,60 @@ impl State {
         let allocation = allocation.ok_or(Rejection::NotFound(Object::Allocation(id)))?;
         let job = &self.jobs[allocation.job];
         let sizing = job.plan.sizing();
-        let is_wanted = choices.len() <= self.nodes_wanted(allocation, context.now_ms) as usize
-            && choices.is_sorted_by(|a, b| a.node < b.node)
+        let nodes_max = self.nodes_wanted(allocation, context.now_ms) as usize;
+        let is_valid_addition = choices.len() <= nodes_max
+            && choices.is_sorted_by(|left, right| left.node < right.node)
             && choices.iter().all(|choice| {
                 choice.group == sizing.group
                     && self.suits_gang(allocation, choice.node, &choice.gpus)
             });
-        if !is_wanted {
+        if !is_valid_addition {
             return Err(Rejection::DoesNotFit(detail::nodes_not_wanted()));
         }
-        let shares = self.check_shares(context.now_ms, job, &job.plan.shape, choices)?;
-        self.check_holding(job, &shares, 0)?;
-        self.take_spares(context, id, &shares);
+        let new_spares = self.check_shares(context.now_ms, job, &job.plan.shape, choices)?;
+        let added_tasks = 0;
+        self.check_holding(job, &new_spares, added_tasks)?;
+        self.take_spares(context, id, &new_spares);
         if self.allocations[id].spares().len() > sizing.spares as usize {
             self.begin_stop(context, id, ExitCause::Resized);
-            // Growth follows a checkpoint, so the attempt has one that is only seconds old.
+            // Growth follows a checkpoint, so the last one is only seconds old: do not wait for
+            // another.
             self.end_checkpoint_wait(context, id);
         }
         Ok(())
     }
 
     /// Opens a window in which an attempt that has just saved a checkpoint may grow. An attempt
-    /// that started recently is excluded, or nodes that become free one by one would restart it at
-    /// every checkpoint.
+    /// that started recently is excluded; otherwise nodes that become free one by one would restart
+    /// it at every checkpoint.
     pub(super) fn offer_growth(&mut self, now_ms: u64, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
-        let plan = &self.jobs[allocation.job].plan;
-        let Some(sizing) = plan.sizing else { return };
-        let size_max = *plan.running_nodes(sizing.group.into()).end();
-        let is_settled = allocation.granted_ms.saturating_add(sizing.regrow_after_ms) <= now_ms;
+        let compiled = &self.jobs[allocation.job].plan;
+        let Some(sizing) = compiled.sizing else { return };
+        let size_max = *compiled.running_nodes(sizing.group.into()).end();
+        let has_run_long_enough =
+            allocation.granted_ms.saturating_add(sizing.regrow_after_ms) <= now_ms;
         // A node that accepts no new work would be missing from the next attempt.
-        let stays_available = |share: &Share| {
-            let open = fit::open(&self.nodes[share.node], now_ms, plan.time_limit_ms);
-            matches!(open, Ok(()) | Err(Unfit::Full))
+        let stays_available = |assignment: &Share| {
+            let availability =
+                fit::open(&self.nodes[assignment.node], now_ms, compiled.time_limit_ms);
+            matches!(availability, Ok(()) | Err(Unfit::Full))
         };
         let may_grow = allocation.size_of(sizing.group) < size_max && allocation.cause.is_none();
         if may_grow
-            && (is_settled || mutant!("grows_at_once"))
+            && (has_run_long_enough || mutant!("grows_at_once"))
             && allocation.shares.iter().all(stays_available)
         {
             self.allocations[id].grow_until_ms = Some(now_ms.saturating_add(GROW_WINDOW_MS));
         }
     }
 
-    fn take_spares(&mut self, context: &mut Context, id: AllocationId, shares: &[Share]) {
-        let job = self.allocations[id].job;
-        let payers = State::payers(&self.jobs[job]);
-        for &Share { node, amounts, gpus, .. } in shares {
+    /// Allocates the resources of `assignments` as spares of an allocation, and charges its job for
+    /// them.
+    fn take_spares(&mut self, context: &mut Context, id: AllocationId, assignments: &[Share]) {
+        let job_id = self.allocations[id].job;
+        let payers = State::payers(&self.jobs[job_id]);
+        for &Share { node, amounts, gpus, .. } in assignments {
             let spare = Spare { node, amounts, gpus, since_ms: context.now_ms };
             self.nodes[node].take(&amounts, &gpus);
             self.nodes[node].spare_of.get_or_insert_default().push(id);
@@ -117,7 +131,7 @@ impl State {
             self.allocations[id].spares.get_or_insert_default().push(spare);
             context.changed(Object::Node(node));
         }
-        context.changed(Object::Job(job));
+        context.changed(Object::Job(job_id));
     }
 
     /// Releases the spares of an allocation that is about to end.
@@ -137,61 +151,65 @@ impl State {
         }
     }
 
-    /// Releases the spares on changed nodes where no attempt could start now. The scheduler finds
-    /// replacements.
+    /// Releases the spares that have become unusable on the nodes that this command changed. The
+    /// scheduler finds replacements.
     pub(super) fn review_spares(&mut self, context: &mut Context) {
         if self.flexible.is_empty() {
             return;
         }
-        let changed = context.events.iter().filter_map(|event| match event {
+        let changed_nodes = context.events.iter().filter_map(|event| match event {
             Event::Changed(Object::Node(node)) | Event::Node { node, .. } => Some(*node),
             _ => None,
         });
-        for node in changed.collect::<Vec<NodeId>>() {
+        for node in changed_nodes.collect::<Vec<NodeId>>() {
             let spares = self.spares_on(node).map(|(id, spare)| (id, *spare));
-            let useless =
+            let unusable_spares =
                 spares.filter(|(id, spare)| !self.is_spare_usable(context.now_ms, *id, spare));
-            for (id, spare) in useless.collect::<Vec<_>>() {
+            for (id, spare) in unusable_spares.collect::<Vec<_>>() {
                 self.drop_spare(context, id, spare);
             }
         }
     }
 
+    /// Whether an attempt could start on a spare, now or after a temporary condition has passed.
     fn is_spare_usable(&self, now_ms: u64, id: AllocationId, spare: &Spare) -> bool {
         let node = &self.nodes[spare.node];
-        let plan = &self.jobs[self.allocations[id].job].plan;
-        let is_open = match fit::open(node, now_ms, plan.time_limit_ms) {
-            // These conditions are temporary.
+        let compiled = &self.jobs[self.allocations[id].job].plan;
+        let is_node_usable = match fit::open(node, now_ms, compiled.time_limit_ms) {
+            // Maintenance, the limit on assignments and the state `Suspect` are all temporary.
             Ok(()) | Err(Unfit::Maintenance | Unfit::Full) => true,
-            Err(why) => why == Unfit::NotUp && node.state == NodeState::Suspect,
+            Err(unfit) => unfit == Unfit::NotUp && node.state == NodeState::Suspect,
         };
-        let is_healthy = |position| {
-            node.facts.devices.get(position).is_some_and(|device| node.may_grant(device))
+        let is_gpu_healthy = |device_index| {
+            node.facts.devices.get(device_index).is_some_and(|device| node.may_grant(device))
         };
-        is_open && spare.gpus.devices.positions().all(is_healthy)
+        is_node_usable && spare.gpus.devices.positions().all(is_gpu_healthy)
     }
 
+    /// Frees the resources of a spare, and records their usage.
     fn drop_spare(&mut self, context: &mut Context, id: AllocationId, spare: Spare) {
         let allocation = &mut self.allocations[id];
-        remove(&mut allocation.spares, |other| other.node == spare.node);
+        remove(&mut allocation.spares, |candidate| candidate.node == spare.node);
         let job_id = allocation.job;
         let job = &self.jobs[allocation.job];
         let node = &mut self.nodes[spare.node];
-        remove(&mut node.spare_of, |holder| *holder == id);
+        remove(&mut node.spare_of, |allocation_id| *allocation_id == id);
         node.give_back(&spare.amounts, &spare.gpus);
         let holding = holding_of(&spare);
         let payers = State::payers(job);
         // Bill the spare: no other job could use it.
-        let model = fit::model_of(node, &spare.gpus).unwrap_or_default().into();
-        let key = UsageKey { day: 0, owner: job.owner, queue: job.queue, model };
-        let held = Held { amounts: spare.amounts, gpu_parts: holding.gpu_parts, lost: false };
-        self.usage.add(&key, &held, context.now_ms - spare.since_ms, context.wall_ms);
+        let gpu_model = fit::model_of(node, &spare.gpus).unwrap_or_default().into();
+        // `day` is a placeholder: the usage table splits the duration into days.
+        let usage_key = UsageKey { day: 0, owner: job.owner, queue: job.queue, model: gpu_model };
+        let billed = Held { amounts: spare.amounts, gpu_parts: holding.gpu_parts, lost: false };
+        self.usage.add(&usage_key, &billed, context.now_ms - spare.since_ms, context.wall_ms);
         self.count_released(&payers, &holding);
         context.changed(Object::Node(spare.node));
         context.changed(Object::Job(job_id));
     }
 }
 
+/// The resources of a spare that count toward quotas.
 fn holding_of(spare: &Spare) -> Holding {
     Holding { amounts: spare.amounts, gpu_parts: spare.gpus.total_parts(), ..Holding::default() }
 }

@@ -1,8 +1,12 @@
-//! Single sign-on: which user an account of the identity provider signs in as.
+//! Single sign-on: maps an account of the identity provider to a user of the cluster.
+//!
+//! An account is identified by its OpenID Connect issuer and subject. A `subject` in this file
+//! holds both, separated by a space.
 //!
 //! **Invariants.** The portal can act only as users that it created or that an admin has linked,
 //! and cannot grant the admin role of the cluster. An existing user is linked only by issuer and
-//! subject, or by a single-use token. A name from the provider never selects one (docs/adr/0083).
+//! subject, or by a single-use token, and never by a name that the provider supplies
+//! (docs/adr/0083).
 
 use super::Context;
 use super::validation::between;
@@ -17,35 +21,43 @@ impl State {
     /// The issuer of the connected portal's identity provider, without a final slash.
     #[must_use]
     pub fn sso_issuer(&self) -> Option<&str> {
-        let instance = self.portal()?.1.active.as_ref()?;
-        Some(instance.driver.trim_end_matches('/')).filter(|issuer| !issuer.is_empty())
+        let (_, portal) = self.portal()?;
+        // A portal reports its issuer in the field in which a provider reports its driver.
+        let issuer = portal.active.as_ref()?.driver.trim_end_matches('/');
+        (!issuer.is_empty()).then_some(issuer)
     }
 
     /// Whether a user is linked to an account of another issuer than the connected portal's.
     #[must_use]
     pub fn has_other_issuer(&self, user: &Principal) -> bool {
-        let subject_and_issuer = user.sso_subject().zip(self.sso_issuer());
-        subject_and_issuer.is_some_and(|(subject, issuer)| split_subject(subject).0 != issuer)
+        let Some(subject) = user.sso_subject() else { return false };
+        let (user_issuer, _) = split_subject(subject);
+        self.sso_issuer().is_some_and(|portal_issuer| user_issuer != portal_issuer)
     }
 
-    /// The user who is linked to an issuer and subject.
+    /// The user who is linked to an account. An exact match takes precedence. From the feature
+    /// level `BUDGETS` on, the issuers may also differ in a final slash.
     #[must_use]
     pub fn user_of_subject(&self, subject: &str) -> Option<PrincipalId> {
-        let linked =
+        let linked_users =
             || self.principals.iter().filter_map(|(id, user)| Some((id, user.sso_subject()?)));
-        let found = linked().find(|(_, linked)| *linked == subject).or_else(|| {
-            let ignores_slash = self.feature_level >= feature::BUDGETS;
-            let wanted = split_subject(subject);
-            linked().find(|(_, linked)| ignores_slash && split_subject(linked) == wanted)
+        let exact_match = linked_users().find(|(_, linked_subject)| *linked_subject == subject);
+        let best_match = exact_match.or_else(|| {
+            let ignores_final_slash = self.feature_level >= feature::BUDGETS;
+            let normalized = split_subject(subject);
+            linked_users().find(|(_, linked_subject)| {
+                ignores_final_slash && split_subject(linked_subject) == normalized
+            })
         });
-        found.map(|(id, _)| id)
+        best_match.map(|(id, _)| id)
     }
 
-    /// Refuses a sign-in that only its name connects to an existing user. Below feature level 18,
-    /// apply accepts some of those, so a coordinator must check this before it proposes one.
+    /// Rejects a sign-in that matches an existing user by name only. Below the feature level
+    /// `BUDGETS`, which also introduced links by subject, apply accepts some of those sign-ins. So
+    /// a coordinator must run this check before it proposes one.
     ///
     /// # Errors
-    /// If the subject is not linked, and the name is taken.
+    /// If the name is taken, the subject is not linked, and the sign-in has no link token.
     pub fn check_sign_in_name(&self, sign_in: &SignIn) -> Result<(), Rejection> {
         let SignIn { subject, name, link, .. } = sign_in;
         match self.principals.find(name) {
@@ -56,6 +68,8 @@ impl State {
         }
     }
 
+    /// Signs in an account of the identity provider: as the user of its link token, as the user
+    /// that is already linked to it, or as a new user.
     pub(super) fn sign_in(
         &mut self,
         context: &mut Context,
@@ -66,11 +80,19 @@ impl State {
         if grants.contains(&Grant { workspace: None, role: Role::Admin }) {
             return Err(Rejection::invalid("grants", detail::sso_cluster_admin()));
         }
-        if let Some(link) = link {
-            let scope = self.check_token(context, link.id, &link.secret_sha256, |_| true)?;
-            let Scope::Sso { user, roles } = scope else { return Err(Rejection::BadToken) };
+        if let Some(link_token) = link {
+            let accepts_any_scope = |_: &Scope| true;
+            let scope = self.check_token(
+                context,
+                link_token.id,
+                &link_token.secret_sha256,
+                accepts_any_scope,
+            )?;
+            let Scope::Sso { user, roles: role_source } = scope else {
+                return Err(Rejection::BadToken);
+            };
             self.check_subject_is_free(subject, user)?;
-            let reply = self.sign_in_as(context, user, roles, sign_in)?;
+            let reply = self.sign_in_as(context, user, role_source, sign_in)?;
             self.drop_sso_tokens(context, user);
             context.changed(Object::User(user));
             return Ok(reply);
@@ -78,8 +100,8 @@ impl State {
         if self.feature_level >= feature::BUDGETS {
             self.check_sign_in_name(sign_in)?;
         }
-        let linked = self.user_of_subject(subject);
-        let Some(id) = linked.or_else(|| self.principals.find(name)) else {
+        let linked_user = self.user_of_subject(subject);
+        let Some(id) = linked_user.or_else(|| self.principals.find(name)) else {
             if grants.is_empty() {
                 return Err(Rejection::NotAllowed(detail::needs_mapped_group()));
             }
@@ -88,9 +110,10 @@ impl State {
             self.principals[id].sso = Some(linked_to(subject, RoleSource::Groups));
             return Ok(Reply::Login(id));
         };
-        // Below level 18, the log can contain sign-ins that claimed a user by name.
+        // A user who matches by name only is accepted if an admin enabled sign-on without a
+        // subject. This is reached only below `BUDGETS`, where the log can contain such sign-ins.
         let sso = self.principals[id].sso.as_ref();
-        let Some(sso) = sso.filter(|sso| linked.is_some() || sso.subject.is_none()) else {
+        let Some(sso) = sso.filter(|sso| linked_user.is_some() || sso.subject.is_none()) else {
             return Err(Rejection::WrongState(Object::User(id), detail::sso_not_linked(name)));
         };
         self.sign_in_as(context, id, sso.roles, sign_in)
@@ -101,55 +124,63 @@ impl State {
         &mut self,
         context: &mut Context,
         id: PrincipalId,
-        roles: RoleSource,
+        role_source: RoleSource,
         sign_in: &SignIn,
     ) -> Result<Reply, Rejection> {
         let user = self.user(id)?;
         if user.disabled {
             return Err(Rejection::Revoked(Object::User(id)));
         }
-        if roles == RoleSource::Groups {
-            let unix = user.unix.as_deref().or(sign_in.unix.as_deref()).map(String::from);
-            self.set_user(context, id, unix.as_deref(), &sign_in.grants)?;
+        if role_source == RoleSource::Groups {
+            let unix_login = user.unix.as_deref().or(sign_in.unix.as_deref()).map(String::from);
+            self.set_user(context, id, unix_login.as_deref(), &sign_in.grants)?;
         }
-        self.principals[id].sso = Some(linked_to(&sign_in.subject, roles));
+        self.principals[id].sso = Some(linked_to(&sign_in.subject, role_source));
         Ok(Reply::Login(id))
     }
 
+    /// Enables single sign-on for a user, and keeps any linked subject. `None` disables it.
     pub(super) fn set_sso(
         &mut self,
         context: &mut Context,
         id: PrincipalId,
-        roles: Option<RoleSource>,
+        role_source: Option<RoleSource>,
     ) -> Result<Reply, Rejection> {
-        let old = self.user(id)?;
-        let sso = roles.map(|roles| Sso { subject: old.sso_subject().map(Box::from), roles });
-        let reply = self.replace_user(context, id, Principal { sso, ..old.clone() })?;
+        let user = self.user(id)?;
+        let sso = role_source.map(|role_source| Sso {
+            subject: user.sso_subject().map(Box::from),
+            roles: role_source,
+        });
+        let reply = self.replace_user(context, id, Principal { sso, ..user.clone() })?;
         self.drop_sso_tokens(context, id);
         Ok(reply)
     }
 
+    /// Links a user to an account, on an admin's request.
     pub(super) fn link_subject(
         &mut self,
         context: &mut Context,
         id: PrincipalId,
         subject: &str,
-        roles: RoleSource,
+        role_source: RoleSource,
     ) -> Result<Reply, Rejection> {
         between("subject", subject.len(), 1, SUBJECT_BYTES_MAX)?;
-        let new = Principal { sso: Some(linked_to(subject, roles)), ..self.user(id)?.clone() };
+        let linked_user =
+            Principal { sso: Some(linked_to(subject, role_source)), ..self.user(id)?.clone() };
         self.check_subject_is_free(subject, id)?;
-        let reply = self.replace_user(context, id, new)?;
+        let reply = self.replace_user(context, id, linked_user)?;
         self.drop_sso_tokens(context, id);
         Ok(reply)
     }
 
     fn check_subject_is_free(&self, subject: &str, user: PrincipalId) -> Result<(), Rejection> {
-        let Some(other) = self.user_of_subject(subject).filter(|other| *other != user) else {
+        let Some(other_user) =
+            self.user_of_subject(subject).filter(|other_user| *other_user != user)
+        else {
             return Ok(());
         };
-        let state = detail::sso_subject_taken(&self.principals[other].name);
-        Err(Rejection::WrongState(Object::User(other), state))
+        let problem = detail::sso_subject_taken(&self.principals[other_user].name);
+        Err(Rejection::WrongState(Object::User(other_user), problem))
     }
 
     /// Revokes a user's unused link tokens: only an admin's latest decision counts.
@@ -157,21 +188,23 @@ impl State {
         self.drop_tokens(context, |token| token.scope.is_sso_link_of(user));
     }
 
-    /// Refuses roles that the user's next sign-in would overwrite.
+    /// Rejects a manual change of roles that come from the provider's groups, since the user's next
+    /// sign-in would overwrite it.
     pub(super) fn check_role_source(
         &self,
         id: PrincipalId,
         grants: &[Grant],
     ) -> Result<(), Rejection> {
         let user = self.user(id)?;
-        let is_mapped = user.sso.as_ref().is_some_and(|sso| sso.roles == RoleSource::Groups);
-        if is_mapped && self.validated_grants(grants)? != user.grants {
+        let has_roles_from_groups =
+            user.sso.as_ref().is_some_and(|sso| sso.roles == RoleSource::Groups);
+        if has_roles_from_groups && self.validated_grants(grants)? != user.grants {
             return Err(Rejection::WrongState(Object::User(id), detail::sso_roles(&user.name)));
         }
         Ok(())
     }
 }
 
-fn linked_to(subject: &str, roles: RoleSource) -> Sso {
-    Sso { subject: Some(subject.into()), roles }
+fn linked_to(subject: &str, role_source: RoleSource) -> Sso {
+    Sso { subject: Some(subject.into()), roles: role_source }
 }

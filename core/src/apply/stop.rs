@@ -1,8 +1,9 @@
 //! The timeline of a stop: checkpoint request, wait, stop signal, grace period, kill
 //! (docs/adr/0047).
 //!
-//! The wait is decided here and not on the nodes, since one rank reports for the whole gang. Nodes
-//! receive its maximum duration, and proceed on their own after that.
+//! The state machine decides when the wait for a checkpoint ends, because one rank reports the
+//! checkpoint for the whole gang. Nodes receive the maximum duration of the wait, and send the stop
+//! signal on their own after that.
 
 use super::Context;
 use crate::command::capability;
@@ -14,8 +15,8 @@ use yard_common::id::AllocationId;
 use yard_common::limits::CHECKPOINT_WAIT_MS_MAX;
 use yard_common::state::AssignmentState;
 
-/// The grace period gets at most one part in this many of the time until a kill deadline, if the
-/// job reports checkpoints.
+/// If a job reports checkpoints, its grace period gets at most this fraction (1/4) of the time
+/// until a kill deadline. The rest is left for the checkpoint.
 const GRACE_ONE_IN: u64 = 4;
 
 /// Whether a stop is planned: the ranks are healthy, and the work resumes later.
@@ -36,26 +37,27 @@ impl State {
         within_ms: u64,
     ) {
         self.begin_stop(context, id, cause);
-        let old = self.allocations[id].stop_times();
-        let deadline_ms = context.in_ms(within_ms);
-        let is_sooner =
-            old.and_then(|old| old.kill_by_ms).is_none_or(|old_ms| deadline_ms < old_ms);
+        let old_times = self.allocations[id].stop_times();
+        let kill_at_ms = context.in_ms(within_ms);
+        let old_kill_at_ms = old_times.and_then(|times| times.kill_by_ms);
+        let is_sooner = old_kill_at_ms.is_none_or(|old_kill_at_ms| kill_at_ms < old_kill_at_ms);
         if self.feature_level < feature::RECOVERY || !is_sooner {
             return;
         }
-        let plan = &self.jobs[self.allocations[id].job].plan;
-        let mut needs = plan.shape.place.needs.iter().flatten();
-        // A job that shows no support for checkpoint reports saves on its stop signal, if at all.
+        let compiled = &self.jobs[self.allocations[id].job].plan;
+        let mut capabilities = compiled.shape.place.needs.iter().flatten();
+        // A job without checkpoint reports saves on its stop signal, if at all, so its grace period
+        // may take all of the time.
         let reports_checkpoints = self.allocations[id].reports.is_some()
-            || needs.any(|name| **name == *capability::CHECKPOINT);
+            || capabilities.any(|name| **name == *capability::CHECKPOINT);
         let grace_max_ms = if reports_checkpoints { within_ms / GRACE_ONE_IN } else { within_ms };
-        let signal_ms = deadline_ms.saturating_sub(plan.grace_ms.min(grace_max_ms));
-        let wait = old.and_then(|old| old.wait).map(|wait| CheckpointWait {
-            until_ms: wait.until_ms.min(signal_ms),
-            until_max_ms: wait.until_max_ms.min(signal_ms),
+        let signal_at_ms = kill_at_ms.saturating_sub(compiled.grace_ms.min(grace_max_ms));
+        let wait = old_times.and_then(|times| times.wait).map(|wait| CheckpointWait {
+            until_ms: wait.until_ms.min(signal_at_ms),
+            until_max_ms: wait.until_max_ms.min(signal_at_ms),
         });
         let wait = wait.filter(|wait| wait.until_ms > context.now_ms);
-        let times = StopTimes { wait, kill_by_ms: Some(deadline_ms), told_ms: context.now_ms };
+        let times = StopTimes { wait, kill_by_ms: Some(kill_at_ms), told_ms: context.now_ms };
         self.set_stop_times(id, times);
         self.push_desired(context, id);
     }
@@ -69,8 +71,8 @@ impl State {
     ) {
         let allocation = &self.allocations[id];
         let Some(policy) = self.jobs[allocation.job].plan.checkpoint else { return };
-        // A checkpoint was requested before the time limit. An attempt that has never reported one
-        // gets no extra time.
+        // A checkpoint was already requested before the time limit. So an attempt that timed out
+        // without ever reporting one gets no extra time.
         let is_unresponsive = cause == ExitCause::TimedOut && allocation.reports.is_none();
         if !is_planned(cause)
             || is_unresponsive
@@ -79,10 +81,10 @@ impl State {
         {
             return;
         }
-        let in_ms = |ms: u64| context.in_ms(ms.min(CHECKPOINT_WAIT_MS_MAX));
+        let wait_end_at_ms = |wait_ms: u64| context.in_ms(wait_ms.min(CHECKPOINT_WAIT_MS_MAX));
         let wait = CheckpointWait {
-            until_ms: in_ms(policy.notice_ms),
-            until_max_ms: in_ms(policy.notice_ms.max(policy.max_grace_ms)),
+            until_ms: wait_end_at_ms(policy.notice_ms),
+            until_max_ms: wait_end_at_ms(policy.notice_ms.max(policy.max_grace_ms)),
         };
         let times = StopTimes { wait: Some(wait), kill_by_ms: None, told_ms: context.now_ms };
         self.set_stop_times(id, times);
@@ -90,17 +92,18 @@ impl State {
 
     /// Whether an attempt's ranks are running, under agents that can delay the stop signal.
     fn can_request_checkpoint(&self, allocation: &Allocation) -> bool {
-        let supports_request = |share: &Share| {
-            let node = self.nodes.get(share.node);
-            share.state == AssignmentState::Running
+        let supports_request = |assignment: &Share| {
+            let node = self.nodes.get(assignment.node);
+            assignment.state == AssignmentState::Running
                 && node.is_some_and(|node| node.facts.can(capability::CHECKPOINT))
         };
-        let mut remaining = allocation.shares.iter().filter(|share| !share.is_over()).peekable();
-        remaining.peek().is_some() && remaining.all(supports_request)
+        let mut running_assignments =
+            allocation.shares.iter().filter(|assignment| !assignment.is_over()).peekable();
+        running_assignments.peek().is_some() && running_assignments.all(supports_request)
     }
 
-    /// Handles another stop of an attempt that is already stopping. A cancel or a failure ends the
-    /// checkpoint wait.
+    /// Handles another stop of an attempt that is already stopping. An unplanned stop, such as a
+    /// cancel or a failure, ends the checkpoint wait.
     pub(super) fn stop_again(&mut self, context: &mut Context, id: AllocationId, cause: ExitCause) {
         if !is_planned(cause) {
             self.end_checkpoint_wait(context, id);
@@ -134,12 +137,13 @@ impl State {
         }
     }
 
+    /// Replaces the timeline of a stop, and moves the timer of its checkpoint wait.
     fn set_stop_times(&mut self, id: AllocationId, times: StopTimes) {
-        if let Some(old) = self.allocations[id].checkpoint_wait() {
-            self.timers.unset(old.until_ms, Timer::Checkpoint(id));
+        if let Some(old_wait) = self.allocations[id].checkpoint_wait() {
+            self.timers.unset(old_wait.until_ms, Timer::Checkpoint(id));
         }
-        if let Some(new) = times.wait {
-            self.timers.set(new.until_ms, Timer::Checkpoint(id));
+        if let Some(new_wait) = times.wait {
+            self.timers.set(new_wait.until_ms, Timer::Checkpoint(id));
         }
         self.allocations[id].stop = Some(Box::new(times));
     }

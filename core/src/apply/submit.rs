@@ -25,41 +25,40 @@ impl State {
         context: &mut Context,
         owner: PrincipalId,
         request: RequestId,
-        submit: &Submit,
+        submission: &Submit,
     ) -> Result<Reply, Rejection> {
         let id = self.jobs.next_id();
         if self.jobs.len() as u64 >= limits::JOBS_MAX {
             return Err(limit_reached(detail::too_many_jobs(), limits::JOBS_MAX));
         }
-        let plan = self.check_submit(id, submit)?;
-        let payers = Payers { queue: submit.queue, workspace: submit.workspace, owner };
-        let bytes = self.bytes_of(submit);
-        let holding = Holding { jobs: 1, job_bytes: bytes.unwrap_or(0), ..Holding::default() };
+        let compiled = self.check_submit(id, submission)?;
+        let payers = Payers { queue: submission.queue, workspace: submission.workspace, owner };
+        let job_bytes = self.bytes_of(submission);
+        let holding = Holding { jobs: 1, job_bytes: job_bytes.unwrap_or(0), ..Holding::default() };
         self.check_quota(None, &payers, &holding)?;
-        let experiment = self.join_experiment(context, submit)?;
+        let experiment = self.join_experiment(context, submission)?;
         self.holdings.add(&payers, &holding);
-        self.workspaces[submit.workspace].jobs += 1;
-        self.queues[submit.queue].jobs += 1;
-        let shape = self.shapes.acquire(&plan.shape);
-        let waits = self.waits_of(context, id, &plan);
-        let blocked = waits.any() || !plan.after.each.is_empty() || plan.search.is_some();
-        let phase = if blocked { Phase::Blocked } else { Phase::Queued };
-        let range = plan.tasks();
+        self.workspaces[submission.workspace].jobs += 1;
+        self.queues[submission.queue].jobs += 1;
+        let shape_id = self.shapes.acquire(&compiled.shape);
+        let waits = self.waits_of(context, id, &compiled);
+        let phase = initial_phase(&compiled, &waits);
+        let task_range = compiled.tasks();
         self.jobs.push(Job {
-            search: self.new_search(&plan),
-            batch: plan.batch_size.map(|size| Box::new(WorkQueue::new(size))),
+            search: self.new_search(&compiled),
+            batch: compiled.batch_size.map(|size| Box::new(WorkQueue::new(size))),
             owner,
-            workspace: submit.workspace,
-            queue: submit.queue,
+            workspace: submission.workspace,
+            queue: submission.queue,
             experiment,
-            plan: Shared::from(plan),
-            shape,
-            spec: Shared::from(submit.spec.clone()),
+            plan: Shared::from(compiled),
+            shape: shape_id,
+            spec: Shared::from(submission.spec.clone()),
             request,
             revision: 0,
             submitted: self.clock,
             ended: None,
-            tasks: Tasks::new(range, phase),
+            tasks: Tasks::new(task_range, phase),
             waits,
             state: JobState::Queued,
             allocations: 0,
@@ -70,7 +69,7 @@ impl State {
             eviction: None,
             image: None,
             attempt_floor: None,
-            bytes,
+            bytes: job_bytes,
         });
         context.events.push(Event::Job { job: id, state: JobState::Queued });
         context.touch(id);
@@ -78,18 +77,19 @@ impl State {
         Ok(Reply::Job(id))
     }
 
-    /// Refuses to change the indices of a job on which other arrays depend per index: they were
-    /// validated against the current indices.
-    fn check_indices_kept(&self, id: JobId, tasks: TaskRange) -> Result<(), Rejection> {
-        if tasks == self.jobs[id].tasks.range() {
+    /// Rejects a change to the task indices of a job on which other arrays depend by index, since
+    /// those arrays were validated against the current indices.
+    fn check_indices_kept(&self, id: JobId, new_tasks: TaskRange) -> Result<(), Rejection> {
+        if new_tasks == self.jobs[id].tasks.range() {
             return Ok(());
         }
-        let by_index = |waiter: &JobId| self.jobs[*waiter].plan.after.each.contains(&id);
-        match self.waiters_of(id).into_iter().find(by_index) {
+        let depends_by_index =
+            |dependent: &JobId| self.jobs[*dependent].plan.after.each.contains(&id);
+        match self.waiters_of(id).into_iter().find(depends_by_index) {
             None => Ok(()),
-            Some(waiter) => {
-                let why = detail::indices_in_use(waiter);
-                Err(Rejection::InUse(Object::Job(id), why))
+            Some(dependent) => {
+                let problem = detail::indices_in_use(dependent);
+                Err(Rejection::InUse(Object::Job(id), problem))
             }
         }
     }
@@ -100,82 +100,71 @@ impl State {
         context: &mut Context,
         id: JobId,
         revision: u32,
-        new: &Submit,
+        replacement: &Submit,
     ) -> Result<Reply, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
-        let counts = *job.tasks.counts();
-        let waiting = counts.of(TaskState::Blocked) + counts.of(TaskState::Queued);
-        let untouched = job.tasks.iter().all(|(_, status)| status.attempt.0 == 0);
-        if waiting != job.tasks.range().len || !untouched {
-            let state = detail::job_started(job.state);
-            return Err(Rejection::WrongState(Object::Job(id), state));
-        }
-        if job.revision != revision {
-            return Err(Rejection::Changed(Object::Job(id)));
-        }
-        if new.workspace != job.workspace {
-            return Err(Rejection::invalid("workspace", detail::workspace_fixed()));
-        }
-        let plan = self.check_submit(id, new)?;
-        self.check_indices_kept(id, plan.tasks())?;
+        check_replaceable(id, job, revision, replacement)?;
+        let compiled = self.check_submit(id, replacement)?;
+        self.check_indices_kept(id, compiled.tasks())?;
         let job = &self.jobs[id];
-        let bytes = self.bytes_of(new);
-        let old = State::payers(job);
-        let before = job.holding();
-        let payers = Payers { queue: new.queue, ..old };
-        let after = Holding { job_bytes: bytes.unwrap_or(0), ..before };
-        self.check_quota(Some(job), &payers, &after)?;
-        let experiment = self.join_experiment(context, new)?;
+        let job_bytes = self.bytes_of(replacement);
+        let old_payers = State::payers(job);
+        let old_holding = job.holding();
+        let new_payers = Payers { queue: replacement.queue, ..old_payers };
+        let new_holding = Holding { job_bytes: job_bytes.unwrap_or(0), ..old_holding };
+        self.check_quota(Some(job), &new_payers, &new_holding)?;
+        let experiment = self.join_experiment(context, replacement)?;
         self.forget_waiting(id);
         let job = &self.jobs[id];
-        let old_place = job.place(id);
-        let old_shape = job.shape;
+        let old_pending_key = job.place(id);
+        let old_shape_id = job.shape;
         let old_experiment = job.experiment;
-        self.pending.remove(&old_place);
-        self.holdings.take_off(&old, &before);
-        self.holdings.add(&payers, &after);
-        self.queues[old.queue].jobs -= 1;
-        self.queues[new.queue].jobs += 1;
+        self.pending.remove(&old_pending_key);
+        self.holdings.take_off(&old_payers, &old_holding);
+        self.holdings.add(&new_payers, &new_holding);
+        self.queues[old_payers.queue].jobs -= 1;
+        self.queues[replacement.queue].jobs += 1;
         self.leave_experiment(context, old_experiment);
-        let shape = self.shapes.acquire(&plan.shape);
-        self.shapes.release(old_shape);
-        let waits = self.waits_of(context, id, &plan);
-        let blocked = waits.any() || !plan.after.each.is_empty() || plan.search.is_some();
-        let phase = if blocked { Phase::Blocked } else { Phase::Queued };
-        self.jobs[id].search = self.new_search(&plan);
+        let shape_id = self.shapes.acquire(&compiled.shape);
+        self.shapes.release(old_shape_id);
+        let waits = self.waits_of(context, id, &compiled);
+        let phase = initial_phase(&compiled, &waits);
+        self.jobs[id].search = self.new_search(&compiled);
         let job = &mut self.jobs[id];
-        job.batch = plan.batch_size.map(|size| Box::new(WorkQueue::new(size)));
-        job.tasks = Tasks::new(plan.tasks(), phase);
-        job.queue = new.queue;
+        job.batch = compiled.batch_size.map(|size| Box::new(WorkQueue::new(size)));
+        job.tasks = Tasks::new(compiled.tasks(), phase);
+        job.queue = replacement.queue;
         job.experiment = experiment;
-        job.shape = shape;
+        job.shape = shape_id;
         job.waits = waits;
-        job.plan = Shared::from(plan);
-        job.spec = Shared::from(new.spec.clone());
+        job.plan = Shared::from(compiled);
+        job.spec = Shared::from(replacement.spec.clone());
         // An attempt that was recalled before its start may have pinned a digest.
         job.image = None;
-        job.bytes = bytes;
+        job.bytes = job_bytes;
         job.revision += 1;
         context.touch(id);
         context.changed(Object::Job(id));
         self.begin_waiting(context, id);
         if self.feature_level >= feature::OPERATIONS {
-            // The new version has reset the hold.
+            // The replacement has cleared any hold, including one for an owner who has lost access.
             self.hold_if_unauthorized(context, id);
         }
         Ok(Reply::Job(id))
     }
 
-    /// The conditions that block a job with this plan from starting.
-    fn waits_of(&self, context: &Context, id: JobId, plan: &JobPlan) -> Waits {
-        let unfinished =
-            plan.after.whole().filter(|(other, _)| *other != id && !self.has_ended(*other));
-        let until_ms = context.date_ms(plan.not_before_wall_ms);
+    /// The conditions that a new or replaced job must wait for before it may start.
+    fn waits_of(&self, context: &Context, id: JobId, compiled: &JobPlan) -> Waits {
+        let unfinished_dependencies = compiled
+            .after
+            .whole()
+            .filter(|(dependency, _)| *dependency != id && !self.has_ended(*dependency));
+        let not_before_at_ms = context.date_ms(compiled.not_before_wall_ms);
         Waits {
-            held: plan.hold.then(|| detail::HELD_AT_SUBMIT.into()),
+            held: compiled.hold.then(|| detail::HELD_AT_SUBMIT.into()),
             suspended: None,
-            until_ms: if until_ms > context.now_ms { until_ms } else { 0 },
-            jobs: u32::try_from(unfinished.count()).unwrap_or(u32::MAX),
+            until_ms: if not_before_at_ms > context.now_ms { not_before_at_ms } else { 0 },
+            jobs: u32::try_from(unfinished_dependencies.count()).unwrap_or(u32::MAX),
         }
     }
 
@@ -183,11 +172,11 @@ impl State {
     /// already finished.
     fn begin_waiting(&mut self, context: &mut Context, id: JobId) {
         let job = &self.jobs[id];
-        let until_ms = job.waits.until_ms;
-        let range = job.tasks.range();
+        let not_before_at_ms = job.waits.until_ms;
+        let task_range = job.tasks.range();
         let dependencies: Vec<_> = job.plan.after.all().collect();
-        if until_ms > 0 {
-            self.timers.set(until_ms, Timer::NotBefore(id));
+        if not_before_at_ms > 0 {
+            self.timers.set(not_before_at_ms, Timer::NotBefore(id));
         }
         for dependency in &dependencies {
             self.dependents.insert((*dependency, id), ());
@@ -195,31 +184,31 @@ impl State {
         }
         if !dependencies.is_empty() {
             self.resolve_dependencies(context, id);
-            self.unblock_tasks(context, id, range);
+            self.unblock_tasks(context, id, task_range);
         }
     }
 
     /// Unregisters a job's start time and dependencies.
     fn forget_waiting(&mut self, id: JobId) {
         let job = &self.jobs[id];
-        let until_ms = job.waits.until_ms;
+        let not_before_at_ms = job.waits.until_ms;
         let dependencies = job.plan.after.clone();
-        self.timers.unset(until_ms, Timer::NotBefore(id));
+        self.timers.unset(not_before_at_ms, Timer::NotBefore(id));
         for dependency in dependencies.all() {
             self.dependents.remove(&(dependency, id));
             self.update_evictable(dependency);
         }
     }
 
-    /// Whether a job has ended, or left the state after its end.
+    /// Whether a job has finished. A job that is no longer in the state counts as finished.
     pub(super) fn has_ended(&self, id: JobId) -> bool {
         self.jobs.get(id).is_none_or(|job| job.state.is_terminal())
     }
 
     /// Whether a job finished with the required outcome. `None` if it is unfinished or unknown.
-    pub(super) fn satisfies(&self, id: JobId, wanted: RequiredOutcome) -> Option<bool> {
+    pub(super) fn satisfies(&self, id: JobId, required_outcome: RequiredOutcome) -> Option<bool> {
         let state = self.jobs.get(id)?.state;
-        state.is_terminal().then(|| match wanted {
+        state.is_terminal().then(|| match required_outcome {
             RequiredOutcome::End => true,
             RequiredOutcome::Success if mutant!("dependency_any") => true,
             RequiredOutcome::Success => state == JobState::Succeeded,
@@ -231,10 +220,10 @@ impl State {
     fn join_experiment(
         &mut self,
         context: &mut Context,
-        submit: &Submit,
+        submission: &Submit,
     ) -> Result<Option<ExperimentId>, Rejection> {
-        let Some(name) = submit.experiment.as_deref() else { return Ok(None) };
-        let key = (submit.workspace, Box::from(name));
+        let Some(name) = submission.experiment.as_deref() else { return Ok(None) };
+        let key = (submission.workspace, Box::from(name));
         if let Some(id) = self.experiment_names.get(&key).copied() {
             self.experiments[id].jobs += 1;
             return Ok(Some(id));
@@ -268,27 +257,27 @@ impl State {
         }
     }
 
-    /// Validates a submission, and returns its plan with the queue's defaults filled in.
-    fn check_submit(&self, id: JobId, submit: &Submit) -> Result<JobPlan, Rejection> {
-        let object = Object::Workspace(submit.workspace);
-        self.workspaces.get(submit.workspace).ok_or(Rejection::NotFound(object))?;
-        let object = Object::Queue(submit.queue);
-        let queue = self.queues.get(submit.queue).ok_or(Rejection::NotFound(object))?;
+    /// Validates a submission, and returns its compiled job with the queue's defaults filled in.
+    fn check_submit(&self, id: JobId, submission: &Submit) -> Result<JobPlan, Rejection> {
+        let workspace_object = Object::Workspace(submission.workspace);
+        self.workspaces.get(submission.workspace).ok_or(Rejection::NotFound(workspace_object))?;
+        let queue_object = Object::Queue(submission.queue);
+        let queue = self.queues.get(submission.queue).ok_or(Rejection::NotFound(queue_object))?;
         if !queue.set.accepts {
-            return Err(Rejection::QueueClosed(object));
+            return Err(Rejection::QueueClosed(queue_object));
         }
-        let mut plan = submit.plan.clone();
-        plan.time_limit_ms = plan.time_limit_ms.or(queue.set.time_limit_default_ms);
-        self.check_priority(submit.queue, plan.priority)?;
-        self.check_time_limit(submit.queue, plan.time_limit_ms)?;
-        check_field_limits(self.feature_level, submit)?;
-        check_durations(&plan)?;
-        self.check_search(submit.workspace, &mut plan)?;
-        for shape in std::iter::once(&plan.shape).chain(&plan.any_of) {
+        let mut compiled = submission.plan.clone();
+        compiled.time_limit_ms = compiled.time_limit_ms.or(queue.set.time_limit_default_ms);
+        self.check_priority(submission.queue, compiled.priority)?;
+        self.check_time_limit(submission.queue, compiled.time_limit_ms)?;
+        check_field_limits(self.feature_level, submission)?;
+        check_durations(&compiled)?;
+        self.check_search(submission.workspace, &mut compiled)?;
+        for shape in std::iter::once(&compiled.shape).chain(&compiled.any_of) {
             self.check_shape(shape)?;
         }
-        self.check_after(id, submit.workspace, &plan)?;
-        Ok(plan)
+        self.check_after(id, submission.workspace, &compiled)?;
+        Ok(compiled)
     }
 
     /// Checks that a queue allows a priority.
@@ -297,9 +286,10 @@ impl State {
         queue: yard_common::id::QueueId,
         priority: i32,
     ) -> Result<(), Rejection> {
-        let max = self.queues[queue].set.job_priority_max.min(limits::PRIORITY_ABS_MAX);
-        if priority > max || priority < -limits::PRIORITY_ABS_MAX {
-            let problem = detail::priority_out_of_range(priority, limits::PRIORITY_ABS_MAX, max);
+        let priority_max = self.queues[queue].set.job_priority_max.min(limits::PRIORITY_ABS_MAX);
+        if priority > priority_max || priority < -limits::PRIORITY_ABS_MAX {
+            let problem =
+                detail::priority_out_of_range(priority, limits::PRIORITY_ABS_MAX, priority_max);
             return Err(Rejection::invalid("priority", problem));
         }
         Ok(())
@@ -311,15 +301,15 @@ impl State {
         queue: yard_common::id::QueueId,
         limit_ms: Option<u64>,
     ) -> Result<(), Rejection> {
-        let max_ms = self.queues[queue].set.time_limit_max_ms;
-        let allowed_ms = max_ms.unwrap_or(limits::DURATION_MS_MAX);
+        let queue_max_ms = self.queues[queue].set.time_limit_max_ms;
+        let allowed_ms = queue_max_ms.unwrap_or(limits::DURATION_MS_MAX);
         match limit_ms {
             Some(0) => Err(Rejection::invalid("time_limit", detail::zero_time_limit())),
             Some(limit_ms) if limit_ms > allowed_ms => {
                 let problem = detail::time_limit_too_long(limit_ms, allowed_ms);
                 Err(Rejection::invalid("time_limit", problem))
             }
-            None if max_ms.is_some() => {
+            None if queue_max_ms.is_some() => {
                 let problem = detail::time_limit_required(allowed_ms);
                 Err(Rejection::invalid("time_limit", problem))
             }
@@ -331,18 +321,18 @@ impl State {
         if let Some(pool) = shape.pool {
             self.pools.get(pool).ok_or(Rejection::NotFound(Object::Pool(pool)))?;
         }
-        let place = &shape.place;
+        let selector = &shape.place;
         between("roles", shape.groups.len() as u64, 1, limits::GROUPS_MAX as u64)?;
         between("nodes", shape.nodes_min(), 1, limits::GANG_NODES_MAX)?;
-        between("place.labels", place.labels.len() as u64, 0, limits::LABELS_MAX as u64)?;
-        let names = place.exclude_nodes.len().max(place.only_nodes.len()) as u64;
-        between("place.only_nodes", names, 0, limits::NODE_LIST_MAX as u64)?;
-        if !place.labels.is_sorted() {
+        between("place.labels", selector.labels.len() as u64, 0, limits::LABELS_MAX as u64)?;
+        let longest_node_list = selector.exclude_nodes.len().max(selector.only_nodes.len()) as u64;
+        between("place.only_nodes", longest_node_list, 0, limits::NODE_LIST_MAX as u64)?;
+        if !selector.labels.is_sorted() {
             return Err(Rejection::invalid("place.labels", detail::labels_unsorted()));
         }
-        let needs = place.needs.as_deref().unwrap_or_default();
-        between("needs", needs.len() as u64, 0, limits::CAPABILITIES_MAX as u64)?;
-        if !needs.is_sorted_by(|a, b| a < b) {
+        let capabilities = selector.needs.as_deref().unwrap_or_default();
+        between("needs", capabilities.len() as u64, 0, limits::CAPABILITIES_MAX as u64)?;
+        if !capabilities.is_sorted_by(|left, right| left < right) {
             return Err(Rejection::invalid("needs", detail::needs_unsorted()));
         }
         let level = self.feature_level;
@@ -354,28 +344,29 @@ impl State {
         &self,
         id: JobId,
         workspace: WorkspaceId,
-        plan: &JobPlan,
+        compiled: &JobPlan,
     ) -> Result<(), Rejection> {
-        let mut dependencies: Vec<_> = plan.after.all().collect();
+        let mut dependencies: Vec<_> = compiled.after.all().collect();
         between("after", dependencies.len() as u64, 0, limits::DEPENDENCIES_MAX as u64)?;
         dependencies.sort_unstable();
         if dependencies.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(Rejection::invalid("after", detail::duplicate_dependency()));
         }
-        for other in dependencies {
-            let dependency = self.jobs.get(other).filter(|job| job.workspace == workspace);
-            let dependency =
-                dependency.filter(|_| other < id).ok_or(Rejection::NotFound(Object::Job(other)))?;
-            let dependent_count = self.waiters_of(other).len() as u64;
+        for dependency_id in dependencies {
+            let dependency = self.jobs.get(dependency_id).filter(|job| job.workspace == workspace);
+            let dependency = dependency
+                .filter(|_| dependency_id < id)
+                .ok_or(Rejection::NotFound(Object::Job(dependency_id)))?;
+            let dependent_count = self.waiters_of(dependency_id).len() as u64;
             if dependent_count >= limits::DEPENDENTS_MAX as u64 {
                 return Err(limit_reached(
                     detail::too_many_dependents(),
                     limits::DEPENDENTS_MAX as u64,
                 ));
             }
-            if plan.after.each.contains(&other) {
-                if dependency.tasks.range() != plan.tasks() {
-                    let problem = detail::indices_differ(other);
+            if compiled.after.each.contains(&dependency_id) {
+                if dependency.tasks.range() != compiled.tasks() {
+                    let problem = detail::indices_differ(dependency_id);
                     return Err(Rejection::invalid("after.each", problem));
                 }
                 if dependent_count >= limits::EACH_DEPENDENTS_MAX as u64 {
@@ -400,39 +391,74 @@ impl Context {
     }
 }
 
-fn check_field_limits(level: FeatureLevel, submit: &Submit) -> Result<(), Rejection> {
-    check_name(level, "name", &submit.plan.name)?;
-    submit.experiment.as_deref().map_or(Ok(()), |name| check_name(level, "experiment", name))?;
-    between("spec", submit.spec.len() as u64, 0, limits::SPEC_BYTES_MAX as u64)?;
-    let plan = &submit.plan;
-    between("any_of", plan.any_of.len() as u64, 0, limits::GROUPS_MAX as u64)?;
-    between("retry.on", plan.retry.rules.len() as u64, 0, limits::RETRY_RULES_MAX as u64)?;
-    let budgets = [plan.retry.infra, plan.retry.user, plan.retry.preempted.unwrap_or(0)];
-    let largest = budgets.into_iter().max().unwrap_or(0);
-    between("retry", largest, 0, limits::RETRIES_MAX)?;
-    if let Some(sizing) = plan.sizing {
-        let group = plan.shape.groups.get(usize::from(sizing.group));
+/// The phase in which the tasks of a new or replaced job begin. Per-index dependencies and searches
+/// unblock their tasks one by one.
+fn initial_phase(compiled: &JobPlan, waits: &Waits) -> Phase {
+    let is_blocked = waits.any() || !compiled.after.each.is_empty() || compiled.search.is_some();
+    if is_blocked { Phase::Blocked } else { Phase::Queued }
+}
+
+/// Checks that no task of a job has started, that the job still has the revision that the client
+/// read, and that the replacement is in the same workspace.
+fn check_replaceable(
+    id: JobId,
+    job: &Job,
+    revision: u32,
+    replacement: &Submit,
+) -> Result<(), Rejection> {
+    let counts = *job.tasks.counts();
+    let waiting_count = counts.of(TaskState::Blocked) + counts.of(TaskState::Queued);
+    let has_no_attempts = job.tasks.iter().all(|(_, status)| status.attempt.0 == 0);
+    if waiting_count != job.tasks.range().len || !has_no_attempts {
+        let problem = detail::job_started(job.state);
+        return Err(Rejection::WrongState(Object::Job(id), problem));
+    }
+    if job.revision != revision {
+        return Err(Rejection::Changed(Object::Job(id)));
+    }
+    if replacement.workspace != job.workspace {
+        return Err(Rejection::invalid("workspace", detail::workspace_fixed()));
+    }
+    Ok(())
+}
+
+fn check_field_limits(level: FeatureLevel, submission: &Submit) -> Result<(), Rejection> {
+    check_name(level, "name", &submission.plan.name)?;
+    submission
+        .experiment
+        .as_deref()
+        .map_or(Ok(()), |name| check_name(level, "experiment", name))?;
+    between("spec", submission.spec.len() as u64, 0, limits::SPEC_BYTES_MAX as u64)?;
+    let compiled = &submission.plan;
+    between("any_of", compiled.any_of.len() as u64, 0, limits::GROUPS_MAX as u64)?;
+    between("retry.on", compiled.retry.rules.len() as u64, 0, limits::RETRY_RULES_MAX as u64)?;
+    let retry_budgets =
+        [compiled.retry.infra, compiled.retry.user, compiled.retry.preempted.unwrap_or(0)];
+    let largest_budget = retry_budgets.into_iter().max().unwrap_or(0);
+    between("retry", largest_budget, 0, limits::RETRIES_MAX)?;
+    if let Some(sizing) = compiled.sizing {
+        let group = compiled.shape.groups.get(usize::from(sizing.group));
         let group = group.ok_or_else(|| Rejection::invalid("spares", detail::no_such_role()))?;
         between("spares", sizing.spares, 0, group.nodes_min.saturating_sub(1))?;
         between("regrow_after", sizing.regrow_after_ms, 0, limits::REGROW_AFTER_MS_MAX)?;
     }
-    if let Some(array) = &plan.array {
+    if let Some(array) = &compiled.array {
         between("array", array.tasks.len, 1, limits::ARRAY_TASKS_MAX)?;
-        let end = u64::from(array.tasks.first) + u64::from(array.tasks.len);
-        between("array.indices", end, 1, u32::MAX.into())?;
+        let end_index = u64::from(array.tasks.first) + u64::from(array.tasks.len);
+        between("array.indices", end_index, 1, u32::MAX.into())?;
         between("array.max_running", array.running_max.unwrap_or(1), 1, u32::MAX)?;
     }
     Ok(())
 }
 
-fn check_durations(plan: &JobPlan) -> Result<(), Rejection> {
+fn check_durations(compiled: &JobPlan) -> Result<(), Rejection> {
     let max_ms = limits::DURATION_MS_MAX;
-    between("stop.grace", plan.grace_ms, 0, max_ms)?;
-    between("prepare_timeout", plan.prepare_ms, 0, max_ms)?;
-    between("isolation.lease", plan.isolation.lease_ms.unwrap_or(1), 1, max_ms)?;
-    between("retry.backoff", plan.retry.backoff_max_ms, 0, max_ms)?;
-    between("retry.healthy", plan.retry.healthy_ms.unwrap_or(0), 0, max_ms)?;
-    between("retry.backoff", plan.retry.backoff_min_ms, 0, plan.retry.backoff_max_ms)
+    between("stop.grace", compiled.grace_ms, 0, max_ms)?;
+    between("prepare_timeout", compiled.prepare_ms, 0, max_ms)?;
+    between("isolation.lease", compiled.isolation.lease_ms.unwrap_or(1), 1, max_ms)?;
+    between("retry.backoff", compiled.retry.backoff_max_ms, 0, max_ms)?;
+    between("retry.healthy", compiled.retry.healthy_ms.unwrap_or(0), 0, max_ms)?;
+    between("retry.backoff", compiled.retry.backoff_min_ms, 0, compiled.retry.backoff_max_ms)
 }
 
 fn check_group(level: FeatureLevel, group: &Group) -> Result<(), Rejection> {
@@ -442,8 +468,8 @@ fn check_group(level: FeatureLevel, group: &Group) -> Result<(), Rejection> {
     between("nodes", group.nodes_max, group.nodes_min, nodes_max)?;
     let ranks_max = limits::RANKS_PER_NODE_MAX;
     between("ranks_per_node", group.ranks_per_node, 1, ranks_max)?;
-    let models = group.gpus.models.len() as u64;
-    between("resources.gpus", models, 0, limits::GPU_MODELS_MAX as u64)?;
+    let model_count = group.gpus.models.len() as u64;
+    between("resources.gpus", model_count, 0, limits::GPU_MODELS_MAX as u64)?;
     let devices_max = limits::NODE_DEVICES_MAX as u64;
     match group.gpus.count {
         GpuCount::None => Ok(()),

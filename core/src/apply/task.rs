@@ -20,35 +20,41 @@ enum IndexDependencies {
 }
 
 impl State {
-    /// Sets the status of a range of tasks that currently share one, and notifies watchers.
+    /// Sets the status of a range of tasks that all have the same status now, and emits an event if
+    /// their state changes.
     pub(super) fn set_tasks(
         &mut self,
         context: &mut Context,
         id: JobId,
-        run: TaskRange,
-        new: TaskStatus,
+        tasks: TaskRange,
+        new_status: TaskStatus,
     ) {
         let job = &mut self.jobs[id];
-        let old = job.tasks.get(run.first).map(|status| status.phase.state());
-        job.tasks.set(run, new);
-        let state = new.phase.state();
-        job.update_progress(run, state);
-        if old != Some(state) {
-            context.events.push(Event::Tasks { job: id, tasks: run, state, cause: new.cause });
+        let old_state = job.tasks.get(tasks.first).map(|status| status.phase.state());
+        job.tasks.set(tasks, new_status);
+        let new_state = new_status.phase.state();
+        job.update_progress(tasks, new_state);
+        if old_state != Some(new_state) {
+            context.events.push(Event::Tasks {
+                job: id,
+                tasks,
+                state: new_state,
+                cause: new_status.cause,
+            });
         }
-        if !matches!(state, TaskState::Queued | TaskState::Backoff) {
-            self.end_repairs(id, run);
+        if !matches!(new_state, TaskState::Queued | TaskState::Backoff) {
+            self.end_repairs(id, tasks);
         }
-        if state.is_terminal() {
-            context.ended.push((id, run));
-            self.drop_promises(id, run);
-            self.forget_checkpoints(id, run);
+        if new_state.is_terminal() {
+            context.ended.push((id, tasks));
+            self.drop_promises(id, tasks);
+            self.forget_checkpoints(id, tasks);
         }
         context.touch(id);
     }
 
-    /// Moves the tasks in `range` whose phase satisfies `should_move` to `phase`. Returns their
-    /// number.
+    /// Moves the tasks in `range` whose phase satisfies `should_move` to `phase`. Returns the
+    /// number of tasks moved.
     pub(super) fn move_tasks(
         &mut self,
         context: &mut Context,
@@ -58,24 +64,31 @@ impl State {
         phase: Phase,
         cause: Option<ExitCause>,
     ) -> u32 {
-        let mut from = range.first;
-        let mut moved = 0;
-        while let Some((run, status)) = self.jobs[id].tasks.next_run(from, range.end()) {
-            from = run.end();
+        let mut next_index = range.first;
+        let mut moved_count = 0;
+        while let Some((same_status_tasks, status)) =
+            self.jobs[id].tasks.next_run(next_index, range.end())
+        {
+            next_index = same_status_tasks.end();
             if should_move(status.phase) {
                 let cause = cause.or(status.cause);
-                self.set_tasks(context, id, run, TaskStatus { phase, cause, ..status });
-                moved += run.len;
+                self.set_tasks(
+                    context,
+                    id,
+                    same_status_tasks,
+                    TaskStatus { phase, cause, ..status },
+                );
+                moved_count += same_status_tasks.len;
             }
         }
-        moved
+        moved_count
     }
 
-    /// Blocks a job's tasks that are queued or in back-off. Returns their number.
+    /// Blocks a job's tasks that are queued or in back-off. Returns the number of tasks blocked.
     pub(super) fn block_tasks(&mut self, context: &mut Context, id: JobId) -> u32 {
         let range = self.jobs[id].tasks.range();
-        let waiting = |phase| matches!(phase, Phase::Queued | Phase::Backoff(_));
-        self.move_tasks(context, id, range, waiting, Phase::Blocked, None)
+        let is_waiting = |phase| matches!(phase, Phase::Queued | Phase::Backoff(_));
+        self.move_tasks(context, id, range, is_waiting, Phase::Blocked, None)
     }
 
     /// Queues the blocked tasks of a range, unless they still have a reason to wait. Fails those
@@ -92,28 +105,28 @@ impl State {
         }
         let may_start = !job.waits.any();
         if job.plan.after.each.is_empty() {
-            let blocked = |phase| phase == Phase::Blocked;
+            let is_blocked = |phase| phase == Phase::Blocked;
             return if may_start {
-                self.move_tasks(context, id, range, blocked, Phase::Queued, None)
+                self.move_tasks(context, id, range, is_blocked, Phase::Queued, None)
             } else {
                 0
             };
         }
-        let mut moved = 0;
-        for (part, status) in self.split_by_dependencies(job, range) {
-            let blocked = |phase| phase == Phase::Blocked;
-            moved += match status {
+        let mut moved_count = 0;
+        for (subrange, dependency_status) in self.split_by_dependencies(job, range) {
+            let is_blocked = |phase| phase == Phase::Blocked;
+            moved_count += match dependency_status {
                 IndexDependencies::Satisfied if may_start => {
-                    self.move_tasks(context, id, part, blocked, Phase::Queued, None)
+                    self.move_tasks(context, id, subrange, is_blocked, Phase::Queued, None)
                 }
                 IndexDependencies::Impossible => {
                     let cause = Some(ExitCause::DependencyFailed);
-                    self.move_tasks(context, id, part, blocked, Phase::Failed, cause)
+                    self.move_tasks(context, id, subrange, is_blocked, Phase::Failed, cause)
                 }
                 IndexDependencies::Satisfied | IndexDependencies::Open => 0,
             };
         }
-        moved
+        moved_count
     }
 
     /// Splits a range by the status of its per-index dependencies.
@@ -122,44 +135,46 @@ impl State {
         job: &Job,
         range: TaskRange,
     ) -> Vec<(TaskRange, IndexDependencies)> {
-        let mut parts = vec![(range, IndexDependencies::Satisfied)];
-        for other in &job.plan.after.each {
-            let Some(other) = self.jobs.get(*other) else { continue };
-            let mut next = Vec::with_capacity(parts.len());
-            for (part, so_far) in parts {
-                for (run, status) in other.tasks.within(part) {
-                    let combined = match status.phase.state() {
-                        TaskState::Succeeded => so_far,
+        let mut subranges = vec![(range, IndexDependencies::Satisfied)];
+        for dependency_id in &job.plan.after.each {
+            let Some(dependency) = self.jobs.get(*dependency_id) else { continue };
+            let mut refined_subranges = Vec::with_capacity(subranges.len());
+            for (subrange, status_so_far) in subranges {
+                for (tasks, task_status) in dependency.tasks.within(subrange) {
+                    let combined_status = match task_status.phase.state() {
+                        TaskState::Succeeded => status_so_far,
                         TaskState::Failed | TaskState::Cancelled => IndexDependencies::Impossible,
                         TaskState::Blocked
                         | TaskState::Queued
                         | TaskState::Backoff
                         | TaskState::Preparing
                         | TaskState::Running
-                        | TaskState::Stopping => match so_far {
+                        | TaskState::Stopping => match status_so_far {
                             IndexDependencies::Impossible => IndexDependencies::Impossible,
                             IndexDependencies::Satisfied | IndexDependencies::Open => {
                                 IndexDependencies::Open
                             }
                         },
                     };
-                    next.push((run, combined));
+                    refined_subranges.push((tasks, combined_status));
                 }
             }
-            parts = next;
+            subranges = refined_subranges;
         }
-        parts
+        subranges
     }
 
     /// Propagates all task transitions of this command to their jobs and dependents.
     pub(super) fn settle_jobs(&mut self, context: &mut Context) {
         loop {
-            if let Some((id, range)) = context.ended.pop() {
-                for waiter in self.waiters_of(id) {
-                    let depends_per_index =
-                        self.jobs.get(waiter).is_some_and(|job| job.plan.after.each.contains(&id));
+            if let Some((id, finished_tasks)) = context.ended.pop() {
+                for dependent in self.waiters_of(id) {
+                    let depends_per_index = self
+                        .jobs
+                        .get(dependent)
+                        .is_some_and(|job| job.plan.after.each.contains(&id));
                     if depends_per_index {
-                        self.unblock_tasks(context, waiter, range);
+                        self.unblock_tasks(context, dependent, finished_tasks);
                     }
                 }
             } else if let Some(id) = context.touched.pop() {
@@ -170,10 +185,10 @@ impl State {
         }
     }
 
-    /// The jobs that wait for a job.
+    /// The unfinished jobs that depend on a job.
     pub(super) fn waiters_of(&self, id: JobId) -> Vec<JobId> {
         let range = (id, JobId(0))..=(id, JobId(u64::MAX));
-        self.dependents.range(range).map(|((_, waiter), ())| *waiter).collect()
+        self.dependents.range(range).map(|((_, dependent), ())| *dependent).collect()
     }
 
     /// Updates a job's queue position and state from its tasks.
@@ -183,20 +198,23 @@ impl State {
             self.settle_batch(context, id);
         }
         let Some(job) = self.jobs.get(id) else { return };
-        let place = job.place(id);
-        let queued = job.tasks.counts().of(TaskState::Queued) > 0;
-        if !queued {
-            self.pending.remove(&place);
-        } else if !self.pending.contains(&place) {
-            self.pending.insert(place, ());
+        let pending_key = job.place(id);
+        let has_queued_tasks = job.tasks.counts().of(TaskState::Queued) > 0;
+        if !has_queued_tasks {
+            self.pending.remove(&pending_key);
+        } else if !self.pending.contains(&pending_key) {
+            self.pending.insert(pending_key, ());
         }
-        let old = job.state;
-        let new = job.derived_state();
-        if old != new {
-            assert!(old.may_become(new), "job {id}: {old} may not become {new}");
-            self.jobs[id].state = new;
-            context.events.push(Event::Job { job: id, state: new });
-            if new.is_terminal() {
+        let old_state = job.state;
+        let new_state = job.derived_state();
+        if old_state != new_state {
+            assert!(
+                old_state.may_become(new_state),
+                "job {id}: {old_state} may not become {new_state}"
+            );
+            self.jobs[id].state = new_state;
+            context.events.push(Event::Job { job: id, state: new_state });
+            if new_state.is_terminal() {
                 self.end_job(context, id);
                 return;
             }
@@ -211,43 +229,44 @@ impl State {
         }
     }
 
-    /// Releases a finished job's quota and dependencies, and wakes the jobs that wait for it.
+    /// Releases a finished job's quota and dependencies, and sets timers so that the jobs that
+    /// depend on it are checked again.
     fn end_job(&mut self, context: &mut Context, id: JobId) {
         let now_ms = context.now_ms;
         let stamp = self.clock;
         let job = &mut self.jobs[id];
         job.ended = Some(stamp);
         job.failures = None;
-        let until_ms = std::mem::take(&mut job.waits).until_ms;
+        let not_before_at_ms = std::mem::take(&mut job.waits).until_ms;
         let payers = State::payers(job);
-        let held = job.holding();
-        let waited_for = job.plan.after.clone();
-        if until_ms > 0 {
-            self.timers.unset(until_ms, Timer::NotBefore(id));
+        let holding = job.holding();
+        let dependencies = job.plan.after.clone();
+        if not_before_at_ms > 0 {
+            self.timers.unset(not_before_at_ms, Timer::NotBefore(id));
         }
-        self.holdings.take_off(&payers, &held);
+        self.holdings.take_off(&payers, &holding);
         self.ended.insert((now_ms, id), ());
         self.update_evictable(id);
-        for other in waited_for.all() {
-            self.dependents.remove(&(other, id));
-            self.update_evictable(other);
+        for dependency in dependencies.all() {
+            self.dependents.remove(&(dependency, id));
+            self.update_evictable(dependency);
         }
-        for waiter in self.waiters_of(id) {
-            self.timers.set(now_ms, Timer::Dependency(waiter));
+        for dependent in self.waiters_of(id) {
+            self.timers.set(now_ms, Timer::Dependency(dependent));
         }
     }
 
-    /// Drops the promises that include a node which is being removed.
+    /// Drops the resource promises that include a node which is being removed.
     pub(super) fn drop_promises_of_node(&mut self, node: NodeId) {
         let promises = self.reservations.iter();
-        let on_node = promises.filter(|(_, promise)| promise.nodes.contains(&node));
-        let keys: Vec<_> = on_node.map(|(key, _)| *key).collect();
+        let promises_on_node = promises.filter(|(_, promise)| promise.nodes.contains(&node));
+        let keys: Vec<_> = promises_on_node.map(|(key, _)| *key).collect();
         for key in keys {
             self.reservations.remove(&key);
         }
     }
 
-    /// Drops the promises to tasks that no longer wait.
+    /// Drops the resource promises to tasks that no longer wait for resources.
     pub(super) fn drop_promises(&mut self, id: JobId, tasks: TaskRange) {
         if self.reservations.is_empty() {
             return;

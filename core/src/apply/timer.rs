@@ -1,4 +1,4 @@
-//! Fires due timers, and keeps wall-clock dates aligned with the cluster's time.
+//! Fires due timers, and keeps the timers of wall-clock times aligned with cluster time.
 
 use super::Context;
 use crate::command::Stamp;
@@ -11,8 +11,8 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_common::state::NodeState;
 
-/// The shift of the wall clock against the cluster's time at which dates are recomputed. Smaller
-/// shifts are noise, since a leader reads its two clocks one after the other.
+/// The smallest shift of the wall clock against cluster time that moves the timers of wall-clock
+/// times. Smaller shifts are noise, since a leader reads its two clocks one after the other.
 const CLOCK_SHIFT_MIN_MS: u64 = 500;
 
 impl State {
@@ -22,7 +22,7 @@ impl State {
             let Some(timer) = self.timers.pop(context.now_ms) else { return };
             match timer {
                 Timer::NotBefore(job) => self.on_not_before_timer(context, job),
-                Timer::Backoff(job, first) => self.end_backoff(context, job, first),
+                Timer::Backoff(job, first_task) => self.end_backoff(context, job, first_task),
                 Timer::Deadline(allocation) => self.on_deadline_timer(context, allocation),
                 Timer::Drain(node) => self.on_drain_timer(context, node),
                 Timer::Notice(node) => self.on_notice_timer(context, node),
@@ -35,7 +35,10 @@ impl State {
                 Timer::Turn(allocation) => self.on_turn_timer(context, allocation),
                 Timer::Repair(task) => self.on_repair_timer(context, task),
                 Timer::Machine(machine) => self.announce_draining(context, machine),
-                Timer::Shapes(pool) => self.forget_measurements(context, pool, false),
+                Timer::Shapes(pool) => {
+                    let should_discard_all = false;
+                    self.forget_measurements(context, pool, should_discard_all);
+                }
                 Timer::Sharing => self.review_reservations(context),
                 Timer::Spending => self.review_spending(context),
                 Timer::Missing => self.expire_missing_paths(context),
@@ -45,13 +48,14 @@ impl State {
         }
     }
 
-    /// Recomputes the timers of dates if the wall clock has shifted against the cluster's time.
-    /// That happens after a period without a leader, under a leader with a different clock, and
-    /// when a clock is set.
-    pub(super) fn follow_wall_clock(&mut self, context: &Context, before: Stamp) {
-        let elapsed = |now: u64, then: u64| i128::from(now) - i128::from(then);
-        let wall_elapsed_ms = elapsed(self.clock.wall_ms, before.wall_ms);
-        let shift_ms = wall_elapsed_ms - elapsed(self.clock.cluster_ms, before.cluster_ms);
+    /// Recomputes reservation windows and `not_before` timers if the wall clock has shifted against
+    /// cluster time since `previous_stamp`. That happens after a period without a leader, under a
+    /// leader with a different clock, and when a clock is set.
+    pub(super) fn follow_wall_clock(&mut self, context: &Context, previous_stamp: Stamp) {
+        let elapsed_ms = |now_ms: u64, earlier_ms: u64| i128::from(now_ms) - i128::from(earlier_ms);
+        let wall_elapsed_ms = elapsed_ms(self.clock.wall_ms, previous_stamp.wall_ms);
+        let shift_ms =
+            wall_elapsed_ms - elapsed_ms(self.clock.cluster_ms, previous_stamp.cluster_ms);
         if self.feature_level < feature::NODE_FAULTS
             || shift_ms.unsigned_abs() < u128::from(CLOCK_SHIFT_MIN_MS)
             || mutant!("calendar_ignored")
@@ -59,7 +63,7 @@ impl State {
             return;
         }
         self.redate_reservations(context);
-        let waiting = self.timers.iter().filter_map(|(at_ms, timer)| match timer {
+        let not_before_timers = self.timers.iter().filter_map(|(at_ms, timer)| match timer {
             Timer::NotBefore(job) => Some((at_ms, job)),
             Timer::Backoff(..)
             | Timer::Deadline(_)
@@ -80,13 +84,14 @@ impl State {
             | Timer::Spending
             | Timer::Missing => None,
         });
-        for (at_ms, id) in waiting.collect::<Vec<_>>() {
+        for (at_ms, id) in not_before_timers.collect::<Vec<_>>() {
             self.timers.unset(at_ms, Timer::NotBefore(id));
             if let Some(job) = self.jobs.get_mut(id).filter(|job| job.waits.until_ms > 0) {
-                // A timer that is already due fires within this command.
-                let until_ms = context.date_ms(job.plan.not_before_wall_ms).max(1);
-                job.waits.until_ms = until_ms;
-                self.timers.set(until_ms, Timer::NotBefore(id));
+                // At least 1, because 0 means that the job does not wait. A timer that is already
+                // due fires within this command.
+                let not_before_at_ms = context.date_ms(job.plan.not_before_wall_ms).max(1);
+                job.waits.until_ms = not_before_at_ms;
+                self.timers.set(not_before_at_ms, Timer::NotBefore(id));
             }
         }
     }
@@ -95,11 +100,12 @@ impl State {
     fn on_not_before_timer(&mut self, context: &mut Context, id: JobId) {
         let Some(job) = self.jobs.get_mut(id) else { return };
         if self.feature_level >= feature::NODE_FAULTS {
-            // The wall clock may have fallen behind in steps below `CLOCK_SHIFT_MIN_MS`.
-            let until_ms = context.date_ms(job.plan.not_before_wall_ms);
-            if job.waits.until_ms > 0 && until_ms > context.now_ms {
-                job.waits.until_ms = until_ms;
-                return self.timers.set(until_ms, Timer::NotBefore(id));
+            // The wall clock may have fallen behind in steps below `CLOCK_SHIFT_MIN_MS`. Then the
+            // time has not come yet, so set the timer again.
+            let not_before_at_ms = context.date_ms(job.plan.not_before_wall_ms);
+            if job.waits.until_ms > 0 && not_before_at_ms > context.now_ms {
+                job.waits.until_ms = not_before_at_ms;
+                return self.timers.set(not_before_at_ms, Timer::NotBefore(id));
             }
         }
         job.waits.until_ms = 0;
@@ -119,15 +125,15 @@ impl State {
             // The ranks exited in time, and their results are being saved.
             return;
         }
-        let started = allocation.started > allocation.ended;
-        // From this level on, a task's time limit does not apply to the next task of its chain.
-        if !started && allocation.ended > 0 && self.feature_level >= feature::CAPABILITIES {
-            // This is the previous task's deadline. The next task's start has not been reported
-            // yet.
+        let has_task_started = allocation.started > allocation.ended;
+        let is_between_chained_tasks = !has_task_started && allocation.ended > 0;
+        if is_between_chained_tasks && self.feature_level >= feature::CAPABILITIES {
+            // This is the previous task's deadline: the next task's start has not been reported
+            // yet. Since the feature level `CAPABILITIES`, it does not apply to the next task.
             return;
         }
-        let barrier = ExitCause::PrepareFailed(PrepareStep::Barrier);
-        let cause = if started { ExitCause::TimedOut } else { barrier };
+        let not_ready_in_time = ExitCause::PrepareFailed(PrepareStep::Barrier);
+        let cause = if has_task_started { ExitCause::TimedOut } else { not_ready_in_time };
         self.begin_stop(context, id, cause);
     }
 
@@ -135,23 +141,24 @@ impl State {
     pub(super) fn shift_time_limit(
         &mut self,
         id: AllocationId,
-        old_ms: Option<u64>,
-        new_ms: Option<u64>,
+        old_limit_ms: Option<u64>,
+        new_limit_ms: Option<u64>,
     ) {
         let now_ms = self.now_ms();
         let allocation = &mut self.allocations[id];
-        let old_at_ms = allocation.deadline_ms;
-        let started_ms = match (allocation.limit_from_ms, old_at_ms, old_ms) {
-            (Some(from_ms), _, _) => from_ms,
+        let old_deadline_at_ms = allocation.deadline_ms;
+        let started_at_ms = match (allocation.limit_from_ms, old_deadline_at_ms, old_limit_ms) {
+            (Some(task_started_at_ms), _, _) => task_started_at_ms,
             (None, Some(at_ms), Some(limit_ms)) => at_ms.saturating_sub(limit_ms),
             (None, Some(_), None) | (None, None, _) => now_ms,
         };
-        allocation.deadline_ms = new_ms.map(|limit_ms| started_ms.saturating_add(limit_ms));
-        let new_at_ms = allocation.deadline_ms;
-        if let Some(at_ms) = old_at_ms {
+        allocation.deadline_ms =
+            new_limit_ms.map(|limit_ms| started_at_ms.saturating_add(limit_ms));
+        let new_deadline_at_ms = allocation.deadline_ms;
+        if let Some(at_ms) = old_deadline_at_ms {
             self.timers.unset(at_ms, Timer::Deadline(id));
         }
-        if let Some(at_ms) = new_at_ms {
+        if let Some(at_ms) = new_deadline_at_ms {
             self.timers.set(at_ms, Timer::Deadline(id));
         }
     }
@@ -160,13 +167,13 @@ impl State {
     /// drain's deadline.
     fn on_drain_timer(&mut self, context: &mut Context, id: NodeId) {
         let Some(node) = self.nodes.get(id) else { return };
-        let deadline_ms = node.drain.as_ref().and_then(|drain| drain.deadline_ms);
+        let deadline_at_ms = node.drain.as_ref().and_then(|drain| drain.deadline_ms);
         let has_begun = node.drain.as_ref().is_some_and(|drain| drain.at_ms <= context.now_ms);
         context.changed(crate::command::Object::Node(id));
         if has_begun {
             self.reclaim_node(context, id);
         }
-        if deadline_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
+        if deadline_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
             for allocation in self.allocations_on(id) {
                 self.begin_stop(context, allocation, ExitCause::Drained);
             }
@@ -182,11 +189,12 @@ impl State {
         }
     }
 
-    /// Abandons the shares of `tolerant` jobs on a node that has stayed `Lost` for too long.
+    /// Abandons the assignments of `tolerant` jobs on a node that has stayed `Lost` for too long.
     fn end_tolerance(&mut self, context: &mut Context, id: NodeId) {
-        let lost = self.nodes.get(id).is_some_and(|node| node.state == NodeState::Lost);
-        if lost {
-            self.abandon_shares(context, id, |_, _| true);
+        let is_lost = self.nodes.get(id).is_some_and(|node| node.state == NodeState::Lost);
+        if is_lost {
+            // The filter selects all allocations: only those of `tolerant` jobs remain on the node.
+            self.abandon_shares(context, id, |_state, _allocation| true);
         }
     }
 }

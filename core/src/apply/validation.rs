@@ -7,21 +7,21 @@ use yard_common::id::FeatureLevel;
 use yard_common::limits::NAME_BYTES_MAX;
 use yard_common::name::{is_name, is_plain_name};
 
-/// Checks that one more item fits within `limit`.
+/// Checks that one more item fits within `limit`, if there are `count` items now.
 pub(super) fn check_capacity(
-    what: fn() -> Detail,
+    describe_limit: fn() -> Detail,
     count: usize,
     limit: usize,
 ) -> Result<(), Rejection> {
     if count < limit {
         return Ok(());
     }
-    Err(limit_reached(what(), limit as u64))
+    Err(limit_reached(describe_limit(), limit as u64))
 }
 
 /// The rejection for a limit that would be exceeded.
-pub(super) fn limit_reached(what: Detail, limit: u64) -> Rejection {
-    Rejection::LimitReached { what, limit }
+pub(super) fn limit_reached(problem: Detail, limit: u64) -> Rejection {
+    Rejection::LimitReached { what: problem, limit }
 }
 
 /// Checks that `min <= value <= max`.
@@ -58,7 +58,8 @@ pub(super) fn check_name(level: FeatureLevel, field: &str, name: &str) -> Result
     Err(Rejection::invalid(field, problem))
 }
 
-/// The rule for names below `NODE_FAULTS`.
+/// Checks a name by the stricter rule that applies below the feature level `NODE_FAULTS`, which
+/// allows no underscore.
 pub(super) fn check_plain_name(field: &str, name: &str) -> Result<(), Rejection> {
     if is_plain_name(name) {
         return Ok(());

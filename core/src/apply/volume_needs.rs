@@ -1,6 +1,8 @@
-//! Keeps jobs off nodes that cannot mount a volume that was redefined after their submission.
+//! Keeps jobs off nodes that cannot mount a volume that was redefined after the jobs were
+//! submitted.
 //!
-//! An attempt mounts the current definition, but its job was compiled with an earlier one.
+//! An attempt mounts the volume's current definition, but the capabilities that its job requires
+//! were compiled from an earlier one.
 
 use super::Context;
 use crate::command::{Object, capability};
@@ -12,45 +14,48 @@ use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, JobId, MountId};
 
 impl State {
-    /// Adds the capabilities for a volume's definition to the unfinished jobs that mount it. Jobs
-    /// keep their other requirements, which may be for other volumes.
+    /// Makes the unfinished jobs that mount a volume require the capabilities for its current
+    /// definition. No requirement is removed, since a job may need it for another volume.
     pub(super) fn require_volume_support(&mut self, context: &mut Context, id: MountId) {
         if self.feature_level < feature::OPERATIONS {
             return;
         }
         let mount = &self.mounts[id];
         let Some(volume) = stored_volume(mount.workspace, &mount.definition) else { return };
-        let kind = capability::of_mount(&volume.kind);
+        let mount_capability = capability::of_mount(&volume.kind);
         let mounting_jobs = self.jobs.iter().filter(|(_, job)| {
             job.workspace == mount.workspace
                 && !job.state.is_terminal()
                 && job.mounts_volume(&mount.name)
         });
         let mounting_jobs: Vec<JobId> = mounting_jobs.map(|(id, _)| id).collect();
-        let mut changed = BTreeSet::new();
+        let mut changed_jobs = BTreeSet::new();
         for id in mounting_jobs {
-            let mut plan = (*self.jobs[id].plan).clone();
-            let has_new_kind = plan.require(&kind);
-            let has_new_options =
-                volume.has_tuning_options() && plan.require(capability::BUCKET_OPTIONS);
-            if has_new_kind || has_new_options {
-                let shape = self.shapes.acquire(&plan.shape);
+            let mut compiled = (*self.jobs[id].plan).clone();
+            let needs_new_kind = compiled.require(&mount_capability);
+            let needs_new_options =
+                volume.has_tuning_options() && compiled.require(capability::BUCKET_OPTIONS);
+            if needs_new_kind || needs_new_options {
+                let shape_id = self.shapes.acquire(&compiled.shape);
                 let job = &mut self.jobs[id];
-                job.plan = Shared::from(plan);
-                self.shapes.release(std::mem::replace(&mut job.shape, shape));
+                job.plan = Shared::from(compiled);
+                self.shapes.release(std::mem::replace(&mut job.shape, shape_id));
                 context.changed(Object::Job(id));
-                changed.insert(id);
+                changed_jobs.insert(id);
             }
         }
-        // An allocation always has the shape of its job.
-        let affected =
-            self.allocations.iter().filter(|(_, allocation)| changed.contains(&allocation.job));
-        let affected: Vec<AllocationId> = affected.map(|(id, _)| id).collect();
-        for id in affected {
+        // An allocation must have the same shape as its job, so update the allocations too.
+        let affected_allocations = self
+            .allocations
+            .iter()
+            .filter(|(_, allocation)| changed_jobs.contains(&allocation.job));
+        let affected_allocations: Vec<AllocationId> =
+            affected_allocations.map(|(id, _)| id).collect();
+        for id in affected_allocations {
             let allocation = &mut self.allocations[id];
-            let shape = self.jobs[allocation.job].shape;
-            self.shapes.share(shape);
-            self.shapes.release(std::mem::replace(&mut allocation.shape, shape));
+            let shape_id = self.jobs[allocation.job].shape;
+            self.shapes.share(shape_id);
+            self.shapes.release(std::mem::replace(&mut allocation.shape, shape_id));
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Scheduler settings, fair-share accounts, alternatives and idle GPUs.
+//! Applies the commands by which workspaces share a cluster: scheduler settings, fair-share
+//! accounts, and the stop of attempts with idle GPUs. Also switches a job between its alternative
+//! shapes (`any_of`).
 
 mod preemption;
 mod reservation;
@@ -15,19 +17,20 @@ use crate::{feature, mutant};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, WorkspaceId};
 
-/// The reason of the hold on an idle job. Coordinators hash it, so it cannot be reworded.
+/// The reason that is stored when a job is put on hold for its idle GPUs. Coordinators hash it, so
+/// it cannot be reworded.
 const IDLE_REASON: &str = "its GPUs were idle for longer than its queue allows";
 
-/// Checks a queue's scheduling settings.
+/// Validates a queue's scheduling settings.
 pub(super) fn check_policy(policy: &QueuePolicy) -> Result<(), Rejection> {
     between("backfill_depth", policy.backfill_depth, 1, BACKFILL_DEPTH_MAX)?;
     between("aging_ms", policy.aging_ms.unwrap_or(0), 0, DURATION_MS_MAX)?;
     between("min_run_ms", policy.min_run_ms, 0, DURATION_MS_MAX)?;
-    let idle = policy.idle_gpus;
-    between("idle_gpu_below_percent", idle.below_percent, 1, 100)?;
-    between("idle_gpu_stop_ms", idle.stop_ms, 0, DURATION_MS_MAX)?;
-    between("idle_gpu_warn_ms", idle.warn_ms, 0, DURATION_MS_MAX)?;
-    if idle.stop_ms > 0 && idle.warn_ms >= idle.stop_ms {
+    let idle_gpus = policy.idle_gpus;
+    between("idle_gpu_below_percent", idle_gpus.below_percent, 1, 100)?;
+    between("idle_gpu_stop_ms", idle_gpus.stop_ms, 0, DURATION_MS_MAX)?;
+    between("idle_gpu_warn_ms", idle_gpus.warn_ms, 0, DURATION_MS_MAX)?;
+    if idle_gpus.stop_ms > 0 && idle_gpus.warn_ms >= idle_gpus.stop_ms {
         return Err(Rejection::invalid("idle_gpu_warn", crate::detail::warning_after_stop()));
     }
     Ok(())
@@ -53,9 +56,9 @@ impl State {
             }
             SharingCommand::Reserve(request) => self.reserve(context, request)?,
             SharingCommand::Unreserve(name) => self.unreserve(context, name)?,
-            SharingCommand::MarkIdle(id, since_ms) => {
+            SharingCommand::MarkIdle(id, idle_since_ms) => {
                 if let Some(allocation) = self.allocations.get_mut(*id) {
-                    allocation.idle_since_ms = *since_ms;
+                    allocation.idle_since_ms = *idle_since_ms;
                     context.changed(Object::Job(allocation.job));
                 }
             }
@@ -69,71 +72,81 @@ impl State {
         context: &mut Context,
         settings: &SchedulerSettings,
     ) -> Result<(), Rejection> {
-        between("half_life_ms", settings.half_life_ms, 1_000, DURATION_MS_MAX)?;
+        let half_life_ms_min = 1_000;
+        between("half_life_ms", settings.half_life_ms, half_life_ms_min, DURATION_MS_MAX)?;
         between("topology levels", settings.topology.len(), 0, TOPOLOGY_LEVELS_MAX)?;
         for level in &settings.topology {
             between("length of a topology level", level.len(), 1, LABEL_BYTES_MAX)?;
         }
-        let half_life_ms = self.sharing.settings.half_life_ms;
+        // The time until now still decays at the old rate, so update all accounts before the
+        // change.
+        let old_half_life_ms = self.sharing.settings.half_life_ms;
         for (key, account) in self.sharing.accounts.clone().iter() {
-            self.sharing.accounts.insert(*key, account.advanced(context.now_ms, half_life_ms));
+            self.sharing.accounts.insert(*key, account.advanced(context.now_ms, old_half_life_ms));
         }
         self.sharing.settings = settings.clone();
         context.changed(Object::Definition);
         Ok(())
     }
 
-    /// Stops an attempt whose GPUs are idle. Also holds its job, since the next attempt would be
-    /// just as idle.
+    /// Stops an attempt whose GPUs are marked idle. Also puts its job on hold, since the next
+    /// attempt would be just as idle.
     fn stop_idle(&mut self, context: &mut Context, id: AllocationId) -> Result<(), Rejection> {
-        let running = self.allocations.get(id).filter(|allocation| allocation.cause.is_none());
-        if let Some(job) =
-            running.and_then(|allocation| allocation.idle_since_ms.and(Some(allocation.job)))
-        {
-            self.hold(context, job, IDLE_REASON)?;
+        let Some(allocation) = self.allocations.get(id) else { return Ok(()) };
+        let is_stopping = allocation.cause.is_some();
+        if !is_stopping && allocation.idle_since_ms.is_some() {
+            let job_id = allocation.job;
+            self.hold(context, job_id, IDLE_REASON)?;
             self.begin_stop(context, id, ExitCause::Suspended);
         }
         Ok(())
     }
 
-    /// Counts resources toward quotas and fair share.
+    /// Adds newly allocated resources to the quota totals and the fair-share accounts of `payers`.
     pub(super) fn count_running(&mut self, payers: &Payers, added: &Holding) {
         self.holdings.add(payers, added);
         if self.feature_level >= feature::SHARING {
-            self.sharing.charge(payers, self.now_ms(), |sum| sum.wrapping_add(cost(added)));
+            self.sharing.charge(payers, self.now_ms(), |running_cost| {
+                running_cost.wrapping_add(cost(added))
+            });
         }
     }
 
-    /// The reverse of [`State::count_running`].
+    /// Stops charging released resources: the reverse of [`State::charge_resources`].
     pub(super) fn count_released(&mut self, payers: &Payers, released: &Holding) {
         self.holdings.take_off(payers, released);
         if self.feature_level >= feature::SHARING {
-            self.sharing.charge(payers, self.now_ms(), |sum| sum.wrapping_sub(cost(released)));
+            self.sharing.charge(payers, self.now_ms(), |running_cost| {
+                running_cost.wrapping_sub(cost(released))
+            });
         }
     }
 
-    /// Opens accounts for the attempts that were running before the upgrade.
+    /// Opens fair-share accounts for the running attempts, when the feature level is raised to
+    /// `SHARING`.
     pub(super) fn begin_fair_share(&mut self) {
         let now_ms = self.now_ms();
         for (_, allocation) in self.allocations.iter() {
             let payers = State::payers(&self.jobs[allocation.job]);
-            let held = allocation.holding();
-            self.sharing.charge(&payers, now_ms, |sum| sum.wrapping_add(cost(&held)));
+            let holding = allocation.holding();
+            self.sharing
+                .charge(&payers, now_ms, |running_cost| running_cost.wrapping_add(cost(&holding)));
         }
     }
 
-    /// Removes the accounts of a workspace.
+    /// Removes the entitlement and the fair-share accounts of a workspace.
     pub(super) fn close_accounts(&mut self, workspace: WorkspaceId) {
         self.sharing.entitlements.remove(&workspace);
         let accounts = self.sharing.accounts.clone();
-        for (key, _) in
-            accounts.range((workspace, None)..).take_while(|(key, _)| key.0 == workspace)
-        {
+        let workspace_accounts = accounts
+            .range((workspace, None)..)
+            .take_while(|((account_workspace, _), _)| *account_workspace == workspace);
+        for (key, _) in workspace_accounts {
             self.sharing.accounts.remove(key);
         }
     }
 
-    /// Restarts the aging period of a job's owner.
+    /// Records that a job has started through aging, which restarts the aging period of its owner.
     pub(super) fn note_promotion(&mut self, id: JobId) {
         let job = &self.jobs[id];
         let now_ms = self.now_ms();
@@ -143,7 +156,8 @@ impl State {
         }
     }
 
-    /// Whether a job may switch to another of its shapes: nothing runs or is held for it.
+    /// Whether a job may switch to another of its alternative shapes. It must be unfinished, have
+    /// no spares or elastic size, and have no allocation, repair or preemption in progress.
     #[must_use]
     pub fn may_switch_shape(&self, id: JobId) -> bool {
         let job = &self.jobs[id];
@@ -156,21 +170,28 @@ impl State {
             && self.preemptions_for(id).next().is_none()
     }
 
-    /// A copy of the state in which jobs have switched to the chosen shapes.
+    /// A copy of the state in which jobs have switched shapes. Each choice is a job, and the index
+    /// of its new shape in its order of preference.
     #[must_use]
     pub fn with_alternatives(&self, choices: &[(JobId, u8)]) -> State {
         let mut copy = self.clone();
-        choices.iter().for_each(|(job, position)| copy.switch_shape(*job, *position));
+        for &(job, shape_index) in choices {
+            copy.switch_shape(job, shape_index);
+        }
         copy
     }
 
-    pub(super) fn switch_shape(&mut self, id: JobId, position: u8) {
+    /// Switches a job to the shape at `shape_index` in its order of preference, if the job may
+    /// switch.
+    pub(super) fn switch_shape(&mut self, id: JobId, shape_index: u8) {
         let job = self.jobs.get(id).filter(|_| self.may_switch_shape(id));
-        let Some(plan) = job.and_then(|job| job.plan.with_alternative(position)) else { return };
-        let shape = self.shapes.acquire(&plan.shape);
+        let Some(compiled) = job.and_then(|job| job.plan.with_alternative(shape_index)) else {
+            return;
+        };
+        let shape_id = self.shapes.acquire(&compiled.shape);
         let job = &mut self.jobs[id];
-        job.plan = plan.into();
+        job.plan = compiled.into();
         job.revision += 1;
-        self.shapes.release(std::mem::replace(&mut job.shape, shape));
+        self.shapes.release(std::mem::replace(&mut job.shape, shape_id));
     }
 }

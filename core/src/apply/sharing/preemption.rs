@@ -1,4 +1,5 @@
-//! Preemption: stops victims, and holds the freed resources until the preempting job starts.
+//! Preemption: stops running attempts (the victims), and holds the freed resources until the
+//! preempting job starts. Each [`Preemption`] in the state is such a hold, for one task.
 
 use crate::apply::Context;
 use crate::command::{Object, Placement};
@@ -12,18 +13,18 @@ use yard_common::id::{AllocationId, JobId};
 use yard_common::state::TaskState;
 
 impl State {
-    /// The holds that preemption has made for a job.
+    /// The preemptions that hold resources for a job.
     pub fn preemptions_for(&self, job: JobId) -> impl Iterator<Item = &Preemption> {
         let range = (job, AllocationId(0))..=(job, AllocationId(u64::MAX));
         self.sharing.preemptions.range(range).map(|(_, preemption)| preemption)
     }
 
-    /// Stops the victims of a checked preemption, if a task still waits for them.
+    /// Stops the victims of a validated preemption, if a queued task still needs their resources.
     pub(in crate::apply) fn preempt(&mut self, context: &mut Context, preemption: &Preemption) {
-        let Some(first) = preemption.victims.first() else { return };
-        let nth = self.preemptions_for(preemption.job).count();
+        let Some(first_victim) = preemption.victims.first() else { return };
+        let hold_index = self.preemptions_for(preemption.job).count();
         if self.sharing.preemptions.len() >= PREEMPTIONS_MAX
-            || !self.has_waiting_task(preemption, nth)
+            || !self.has_waiting_task(preemption, hold_index)
         {
             return;
         }
@@ -31,12 +32,13 @@ impl State {
             self.evict(context, *victim, Evictor::Job(preemption.job));
         }
         if !mutant!("freed_not_held") {
-            let record = Preemption { until_ms: None, ..preemption.clone() };
-            self.sharing.preemptions.insert((preemption.job, *first), record);
+            let hold = Preemption { until_ms: None, ..preemption.clone() };
+            self.sharing.preemptions.insert((preemption.job, *first_victim), hold);
         }
     }
 
-    /// Returns `Some` if the preemption rules still allow stopping every victim.
+    /// Returns `Some` if the job and its nodes still exist, and the preemption rules still allow
+    /// stopping every victim.
     pub(in crate::apply) fn check_preemption(
         &self,
         now_ms: u64,
@@ -44,77 +46,99 @@ impl State {
     ) -> Option<()> {
         let job = self.jobs.get(preemption.job)?;
         let shape = &job.plan.shape;
-        let standing = job.standing();
-        let mut total = self.holdings.get(HoldingKey::Workspace(job.workspace));
-        for share in &preemption.shares {
-            let node = self.nodes.get(share.node)?;
-            let group = usize::from(share.group);
-            let demand = Demand::of(shape, shape.groups.get(group)?, &self.pools[node.pool]);
+        let job_profile = job.standing();
+        // The resources that the job's workspace would hold once the task has started.
+        let mut workspace_total = self.holdings.get(HoldingKey::Workspace(job.workspace));
+        for assignment in &preemption.shares {
+            let node = self.nodes.get(assignment.node)?;
+            let group_index = usize::from(assignment.group);
+            let demand = Demand::of(shape, shape.groups.get(group_index)?, &self.pools[node.pool]);
             let amounts = demand.amounts_on(node);
-            let gpu_parts = share.gpus.total_parts();
-            total = total.plus(&Holding { amounts, gpu_parts, ..Holding::default() });
+            let gpu_parts = assignment.gpus.total_parts();
+            workspace_total =
+                workspace_total.plus(&Holding { amounts, gpu_parts, ..Holding::default() });
         }
         let is_guaranteed =
-            self.sharing.entitlement(job.workspace).covers(&total, standing.uses_gpus);
-        let is_allowed = |id: &AllocationId| {
+            self.sharing.entitlement(job.workspace).covers(&workspace_total, job_profile.uses_gpus);
+        let may_stop = |id: &AllocationId| {
             let Some(victim) = self.allocations.get(*id) else { return false };
-            let other = self.jobs[victim.job].standing();
-            let held = self.holdings.get(HoldingKey::Workspace(other.workspace));
-            self.preemptible_from_ms(victim).is_some_and(|from_ms| from_ms <= now_ms)
-                && self.may_preempt(standing, is_guaranteed, other, &held)
+            let victim_profile = self.jobs[victim.job].standing();
+            let victim_workspace_total =
+                self.holdings.get(HoldingKey::Workspace(victim_profile.workspace));
+            self.preemptible_from_ms(victim)
+                .is_some_and(|preemptible_at_ms| preemptible_at_ms <= now_ms)
+                && self.may_preempt(
+                    job_profile,
+                    is_guaranteed,
+                    victim_profile,
+                    &victim_workspace_total,
+                )
         };
-        preemption.victims.iter().all(is_allowed).then_some(())
+        preemption.victims.iter().all(may_stop).then_some(())
     }
 
-    /// Whether the job is unchanged, and has a queued task for its `nth` hold.
-    fn has_waiting_task(&self, preemption: &Preemption, nth: usize) -> bool {
+    /// Whether a job can use its hold number `hold_index`, counted from 0. Each hold needs a queued
+    /// task of its own. The job must also be unchanged, and its queue must start tasks.
+    fn has_waiting_task(&self, preemption: &Preemption, hold_index: usize) -> bool {
         self.jobs.get(preemption.job).is_some_and(|job| {
             job.revision == preemption.revision
-                && job.tasks.counts().of(TaskState::Queued) as usize > nth
+                && job.tasks.counts().of(TaskState::Queued) as usize > hold_index
                 && self.queues[job.queue].set.starts
         })
     }
 
-    /// Asks an attempt for a checkpoint, stops it, and records why.
-    pub(super) fn evict(&mut self, context: &mut Context, id: AllocationId, by: Evictor) {
+    /// Stops an attempt as preempted, and records the job or reservation that displaced it. Does
+    /// nothing if the attempt is already stopping.
+    pub(super) fn evict(&mut self, context: &mut Context, id: AllocationId, evictor: Evictor) {
         let allocation = &self.allocations[id];
-        let current = allocation.left().tasks().next().filter(|_| allocation.cause.is_none());
-        let Some((task, _)) = current else { return };
-        self.jobs[allocation.job].eviction = Some(Box::new(Eviction { task, by }));
+        let current_attempt =
+            allocation.left().tasks().next().filter(|_| allocation.cause.is_none());
+        let Some((task, _)) = current_attempt else { return };
+        self.jobs[allocation.job].eviction = Some(Box::new(Eviction { task, by: evictor }));
         context.changed(Object::Job(allocation.job));
         self.begin_stop(context, id, ExitCause::Preempted);
     }
 
-    /// Consumes the hold of a job that best matches the placement of its newly started task.
+    /// Removes the hold that a newly started task has used. Prefers a hold that includes the task's
+    /// first assignment, and then one whose victims have all exited.
     pub(in crate::apply) fn use_preemption(&mut self, placement: &Placement) {
-        let distance = |held: &&Preemption| {
-            let is_elsewhere = |share| !held.shares.contains(share);
-            (placement.shares.first().is_some_and(is_elsewhere), held.until_ms.is_none())
+        let mismatches = |hold: &&Preemption| {
+            let is_elsewhere = placement
+                .shares
+                .first()
+                .is_some_and(|assignment| !hold.shares.contains(assignment));
+            let has_stopping_victims = hold.until_ms.is_none();
+            (is_elsewhere, has_stopping_victims)
         };
-        if let Some(held) = self.preemptions_for(placement.job).min_by_key(distance) {
-            let key = (held.job, held.victims[0]);
+        if let Some(hold) = self.preemptions_for(placement.job).min_by_key(mismatches) {
+            let first_victim = hold.victims[0];
+            let key = (hold.job, first_victim);
             self.sharing.preemptions.remove(&key);
         }
     }
 
-    /// Drops the holds that no task waits for, or that went unused.
+    /// Drops the holds that have expired, or that no queued task needs. Starts the expiry timer of
+    /// a hold once all its victims have exited.
     pub(in crate::apply) fn review_preemptions(&mut self, context: &Context) {
         if self.sharing.preemptions.is_empty() {
             return;
         }
-        let mut last_job = None;
-        let mut nth = 0;
-        for (key, held) in self.sharing.preemptions.clone().iter() {
-            nth = if last_job.replace(held.job) == Some(held.job) { nth + 1 } else { 0 };
-            let has_expired = held.until_ms.is_some_and(|until_ms| until_ms <= context.now_ms);
-            let is_stopping = || held.victims.iter().any(|id| self.allocations.contains(*id));
-            if has_expired || !self.has_waiting_task(held, nth) {
+        let mut previous_job = None;
+        let mut hold_index = 0;
+        for (key, hold) in self.sharing.preemptions.clone().iter() {
+            hold_index =
+                if previous_job.replace(hold.job) == Some(hold.job) { hold_index + 1 } else { 0 };
+            let has_expired =
+                hold.until_ms.is_some_and(|expires_at_ms| expires_at_ms <= context.now_ms);
+            let has_stopping_victims =
+                || hold.victims.iter().any(|id| self.allocations.contains(*id));
+            if has_expired || !self.has_waiting_task(hold, hold_index) {
                 self.sharing.preemptions.remove(key);
-            } else if held.until_ms.is_none() && !is_stopping() {
-                let until_ms = context.in_ms(PREEMPTION_HOLD_MS);
-                self.timers.set(until_ms, Timer::Sharing);
-                let held = Preemption { until_ms: Some(until_ms), ..held.clone() };
-                self.sharing.preemptions.insert(*key, held);
+            } else if hold.until_ms.is_none() && !has_stopping_victims() {
+                let expires_at_ms = context.in_ms(PREEMPTION_HOLD_MS);
+                self.timers.set(expires_at_ms, Timer::Sharing);
+                let hold = Preemption { until_ms: Some(expires_at_ms), ..hold.clone() };
+                self.sharing.preemptions.insert(*key, hold);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Creates, starts and expires reservations.
+//! Creates, starts and expires reservations: nodes on which only one workspace runs for a period.
 
 use crate::apply::Context;
 use crate::apply::validation::{between, check_capacity, check_name};
@@ -12,6 +12,7 @@ use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::NodeState;
 
 impl State {
+    /// Validates a request for a reservation, and chooses its nodes.
     pub(super) fn reserve(
         &mut self,
         context: &mut Context,
@@ -22,7 +23,8 @@ impl State {
         self.pools.get(request.pool).ok_or(Rejection::NotFound(Object::Pool(request.pool)))?;
         between("nodes", request.nodes, 1, GANG_NODES_MAX)?;
         between("labels", request.labels.len(), 0, LABELS_MAX)?;
-        between("for_ms", request.for_ms, 1_000, DURATION_MS_MAX)?;
+        let duration_ms_min = 1_000;
+        between("for_ms", request.for_ms, duration_ms_min, DURATION_MS_MAX)?;
         let from_wall_ms = request.from_wall_ms.max(context.wall_ms);
         if from_wall_ms - context.wall_ms > DURATION_MS_MAX {
             return Err(Rejection::invalid("from", detail::reservation_too_late()));
@@ -39,10 +41,13 @@ impl State {
         let window = window_of(context, &request);
         let mut reservation = Reservation { request, window, nodes: Vec::new() };
         self.fill_reservation(&mut reservation);
-        let wanted = reservation.request.nodes;
-        let found = reservation.nodes.len();
-        if found < wanted as usize {
-            return Err(Rejection::invalid("nodes", detail::too_few_to_reserve(wanted, found)));
+        let requested_count = reservation.request.nodes;
+        let available_count = reservation.nodes.len();
+        if available_count < requested_count as usize {
+            return Err(Rejection::invalid(
+                "nodes",
+                detail::too_few_to_reserve(requested_count, available_count),
+            ));
         }
         self.sharing.reservations.insert(reservation.request.name.clone(), reservation);
         context.changed(Object::Definition);
@@ -51,32 +56,37 @@ impl State {
     }
 
     pub(super) fn unreserve(&mut self, context: &mut Context, name: &str) -> Result<(), Rejection> {
-        let missing =
-            || Rejection::invalid("name", detail::no_reservation(detail::quote(name, 80)));
-        self.sharing.reservations.remove(&name.into()).ok_or_else(missing)?;
+        let not_found = || {
+            let quoted_name = detail::quote(name, detail::QUOTED_CHARS_MAX);
+            Rejection::invalid("name", detail::no_reservation(quoted_name))
+        };
+        self.sharing.reservations.remove(&name.into()).ok_or_else(not_found)?;
         context.changed(Object::Definition);
         Ok(())
     }
 
     /// Rejects the removal of a pool or workspace that has a reservation.
     pub(in crate::apply) fn check_unreserved(&self, object: Object) -> Result<(), Rejection> {
-        let reservation =
-            self.sharing.reservations.iter().find(|(_, Reservation { request, .. })| {
-                [Object::Pool(request.pool), Object::Workspace(request.workspace)].contains(&object)
-            });
-        reservation
-            .map_or(Ok(()), |(name, _)| Err(Rejection::InUse(object, detail::reserved(name))))
+        for (name, Reservation { request, .. }) in self.sharing.reservations.iter() {
+            if object == Object::Pool(request.pool)
+                || object == Object::Workspace(request.workspace)
+            {
+                return Err(Rejection::InUse(object, detail::reserved(name)));
+            }
+        }
+        Ok(())
     }
 
-    /// The attempts of other workspaces on a node that may still run when a window starts.
+    /// The allocations of other workspaces on a node that may still run when a reservation's window
+    /// starts.
     pub fn conflicts(&self, window: Window, node: &Node) -> impl Iterator<Item = AllocationId> {
         let ids = node.allocations.iter().map(|(id, ())| *id);
         ids.filter(move |id| {
             let allocation = &self.allocations[*id];
             let job = &self.jobs[allocation.job];
-            let limit_ms = job.plan.time_limit_ms.unwrap_or(u64::MAX);
+            let time_limit_ms = job.plan.time_limit_ms.unwrap_or(u64::MAX);
             job.workspace != window.workspace
-                && allocation.started_ms().saturating_add(limit_ms) > window.from_ms
+                && allocation.started_ms().saturating_add(time_limit_ms) > window.from_ms
         })
     }
 
@@ -88,51 +98,58 @@ impl State {
             node.pool == request.pool
                 && matches!(node.state, NodeState::Up | NodeState::Suspect)
                 && !(node.cordoned || node.unwell)
-                && node.drain_ms().is_none_or(|at_ms| at_ms >= window.until_ms)
+                && node.drain_ms().is_none_or(|drain_at_ms| drain_at_ms >= window.until_ms)
                 && request.labels.iter().all(|label| node.facts.labels.contains(label))
         };
         nodes.retain(|id| self.nodes.get(*id).is_some_and(is_usable));
-        let missing = request.nodes as usize - nodes.len();
-        if missing == 0 {
+        let missing_count = request.nodes as usize - nodes.len();
+        if missing_count == 0 {
             return;
         }
-        let is_taken = |id: NodeId| {
-            let mut others = self.reservations_of(id);
-            others.any(|other| other.window.overlaps(window.from_ms, window.until_ms))
+        let is_reserved = |id: NodeId| {
+            let mut node_reservations = self.reservations_of(id);
+            node_reservations.any(|other| other.window.overlaps(window.from_ms, window.until_ms))
         };
-        let harm = |(id, node): (NodeId, &Node)| {
-            let jobs = || self.conflicts(*window, node).map(|id| self.allocations[id].job);
-            let protected = jobs().filter(|job| !self.is_preemptible(&self.jobs[*job]));
-            (protected.count(), jobs().count(), id)
+        // Sorts first by the attempts that may not be preempted, and then by all attempts to stop.
+        let sort_key = |(id, node): (NodeId, &Node)| {
+            let conflicting_jobs =
+                || self.conflicts(*window, node).map(|allocation| self.allocations[allocation].job);
+            let non_preemptible_jobs =
+                conflicting_jobs().filter(|job| !self.is_preemptible(&self.jobs[*job]));
+            (non_preemptible_jobs.count(), conflicting_jobs().count(), id)
         };
-        let free = self.nodes.iter().filter(|(id, node)| is_usable(node) && !is_taken(*id));
-        let mut ranked: Vec<_> = free.map(harm).collect();
-        ranked.sort_unstable();
-        nodes.extend(ranked.iter().take(missing).map(|(.., id)| id));
+        let candidates =
+            self.nodes.iter().filter(|(id, node)| is_usable(node) && !is_reserved(*id));
+        let mut ranked_nodes: Vec<_> = candidates.map(sort_key).collect();
+        ranked_nodes.sort_unstable();
+        nodes.extend(ranked_nodes.iter().take(missing_count).map(|(.., id)| id));
         nodes.sort_unstable();
     }
 
     /// Recomputes the reservation windows after the wall clock has shifted against the cluster's
     /// time.
     pub(in crate::apply) fn redate_reservations(&mut self, context: &Context) {
-        for (name, old) in self.sharing.reservations.clone().iter() {
-            let window = window_of(context, &old.request);
-            self.sharing.reservations.insert(name.clone(), Reservation { window, ..old.clone() });
+        for (name, reservation) in self.sharing.reservations.clone().iter() {
+            let window = window_of(context, &reservation.request);
+            self.sharing
+                .reservations
+                .insert(name.clone(), Reservation { window, ..reservation.clone() });
             self.timers.set(context.now_ms, Timer::Sharing);
         }
     }
 
     /// Reviews the reservations if this command changed a node.
     pub(in crate::apply) fn review_reserved_nodes(&mut self, context: &mut Context) {
-        let is_of_node =
+        let is_node_event =
             |event: &Event| matches!(event, Event::Changed(Object::Node(_)) | Event::Node { .. });
-        if !self.sharing.reservations.is_empty() && context.events.iter().any(is_of_node) {
+        if !self.sharing.reservations.is_empty() && context.events.iter().any(is_node_event) {
             self.review_reservations(context);
             self.settle_jobs(context);
         }
     }
 
-    /// Removes expired reservations, completes the others, and clears the nodes of active ones.
+    /// Removes expired reservations, and replaces the unusable or missing nodes of the others. On
+    /// the nodes of active reservations, stops the attempts of other workspaces.
     pub(in crate::apply) fn review_reservations(&mut self, context: &mut Context) {
         for (name, reservation) in self.sharing.reservations.clone().iter() {
             let window = reservation.window;
@@ -145,13 +162,12 @@ impl State {
             self.fill_reservation(&mut reservation);
             let is_active = window.from_ms <= context.now_ms;
             if is_active && !mutant!("reservation_not_cleared") {
-                reservation
-                    .nodes
-                    .iter()
-                    .for_each(|id| self.evict_other_workspaces(context, &reservation, *id));
+                for node in &reservation.nodes {
+                    self.evict_other_workspaces(context, &reservation, *node);
+                }
             }
-            let next_ms = if is_active { window.until_ms } else { window.from_ms };
-            self.timers.set(next_ms, Timer::Sharing);
+            let next_review_at_ms = if is_active { window.until_ms } else { window.from_ms };
+            self.timers.set(next_review_at_ms, Timer::Sharing);
             self.sharing.reservations.insert(name.clone(), reservation);
         }
     }
@@ -162,20 +178,21 @@ impl State {
         reservation: &Reservation,
         node: NodeId,
     ) {
-        let is_foreign = |state: &State, id: AllocationId| {
+        let is_of_other_workspace = |state: &State, id: AllocationId| {
             state.jobs[state.allocations[id].job].workspace != reservation.window.workspace
         };
-        if self.spares_on(node).any(|(id, _)| is_foreign(self, id)) {
+        if self.spares_on(node).any(|(id, _)| is_of_other_workspace(self, id)) {
             self.drop_spares_on(context, node);
         }
         for id in self.allocations_on(node) {
-            if is_foreign(self, id) {
+            if is_of_other_workspace(self, id) {
                 self.evict(context, id, Evictor::Reservation(reservation.request.name.clone()));
             }
         }
     }
 }
 
+/// Converts the wall-clock period of a request to cluster time.
 fn window_of(context: &Context, request: &NewReservation) -> Window {
     let to_cluster_ms = |wall_ms: u64| context.in_ms(wall_ms.saturating_sub(context.wall_ms));
     let until_ms = to_cluster_ms(request.from_wall_ms.saturating_add(request.for_ms));
