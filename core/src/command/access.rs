@@ -4,7 +4,7 @@ use crate::portal::RoleSource;
 use minicbor::{Decode, Encode};
 use yard_common::id::{FeatureLevel, NodeId, PoolId, PrincipalId, TokenId, WorkspaceId};
 
-/// Users, roles, tokens, revocations, secrets.
+/// A change to users, roles, tokens, revocations or secrets.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Access {
     /// Adds a user.
@@ -20,8 +20,8 @@ pub enum Access {
         #[n(2)]
         grants: Vec<Grant>,
     },
-    /// Replaces a user's roles and login. From feature level 12 on, this holds the user's jobs in
-    /// workspaces to which the user can no longer submit.
+    /// Replaces a user's roles and Unix login. From the feature level `OPERATIONS` on, this puts
+    /// the user's jobs on hold in workspaces to which the user can no longer submit.
     #[n(1)]
     SetUser {
         /// The user.
@@ -34,8 +34,9 @@ pub enum Access {
         #[n(2)]
         grants: Vec<Grant>,
     },
-    /// Disables or enables a user. From feature level 3 on, a disabled user's certificates stay
-    /// invalid. From level 12 on, the user's jobs are held; running attempts continue.
+    /// Disables or enables a user. From the feature level `USER_QUOTAS` on, a disabled user's
+    /// certificates stay invalid even if the user is enabled again. From `OPERATIONS` on, the
+    /// user's jobs are put on hold; running attempts continue.
     #[n(2)]
     DisableUser {
         /// The user.
@@ -57,7 +58,7 @@ pub enum Access {
         /// The purpose of the token.
         #[n(2)]
         scope: Scope,
-        /// Lifetime in milliseconds, at most `TOKEN_LIFE_MS_MAX`.
+        /// The lifetime of the token in milliseconds, at most `TOKEN_LIFE_MS_MAX`.
         #[n(3)]
         life_ms: u64,
     },
@@ -92,7 +93,7 @@ pub enum Access {
     /// Stores a new version of a secret. The key to the ciphertext is not in the state.
     #[n(7)]
     PutSecret {
-        /// Workspace that may use it.
+        /// The workspace whose jobs may use the secret.
         #[n(0)]
         workspace: WorkspaceId,
         /// Name within the workspace.
@@ -111,10 +112,10 @@ pub enum Access {
     /// Removes all versions of a secret.
     #[n(8)]
     DropSecret {
-        /// Its workspace.
+        /// The secret's workspace.
         #[n(0)]
         workspace: WorkspaceId,
-        /// Its name.
+        /// The secret's name.
         #[n(1)]
         name: String,
     },
@@ -138,20 +139,21 @@ pub enum Access {
         #[n(4)]
         level_max: FeatureLevel,
     },
-    /// Stores the cluster's login for a registry, as [`Access::PutSecret`] stores a secret.
+    /// Stores the cluster's credentials for a container registry, as [`AccessCommand::PutSecret`]
+    /// stores a secret.
     #[n(11)]
     PutRegistryLogin {
-        /// The registry.
+        /// The host name of the registry.
         #[n(0)]
         host: String,
         /// The encrypted credentials.
         #[n(1)]
         ciphertext: Vec<u8>,
-        /// The version in the associated data.
+        /// The version in the associated data of the ciphertext.
         #[n(2)]
         version: u32,
     },
-    /// Removes the cluster's login for a registry.
+    /// Removes the cluster's credentials for the registry with this host name.
     #[n(12)]
     DropRegistryLogin(#[n(0)] String),
     /// Revokes all current certificates of a user. The user may log in again.
@@ -160,18 +162,20 @@ pub enum Access {
 }
 
 impl std::fmt::Debug for Access {
-    /// Omits hashes and ciphertext.
+    /// Omits hashes and ciphertext, so that they do not reach logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Access::AddUser { name, unix, grants } => {
-                write!(f, "AddUser({name}, {unix:?}, {grants:?})")
+            Access::AddUser { name, unix: unix_login, grants } => {
+                write!(f, "AddUser({name}, {unix_login:?}, {grants:?})")
             }
-            Access::SetUser { user, unix, grants } => {
-                write!(f, "SetUser({user}, {unix:?}, {grants:?})")
+            Access::SetUser { user, unix: unix_login, grants } => {
+                write!(f, "SetUser({user}, {unix_login:?}, {grants:?})")
             }
-            Access::DisableUser { user, disabled } => write!(f, "DisableUser({user}, {disabled})"),
-            Access::AddToken { token, scope, life_ms, .. } => {
-                write!(f, "AddToken({token}, {scope:?}, {life_ms} ms)")
+            Access::DisableUser { user, disabled: is_disabled } => {
+                write!(f, "DisableUser({user}, {is_disabled})")
+            }
+            Access::AddToken { token, scope, life_ms: lifetime_ms, .. } => {
+                write!(f, "AddToken({token}, {scope:?}, {lifetime_ms} ms)")
             }
             Access::DropToken(token) => write!(f, "DropToken({token})"),
             Access::RevokeUser(user) => write!(f, "RevokeUser({user})"),
@@ -214,7 +218,7 @@ pub enum Scope {
         /// The user.
         #[n(0)]
         user: PrincipalId,
-        /// The lifetime of the certificate.
+        /// The lifetime of the certificate, in milliseconds.
         #[n(1)]
         life_ms: u64,
     },
@@ -224,7 +228,7 @@ pub enum Scope {
         /// The user.
         #[n(0)]
         user: PrincipalId,
-        /// Where the user's roles then come from.
+        /// The source of the user's roles once the account is linked.
         #[n(1)]
         roles: RoleSource,
     },

@@ -1,7 +1,8 @@
 //! Capabilities: named features that a node's agent offers to jobs.
 //!
-//! A job requires only capabilities that earlier agents lack ([`crate::job::NodeSelector::needs`]),
-//! so an agent that reports no capabilities still gets the jobs that it can run.
+//! A job requires only the capabilities that older agents lack
+//! ([`crate::job::NodeSelector::required_capabilities`]). So an agent that reports no capabilities
+//! still gets the jobs that it can run.
 
 use crate::detail::{self, Detail};
 use crate::feature;
@@ -14,66 +15,70 @@ use yard_common::limits::{CAPABILITIES_MAX, LABEL_BYTES_MAX};
 /// the volume's definition follows. A volume without a report counts as reachable.
 const VOLUME: &str = "volume.";
 
-/// The capability of reaching the volume whose definition has this hash.
+/// The name of the capability that stands for reaching the volume whose definition has this hash.
 #[must_use]
 pub fn of_volume(hash: u64) -> Box<str> {
     format!("{VOLUME}{hash:016x}").into()
 }
 
-/// Whether a capability is that of reaching a volume. A node has such a capability unless it
+/// Whether a capability stands for reaching a volume. A node has such a capability unless it
 /// reports otherwise.
 #[must_use]
 pub fn is_volume(name: &str) -> bool {
     name.starts_with(VOLUME)
 }
 
-/// Reported by a node with several addresses in a subnet. `found` lists the addresses that no
-/// subnet's capability names.
+/// Reported by a node with several addresses in one subnet. Each subnet has a capability with one
+/// address of the node; the `details` of this capability list the other addresses.
 pub const ADDRESSES: &str = "network";
 
-/// Reported by a node with several interfaces in a subnet. `found` lists the interfaces that the
-/// subnet's capability does not name, such as `eth1=10.0.0.7 eth2=10.0.0.8`.
+/// Reported by a node with several interfaces in one subnet. Each subnet has a capability with one
+/// interface of the node; the `details` of this capability list the other interfaces, such as
+/// `eth1=10.0.0.7 eth2=10.0.0.8`.
 pub const INTERFACES: &str = "interfaces";
 
-/// The kind of volumes that a node of the cluster serves.
+/// The volume kind of a directory that a node of the cluster serves.
 pub const NODE: &str = "node";
 
-/// The capability of mounting volumes of a kind, such as `mount.nfs`. Volumes that a node serves
-/// are mounted by NFS too.
+/// The name of the capability to mount volumes of a kind, such as `mount.nfs`. Volumes that a node
+/// serves are mounted by NFS too.
 #[must_use]
 pub fn of_mount(kind: &str) -> Box<str> {
     let kind = if kind == NODE { "nfs" } else { kind };
     format!("mount.{kind}").into()
 }
 
-/// The kind of volumes that a helper program on the node mounts. The capability ends with the
-/// helper's name: `mount.custom.juicefs`.
+/// The volume kind that a helper program on the node mounts. The name of its capability ends with
+/// the helper's name: `mount.custom.juicefs`.
 pub const CUSTOM: &str = "custom";
 
-/// Whether a capability concerns a job's data. A coordinator that predates these capabilities would
-/// send the job to nodes without that data, and the ranks would run without their secrets and
-/// volumes.
+/// Whether a capability concerns a job's data. Jobs that require one need the feature level
+/// `JOB_DATA`: an older coordinator would send them to nodes without that data, and the ranks would
+/// run without their secrets and volumes.
 #[must_use]
 pub fn is_of_data(name: &str) -> bool {
     [CODE, PACKAGES, PACKAGES_LOCKED, SECRETS, INPUTS, SAVE].contains(&name)
         || name.starts_with("mount.")
 }
 
-/// The feature level that a job needs for a capability, because earlier coordinators cannot read
-/// its job fields. None for versions before 0.3.0, which had several levels each.
+/// The feature level that a job needs if it requires a capability, because older coordinators
+/// cannot read the job fields for that capability. `None` for an unknown capability, and for one
+/// from before 0.3.0, when a version had several levels.
 pub(super) fn level_of(name: &str) -> Option<FeatureLevel> {
-    let since = AGENT_FEATURES.iter().find(|known| known.name == name)?.since;
-    let level = feature::LEVELS.iter().find(|level| level.version == since)?.number;
+    let first_version =
+        AGENT_FEATURES.iter().find(|agent_feature| agent_feature.name == name)?.since;
+    let level = feature::LEVELS.iter().find(|level| level.version == first_version)?.number;
     (level >= feature::RESULTS).then_some(level)
 }
 
 /// A feature that an agent offers to jobs, or would offer if the node had the prerequisites.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Capability {
-    /// Such as `launch`, `images` or `mount.nfs`.
+    /// The name, such as `launch`, `images` or `mount.nfs`.
     #[n(0)]
     pub name: Box<str>,
-    /// A description of what the agent detected, such as programs and their versions.
+    /// What the agent detected, such as programs and their versions. For some capabilities it is a
+    /// value that other code parses, such as a port.
     #[n(1)]
     pub found: Box<str>,
     /// Why the capability is unavailable, with the fix; `None` if it is available.
@@ -95,7 +100,9 @@ pub enum Incapacity {
 /// # Errors
 /// If the list is too long or not strictly sorted by name, a name is empty, or a text is too long.
 pub fn check_capabilities(reported: &[Capability]) -> Result<(), Detail> {
-    if reported.len() > CAPABILITIES_MAX || !reported.is_sorted_by(|a, b| a.name < b.name) {
+    if reported.len() > CAPABILITIES_MAX
+        || !reported.is_sorted_by(|left, right| left.name < right.name)
+    {
         return Err(detail::invalid_capabilities(CAPABILITIES_MAX));
     }
     let is_too_long = |capability: &Capability| {
@@ -104,7 +111,7 @@ pub fn check_capabilities(reported: &[Capability]) -> Result<(), Detail> {
     };
     match reported.iter().find(|capability| capability.name.is_empty() || is_too_long(capability)) {
         Some(capability) => {
-            let name = detail::quote(&capability.name, 80);
+            let name = detail::quote(&capability.name, detail::QUOTED_CHARS_MAX);
             Err(detail::invalid_capability(name, LABEL_BYTES_MAX))
         }
         None => Ok(()),
@@ -123,21 +130,29 @@ mod tests {
     fn a_capability_needs_the_level_of_its_version() {
         let levels = [IMAGE, MASK_SECRETS, CHECKPOINT_RESTORE, "mount.nfs"].map(level_of);
         assert_eq!(levels, [None, Some(feature::RESULTS), Some(feature::OPERATIONS), None]);
-        let mut later = AGENT_FEATURES.iter().filter(|known| known.since != "0.2.0");
-        assert_eq!(later.find(|known| level_of(known.name).is_none()), None);
+        let mut newer_features =
+            AGENT_FEATURES.iter().filter(|agent_feature| agent_feature.since != "0.2.0");
+        assert_eq!(
+            newer_features.find(|agent_feature| level_of(agent_feature.name).is_none()),
+            None
+        );
     }
 
     #[test]
     fn reports_are_sorted_and_bounded() {
         assert_eq!(check_capabilities(&[named("image"), named(LAUNCH)]), Ok(()));
-        let many: Vec<_> =
+        let one_too_many: Vec<_> =
             (0..=CAPABILITIES_MAX).map(|index| named(&format!("{index:03}"))).collect();
-        assert_eq!(check_capabilities(&many[1..]), Ok(()));
-        let long = Capability { found: "x".repeat(LABEL_BYTES_MAX + 1).into(), ..named("a") };
-        for bad in
-            [&many[..], &[named("b"), named("a")], &[named("a"), named("a")], &[named("")], &[long]]
-        {
-            assert!(check_capabilities(bad).is_err(), "{:?}", bad.first());
+        assert_eq!(check_capabilities(&one_too_many[1..]), Ok(()));
+        let too_long = Capability { found: "x".repeat(LABEL_BYTES_MAX + 1).into(), ..named("a") };
+        for invalid in [
+            &one_too_many[..],
+            &[named("b"), named("a")],
+            &[named("a"), named("a")],
+            &[named("")],
+            &[too_long],
+        ] {
+            assert!(check_capabilities(invalid).is_err(), "{:?}", invalid.first());
         }
     }
 }

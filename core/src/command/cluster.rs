@@ -4,14 +4,14 @@ use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 use yard_common::id::{ClusterId, FeatureLevel, Incarnation, MemberId};
 
-/// Cluster lifecycle and coordinator membership.
+/// A change to the cluster's lifecycle or to its set of coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Cluster {
     /// The first command of a log: sets the cluster's id and its first administrator, and creates
     /// the workspace, pool and queue `default`.
     #[n(0)]
     Initialise {
-        /// The new cluster.
+        /// The id of the new cluster.
         #[n(0)]
         cluster: ClusterId,
         /// Name of the first administrator.
@@ -35,8 +35,8 @@ pub enum Cluster {
         /// The new incarnation, which no earlier restore has used.
         #[n(0)]
         incarnation: Incarnation,
-        /// Wall-clock time since the backup, in milliseconds. The older the backup, the more ids
-        /// are skipped.
+        /// Wall-clock time since the backup, in milliseconds. The cluster skips the ids that it may
+        /// have issued in that time, so an older backup skips more ids.
         #[n(1)]
         after_ms: u64,
     },
@@ -47,14 +47,15 @@ pub enum Cluster {
     /// derives it from a Raft membership entry.
     #[n(5)]
     Members {
-        /// The voters; during a change, the old ones.
+        /// The voters; during a membership change, the old ones.
         #[n(0)]
         voters: BTreeSet<MemberId>,
-        /// The new voters, during a change.
+        /// The new voters during a membership change (Raft's joint consensus); otherwise `None`.
         #[n(1)]
         joint: Option<BTreeSet<MemberId>>,
     },
-    /// Makes a coordinator that has joined a voter, even if the number of voters becomes even.
+    /// Requests that a coordinator that has joined becomes a voter, even if the number of voters is
+    /// then even.
     #[n(6)]
     AddMember(#[n(0)] MemberId),
     /// Marks a coordinator for permanent removal, which the leader carries out. The last voter
@@ -64,11 +65,11 @@ pub enum Cluster {
     /// A coordinator that was marked for removal has left the Raft membership.
     #[n(8)]
     MemberLeft(#[n(0)] MemberId),
-    /// Makes the current nodes the new roll (the arbiter set).
+    /// Makes the current nodes the new arbiter set.
     #[n(9)]
     CallRoll {
-        /// The number of the roll that all nodes have persisted. The command is rejected if that is
-        /// not the current roll.
+        /// The number of the arbiter set that all nodes have persisted. The command is rejected if
+        /// that is not the current set.
         #[n(0)]
         after: u64,
     },
@@ -77,7 +78,7 @@ pub enum Cluster {
 /// A request to raise the feature level, with the coordinators that support the new level.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Raise {
-    /// The level.
+    /// The new level.
     #[n(0)]
     pub level: FeatureLevel,
     /// The program version that requested the level. Shown to a coordinator that is too old for it.

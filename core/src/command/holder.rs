@@ -8,17 +8,16 @@ use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::id::{MountId, PoolId, PrincipalId, QueueId, WorkspaceId};
 
-/// Changes to the objects that hold jobs and nodes (workspaces, pools and queues), and to quotas,
-/// settings and volumes.
+/// A change to a workspace, pool, queue, quota, cluster setting or volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Holder {
-    /// Creates a workspace.
+    /// Creates a workspace with this name.
     #[n(0)]
     AddWorkspace(#[n(0)] String),
     /// Removes an empty workspace.
     #[n(1)]
     RemoveWorkspace(#[n(0)] WorkspaceId),
-    /// Creates a pool.
+    /// Creates a pool with this name.
     #[n(2)]
     AddPool(#[n(0)] String, #[n(1)] PoolChange),
     /// Changes a pool.
@@ -27,7 +26,7 @@ pub enum Holder {
     /// Removes a pool that has no nodes and that no queue refers to.
     #[n(4)]
     RemovePool(#[n(0)] PoolId),
-    /// Creates a queue.
+    /// Creates a queue with this name.
     #[n(5)]
     AddQueue(#[n(0)] String, #[n(1)] QueueChange),
     /// Changes a queue.
@@ -39,14 +38,14 @@ pub enum Holder {
     /// Sets the quota of a scope; `None` removes it.
     #[n(8)]
     SetLimit(#[n(0)] LimitScope, #[n(1)] Option<HolderLimit>),
-    /// Sets a cluster-wide setting; `None` removes it.
+    /// Sets the cluster-wide setting with this name; `None` removes it.
     #[n(9)]
     SetSetting(#[n(0)] String, #[n(1)] Option<String>),
     /// Defines a volume in a workspace. The API has already validated the definition, which
     /// contains no secret.
     #[n(10)]
     AddMount {
-        /// Its workspace.
+        /// The volume's workspace.
         #[n(0)]
         workspace: WorkspaceId,
         /// Name within the workspace.
@@ -62,13 +61,13 @@ pub enum Holder {
     /// Removes a volume.
     #[n(12)]
     RemoveMount(#[n(0)] MountId),
-    /// Sets the setup that a pool's nodes run before they accept jobs; `None` removes it.
+    /// Sets the script that a pool's nodes run before they accept jobs; `None` removes it.
     #[n(13)]
     SetSetup(#[n(0)] PoolId, #[n(1)] Option<Setup>),
 }
 
-/// The settings of a pool. A change carries all of them, except for the optional fields, which
-/// earlier clients do not know.
+/// The settings of a pool, both as stored and as a command replaces them. Older clients do not know
+/// the optional fields, so in a command, `None` keeps the stored value of such a field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PoolChange {
     /// A human-readable description.
@@ -78,30 +77,28 @@ pub struct PoolChange {
     #[n(1)]
     pub lease_ms: u64,
     /// The paths that must be mount points on the pool's nodes, sorted; `None` if there are none.
-    /// In a change, `None` keeps the paths, and an empty list removes them.
+    /// In a command, an empty list removes them.
     #[n(2)]
     pub needs: Option<Vec<String>>,
-    /// The volumes that are mounted for every job, sorted by path. `None` and an empty list mean
-    /// the same as for `needs`.
+    /// The volumes that are mounted for every job, sorted by path; `None` if there are none. In a
+    /// command, an empty list removes them.
     #[n(3)]
     pub mounts: Option<Vec<PoolMount>>,
     /// How long `fenced` ranks outlive their node's last lease renewal, in milliseconds; `None` for
-    /// the cluster's default. In a change, `None` keeps the value, and 0 removes it.
+    /// the cluster's default. In a command, 0 restores the default.
     #[n(4)]
     pub fence_ms: Option<u64>,
-    /// The default isolation class of jobs; `None` for `fenced`. In a change, `None` keeps the
-    /// value.
+    /// The default isolation class of jobs; `None` for `fenced`.
     #[n(5)]
     pub isolation: Option<IsolationClass>,
-    /// The default image of jobs. In a change, `None` keeps the value, and an empty string removes
-    /// it.
+    /// The default image of jobs. In a command, an empty string removes it.
     #[n(6)]
     pub image: Option<String>,
-    /// The images that the pool's nodes pull in advance. `None` and an empty list mean the same as
-    /// for `needs`.
+    /// The images that the pool's nodes pull in advance; `None` if there are none. In a command, an
+    /// empty list removes them.
     #[n(7)]
     pub preload: Option<Vec<String>>,
-    /// The networks that the pool's jobs may reach. In a change, `None` keeps them.
+    /// The networks that the pool's jobs may reach.
     #[n(8)]
     pub networks: Option<Box<yard_common::egress::Policy>>,
 }
@@ -120,7 +117,8 @@ pub struct PoolMount {
     pub path: String,
 }
 
-/// The settings of a queue. A change carries all of them, unless a field says otherwise.
+/// The settings of a queue, both as stored and as a command replaces them. A command replaces all
+/// fields, unless a field says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct QueueChange {
     /// Queues of higher priority are planned first.
@@ -148,11 +146,12 @@ pub struct QueueChange {
     /// Whether jobs are preemptible by default.
     #[n(7)]
     pub preemptible: bool,
-    /// Which pools are used first; `None` for the default order. In a change, `None` keeps the
-    /// value.
+    /// Which pools are used first; `None` for the default order. In a command, `None` keeps the
+    /// stored value.
     #[n(8)]
     pub capacity_order: Option<CapacityOrder>,
-    /// The scheduling settings; `None` for the defaults. In a change, `None` keeps them.
+    /// The scheduling settings; `None` for the defaults. In a command, `None` keeps the stored
+    /// value.
     #[n(9)]
     pub policy: Option<QueuePolicy>,
 }
@@ -192,8 +191,8 @@ pub enum LimitScope {
     EachOwner(#[n(0)] QueueId),
 }
 
-/// A quota. `None` means unlimited, except that an owner's `jobs` and `job_bytes` then have the
-/// per-user defaults.
+/// The limits of a quota. A field that is `None` is unlimited, except that an owner's `jobs` and
+/// `job_bytes` then have the per-user defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HolderLimit {
     /// CPU, memory and disk that running tasks hold; a component that is 0 is unlimited.
@@ -202,10 +201,10 @@ pub struct HolderLimit {
     /// GPUs that running tasks hold, in ten-thousandths.
     #[n(1)]
     pub gpu_parts: Option<u64>,
-    /// Tasks that hold resources.
+    /// The number of tasks that hold resources.
     #[n(2)]
     pub tasks: Option<u64>,
-    /// Unfinished jobs.
+    /// The number of unfinished jobs.
     #[n(3)]
     pub jobs: Option<u64>,
     /// The memory that unfinished jobs occupy on each coordinator, in bytes.

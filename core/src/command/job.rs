@@ -8,7 +8,7 @@ use yard_common::id::{JobId, QueueId, TaskIndex, TaskRange, WorkspaceId};
 /// A change to a job. With a task range, a command applies only to those tasks of an array.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum JobCommand {
-    /// A new job. The envelope must carry a request id.
+    /// Submits a new job. The envelope must carry a request id.
     #[n(0)]
     Submit(#[n(0)] Box<Submit>),
     /// Replaces a job that has not started, keeping its owner and workspace. The indices of an
@@ -21,11 +21,11 @@ pub enum JobCommand {
         /// The revision that the client read. The command is rejected if the job has changed since.
         #[n(1)]
         revision: u32,
-        /// The replacement.
+        /// The new version of the job.
         #[n(2)]
         new: Box<Submit>,
     },
-    /// Changes the settings that may change at any time.
+    /// Changes the settings that may change even while the job runs.
     #[n(2)]
     Adjust {
         /// The job.
@@ -58,7 +58,7 @@ pub enum JobCommand {
         #[n(1)]
         tasks: Option<TaskRange>,
     },
-    /// Prevents pending tasks from starting.
+    /// Puts a job on hold: its pending tasks do not start.
     #[n(5)]
     Hold {
         /// The job.
@@ -68,7 +68,7 @@ pub enum JobCommand {
         #[n(1)]
         reason: String,
     },
-    /// Releases a held job.
+    /// Releases a job from its hold.
     #[n(6)]
     Release(#[n(0)] JobId),
     /// Stops the running attempts, and prevents all tasks from starting.
@@ -84,8 +84,8 @@ pub enum JobCommand {
     /// Resumes a suspended job.
     #[n(8)]
     Resume(#[n(0)] JobId),
-    /// A user interacts with a running task. No record changes: the command exists so that the
-    /// access is authorized against the replicated state, and audited.
+    /// Records that a user interacts with a running task. The state does not change: the command
+    /// exists so that the access is authorized against the replicated state, and audited.
     #[n(9)]
     Interact {
         /// The job.
@@ -101,16 +101,16 @@ pub enum JobCommand {
     /// Removes a finished job before its retention period ends.
     #[n(10)]
     Remove(#[n(0)] JobId),
-    /// Gives trials of a search their parameters, and checks the search's limits.
+    /// Assigns sampled parameters to trials of a search, and checks the search's limits.
     #[n(11)]
     AdvanceSearch {
         /// The job.
         #[n(0)]
         job: JobId,
-        /// The revision for which the values were sampled.
+        /// The revision of the job for which the parameters were sampled.
         #[n(1)]
         revision: u32,
-        /// The values.
+        /// The sampled parameters, for one trial each.
         #[n(2)]
         draws: Vec<Draw>,
     },
@@ -122,7 +122,7 @@ pub enum Interaction {
     /// Runs a program next to the ranks, as the job's user.
     #[n(0)]
     Exec,
-    /// Connects to a port on which the task listens.
+    /// Connects to this port, on which the task listens.
     #[n(1)]
     Forward(#[n(0)] u16),
     /// Requests a checkpoint.
@@ -130,7 +130,7 @@ pub enum Interaction {
     Checkpoint,
 }
 
-/// A new job.
+/// A job as it is submitted.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Submit {
     /// The job's workspace.
@@ -153,7 +153,7 @@ pub struct Submit {
 /// New settings for a job. A field that is `None` keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Adjust {
-    /// Priority.
+    /// The job's priority.
     #[n(0)]
     pub priority: Option<i32>,
     /// The time limit of an attempt in milliseconds, counted from its start; 0 for no limit.

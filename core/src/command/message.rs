@@ -5,14 +5,14 @@ use crate::state::State;
 use std::fmt;
 
 impl Rejection {
-    /// The message, with objects called by name instead of by id.
+    /// The message, which refers to objects by name instead of by id.
     #[must_use]
     pub fn describe(&self, state: &State) -> String {
         self.message(|object| state.name_of(object))
     }
 
     fn message(&self, name_of: impl Fn(Object) -> String) -> String {
-        let name = |object: &Object| match object {
+        let display_name = |object: &Object| match object {
             Object::Definition => "the secret".into(),
             Object::Member(id) => format!("coordinator {id}"),
             other => name_of(*other),
@@ -21,7 +21,7 @@ impl Rejection {
             Rejection::NotFound(Object::Definition) => {
                 "the secret, registry login or setting does not exist".into()
             }
-            Rejection::NotFound(object) => format!("{} does not exist", name(object)),
+            Rejection::NotFound(object) => format!("{} does not exist", display_name(object)),
             Rejection::AlreadyExists(Object::Definition) => {
                 "the certificate is already revoked, or the request id was already used for a \
                  different request"
@@ -30,36 +30,45 @@ impl Rejection {
             Rejection::AlreadyExists(Object::Job(id)) => {
                 format!("the request id was already used for job {id}; use a new request id")
             }
-            Rejection::AlreadyExists(object) => format!("{} already exists", name(object)),
-            Rejection::NotAllowed(need) => {
-                format!("permission denied: this operation requires {need}")
+            Rejection::AlreadyExists(object) => format!("{} already exists", display_name(object)),
+            Rejection::NotAllowed(requirement) => {
+                format!("permission denied: this operation requires {requirement}")
             }
-            Rejection::WrongState(object, state) => format!("{} is {state}", name(object)),
-            Rejection::LimitReached { what, limit } => format!("limit of {limit} reached: {what}"),
+            Rejection::WrongState(object, problem) => {
+                format!("{} is {problem}", display_name(object))
+            }
+            Rejection::LimitReached { what: problem, limit } => {
+                format!("limit of {limit} reached: {problem}")
+            }
             Rejection::InvalidArgument { field, problem } => format!("{field}: {problem}"),
             Rejection::Changed(object) => {
-                format!("{} was modified by another request; read it again and retry", name(object))
+                format!(
+                    "{} was modified by another request; read it again and retry",
+                    display_name(object)
+                )
             }
             Rejection::StaleLeader => "the leading coordinator changed; retry the request".into(),
             Rejection::Stale(object) => format!(
                 "the request is based on an outdated state of {}; retry with the current state",
-                name(object)
+                display_name(object)
             ),
-            Rejection::DoesNotFit(why) => format!("cannot place the job: {why}"),
-            Rejection::InUse(object, user) => format!("{} is in use: {user}", name(object)),
+            Rejection::DoesNotFit(problem) => format!("cannot place the job: {problem}"),
+            Rejection::InUse(object, problem) => {
+                format!("{} is in use: {problem}", display_name(object))
+            }
             Rejection::BadToken => "the token is not valid: it is unknown, expired, already used, \
                                     or for another purpose; ask for a new one"
                 .into(),
-            Rejection::FeatureLevelTooLow { needed, have } => format!(
-                "this operation needs feature level {needed}, but the cluster is at level {have}; \
-                 upgrade all coordinators, then run `yard cluster raise-level`"
+            Rejection::FeatureLevelTooLow { needed: required, have: current } => format!(
+                "this operation needs feature level {required}, but the cluster is at level \
+                 {current}; upgrade all coordinators, then run `yard cluster raise-level`"
             ),
             Rejection::QueueClosed(object) => format!(
                 "{} is closed to new jobs; use another queue, or ask an operator to open it",
-                name(object)
+                display_name(object)
             ),
             Rejection::Revoked(object) => {
-                format!("{} is disabled or revoked; contact an admin", name(object))
+                format!("{} is disabled or revoked; contact an admin", display_name(object))
             }
             Rejection::BreaksRule => "internal error: the operation would corrupt the cluster \
                                       state, so nothing was changed; run `yard doctor` and report \

@@ -31,8 +31,8 @@ pub enum NodeCommand {
         #[n(3)]
         inventory: Inventory,
     },
-    /// The agent reports its current inventory. A new boot id proves that no earlier process still
-    /// runs.
+    /// The agent reports its current inventory. A new boot id proves that no process from the
+    /// previous boot still runs.
     #[n(1)]
     Update {
         /// The node; must be the actor.
@@ -42,8 +42,8 @@ pub enum NodeCommand {
         #[n(1)]
         inventory: Inventory,
     },
-    /// A majority of the coordinators has had no heartbeat from the node for a while. Nothing new
-    /// is placed on the node.
+    /// Marks a node `Suspect`, because a majority of the coordinators has had no heartbeat from it
+    /// for a while. Nothing new is placed on the node.
     #[n(2)]
     Suspect {
         /// The node.
@@ -53,7 +53,8 @@ pub enum NodeCommand {
         #[n(1)]
         lease: LeaseId,
     },
-    /// A majority of the coordinators has promised never to renew this lease again.
+    /// Marks a node `Lost`: a majority of the coordinators has promised never to renew its lease
+    /// again.
     #[n(3)]
     Lost(#[n(0)] Lost),
     /// The node sends heartbeats again, under its current lease.
@@ -67,22 +68,24 @@ pub enum NodeCommand {
         lease: LeaseId,
     },
     /// The node is alive, although some coordinators have promised not to renew its lease. Issues
-    /// the next lease.
+    /// the next lease, to which those promises do not apply.
     #[n(10)]
     Lift(#[n(0)] Lift),
-    /// The agent stops deliberately for a while. Missed heartbeats are ignored during that time.
+    /// Starts a maintenance window, for which the agent stops deliberately. Missed heartbeats are
+    /// ignored during that time.
     #[n(5)]
     Maintenance {
         /// The node. The actor is its agent or an operator.
         #[n(0)]
         node: NodeId,
         /// The duration in milliseconds, at most `MAINTENANCE_MS_MAX`. 0 ends the maintenance if
-        /// the actor is the agent, and acts as [`NodeCommand::Back`] otherwise.
+        /// the actor is the agent, and acts as [`NodeCommand::AgentBack`] otherwise.
         #[n(1)]
         for_ms: u64,
     },
     /// The agent is back before its maintenance window ends, so work is placed on the node again.
-    /// Its ranks may rely on the granted window, so the node is not marked `Lost` before that ends.
+    /// Its ranks may rely on the granted window, so the node is not marked `Lost` before the window
+    /// ends.
     #[n(11)]
     Back(#[n(0)] NodeId),
     /// The node is about to shut down deliberately. Nothing new is placed on it, and its attempts
@@ -111,7 +114,7 @@ pub enum NodeCommand {
     #[n(7)]
     Undrain(#[n(0)] NodeId),
     /// The provider or an operator confirms that the node is powered off, so none of its processes
-    /// runs.
+    /// is still running.
     #[n(8)]
     ConfirmDead(#[n(0)] NodeId),
     /// Removes a node permanently. The node must have no assignments.
@@ -171,10 +174,12 @@ pub enum NodeCommand {
 /// When and how a node is drained.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DrainPlan {
-    /// The delay from the command until nothing may run on the node, in milliseconds; 0 for now.
+    /// The delay from the command to the start of the drain, in milliseconds; 0 for now. No attempt
+    /// is placed that could still be running at that start.
     #[n(0)]
     pub in_ms: u64,
-    /// How long attempts may keep running after that, in milliseconds; `None` lets them finish.
+    /// How long attempts may keep running after the start of the drain, in milliseconds; `None`
+    /// lets them finish.
     #[n(1)]
     pub deadline_ms: Option<u64>,
     /// A human-readable reason.
@@ -207,7 +212,7 @@ pub struct Inventory {
     #[n(6)]
     #[cbor(default)]
     pub conditions: Vec<Condition>,
-    /// The number of the last requested health check that the agent has completed.
+    /// The sequence number of the last requested health check that the agent has completed.
     #[n(7)]
     #[cbor(default)]
     pub checked: u32,
@@ -219,12 +224,11 @@ pub struct Inventory {
     #[n(9)]
     #[cbor(default)]
     pub looked: Option<Vec<PathResult>>,
-    /// The agent's capabilities, sorted by name; `None` stands for the features of agents that
-    /// predate capabilities.
+    /// The agent's capabilities, sorted by name; `None` from an agent that predates capabilities.
     #[n(10)]
     #[cbor(default)]
     pub capabilities: Option<Box<[Capability]>>,
-    /// The agent's answer to the last request to copy its outputs and logs elsewhere.
+    /// The agent's answer to the last request to evacuate its outputs and logs.
     #[n(11)]
     #[cbor(default)]
     pub evacuation: Option<Evacuation>,
@@ -232,7 +236,7 @@ pub struct Inventory {
 
 impl Inventory {
     /// Whether a health condition bars all new work from the node. Ignores the pool's setup, which
-    /// the state tracks separately in [`Node::setup_due`](crate::state::Node).
+    /// [`Node`](crate::state::Node) tracks separately.
     #[must_use]
     pub fn is_unwell(&self) -> bool {
         let bars_node =
@@ -277,7 +281,7 @@ impl Inventory {
         self.capabilities = self.capabilities.filter(|_| level >= feature::CAPABILITIES);
         self.evacuation = self.evacuation.filter(|_| level >= feature::PROVISIONING);
         if level < feature::POOL_VOLUMES {
-            // No job requires a volume capability at this level.
+            // No job requires a capability for a volume's reachability at this level.
             let without_volumes = |capabilities: Box<[Capability]>| {
                 let capabilities = capabilities.into_vec().into_iter();
                 capabilities.filter(|reported| !capability::is_volume(&reported.name)).collect()
@@ -294,7 +298,7 @@ pub struct Condition {
     /// The kind of problem.
     #[n(0)]
     pub kind: ConditionKind,
-    /// The position of the affected device, if the problem concerns a device.
+    /// The index of the affected device in the inventory, if the problem concerns a device.
     #[n(1)]
     pub device: Option<u16>,
     /// When the problem began by the node's clock, in milliseconds since 1970. For display only.

@@ -15,8 +15,8 @@ pub struct PathCheck {
     /// directories as the ranks' programs.
     #[n(0)]
     pub path: Box<str>,
-    /// The Unix account that runs the check; `None` for the agent's own. Root may have no access to
-    /// a home directory on a network share.
+    /// The Unix account that runs the check; `None` for the agent's own. A job's account is needed
+    /// where root has no access, such as to a home directory on a network share.
     #[n(1)]
     pub login: Option<Box<str>>,
     /// Whether a file system must be mounted at the path.
@@ -33,7 +33,7 @@ pub struct PathResult {
     /// The check that was requested.
     #[n(0)]
     pub look: PathCheck,
-    /// What is missing; `None` if the path exists.
+    /// The path that is absent; `None` if the checked path exists.
     #[n(1)]
     pub lack: Option<Lack>,
     /// Since when the result has held, by the node's clock, in milliseconds since 1970. For display
@@ -42,11 +42,11 @@ pub struct PathResult {
     pub since_wall_ms: u64,
 }
 
-/// A path that is missing on a node.
+/// A path that is absent on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Lack {
-    /// The checked path, or its first ancestor that is missing or empty. Everything below it is
-    /// missing too.
+    /// The checked path, or its first ancestor that is absent or empty. Everything below this path
+    /// is absent too.
     #[n(0)]
     pub from: Box<str>,
     /// A human-readable explanation, such as `is empty`.
@@ -67,12 +67,12 @@ impl Lack {
         Lack { from: path.into(), why: "is not there".into() }
     }
 
-    /// Whether `path` is the missing path or is below it.
+    /// Whether `path` is the absent path or is below it.
     #[must_use]
     pub fn covers(&self, path: &str) -> bool {
-        let rest = path.strip_prefix(&*self.from);
-        rest.is_some_and(|rest| {
-            rest.is_empty() || rest.starts_with('/') || self.from.ends_with('/')
+        let suffix = path.strip_prefix(&*self.from);
+        suffix.is_some_and(|suffix| {
+            suffix.is_empty() || suffix.starts_with('/') || self.from.ends_with('/')
         })
     }
 }
@@ -86,8 +86,9 @@ pub fn check_path_results(results: &[PathResult]) -> Result<(), Detail> {
         return Err(detail::too_many(results.len(), LOOKS_MAX));
     }
     let is_too_long = |result: &PathResult| {
-        let lack_len = result.lack.as_ref().map_or(0, |lack| lack.from.len().max(lack.why.len()));
-        result.look.path.len().max(lack_len) > LOOK_PATH_BYTES_MAX
+        let absent_text_len =
+            result.lack.as_ref().map_or(0, |absent| absent.from.len().max(absent.why.len()));
+        result.look.path.len().max(absent_text_len) > LOOK_PATH_BYTES_MAX
     };
     if results.iter().any(is_too_long) {
         return Err(detail::path_too_long(LOOK_PATH_BYTES_MAX));
@@ -100,21 +101,24 @@ pub fn check_path_results(results: &[PathResult]) -> Result<(), Detail> {
 /// # Errors
 /// If there are too many paths, one is too long or not a normalized absolute path, or they are not
 /// strictly sorted.
-pub fn check_needs(needs: &[String]) -> Result<(), Detail> {
-    if needs.len() > LOOKS_MAX / 4 {
-        return Err(detail::too_many(needs.len(), LOOKS_MAX / 4));
+pub fn check_needs(paths: &[String]) -> Result<(), Detail> {
+    // Each required path is one path check. Most checks are left for the paths that jobs miss.
+    let paths_max = LOOKS_MAX / 4;
+    if paths.len() > paths_max {
+        return Err(detail::too_many(paths.len(), paths_max));
     }
-    for path in needs {
+    for path in paths {
         let is_valid_text = path.len() <= LOOK_PATH_BYTES_MAX && !path.contains(['\0', '\n']);
-        let parts = path.strip_prefix('/').map(|rest| rest.split('/'));
-        let is_normalized =
-            parts.is_some_and(|mut parts| parts.all(|part| !matches!(part, "" | "." | "..")));
+        let components = path.strip_prefix('/').map(|rest| rest.split('/'));
+        let is_normalized = components.is_some_and(|mut components| {
+            components.all(|component| !matches!(component, "" | "." | ".."))
+        });
         if !is_valid_text || !is_normalized {
-            let quoted = detail::quote(path, 80);
+            let quoted = detail::quote(path, detail::QUOTED_CHARS_MAX);
             return Err(detail::invalid_mount_path(quoted));
         }
     }
-    if !needs.is_sorted_by(|a, b| a < b) {
+    if !paths.is_sorted_by(|left, right| left < right) {
         return Err(detail::paths_unsorted());
     }
     Ok(())
@@ -126,9 +130,9 @@ mod tests {
 
     #[test]
     fn a_missing_path_covers_the_paths_below_it() {
-        let share = Lack::of("/share");
-        assert!(share.covers("/share") && share.covers("/share/ann/run"));
-        assert!(!share.covers("/shared") && !share.covers("/"));
+        let absent = Lack::of("/share");
+        assert!(absent.covers("/share") && absent.covers("/share/ann/run"));
+        assert!(!absent.covers("/shared") && !absent.covers("/"));
         assert!(Lack::of("train").covers("train") && !Lack::of("train").covers("trainer"));
     }
 
@@ -138,8 +142,10 @@ mod tests {
             check_needs(&paths.iter().map(|path| (*path).to_string()).collect::<Vec<_>>())
         };
         assert_eq!(check(&["/home", "/share/data"]), Ok(()));
-        for bad in [&["share"][..], &["/"], &["/a/"], &["/a/../b"], &["/b", "/a"], &["/a", "/a"]] {
-            assert!(check(bad).is_err(), "{bad:?}");
+        for invalid_paths in
+            [&["share"][..], &["/"], &["/a/"], &["/a/../b"], &["/b", "/a"], &["/a", "/a"]]
+        {
+            assert!(check(invalid_paths).is_err(), "{invalid_paths:?}");
         }
     }
 }

@@ -23,7 +23,8 @@ pub struct Plan {
     /// Additional nodes for running attempts; `None` if there are none.
     #[n(3)]
     pub more_nodes: Option<Vec<MoreNodes>>,
-    /// Preemptions, alternatives and promotions; `None` if there are none.
+    /// The decisions of queue policies: preemptions, switches to alternative shapes, and promotions
+    /// by aging; `None` if there are none.
     #[n(4)]
     pub decisions: Option<Box<PolicyDecisions>>,
 }
@@ -55,19 +56,20 @@ pub struct Placement {
     /// One task, or several for a chain. All must be queued.
     #[n(1)]
     pub tasks: Vec<TaskRange>,
-    /// The chosen nodes, group by group in the order of the shape. The first node of the first
-    /// group is the master. Spares come last in their group.
+    /// The chosen nodes, group by group in the order of the job's shape. The first node of the
+    /// first group runs rank 0. Spares come last in their group.
     #[n(2)]
     pub shares: Vec<ShareChoice>,
 }
 
-/// The choice of one node for one group. Amounts follow from the shape and the pool.
+/// The node and the GPUs that the scheduler chose for one assignment. Its CPU, memory and disk
+/// follow from the job's shape and the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ShareChoice {
     /// The node.
     #[n(0)]
     pub node: NodeId,
-    /// Position of the group in the shape.
+    /// The index of the group in the job's shape.
     #[n(1)]
     pub group: u8,
     /// The chosen GPUs.
@@ -75,8 +77,8 @@ pub struct ShareChoice {
     pub gpus: GpuGrant,
 }
 
-/// Spares for a running attempt. If it gets more spares than its job requests, the attempt stops so
-/// that the gang can grow onto them.
+/// Additional spares for a running attempt. If the attempt then has more spares than its job
+/// requests, it stops so that the gang can grow onto them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MoreNodes {
     /// The attempt's allocation.
@@ -87,7 +89,7 @@ pub struct MoreNodes {
     pub shares: Vec<ShareChoice>,
 }
 
-/// An attempt to stop for a preemption or a resize.
+/// A decision to stop an attempt, for a preemption or a resize.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Stop {
     /// The attempt's allocation.
@@ -104,7 +106,7 @@ pub struct Promise {
     /// The job.
     #[n(0)]
     pub job: JobId,
-    /// Its task.
+    /// The task.
     #[n(1)]
     pub task: TaskIndex,
     /// The promised nodes.

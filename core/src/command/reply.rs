@@ -1,5 +1,5 @@
-//! Replies to commands. They are part of the replicated history, so they are deterministic and
-//! their variants and fields are numbered.
+//! Replies to commands. Coordinators hash them to detect a divergence, so they are deterministic,
+//! and their variants and fields have fixed CBOR numbers.
 
 use crate::detail::Detail;
 use minicbor::{Decode, Encode};
@@ -19,10 +19,10 @@ pub enum Reply {
     /// The job that this request, or an earlier one with the same id, created.
     #[n(1)]
     Job(#[n(0)] JobId),
-    /// A new object.
+    /// The command created this object.
     #[n(2)]
     Made(#[n(0)] Object),
-    /// A node joined or returned, under this lease.
+    /// A node has joined or is reachable again, under this lease.
     #[n(3)]
     Node {
         /// The node.
@@ -31,7 +31,7 @@ pub enum Reply {
         /// Its lease.
         #[n(1)]
         lease: LeaseId,
-        /// Version of its desired set.
+        /// The generation of its desired set.
         #[n(2)]
         generation: Generation,
     },
@@ -45,7 +45,7 @@ pub enum Reply {
         #[n(0)]
         placements: Vec<Result<AllocationId, Rejection>>,
     },
-    /// All reports up to this one are applied.
+    /// All reports of the node up to this sequence number are applied.
     #[n(6)]
     Reported(#[n(0)] Sequence),
     /// The number of timers that fired.
@@ -66,13 +66,13 @@ pub enum Reply {
         /// The user.
         #[n(0)]
         user: PrincipalId,
-        /// The lifetime of the certificate.
+        /// The lifetime of the certificate, in milliseconds.
         #[n(1)]
         life_ms: u64,
     },
 }
 
-/// An object that a reply names.
+/// An object that a reply, a rejection or an event refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Object {
     /// The cluster.
@@ -108,7 +108,8 @@ pub enum Object {
     /// An experiment.
     #[n(10)]
     Experiment(#[n(0)] ExperimentId),
-    /// Something without an id: a secret, a setting, a limit, a revocation.
+    /// A configuration entry without an id, such as a secret, setting, quota, revocation or
+    /// reservation.
     #[n(11)]
     Definition,
     /// A coordinator.
@@ -153,19 +154,19 @@ pub enum Rejection {
     /// No such object, or none that this actor may see.
     #[n(0)]
     NotFound(#[n(0)] Object),
-    /// The name is taken, or the request id was used with another body.
+    /// The name is taken, or the request id was already used for a different command.
     #[n(1)]
     AlreadyExists(#[n(0)] Object),
-    /// The actor may not do this.
+    /// The actor lacks the permission that the detail names.
     #[n(2)]
     NotAllowed(#[n(0)] Detail),
-    /// The state of the object does not allow it.
+    /// The state of the object does not allow the command.
     #[n(3)]
     WrongState(#[n(0)] Object, #[n(1)] Detail),
     /// A limit would be exceeded.
     #[n(4)]
     LimitReached {
-        /// The limited quantity.
+        /// Which quantity is limited, and how to stay within the limit.
         #[n(0)]
         what: Detail,
         /// The value of the limit.
@@ -175,7 +176,8 @@ pub enum Rejection {
     /// An argument that the state does not accept.
     #[n(5)]
     InvalidArgument {
-        /// Path of the field. An identifier that is hashed: never rename one.
+        /// The path of the field, such as `retry.backoff`. Coordinators hash it, so never change
+        /// the path that a rejection uses.
         #[n(0)]
         field: String,
         /// The problem and its fix.
@@ -188,10 +190,10 @@ pub enum Rejection {
     /// Another leader has started.
     #[n(7)]
     StaleLeader,
-    /// A report or decision about something that was replaced.
+    /// The report or decision refers to an outdated version of this object.
     #[n(8)]
     Stale(#[n(0)] Object),
-    /// The placement does not fit the state as it is now.
+    /// The placement does not fit the current state.
     #[n(9)]
     DoesNotFit(#[n(0)] Detail),
     /// The object is in use.

@@ -1,9 +1,9 @@
 //! The preconditions of each command: who may issue it, which feature level it needs, and whether
 //! it adds new work. They are in one table, so that a new command must define all three.
 //!
-//! A coordinator stops at a command that it does not know, so no command may be written before all
-//! coordinators support it. Proposers look up the required level here, and apply rejects a command
-//! that was proposed anyway (docs/adr/0014).
+//! A coordinator exits when it meets a command that it cannot decode, so no command may be written
+//! to the log before all coordinators support it. Proposers look up the required level here, and
+//! apply rejects a command that was proposed anyway (docs/adr/0014).
 
 use super::capability;
 use super::{
@@ -18,7 +18,7 @@ use crate::sharing::SharingCommand;
 use yard_common::id::{FeatureLevel, JobId, NodeId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::spec::volume::{Volume, VolumeKind};
 
-/// The authorization that a command requires of its actor.
+/// The actors that may issue a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
     /// The leader itself.
@@ -37,12 +37,12 @@ pub(crate) enum Need {
     Cluster(Role),
     /// A user with this role in this workspace, or in the whole cluster.
     Workspace(Role, WorkspaceId),
-    /// The job's owner who is still a user of its workspace, or an operator of the workspace.
+    /// The job's owner, while still a user of its workspace, or an operator of that workspace.
     Job(JobId),
-    /// The job's owner who is still a user of its workspace, or an admin of the workspace. An
+    /// The job's owner, while still a user of its workspace, or an admin of that workspace. An
     /// operator is not enough, because access to the ranks means acting as the job's owner.
     Interact(JobId),
-    /// An actor that may create this token.
+    /// An actor that would be allowed to create this token.
     Token(TokenId),
     /// This user, or the portal if the user has signed in through it.
     Session(PrincipalId),
@@ -56,19 +56,21 @@ pub struct Rule {
     /// The feature level that the command needs. If a field is set that older coordinators would
     /// skip, this is the level that introduced the field.
     pub level: FeatureLevel,
-    /// Whether the command adds work or data. Commands that only stop, remove or maintain something
-    /// do not.
+    /// Whether the command adds work or data, and so is refused while a coordinator's disk is
+    /// nearly full. Commands that only stop, remove or maintain something add none.
     pub is_new_work: bool,
 }
 
+// The most common preconditions, by who may issue the command. They need no feature level, and add
+// no work.
 const LEADER: Rule = Rule::of(Need::Leader);
 const BEARER: Rule = Rule::of(Need::Bearer);
 const ADMIN: Rule = Rule::of(Need::Cluster(Role::Admin));
 const OPERATOR: Rule = Rule::of(Need::Cluster(Role::Operator));
 
 impl Rule {
-    const fn of(need: Need) -> Rule {
-        Rule { need, level: feature::INITIAL, is_new_work: false }
+    const fn of(required_actor: Need) -> Rule {
+        Rule { need: required_actor, level: feature::INITIAL, is_new_work: false }
     }
 
     const fn since(self, level: FeatureLevel) -> Rule {
@@ -133,7 +135,7 @@ pub fn rule(command: &Command) -> Rule {
     }
 }
 
-/// Whether a command, or a field that it sets, came with feature level 18.
+/// Whether a command, or a field that it sets, was introduced with the feature level `BUDGETS`.
 fn needs_budgets(command: &ProvisionCommand) -> bool {
     if let ProvisionCommand::Configure { settings, remeasure, .. } = command {
         return remeasure.is_some() || settings.keep_ms_max.is_some();
@@ -156,7 +158,7 @@ fn of_provision(command: &ProvisionCommand) -> Rule {
         ProvisionCommand::AddService { .. } => ADMIN.new_work(),
         ProvisionCommand::RemoveService(_) => ADMIN,
         ProvisionCommand::Configure { create: Some(_), .. } => OPERATOR.new_work(),
-        // Scaling in must work even if a coordinator's disk is nearly full.
+        // Not new work: scaling in must be possible even if a coordinator's disk is nearly full.
         ProvisionCommand::Configure { create: None, .. } => OPERATOR,
         ProvisionCommand::Forget(_)
         | ProvisionCommand::DeleteUnknown(..)
@@ -178,7 +180,8 @@ fn of_cluster(command: &Cluster) -> Rule {
         Cluster::Initialise { .. } => LEADER.new_work(),
         // Levels are raised one at a time, because each step may migrate the state.
         Cluster::RaiseFeatureLevel(raise) => {
-            LEADER.since(FeatureLevel(raise.level.0.saturating_sub(1)))
+            let previous_level = FeatureLevel(raise.level.0.saturating_sub(1));
+            LEADER.since(previous_level)
         }
         Cluster::LeaderStarted
         | Cluster::Tick
@@ -215,7 +218,7 @@ fn of_access(command: &Access) -> Rule {
 }
 
 impl Need {
-    /// The authorization that is required to create a token with this scope.
+    /// The actors that may create a token with this scope.
     pub(crate) fn of_token(scope: Scope) -> Need {
         match scope {
             Scope::Join(_) | Scope::Renew(_) => Need::Cluster(Role::Operator),
@@ -233,24 +236,24 @@ fn of_holder(command: &Holder) -> Rule {
         // Needs an admin, because a setup runs as root on nodes whose agents run as root.
         Holder::SetSetup(_, Some(_)) => ADMIN.new_work(),
         Holder::SetSetup(_, None) => ADMIN,
-        Holder::AddPool(_, change) => OPERATOR.new_work().since(level_of_pool(change)),
-        Holder::SetPool(_, change) => OPERATOR.since(level_of_pool(change)),
+        Holder::AddPool(_, config) => OPERATOR.new_work().since(level_of_pool(config)),
+        Holder::SetPool(_, config) => OPERATOR.since(level_of_pool(config)),
         // A volume can expose any path of a node, so a workspace role is not enough.
         Holder::AddMount { definition, .. } | Holder::SetMount(_, definition) => {
             OPERATOR.new_work().since(level_of_volume(definition))
         }
-        Holder::AddQueue(_, change) if change.policy.is_some() => {
+        Holder::AddQueue(_, config) if config.policy.is_some() => {
             OPERATOR.new_work().since(feature::SHARING)
         }
-        Holder::SetQueue(_, change) if change.policy.is_some() => OPERATOR.since(feature::SHARING),
-        Holder::AddQueue(_, change) if change.capacity_order.is_some() => {
+        Holder::SetQueue(_, config) if config.policy.is_some() => OPERATOR.since(feature::SHARING),
+        Holder::AddQueue(_, config) if config.capacity_order.is_some() => {
             OPERATOR.new_work().since(feature::PROVISIONING)
         }
-        Holder::SetQueue(_, change) if change.capacity_order.is_some() => {
+        Holder::SetQueue(_, config) if config.capacity_order.is_some() => {
             OPERATOR.since(feature::PROVISIONING)
         }
         Holder::AddQueue(..) => OPERATOR.new_work(),
-        Holder::SetLimit(_, Some(limit)) if limit.job_bytes.is_some() => {
+        Holder::SetLimit(_, Some(quota)) if quota.job_bytes.is_some() => {
             OPERATOR.since(feature::USER_QUOTAS)
         }
         Holder::SetLimit(..)
@@ -271,22 +274,23 @@ fn level_of_volume(definition: &str) -> FeatureLevel {
     }
 }
 
-fn level_of_pool(change: &PoolChange) -> FeatureLevel {
-    if change.networks.is_some() {
+/// The feature level that introduced the newest field that a pool's configuration sets.
+fn level_of_pool(config: &PoolChange) -> FeatureLevel {
+    if config.networks.is_some() {
         return feature::PORTAL;
     }
-    if change.image.is_some() || change.preload.is_some() {
+    if config.image.is_some() || config.preload.is_some() {
         return feature::IMAGES;
     }
-    if change.fence_ms.is_some() || change.isolation.is_some() {
+    if config.fence_ms.is_some() || config.isolation.is_some() {
         return feature::RECOVERY;
     }
     // Clearing these lists needs no level: it changes nothing in a cluster that could not set them.
-    let has_needs = change.needs.as_ref().is_some_and(|needs| !needs.is_empty());
-    let has_mounts = change.mounts.as_ref().is_some_and(|mounts| !mounts.is_empty());
-    if has_mounts {
+    let has_required_mounts = config.needs.as_ref().is_some_and(|paths| !paths.is_empty());
+    let has_volumes = config.mounts.as_ref().is_some_and(|volumes| !volumes.is_empty());
+    if has_volumes {
         feature::POOL_VOLUMES
-    } else if has_needs {
+    } else if has_required_mounts {
         feature::REQUIRED_PATHS
     } else {
         feature::INITIAL
@@ -338,12 +342,12 @@ fn level_of_inventory(inventory: &Inventory) -> FeatureLevel {
 
 fn of_job(command: &JobCommand) -> Rule {
     match command {
-        JobCommand::Submit(new) => {
-            let need = Need::Workspace(Role::User, new.workspace);
-            Rule::of(need).new_work().since(level_of_plan(&new.plan))
+        JobCommand::Submit(submission) => {
+            let required_actor = Need::Workspace(Role::User, submission.workspace);
+            Rule::of(required_actor).new_work().since(level_of_plan(&submission.plan))
         }
-        JobCommand::Replace { job, new, .. } => {
-            Rule::of(Need::Job(*job)).new_work().since(level_of_plan(&new.plan))
+        JobCommand::Replace { job, new: replacement, .. } => {
+            Rule::of(Need::Job(*job)).new_work().since(level_of_plan(&replacement.plan))
         }
         JobCommand::Requeue { job, .. } | JobCommand::Resume(job) => {
             Rule::of(Need::Job(*job)).new_work()
@@ -353,55 +357,60 @@ fn of_job(command: &JobCommand) -> Rule {
         | JobCommand::Hold { job, .. }
         | JobCommand::Release(job)
         | JobCommand::Suspend { job, .. } => Rule::of(Need::Job(*job)),
-        JobCommand::AdvanceSearch { draws, .. } => {
-            Rule { is_new_work: !draws.is_empty(), ..LEADER.since(feature::SEARCH) }
+        JobCommand::AdvanceSearch { draws: trial_parameters, .. } => {
+            Rule { is_new_work: !trial_parameters.is_empty(), ..LEADER.since(feature::SEARCH) }
         }
         JobCommand::Remove(job) => Rule::of(Need::Job(*job)).since(feature::POOL_VOLUMES),
         JobCommand::Interact { job, .. } => Rule::of(Need::Interact(*job)).new_work(),
     }
 }
 
-fn level_of_plan(plan: &JobPlan) -> FeatureLevel {
-    if !plan.any_of.is_empty() || plan.preemptible.is_some() {
+/// The feature level that introduced the newest feature that a job uses. The checks go from the
+/// newest features to the oldest.
+fn level_of_plan(compiled: &JobPlan) -> FeatureLevel {
+    if !compiled.any_of.is_empty() || compiled.preemptible.is_some() {
         return feature::SHARING;
     }
-    if plan.notify.is_some() {
+    if compiled.notify.is_some() {
         return feature::PORTAL;
     }
-    let needs = || plan.shape.place.needs.iter().flatten().map(|name| &**name);
-    let spot = plan.shape.place.spot.map(|_| feature::PROVISIONING);
-    let progress = plan.reports_progress().then_some(feature::SEARCH);
-    if let Some(level) = needs().filter_map(capability::level_of).chain(spot).chain(progress).max()
-    {
+    let capabilities = || compiled.shape.place.needs.iter().flatten().map(|name| &**name);
+    let spot_level = compiled.shape.place.spot.map(|_| feature::PROVISIONING);
+    let progress_level = compiled.reports_progress().then_some(feature::SEARCH);
+    let capability_levels = capabilities().filter_map(capability::level_of);
+    if let Some(level) = capability_levels.chain(spot_level).chain(progress_level).max() {
         return level;
     }
     // An older leader would send the job to nodes without its image.
-    if plan.has_image() {
+    if compiled.has_image() {
         return feature::IMAGES;
     }
-    // An older leader would not wait for the job's lease to expire or for a checkpoint, and does
-    // not know spares.
-    if plan.isolation.lease_ms.is_some() || plan.checkpoint.is_some() || plan.sizing.is_some() {
+    // An older leader would not wait for the job's own lease to expire, nor for a checkpoint, and
+    // does not support spares.
+    if compiled.isolation.lease_ms.is_some()
+        || compiled.checkpoint.is_some()
+        || compiled.sizing.is_some()
+    {
         return feature::RECOVERY;
     }
-    if plan.locality.is_some() {
+    if compiled.locality.is_some() {
         return feature::FILE_SERVERS;
     }
-    if plan.needs.as_ref().is_some_and(|needs| needs.inputs.is_some()) {
+    if compiled.needs.as_ref().is_some_and(|paths| paths.inputs.is_some()) {
         return feature::POOL_VOLUMES;
     }
-    if needs().any(capability::is_volume) {
+    if capabilities().any(capability::is_volume) {
         return feature::POOL_VOLUMES;
     }
-    if plan.code.is_some() || needs().any(capability::is_of_data) {
+    if compiled.code.is_some() || capabilities().any(capability::is_of_data) {
         return feature::JOB_DATA;
     }
     // All alternatives have the same node selector, so checking one shape is enough.
-    if plan.shape.place.needs.is_some() {
+    if compiled.shape.place.needs.is_some() {
         feature::CAPABILITIES
-    } else if plan.needs.is_some() {
+    } else if compiled.needs.is_some() {
         feature::REQUIRED_PATHS
-    } else if plan.retry.healthy_ms.is_some() {
+    } else if compiled.retry.healthy_ms.is_some() {
         feature::NODE_FAULTS
     } else {
         feature::INITIAL
@@ -413,27 +422,31 @@ impl JobPlan {
     /// would skip them, or decide differently.
     #[must_use]
     pub fn at_level(mut self, level: FeatureLevel) -> JobPlan {
-        let since = if self.has_image() { feature::OPERATIONS } else { feature::REQUIRED_PATHS };
-        self.needs = self.needs.filter(|_| level >= since);
+        let required_paths_level =
+            if self.has_image() { feature::OPERATIONS } else { feature::REQUIRED_PATHS };
+        self.needs = self.needs.filter(|_| level >= required_paths_level);
         self.locality = self.locality.filter(|_| level >= feature::FILE_SERVERS);
-        // A job that requires checkpoint support keeps its policy, and is rejected because of it.
-        let mut needs = self.shape.place.needs.iter().flatten();
-        if level < feature::RECOVERY && !needs.any(|name| **name == *capability::CHECKPOINT) {
+        // A job that requires checkpoint support keeps its checkpoint policy, so that it is
+        // rejected at this level.
+        let mut capabilities = self.shape.place.needs.iter().flatten();
+        if level < feature::RECOVERY && !capabilities.any(|name| **name == *capability::CHECKPOINT)
+        {
             self.checkpoint = None;
         }
-        if let Some(needs) = self.needs.as_mut().filter(|_| level < feature::POOL_VOLUMES) {
-            needs.inputs = None;
+        if let Some(paths) = self.needs.as_mut().filter(|_| level < feature::POOL_VOLUMES) {
+            paths.inputs = None;
         }
-        let is_known = |name: &str| {
+        let is_supported = |name: &str| {
             (level >= feature::POOL_VOLUMES || !capability::is_volume(name))
                 && name != capability::CHECKPOINT_TASKS
         };
         if level < feature::RESULTS {
             for shape in std::iter::once(&mut self.shape).chain(&mut self.any_of) {
-                let needs = shape.place.needs.take();
-                let known = needs.into_iter().flatten().filter(|name| is_known(name));
-                let known: Vec<Box<str>> = known.collect();
-                shape.place.needs = (!known.is_empty()).then_some(known);
+                let capabilities = shape.place.needs.take();
+                let supported =
+                    capabilities.into_iter().flatten().filter(|name| is_supported(name));
+                let supported: Vec<Box<str>> = supported.collect();
+                shape.place.needs = (!supported.is_empty()).then_some(supported);
             }
         }
         self

@@ -8,7 +8,7 @@ use crate::limits::{
 use minicbor::{Decode, Encode};
 use std::fmt;
 
-/// The script that a pool's nodes run when they join, after each boot, and when it changes.
+/// The script that a pool's nodes run when they join, after each boot, and when the script changes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Setup {
     /// The script for `/bin/bash -c`.
@@ -95,12 +95,12 @@ impl Setup {
     /// # Errors
     /// The name of the invalid field, and its problem.
     pub fn check(&self) -> Result<(), (&'static str, Detail)> {
-        let text = &self.command;
-        if text.len() > SETUP_BYTES_MAX {
-            let problem = detail::too_long(text.len(), SETUP_BYTES_MAX);
+        let script = &self.command;
+        if script.len() > SETUP_BYTES_MAX {
+            let problem = detail::too_long(script.len(), SETUP_BYTES_MAX);
             return Err(("setup.command", problem));
         }
-        if text.trim().is_empty() || text.contains('\0') {
+        if script.trim().is_empty() || script.contains('\0') {
             return Err(("setup.command", detail::invalid_setup_command()));
         }
         if !(SETUP_MS_MIN..=SETUP_MS_MAX).contains(&self.timeout_ms) {
@@ -118,27 +118,28 @@ impl Setup {
         if let Some(problem) = first_problem {
             return Err(("setup.variables", problem));
         }
-        if !self.variables.is_sorted_by(|a, b| a.0 < b.0) {
+        if !self.variables.is_sorted_by(|(name, _), (next_name, _)| name < next_name) {
             return Err(("setup.variables", detail::variables_unsorted()));
         }
         Ok(())
     }
 }
 
-/// Validates an environment variable; `None` if it is valid.
+/// The reason why an environment variable is invalid; `None` if it is valid.
 fn variable_problem(name: &str, value: &str) -> Option<Detail> {
-    let quoted = detail::quote(name, 40);
+    let quoted_chars_max = 40;
+    let quoted_name = detail::quote(name, quoted_chars_max);
     let mut bytes = name.bytes();
     let has_valid_start =
         bytes.next().is_some_and(|byte| byte.is_ascii_alphabetic() || byte == b'_');
     if !has_valid_start || !bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-        return Some(detail::invalid_variable_name(quoted));
+        return Some(detail::invalid_variable_name(quoted_name));
     }
     if name.starts_with("YARD_") {
-        return Some(detail::reserved_variable_name(quoted));
+        return Some(detail::reserved_variable_name(quoted_name));
     }
     if name.len() + value.len() > SETUP_VARIABLE_BYTES_MAX || value.contains('\0') {
-        return Some(detail::invalid_variable_value(quoted, SETUP_VARIABLE_BYTES_MAX));
+        return Some(detail::invalid_variable_value(quoted_name, SETUP_VARIABLE_BYTES_MAX));
     }
     None
 }
@@ -165,29 +166,42 @@ mod tests {
         assert_eq!(invalid_field(|setup| setup.command = "x".repeat(SETUP_BYTES_MAX)), None);
         assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MAX), None);
         assert_eq!(invalid_field(|setup| setup.variables = variable_named("_A1")), None);
-        let command = Some("setup.command");
-        let timeout = Some("setup.timeout_ms");
-        assert_eq!(invalid_field(|setup| setup.command = "x".repeat(SETUP_BYTES_MAX + 1)), command);
-        assert_eq!(invalid_field(|setup| setup.command = " \n".into()), command);
-        assert_eq!(invalid_field(|setup| setup.command = "a\0".into()), command);
-        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MIN - 1), timeout);
-        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MAX + 1), timeout);
-        for bad in ["", "1A", "A-B", "YARD_X", "A=B"] {
+        let command_field = Some("setup.command");
+        let timeout_field = Some("setup.timeout_ms");
+        assert_eq!(
+            invalid_field(|setup| setup.command = "x".repeat(SETUP_BYTES_MAX + 1)),
+            command_field
+        );
+        assert_eq!(invalid_field(|setup| setup.command = " \n".into()), command_field);
+        assert_eq!(invalid_field(|setup| setup.command = "a\0".into()), command_field);
+        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MIN - 1), timeout_field);
+        assert_eq!(invalid_field(|setup| setup.timeout_ms = SETUP_MS_MAX + 1), timeout_field);
+        for invalid_name in ["", "1A", "A-B", "YARD_X", "A=B"] {
             assert_eq!(
-                invalid_field(|setup| setup.variables = variable_named(bad)),
+                invalid_field(|setup| setup.variables = variable_named(invalid_name)),
                 Some("setup.variables"),
-                "{bad}"
+                "{invalid_name}"
             );
         }
-        let many = |count: usize| {
+        let variables_of_count = |count: usize| {
             (0..count).map(|index| (format!("A{index:02}"), String::new())).collect::<Vec<_>>()
         };
-        assert_eq!(invalid_field(|setup| setup.variables = many(SETUP_VARIABLES_MAX)), None);
-        assert!(invalid_field(|setup| setup.variables = many(SETUP_VARIABLES_MAX + 1)).is_some());
-        let long = |bytes: usize| vec![("A".to_string(), "x".repeat(bytes - 1))];
-        assert_eq!(invalid_field(|setup| setup.variables = long(SETUP_VARIABLE_BYTES_MAX)), None);
+        assert_eq!(
+            invalid_field(|setup| setup.variables = variables_of_count(SETUP_VARIABLES_MAX)),
+            None
+        );
         assert!(
-            invalid_field(|setup| setup.variables = long(SETUP_VARIABLE_BYTES_MAX + 1)).is_some()
+            invalid_field(|setup| setup.variables = variables_of_count(SETUP_VARIABLES_MAX + 1))
+                .is_some()
+        );
+        let variable_of_size = |bytes: usize| vec![("A".to_string(), "x".repeat(bytes - 1))];
+        assert_eq!(
+            invalid_field(|setup| setup.variables = variable_of_size(SETUP_VARIABLE_BYTES_MAX)),
+            None
+        );
+        assert!(
+            invalid_field(|setup| setup.variables = variable_of_size(SETUP_VARIABLE_BYTES_MAX + 1))
+                .is_some()
         );
         assert!(
             invalid_field(
@@ -205,14 +219,18 @@ mod tests {
 
     #[test]
     fn different_setups_have_different_ids() {
-        let first = SetupId::default().next(Some(&setup()));
-        assert_eq!((first.revision, first.is_some()), (1, true));
-        let mut other = setup();
-        other.timeout_ms += 1;
-        assert_ne!(SetupId::default().next(Some(&other)), first, "after a restore");
-        assert_ne!(first.next(Some(&setup())).hash, first.hash);
-        let removed = first.next(None);
-        assert_eq!((removed.revision, removed.is_some()), (2, false));
-        assert_eq!(removed.to_string(), "revision 2");
+        let first_id = SetupId::default().next(Some(&setup()));
+        assert_eq!((first_id.revision, first_id.is_some()), (1, true));
+        let mut other_setup = setup();
+        other_setup.timeout_ms += 1;
+        assert_ne!(
+            SetupId::default().next(Some(&other_setup)),
+            first_id,
+            "a restore can reuse a revision"
+        );
+        assert_ne!(first_id.next(Some(&setup())).hash, first_id.hash);
+        let id_after_removal = first_id.next(None);
+        assert_eq!((id_after_removal.revision, id_after_removal.is_some()), (2, false));
+        assert_eq!(id_after_removal.to_string(), "revision 2");
     }
 }
