@@ -1,4 +1,4 @@
-//! `auto` CPUs and memory: a share of the nodes that could run the job.
+//! Resolves `auto` CPUs and memory to a fraction of the nodes that could run the job.
 
 use super::{Group, RequestedAmount};
 use minicbor::{Decode, Encode};
@@ -9,13 +9,13 @@ use yard_common::gpu::{GPU_PARTS, GpuCount, GpuDevice};
 /// job would keep a job that needs all GPUs off an eight-GPU node.
 const HEADROOM_DIVISOR: u64 = 16;
 
-/// A class of similar nodes in a pool. `auto` amounts are a share of such a node.
+/// A class of similar nodes in a pool. `auto` amounts are a fraction of such a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Size {
     /// The number of GPUs per node, healthy or not.
     #[n(0)]
     pub gpus: u32,
-    /// The first GPU, without its UUID and health.
+    /// The node's first GPU, without its UUID and health. It represents all GPUs of the node.
     #[n(1)]
     pub gpu: Option<GpuDevice>,
     /// The CPUs per node, and the smallest memory and disk of any node in the class.
@@ -30,20 +30,23 @@ impl Size {
         Size { gpus: devices.len() as u32, gpu: devices.first().map(anonymized), amounts: *amounts }
     }
 
+    /// The properties in which all nodes of a class are equal.
     fn key(&self) -> (u32, u64, &Option<GpuDevice>) {
         (self.gpus, self.amounts.cpu_milli, &self.gpu)
     }
 
     /// Adds a node to the sorted sizes of its pool.
     pub fn add(sizes: &mut Vec<Size>, amounts: &Amounts, devices: &[GpuDevice]) {
-        let new = Size::of(amounts, devices);
-        match sizes.binary_search_by(|size| size.key().cmp(&new.key())) {
-            Ok(index) => sizes[index].amounts = Amounts::min(&sizes[index].amounts, &new.amounts),
-            Err(index) => sizes.insert(index, new),
+        let new_size = Size::of(amounts, devices);
+        match sizes.binary_search_by(|size| size.key().cmp(&new_size.key())) {
+            Ok(index) => {
+                sizes[index].amounts = Amounts::min(&sizes[index].amounts, &new_size.amounts);
+            }
+            Err(index) => sizes.insert(index, new_size),
         }
     }
 
-    /// Whether an empty node of this size could run one share of the group.
+    /// Whether an empty node of this size could run one assignment of the group.
     fn could_run(&self, group: &Group) -> bool {
         let gpus_needed = match group.gpus.count {
             GpuCount::None => 0,
@@ -63,7 +66,8 @@ impl Size {
     }
 }
 
-/// The smallest node of a pool. Below feature level 1, `auto` amounts are a share of it.
+/// The smallest node of a pool. Below the feature level `NODE_FAULTS`, `auto` amounts are a
+/// fraction of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Floor {
     /// The smallest CPU, memory and disk of any node of the pool, each taken separately.
@@ -75,16 +79,17 @@ pub struct Floor {
 }
 
 impl Floor {
-    /// The floor after a node is added to the pool.
+    /// The smallest node after a node with these amounts and GPUs is added to the pool. `smallest`
+    /// is `None` for a pool without nodes.
     #[must_use]
-    pub fn with(floor: Option<Floor>, amounts: &Amounts, gpus: u32) -> Floor {
-        let Some(old) = floor else { return Floor { amounts: *amounts, gpus } };
-        let gpus = match (old.gpus, gpus) {
-            (0, new) => new,
-            (old, 0) => old,
-            (old, new) => old.min(new),
+    pub fn with(smallest: Option<Floor>, amounts: &Amounts, gpu_count: u32) -> Floor {
+        let Some(smallest) = smallest else { return Floor { amounts: *amounts, gpus: gpu_count } };
+        let gpu_count = match (smallest.gpus, gpu_count) {
+            (0, new_count) => new_count,
+            (old_count, 0) => old_count,
+            (old_count, new_count) => old_count.min(new_count),
         };
-        Floor { amounts: Amounts::min(&old.amounts, amounts), gpus }
+        Floor { amounts: Amounts::min(&smallest.amounts, amounts), gpus: gpu_count }
     }
 }
 
@@ -102,60 +107,70 @@ impl Group {
     /// The CPU, memory and disk that the group holds per node, in a pool with these node sizes. The
     /// amounts are the same on all nodes, so a job that works on one works on any.
     ///
-    /// With GPUs, `auto` is the same fraction of a node as the GPUs are, and the smallest such
-    /// amount among the nodes that could run the group. One CPU or more is rounded down to whole
-    /// CPUs, since a fraction of a CPU is a time slice on shared CPUs. Without GPUs, `auto` is one
-    /// CPU per rank, and the same fraction of memory as of CPUs.
+    /// With GPUs, `auto` is the fraction of a node's CPUs and memory that the group takes of its
+    /// GPUs. The result is the smallest such amount among the nodes that could run the group. One
+    /// CPU or more is rounded down to whole CPUs, since a fraction of a CPU is a time slice on
+    /// shared CPUs. Without GPUs, `auto` is one CPU per rank, and the same fraction of memory as of
+    /// CPUs.
     #[must_use]
     pub fn auto_amounts(&self, sizes: &[Size]) -> Amounts {
-        let eligible = sizes.iter().filter(|size| size.could_run(self));
-        let smallest_eligible =
-            eligible.map(|size| self.share_of(size)).reduce(|a, b| Amounts::min(&a, &b));
+        let eligible_sizes = sizes.iter().filter(|size| size.could_run(self));
+        let smallest_eligible = eligible_sizes
+            .map(|size| self.share_of(size))
+            .reduce(|left, right| Amounts::min(&left, &right));
         // If no node could run the group, this amount is only used to explain that to the user.
-        let smallest_overall =
-            || sizes.iter().map(|size| self.share_of(size)).reduce(|a, b| Amounts::min(&a, &b));
+        let smallest_overall = || {
+            sizes
+                .iter()
+                .map(|size| self.share_of(size))
+                .reduce(|left, right| Amounts::min(&left, &right))
+        };
         let without_nodes = || self.share_of(&Size { gpus: 0, gpu: None, amounts: Amounts::ZERO });
         smallest_eligible.or_else(smallest_overall).unwrap_or_else(without_nodes)
     }
 
+    /// The group's amounts on a node of this size.
     fn share_of(&self, size: &Size) -> Amounts {
-        let parts = self.gpus.parts();
-        let node_parts = u64::from(size.gpus) * u64::from(GPU_PARTS);
+        let gpu_parts = self.gpus.parts();
+        let node_gpu_parts = u64::from(size.gpus) * u64::from(GPU_PARTS);
         let usable = |amount: u64| amount - amount / HEADROOM_DIVISOR;
         let cpu_milli = match self.requested_cpus() {
             RequestedAmount::Exactly(milli) => milli,
-            RequestedAmount::Auto => match share(usable(size.amounts.cpu_milli), parts, node_parts)
-            {
-                milli @ 0..1_000 => milli.max(1),
-                milli => milli - milli % 1_000,
-            },
+            RequestedAmount::Auto => {
+                let milli = share(usable(size.amounts.cpu_milli), gpu_parts, node_gpu_parts);
+                if milli < 1_000 { milli.max(1) } else { milli - milli % 1_000 }
+            }
         };
-        let memory = usable(size.amounts.memory_bytes);
+        let usable_memory = usable(size.amounts.memory_bytes);
         let memory_bytes = match self.memory {
             RequestedAmount::Exactly(bytes) => bytes,
-            RequestedAmount::Auto if parts > 0 => share(memory, parts, node_parts),
-            RequestedAmount::Auto => share(memory, cpu_milli, size.amounts.cpu_milli),
+            RequestedAmount::Auto if gpu_parts > 0 => {
+                share(usable_memory, gpu_parts, node_gpu_parts)
+            }
+            RequestedAmount::Auto => share(usable_memory, cpu_milli, size.amounts.cpu_milli),
         };
         Amounts { cpu_milli, memory_bytes, disk_bytes: self.disk.0 }
     }
 
-    /// Like [`Group::auto_amounts`], for clusters below feature level 1: a share of the pool's
-    /// smallest node, without headroom.
+    /// Like [`Group::auto_amounts`], for clusters below the feature level `NODE_FAULTS`: a fraction
+    /// of the pool's smallest node, without headroom.
     #[must_use]
-    pub fn amounts_at_first(&self, floor: &Floor) -> Amounts {
-        let parts = self.gpus.parts();
-        let node_parts = u64::from(floor.gpus) * u64::from(GPU_PARTS);
+    pub fn amounts_at_first(&self, smallest: &Floor) -> Amounts {
+        let gpu_parts = self.gpus.parts();
+        let node_gpu_parts = u64::from(smallest.gpus) * u64::from(GPU_PARTS);
         let cpu_milli = match self.requested_cpus() {
             RequestedAmount::Exactly(milli) => milli,
-            RequestedAmount::Auto => share(floor.amounts.cpu_milli, parts, node_parts).max(1),
+            RequestedAmount::Auto => {
+                share(smallest.amounts.cpu_milli, gpu_parts, node_gpu_parts).max(1)
+            }
         };
         let memory_bytes = match self.memory {
             RequestedAmount::Exactly(bytes) => bytes,
-            RequestedAmount::Auto if parts > 0 => {
-                share(floor.amounts.memory_bytes, parts, node_parts)
+            RequestedAmount::Auto if gpu_parts > 0 => {
+                share(smallest.amounts.memory_bytes, gpu_parts, node_gpu_parts)
             }
             RequestedAmount::Auto => {
-                share(floor.amounts.memory_bytes, cpu_milli, floor.amounts.cpu_milli)
+                share(smallest.amounts.memory_bytes, cpu_milli, smallest.amounts.cpu_milli)
             }
         };
         Amounts { cpu_milli, memory_bytes, disk_bytes: self.disk.0 }
@@ -177,11 +192,11 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn amounts(cpus: u64, memory: u64) -> Amounts {
-        Amounts { cpu_milli: cpus * 1_000, memory_bytes: memory * GIB, disk_bytes: 0 }
+    fn amounts(cpus: u64, memory_gib: u64) -> Amounts {
+        Amounts { cpu_milli: cpus * 1_000, memory_bytes: memory_gib * GIB, disk_bytes: 0 }
     }
 
-    fn size(gpus: u32, model: &str, cpus: u64, memory: u64) -> Size {
+    fn size(gpu_count: u32, model: &str, cpus: u64, memory_gib: u64) -> Size {
         let gpu = GpuDevice {
             uuid: String::new(),
             model: model.into(),
@@ -189,7 +204,11 @@ mod tests {
             mig: None,
             healthy: true,
         };
-        Size { gpus, gpu: (gpus > 0).then_some(gpu), amounts: amounts(cpus, memory) }
+        Size {
+            gpus: gpu_count,
+            gpu: (gpu_count > 0).then_some(gpu),
+            amounts: amounts(cpus, memory_gib),
+        }
     }
 
     fn group(gpus: GpuCount, cpus: RequestedAmount, memory: RequestedAmount) -> Group {
@@ -216,8 +235,8 @@ mod tests {
         assert_eq!(amounts_for(GpuCount::Whole(2)), amounts(22, 225));
         // A one-CPU job fits next to a job that takes every GPU.
         assert_eq!(amounts_for(GpuCount::Whole(8)), amounts(90, 900));
-        let half = Amounts { memory_bytes: 56 * GIB + GIB / 4, ..amounts(5, 0) };
-        assert_eq!(amounts_for(GpuCount::Part(5_000)), half);
+        let half_gpu_amounts = Amounts { memory_bytes: 56 * GIB + GIB / 4, ..amounts(5, 0) };
+        assert_eq!(amounts_for(GpuCount::Part(5_000)), half_gpu_amounts);
         // Less than one CPU is not rounded.
         let few_cpus = [size(8, "t4", 4, 64)];
         assert_eq!(auto(GpuCount::Whole(1)).auto_amounts(&few_cpus).cpu_milli, 468);
@@ -234,10 +253,12 @@ mod tests {
         let mut h100_only = auto(GpuCount::Whole(4));
         h100_only.gpus.models = vec!["h100".into()];
         assert_eq!(h100_only.auto_amounts(&sizes), amounts(90, 960));
-        // A group that also fits the workstation gets the workstation's share on every node.
+        // If a group also fits the workstation, it gets the workstation's smaller amounts on every
+        // node.
         assert_eq!(auto(GpuCount::Whole(1)).auto_amounts(&sizes), amounts(7, 60));
-        let wide = group(GpuCount::None, RequestedAmount::Exactly(96_000), RequestedAmount::Auto);
-        assert_eq!(wide.auto_amounts(&sizes), amounts(96, 960));
+        let many_cpus =
+            group(GpuCount::None, RequestedAmount::Exactly(96_000), RequestedAmount::Auto);
+        assert_eq!(many_cpus.auto_amounts(&sizes), amounts(96, 960));
         let impossible = auto(GpuCount::Whole(16));
         assert!(impossible.auto_amounts(&sizes).cpu_milli > 0);
     }
@@ -252,16 +273,16 @@ mod tests {
     #[test]
     fn similar_nodes_have_one_size() {
         let mut sizes = Vec::new();
-        for memory in [64, 63, 65] {
-            Size::add(&mut sizes, &amounts(8, memory), &[]);
+        for memory_gib in [64, 63, 65] {
+            Size::add(&mut sizes, &amounts(8, memory_gib), &[]);
         }
         assert_eq!(sizes, [size(0, "", 8, 63)]);
     }
 
     #[test]
     fn below_level_1_auto_is_a_share_of_the_smallest_node() {
-        let floor = Floor { amounts: amounts(96, 960), gpus: 8 };
-        let amounts_for = |gpus| auto(gpus).amounts_at_first(&floor);
+        let smallest = Floor { amounts: amounts(96, 960), gpus: 8 };
+        let amounts_for = |gpus| auto(gpus).amounts_at_first(&smallest);
         assert_eq!(amounts_for(GpuCount::Whole(2)), amounts(24, 240));
         assert_eq!(amounts_for(GpuCount::Part(5_000)), amounts(6, 60));
         assert_eq!(amounts_for(GpuCount::None), amounts(2, 20));

@@ -1,4 +1,4 @@
-//! The job compiler: turns a validated job spec into a [`JobPlan`].
+//! The job compiler: turns a validated job spec into a [`CompiledJob`].
 
 use super::{
     Array, CheckpointPolicy, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan,
@@ -30,7 +30,7 @@ pub struct Context<'a> {
     pub rows: u32,
     /// The job's uploaded code, and the volumes of its workspace.
     pub sources: Sources<'a>,
-    /// The account whose jobs share the data that this job caches on nodes.
+    /// The account that owns the job's private cache entries on nodes. Only its jobs share them.
     pub account: &'a str,
     /// The hash of the job's package list; `None` if it has none, or the hash is unknown here.
     pub packages: Option<[u8; 32]>,
@@ -57,19 +57,19 @@ impl Context<'static> {
 /// positions to the user's indices with `array.indices`.
 #[must_use]
 pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
-    let mut groups = groups(spec);
-    let sizing = add_spares(spec, &mut groups);
-    let main = Shape {
+    let mut gang_groups = groups(spec);
+    let sizing = add_spares(spec, &mut gang_groups);
+    let main_shape = Shape {
         pool: context.pool,
         exclusive: spec.exclusive,
-        groups,
+        groups: gang_groups,
         place: node_selector(spec, context),
     };
     let alternative_shape = |alternative: &gang::Alternative| {
         let resources = &alternative.resources;
         let main_group =
             group("main", alternative.nodes, spec.ranks_per_node, resources, spec.launch);
-        Shape { groups: vec![main_group], ..main.clone() }
+        Shape { groups: vec![main_group], ..main_shape.clone() }
     };
     JobPlan {
         name: spec.name().into(),
@@ -79,25 +79,13 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
             NotBefore::At(wall_ms) => wall_ms,
             NotBefore::After(delay) => context.wall_ms.saturating_add(delay.ms()),
         }),
-        after: Dependencies {
-            ok: spec.after.ok.clone(),
-            any: spec.after.any.clone(),
-            failed: spec.after.failed.clone(),
-            each: spec.after.each.clone(),
-        },
+        after: dependencies(spec),
         hold: spec.hold,
         preemptible: spec.preemptible,
         retry: retry(&spec.retry),
         grace_ms: spec.stop.grace.ms(),
         prepare_ms: spec.prepare_timeout.ms(),
-        isolation: Isolation {
-            class: match spec.isolation.class {
-                policy::IsolationClass::Fenced => IsolationClass::Fenced,
-                policy::IsolationClass::Strict => IsolationClass::Strict,
-                policy::IsolationClass::Tolerant => IsolationClass::Tolerant,
-            },
-            lease_ms: spec.isolation.lease.map(|lease| lease.ms()),
-        },
+        isolation: isolation(spec),
         decides: decides(spec),
         array: array(spec, context.rows),
         any_of: spec.any_of.iter().map(alternative_shape).collect(),
@@ -119,7 +107,27 @@ pub fn compile(spec: &JobSpec, context: &Context<'_>) -> JobPlan {
         search: spec.search.as_ref().map(|search| Box::new(search.into())),
         batch_size: spec.batch.as_ref().map(|batch| batch.size.get()),
         notify: crate::portal::subscriptions(&spec.notify),
-        shape: main,
+        shape: main_shape,
+    }
+}
+
+fn dependencies(spec: &JobSpec) -> Dependencies {
+    Dependencies {
+        ok: spec.after.ok.clone(),
+        any: spec.after.any.clone(),
+        failed: spec.after.failed.clone(),
+        each: spec.after.each.clone(),
+    }
+}
+
+fn isolation(spec: &JobSpec) -> Isolation {
+    Isolation {
+        class: match spec.isolation.class {
+            policy::IsolationClass::Fenced => IsolationClass::Fenced,
+            policy::IsolationClass::Strict => IsolationClass::Strict,
+            policy::IsolationClass::Tolerant => IsolationClass::Tolerant,
+        },
+        lease_ms: spec.isolation.lease.map(|lease| lease.ms()),
     }
 }
 
@@ -137,15 +145,18 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
             arguments.first().map(|argument| argument.as_str().to_string())
         }
         Some(Command::Shell(line)) => match line.as_str().trim_start().strip_prefix("#!") {
-            Some(line) => first_word(line),
+            Some(shebang) => first_word(shebang),
             None => spec.shell.first().map(|argument| argument.as_str().to_string()),
         },
         None => None,
     };
-    let program = program.and_then(|program| match program.strip_prefix("./") {
-        _ if program.starts_with('/') || !program.contains('/') => Some(program),
-        Some(rest) => workdir.map(|directory| format!("{directory}/{rest}")),
-        None => workdir.map(|directory| format!("{directory}/{program}")),
+    let program = program.and_then(|program| {
+        let is_relative_path = !program.starts_with('/') && program.contains('/');
+        if !is_relative_path {
+            return Some(program);
+        }
+        let relative_path = program.strip_prefix("./").unwrap_or(&program);
+        workdir.map(|directory| format!("{directory}/{relative_path}"))
     });
     // If the job sets its own `PATH`, a program without a directory cannot be checked.
     let sets_path_variable = spec.env.keys().any(|name| name.as_str() == "PATH");
@@ -157,17 +168,18 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
         path.filter(|path| path.starts_with('/') && is_checkable(path)).unwrap_or_default().into()
     });
     let inputs: Vec<Box<str>> = inputs.collect();
-    // An image has its own programs. With `use_workdir` it also needs no submission directory,
-    // unless it mounts the home directory, which may contain that directory.
+    // An image has its own programs. With `use_workdir`, the ranks start in the image's `WORKDIR`,
+    // so the job's directory is not required either, unless the job mounts the home directory,
+    // which may contain it.
     let image = spec.container();
     let needs_workdir = image.is_none_or(|image| image.use_workdir != Some(true) || image.home);
-    let needs = RequiredPaths {
+    let required = RequiredPaths {
         workdir: workdir.filter(|_| needs_workdir).map(Into::into),
         program: program.filter(|_| image.is_none()).map(Into::into),
         inputs: inputs.iter().any(|path| !path.is_empty()).then_some(inputs),
     };
-    let has_paths = needs.paths().next().is_some();
-    has_paths.then_some(needs)
+    let has_paths = required.paths().next().is_some();
+    has_paths.then_some(required)
 }
 
 /// The groups of the gang: one per role, or a single one from the top-level fields of the spec.
@@ -176,11 +188,11 @@ fn groups(spec: &JobSpec) -> Vec<Group> {
         let ranks = spec.ranks_per_node;
         return vec![group("main", spec.nodes, ranks, &spec.resources, spec.launch)];
     }
-    let role = |role: &gang::Role| {
+    let group_of_role = |role: &gang::Role| {
         let ranks = role.ranks_per_node;
         group(role.name.as_str(), role.nodes, ranks, &role.resources, spec.launch)
     };
-    spec.roles.iter().map(role).collect()
+    spec.roles.iter().map(group_of_role).collect()
 }
 
 /// Whether the gang has spares or is elastic.
@@ -190,12 +202,12 @@ fn is_flexible(spec: &JobSpec) -> bool {
 
 /// Adds the spares to the node count of the largest group, which is the likeliest to lose a node.
 fn add_spares(spec: &JobSpec, groups: &mut [Group]) -> Option<Sizing> {
-    let largest = (0u8..).zip(groups).max_by_key(|(_, group)| group.nodes_max);
-    let (position, group) = largest.filter(|_| is_flexible(spec))?;
+    let largest_group = (0u8..).zip(groups).max_by_key(|(_, group)| group.nodes_max);
+    let (group_index, group) = largest_group.filter(|_| is_flexible(spec))?;
     let spares = spec.spares.get();
     group.nodes_min += spares;
     group.nodes_max += spares;
-    Some(Sizing { group: position, spares, regrow_after_ms: spec.regrow_after.ms() })
+    Some(Sizing { group: group_index, spares, regrow_after_ms: spec.regrow_after.ms() })
 }
 
 fn group(
@@ -225,7 +237,7 @@ fn requested_amount<T: Copy>(request: Auto<T>, amount: impl Fn(T) -> u64) -> Req
 
 fn node_selector(spec: &JobSpec, context: &Context<'_>) -> NodeSelector {
     let place = &spec.place;
-    let names = |nodes: &[yard_common::spec::text::NodeName]| {
+    let to_strings = |nodes: &[yard_common::spec::text::NodeName]| {
         nodes.iter().map(|name| name.as_str().to_string()).collect()
     };
     let labels = place.labels.iter();
@@ -233,8 +245,8 @@ fn node_selector(spec: &JobSpec, context: &Context<'_>) -> NodeSelector {
         labels: labels
             .map(|(key, value)| (key.as_str().to_string(), value.as_str().to_string()))
             .collect(),
-        exclude_nodes: names(&place.exclude_nodes),
-        only_nodes: names(&place.only_nodes),
+        exclude_nodes: to_strings(&place.exclude_nodes),
+        only_nodes: to_strings(&place.only_nodes),
         within: place.within.as_ref().map(|level| level.as_str().to_string()),
         prefer: place.prefer.as_ref().map(|level| level.as_str().to_string()),
         needs: capabilities(spec, context),
@@ -242,7 +254,8 @@ fn node_selector(spec: &JobSpec, context: &Context<'_>) -> NodeSelector {
     }
 }
 
-/// Which ranks decide the outcome of an attempt. If any role is non-deciding, the first rank does.
+/// Which ranks decide the outcome of an attempt. If any role has `decides: false`, only the first
+/// rank decides; otherwise the launcher determines it.
 fn decides(spec: &JobSpec) -> Decides {
     match launcher(spec.launch) {
         _ if spec.roles.iter().any(|role| !role.decides) => Decides::FirstRank,
@@ -255,34 +268,41 @@ fn decides(spec: &JobSpec) -> Decides {
 /// The capabilities that the job's nodes need, beyond what agents of every version support.
 fn capabilities(spec: &JobSpec, context: &Context<'_>) -> Option<Vec<Box<str>>> {
     let sources = &context.sources;
-    // The oldest agents parse the job's text, and do not know these fields.
-    let is_plain = spec.roles.is_empty()
+    // The oldest agents parse the job's text instead of a launch spec, and do not know these
+    // fields.
+    let has_only_old_fields = spec.roles.is_empty()
         && !is_flexible(spec)
         && spec.spot.is_none()
         && spec.any_of.is_empty();
-    let launch_spec: &[&str] = if is_plain { &[] } else { &[capability::LAUNCH] };
-    let launcher = launcher(spec.launch).map_or(launch_spec, |launcher| match launcher.needs {
-        [] => launch_spec,
-        needs => needs,
-    });
-    let preflight = spec.preflight.then_some(capability::GANG);
-    let pmi = match spec.launch_options.mpi {
+    let for_launch_spec: &[&str] = if has_only_old_fields { &[] } else { &[capability::LAUNCH] };
+    let for_launcher = launcher(spec.launch)
+        .map(|launcher| launcher.needs)
+        .filter(|names| !names.is_empty())
+        .unwrap_or(for_launch_spec);
+    let for_preflight = spec.preflight.then_some(capability::GANG);
+    let for_mpi = match spec.launch_options.mpi {
         Some(MpiKind::Mpich | MpiKind::Intel) => Some(capability::PMI),
         Some(MpiKind::Openmpi) | None => None,
     };
-    let shared = needs_shared(spec).then_some(capability::SHARED);
-    let lease = spec.isolation.lease.map(|_| capability::FENCING);
-    let needs = launcher.iter().copied().chain(preflight).chain(pmi).chain(shared).chain(lease);
-    let needs = needs.chain(launch::old_agents::needs(spec, context.level));
-    let data = launch::needs(spec, sources).into_iter().chain(launch::answers(spec, sources));
-    let mut needs: Vec<Box<str>> = needs.map(Into::into).chain(data).collect();
-    needs.sort_unstable();
-    needs.dedup();
-    (!needs.is_empty()).then_some(needs)
+    let for_shared_directory = needs_shared(spec).then_some(capability::SHARED);
+    let for_lease = spec.isolation.lease.map(|_| capability::FENCING);
+    let fixed_names = for_launcher
+        .iter()
+        .copied()
+        .chain(for_preflight)
+        .chain(for_mpi)
+        .chain(for_shared_directory)
+        .chain(for_lease)
+        .chain(launch::old_agents::needs(spec, context.level));
+    let for_data = launch::needs(spec, sources).into_iter().chain(launch::answers(spec, sources));
+    let mut names: Vec<Box<str>> = fixed_names.map(Into::into).chain(for_data).collect();
+    names.sort_unstable();
+    names.dedup();
+    (!names.is_empty()).then_some(names)
 }
 
 fn retry(retry: &spec_retry::Retry) -> RetryPolicy {
-    let rule =
+    let compile_rule =
         |rule: &spec_retry::RetryRule| RetryRule { on: rule.cause.into(), limit: rule.retries };
     let saturate = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
     RetryPolicy {
@@ -294,20 +314,25 @@ fn retry(retry: &spec_retry::Retry) -> RetryPolicy {
         },
         backoff_min_ms: retry.backoff.min.ms(),
         backoff_max_ms: retry.backoff.max.ms(),
-        healthy_ms: Some(retry.healthy.ms()).filter(|ms| *ms != RETRY_HEALTHY_MS),
-        rules: retry.on.rules().iter().map(rule).collect(),
+        // The default is stored as `None`, which every feature level accepts.
+        healthy_ms: Some(retry.healthy.ms()).filter(|healthy_ms| *healthy_ms != RETRY_HEALTHY_MS),
+        rules: retry.on.rules().iter().map(compile_rule).collect(),
     }
 }
 
-fn array(spec: &JobSpec, rows: u32) -> Option<Array> {
+/// The tasks of an array, a search or a batch scoring job; `None` for a job with a single task.
+fn array(spec: &JobSpec, array_rows: u32) -> Option<Array> {
     if let Some(array) = &spec.array {
-        let shown = match array.indices.as_ref().map_or(&[][..], Indices::ranges) {
-            [_] => Vec::new(),
+        let user_indices = match array.indices.as_ref().map_or(&[][..], Indices::ranges) {
+            [_range_without_gaps] => Vec::new(),
             ranges => ranges.to_vec(),
         };
         return Some(Array {
-            tasks: array.indices.as_ref().map_or(TaskRange { first: 0, len: rows }, positions),
-            shown,
+            tasks: array
+                .indices
+                .as_ref()
+                .map_or(TaskRange { first: 0, len: array_rows }, positions),
+            shown: user_indices,
             running_max: array.max_running.map(|count| count.get()),
             failures_max: array.max_failures.map(|count| count.get()),
         });
@@ -344,22 +369,22 @@ mod tests {
 
     #[test]
     fn the_launcher_determines_which_ranks_decide() {
-        let decides = |launch: &str| {
+        let success_rule_of = |launch: &str| {
             let json = r#"{"name":"a","command":"true","launch":"LAUNCH"}"#;
             compiled(&json.replace("LAUNCH", launch)).decides
         };
-        assert_eq!(decides("mpi"), Decides::FirstRank);
-        assert_eq!(decides("custom"), Decides::FirstRank);
-        assert_eq!(decides("torch"), Decides::EveryRank);
+        assert_eq!(success_rule_of("mpi"), Decides::FirstRank);
+        assert_eq!(success_rule_of("custom"), Decides::FirstRank);
+        assert_eq!(success_rule_of("torch"), Decides::EveryRank);
     }
 
     #[test]
     fn a_minimal_job_has_the_job_file_defaults() {
-        let plan = compiled(r#"{"name":"a","command":"true"}"#);
-        assert_eq!((&*plan.name, plan.priority, plan.tasks()), ("a", 0, TaskRange::one(0)));
-        assert_eq!((plan.grace_ms, plan.prepare_ms), (30_000, 900_000));
-        assert_eq!(plan.retry, RetryPolicy::default());
-        let group = &plan.shape.groups[0];
+        let job = compiled(r#"{"name":"a","command":"true"}"#);
+        assert_eq!((&*job.name, job.priority, job.tasks()), ("a", 0, TaskRange::one(0)));
+        assert_eq!((job.grace_ms, job.prepare_ms), (30_000, 900_000));
+        assert_eq!(job.retry, RetryPolicy::default());
+        let group = &job.shape.groups[0];
         assert_eq!((group.nodes_min, group.nodes_max, group.ranks_per_node), (1, 1, 1));
         assert_eq!((group.cpus, group.memory), (RequestedAmount::Auto, RequestedAmount::Auto));
         assert_eq!(group.gpus, GpuRequest::NONE);
@@ -367,60 +392,66 @@ mod tests {
 
     #[test]
     fn required_paths_are_derived_from_the_spec() {
-        let needs = |rest: &str| {
-            let json = format!(r#"{{"name":"a","workdir":"/share/a",{rest}}}"#);
-            let needs = compiled(&json).needs.unwrap();
-            needs.paths().collect::<Vec<_>>().join(" ")
+        let paths_of = |fields: &str| {
+            let json = format!(r#"{{"name":"a","workdir":"/share/a",{fields}}}"#);
+            let required = compiled(&json).needs.unwrap();
+            required.paths().collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(needs(r#""command":"x && y""#), "/share/a /bin/bash");
-        assert_eq!(needs(r#""command":["./train","x"]"#), "/share/a /share/a/train");
-        assert_eq!(needs(r#""command":["bin/train"]"#), "/share/a /share/a/bin/train");
-        assert_eq!(needs(r#""command":["python3"]"#), "/share/a python3");
-        assert_eq!(needs(r#""command":["python3"],"env":{"PATH":"/x"}"#), "/share/a");
-        assert_eq!(needs(r#""command":["/${YARD_RANK}/train"]"#), "/share/a");
+        assert_eq!(paths_of(r#""command":"x && y""#), "/share/a /bin/bash");
+        assert_eq!(paths_of(r#""command":["./train","x"]"#), "/share/a /share/a/train");
+        assert_eq!(paths_of(r#""command":["bin/train"]"#), "/share/a /share/a/bin/train");
+        assert_eq!(paths_of(r#""command":["python3"]"#), "/share/a python3");
+        assert_eq!(paths_of(r#""command":["python3"],"env":{"PATH":"/x"}"#), "/share/a");
+        assert_eq!(paths_of(r#""command":["/${YARD_RANK}/train"]"#), "/share/a");
         let optional = r#"{"path":"/y","optional":true}"#;
         let inputs = format!(r#"{{"b":"/x","a":"sets","c":{optional}}}"#);
         let inputs = format!(r#""command":["a"],"code":".","inputs":{inputs}"#);
-        assert_eq!(needs(&inputs), "/share/a a /x");
-        assert_eq!(needs(r##""command":"#!/env/bin/python -u\nf()""##), "/share/a /env/bin/python");
+        assert_eq!(paths_of(&inputs), "/share/a a /x");
+        assert_eq!(
+            paths_of(r##""command":"#!/env/bin/python -u\nf()""##),
+            "/share/a /env/bin/python"
+        );
     }
 
     #[test]
     fn a_job_in_an_image_needs_its_workdir_and_inputs_but_no_program() {
-        let plan = |image: &str| {
-            let rest = r#""name":"a","workdir":"/share/a","command":["a"],"inputs":{"b":"/x"}"#;
-            compiled(&format!(r#"{{"image":{{"ref":"debian"{image}}},{rest}}}"#))
+        let job_with_image = |image_options: &str| {
+            let other_fields =
+                r#""name":"a","workdir":"/share/a","command":["a"],"inputs":{"b":"/x"}"#;
+            compiled(&format!(r#"{{"image":{{"ref":"debian"{image_options}}},{other_fields}}}"#))
         };
-        let paths = |image: &str| plan(image).needs.unwrap().paths().collect::<Vec<_>>().join(" ");
+        let paths = |image_options: &str| {
+            job_with_image(image_options).needs.unwrap().paths().collect::<Vec<_>>().join(" ")
+        };
         assert_eq!(paths(""), "/share/a /x");
         assert_eq!(paths(r#","use_workdir":true"#), "/x");
         assert_eq!(paths(r#","use_workdir":true,"home":true"#), "/share/a /x");
-        assert!(plan("").at_level(crate::feature::OPERATIONS).needs.is_some());
-        assert!(plan("").at_level(crate::feature::RESULTS).needs.is_none());
+        assert!(job_with_image("").at_level(crate::feature::OPERATIONS).needs.is_some());
+        assert!(job_with_image("").at_level(crate::feature::RESULTS).needs.is_none());
     }
 
     #[test]
     fn a_torch_gang_has_a_rank_for_each_gpu() {
         let json = r#"{"name":"a","nodes":4,"resources":{"gpus":"h100:8"},"launch":"torch",
             "command":"true","time_limit":"2d","not_before":"+1s"}"#;
-        let plan = compiled(json);
-        assert_eq!(plan.shape.groups[0].ranks_per_node, 8);
-        assert_eq!(plan.shape.nodes_min(), 4);
-        assert_eq!(plan.time_limit_ms, Some(2 * 24 * 3_600_000));
-        assert_eq!(plan.not_before_wall_ms, Some(2_000));
+        let job = compiled(json);
+        assert_eq!(job.shape.groups[0].ranks_per_node, 8);
+        assert_eq!(job.shape.nodes_min(), 4);
+        assert_eq!(job.time_limit_ms, Some(2 * 24 * 3_600_000));
+        assert_eq!(job.not_before_wall_ms, Some(2_000));
     }
 
     #[test]
     fn retry_rules_and_arrays_are_compiled() {
         let json = r#"{"name":"a","command":"true","array":"5-9%2",
             "retry":{"user":3,"on":{"exited":{"75":5},"out_of_memory":1}}}"#;
-        let plan = compiled(json);
-        let array = plan.array.clone().unwrap();
+        let job = compiled(json);
+        let array = job.array.clone().unwrap();
         assert_eq!((array.tasks, array.running_max), (TaskRange { first: 5, len: 5 }, Some(2)));
-        assert_eq!(plan.retry.user, 3);
-        let exact = CausePattern::Exactly(ExitCause::Exited(75));
-        assert!(plan.retry.rules.contains(&RetryRule { on: exact, limit: 5 }));
-        let gaps = compiled(r#"{"name":"a","command":"true","array":"0-3,8"}"#);
-        assert_eq!(gaps.tasks(), TaskRange { first: 0, len: 5 });
+        assert_eq!(job.retry.user, 3);
+        let exit_code_75 = CausePattern::Exactly(ExitCause::Exited(75));
+        assert!(job.retry.rules.contains(&RetryRule { on: exit_code_75, limit: 5 }));
+        let job_with_gaps = compiled(r#"{"name":"a","command":"true","array":"0-3,8"}"#);
+        assert_eq!(job_with_gaps.tasks(), TaskRange { first: 0, len: 5 });
     }
 }

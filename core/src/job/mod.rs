@@ -1,7 +1,7 @@
 //! The compiled job: only the parts of a job spec that decisions depend on.
 //!
-//! The spec itself accompanies it as canonical text, which the state stores but never parses. A job
-//! is compiled once, at submission (`docs/adr/0005`).
+//! The full spec is kept next to the compiled job as canonical text, which the state stores but
+//! never parses. A job is compiled once, at submission (`docs/adr/0005`).
 
 mod auto;
 mod compile;
@@ -29,7 +29,7 @@ use yard_common::{Bytes, ExitCause};
 /// A compiled job.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct JobPlan {
-    /// Name; not unique.
+    /// The job's name, which need not be unique.
     #[n(0)]
     pub name: Box<str>,
     /// The resources that one task needs.
@@ -53,7 +53,7 @@ pub struct JobPlan {
     /// Whether the job may be preempted; `None` for its queue's default.
     #[n(7)]
     pub preemptible: Option<bool>,
-    /// What happens after an attempt that did not succeed.
+    /// Whether and when a task is retried after an attempt that did not succeed.
     #[n(8)]
     pub retry: RetryPolicy,
     /// The time from the stop signal to the kill, in milliseconds.
@@ -62,16 +62,17 @@ pub struct JobPlan {
     /// How long a node may prepare, in milliseconds.
     #[n(10)]
     pub prepare_ms: u64,
-    /// What happens when a node becomes unreachable.
+    /// What happens to the ranks when a node becomes unreachable.
     #[n(11)]
     pub isolation: Isolation,
     /// Which ranks' exits decide the outcome of an attempt.
     #[n(12)]
     pub decides: Decides,
-    /// Present for an array.
+    /// The tasks of an array, a search or a batch scoring job; `None` for a job with a single task.
     #[n(13)]
     pub array: Option<Array>,
-    /// The job's other shapes, in order of preference.
+    /// The job's alternative shapes (`any_of` in a job file) other than `shape`, in order of
+    /// preference.
     #[n(14)]
     pub any_of: Vec<Shape>,
     /// How long all ranks may be stalled before the attempt is stopped, in milliseconds; `None` for
@@ -103,7 +104,8 @@ pub struct JobPlan {
     /// The events that are sent to webhooks.
     #[n(23)]
     pub notify: Option<Vec<Subscription>>,
-    /// The position of `shape` in the order of preference; `None` for the first.
+    /// The index of `shape` in the order of preference; `None` until the job has switched shapes,
+    /// which means the first.
     #[n(24)]
     pub chosen: Option<u8>,
 }
@@ -111,10 +113,12 @@ pub struct JobPlan {
 /// How long a stop waits for a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CheckpointPolicy {
-    /// The wait after the request, and after each progress report, in milliseconds.
+    /// The wait after the request, and after each progress report, in milliseconds
+    /// (`checkpoint.notice` in a job file).
     #[n(0)]
     pub notice_ms: u64,
-    /// The maximum total wait after the request, unless `notice_ms` is longer, in milliseconds.
+    /// The maximum total wait after the request, unless `wait_ms` is longer, in milliseconds
+    /// (`checkpoint.max_grace` in a job file).
     #[n(1)]
     pub max_grace_ms: u64,
 }
@@ -141,15 +145,15 @@ impl RequiredPaths {
         self.workdir.iter().chain(&self.program).chain(inputs).map(|path| &**path)
     }
 
-    /// The path that was missing, if an attempt failed with `cause` for lack of one.
+    /// The required path that was missing, if `cause` means that an attempt did not find one.
     #[must_use]
     pub fn missed(&self, cause: ExitCause) -> Option<&str> {
         match cause {
             ExitCause::PrepareFailed(PrepareStep::Workdir) => self.workdir.as_deref(),
             // ENOENT, ENOTDIR.
             ExitCause::StartFailed(2 | 20) => self.program.as_deref(),
-            ExitCause::InputMissing(position) => {
-                let input = self.inputs.as_ref()?.get(usize::from(position))?;
+            ExitCause::InputMissing(input_index) => {
+                let input = self.inputs.as_ref()?.get(usize::from(input_index))?;
                 Some(&**input).filter(|path| !path.is_empty())
             }
             _ => None,
@@ -173,8 +177,8 @@ impl JobPlan {
     /// Whether a task's results are saved before its exit is reported.
     #[must_use]
     pub fn saves(&self) -> bool {
-        let mut needs = self.shape.place.needs.iter().flatten();
-        needs.any(|name| **name == *capability::SAVE)
+        let mut capabilities = self.shape.place.needs.iter().flatten();
+        capabilities.any(|name| **name == *capability::SAVE)
     }
 
     /// Whether its tasks are trials or batch workers.
@@ -183,7 +187,7 @@ impl JobPlan {
         self.search.is_some() || self.batch_size.is_some()
     }
 
-    /// The memory that the trials of a search count for.
+    /// The coordinator memory that the trials of a search count toward the owner's quota, in bytes.
     #[must_use]
     pub fn trial_bytes(&self) -> u64 {
         self.search.as_ref().map_or(0, |search| search.bytes)
@@ -199,9 +203,9 @@ impl JobPlan {
     pub fn require(&mut self, name: &str) -> bool {
         let mut is_new = false;
         for shape in std::iter::once(&mut self.shape).chain(&mut self.any_of) {
-            let needs = shape.place.needs.get_or_insert_default();
-            if let Err(index) = needs.binary_search_by(|needed| (**needed).cmp(name)) {
-                needs.insert(index, name.into());
+            let capabilities = shape.place.needs.get_or_insert_default();
+            if let Err(index) = capabilities.binary_search_by(|required| (**required).cmp(name)) {
+                capabilities.insert(index, name.into());
                 is_new = true;
             }
         }
@@ -233,7 +237,8 @@ impl JobPlan {
 /// An array of tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Array {
-    /// The positions of the tasks; see `shown`.
+    /// The positions of the tasks. They equal the indices that users see, unless those have gaps;
+    /// see `user_indices`.
     #[n(0)]
     pub tasks: TaskRange,
     /// How many tasks may hold resources concurrently.
@@ -250,33 +255,36 @@ pub struct Array {
     pub shown: Vec<TaskRange>,
 }
 
-/// The jobs that a job waits for. All are older than that job, so there can be no cycle.
+/// The jobs that a job depends on (`after` in a job file). All are older than that job, so there
+/// can be no cycle.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Dependencies {
-    /// Must have succeeded.
+    /// Jobs that must have succeeded.
     #[n(0)]
     pub ok: Vec<JobId>,
-    /// Must have finished, with any outcome.
+    /// Jobs that must have finished, with any outcome.
     #[n(1)]
     pub any: Vec<JobId>,
-    /// Must have finished without success.
+    /// Jobs that must have finished without success.
     #[n(2)]
     pub failed: Vec<JobId>,
-    /// Arrays of the same indices: task `i` waits for the success of their task `i`.
+    /// Arrays with the same indices (`after.each`): task `i` waits for the success of their task
+    /// `i`.
     #[n(3)]
     pub each: Vec<JobId>,
 }
 
 impl Dependencies {
-    /// Every job that is awaited as a whole, and not by index, with the outcome that it must have.
+    /// The dependencies on whole jobs, as opposed to per-index ones, each with its required
+    /// outcome.
     pub fn whole(&self) -> impl Iterator<Item = (JobId, RequiredOutcome)> {
-        let ok = self.ok.iter().map(|job| (*job, RequiredOutcome::Success));
-        let any = self.any.iter().map(|job| (*job, RequiredOutcome::End));
-        let failed = self.failed.iter().map(|job| (*job, RequiredOutcome::Failure));
-        ok.chain(any).chain(failed)
+        let on_success = self.ok.iter().map(|job| (*job, RequiredOutcome::Success));
+        let on_any_outcome = self.any.iter().map(|job| (*job, RequiredOutcome::End));
+        let on_failure = self.failed.iter().map(|job| (*job, RequiredOutcome::Failure));
+        on_success.chain(on_any_outcome).chain(on_failure)
     }
 
-    /// Every job that is waited for.
+    /// The ids of all dependencies, including the per-index ones.
     pub fn all(&self) -> impl Iterator<Item = JobId> {
         self.whole().map(|(job, _)| job).chain(self.each.iter().copied())
     }
@@ -293,8 +301,8 @@ pub enum RequiredOutcome {
     Failure,
 }
 
-/// The resources that one task needs. Equal shapes are interned, so that the scheduler checks the
-/// fit once for all their tasks.
+/// The resources that one task needs; unrelated to a provider's machine shape. Equal shapes are
+/// interned, so that the scheduler checks the fit once for all their tasks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Shape {
     /// The required pool; `None` for any pool that the queue allows.
@@ -307,7 +315,7 @@ pub struct Shape {
     #[n(2)]
     #[cbor(decode_with = "crate::encoding::exact_list")]
     pub groups: Vec<Group>,
-    /// The constraints on the choice of nodes.
+    /// The constraints on the choice of nodes (`place` in a job file).
     #[n(3)]
     pub place: NodeSelector,
 }
@@ -326,10 +334,11 @@ impl Shape {
     }
 }
 
-/// Nodes of a gang that run the same command with the same resources.
+/// Nodes of a gang that run the same command with the same resources: a role of the job file. A job
+/// without roles has one group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Group {
-    /// Role name.
+    /// The name of the role; `main` for a job without roles.
     #[n(0)]
     pub name: Box<str>,
     /// The minimum number of distinct nodes, including spares.
@@ -358,8 +367,9 @@ pub struct Group {
 /// An amount that a job specifies, or lets the cluster choose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum RequestedAmount {
-    /// With GPUs, the same fraction of a node as the GPUs are. Without, one CPU per rank, and the
-    /// same fraction of memory as of CPUs. See [`Group::auto_amounts`].
+    /// Chosen by the cluster. With GPUs, it is the same fraction of a node as the job takes of its
+    /// GPUs. Without GPUs, it is one CPU per rank, and the same fraction of memory as of CPUs. See
+    /// [`Group::auto_amounts`].
     #[n(0)]
     Auto,
     /// A fixed amount, in thousandths of a CPU or in bytes.
@@ -376,17 +386,19 @@ pub struct NodeSelector {
     /// Names of nodes that must not be used.
     #[n(1)]
     pub exclude_nodes: Vec<String>,
-    /// Names of the only nodes that may be used; empty: any.
+    /// Names of the only nodes that may be used; empty if any node may be used.
     #[n(2)]
     pub only_nodes: Vec<String>,
-    /// Topology level that all nodes must share.
+    /// A topology level, such as `rack`, in which all nodes must be in the same domain
+    /// (`place.within`).
     #[n(3)]
     pub within: Option<String>,
-    /// Topology level that the nodes should share.
+    /// A topology level in which the nodes should be in the same domain if possible
+    /// (`place.prefer`).
     #[n(4)]
     pub prefer: Option<String>,
-    /// The capabilities that every node must have, sorted; `None` if agents of every version will
-    /// do. See [`crate::command::capability`].
+    /// The capabilities that every node must have, sorted; `None` if agents of every version can
+    /// run the job. See [`crate::command::capability`].
     #[n(5)]
     pub needs: Option<Vec<Box<str>>>,
     /// Whether the nodes must be spot machines, or must not be; `None` for either.

@@ -8,10 +8,10 @@ use super::JobPlan;
 use minicbor::{Decode, Encode};
 use std::ops::RangeInclusive;
 
-/// How a gang recovers from the loss of nodes.
+/// The spares of a gang, and when it may shrink or grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Sizing {
-    /// Position of the group that has the spares, and whose size may change.
+    /// The index of the group that has the spares, and whose size may change.
     #[n(0)]
     pub group: u8,
     /// The number of nodes in that group that run nothing until another node is lost.
@@ -32,19 +32,20 @@ impl JobPlan {
 
     /// The number of spare nodes in a group.
     #[must_use]
-    pub fn spares_of(&self, group: usize) -> u32 {
+    pub fn spares_of(&self, group_index: usize) -> u32 {
         let sizing = self.sizing();
-        if usize::from(sizing.group) == group { sizing.spares } else { 0 }
+        if usize::from(sizing.group) == group_index { sizing.spares } else { 0 }
     }
 
-    /// How many nodes of a group run ranks, that is, without the spares.
+    /// The minimum and maximum number of a group's nodes that run ranks, that is, without the
+    /// spares.
     ///
     /// # Panics
     /// If there is no such group.
     #[must_use]
-    pub fn running_nodes(&self, group: usize) -> RangeInclusive<u32> {
-        let spares = self.spares_of(group);
-        let group = &self.shape.groups[group];
+    pub fn running_nodes(&self, group_index: usize) -> RangeInclusive<u32> {
+        let spares = self.spares_of(group_index);
+        let group = &self.shape.groups[group_index];
         group.nodes_min.saturating_sub(spares)..=group.nodes_max.saturating_sub(spares)
     }
 
