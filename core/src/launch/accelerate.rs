@@ -1,8 +1,8 @@
 //! `accelerate`: each node starts `accelerate launch`, which starts a process for each GPU.
 //!
-//! Accelerate is configured by flags and a file, not by environment variables. A file in the user's
-//! home directory is usually for a single machine, so it is replaced by one that only selects
-//! multi-process mode.
+//! Accelerate is configured by flags and a configuration file, not by environment variables. The
+//! default file in the user's home directory is usually for a single machine, so the wrapper passes
+//! another file, which only selects multi-process mode.
 
 use super::{Decides, Gang, Launcher, Starts, Wiring};
 use crate::command::capability;
@@ -17,9 +17,10 @@ pub(super) const ACCELERATE: Launcher = Launcher {
     wire,
 };
 
-/// The wrapper script. The distributed type is set in a file, because its flag conflicts with
-/// `--use_fsdp` and similar flags. The last flag keeps Accelerate from starting `pdsh` for
-/// DeepSpeed.
+/// The script that wraps `accelerate`. [`super::Wrapper::new`] defines `$next` as the real program,
+/// and `$each` as the number of processes per rank. The distributed type is set in a file, because
+/// its flag conflicts with `--use_fsdp` and similar flags. The last flag keeps Accelerate from
+/// starting `pdsh` for DeepSpeed.
 const LAUNCH: &str = r#"[ "$1" = launch ] || exec "$next" "$@"
 shift
 config=$YARD_JOB_TEMP/accelerate.yaml

@@ -1,5 +1,6 @@
 //! `caffe2`: each node starts the command once. Ranks rendezvous through files in a shared
-//! directory, and a script selects its shard by the number of its node.
+//! directory. The job's script selects its shard by `AZ_BATCHAI_TASK_INDEX`, the variable that
+//! Azure Batch AI set for this purpose.
 
 use super::{Decides, Launcher, Starts, Wiring};
 use crate::command::capability;

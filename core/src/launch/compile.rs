@@ -25,20 +25,20 @@ pub enum CompileError {
     /// The launcher is unknown. Only a later version can have accepted such a job.
     #[error("this version has no launcher {0}")]
     Launcher(Launch),
-    /// The gang does not match the job.
+    /// The gang does not match the job: the node is not in the gang, or its group has no command.
     #[error("node {here} of {nodes} runs no group of the job")]
     Group {
-        /// The position of the node.
+        /// The index of the node in the gang.
         here: usize,
-        /// Nodes of the gang.
+        /// The number of nodes in the gang.
         nodes: usize,
     },
-    /// A volume was removed after the job was accepted.
+    /// The volume with this name was removed after the job was accepted.
     #[error("the workspace no longer has the volume {0}; re-create it with yard mount create")]
     Volume(Box<str>),
 }
 
-/// Compiles the launch spec for the node at `gang.here`.
+/// Compiles the launch spec for the node at `gang.node_index`.
 ///
 /// # Errors
 /// If this version cannot launch the job, the gang does not match the job, or a volume is gone.
@@ -49,32 +49,36 @@ pub fn compile(
 ) -> Result<LaunchSpec, CompileError> {
     let launcher = launcher(spec.launch).ok_or(CompileError::Launcher(spec.launch))?;
     let no_group = || CompileError::Group { here: gang.here, nodes: gang.nodes.len() };
-    let here = gang.nodes.get(gang.here).ok_or_else(no_group)?;
-    let role = spec.roles.get(usize::from(here.group)).map(|role| &role.command);
-    let command = role.or(spec.command.as_ref()).ok_or_else(no_group)?;
-    let Wiring { starts, has_port, mut variables, wrappers, command_prefix, replacement } =
-        (launcher.wire)(spec, gang);
+    let node = gang.nodes.get(gang.here).ok_or_else(no_group)?;
+    let role_command = spec.roles.get(usize::from(node.group)).map(|role| &role.command);
+    let command = role_command.or(spec.command.as_ref()).ok_or_else(no_group)?;
+    let Wiring {
+        starts,
+        has_port: has_rendezvous_port,
+        mut variables,
+        wrappers,
+        command_prefix,
+        replacement: replacement_program,
+    } = (launcher.wire)(spec, gang);
     variables.extend(shared::variables(spec, gang));
-    let program_of_rank = replacement.unwrap_or_else(|| {
+    let program_of_rank = replacement_program.unwrap_or_else(|| {
         let Program { words, script } = rank_program(spec, command);
         Program { words: command_prefix.into_iter().chain(words).collect(), script }
     });
-    let fixed = spec.launch_options.port.and_then(|port| u16::try_from(port.get()).ok());
+    let fixed_port = spec.launch_options.port.and_then(|port| u16::try_from(port.get()).ok());
     // `args` apply only to the ranks, and not to `prepare`.
     let prepare = spec.prepare.as_ref().map(|command| program(spec, command, &[]));
     let gpus = &gang.resources(spec).gpus;
-    let network = gang.network.filter(|_| starts == Starts::FirstRank && gang.nodes.len() > 1);
-    let silence = spec.stall.warn.or(spec.stall.kill);
+    // A command that starts the ranks of other nodes needs the devices of the whole gang.
+    let network_for_command =
+        gang.network.filter(|_| starts == Starts::FirstRank && gang.nodes.len() > 1);
+    let stall_threshold = spec.stall.warn.or(spec.stall.kill);
     Ok(LaunchSpec {
         starts,
         program: program_of_rank,
         prepare: prepare.map(|program| Prepare { program, timeout_ms: spec.prepare_timeout.ms() }),
         variables,
-        env: spec
-            .env
-            .iter()
-            .map(|(name, value)| Variable::new(name.as_str(), value.as_str()))
-            .collect(),
+        env: job_variables(spec),
         workdir: spec.workdir.as_ref().map(|path| path.as_str().into()),
         umask: spec.umask.bits(),
         limits: limits(&spec.limits),
@@ -85,9 +89,9 @@ pub fn compile(
             by_rank: gpus.visible == Visible::Rank,
             by_index: gpus.ids == GpuIds::Index,
         },
-        port: has_port.then_some(RankPort { fixed }),
+        port: has_rendezvous_port.then_some(RankPort { fixed: fixed_port }),
         expected: expected(spec),
-        silence_ms: silence.map(|silence| silence.ms()),
+        silence_ms: stall_threshold.map(|threshold| threshold.ms()),
         shell: shell(spec).into(),
         preflight: spec.preflight || gang.preflight,
         wrappers,
@@ -99,11 +103,11 @@ pub fn compile(
         outputs: data::outputs(spec),
         secrets: data::secrets(spec),
         prepare_ms: Some(spec.prepare_timeout.ms()),
-        // The keys were compiled with the job, and the caller fills them in.
+        // The caller fills in the locality keys from the compiled job.
         locality: None,
         image: spec.container().map(|image| Box::new(image.into())),
         interface: spec.launch_options.interface.as_ref().map(|name| name.as_str().into()),
-        gang_devices: network.map(Network::devices),
+        gang_devices: network_for_command.map(Network::devices),
         metrics: spec.metrics.as_ref().map(|sources| Box::new(sources.into())),
         tracker: spec.tracker.map(tracker),
         trial: progress::trial(spec),
@@ -111,21 +115,27 @@ pub fn compile(
     })
 }
 
+/// The environment variables that the job file sets.
+fn job_variables(spec: &JobSpec) -> Vec<Variable> {
+    spec.env.iter().map(|(name, value)| Variable::new(name.as_str(), value.as_str())).collect()
+}
+
 /// The command of the ranks, with the parameters of a trial. With `checkpoint.resume_flag` it must
 /// accept further arguments, which the node appends once it has chosen the checkpoint.
 fn rank_program(spec: &JobSpec, command: &run::Command) -> Program {
     let parameters = progress::parameter_arguments(spec);
-    let resumes =
+    let has_resume_flag =
         spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.resume_flag.is_some());
-    // A shell line passes arguments on only if it is compiled with one.
-    let Some(dummy) = "--".parse::<Text>().ok().filter(|_| resumes || !parameters.is_empty())
-    else {
+    let needs_more_arguments = has_resume_flag || !parameters.is_empty();
+    // A shell line forwards arguments only if it is compiled with at least one. So compile it with
+    // a placeholder, and then remove the placeholder.
+    let Some(placeholder) = "--".parse::<Text>().ok().filter(|_| needs_more_arguments) else {
         return program(spec, command, &spec.args);
     };
-    let mut extended = program(spec, command, &[&spec.args[..], &[dummy]].concat());
-    extended.words.pop();
-    extended.words.extend(parameters);
-    extended
+    let mut extended_program = program(spec, command, &[&spec.args[..], &[placeholder]].concat());
+    extended_program.words.pop();
+    extended_program.words.extend(parameters);
+    extended_program
 }
 
 fn stop(stop: &policy::Stop) -> Stop {
@@ -136,8 +146,8 @@ fn stop(stop: &policy::Stop) -> Stop {
     }
 }
 
-/// The causes of the job's retry rules that are process exits. Agents look up only those, and might
-/// not be able to decode a newer cause of another kind.
+/// The process exits for which the job has a retry rule. Rules for other causes are omitted: agents
+/// do not need them, and an older agent might not be able to decode a newer cause.
 fn expected(spec: &JobSpec) -> Vec<CausePattern> {
     let causes = spec.retry.on.rules().iter().map(|rule| CausePattern::from(rule.cause));
     let is_process_exit = |cause: &CausePattern| {
@@ -148,24 +158,24 @@ fn expected(spec: &JobSpec) -> Vec<CausePattern> {
 }
 
 fn limits(limits: &run::Limits) -> Limits {
-    fn bound<T>(limit: Limit<T>, value: impl Fn(T) -> u64) -> Bound {
+    fn bound<T>(limit: Limit<T>, to_number: impl Fn(T) -> u64) -> Bound {
         match limit {
             Limit::Max => Bound::Max,
-            Limit::At(limit) => Bound::At(value(limit)),
+            Limit::At(limit) => Bound::At(to_number(limit)),
         }
     }
-    let bytes = |limit| bound(limit, |bytes: Bytes| bytes.0);
+    let byte_limit = |limit| bound(limit, |bytes: Bytes| bytes.0);
     Limits {
         nofile: bound(limits.nofile, |count| count.get().into()),
-        memlock: bytes(limits.memlock),
-        core: bytes(limits.core),
-        stack: limits.stack.map(bytes),
+        memlock: byte_limit(limits.memlock),
+        core: byte_limit(limits.core),
+        stack: limits.stack.map(byte_limit),
         pids: limits.pids.map(|limit| bound(limit, |count| count.get().into())),
     }
 }
 
-/// The shell named in the job's `shell` field. Defaults to `/bin/sh`, since the field may name
-/// another interpreter, such as Python.
+/// The fallback shell for exec sessions: the shell that the job's `shell` field names, or `/bin/sh`
+/// if that field names another interpreter, such as Python.
 fn shell(spec: &JobSpec) -> &str {
     let mut words = spec.shell.iter().map(|word| word.as_str());
     let is_shell = |word: &&str| Interpreter::of(word).is_some_and(Interpreter::is_shell);
@@ -225,18 +235,18 @@ mod tests {
     use crate::launch::{GangNode, LAUNCHERS};
     use yard_common::Amounts;
 
-    fn compiled(yaml: &str, here: usize) -> Result<LaunchSpec, CompileError> {
+    fn compiled(yaml: &str, node_index: usize) -> Result<LaunchSpec, CompileError> {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
         let node = |group| GangNode { group, address: "a", ranks: 1 };
-        compile(&spec, &Gang::new(&[node(0), node(1)], here, Amounts::ZERO), &Sources::NONE)
+        compile(&spec, &Gang::new(&[node(0), node(1)], node_index, Amounts::ZERO), &Sources::NONE)
     }
 
     #[test]
     fn each_group_runs_its_own_command() {
         let yaml = "args: [x]\nroles: [{name: ps, command: [a]}, {name: worker, command: [b]}]";
-        let first = |here| compiled(yaml, here).unwrap().program.words[0].clone();
+        let first_word = |node_index| compiled(yaml, node_index).unwrap().program.words[0].clone();
         assert_eq!(
-            [first(0), first(1)],
+            [first_word(0), first_word(1)],
             ["a", "b"].map(|word| super::super::Word::Text(word.into()))
         );
         let no_group = CompileError::Group { here: 2, nodes: 2 };
@@ -255,12 +265,15 @@ mod tests {
     #[test]
     fn only_process_exits_are_expected_causes() {
         let yaml = "command: a\nretry: {on: {exited: {75: 5}, node_lost: 1, signaled: 2}}";
-        let expected = compiled(yaml, 0).unwrap().expected;
-        let wanted = [
+        let compiled_patterns = compiled(yaml, 0).unwrap().expected;
+        let expected_patterns = [
             CausePattern::Exactly(ExitCause::Exited(75)),
             CausePattern::Kind(ExitCause::Signaled(1)),
         ];
-        assert_eq!(expected.len(), 2);
-        assert!(wanted.iter().all(|pattern| expected.contains(pattern)), "{expected:?}");
+        assert_eq!(compiled_patterns.len(), 2);
+        assert!(
+            expected_patterns.iter().all(|pattern| compiled_patterns.contains(pattern)),
+            "{compiled_patterns:?}"
+        );
     }
 }

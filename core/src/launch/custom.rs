@@ -1,7 +1,7 @@
 //! `custom`: the job's program runs once, as the first rank, and starts the others itself.
 //!
-//! The environment gives `mpirun` and `mpiexec` of any MPI the hosts, and the command that replaces
-//! `ssh` to reach them, as with the `mpi` launcher.
+//! Environment variables give the `mpirun` or `mpiexec` of any MPI implementation the list of
+//! hosts, and the command that reaches those hosts instead of `ssh`, as with the `mpi` launcher.
 
 use super::mpi::settings;
 use super::{Decides, Launcher, Starts, Wiring};
@@ -21,7 +21,7 @@ pub(super) const CUSTOM: Launcher = Launcher {
         wiring
             .set("OMPI_MCA_orte_default_hostfile", "${YARD_HOSTFILE}")
             .set("PRTE_MCA_prte_default_hostfile", "${YARD_HOSTFILE}")
-            // The hostfile has one slot per node, and the program may want more.
+            // The hostfile has one slot per node, and the program may start more processes.
             .set("OMPI_MCA_rmaps_base_oversubscribe", "1")
             .set("PRTE_MCA_rmaps_default_mapping_policy", ":oversubscribe")
             .set("HYDRA_LAUNCHER", "rsh")

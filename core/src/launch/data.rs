@@ -8,14 +8,15 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::run::SecretAs;
 use yard_common::spec::storage::{Mount, Output};
 
-/// Files that are shipped with a job. The coordinators keep them outside of the log.
+/// Refers to a job's code bundle: the files that were uploaded with it. The coordinators keep them
+/// outside of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CodeRef {
-    /// SHA-256 of their manifest, which lists the hash of each file.
+    /// SHA-256 of the bundle's manifest, which lists the hash of each file.
     #[n(0)]
     #[cbor(with = "minicbor::bytes")]
     pub tree: [u8; 32],
-    /// Bytes of all files.
+    /// The total size of the files.
     #[n(1)]
     pub bytes: u64,
     /// The number of files.
@@ -29,16 +30,16 @@ pub struct CodeRef {
 /// One volume of a job. Kind and options are strings, so a new kind changes no type here.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MountSpec {
-    /// Such as `nfs`.
+    /// The kind of volume, such as `nfs`.
     #[n(0)]
     pub kind: Box<str>,
     /// The mount source, in the syntax of its kind: `10.0.0.4:/data`.
     #[n(1)]
     pub source: Box<str>,
-    /// Checked options, sorted by name.
+    /// The validated mount options, sorted by name.
     #[n(2)]
     pub options: Vec<(Box<str>, Box<str>)>,
-    /// The workspace secret with its credentials, if it needs any.
+    /// The name of the workspace secret with the volume's credentials, if it needs any.
     #[n(3)]
     pub secret: Option<Box<str>>,
     /// The mount point. A relative path is below `YARD_JOB_MOUNT_ROOT`.
@@ -47,11 +48,11 @@ pub struct MountSpec {
     /// A subdirectory to mount instead of the whole volume.
     #[n(5)]
     pub sub: Option<Box<str>>,
-    /// Whether writing is refused.
+    /// Whether the volume is mounted read-only.
     #[n(6)]
     pub read_only: bool,
-    /// The capability that means that the volume's server is reachable. Jobs require it, and nodes
-    /// report when they lack it. `None` if the volume has no server.
+    /// The name of the capability that stands for reaching the volume's server. Jobs require it,
+    /// and nodes report when they lack it. `None` if the volume has no server.
     #[n(7)]
     pub answers: Option<Box<str>>,
     /// Whether world-readable files are cached once for all accounts of a node.
@@ -63,19 +64,20 @@ pub struct MountSpec {
 /// A directory or file that the job reads.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct InputSpec {
-    /// Its id: the path is in `YARD_INPUT_<ID>`.
+    /// The input's id. Ranks find its path in `YARD_INPUT_<ID>`.
     #[n(0)]
     pub id: Box<str>,
-    /// Its path.
+    /// The path of the input.
     #[n(1)]
     pub path: Box<str>,
-    /// Whether the node copies it to its own disk.
+    /// Whether the node copies the input to its own disk.
     #[n(2)]
     pub cached: bool,
-    /// Whether the job also runs without it.
+    /// Whether the job runs even if the input is missing.
     #[n(3)]
     pub optional: bool,
-    /// The job whose output it is; the path then starts with the name of the output.
+    /// The job that produced the input as its output; `path` then starts with the name of that
+    /// output.
     #[n(4)]
     pub job: Option<JobId>,
 }
@@ -83,14 +85,14 @@ pub struct InputSpec {
 /// A directory that the job writes, and that outlives it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OutputSpec {
-    /// Its id: the path is in `YARD_OUTPUT_<ID>`.
+    /// The output's id. Ranks find its path in `YARD_OUTPUT_<ID>`.
     #[n(0)]
     pub id: Box<str>,
-    /// Its destination.
+    /// Where the output is stored.
     #[n(1)]
     pub to: OutputPlace,
-    /// The path below the working directory from which it is collected when the attempt ends.
-    /// `None` if the job writes directly to the destination.
+    /// The path below the working directory from which the output is collected when the attempt
+    /// ends. `None` if the job writes directly to the destination.
     #[n(2)]
     pub from: Option<Box<str>>,
 }
@@ -98,7 +100,7 @@ pub struct OutputSpec {
 /// The destination of an output.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum OutputPlace {
-    /// The cluster keeps it for the user.
+    /// The cluster stores the output, for the user to download.
     #[n(0)]
     Kept,
     /// A per-job directory below a prefix.
@@ -107,7 +109,7 @@ pub enum OutputPlace {
         /// The parent of the per-job directories.
         #[n(0)]
         prefix: Box<str>,
-        /// A directory below the job's.
+        /// A subdirectory of the per-job directory.
         #[n(1)]
         suffix: Option<Box<str>>,
     },
@@ -122,7 +124,7 @@ pub struct SecretSpec {
     /// The environment variable through which ranks get the secret.
     #[n(0)]
     pub variable: Box<str>,
-    /// Its name.
+    /// The name of the secret.
     #[n(1)]
     pub name: Box<str>,
     /// Whether the variable holds the value, and not the path of a file with it.
@@ -134,12 +136,14 @@ pub struct SecretSpec {
     pub masked: bool,
 }
 
-/// The inputs of compilation that come from the cluster's state and not from the job file.
+/// The code and the volumes of a job, which come from the cluster's state and not from the job
+/// file.
 #[derive(Clone, Copy)]
 pub struct Sources<'a> {
     /// The job's uploaded code.
     pub code: Option<&'a CodeRef>,
-    /// Looks up a workspace volume by name. The job supplies target, subdirectory and mode.
+    /// Looks up a workspace volume by name. The caller then sets the mount point, the subdirectory
+    /// and the access mode from the job file.
     pub volume: &'a dyn Fn(&str) -> Option<MountSpec>,
 }
 
@@ -162,7 +166,7 @@ pub(super) fn mounts(
     let mounts: Result<Vec<MountSpec>, CompileError> =
         spec.mounts.iter().map(|mount| compile_mount(mount, sources)).collect();
     let mut mounts = mounts?;
-    mounts.sort_by(|a, b| a.target.cmp(&b.target));
+    mounts.sort_by(|left, right| left.target.cmp(&right.target));
     Ok(mounts)
 }
 
@@ -172,13 +176,14 @@ fn compile_mount(mount: &Mount, sources: &Sources<'_>) -> Result<MountSpec, Comp
     let volume = resolved.ok_or_else(|| CompileError::Volume(name.into()))?;
     Ok(MountSpec {
         target: mount.path.as_str().into(),
-        sub: mount.sub.as_ref().map(|sub| sub.as_str().into()),
+        sub: mount.sub.as_ref().map(|subdirectory| subdirectory.as_str().into()),
         read_only: volume.read_only || mount.read_only,
         ..volume
     })
 }
 
-/// A volume that is defined in the job file.
+/// The NFS volume that a mount defines in the job file; `None` if the mount names a workspace
+/// volume.
 fn inline_volume(mount: &Mount) -> Option<MountSpec> {
     let export = mount.nfs.as_ref()?;
     let version = mount.options.version.map(|version| ("version", version.as_str().to_string()));
@@ -195,6 +200,7 @@ fn inline_volume(mount: &Mount) -> Option<MountSpec> {
         answers: None,
         public: false,
     };
+    // An inline volume has no secret, and so no workspace that owns one.
     Some(volume.with_reachability_capability(None))
 }
 
@@ -210,7 +216,7 @@ pub(super) fn inputs(spec: &JobSpec) -> Vec<InputSpec> {
 }
 
 pub(super) fn outputs(spec: &JobSpec) -> Vec<OutputSpec> {
-    let place = |output: &Output| match output {
+    let destination_of = |output: &Output| match output {
         Output::Default | Output::Workdir(_) => OutputPlace::Kept,
         Output::Under { under, suffix } => OutputPlace::Below {
             prefix: under.as_str().into(),
@@ -218,14 +224,14 @@ pub(super) fn outputs(spec: &JobSpec) -> Vec<OutputSpec> {
         },
         Output::Path(path) => OutputPlace::At(path.as_str().into()),
     };
-    let from = |output: &Output| match output {
+    let workdir_path_of = |output: &Output| match output {
         Output::Workdir(path) => Some(path.as_str().into()),
         Output::Default | Output::Under { .. } | Output::Path(_) => None,
     };
     let outputs = spec.outputs.0.iter().map(|(id, output)| OutputSpec {
         id: id.as_str().into(),
-        to: place(output),
-        from: from(output),
+        to: destination_of(output),
+        from: workdir_path_of(output),
     });
     outputs.collect()
 }

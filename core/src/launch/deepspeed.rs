@@ -1,6 +1,7 @@
 //! `deepspeed`: each node starts the program `deepspeed`, which starts a process for each GPU.
 //!
-//! By default, DeepSpeed would read the other nodes from a hostfile and reach them by `ssh`.
+//! By default, DeepSpeed would reach the other nodes of its hostfile by `ssh`. The wrapper turns
+//! that off, and passes this node's rank instead.
 
 use super::{Decides, Gang, Launcher, Starts, Wiring};
 use crate::command::capability;
@@ -15,7 +16,9 @@ pub(super) const DEEPSPEED: Launcher = Launcher {
     wire,
 };
 
-/// The wrapper script. The host names only have to be distinct, since they are never resolved.
+/// The script that wraps `deepspeed`. [`super::Wrapper::new`] defines `$next` as the real program,
+/// and `$each` as the number of processes per rank. The host names only have to be distinct, since
+/// they are never resolved.
 const LAUNCH: &str = r#"hosts=$YARD_JOB_TEMP/deepspeed.hosts
 node=0
 while [ "$node" -lt "$YARD_WORLD_SIZE" ]; do

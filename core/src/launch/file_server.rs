@@ -1,8 +1,8 @@
 //! File servers: nodes that serve a directory to the others, as a volume of the kind `node`. This
 //! module computes how each node mounts such a volume, and the exports and clients of its server.
 //!
-//! **Invariant:** a client identifies files by the number of their export. That number is derived
-//! from the volume's id, so it never refers to another directory.
+//! **Invariant:** the number of an export, by which NFS clients identify its files, never refers to
+//! another directory. For that reason it is derived from the volume's id.
 
 use super::data::MountSpec;
 use super::network::{Endpoint, Interface, Network, is_loopback};
@@ -13,9 +13,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use yard_common::id::{MountId, NodeId};
 use yard_common::spec::volume::Volume;
 
-/// The volume option that holds the name of its export.
+/// The name of the volume option that holds the name of the volume's export.
 pub(super) const EXPORT: &str = "export";
-/// The port to use if the server reports none, because its agent is gone.
+/// The NFS port to use if the server reports none, for example because its agent is down.
 const DEFAULT_PORT: &str = "7102";
 /// The start of the definition of every volume of the kind `node`.
 const DEFINITION_PREFIX: &str = r#"{"kind":"node","#;
@@ -23,11 +23,11 @@ const DEFINITION_PREFIX: &str = r#"{"kind":"node","#;
 /// A directory that a node serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Export {
-    /// The number by which clients identify its files, from 1.
+    /// The number by which clients identify the export's files, from 1.
     pub number: u16,
-    /// The name by which clients mount it: `data.17`.
+    /// The name by which clients mount the export, such as `data.17`.
     pub name: Box<str>,
-    /// The directory.
+    /// The path of the directory on the server.
     pub directory: Box<str>,
     /// Whether clients may only read.
     pub read_only: bool,
@@ -38,7 +38,8 @@ pub(super) fn export_name(volume: &str, id: MountId) -> Box<str> {
     format!("{volume}.{id}").into()
 }
 
-/// Whether a definition is that of a volume that a node serves. Avoids parsing all the others.
+/// Whether a definition describes a volume that a node serves. Only compares a prefix, so that
+/// callers need not parse every definition.
 #[must_use]
 pub fn is_served(definition: &str) -> bool {
     definition.starts_with(DEFINITION_PREFIX)
@@ -48,11 +49,11 @@ pub fn is_served(definition: &str) -> bool {
 #[must_use]
 pub fn exports(state: &State) -> BTreeMap<NodeId, Vec<Export>> {
     let mut by_node: BTreeMap<NodeId, Vec<Export>> = BTreeMap::new();
-    let served = state.mounts.iter().filter(|(_, mount)| is_served(&mount.definition));
-    for (id, mount) in served {
+    let served_volumes = state.mounts.iter().filter(|(_, mount)| is_served(&mount.definition));
+    for (id, mount) in served_volumes {
         let Ok(volume) = Volume::read(&mount.definition) else { continue };
-        let Some((name, directory)) = volume.server() else { continue };
-        let Some(node) = state.nodes.find(name) else { continue };
+        let Some((server_name, directory)) = volume.server() else { continue };
+        let Some(node) = state.nodes.find(server_name) else { continue };
         let number = u16::try_from(id.0 % u32::from(u16::MAX)).unwrap_or(0) + 1;
         let node_exports = by_node.entry(node).or_default();
         // Export numbers wrap around. In a collision, the older volume keeps its number.
@@ -72,18 +73,18 @@ pub fn server_of(volume: &MountSpec) -> Option<(&str, &str)> {
 }
 
 /// How `node` mounts a volume. A served volume is a local directory on its server and an NFS share
-/// elsewhere, since a machine that writes to itself over NFS can deadlock on memory.
+/// elsewhere, since a machine that writes to itself over NFS can deadlock on memory. Volumes of
+/// other kinds are returned unchanged.
 #[must_use]
 pub fn on_node(state: &State, volume: MountSpec, node: NodeId) -> MountSpec {
-    let Some((name, directory)) = server_of(&volume) else { return volume };
-    let server = state.nodes.find(name);
+    let Some((server_name, directory)) = server_of(&volume) else { return volume };
+    let server_id = state.nodes.find(server_name);
     let client_node = state.nodes.get(node);
-    let server_node = server.and_then(|id| state.nodes.get(id));
-    let on_loopback = [client_node, server_node]
-        .into_iter()
-        .flatten()
-        .filter(|peer| is_loopback(&peer.facts.address));
-    if server == Some(node) || on_loopback.count() == 2 {
+    let server_node = server_id.and_then(|id| state.nodes.get(id));
+    let has_loopback_address = |peer: &Node| is_loopback(&peer.facts.address);
+    let is_same_machine = client_node.is_some_and(has_loopback_address)
+        && server_node.is_some_and(has_loopback_address);
+    if server_id == Some(node) || is_same_machine {
         let source = directory.into();
         return MountSpec {
             kind: "local".into(),
@@ -93,12 +94,13 @@ pub fn on_node(state: &State, volume: MountSpec, node: NodeId) -> MountSpec {
             ..volume
         };
     }
-    let export = volume.options.iter().find(|(name, _)| **name == *EXPORT);
-    let export = export.map_or("", |(_, export)| export);
-    let address =
-        client_node.zip(server_node).map_or_else(|| name.into(), |(from, to)| address_of(from, to));
-    let serving = server_node.and_then(|host| host.facts.capability(SERVE));
-    let port = serving.map_or("", |capability| &capability.found);
+    let export_option = volume.options.iter().find(|(name, _)| **name == *EXPORT);
+    let export = export_option.map_or("", |(_, value)| value);
+    let address = client_node
+        .zip(server_node)
+        .map_or_else(|| server_name.into(), |(client, server)| address_of(client, server));
+    let serve_capability = server_node.and_then(|server| server.facts.capability(SERVE));
+    let port = serve_capability.map_or("", |capability| &capability.found);
     let port = if port.is_empty() { DEFAULT_PORT } else { port };
     MountSpec {
         kind: "nfs".into(),
@@ -108,11 +110,12 @@ pub fn on_node(state: &State, volume: MountSpec, node: NodeId) -> MountSpec {
     }
 }
 
-/// The address at which `from` reaches `to`, in the syntax of an NFS source.
-fn address_of(from: &Node, to: &Node) -> Box<str> {
-    let network = Network::choose(&[endpoint(from), endpoint(to)], None);
-    let address = network.routes.into_iter().nth(1).map(|route| route.address);
-    let address = address.unwrap_or_else(|| to.facts.address.as_str().into());
+/// The address at which `client` reaches `server`, in the syntax of an NFS source.
+fn address_of(client: &Node, server: &Node) -> Box<str> {
+    let network = Network::choose(&[endpoint(client), endpoint(server)], None);
+    let server_route = network.routes.into_iter().nth(1);
+    let address = server_route.map(|route| route.address);
+    let address = address.unwrap_or_else(|| server.facts.address.as_str().into());
     match address.parse::<Ipv6Addr>() {
         Ok(address) => format!("[{address}]").into(),
         Err(_) => address,
@@ -124,8 +127,8 @@ fn endpoint(node: &Node) -> Endpoint<'_> {
     Endpoint { address: &node.facts.address, capabilities }
 }
 
-/// The addresses of all nodes, as the clients of a file server. They are merged into CIDR blocks
-/// that contain only nodes, which keeps the list short for ten thousand nodes.
+/// The networks that a file server admits as clients: the addresses of all nodes. They are merged
+/// into CIDR blocks that contain only nodes, which keeps the list short for ten thousand nodes.
 #[must_use]
 pub fn clients(state: &State) -> Vec<String> {
     let mut addresses: BTreeSet<IpAddr> = BTreeSet::new();
@@ -133,13 +136,15 @@ pub fn clients(state: &State) -> Vec<String> {
         addresses.extend(node.facts.address.parse::<IpAddr>());
         let reported = node.facts.capabilities.iter().flatten();
         addresses.extend(reported.filter_map(Interface::read).map(|interface| interface.address));
-        let others = node.facts.capability(ADDRESSES).map_or("", |others| &others.found);
-        addresses.extend(others.split(' ').filter_map(|text| text.parse::<IpAddr>().ok()));
+        let extra_addresses =
+            node.facts.capability(ADDRESSES).map_or("", |capability| &capability.found);
+        addresses.extend(extra_addresses.split(' ').filter_map(|text| text.parse::<IpAddr>().ok()));
     }
     networks(&addresses)
 }
 
-/// The fewest networks that hold these addresses and no others.
+/// The fewest CIDR blocks that contain these IPv4 addresses and no others, followed by the IPv6
+/// addresses, which are not merged.
 fn networks(addresses: &BTreeSet<IpAddr>) -> Vec<String> {
     let ipv4: Vec<u32> = addresses
         .iter()
@@ -150,22 +155,24 @@ fn networks(addresses: &BTreeSet<IpAddr>) -> Vec<String> {
         .collect();
     let mut blocks = Vec::new();
     let mut index = 0;
-    while let Some(first) = ipv4.get(index) {
+    while let Some(first_address) = ipv4.get(index) {
         // Take the largest block that is aligned to its size and has no missing address.
-        let is_full = |bits: &u32| {
-            let last = (1_usize << bits) - 1;
-            let last_address = u32::try_from(last).ok().and_then(|last| first.checked_add(last));
-            first.trailing_zeros() >= *bits
+        let is_complete_block = |host_bits: &u32| {
+            let last_offset = (1_usize << host_bits) - 1;
+            let last_address = u32::try_from(last_offset)
+                .ok()
+                .and_then(|offset| first_address.checked_add(offset));
+            first_address.trailing_zeros() >= *host_bits
                 && last_address.is_some()
-                && ipv4.get(index + last) == last_address.as_ref()
+                && ipv4.get(index + last_offset) == last_address.as_ref()
         };
-        let bits = (1..u32::BITS).take_while(is_full).last().unwrap_or(0);
-        let network = Ipv4Addr::from_bits(*first);
-        blocks.push(match bits {
+        let host_bits = (1..u32::BITS).take_while(is_complete_block).last().unwrap_or(0);
+        let network = Ipv4Addr::from_bits(*first_address);
+        blocks.push(match host_bits {
             0 => network.to_string(),
-            bits => format!("{network}/{}", u32::BITS - bits),
+            host_bits => format!("{network}/{}", u32::BITS - host_bits),
         });
-        index += 1 << bits;
+        index += 1 << host_bits;
     }
     let ipv6 = addresses.iter().filter(|address| address.is_ipv6());
     blocks.extend(ipv6.map(IpAddr::to_string));
@@ -198,10 +205,11 @@ mod tests {
         let text = merged(addresses);
         let networks: Vec<&str> = text.split(' ').collect();
         assert!(networks.len() < 600 && networks.contains(&"10.1.39.64/26"), "{text}");
-        let size = |network: &&str| {
-            let bits = network.split_once('/').map_or(32, |(_, bits)| bits.parse().unwrap());
-            1_u32 << (32 - bits)
+        let address_count = |network: &&str| {
+            let prefix_len =
+                network.split_once('/').map_or(32, |(_, prefix_len)| prefix_len.parse().unwrap());
+            1_u32 << (32 - prefix_len)
         };
-        assert_eq!(networks.iter().map(size).sum::<u32>(), 40 * 254);
+        assert_eq!(networks.iter().map(address_count).sum::<u32>(), 40 * 254);
     }
 }

@@ -1,24 +1,25 @@
 //! Findings: problems that a node observes while a task runs, and that do not fail the task.
 //!
 //! The shim appends a line to a file next to the logs of the attempt when it raises or clears a
-//! finding. A coordinator reads the end of that file for `yard run`, `show` and `why`. So the
-//! beginnings of these lines are an interface between versions, and must not be reworded.
+//! finding. A coordinator reads the end of that file for `yard run`, `yard show` and `yard why`. So
+//! the prefixes of these lines are an interface between versions, and must not be reworded.
 
-/// How the lines of one finding begin.
+/// A kind of finding, identified by the prefixes of its lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The problem exists.
+    /// The prefix of the line that reports the problem.
     pub raised: &'static str,
-    /// The problem no longer exists.
+    /// The prefix of the line that reports that the problem no longer exists.
     pub cleared: &'static str,
 }
 
 impl Finding {
-    /// The local rank number that selects the findings in a request for a node's prepare log. An
-    /// older agent answers with the prepare log, which has no findings.
+    /// A request for a node's prepare log returns the findings file instead if it has this local
+    /// rank. An older agent ignores the rank, and answers with the prepare log, which has no
+    /// findings.
     pub const LOG_SOURCE: u32 = 1;
 
-    /// A checkpoint signal is pending, because it would have terminated every process.
+    /// A checkpoint signal is withheld: no process handles it, so it would terminate all of them.
     pub const UNHANDLED_SIGNAL: Finding = Finding {
         raised: "no process of the job handles checkpoint.signal",
         cleared: "the pending checkpoint.signal was delivered",
@@ -30,13 +31,14 @@ impl Finding {
         cleared: "the job's nodes have connected",
     };
 
-    /// The line of a node's findings that raised this finding, unless a later line cleared it.
+    /// The line of a findings file that raised this finding; `None` if there is none, or a later
+    /// line cleared it.
     #[must_use]
     pub fn open_in(self, log: &str) -> Option<&str> {
         let mut lines = log.lines().rev();
-        let last =
+        let last_line =
             lines.find(|line| line.starts_with(self.raised) || line.starts_with(self.cleared));
-        last.filter(|line| line.starts_with(self.raised))
+        last_line.filter(|line| line.starts_with(self.raised))
     }
 }
 
@@ -46,9 +48,10 @@ mod tests {
 
     #[test]
     fn the_last_line_of_a_finding_counts() {
-        let finding @ Finding { raised, cleared } = Finding::UNCONNECTED;
-        assert_eq!(finding.open_in(&format!("a\n{raised}\nb\n")), Some(raised));
-        assert_eq!(finding.open_in(&format!("{raised}\n{cleared} now\n")), None);
-        assert_eq!(Finding::UNHANDLED_SIGNAL.open_in(raised), None);
+        let finding @ Finding { raised: raised_prefix, cleared: cleared_prefix } =
+            Finding::UNCONNECTED;
+        assert_eq!(finding.open_in(&format!("a\n{raised_prefix}\nb\n")), Some(raised_prefix));
+        assert_eq!(finding.open_in(&format!("{raised_prefix}\n{cleared_prefix} now\n")), None);
+        assert_eq!(Finding::UNHANDLED_SIGNAL.open_in(raised_prefix), None);
     }
 }

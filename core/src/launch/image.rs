@@ -4,7 +4,7 @@ use minicbor::{Decode, Encode};
 use yard_common::image::Digest;
 use yard_common::spec::run::{self, Image};
 
-/// The root file system of the ranks.
+/// The container image that is the root file system of the ranks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ImageSpec {
     /// The reference from the job file; see [`yard_common::image::Reference`].
@@ -16,10 +16,10 @@ pub struct ImageSpec {
     /// The source of the registry credentials; `None` for anonymous access.
     #[n(2)]
     pub login: Option<ImageLogin>,
-    /// The pull policy.
+    /// Whether the node contacts the registry to resolve the reference.
     #[n(3)]
     pub pull: Pull,
-    /// Bytes of `/dev/shm`; `None` means the size of the job's memory.
+    /// The size of `/dev/shm`; `None` means the size of the job's memory.
     #[n(4)]
     pub shm_bytes: Option<u64>,
     /// Whether the image's `ENTRYPOINT` is prepended to the command.
@@ -53,29 +53,31 @@ pub enum ImageLogin {
     Cluster,
 }
 
-/// Whether a reference is resolved at the registry.
+/// Whether a reference is resolved at the registry. The variants have the names of the values of
+/// `image.pull` in a job file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Pull {
-    /// Ask the registry, and fall back to its last answer if it is unreachable.
+    /// Query the registry. If it is unreachable, use the digest that it returned last.
     #[n(0)]
     Missing,
-    /// Ask the registry, and fail if it is unreachable.
+    /// Query the registry, and fail if it is unreachable.
     #[n(1)]
     Always,
-    /// Never ask the registry.
+    /// Never query the registry: use only an image that the node already has.
     #[n(2)]
     Never,
 }
 
 impl From<&Image> for ImageSpec {
     fn from(image: &Image) -> ImageSpec {
-        let secret = image.login.as_ref().map(|name| ImageLogin::Secret(name.as_str().into()));
+        let secret_login =
+            image.login.as_ref().map(|name| ImageLogin::Secret(name.as_str().into()));
         ImageSpec {
             reference: image.reference.as_str().into(),
             digest: None,
             earlier: None,
-            login: secret.or(image.docker_config.then_some(ImageLogin::DockerConfig)),
+            login: secret_login.or(image.docker_config.then_some(ImageLogin::DockerConfig)),
             pull: match image.pull {
                 run::Pull::Missing => Pull::Missing,
                 run::Pull::Always => Pull::Always,

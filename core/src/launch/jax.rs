@@ -1,8 +1,8 @@
 //! `jax`: each node starts its ranks, with the arguments for `jax.distributed.initialize` in
-//! variables.
+//! environment variables.
 //!
-//! JAX reads the coordinator address automatically. The script must pass the number of processes
-//! and its own process id.
+//! JAX reads the address of its own coordinator, which is rank 0, automatically. The job's script
+//! must pass `JAX_NUM_PROCESSES` and `JAX_PROCESS_ID` to that function.
 
 use super::{Decides, Gang, Launcher, Starts, Wiring};
 use crate::command::capability;

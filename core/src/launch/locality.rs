@@ -7,19 +7,20 @@ use crate::locality::{LocalityKey, LocalityKeys};
 use yard_common::spec::JobSpec;
 
 /// The keys of a job's cache entries; `None` if it has nothing to copy or install. `account` owns
-/// the private entries. `packages` is the hash of the file that lists the job's packages, if known.
+/// the private entries. `packages_sha256` is the hash of the file that lists the job's packages, if
+/// known.
 pub(crate) fn locality_keys(
     spec: &JobSpec,
     sources: &Sources<'_>,
     account: &str,
-    packages: Option<&[u8; 32]>,
+    packages_sha256: Option<&[u8; 32]>,
 ) -> Option<Box<LocalityKeys>> {
     let mounts = mounts(spec, sources).unwrap_or_default();
-    let copied = spec.inputs.iter().filter(|(_, input)| input.cache);
+    let cached_inputs = spec.inputs.iter().filter(|(_, input)| input.cache);
     let inputs: Vec<LocalityKey> =
-        copied.map(|(_, input)| input_key(input.path.as_str(), &mounts, account)).collect();
-    let file = spec.python.as_ref().map(|python| &python.file).zip(packages);
-    let packages = file.map(|(file, hash)| {
+        cached_inputs.map(|(_, input)| input_key(input.path.as_str(), &mounts, account)).collect();
+    let package_file = spec.python.as_ref().map(|python| &python.file).zip(packages_sha256);
+    let packages = package_file.map(|(file, hash)| {
         // The file name is included because it determines the format.
         LocalityKey::of(&("packages", account, file.as_str(), &hash[..]))
     });
@@ -31,17 +32,20 @@ pub(crate) fn locality_keys(
 
 /// The key of a cached input. It depends on the path within the volume, not on the mount point.
 fn input_key(path: &str, mounts: &[MountSpec], account: &str) -> LocalityKey {
-    let path_below = |target: &str| {
+    let components_below = |target: &str| {
         let has_same_root = target.starts_with('/') == path.starts_with('/');
-        let mut rest = parts(path);
-        (has_same_root && parts(target).all(|part| rest.next() == Some(part))).then_some(rest)
+        let mut path_components = parts(path);
+        (has_same_root && parts(target).all(|component| path_components.next() == Some(component)))
+            .then_some(path_components)
     };
-    let containing = mounts.iter().find_map(|mount| Some((mount, path_below(&mount.target)?)));
-    let Some((mount, rest)) = containing else {
+    let containing_mount =
+        mounts.iter().find_map(|mount| Some((mount, components_below(&mount.target)?)));
+    let Some((mount, path_in_mount)) = containing_mount else {
         return LocalityKey::of(&("input", account, path));
     };
-    let sub = parts(mount.sub.as_deref().unwrap_or_default());
-    let volume_path: Vec<&str> = sub.chain(rest).collect();
+    let subdirectory = parts(mount.sub.as_deref().unwrap_or_default());
+    let volume_path: Vec<&str> = subdirectory.chain(path_in_mount).collect();
+    // All accounts share the cache entries of a public volume.
     let account = if mount.public { "" } else { account };
     LocalityKey::of(&("input", account, &mount.kind, &mount.source, &mount.options, volume_path))
 }
@@ -50,16 +54,26 @@ fn input_key(path: &str, mounts: &[MountSpec], account: &str) -> LocalityKey {
 mod tests {
     use super::*;
 
-    fn keys(yaml: &str, account: &str, public: bool) -> LocalityKeys {
+    /// Whether the cache entries of a volume are shared between accounts.
+    #[derive(Clone, Copy, PartialEq)]
+    enum Volumes {
+        Public,
+        Private,
+    }
+
+    /// The keys of a job file, in a workspace in which a volume of every name exists.
+    fn keys(yaml: &str, account: &str, volumes: Volumes) -> LocalityKeys {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let volume = |name: &str| {
-            let mount = JobSpec::from_yaml("command: a\nmounts: [{nfs: 'nas:/x', path: /x}]");
-            let template = mounts(&mount.unwrap(), &Sources::NONE).unwrap().remove(0);
-            Some(MountSpec { source: format!("nas:/{name}").into(), public, ..template })
+        let is_public = volumes == Volumes::Public;
+        let find_volume = |name: &str| {
+            let nfs_job = JobSpec::from_yaml("command: a\nmounts: [{nfs: 'nas:/x', path: /x}]");
+            let template = mounts(&nfs_job.unwrap(), &Sources::NONE).unwrap().remove(0);
+            Some(MountSpec { source: format!("nas:/{name}").into(), public: is_public, ..template })
         };
-        let sources = Sources { volume: &volume, ..Sources::NONE };
-        let computed = locality_keys(&spec, &sources, account, Some(&[7; 32]));
-        computed.map_or_else(LocalityKeys::default, |keys| *keys)
+        let sources = Sources { volume: &find_volume, ..Sources::NONE };
+        let packages_sha256 = [7; 32];
+        let computed_keys = locality_keys(&spec, &sources, account, Some(&packages_sha256));
+        computed_keys.map_or_else(LocalityKeys::default, |keys| *keys)
     }
 
     fn input(mount: &str, path: &str) -> String {
@@ -68,33 +82,45 @@ mod tests {
 
     #[test]
     fn the_same_data_has_one_key_whatever_its_mount_point() {
-        let first = keys(&input("{name: sets, path: /data}", "/data/images/train"), "ann", false);
-        assert_eq!((first.inputs.len(), first.packages), (1, None));
+        let original_keys = keys(
+            &input("{name: sets, path: /data}", "/data/images/train"),
+            "ann",
+            Volumes::Private,
+        );
+        assert_eq!((original_keys.inputs.len(), original_keys.packages), (1, None));
         for (mount, path) in [
             ("{name: sets, path: /mnt/x}", "/mnt/x//images/train/"),
             ("{name: sets, path: sets, sub: images}", "sets/train"),
             ("{name: sets, path: /data}, {name: other, path: /mnt/x}", "/data/images/train"),
         ] {
-            assert_eq!(keys(&input(mount, path), "ann", false), first, "{mount}");
+            assert_eq!(
+                keys(&input(mount, path), "ann", Volumes::Private),
+                original_keys,
+                "{mount}"
+            );
         }
         for (mount, path) in [
             ("{name: sets, path: /data}", "/data/images/test"),
             ("{name: other, path: /data}", "/data/images/train"),
             ("{name: sets, path: /mnt/x}", "/data/images/train"),
         ] {
-            assert_ne!(keys(&input(mount, path), "ann", false), first, "{mount}");
+            assert_ne!(
+                keys(&input(mount, path), "ann", Volumes::Private),
+                original_keys,
+                "{mount}"
+            );
         }
     }
 
     #[test]
     fn private_data_has_a_key_per_account() {
         let job = input("{name: sets, path: /data}", "/data/images");
-        assert_ne!(keys(&job, "ann", false), keys(&job, "bob", false));
-        assert_eq!(keys(&job, "ann", true), keys(&job, "bob", true));
-        let python = "command: a\ncode: .\npython: requirements.txt\ninputs: {a: /x}";
-        let keys_of = |account| keys(python, account, true);
+        assert_ne!(keys(&job, "ann", Volumes::Private), keys(&job, "bob", Volumes::Private));
+        assert_eq!(keys(&job, "ann", Volumes::Public), keys(&job, "bob", Volumes::Public));
+        let python_job = "command: a\ncode: .\npython: requirements.txt\ninputs: {a: /x}";
+        let keys_of = |account| keys(python_job, account, Volumes::Public);
         assert!(keys_of("ann").packages.is_some() && keys_of("ann").inputs.is_empty());
         assert_ne!(keys_of("ann"), keys_of("bob"));
-        assert_eq!(keys("command: a", "ann", false), LocalityKeys::default());
+        assert_eq!(keys("command: a", "ann", Volumes::Private), LocalityKeys::default());
     }
 }

@@ -6,10 +6,10 @@ use yard_common::spec::metrics::{self, LogFormat};
 /// The logs and files from which a node reads a job's metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MetricSources {
-    /// Whether the logs are those of the Hugging Face Trainer.
+    /// Whether the logs have the format of the Hugging Face Trainer.
     #[n(0)]
     pub huggingface: bool,
-    /// Regular expressions for log lines.
+    /// Regular expressions that extract metrics from log lines.
     #[n(1)]
     pub patterns: Vec<String>,
     /// A JSON Lines file. The path may contain variables.
@@ -18,7 +18,7 @@ pub struct MetricSources {
     /// A directory of TensorBoard event files. The path may contain variables.
     #[n(3)]
     pub tensorboard: Option<String>,
-    /// The rank that writes them.
+    /// The rank that writes these logs and files.
     #[n(4)]
     pub rank: u32,
 }
@@ -35,13 +35,13 @@ impl From<&metrics::Metrics> for MetricSources {
     }
 }
 
-/// The external tracker in which all attempts of a task continue one run.
+/// An external experiment tracker. All attempts of a task report to the same run in it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Tracker {
-    /// Its name in the job file.
+    /// The tracker's name in the job file.
     #[n(0)]
     pub name: Box<str>,
-    /// Distinguishes the runs of this cluster from those of others.
+    /// An identifier of the cluster, which distinguishes its runs from those of other clusters.
     #[n(1)]
     pub cluster: Box<str>,
 }

@@ -1,12 +1,13 @@
-//! Launchers, and the compiler from a job and a place in its gang to a launch spec.
+//! Launchers, and the compiler that turns a job and a node's position in its gang into a launch
+//! spec.
 //!
 //! The coordinator compiles launch specs, and agents execute them without knowing the job file. So
 //! a new launcher also runs on older agents, as long as it needs no new capability. A new agent
 //! also uses this compiler when an older coordinator sends it the job as text.
 //!
 //! **A launcher** is a file in this directory and an entry in [`LAUNCHERS`]. It defines which node
-//! starts which process, whose exit decides the attempt, and the ranks' environment variables.
-//! These are templates over the variables that every rank has, since ports, ranks and directories
+//! starts which process, which exits decide the outcome of the attempt, and the ranks' environment
+//! variables. Their values are templates such as `${YARD_RANK}`, since ports, ranks and directories
 //! are only known on the node.
 
 mod accelerate;
@@ -73,7 +74,7 @@ use yard_common::spec::gang::Resources;
 use yard_common::spec::run::Launch;
 use yard_common::spec::text;
 
-/// Every launcher of this version. Those that start the same program are adjacent.
+/// Every launcher of this version. Launchers that start the same program are listed together.
 pub const LAUNCHERS: &[Launcher] = &[
     plain::PLAIN,
     torch::TORCH,
@@ -101,37 +102,38 @@ pub fn launcher(launch: Launch) -> Option<&'static Launcher> {
 /// Defines how the ranks of a gang are started, and how they find each other.
 #[derive(Clone, Copy, Debug)]
 pub struct Launcher {
-    /// Its name in job files.
+    /// The value of `launch` in a job file that selects this launcher.
     pub launch: Launch,
-    /// Whose exit decides an attempt.
+    /// Which exits decide the outcome of an attempt.
     pub decides: Decides,
-    /// Capabilities that nodes must have for it, sorted ([`crate::command::capability`]).
+    /// The capabilities that nodes need for this launcher, sorted ([`crate::command::capability`]).
     pub needs: &'static [&'static str],
-    /// The program that nodes start in place of the job's own, and may lack.
+    /// The program that starts the ranks, such as `mpirun`, which a node may not have installed.
+    /// `None` if nodes start the job's command directly.
     pub program: Option<&'static str>,
-    /// How it starts a gang.
+    /// Builds the launcher's part of the launch spec for one node of a gang.
     wire: fn(&JobSpec, &Gang<'_>) -> Wiring,
 }
 
-/// Which exits decide an attempt.
+/// Which exits decide the outcome of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Decides {
-    /// Success when every rank exits 0; the first other exit ends the gang.
+    /// The attempt succeeds when every rank exits with 0. Any other exit stops the gang.
     #[n(0)]
     EveryRank,
-    /// Rank 0 alone, which lives on the first node of the first group (launchers `custom` and
-    /// `mpi`).
+    /// Only the exit of rank 0 counts, as with the launchers `custom` and `mpi`. That rank runs on
+    /// the first node of the first group.
     #[n(1)]
     FirstRank,
 }
 
-/// A gang as one of its nodes sees it.
+/// A gang, from the point of view of the node whose launch spec is compiled.
 #[derive(Clone, Copy, Debug)]
 pub struct Gang<'a> {
-    /// Every node, in the order of its ranks.
+    /// All nodes of the gang, in the order of their ranks.
     pub nodes: &'a [GangNode<'a>],
-    /// The position of this node in `nodes`.
+    /// The index of this node in `nodes`.
     pub here: usize,
     /// The resources allocated on this node.
     pub amounts: Amounts,
@@ -139,7 +141,7 @@ pub struct Gang<'a> {
     pub network: Option<&'a Network>,
     /// The gang's allocation.
     pub allocation: AllocationId,
-    /// A directory that all of its nodes see.
+    /// A directory that all nodes of the gang share, if there is one.
     pub shared: Option<&'a str>,
     /// Whether the nodes check that they reach each other, even if the job does not ask for it.
     pub preflight: bool,
@@ -148,10 +150,10 @@ pub struct Gang<'a> {
 impl<'a> Gang<'a> {
     /// A gang with no network, allocation, shared directory or preflight check.
     #[must_use]
-    pub fn new(nodes: &'a [GangNode<'a>], here: usize, amounts: Amounts) -> Gang<'a> {
+    pub fn new(nodes: &'a [GangNode<'a>], node_index: usize, amounts: Amounts) -> Gang<'a> {
         Gang {
             nodes,
-            here,
+            here: node_index,
             amounts,
             network: None,
             allocation: AllocationId(0),
@@ -162,8 +164,8 @@ impl<'a> Gang<'a> {
 
     /// The `host:port` of the first rank, as a template.
     fn first_rank_address(&self) -> &'static str {
-        let first = self.nodes.first().map(|node| node.address.parse::<Ipv6Addr>());
-        match first {
+        let first_node_ipv6 = self.nodes.first().map(|node| node.address.parse::<Ipv6Addr>());
+        match first_node_ipv6 {
             Some(Ok(_)) => "[${YARD_MASTER_ADDR}]:${YARD_MASTER_PORT}",
             Some(Err(_)) | None => "${YARD_MASTER_ADDR}:${YARD_MASTER_PORT}",
         }
@@ -171,15 +173,16 @@ impl<'a> Gang<'a> {
 
     /// The resources that the job requests on this node.
     fn resources<'s>(&self, spec: &'s JobSpec) -> &'s Resources {
-        let group = self.nodes.get(self.here).map_or(0, |node| usize::from(node.group));
-        spec.roles.get(group).map_or(&spec.resources, |role| &role.resources)
+        let group_index = self.nodes.get(self.here).map_or(0, |node| usize::from(node.group));
+        spec.roles.get(group_index).map_or(&spec.resources, |role| &role.resources)
     }
 
     /// This node's interface to the other nodes; `None` if it is unknown, or in a single-node gang.
     fn interface(&self) -> Option<&str> {
         let network = self.network.filter(|_| self.nodes.len() > 1)?;
         let interface = network.routes.get(self.here)?.interface.as_deref();
-        // Libraries use the first address of an interface, which for `lo` no other node can reach.
+        // Libraries use the first address of an interface. For `lo` that is 127.0.0.1, which no
+        // other node can reach.
         interface.filter(|name| *name != "lo")
     }
 }
@@ -187,15 +190,15 @@ impl<'a> Gang<'a> {
 /// One node of a gang.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GangNode<'a> {
-    /// The group that it runs.
+    /// The index of the group that the node runs.
     pub group: u8,
-    /// The address at which the other nodes reach it.
+    /// The address at which the other nodes reach the node.
     pub address: &'a str,
-    /// The number of ranks on it.
+    /// The number of ranks on the node.
     pub ranks: u32,
 }
 
-/// How a launcher starts one gang.
+/// A launcher's part of a launch spec: how the ranks are started and find each other.
 struct Wiring {
     starts: Starts,
     /// Whether the first rank listens on a rendezvous port.
@@ -247,16 +250,17 @@ impl Wiring {
     /// Sets the network interface for NCCL and Gloo: the one that the job names, or else the one on
     /// the gang's network.
     fn with_network_variables(self, spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
-        let named = spec.launch_options.interface.as_ref().map(text::Interface::as_str);
-        let chosen = gang.interface();
+        let requested_interface =
+            spec.launch_options.interface.as_ref().map(text::Interface::as_str);
+        let gang_interface = gang.interface();
         // Without `=`, NCCL treats the name as a prefix.
-        let exactly = chosen.map(|name| format!("={name}"));
-        self.set_if_some("NCCL_SOCKET_IFNAME", named.or(exactly.as_deref()))
-            .set_if_some("GLOO_SOCKET_IFNAME", named.or(chosen))
+        let exact_match = gang_interface.map(|name| format!("={name}"));
+        self.set_if_some("NCCL_SOCKET_IFNAME", requested_interface.or(exact_match.as_deref()))
+            .set_if_some("GLOO_SOCKET_IFNAME", requested_interface.or(gang_interface))
     }
 
-    /// Sets the threads per process for a command that starts one process per GPU. The ranks'
-    /// default assumes one process on the node.
+    /// Sets `OMP_NUM_THREADS` for a command that starts one process per GPU, so that these
+    /// processes divide the CPUs. The default for ranks assumes one process on the node.
     fn with_threads(self, spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         let processes = match gang.resources(spec).gpu_request().count {
             GpuCount::Whole(gpus) | GpuCount::Mig(_, gpus) => gpus.max(1),

@@ -1,6 +1,6 @@
 //! `mpi`: the nodes detect the MPI implementation ([`super::Mpi`]) and start the ranks directly. If
-//! they cannot, because some lack what Open MPI needs for that, `mpirun` on the first node starts
-//! all ranks.
+//! a node lacks something that Open MPI needs for a direct start, `mpirun` on the first node starts
+//! all ranks instead.
 //!
 //! `mpirun` starts its daemon on each other node through a command that replaces `ssh`. So every
 //! process of the gang runs in its own node's assignment, and no key or `sshd` is needed. Known to
@@ -30,9 +30,10 @@ pub(super) const MPI: Launcher = Launcher {
 const MPIRUN: &str = "mpirun";
 
 /// Wraps each rank: sets its rank variables, redirects its logs ([`super::RANK_OUTPUT`]), and runs
-/// the command unchanged. If the command fails, the script reports its exit code, except for 143,
-/// with which the other ranks exit when `mpirun` then terminates them. The script need not forward
-/// signals, since `mpirun` sends them to both processes.
+/// the command unchanged. If the command fails, the script reports its exit code. It does not
+/// report 143 (SIGTERM), with which the remaining ranks exit when `mpirun` terminates them after a
+/// failure. The script need not forward signals, since `mpirun` sends them to both the script and
+/// the command.
 const RANK_SCRIPT: &str = "f=\"${YARD_HOSTFILE%/*}/output/$OMPI_COMM_WORLD_RANK\"; \
     if [ -w \"$f.out\" ]; then exec >\"$f.out\" 2>\"$f.err\"; fi; \
     export YARD_RANK=\"$OMPI_COMM_WORLD_RANK\" YARD_LOCAL_RANK=\"$OMPI_COMM_WORLD_LOCAL_RANK\"; \
@@ -46,12 +47,12 @@ fn mpi_options(spec: &JobSpec) -> Mpi {
         run::MpiKind::Openmpi => MpiKind::Openmpi,
         run::MpiKind::Mpich | run::MpiKind::Intel => MpiKind::Mpich,
     });
-    let within = match spec.launch_options.bind {
+    let cpu_group = match spec.launch_options.bind {
         None | Some(Bind::None | Bind::Core) => None,
         Some(Bind::Socket) => Some(CpuGroup::Socket),
         Some(Bind::Numa) => Some(CpuGroup::Numa),
     };
-    Mpi { kind, binds: spec.launch_options.bind == Some(Bind::Core), within }
+    Mpi { kind, binds: spec.launch_options.bind == Some(Bind::Core), within: cpu_group }
 }
 
 /// `mpirun` and its arguments, which precede the command.
@@ -72,8 +73,9 @@ fn mpirun_arguments(spec: &JobSpec) -> Vec<Word> {
     words
 }
 
-/// Open MPI uses the first of these that exists. Its daemons on other nodes get the first node's
-/// path, and crash unless one entry exists, even though they never run it.
+/// The commands with which Open MPI may reach other nodes; it uses the first that exists. Its
+/// daemons on other nodes inherit the first node's path for `YARD_RSH`, and crash unless one entry
+/// exists there, although they never run it. `/bin/sh` is that entry.
 const REMOTE_SHELLS: &str = "${YARD_RSH}:/bin/sh";
 
 /// The environment variables that configure Open MPI.
@@ -91,35 +93,41 @@ pub(super) fn settings(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
         Variable::new("PRTE_MCA_plm_ssh_agent", REMOTE_SHELLS),
         Variable::new("PRTE_MCA_plm_ssh_no_tree_spawn", "1"),
     ];
-    let mut set = |name: &str, value: &str| variables.push(Variable::new(name, value));
-    let ranks = gang.nodes.get(gang.here).map_or(1, |node| node.ranks);
+    let mut set_variable = |name: &str, value: &str| variables.push(Variable::new(name, value));
+    let rank_count = gang.nodes.get(gang.here).map_or(1, |node| node.ranks);
     let is_one_machine = gang.nodes.iter().all(|node| is_loopback(node.address));
-    if is_one_machine || u64::from(ranks) * 1_000 > gang.amounts.cpu_milli {
-        set("OMPI_MCA_mpi_yield_when_idle", "1");
+    let has_more_ranks_than_cpus = u64::from(rank_count) * 1_000 > gang.amounts.cpu_milli;
+    if is_one_machine || has_more_ranks_than_cpus {
+        // Ranks that share CPUs must not busy-wait.
+        set_variable("OMPI_MCA_mpi_yield_when_idle", "1");
     }
     if is_one_machine && gang.nodes.len() > 1 {
         // Open MPI names its shared-memory files after the host. With several nodes on one machine,
         // ranks would open each other's files, and crash or hang.
-        set("OMPI_MCA_btl", "self,tcp");
+        set_variable("OMPI_MCA_btl", "self,tcp");
     }
-    let interface = spec.launch_options.interface.as_ref().map(|interface| interface.as_str());
-    // Open MPI accepts only IPv4 subnets. Without one it would try all, even those of containers.
+    let requested_interface =
+        spec.launch_options.interface.as_ref().map(|interface| interface.as_str());
+    // Open MPI accepts only IPv4 subnets. Without a subnet it would try all interfaces, even those
+    // of containers.
     let subnet = gang.network.and_then(|network| network.subnet.as_deref());
     let subnet = subnet.filter(|subnet| !subnet.contains(':'));
-    // Open MPI refuses to start with both an include and an exclude list. Without either, the nodes
-    // exclude their bridges.
-    let names = spec.env.keys().map(|name| name.as_str());
-    let words = spec.command.iter().flat_map(texts).chain(spec.args.iter().map(|arg| arg.as_str()));
-    let excludes = names.chain(words).any(|text| text.contains("_tcp_if_exclude"));
-    let chosen = is_one_machine.then_some("lo").or(subnet).filter(|_| !excludes);
-    if let Some(interface) = interface.or(chosen) {
-        set("OMPI_MCA_btl_tcp_if_include", interface);
-        set("OMPI_MCA_oob_tcp_if_include", interface);
+    // Open MPI refuses to start with both an include and an exclude list, so choose no interface
+    // for a job that sets an exclude list. If neither list is set, each node excludes its bridges.
+    let variable_names = spec.env.keys().map(|name| name.as_str());
+    let command_words =
+        spec.command.iter().flat_map(texts).chain(spec.args.iter().map(|arg| arg.as_str()));
+    let has_exclude_list =
+        variable_names.chain(command_words).any(|text| text.contains("_tcp_if_exclude"));
+    let default_interface = is_one_machine.then_some("lo").or(subnet).filter(|_| !has_exclude_list);
+    if let Some(interface) = requested_interface.or(default_interface) {
+        set_variable("OMPI_MCA_btl_tcp_if_include", interface);
+        set_variable("OMPI_MCA_oob_tcp_if_include", interface);
     }
     if gang.nodes.len() > 1 {
-        // The hostfile has the names of nodes, which need not be in DNS. Version 4 would look each
-        // one up to find out whether it is the local host.
-        set("OMPI_MCA_if_base_do_not_resolve", "1");
+        // The hostfile has the names of nodes, which need not be in DNS. Open MPI 4 would resolve
+        // each one to find out whether it is the local host.
+        set_variable("OMPI_MCA_if_base_do_not_resolve", "1");
     }
     variables
 }
@@ -151,14 +159,17 @@ mod tests {
         assert!(RANK_SCRIPT.contains(&format!("%/*}}/{RANK_OUTPUT}/$OMPI_COMM_WORLD_RANK")));
     }
 
+    /// The variables that depend on the gang, as `NAME=VALUE` without the prefix `OMPI_MCA_`. Each
+    /// node has two ranks.
     fn gang_settings(yaml: &str, addresses: &[&'static str], cpu_milli: u64) -> Vec<String> {
         let spec = JobSpec::from_yaml(&format!("launch: mpi\ncommand: a\n{yaml}")).unwrap();
         let node = |address: &&'static str| GangNode { group: 0, address, ranks: 2 };
         let nodes: Vec<GangNode<'_>> = addresses.iter().map(node).collect();
         let amounts = Amounts { cpu_milli, ..Amounts::ZERO };
         let variables = settings(&spec, &Gang::new(&nodes, 0, amounts));
-        let of_gang = variables.iter().skip(8);
-        of_gang
+        let constant_variable_count = 8;
+        let gang_dependent = variables.iter().skip(constant_variable_count);
+        gang_dependent
             .map(|variable| format!("{}={}", &variable.name["OMPI_MCA_".len()..], variable.value))
             .collect()
     }
@@ -166,12 +177,12 @@ mod tests {
     #[test]
     fn nodes_on_one_machine_use_loopback_and_no_shared_memory() {
         let loopback = ["btl_tcp_if_include=lo", "oob_tcp_if_include=lo"];
-        let alone = gang_settings("", &["127.0.0.1"], 2_000);
-        assert_eq!(alone[0], "mpi_yield_when_idle=1");
-        assert_eq!(alone[1..], loopback);
-        let both = gang_settings("", &["localhost", "::1"], 2_000);
-        assert_eq!(both[1], "btl=self,tcp");
-        assert_eq!(both[2..4], loopback);
+        let one_node = gang_settings("", &["127.0.0.1"], 2_000);
+        assert_eq!(one_node[0], "mpi_yield_when_idle=1");
+        assert_eq!(one_node[1..], loopback);
+        let two_nodes = gang_settings("", &["localhost", "::1"], 2_000);
+        assert_eq!(two_nodes[1], "btl=self,tcp");
+        assert_eq!(two_nodes[2..4], loopback);
     }
 
     #[test]
@@ -193,14 +204,14 @@ mod tests {
         let no_dns = "if_base_do_not_resolve=1";
         assert_eq!(gang_settings("", &["a", "b"], 2_000), [no_dns]);
         assert_eq!(gang_settings("", &["a", "b"], 1_999), ["mpi_yield_when_idle=1", no_dns]);
-        let named = gang_settings("launch_options: {interface: ib0}", &["a", "b"], 2_000);
-        assert_eq!(named, ["btl_tcp_if_include=ib0", "oob_tcp_if_include=ib0", no_dns]);
-        let excludes =
+        let with_interface = gang_settings("launch_options: {interface: ib0}", &["a", "b"], 2_000);
+        assert_eq!(with_interface, ["btl_tcp_if_include=ib0", "oob_tcp_if_include=ib0", no_dns]);
+        let with_exclude_list =
             gang_settings("env: {OMPI_MCA_btl_tcp_if_exclude: a}", &["127.0.0.1"], 2_000);
-        assert_eq!(excludes, ["mpi_yield_when_idle=1"]);
+        assert_eq!(with_exclude_list, ["mpi_yield_when_idle=1"]);
         assert_eq!(
             gang_settings("args: [--mca, btl_tcp_if_exclude, a]", &["127.0.0.1"], 2_000),
-            excludes
+            with_exclude_list
         );
     }
 }

@@ -1,5 +1,5 @@
-//! The capabilities that nodes need for a job's fields. Older agents skip unknown fields of a
-//! launch spec, and would start the ranks without them.
+//! The capabilities that nodes need for a job's fields. An older agent skips the unknown fields of
+//! a launch spec, so it would start the ranks without those features.
 
 use super::data::{MountSpec, Sources, mounts};
 use crate::command::capability;
@@ -14,25 +14,28 @@ use yard_common::spec::storage::Output;
 /// none, since submission rejects the job.
 pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
     let volumes = mounts(spec, sources).unwrap_or_default();
-    // Pending writes are flushed to a volume's server after the last rank exits.
+    // A writable volume with a server needs `SAVE`: pending writes are flushed to the server after
+    // the last rank exits.
     let has_server = |kind: &str| !["local", "tmpfs"].contains(&kind);
-    let writes = volumes.iter().any(|volume| !volume.read_only && has_server(&volume.kind));
+    let writes_to_server =
+        volumes.iter().any(|volume| !volume.read_only && has_server(&volume.kind));
     let python = spec.python.as_ref();
-    let format = python.map(Python::format);
+    let package_format = python.map(Python::format);
     let image = spec.container();
     let reference = image.and_then(|image| image.reference.as_str().parse().ok());
-    let is_squashed =
+    let is_squashfs =
         matches!(reference, Some(Reference::File(file)) if file.format == Format::Squashfs);
-    let is_path_output = |output: &Output| matches!(output, Output::Workdir(_));
-    let needs = [
+    let is_workdir_output = |output: &Output| matches!(output, Output::Workdir(_));
+    let candidates = [
         (image.is_some(), capability::IMAGE),
-        // The files of a squashfs image belong to the user, and need no other user ids.
-        (image.is_some_and(|image| image.root) && !is_squashed, capability::IMAGE_ROOT),
-        (is_squashed, capability::IMAGE_SQUASHFS),
+        // The files of a squashfs image all belong to the user, so running as root in it needs no
+        // subordinate user ids.
+        (image.is_some_and(|image| image.root) && !is_squashfs, capability::IMAGE_ROOT),
+        (is_squashfs, capability::IMAGE_SQUASHFS),
         (spec.code.is_some(), capability::CODE),
-        (format.is_some_and(|format| format != PackageFile::Conda), capability::PACKAGES),
-        (format == Some(PackageFile::Lock), capability::PACKAGES_LOCKED),
-        (format == Some(PackageFile::Conda), capability::PACKAGES_CONDA),
+        (package_format.is_some_and(|format| format != PackageFile::Conda), capability::PACKAGES),
+        (package_format == Some(PackageFile::Lock), capability::PACKAGES_LOCKED),
+        (package_format == Some(PackageFile::Conda), capability::PACKAGES_CONDA),
         (python.and_then(Python::options).is_some(), capability::PACKAGES_OPTIONS),
         (!spec.secrets.is_empty(), capability::SECRETS),
         (spec.logs.mask_secrets, capability::MASK_SECRETS),
@@ -48,28 +51,32 @@ pub(crate) fn needs(spec: &JobSpec, sources: &Sources<'_>) -> Vec<Box<str>> {
         (has_task_directories(spec), capability::CHECKPOINT_TASKS),
         (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
         (volumes.iter().any(MountSpec::has_tuning_options), capability::BUCKET_OPTIONS),
-        (writes || !spec.outputs.0.is_empty(), capability::SAVE),
-        (spec.outputs.0.values().any(is_path_output), capability::PATH_OUTPUTS),
+        (writes_to_server || !spec.outputs.0.is_empty(), capability::SAVE),
+        (spec.outputs.0.values().any(is_workdir_output), capability::PATH_OUTPUTS),
     ];
-    let needs = needs.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.into());
-    needs.chain(volumes.iter().map(|volume| capability::of_mount(&volume.kind))).collect()
+    let required =
+        candidates.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.into());
+    required.chain(volumes.iter().map(|volume| capability::of_mount(&volume.kind))).collect()
 }
 
-/// Whether each task gets its own directory below `checkpoint.dir` in simple mode. A command that
-/// builds such a path itself keeps the path that it has always had.
+/// Whether each task of an array gets its own directory below `checkpoint.dir`, in simple mode.
+/// That is the default, unless the command builds a per-task path itself: such a job must keep
+/// finding its existing checkpoints.
 fn has_task_directories(spec: &JobSpec) -> bool {
     let is_array = spec.is_array();
-    let is_own_path = |text: &str| {
+    let contains_task_path = |text: &str| {
         let mut paths = text.split_whitespace().filter(|word| word.contains("YARD_CHECKPOINT_DIR"));
         paths.any(|path| path.contains("YARD_TASK_INDEX"))
     };
-    let has_own_path = || match &spec.command {
-        Some(Command::Shell(line)) => is_own_path(line.as_str()),
-        Some(Command::Exec(words)) => words.iter().any(|word| is_own_path(word.as_str())),
+    let command_builds_task_path = || match &spec.command {
+        Some(Command::Shell(line)) => contains_task_path(line.as_str()),
+        Some(Command::Exec(words)) => words.iter().any(|word| contains_task_path(word.as_str())),
         None => false,
     };
-    let simple =
+    let simple_checkpoint =
         spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.mode == CheckpointMode::Simple);
     is_array
-        && simple.is_some_and(|checkpoint| checkpoint.per_task.unwrap_or_else(|| !has_own_path()))
+        && simple_checkpoint.is_some_and(|checkpoint| {
+            checkpoint.per_task.unwrap_or_else(|| !command_builds_task_path())
+        })
 }

@@ -2,8 +2,9 @@
 //! then speed. If there is none, because the nodes are connected by routers, the gang uses the
 //! addresses of their agents.
 //!
-//! Agents report their interfaces as capabilities, so that no job has to name one. For example,
-//! `network.10.0.0.0/24` has the value `10.0.0.1 eth0 25000 mlx5_0`.
+//! Agents report their interfaces as capabilities, so that no job has to name one. For example, the
+//! capability `network.10.0.0.0/24` has the details `10.0.0.1 eth0 25000 mlx5_0`: the address, the
+//! interface, its speed in Mbit/s, and its RDMA device.
 
 use crate::command::Capability;
 use crate::command::capability::INTERFACES;
@@ -22,15 +23,15 @@ pub const BRIDGE_PREFIXES: [&str; 6] = ["docker", "virbr", "cni", "podman", "lxc
 /// interfaces have the same addresses on all nodes.
 #[must_use]
 pub fn is_local_interface(name: &str) -> bool {
-    // Real networks sometimes have these names too.
-    let ambiguous = ["br-", "veth", "vnet"];
-    BRIDGE_PREFIXES.iter().chain(&ambiguous).any(|prefix| name.starts_with(prefix))
+    // Real networks sometimes have these names too, so they are not in `BRIDGE_PREFIXES`.
+    let ambiguous_prefixes = ["br-", "veth", "vnet"];
+    BRIDGE_PREFIXES.iter().chain(&ambiguous_prefixes).any(|prefix| name.starts_with(prefix))
 }
 
-/// An address of a machine, with the interface that has it.
+/// A network interface of a node, with one of its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
-    /// Such as `eth0`.
+    /// The name of the interface, such as `eth0`.
     pub name: Box<str>,
     /// Its address.
     pub address: IpAddr,
@@ -46,32 +47,32 @@ impl Interface {
     /// The capability by which an agent reports this interface.
     #[must_use]
     pub fn capability(&self) -> Capability {
-        let Interface { name, address, prefix, speed_mbit, rdma } = self;
-        let rdma = rdma.as_ref().map_or(String::new(), |device| format!(" {device}"));
+        let Interface { name, address, prefix: prefix_len, speed_mbit, rdma: rdma_device } = self;
+        let rdma_suffix = rdma_device.as_ref().map_or(String::new(), |device| format!(" {device}"));
         Capability {
-            name: format!("{PREFIX}{}/{prefix}", self.subnet()).into(),
-            found: format!("{address} {name} {speed_mbit}{rdma}").into(),
+            name: format!("{PREFIX}{}/{prefix_len}", self.subnet()).into(),
+            found: format!("{address} {name} {speed_mbit}{rdma_suffix}").into(),
             lacks: None,
         }
     }
 
-    /// The inverse of [`Interface::capability`].
+    /// The inverse of [`Interface::to_capability`]; `None` for any other capability.
     #[must_use]
     pub fn read(reported: &Capability) -> Option<Interface> {
-        let (_, prefix) = reported.name.strip_prefix(PREFIX)?.rsplit_once('/')?;
+        let (_, prefix_len) = reported.name.strip_prefix(PREFIX)?.rsplit_once('/')?;
         let mut words = reported.found.split(' ');
         Some(Interface {
             address: words.next()?.parse().ok()?,
             name: words.next()?.into(),
             speed_mbit: words.next()?.parse().ok()?,
             rdma: words.next().map(Into::into),
-            prefix: prefix.parse().ok()?,
+            prefix: prefix_len.parse().ok()?,
         })
     }
 
     /// The network address of its subnet.
     fn subnet(&self) -> IpAddr {
-        let host_bits = |bits: u32| bits.saturating_sub(self.prefix.into());
+        let host_bits = |address_bits: u32| address_bits.saturating_sub(self.prefix.into());
         match self.address {
             IpAddr::V4(address) => {
                 let mask = u32::MAX.checked_shl(host_bits(u32::BITS)).unwrap_or(0);
@@ -95,7 +96,8 @@ pub struct Endpoint<'a> {
 }
 
 impl Endpoint<'_> {
-    /// The node's preferred interface in a subnet, which is given by the name of its capability.
+    /// The node's preferred interface in a subnet: the one that it reports in the subnet's
+    /// capability. `subnet` is the name of that capability.
     fn interface(&self, subnet: &str) -> Option<Interface> {
         let index =
             self.capabilities.binary_search_by(|capability| (*capability.name).cmp(subnet)).ok()?;
@@ -108,8 +110,9 @@ impl Endpoint<'_> {
         if *preferred.name == *name {
             return Some(preferred);
         }
-        let others = self.capabilities.iter().find(|capability| *capability.name == *INTERFACES)?;
-        let addresses = others.found.split(' ').filter_map(|entry| {
+        let extra_interfaces =
+            self.capabilities.iter().find(|capability| *capability.name == *INTERFACES)?;
+        let addresses = extra_interfaces.found.split(' ').filter_map(|entry| {
             entry.strip_prefix(name)?.strip_prefix('=')?.parse::<IpAddr>().ok()
         });
         addresses
@@ -121,9 +124,10 @@ impl Endpoint<'_> {
     fn agent_route(&self) -> Route {
         let address = self.address.parse().ok();
         let mut interfaces = self.capabilities.iter().filter_map(Interface::read);
-        let matching = interfaces.find(|interface| Some(interface.address) == address);
-        let (interface, rdma) = matching.map(|interface| (interface.name, interface.rdma)).unzip();
-        Route { address: self.address.into(), interface, rdma: rdma.flatten() }
+        let agent_interface = interfaces.find(|interface| Some(interface.address) == address);
+        let (interface, rdma_device) =
+            agent_interface.map(|interface| (interface.name, interface.rdma)).unzip();
+        Route { address: self.address.into(), interface, rdma: rdma_device.flatten() }
     }
 
     fn is_loopback(&self) -> bool {
@@ -153,37 +157,40 @@ pub struct Network {
     /// The subnet that all nodes share, such as `10.0.0.0/24`. `None` if there is none, or none is
     /// needed.
     pub subnet: Option<Box<str>>,
-    /// A route for each node, in their order.
+    /// A route for each node, in the order of the gang.
     pub routes: Vec<Route>,
 }
 
 impl Network {
-    /// Chooses the network of a gang. `wanted` is the interface that its job names, if any.
+    /// Chooses the network of a gang. `requested_interface` is the interface that its job names, if
+    /// any.
     #[must_use]
-    pub fn choose(nodes: &[Endpoint<'_>], wanted: Option<&str>) -> Network {
+    pub fn choose(nodes: &[Endpoint<'_>], requested_interface: Option<&str>) -> Network {
         let agent_network =
             || Network { subnet: None, routes: nodes.iter().map(Endpoint::agent_route).collect() };
-        let [first, _, ..] = nodes else { return agent_network() };
+        let [first_node, _, ..] = nodes else { return agent_network() };
         if nodes.iter().all(Endpoint::is_loopback) {
             return agent_network();
         }
-        let reported = first.capabilities.iter().map(|capability| &*capability.name);
-        let subnets = reported.filter(|name| name.starts_with(PREFIX));
-        let shared = subnets.filter_map(|subnet| SharedSubnet::of(subnet, nodes, wanted));
-        let mut shared: Vec<SharedSubnet<'_>> = shared.collect();
-        shared.sort_by_cached_key(SharedSubnet::sort_key);
-        // Without speeds, a VPN looks like a physical link. In a tie, use the agents' addresses.
-        let is_ambiguous =
-            wanted.is_none() && shared.iter().skip(1).any(|other| shared[0].ties_with(other));
-        let best = shared.into_iter().next().filter(|_| !is_ambiguous);
+        let capability_names = first_node.capabilities.iter().map(|capability| &*capability.name);
+        let subnets = capability_names.filter(|name| name.starts_with(PREFIX));
+        let shared_subnets =
+            subnets.filter_map(|subnet| SharedSubnet::of(subnet, nodes, requested_interface));
+        let mut shared_subnets: Vec<SharedSubnet<'_>> = shared_subnets.collect();
+        shared_subnets.sort_by_cached_key(SharedSubnet::sort_key);
+        // If no speeds are known, a VPN is indistinguishable from a physical link. So if another
+        // subnet ties with the best one, use the agents' addresses.
+        let is_ambiguous = requested_interface.is_none()
+            && shared_subnets.iter().skip(1).any(|other| shared_subnets[0].ties_with(other));
+        let best = shared_subnets.into_iter().next().filter(|_| !is_ambiguous);
         best.map_or_else(agent_network, SharedSubnet::network)
     }
 
     /// The interfaces and RDMA ports of all routes, as UCX names them.
     pub(super) fn devices(&self) -> Vec<Box<str>> {
         let interfaces = self.routes.iter().filter_map(|route| route.interface.clone());
-        let rdma = self.routes.iter().filter_map(|route| route.rdma.as_deref());
-        let ports = rdma.map(|device| format!("{device}:1").into_boxed_str());
+        let rdma_devices = self.routes.iter().filter_map(|route| route.rdma.as_deref());
+        let ports = rdma_devices.map(|device| format!("{device}:1").into_boxed_str());
         interfaces.chain(ports).collect::<BTreeSet<_>>().into_iter().collect()
     }
 }
@@ -205,50 +212,62 @@ impl fmt::Display for Network {
 struct SharedSubnet<'a> {
     /// The name of its capability.
     name: &'a str,
+    /// Each node's interface in the subnet, in the order of the gang.
     interfaces: Vec<Interface>,
+    /// Whether each node's address in the subnet is the address of its agent.
     has_agent_addresses: bool,
 }
 
 impl<'a> SharedSubnet<'a> {
-    fn of(name: &'a str, nodes: &[Endpoint<'_>], wanted: Option<&str>) -> Option<SharedSubnet<'a>> {
-        let interfaces = nodes.iter().map(|node| match wanted {
-            Some(wanted) => node.named_interface(name, wanted),
-            None => node.interface(name),
+    /// The subnet with this capability name; `None` if a node has no suitable interface in it.
+    fn of(
+        capability_name: &'a str,
+        nodes: &[Endpoint<'_>],
+        requested_interface: Option<&str>,
+    ) -> Option<SharedSubnet<'a>> {
+        let interfaces = nodes.iter().map(|node| match requested_interface {
+            Some(requested_interface) => node.named_interface(capability_name, requested_interface),
+            None => node.interface(capability_name),
         });
         let interfaces = interfaces.collect::<Option<Vec<Interface>>>()?;
         // Reject host-only networks, in which different machines have the same address.
-        let agents = nodes.iter().map(|node| node.address);
+        let agent_addresses = nodes.iter().map(|node| node.address);
         let mut addresses: Vec<_> =
-            interfaces.iter().map(|interface| interface.address).zip(agents).collect();
+            interfaces.iter().map(|interface| interface.address).zip(agent_addresses).collect();
         addresses.sort_unstable();
-        if addresses.windows(2).any(|pair| pair[0].0 == pair[1].0 && pair[0].1 != pair[1].1) {
+        let has_conflict = addresses.iter().zip(addresses.iter().skip(1)).any(
+            |((address, agent), (next_address, next_agent))| {
+                address == next_address && agent != next_agent
+            },
+        );
+        if has_conflict {
             return None;
         }
         let is_agent_address = |(interface, node): (&Interface, &Endpoint<'_>)| {
             node.address.parse().is_ok_and(|address: IpAddr| address == interface.address)
         };
         let has_agent_addresses = interfaces.iter().zip(nodes).all(is_agent_address);
-        Some(SharedSubnet { name, interfaces, has_agent_addresses })
+        Some(SharedSubnet { name: capability_name, interfaces, has_agent_addresses })
     }
 
     /// Sorts the best subnet first.
     fn sort_key(&self) -> (Reverse<bool>, Reverse<Option<u32>>, Reverse<bool>, Option<IpAddr>) {
         let has_rdma = self.interfaces.iter().all(|interface| interface.rdma.is_some());
         let speed_mbit = self.interfaces.iter().map(|interface| interface.speed_mbit).min();
-        let first = self.interfaces.first().map(|interface| interface.address);
-        (Reverse(has_rdma), Reverse(speed_mbit), Reverse(self.has_agent_addresses), first)
+        let first_address = self.interfaces.first().map(|interface| interface.address);
+        (Reverse(has_rdma), Reverse(speed_mbit), Reverse(self.has_agent_addresses), first_address)
     }
 
     /// Whether two subnets on different interfaces are equally good, apart from their addresses.
     fn ties_with(&self, other: &SharedSubnet<'_>) -> bool {
-        let names = |shared: &SharedSubnet<'_>| -> Vec<Box<str>> {
+        let interface_names = |shared: &SharedSubnet<'_>| -> Vec<Box<str>> {
             shared.interfaces.iter().map(|interface| interface.name.clone()).collect()
         };
-        let sort_key = |shared: &SharedSubnet<'_>| {
+        let quality = |shared: &SharedSubnet<'_>| {
             let (has_rdma, speed_mbit, has_agent_addresses, _) = shared.sort_key();
             (has_rdma, speed_mbit, has_agent_addresses)
         };
-        sort_key(self) == sort_key(other) && names(self) != names(other)
+        quality(self) == quality(other) && interface_names(self) != interface_names(other)
     }
 
     fn network(self) -> Network {
@@ -272,37 +291,38 @@ mod tests {
     /// Parses `eth0 10.0.0.1/24 25000 mlx5_0`.
     fn interface(text: &str) -> Interface {
         let mut words = text.split(' ');
-        let mut next = || words.next();
-        let name = next().unwrap().into();
-        let (address, prefix) = next().unwrap().split_once('/').unwrap();
-        let speed_mbit = next().map_or(0, |speed| speed.parse().unwrap());
-        let rdma = next().map(Into::into);
+        let mut next_word = || words.next();
+        let name = next_word().unwrap().into();
+        let (address, prefix_len) = next_word().unwrap().split_once('/').unwrap();
+        let speed_mbit = next_word().map_or(0, |speed| speed.parse().unwrap());
+        let rdma_device = next_word().map(Into::into);
         Interface {
             name,
             address: address.parse().unwrap(),
-            prefix: prefix.parse().unwrap(),
+            prefix: prefix_len.parse().unwrap(),
             speed_mbit,
-            rdma,
+            rdma: rdma_device,
         }
     }
 
-    /// Chooses for nodes that are written as `AGENT: INTERFACE, ...`.
-    fn chosen(nodes: &[&str], wanted: Option<&str>) -> String {
-        let read = |node: &&str| {
+    /// Chooses the network for nodes that are written as `AGENT_ADDRESS: INTERFACE, ...`. Returns
+    /// the network, a colon, and the address of each node.
+    fn chosen(nodes: &[&str], requested_interface: Option<&str>) -> String {
+        let parse_node = |node: &&str| {
             let (address, interfaces) = node.split_once(": ").unwrap_or((*node, ""));
             let interfaces = interfaces.split(", ").filter(|text| !text.is_empty());
             let mut capabilities: Vec<Capability> =
                 interfaces.map(|text| interface(text).capability()).collect();
-            capabilities.sort_by(|a, b| a.name.cmp(&b.name));
+            capabilities.sort_by(|left, right| left.name.cmp(&right.name));
             assert_eq!(check_capabilities(&capabilities), Ok(()));
             (address.to_string(), capabilities)
         };
-        let nodes: Vec<_> = nodes.iter().map(read).collect();
+        let nodes: Vec<_> = nodes.iter().map(parse_node).collect();
         let nodes: Vec<Endpoint<'_>> = nodes
             .iter()
             .map(|(address, capabilities)| Endpoint { address, capabilities })
             .collect();
-        let network = Network::choose(&nodes, wanted);
+        let network = Network::choose(&nodes, requested_interface);
         let addresses: Vec<&str> = network.routes.iter().map(|route| &*route.address).collect();
         format!("{network}: {}", addresses.join(" "))
     }
@@ -324,7 +344,7 @@ mod tests {
 
     #[test]
     fn the_best_subnet_that_all_share_is_chosen() {
-        for (nodes, wanted, expected) in [
+        for (nodes, requested_interface, expected) in [
             // The only shared subnet.
             (
                 &["10.0.0.1: eth0 10.0.0.1/24", "10.0.0.2: eth1 10.0.0.2/24"][..],
@@ -357,7 +377,8 @@ mod tests {
                 None,
                 "10.0.0.0/24 (eth0): 10.0.0.1 10.0.0.2",
             ),
-            // Among equal subnets, including an IPv6 one, that of the agents wins.
+            // Among otherwise equal subnets, including an IPv6 one, the one with the agents'
+            // addresses wins.
             (
                 &[
                     "10.2.0.1: a 10.1.0.1/24, b 10.2.0.1/24, b fd00::1/64",
@@ -371,7 +392,8 @@ mod tests {
                 None,
                 "fd00::/64 (e): fd00::1 fd00::2",
             ),
-            // Agents known by name, on two networks of unknown speed.
+            // Agents known by host name, on two networks of unknown speed: a tie, so neither is
+            // chosen.
             (
                 &["a: vpn 10.8.0.1/24, e 10.9.0.1/24", "b: vpn 10.8.0.2/24, e 10.9.0.2/24"],
                 None,
@@ -399,13 +421,13 @@ mod tests {
                 "10.0.0.0/24 (eth0): 10.0.0.1 10.0.0.2",
             ),
         ] {
-            assert_eq!(chosen(nodes, wanted), expected);
+            assert_eq!(chosen(nodes, requested_interface), expected);
         }
     }
 
     #[test]
     fn without_a_shared_subnet_the_agent_addresses_are_used() {
-        for (nodes, wanted, expected) in [
+        for (nodes, requested_interface, expected) in [
             // Machines that are joined by routers, with addresses of their own on `lo`.
             (
                 &[
@@ -426,13 +448,13 @@ mod tests {
             ),
             // An agent that is known by name, and has reported no interfaces yet.
             (&["10.0.0.1: eth0 10.0.0.1/24", "n2"], None, "routed (eth0): 10.0.0.1 n2"),
-            // An interface that one of them lacks.
+            // The job names an interface that one node lacks.
             (
                 &["10.0.0.1: eth0 10.0.0.1/24", "10.0.0.2: eth1 10.0.0.2/24"],
                 Some("eth0"),
                 "routed (eth0, eth1): 10.0.0.1 10.0.0.2",
             ),
-            // All on one machine, and a job of one node.
+            // All nodes on one machine; then a job with a single node.
             (
                 &["127.0.0.1: eth0 10.0.0.1/24", "localhost: eth0 10.0.0.1/24"],
                 None,
@@ -440,16 +462,17 @@ mod tests {
             ),
             (&["10.0.0.1: eth0 10.0.0.1/24, eth1 10.1.0.1/24 100000"], None, ": 10.0.0.1"),
         ] {
-            assert_eq!(chosen(nodes, wanted), expected);
+            assert_eq!(chosen(nodes, requested_interface), expected);
         }
     }
 
     #[test]
     fn a_job_can_name_the_second_interface_of_a_subnet() {
         let reported = [1, 2].map(|host| {
-            let found = format!("eth00=10.0.0.9 eth0=10.7.0.{host} eth0=10.0.0.1{host}").into();
-            let others = Capability { name: INTERFACES.into(), found, lacks: None };
-            [others, interface(&format!("eth1 10.0.0.{host}/24")).capability()]
+            let details = format!("eth00=10.0.0.9 eth0=10.7.0.{host} eth0=10.0.0.1{host}").into();
+            let extra_interfaces =
+                Capability { name: INTERFACES.into(), found: details, lacks: None };
+            [extra_interfaces, interface(&format!("eth1 10.0.0.{host}/24")).capability()]
         });
         let nodes = [("10.0.0.1", &reported[0]), ("10.0.0.2", &reported[1])];
         let nodes = nodes.map(|(address, capabilities)| Endpoint { address, capabilities });
