@@ -1,5 +1,5 @@
-//! The work queue of a batch scoring job (docs/adr/0074). It holds numbers only: items and results
-//! are in the job's output directory.
+//! The work queue of a batch scoring job (docs/adr/0074). It holds only counts and batch numbers:
+//! the items and results themselves are in the job's output directory.
 //!
 //! **Invariant:** every unfinished unit of work is either waiting or held by exactly one worker.
 
@@ -8,7 +8,7 @@ use crate::table::Ordered;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, TaskIndex};
 
-/// The rate is measured over one to two such periods.
+/// The interval between samples of the progress. The rate is measured over one to two intervals.
 const RATE_PERIOD_MS: u64 = 30_000;
 
 /// A unit of work.
@@ -25,34 +25,36 @@ pub enum Unit {
     Merge,
 }
 
-/// The work that one attempt has completed. It works in the order of its grants.
+/// The total work that one attempt has completed. An attempt works on its units in the order in
+/// which they were granted, so a count identifies the completed ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct WorkReport {
-    /// The number of units.
+    /// The number of completed units.
     #[n(0)]
     pub completed: u32,
-    /// The number of items that it has listed.
+    /// The number of items, if the attempt has listed them.
     #[n(1)]
     pub listed: u32,
-    /// The number of failed items in its batches; after a merge, in all batches.
+    /// The number of failed items in the attempt's batches; after a merge, in all batches of the
+    /// job.
     #[n(2)]
     pub failed: u32,
 }
 
-/// The work of one attempt.
+/// The work that is granted to one attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct WorkGrant {
-    /// The number of units that it is known to have completed.
+    /// The number of units that the attempt is known to have completed.
     #[n(0)]
     pub completed: u32,
-    /// Its next units.
+    /// The units to work on next, in order.
     #[n(1)]
     pub units: Vec<Unit>,
-    /// Identifies the item list by the allocation that wrote it, so that a replaced attempt cannot
-    /// overwrite it.
+    /// The allocation that wrote the item list. It identifies the list, so that a replaced attempt
+    /// cannot overwrite it.
     #[n(2)]
     pub list: AllocationId,
-    /// Whether it exits after these units.
+    /// Whether the worker exits after these units.
     #[n(3)]
     pub is_last: bool,
 }
@@ -65,26 +67,27 @@ pub struct WorkQueue {
     /// The number of items; 0 until they are listed.
     #[n(1)]
     pub items: u32,
-    /// The items that have a result or have failed.
+    /// The number of items that have a result or have failed.
     #[n(2)]
     pub done: u32,
-    /// The items that have failed.
+    /// The number of items that have failed.
     #[n(3)]
     pub failed: u32,
     /// Whether the results are merged and saved.
     #[n(4)]
     pub is_merged: bool,
+    /// The allocation that wrote the item list; `None` until the items are listed.
     #[n(5)]
     list: Option<AllocationId>,
     /// The first batch that was never granted.
     #[n(6)]
     next_batch: u32,
-    /// Units that are granted before that batch.
+    /// The units to grant before `next_batch`: listing, merging, and units that a worker returned.
     #[n(7)]
     waiting: Vec<Unit>,
     #[n(8)]
     workers: Ordered<TaskIndex, Worker>,
-    /// Two earlier samples of `(time_ms, done)`, the older one first.
+    /// Two earlier samples of `(sampled_at_ms, finished_items)`, the older one first.
     #[n(9)]
     rate_samples: [(u64, u32); 2],
 }
@@ -96,6 +99,7 @@ struct Worker {
     allocation: AllocationId,
     #[n(1)]
     report: WorkReport,
+    /// The granted units that the worker has not completed, in order.
     #[n(2)]
     units: Vec<Unit>,
     #[n(3)]
@@ -116,11 +120,11 @@ impl WorkQueue {
     /// The recent rate: a number of items, and the milliseconds that they took.
     #[must_use]
     pub fn rate(&self, now_ms: u64) -> (u32, u64) {
-        let (since_ms, before) = self.rate_samples[0];
-        (self.done - before, now_ms.saturating_sub(since_ms))
+        let [(sampled_at_ms, finished_at_sample), _] = self.rate_samples;
+        (self.done - finished_at_sample, now_ms.saturating_sub(sampled_at_ms))
     }
 
-    /// The work of a task; none until it has requested some.
+    /// The work that is granted to a task; `None` until the task has requested work.
     #[must_use]
     pub fn grant(&self, task: TaskIndex) -> Option<WorkGrant> {
         self.workers.get(&task).map(|worker| WorkGrant {
@@ -131,7 +135,8 @@ impl WorkQueue {
         })
     }
 
-    /// Records a report. Returns the allocations whose grants have changed.
+    /// Records a worker's report. Its first report is also its request for work. Returns the
+    /// allocations whose grants have changed.
     pub(crate) fn report(
         &mut self,
         task: TaskIndex,
@@ -146,13 +151,13 @@ impl WorkQueue {
             has_merged: false,
         };
         let mut worker = self.workers.remove(&task).unwrap_or(new_worker);
-        let count = report.completed.saturating_sub(worker.report.completed) as usize;
-        let phase = (self.list, self.is_scored());
-        if (1..=worker.units.len()).contains(&count) {
-            let failed = report.failed.saturating_sub(worker.report.failed);
-            self.failed = self.failed.saturating_add(failed);
+        let newly_completed = report.completed.saturating_sub(worker.report.completed) as usize;
+        let old_phase = (self.list, self.is_scored());
+        if (1..=worker.units.len()).contains(&newly_completed) {
+            let newly_failed = report.failed.saturating_sub(worker.report.failed);
+            self.failed = self.failed.saturating_add(newly_failed);
             worker.report = report;
-            for unit in worker.units.drain(..count) {
+            for unit in worker.units.drain(..newly_completed) {
                 match unit {
                     Unit::List => {
                         self.list = Some(allocation);
@@ -166,24 +171,31 @@ impl WorkQueue {
                     }
                 }
             }
-            if now_ms >= self.rate_samples[1].0.saturating_add(RATE_PERIOD_MS) {
-                self.rate_samples = [self.rate_samples[1], (now_ms, self.done)];
+            let [_, newer_sample] = self.rate_samples;
+            let (sampled_at_ms, _) = newer_sample;
+            if now_ms >= sampled_at_ms.saturating_add(RATE_PERIOD_MS) {
+                self.rate_samples = [newer_sample, (now_ms, self.done)];
             }
         }
         self.workers.insert(task, worker);
-        if phase == (self.list, self.is_scored()) {
+        if old_phase == (self.list, self.is_scored()) {
             return vec![allocation];
         }
-        self.waiting.extend(self.is_scored().then_some(Unit::Merge));
+        // Listing or scoring has just finished, which changes the grant of every worker.
+        if self.is_scored() {
+            self.waiting.push(Unit::Merge);
+        }
         self.workers.iter().map(|(_, worker)| worker.allocation).collect()
     }
 
-    /// Takes back the work of an attempt that has ended. A merge counts only if the attempt
+    /// Returns the work of a finished attempt to the queue. A merge counts only if the attempt
     /// succeeded, since its node may still have had to upload the results.
     pub(crate) fn release(&mut self, task: TaskIndex, has_succeeded: bool) {
         let Some(worker) = self.workers.remove(&task) else { return };
         self.is_merged |= worker.has_merged && has_succeeded;
-        self.waiting.extend((worker.has_merged && !has_succeeded).then_some(Unit::Merge));
+        if worker.has_merged && !has_succeeded {
+            self.waiting.push(Unit::Merge);
+        }
         if !mutant!("batches_not_returned") {
             self.waiting.extend(worker.units);
         }
@@ -191,49 +203,54 @@ impl WorkQueue {
 
     /// Grants waiting units to running workers. Returns the allocations that got any.
     pub(crate) fn dispatch(&mut self, is_running: impl Fn(TaskIndex) -> bool) -> Vec<AllocationId> {
-        let mut granted = Vec::new();
-        // A second batch hides the round trip. Near the end, it would leave other workers idle.
-        for (held, reserved) in [(0, 0), (1, self.workers.len())] {
-            let ready = self
+        let mut changed_allocations = Vec::new();
+        // The first pass gives a unit to each idle worker. The second adds another unit, which
+        // hides the round trip to the leader. That pass keeps one unit per worker in reserve, since
+        // near the end it would otherwise leave some workers idle.
+        for (units_held, units_in_reserve) in [(0, 0), (1, self.workers.len())] {
+            let eligible_workers = self
                 .workers
                 .iter()
-                .filter(|(task, worker)| worker.units.len() == held && is_running(**task));
-            let remaining = self.waiting.len()
-                + (self.items.div_ceil(self.batch_size) - self.next_batch) as usize;
+                .filter(|(task, worker)| worker.units.len() == units_held && is_running(**task));
+            let ungranted_batches = self.items.div_ceil(self.batch_size) - self.next_batch;
+            let remaining_units = self.waiting.len() + ungranted_batches as usize;
+            let grantable_units = remaining_units.saturating_sub(units_in_reserve);
             let tasks: Vec<_> =
-                ready.map(|(task, _)| *task).take(remaining.saturating_sub(reserved)).collect();
+                eligible_workers.map(|(task, _)| *task).take(grantable_units).collect();
             for task in tasks {
                 let Some(worker) = self.workers.get_mut(&task) else { continue };
                 worker.units.push(self.waiting.pop().unwrap_or_else(|| {
                     self.next_batch += 1;
                     Unit::Score(self.next_batch - 1)
                 }));
-                granted.push(worker.allocation);
+                changed_allocations.push(worker.allocation);
             }
         }
-        granted
+        changed_allocations
     }
 
     /// Whether the module's invariant holds.
     pub(crate) fn adds_up(&self) -> bool {
-        let mut unfinished = self.waiting.clone();
+        let mut unfinished_units = self.waiting.clone();
         for (_, worker) in self.workers.iter() {
-            unfinished.extend(
+            unfinished_units.extend(
                 worker.units.iter().copied().chain(worker.has_merged.then_some(Unit::Merge)),
             );
         }
-        unfinished.sort_unstable();
-        let items = unfinished.iter().map(|unit| match unit {
+        unfinished_units.sort_unstable();
+        let unfinished_item_counts = unfinished_units.iter().map(|unit| match unit {
             Unit::Score(batch) => self.batch_len(*batch),
             Unit::List | Unit::Merge => 0,
         });
-        unfinished.is_sorted_by(|a, b| a < b)
-            && unfinished.contains(&Unit::List) == self.list.is_none()
-            && unfinished.contains(&Unit::Merge) == (self.is_scored() && !self.is_merged)
-            && self.done + items.sum::<u32>()
-                == self.next_batch.saturating_mul(self.batch_size).min(self.items)
+        let has_no_duplicates = unfinished_units.is_sorted_by(|left, right| left < right);
+        let granted_items = self.next_batch.saturating_mul(self.batch_size).min(self.items);
+        has_no_duplicates
+            && unfinished_units.contains(&Unit::List) == self.list.is_none()
+            && unfinished_units.contains(&Unit::Merge) == (self.is_scored() && !self.is_merged)
+            && self.done + unfinished_item_counts.sum::<u32>() == granted_items
     }
 
+    /// Whether the items are listed, and all of them have a result or have failed.
     fn is_scored(&self) -> bool {
         self.list.is_some() && self.done == self.items
     }

@@ -1,7 +1,7 @@
 //! Cluster time, as each coordinator tracks it.
 //!
 //! Every log entry carries the cluster time according to its leader. Between entries, each
-//! coordinator advances that time by its own boot clock, whether or not it leads. So a new leader
+//! coordinator advances that time by its own boot clock, even as a follower. So a new leader
 //! continues from the old leader's time, and not from the last entry, which may be old
 //! (docs/adr/0006).
 //!
@@ -24,15 +24,15 @@ impl ClusterClock {
     /// The cluster time when this coordinator's boot clock reads `local_ms`.
     #[must_use]
     pub fn now_ms(&self, local_ms: u64) -> u64 {
-        let Some((cluster_ms, anchor_local_ms)) = self.anchor else { return 0 };
+        let Some((anchor_cluster_ms, anchor_local_ms)) = self.anchor else { return 0 };
         let elapsed_ms = local_ms.saturating_sub(anchor_local_ms);
         let elapsed_ms = if mutant!("quiet_time_lost") { elapsed_ms.min(500) } else { elapsed_ms };
-        cluster_ms.saturating_add(elapsed_ms)
+        anchor_cluster_ms.saturating_add(elapsed_ms)
     }
 
-    /// Adopts another coordinator's time, unless it is only slightly ahead. Clocks are read in
-    /// whole milliseconds, and coordinators that adopted each other's rounding errors would run
-    /// fast.
+    /// Adopts another coordinator's time if it is ahead by more than `ADOPTION_THRESHOLD_MS`, or if
+    /// this clock has no time yet. Clocks are read in whole milliseconds, so without the threshold
+    /// coordinators would adopt each other's rounding errors, and run fast.
     pub fn learn(&mut self, cluster_ms: u64, local_ms: u64) {
         if self.anchor.is_none()
             || cluster_ms > self.now_ms(local_ms).saturating_add(ADOPTION_THRESHOLD_MS)

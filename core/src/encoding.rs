@@ -1,8 +1,8 @@
 //! CBOR helpers: encoding to bytes, streaming hashes of the encoding, and decoding of lists.
 //!
-//! Every command hashes its reply, its events and some records. Their bytes go into a small buffer
-//! on the stack, which is hashed whenever it is full. The hash depends only on the bytes, and not
-//! on how they were split into writes.
+//! Apply hashes the reply and the events of every command, and some records of the state. Their
+//! bytes go into a small buffer on the stack, which is hashed whenever it is full. The hash depends
+//! only on the bytes, and not on how they were split into writes.
 
 use minicbor::decode::{Decode, Decoder, Error as DecodeError};
 use minicbor::encode::{Encode, Encoder, Write};
@@ -19,17 +19,18 @@ pub(crate) fn hash_on<T: Encode<()>>(seed: u64, value: &T) -> u64 {
     xxh3_64_with_seed(&writer.block[..writer.len], writer.hash)
 }
 
-/// The encoding of a value.
+/// The CBOR encoding of a value.
 pub(crate) fn bytes_of<T: Encode<()>>(value: &T) -> Vec<u8> {
-    let mut bytes = VecWriter(Vec::new());
-    Encoder::new(&mut bytes).encode(value).expect("writing to memory does not fail");
-    bytes.0
+    let mut bytes = Vec::new();
+    Encoder::new(VecWriter(&mut bytes)).encode(value).expect("writing to memory does not fail");
+    bytes
 }
 
-/// Collects bytes in a vector. The library's writer is not inlined, and is called for every number.
-struct VecWriter(Vec<u8>);
+/// Appends bytes to a vector. It replaces minicbor's own writer, which is slower: that one is not
+/// inlined, and is called for every number.
+struct VecWriter<'a>(&'a mut Vec<u8>);
 
-impl Write for VecWriter {
+impl Write for VecWriter<'_> {
     type Error = Infallible;
 
     #[inline]
@@ -40,22 +41,25 @@ impl Write for VecWriter {
 }
 
 /// Decodes a list without the spare capacity of the default decoder, which allocates at least four
-/// elements. Most jobs have one group, so a million jobs would use more memory after a restart.
+/// elements. Most jobs have a list of one group, so with that spare capacity a million jobs would
+/// use more memory after a restart than before.
 pub(crate) fn exact_list<'b, C, T: Decode<'b, C>>(
     decoder: &mut Decoder<'b>,
-    ctx: &mut C,
+    context: &mut C,
 ) -> Result<Vec<T>, DecodeError> {
     let len = decoder.array()?.ok_or_else(|| DecodeError::message("a list has a length"))?;
     // The declared length may be corrupt, so limit the preallocation.
-    let mut list = Vec::with_capacity(len.min(16) as usize);
+    let preallocated_max = 16;
+    let mut list = Vec::with_capacity(len.min(preallocated_max) as usize);
     for _ in 0..len {
-        list.push(T::decode(decoder, ctx)?);
+        list.push(T::decode(decoder, context)?);
     }
     Ok(list)
 }
 
 /// Hashes the bytes that are written to it.
 struct HashWriter {
+    /// The hash of the completed blocks, or the seed if there are none.
     hash: u64,
     /// The number of bytes in `block`.
     len: usize,
@@ -117,16 +121,16 @@ mod tests {
 
     #[test]
     fn the_hash_depends_on_every_byte_and_on_the_seed() {
-        let values = [vec![0_u8; 3_000], vec![0; 2_999]];
-        let mut hashes = vec![hash_on(0, &values[0]), hash_on(1, &values[0])];
-        hashes.push(hash_on(0, &values[1]));
+        let zeros = vec![0_u8; 3_000];
+        let fewer_zeros = vec![0_u8; 2_999];
+        let mut hashes = vec![hash_on(0, &zeros), hash_on(1, &zeros), hash_on(0, &fewer_zeros)];
         for index in [0, 1_500, 2_999] {
-            let mut value = values[0].clone();
-            value[index] = 1;
-            hashes.push(hash_on(0, &value));
+            let mut changed_bytes = zeros.clone();
+            changed_bytes[index] = 1;
+            hashes.push(hash_on(0, &changed_bytes));
         }
         hashes.sort_unstable();
         hashes.dedup();
-        assert_eq!(hashes.len(), 6);
+        assert_eq!(hashes.len(), 6, "all six hashes differ");
     }
 }

@@ -1,7 +1,8 @@
-//! Facts that apply produces: for watchers, for history, and for the leader's actuators.
+//! Events: facts that apply produces for watch streams, for the history, and for the leader to act
+//! on.
 //!
-//! Followers drop events, and the leader acts on them. Both hash them, so that coordinators detect
-//! a divergence.
+//! Only the leader acts on events, for example by sending a desired set. All coordinators hash
+//! them, so that they detect a divergence.
 
 use crate::command::{Actor, Object, Rejection, Reply};
 use crate::provision::BudgetChange;
@@ -13,7 +14,7 @@ use yard_common::id::{
 };
 use yard_common::state::{JobState, NodeState, TaskState};
 
-/// Something that happened.
+/// A fact that a command produced.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Event {
     /// An object was created, changed or removed, in a way that no other event covers.
@@ -61,10 +62,10 @@ pub enum Event {
         #[n(3)]
         attempt: AttemptNumber,
     },
-    /// An attempt has ended. The history keeps this permanently.
+    /// Attempts have ended. The history keeps a record of them.
     #[n(4)]
     AttemptEnded {
-        /// Its job.
+        /// Their job.
         #[n(0)]
         job: JobId,
         /// The tasks.
@@ -76,12 +77,12 @@ pub enum Event {
         /// The exit cause.
         #[n(3)]
         cause: ExitCause,
-        /// The allocation on which it ran.
+        /// The allocation on which they ran.
         #[n(4)]
         allocation: AllocationId,
     },
-    /// An allocation was released. Its resources are free, or stay in use on a node until the node
-    /// reports them reaped.
+    /// An allocation was released. Its resources are free, except on a node that has not yet
+    /// reported its processes as reaped.
     #[n(5)]
     Freed(#[n(0)] AllocationId),
     /// A node changed state.
@@ -94,13 +95,13 @@ pub enum Event {
         #[n(1)]
         state: NodeState,
     },
-    /// The desired set of a node has a new version, which the leader must send.
+    /// The desired set of a node has a new generation, which the leader must send.
     #[n(7)]
     Desired {
         /// The node.
         #[n(0)]
         node: NodeId,
-        /// The version.
+        /// The new generation.
         #[n(1)]
         generation: Generation,
     },
@@ -110,16 +111,16 @@ pub enum Event {
     /// All ranks of an attempt have stalled, or one of them is active again.
     #[n(9)]
     Silence {
-        /// Its job.
+        /// The attempt's job.
         #[n(0)]
         job: JobId,
-        /// Its task.
+        /// The attempt's task.
         #[n(1)]
         task: TaskIndex,
-        /// Its number.
+        /// The attempt's number.
         #[n(2)]
         attempt: AttemptNumber,
-        /// When the stall began, in cluster time; `None` if it has ended.
+        /// When the stall began, in cluster time; `None` if a rank is active again.
         #[n(3)]
         since_ms: Option<u64>,
     },
@@ -136,7 +137,7 @@ pub enum Event {
     /// A task has a new last checkpoint.
     #[n(11)]
     Checkpoint {
-        /// Its job.
+        /// The task's job.
         #[n(0)]
         job: JobId,
         /// The task.
@@ -155,19 +156,19 @@ pub enum Event {
         /// The allocation.
         #[n(0)]
         allocation: AllocationId,
-        /// Position of their group.
+        /// The index of their group in the job's shape.
         #[n(1)]
         group: u8,
         /// The nodes.
         #[n(2)]
         nodes: Vec<NodeId>,
     },
-    /// A budget has reached another level.
+    /// A budget's spending has moved it to another `BudgetLevel`, such as `Warning` or `Exhausted`.
     #[n(13)]
     Budget(#[n(0)] BudgetChange),
 }
 
-/// The audit record of a command. One is written unless the command is rejected as stale.
+/// The audit record of a command: who issued it, when, and with which outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Audit {
     /// Position in the log.
@@ -179,10 +180,11 @@ pub struct Audit {
     /// The request id.
     #[n(2)]
     pub request: Option<RequestId>,
-    /// When, in milliseconds UTC since 1970.
+    /// When the command was proposed, in milliseconds UTC since 1970.
     #[n(3)]
     pub wall_ms: u64,
-    /// The family of the command. Its body is omitted, since it may be confidential.
+    /// The category of the command; see [`crate::command::Command::audit_category`]. The command
+    /// itself is omitted, since it may be confidential.
     #[n(4)]
     pub family: String,
     /// The reply or the rejection.
@@ -196,7 +198,7 @@ pub struct Audit {
 pub struct Applied {
     /// The reply to the caller.
     pub reply: Result<Reply, Rejection>,
-    /// What happened, in order.
+    /// The events that the command produced, in order.
     pub events: Vec<Event>,
     /// The audit record.
     pub audit: Audit,

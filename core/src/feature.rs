@@ -14,7 +14,7 @@ pub struct Level {
     pub name: &'static str,
     /// The first version that supports it.
     pub version: &'static str,
-    /// What it adds.
+    /// A description of the features that the level adds.
     pub adds: &'static str,
 }
 
@@ -67,7 +67,8 @@ mod tests {
     use super::*;
     use crate::state::Schema;
 
-    /// Major and minor number. A patch release keeps the level of its minor version.
+    /// The major and minor numbers of a version. A patch release keeps the level of its minor
+    /// version.
     fn release(version: &str) -> (u32, u32) {
         let mut numbers = version.split('.').map(|number| number.parse().unwrap());
         (numbers.next().unwrap(), numbers.next().unwrap())
@@ -80,11 +81,17 @@ mod tests {
             let is_newer = release(pair[0].version) < release(pair[1].version);
             assert!(is_newer, "level {} needs a new minor version", pair[1].name);
         }
-        let newest = LEVELS.last().unwrap();
-        let current = env!("CARGO_PKG_VERSION");
-        assert!(release(current) >= release(newest.version), "raise the version in Cargo.toml");
+        let newest_level = LEVELS.last().unwrap();
+        let current_version = env!("CARGO_PKG_VERSION");
+        assert!(
+            release(current_version) >= release(newest_level.version),
+            "raise the version in Cargo.toml"
+        );
         let changelog = include_str!("../../CHANGELOG.md");
-        assert!(changelog.contains(&format!("\n## {current}\n")), "add {current} to CHANGELOG.md");
+        assert!(
+            changelog.contains(&format!("\n## {current_version}\n")),
+            "add {current_version} to CHANGELOG.md"
+        );
     }
 
     #[test]

@@ -1,12 +1,16 @@
 //! The details of all rejections. Reword a `message` freely. Never change a `key`, or the values
 //! that callers pass for its placeholders: released coordinators hash the result.
 //!
-//! The keys below are the messages of version 0.2.0. For a new entry, use the function name as the
-//! key. A message completes the sentence that `Rejection` starts for the variant that carries it.
+//! Keys that read like prose are the messages of version 0.2.0, frozen with their wording and their
+//! parameter names. For a new entry, use the function name as the key, followed by the parameters.
+//! `released_keys.txt` records the name and key of every entry.
+//!
+//! A message completes the sentence that `Rejection` starts for the variant that carries it. For
+//! example, `WrongState` starts with "job 7 is".
 
 use super::{Detail, KeyPart};
 
-/// Defines one function per entry. Both texts are format strings over the parameters.
+/// Defines one function per entry. The key and the message are format strings over its parameters.
 macro_rules! catalog {
     ($($name:ident($($part:ident),*) key $key:literal message $message:literal;)*) => {
         $(pub(crate) fn $name($($part: impl KeyPart),*) -> Detail {
@@ -20,7 +24,7 @@ macro_rules! catalog {
 }
 
 catalog! {
-    // Any field.
+    // Limits and formats that apply to any field.
     out_of_range(value, min, max)
         key "{value} is outside {min} to {max}"
         message "{value} is out of range; use a value from {min} to {max}";
@@ -514,7 +518,7 @@ catalog! {
         key "the attempt has no use for these nodes"
         message "the attempt does not need these nodes";
 
-    // Services, managed pools and machines.
+    // Services, single sign-on, managed pools, machines and searches.
     too_many_services()
         key "too_many_services"
         message "the cluster has the maximum number of services; remove one first";

@@ -1,12 +1,12 @@
 //! Why a node was cordoned: the keys that the state stores, and the messages that they stand for.
 //!
-//! The state stores only the key, so [`message`] decodes it. The constants and [`cause_key`] are a
-//! stored format, and never change.
+//! The state stores only the key, so [`message`] parses the key to build the message. The constants
+//! and [`cause_key`] are a stored format, and never change.
 
 use yard_common::ExitCause;
 use yard_common::id::JobId;
 
-/// The text before, between and after the two values of a key.
+/// The fixed text of a key: before, between and after its two values.
 type Format = [&'static str; 3];
 
 const FAILED: Format = ["attempts of jobs ", " failed here, at last: ", ""];
@@ -16,7 +16,7 @@ const LOST: Format = ["lost ", " times within ", " minutes, with what ran here"]
 const CLONED: Format =
     ["two machines take turns as this node, one is a copy of the other: ", " and ", ""];
 
-/// The message for a stored key.
+/// The message for a stored key. A key of an unknown format is shown unchanged.
 pub(crate) fn message(key: &str) -> String {
     if let Some((jobs, cause)) = decode(FAILED, key) {
         let cause = with_signal_name(cause);
@@ -29,9 +29,10 @@ pub(crate) fn message(key: &str) -> String {
         )
     } else if let Some((count, minutes)) = decode(LOST, key) {
         format!("lost {count} times within {minutes} minutes while running jobs")
-    } else if let Some((one, other)) = decode(CLONED, key) {
+    } else if let Some((first_address, second_address)) = decode(CLONED, key) {
         format!(
-            "two machines use this node's identity, one is a copy of the other: {one} and {other}"
+            "two machines use this node's identity, one is a copy of the other: {first_address} \
+             and {second_address}"
         )
     } else {
         key.to_string()
@@ -67,12 +68,12 @@ pub(crate) fn cloned(first_address: &str, second_address: &str) -> String {
     encode(CLONED, first_address, second_address)
 }
 
-fn encode([before, between, after]: Format, first: &str, second: &str) -> String {
-    [before, first, between, second, after].concat()
+fn encode([prefix, separator, suffix]: Format, first: &str, second: &str) -> String {
+    [prefix, first, separator, second, suffix].concat()
 }
 
-fn decode([before, between, after]: Format, key: &str) -> Option<(&str, &str)> {
-    key.strip_prefix(before)?.strip_suffix(after)?.split_once(between)
+fn decode([prefix, separator, suffix]: Format, key: &str) -> Option<(&str, &str)> {
+    key.strip_prefix(prefix)?.strip_suffix(suffix)?.split_once(separator)
 }
 
 fn jobs_key(jobs: &[JobId]) -> String {
@@ -84,6 +85,7 @@ fn jobs_key(jobs: &[JobId]) -> String {
 fn cause_key(cause: ExitCause) -> String {
     match cause {
         ExitCause::GpuFault(xid) => format!("GpuFault(xid {xid})"),
+        // The errno values are ENOENT or ENOTDIR, E2BIG, ENOEXEC and EACCES.
         ExitCause::StartFailed(2 | 20) => "StartFailed(not found)".into(),
         ExitCause::StartFailed(7) => "StartFailed(too many arguments)".into(),
         ExitCause::StartFailed(8) => "StartFailed(not a program)".into(),

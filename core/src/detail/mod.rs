@@ -1,7 +1,8 @@
 //! Text that `apply` produces, split into a stable key and a message (docs/adr/0058).
 //!
 //! **Invariant.** Only keys are encoded, so only keys are hashed or stored. A key never changes,
-//! and never contains another type's prose. Messages are for people, and can change at any time.
+//! and never includes the `Display` text of a type that may be reworded. Messages are for people,
+//! and can change at any time.
 
 mod catalog;
 pub(crate) mod cordon;
@@ -21,6 +22,10 @@ use yard_common::id::{
 };
 use yard_common::state::{JobState, NodeState, TaskState};
 
+/// How many characters of an untrusted name or path [`quote`] should keep. Part of the keys, so it
+/// never changes.
+pub(crate) const QUOTED_CHARS_MAX: usize = 80;
+
 /// The hold reason that is stored for a job submitted with `hold`. Hashed, so it never changes.
 pub(crate) const HELD_AT_SUBMIT: &str = "submitted with hold";
 
@@ -36,7 +41,7 @@ pub(crate) fn terminated(machine: &str) -> Box<str> {
 #[derive(Clone, Debug, Eq)]
 pub struct Detail {
     key: Box<str>,
-    /// Absent after decoding.
+    /// `None` after decoding, since only the key is encoded.
     message: Option<Box<str>>,
 }
 
@@ -45,7 +50,7 @@ impl Detail {
         Detail { key: key.to_string().into(), message: Some(message.to_string().into()) }
     }
 
-    /// A detail as it is decoded: without a message, so it displays its key.
+    /// Creates a detail without a message, as decoding does. It displays its key.
     #[must_use]
     pub fn from_key(key: &str) -> Detail {
         Detail { key: key.into(), message: None }
@@ -121,22 +126,26 @@ pub(crate) fn role_key(role: Role) -> &'static str {
 }
 
 impl State {
-    /// The name of an object in a key: `queue gpu`, or `queue 3` if the queue does not exist.
+    /// How a key refers to an object: `queue gpu`, or `queue 3` if the queue does not exist.
     pub(crate) fn key_of(&self, object: Object) -> String {
-        let named = |kind: &str, name: Option<&str>, id: u32| match name {
+        let kind_and_name = |kind: &str, name: Option<&str>, id: u32| match name {
             Some(name) => format!("{kind} {name}"),
             None => format!("{kind} {id}"),
         };
         match object {
-            Object::Workspace(id) => {
-                named("workspace", self.workspaces.get(id).map(|workspace| &*workspace.name), id.0)
-            }
+            Object::Workspace(id) => kind_and_name(
+                "workspace",
+                self.workspaces.get(id).map(|workspace| &*workspace.name),
+                id.0,
+            ),
             Object::User(id) => {
-                named("user", self.principals.get(id).map(|user| &*user.name), id.0)
+                kind_and_name("user", self.principals.get(id).map(|user| &*user.name), id.0)
             }
-            Object::Pool(id) => named("pool", self.pools.get(id).map(|pool| &*pool.name), id.0),
+            Object::Pool(id) => {
+                kind_and_name("pool", self.pools.get(id).map(|pool| &*pool.name), id.0)
+            }
             Object::Queue(id) => {
-                named("queue", self.queues.get(id).map(|queue| &*queue.name), id.0)
+                kind_and_name("queue", self.queues.get(id).map(|queue| &*queue.name), id.0)
             }
             Object::Cluster
             | Object::Token(_)
@@ -153,9 +162,9 @@ impl State {
     }
 }
 
-/// Why a node cannot take its share of a placement.
-pub(crate) fn node_unfit(node: &str, why: Unfit) -> Detail {
-    let (key, message) = match why {
+/// The detail for a node that cannot take its assignment of a placement.
+pub(crate) fn node_unfit(node: &str, unfit: Unfit) -> Detail {
+    let (key, message) = match unfit {
         Unfit::Pool => ("Pool", "is in a pool that the job or its queue does not use"),
         Unfit::Excluded => ("Excluded", "is excluded by the job"),
         Unfit::NotNamed => ("NotNamed", "is not in the job's node list"),

@@ -11,7 +11,7 @@ use yard_common::cause::{LostReason, PrepareStep};
 use yard_common::id::{ClusterId, LeaderId, LogIndex, PrincipalId, QueueId};
 use yard_common::image::Reference;
 
-/// The variants of `Rejection` that had text, as that commit declares them.
+/// The variants of `Rejection` that contained text, as commit dfbd0ab declares them.
 #[derive(Encode)]
 enum Released {
     #[n(2)]
@@ -41,13 +41,13 @@ enum Released {
 /// One rejection for each variant with a detail, and its released form.
 fn samples() -> [(Rejection, Released); 6] {
     let job = Object::Job(JobId(7));
-    let quota = "bytes of jobs of each user in queue gpu that have not ended, and of those that \
-                 they wait for (1GiB; an operator can raise it: yard queue set gpu --each-user \
-                 --job-bytes-max)";
-    let what = job_bytes_quota_per_user("queue", "gpu", Bytes(1 << 30));
+    let released_quota_text = "bytes of jobs of each user in queue gpu that have not ended, and \
+                               of those that they wait for (1GiB; an operator can raise it: yard \
+                               queue set gpu --each-user --job-bytes-max)";
+    let quota_detail = job_bytes_quota_per_user("queue", "gpu", Bytes(1 << 30));
     let limit = 1 << 30;
-    let range = tasks_out_of_range(TaskRange::one(9), TaskRange::between(0, 4));
-    let problem = "9 is not within 0-3".into();
+    let range_detail = tasks_out_of_range(TaskRange::one(9), TaskRange::between(0, 4));
+    let released_range_text = "9 is not within 0-3".into();
     [
         (
             Rejection::NotAllowed(needs_workspace_role(role_key(Role::User), WorkspaceId(1), "x")),
@@ -58,12 +58,12 @@ fn samples() -> [(Rejection, Released); 6] {
             Released::WrongState(job, "Succeeded".into()),
         ),
         (
-            Rejection::LimitReached { what, limit },
-            Released::LimitReached { what: quota.into(), limit },
+            Rejection::LimitReached { what: quota_detail, limit },
+            Released::LimitReached { what: released_quota_text.into(), limit },
         ),
         (
-            Rejection::invalid("tasks", range),
-            Released::InvalidArgument { field: "tasks".into(), problem },
+            Rejection::invalid("tasks", range_detail),
+            Released::InvalidArgument { field: "tasks".into(), problem: released_range_text },
         ),
         (
             Rejection::DoesNotFit(node_unfit("n1", Unfit::Unwell)),
@@ -115,13 +115,18 @@ fn apply_hashes_a_rejection_as_released() {
             state.apply(LogIndex(1), &envelope(Actor::Leader), &Command::Cluster(command));
         applied.reply.unwrap();
     }
-    let before = state.history_hash;
-    let remove = Command::Holder(Holder::RemoveQueue(QueueId(0)));
-    let applied = state.apply(LogIndex(2), &envelope(Actor::User(PrincipalId(0))), &remove);
-    let text = "what is called default stays";
-    let reply: Result<Reply, _> = Err(Released::InUse(Object::Queue(QueueId(0)), text.into()));
-    assert_eq!(state.history_hash, hash_on(before, &(LogIndex(2), reply, &applied.events)));
-    assert!(!applied.reply.unwrap_err().to_string().contains(text));
+    let previous_hash = state.history_hash;
+    let remove_default_queue = Command::Holder(Holder::RemoveQueue(QueueId(0)));
+    let applied =
+        state.apply(LogIndex(2), &envelope(Actor::User(PrincipalId(0))), &remove_default_queue);
+    let released_text = "what is called default stays";
+    let released_reply: Result<Reply, _> =
+        Err(Released::InUse(Object::Queue(QueueId(0)), released_text.into()));
+    assert_eq!(
+        state.history_hash,
+        hash_on(previous_hash, &(LogIndex(2), released_reply, &applied.events))
+    );
+    assert!(!applied.reply.unwrap_err().to_string().contains(released_text));
 }
 
 #[test]
@@ -147,7 +152,7 @@ fn image_keys_are_unchanged() {
 #[test]
 fn cordon_keys_are_unchanged_and_shown_as_messages() {
     let jobs = [JobId(1), JobId(2)];
-    for (key, released, message) in [
+    for (key, released_key, message) in [
         (
             cordon::failed(&jobs, ExitCause::GpuFault(79)),
             "attempts of jobs 1, 2 failed here, at last: GpuFault(xid 79)",
@@ -170,9 +175,9 @@ fn cordon_keys_are_unchanged_and_shown_as_messages() {
             "two machines use this node's identity, one is a copy of the other: a and b",
         ),
     ] {
-        assert_eq!((&*key, &*cordon::message(&key)), (released, message));
+        assert_eq!((&*key, &*cordon::message(&key)), (released_key, message));
     }
-    for (cause, released) in [
+    for (cause, released_text) in [
         (ExitCause::Exited(3), "Exited(3)"),
         (ExitCause::StartFailed(2), "StartFailed(not found)"),
         (ExitCause::StartFailed(12), "StartFailed(errno 12)"),
@@ -181,6 +186,9 @@ fn cordon_keys_are_unchanged_and_shown_as_messages() {
         (ExitCause::InputMissing(1), "InputMissing"),
         (ExitCause::OutOfMemory, "OutOfMemory"),
     ] {
-        assert!(cordon::failed(&jobs, cause).ends_with(&format!(": {released}")), "{released}");
+        assert!(
+            cordon::failed(&jobs, cause).ends_with(&format!(": {released_text}")),
+            "{released_text}"
+        );
     }
 }
