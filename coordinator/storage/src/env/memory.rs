@@ -93,7 +93,7 @@ struct MemoryGuard {
     name: String,
 }
 
-/// Hashes a number with one step of the SplitMix64 generator.
+/// Hashes a number with one step of the splitmix64 generator.
 pub(super) fn mix(value: u64) -> u64 {
     let mut hash = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     hash = (hash ^ hash >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

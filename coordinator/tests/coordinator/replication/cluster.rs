@@ -1,4 +1,4 @@
-//! Three members: elections, changes of the leader, and members that come late.
+//! Clusters of several members: elections, leader changes, and members that join late.
 
 use crate::replication::support::{ADMIN, Member, Net, add_user, has_user, request};
 use std::collections::BTreeSet;
@@ -9,31 +9,32 @@ use yard_coordinator::limits::MEMBER_LAG_ENTRIES_MAX;
 use yard_coordinator::proposer::{Leadership, ProposeError, ReadError};
 use yard_coordinator::raft::MembersError;
 
-/// Members 1, 2 and 3, led by 1.
+/// Starts a cluster of members 1, 2 and 3, and returns them in that order. The first is the leader.
 pub(crate) async fn three(net: &Net) -> Vec<Member> {
     let mut members = Vec::new();
     for id in 1..=3 {
         members.push(Member::start(net, id, &MemoryDisk::default()).await);
     }
-    members[0].init().await.unwrap();
+    let leader = &members[0];
+    leader.init().await.unwrap();
     for member in &members[1..] {
-        members[0].handle.add_learner(member.id, member.peer()).await.unwrap();
+        leader.handle.add_learner(member.id, member.peer()).await.unwrap();
     }
-    members[0].handle.change_membership(ids(&[1, 2, 3])).await.unwrap();
+    leader.handle.change_membership(ids(&[1, 2, 3])).await.unwrap();
     members
 }
 
-pub(crate) fn ids(ids: &[u64]) -> BTreeSet<MemberId> {
-    ids.iter().copied().map(MemberId).collect()
+pub(crate) fn ids(numbers: &[u64]) -> BTreeSet<MemberId> {
+    numbers.iter().copied().map(MemberId).collect()
 }
 
-/// Waits until one of these members leads.
+/// Waits until one of these members is the leader, and returns its position in the slice.
 pub(crate) async fn leader_of(members: &[&Member]) -> usize {
     loop {
-        for (at, member) in members.iter().enumerate() {
-            let now = *member.handle.leadership().borrow();
-            if matches!(now, Leadership::Leader { .. }) {
-                return at;
+        for (position, member) in members.iter().enumerate() {
+            let role = *member.handle.leadership().borrow();
+            if matches!(role, Leadership::Leader { .. }) {
+                return position;
             }
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -44,44 +45,49 @@ pub(crate) async fn leader_of(members: &[&Member]) -> usize {
 async fn members_agree_through_changes_of_the_leader() {
     let net = Net::default();
     let members = three(&net).await;
-    let mut asked = 0;
+    let mut proposal_count = 0;
     for round in 0..6 {
-        let leads = leader_of(&members.iter().collect::<Vec<_>>()).await;
-        let leader = &members[leads];
+        let leader_position = leader_of(&members.iter().collect::<Vec<_>>()).await;
+        let leader = &members[leader_position];
         for _ in 0..10 {
-            let name = format!("user-{asked}");
-            match leader.handle.propose(ADMIN, request(asked), &add_user(&name)).await {
+            let name = format!("user-{proposal_count}");
+            match leader.handle.propose(ADMIN, request(proposal_count), &add_user(&name)).await {
                 Ok(outcome) => assert!(outcome.is_ok(), "{outcome:?}"),
-                Err(error) => panic!("the leader is well: {error}"),
+                Err(error) => panic!("a healthy leader rejected a proposal: {error}"),
             }
-            asked += 1;
+            proposal_count += 1;
         }
-        let next = &members[(leads + 1) % 3];
+        let successor = &members[(leader_position + 1) % 3];
         if round % 2 == 0 {
-            leader.handle.transfer_leadership(next.id).await.unwrap();
-            next.leads().await;
+            leader.handle.transfer_leadership(successor.id).await.unwrap();
+            successor.leads().await;
         } else {
-            let old = leader.leads().await;
-            net.cut(leader.id, true);
-            let rest: Vec<&Member> = members.iter().filter(|m| m.id != leader.id).collect();
-            let new = rest[leader_of(&rest).await].leads().await;
-            assert!(new > old, "{new} {old}");
-            net.cut(leader.id, false);
-            // The old one learns of it.
+            let old_leader_id = leader.leads().await;
+            net.partition(leader.id);
+            let other_members: Vec<&Member> =
+                members.iter().filter(|member| member.id != leader.id).collect();
+            let new_leader_id = other_members[leader_of(&other_members).await].leads().await;
+            assert!(new_leader_id > old_leader_id, "{new_leader_id} {old_leader_id}");
+            net.heal_partition(leader.id);
+            // Wait until the old leader follows the new one.
             let mut leadership = leader.handle.leadership();
-            let follows =
-                |now: &Leadership| matches!(now, Leadership::Follower { leader: Some(_) });
-            leadership.wait_for(follows).await.unwrap();
+            let is_following =
+                |role: &Leadership| matches!(role, Leadership::Follower { leader: Some(_) });
+            leadership.wait_for(is_following).await.unwrap();
         }
     }
-    let leads = leader_of(&members.iter().collect::<Vec<_>>()).await;
-    let index = members[leads].handle.read_barrier().await.unwrap();
-    let first = members[0].applied(index).await;
+    let leader_position = leader_of(&members.iter().collect::<Vec<_>>()).await;
+    let index = members[leader_position].handle.read_barrier().await.unwrap();
+    let first_state = members[0].applied(index).await;
     for member in &members {
         let state = member.applied(index).await;
+        // 60 users and the administrator.
         assert_eq!(state.principals.iter().count(), 61);
         assert_eq!(state.membership.voters, ids(&[1, 2, 3]));
-        assert_eq!((state.history_hash, state.digest), (first.history_hash, first.digest));
+        assert_eq!(
+            (state.history_hash, state.digest),
+            (first_state.history_hash, first_state.digest)
+        );
         assert_eq!(state.check(), []);
     }
 }
@@ -90,74 +96,83 @@ async fn members_agree_through_changes_of_the_leader() {
 async fn a_deposed_leader_answers_everyone_who_asked() {
     let net = Net::default();
     let members = three(&net).await;
-    let old = &members[0];
-    let rest = [&members[1], &members[2]];
-    old.leads().await;
-    net.cut(old.id, true);
-    let mut asked = Vec::new();
-    for nth in 0..200 {
-        let handle = old.handle.clone();
-        let ask = async move {
-            let name = format!("user-{nth}");
-            handle.propose(ADMIN, request(nth), &add_user(&name)).await
+    let old_leader = &members[0];
+    let followers = [&members[1], &members[2]];
+    old_leader.leads().await;
+    net.partition(old_leader.id);
+    let mut proposals = Vec::new();
+    for number in 0..200 {
+        let handle = old_leader.handle.clone();
+        let proposal = async move {
+            let name = format!("user-{number}");
+            handle.propose(ADMIN, request(number), &add_user(&name)).await
         };
-        asked.push(tokio::spawn(ask));
+        proposals.push(tokio::spawn(proposal));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let read = old.handle.clone();
-    let read = tokio::spawn(async move { read.read_barrier().await });
-    let new = rest[leader_of(&rest).await];
+    let reader = old_leader.handle.clone();
+    let pending_read = tokio::spawn(async move { reader.read_barrier().await });
+    let new_leader = followers[leader_of(&followers).await];
     let name = "user-of-the-new-leader";
-    new.handle.propose(ADMIN, request(999), &add_user(name)).await.unwrap().unwrap();
+    new_leader.handle.propose(ADMIN, request(999), &add_user(name)).await.unwrap().unwrap();
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let early = asked.iter().filter(|ask| ask.is_finished()).count();
-    assert!(early >= 100, "who waits behind a leader that is cut off is told: {early}");
-    net.cut(old.id, false);
-    let mut told = BTreeSet::new();
-    for (nth, ask) in asked.into_iter().enumerate() {
-        let answer = ask.await.unwrap();
-        told.insert(format!("{answer:?}").split([' ', '(', '{']).nth(1).unwrap_or("").to_string());
-        let state = new.handle.state().1;
+    let answered_count = proposals.iter().filter(|proposal| proposal.is_finished()).count();
+    assert!(answered_count >= 100, "only {answered_count} answers during the partition");
+    net.heal_partition(old_leader.id);
+    let mut answer_variants = BTreeSet::new();
+    for (number, proposal) in proposals.into_iter().enumerate() {
+        let answer = proposal.await.unwrap();
+        // The variant inside `Ok` or `Err`.
+        let variant_name =
+            format!("{answer:?}").split([' ', '(', '{']).nth(1).unwrap_or("").to_string();
+        answer_variants.insert(variant_name);
+        let state = new_leader.current_state();
         match answer {
-            Ok(outcome) => assert!(outcome.is_ok() && has_user(&state, &format!("user-{nth}"))),
+            Ok(outcome) => assert!(outcome.is_ok() && has_user(&state, &format!("user-{number}"))),
             Err(ProposeError::Unknown) => (),
             Err(ProposeError::NotLeader { .. }) => {
-                assert!(!has_user(&state, &format!("user-{nth}")), "user-{nth} has no effect");
+                assert!(
+                    !has_user(&state, &format!("user-{number}")),
+                    "user-{number} has no effect"
+                );
             }
-            Err(other) => panic!("{other}"),
+            Err(error) => panic!("{error}"),
         }
     }
-    assert!(told.contains("NotLeader"), "{told:?}");
-    let read = read.await.unwrap();
-    assert!(matches!(read, Err(ReadError::NotLeader { .. })), "{read:?}");
-    let index = new.handle.read_barrier().await.unwrap();
-    assert!(has_user(&old.applied(index).await, name));
+    assert!(answer_variants.contains("NotLeader"), "{answer_variants:?}");
+    let read_result = pending_read.await.unwrap();
+    assert!(matches!(read_result, Err(ReadError::NotLeader { .. })), "{read_result:?}");
+    let index = new_leader.handle.read_barrier().await.unwrap();
+    assert!(has_user(&old_leader.applied(index).await, name));
 }
 
 #[tokio::test(start_paused = true)]
 async fn who_asked_a_leader_that_is_cut_off_soon_hears_that_nobody_knows() {
     let net = Net::default();
     let members = three(&net).await;
-    let old = &members[0];
-    old.leads().await;
-    net.cut(old.id, true);
-    // It holds its lease yet, and proposes.
+    let old_leader = &members[0];
+    old_leader.leads().await;
+    net.partition(old_leader.id);
+    // Its leader lease is still valid, so it accepts the proposal.
     let command = add_user("on-its-way");
-    let asked = old.handle.propose(ADMIN, request(1), &command);
-    let answer = tokio::time::timeout(Duration::from_millis(2_500), asked).await;
-    assert_eq!(answer.expect("it is answered soon"), Err(ProposeError::Unknown));
-    // Nothing more is taken, and the next question is answered at once.
-    let late = add_user("too-late");
-    let asked = old.handle.propose(ADMIN, request(2), &late);
-    let answer = tokio::time::timeout(Duration::from_millis(300), asked).await;
-    assert_eq!(answer.expect("it is answered"), Err(ProposeError::NotLeader { hint: None }));
-    net.cut(old.id, false);
-    let rest = [&members[1], &members[2]];
-    let new = rest[leader_of(&rest).await];
-    let again = new.handle.propose(ADMIN, request(1), &command).await.unwrap();
-    assert!(again.is_ok(), "the same request takes effect once: {again:?}");
-    let index = new.handle.read_barrier().await.unwrap();
-    let state = old.applied(index).await;
+    let proposal = old_leader.handle.propose(ADMIN, request(1), &command);
+    let answer = tokio::time::timeout(Duration::from_millis(2_500), proposal).await;
+    assert_eq!(answer.expect("the proposal is answered in time"), Err(ProposeError::Unknown));
+    // By now it accepts no proposals, and rejects the next one immediately.
+    let late_command = add_user("too-late");
+    let proposal = old_leader.handle.propose(ADMIN, request(2), &late_command);
+    let answer = tokio::time::timeout(Duration::from_millis(300), proposal).await;
+    assert_eq!(
+        answer.expect("the proposal is answered in time"),
+        Err(ProposeError::NotLeader { hint: None })
+    );
+    net.heal_partition(old_leader.id);
+    let followers = [&members[1], &members[2]];
+    let new_leader = followers[leader_of(&followers).await];
+    let retry_outcome = new_leader.handle.propose(ADMIN, request(1), &command).await.unwrap();
+    assert!(retry_outcome.is_ok(), "the same request takes effect once: {retry_outcome:?}");
+    let index = new_leader.handle.read_barrier().await.unwrap();
+    let state = old_leader.applied(index).await;
     assert!(has_user(&state, "on-its-way") && !has_user(&state, "too-late"));
 }
 
@@ -165,28 +180,29 @@ async fn who_asked_a_leader_that_is_cut_off_soon_hears_that_nobody_knows() {
 async fn a_leader_that_is_told_of_another_and_gets_no_entries_soon_says_that_nobody_knows() {
     let net = Net::default();
     let members = three(&net).await;
-    let old = &members[0];
-    let rest = [&members[1], &members[2]];
-    old.leads().await;
-    net.mute(old.id, true);
-    let handle = old.handle.clone();
+    let old_leader = &members[0];
+    let followers = [&members[1], &members[2]];
+    old_leader.leads().await;
+    net.mute(old_leader.id);
+    let handle = old_leader.handle.clone();
     let command = add_user("on-its-way");
-    let ask = async move { handle.propose(ADMIN, request(1), &command).await };
-    let asked = tokio::spawn(tokio::time::timeout(Duration::from_secs(3), ask));
-    let new = rest[leader_of(&rest).await];
-    let mut leadership = old.handle.leadership();
-    let follows = leadership.wait_for(|now| *now == Leadership::Follower { leader: Some(new.id) });
-    let follows = tokio::time::timeout(Duration::from_secs(1), follows).await;
-    follows.expect("it hears the new leader").unwrap();
-    assert!(!asked.is_finished(), "its entry may have reached others");
-    let answer = asked.await.unwrap();
-    assert_eq!(answer.expect("it is answered soon"), Err(ProposeError::Unknown));
-    net.mute(old.id, false);
+    let proposal = async move { handle.propose(ADMIN, request(1), &command).await };
+    let pending_proposal = tokio::spawn(tokio::time::timeout(Duration::from_secs(3), proposal));
+    let new_leader = followers[leader_of(&followers).await];
+    let mut leadership = old_leader.handle.leadership();
+    let step_down =
+        leadership.wait_for(|role| *role == Leadership::Follower { leader: Some(new_leader.id) });
+    let step_down_result = tokio::time::timeout(Duration::from_secs(1), step_down).await;
+    step_down_result.expect("the old leader follows the new one").unwrap();
+    assert!(!pending_proposal.is_finished(), "its entry may have reached others");
+    let answer = pending_proposal.await.unwrap();
+    assert_eq!(answer.expect("the proposal is answered in time"), Err(ProposeError::Unknown));
+    net.unmute(old_leader.id);
     let command = add_user("on-its-way");
-    let again = new.handle.propose(ADMIN, request(1), &command).await.unwrap();
-    assert!(again.is_ok(), "the same request takes effect once: {again:?}");
-    let index = new.handle.read_barrier().await.unwrap();
-    assert!(has_user(&old.applied(index).await, "on-its-way"));
+    let retry_outcome = new_leader.handle.propose(ADMIN, request(1), &command).await.unwrap();
+    assert!(retry_outcome.is_ok(), "the same request takes effect once: {retry_outcome:?}");
+    let index = new_leader.handle.read_barrier().await.unwrap();
+    assert!(has_user(&old_leader.applied(index).await, "on-its-way"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -194,91 +210,97 @@ async fn who_lacks_much_of_the_log_is_not_asked_to_lead() {
     let net = Net::default();
     let members = three(&net).await;
     let leader = &members[0];
-    let late = &members[1];
+    let lagging_member = &members[1];
     leader.leads().await;
-    net.starve(late.id, true);
-    for nth in 0..=MEMBER_LAG_ENTRIES_MAX {
-        let name = format!("user-{nth}");
+    net.block_entries(lagging_member.id);
+    for number in 0..=MEMBER_LAG_ENTRIES_MAX {
+        let name = format!("user-{number}");
         leader.handle.propose(ADMIN, None, &add_user(&name)).await.unwrap().unwrap();
     }
     assert_eq!(leader.handle.successors(), [members[2].id]);
-    let refused = leader.handle.transfer_leadership(late.id).await;
-    let told = matches!(&refused, Err(MembersError::Refused(why)) if why.contains("0 behind"));
-    assert!(told, "{refused:?}");
-    // A leader that waits for another takes no writes.
+    let transfer_result = leader.handle.transfer_leadership(lagging_member.id).await;
+    let is_refused_for_lag = matches!(
+        &transfer_result,
+        Err(MembersError::Refused(reason)) if reason.contains("0 behind")
+    );
+    assert!(is_refused_for_lag, "{transfer_result:?}");
+    // The leader still accepts writes, which it would not during a pending transfer.
     leader.handle.propose(ADMIN, None, &add_user("at-once")).await.unwrap().unwrap();
-    net.starve(late.id, false);
-    let (index, _) = leader.handle.state();
-    late.applied(index).await;
-    while leader.handle.transfer_leadership(late.id).await.is_err() {
+    net.unblock_entries(lagging_member.id);
+    let index = leader.applied_index();
+    lagging_member.applied(index).await;
+    while leader.handle.transfer_leadership(lagging_member.id).await.is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    late.leads().await;
+    lagging_member.leads().await;
 }
 
-/// A member alone, whose log begins behind a snapshot.
+/// Starts a single member whose earliest log entries have been purged after a snapshot.
 async fn one_with_a_snapshot(net: &Net) -> Member {
-    let first = Member::start(net, 1, &MemoryDisk::default()).await;
-    first.init().await.unwrap();
-    for nth in 0..1_050 {
-        let name = format!("user-{nth}");
-        first.handle.propose(ADMIN, None, &add_user(&name)).await.unwrap().unwrap();
+    let member = Member::start(net, 1, &MemoryDisk::default()).await;
+    member.init().await.unwrap();
+    for number in 0..1_050 {
+        let name = format!("user-{number}");
+        member.handle.propose(ADMIN, None, &add_user(&name)).await.unwrap().unwrap();
     }
-    let (index, _) = first.handle.state();
-    first.handle.take_snapshot().await.unwrap();
-    while first.handle.snapshot().is_none_or(|(at, _)| at < index) {
+    let index = member.applied_index();
+    member.handle.take_snapshot().await.unwrap();
+    while member.handle.snapshot().is_none_or(|(snapshot_index, _)| snapshot_index < index) {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    // Let it purge what the snapshot holds.
+    // Give the member time to purge the entries that the snapshot covers.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    first
+    member
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_comes_late_gets_a_snapshot() {
     let net = Net::default();
-    let first = one_with_a_snapshot(&net).await;
-    let second = Member::start(&net, 2, &MemoryDisk::default()).await;
-    first.handle.add_learner(second.id, second.peer()).await.unwrap();
-    assert!(second.handle.snapshot().is_some(), "the log alone does not reach back that far");
-    first.handle.change_membership(ids(&[1, 2])).await.unwrap();
-    first.handle.propose(ADMIN, None, &add_user("last")).await.unwrap().unwrap();
-    let (index, expected) = first.handle.state();
-    let state = second.applied(index).await;
-    assert_eq!(state.history_hash, expected.history_hash);
-    let disk = second.kill(Crash::Nothing).await;
-    let second = Member::start(&net, 2, &disk).await;
-    let state = second.applied(index).await;
-    assert_eq!(state.history_hash, expected.history_hash);
+    let leader = one_with_a_snapshot(&net).await;
+    let joiner = Member::start(&net, 2, &MemoryDisk::default()).await;
+    leader.handle.add_learner(joiner.id, joiner.peer()).await.unwrap();
+    assert!(joiner.handle.snapshot().is_some(), "the leader has purged the earliest entries");
+    leader.handle.change_membership(ids(&[1, 2])).await.unwrap();
+    leader.handle.propose(ADMIN, None, &add_user("last")).await.unwrap().unwrap();
+    let (index, leader_state) = leader.handle.state();
+    let state = joiner.applied(index).await;
+    assert_eq!(state.history_hash, leader_state.history_hash);
+    let disk = joiner.kill(Crash::Nothing).await;
+    let joiner = Member::start(&net, 2, &disk).await;
+    let state = joiner.applied(index).await;
+    assert_eq!(state.history_hash, leader_state.history_hash);
     assert_eq!(state.check(), []);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_that_comes_in_survives_a_crash_at_any_step() {
     let net = Net::default();
-    let first = one_with_a_snapshot(&net).await;
-    let mut failed = 0;
-    for step in (12..40).step_by(2) {
-        let id = step;
+    let leader = one_with_a_snapshot(&net).await;
+    let mut failed_disk_count = 0;
+    for failing_step in (12..40).step_by(2) {
+        // Each round needs a new member id.
+        let id = failing_step;
         let disk = MemoryDisk::default();
-        let late = Member::start(&net, id, &disk).await;
-        disk.fail_at(step);
-        let handle = first.handle.clone();
-        let peer = late.peer();
-        let adding = tokio::spawn(async move { handle.add_learner(MemberId(id), peer).await });
+        let joiner = Member::start(&net, id, &disk).await;
+        disk.fail_at(failing_step);
+        let handle = leader.handle.clone();
+        let peer = joiner.peer();
+        let add_learner_task =
+            tokio::spawn(async move { handle.add_learner(MemberId(id), peer).await });
         tokio::time::sleep(Duration::from_secs(3)).await;
-        failed += u32::from(late.handle.fatal().is_some());
-        let disk = late.kill(Crash::Some(step)).await;
-        let late = Member::start(&net, id, &disk).await;
-        let (index, expected) = first.handle.state();
-        let state = late.applied(index).await;
-        assert_eq!(state.history_hash, expected.history_hash, "step {step}");
-        assert!(state.to_bytes() == expected.to_bytes(), "step {step}");
-        // Whether the first try or a later one: it is a learner now.
-        drop(adding.await);
-        late.stop().await.unwrap();
+        failed_disk_count += u32::from(joiner.handle.fatal().is_some());
+        let disk = joiner.kill(Crash::Some(failing_step)).await;
+        let joiner = Member::start(&net, id, &disk).await;
+        let (index, leader_state) = leader.handle.state();
+        let state = joiner.applied(index).await;
+        assert_eq!(state.history_hash, leader_state.history_hash, "step {failing_step}");
+        assert!(state.to_bytes() == leader_state.to_bytes(), "step {failing_step}");
+        // The result does not matter: the member has become a learner, on the first try or a later
+        // one.
+        drop(add_learner_task.await);
+        joiner.stop().await.unwrap();
     }
-    assert!(failed > 5, "{failed} of the disks failed");
+    assert!(failed_disk_count > 5, "{failed_disk_count} of the disks failed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -287,16 +309,16 @@ async fn a_minority_that_dies_costs_less_than_a_second() {
     let mut members = three(&net).await;
     members[0].leads().await;
     members[0].handle.propose(ADMIN, None, &add_user("before")).await.unwrap().unwrap();
-    let died = tokio::time::Instant::now();
+    let killed_at = tokio::time::Instant::now();
     let disk = members.remove(0).kill(Crash::Nothing).await;
-    let rest: Vec<&Member> = members.iter().collect();
-    let new = rest[leader_of(&rest).await];
-    new.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
-    let took = died.elapsed();
-    assert!(took < Duration::from_secs(1), "{took:?}");
-    let index = new.handle.read_barrier().await.unwrap();
-    let old = Member::start(&net, 1, &disk).await;
-    let state = old.applied(index).await;
+    let survivors: Vec<&Member> = members.iter().collect();
+    let new_leader = survivors[leader_of(&survivors).await];
+    new_leader.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
+    let failover_time = killed_at.elapsed();
+    assert!(failover_time < Duration::from_secs(1), "{failover_time:?}");
+    let index = new_leader.handle.read_barrier().await.unwrap();
+    let old_leader = Member::start(&net, 1, &disk).await;
+    let state = old_leader.applied(index).await;
     assert!(has_user(&state, "before") && has_user(&state, "after"));
 }
 
@@ -305,15 +327,18 @@ async fn a_quiet_minute_counts_whoever_leads_after_it() {
     let net = Net::default();
     let mut members = three(&net).await;
     members[0].leads().await;
-    let began_ms = members[0].handle.cluster_ms().unwrap();
+    let started_at_ms = members[0].handle.cluster_ms().unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
-    // It has just started, and its log tells nothing of that minute.
+    // Restart member 3. It then has no memory of that minute, and its log has no record of it.
     let disk = members.remove(2).kill(Crash::Process).await;
-    let last = Member::start(&net, 3, &disk).await;
+    let restarted_member = Member::start(&net, 3, &disk).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    members[0].handle.transfer_leadership(last.id).await.unwrap();
-    last.leads().await;
-    let now_ms = last.handle.cluster_ms().unwrap();
-    assert!(now_ms >= began_ms + 63_000, "{} ms were lost", began_ms + 63_000 - now_ms);
-    assert!(last.handle.state().1.now_ms() >= began_ms + 63_000, "its first entry says so");
+    members[0].handle.transfer_leadership(restarted_member.id).await.unwrap();
+    restarted_member.leads().await;
+    let now_ms = restarted_member.handle.cluster_ms().unwrap();
+    assert!(now_ms >= started_at_ms + 63_000, "{} ms were lost", started_at_ms + 63_000 - now_ms);
+    assert!(
+        restarted_member.current_state().now_ms() >= started_at_ms + 63_000,
+        "its first entry has that time"
+    );
 }

@@ -1,4 +1,5 @@
-//! Members that differ, and members that come back with less than they had.
+//! The consistency check: members whose states diverge, and members that restart from an outdated
+//! disk.
 
 use crate::replication::cluster::{ids, leader_of, three};
 use crate::replication::support::{ADMIN, Member, Net, add_user, has_user};
@@ -14,48 +15,48 @@ async fn add(member: &Member, name: &str) {
     member.handle.propose(ADMIN, None, &add_user(name)).await.unwrap().unwrap();
 }
 
-/// Waits until a member has stopped by itself; what ended it, and after how long.
-async fn ends(member: Member, within: Duration) -> (Arc<FatalError>, Duration) {
-    let began = Instant::now();
-    let ended = timeout(within, member.wait()).await;
-    let ended = ended.unwrap_or_else(|_| panic!("after {within:?} it still goes on"));
-    (ended.unwrap_err(), began.elapsed())
+/// Waits until a member stops with an error. Returns the error and the time waited.
+async fn ends(member: Member, wait_max: Duration) -> (Arc<FatalError>, Duration) {
+    let started_at = Instant::now();
+    let wait_result = timeout(wait_max, member.wait()).await;
+    let exit_result = wait_result.unwrap_or_else(|_| panic!("still running after {wait_max:?}"));
+    (exit_result.unwrap_err(), started_at.elapsed())
 }
 
-/// Members 1, 2 and 3, led by 1, of which some take one command for another. `as_user`: what the
-/// user `right` is called there.
-async fn with_odd_ones(odd: &[u64], as_user: &'static str) -> (Net, Vec<Member>) {
+/// Starts members 1, 2 and 3, led by 1, and adds the user `right`. The members in `diverging_ids`
+/// receive that command with the name replaced by `corrupted_name`.
+async fn with_odd_ones(diverging_ids: &[u64], corrupted_name: &'static str) -> (Net, Vec<Member>) {
     let net = Net::default();
     let members = three(&net).await;
     members[0].leads().await;
     add(&members[0], "first").await;
-    // Each entry moves the rolling digest on by a record. It must not stand at the odd one, which
-    // would leave nothing for the scan to find.
+    // Each entry advances the rolling digest by one record. Move it on, so that it does not cover
+    // the corrupted record and only the scan can find that one.
     for _ in 0..2 {
         members[0].handle.propose(ADMIN, None, &add_user("first")).await.unwrap().unwrap_err();
     }
-    for odd in odd {
-        net.change(MemberId(*odd), "right", as_user);
+    for id in diverging_ids {
+        net.corrupt_entries(MemberId(*id), "right", corrupted_name);
     }
     add(&members[0], "right").await;
     (net, members)
 }
 
-/// What differs in a reply: there is such a user already.
+/// A corrupted name that changes the command's reply, because this user already exists.
 const REPLY: &str = "first";
-/// What differs in a record alone.
+/// A corrupted name that changes only the stored record.
 const RECORD: &str = "wrong";
 
 #[tokio::test(start_paused = true)]
 async fn a_member_with_other_replies_stops_within_two_seconds() {
     let (_net, mut members) = with_odd_ones(&[3], REPLY).await;
-    let (error, took) = ends(members.remove(2), Duration::from_secs(2)).await;
+    let (error, detection_time) = ends(members.remove(2), Duration::from_secs(2)).await;
     assert!(matches!(*error, FatalError::Differs { .. }), "{error}");
     assert!(error.to_string().contains("replies and events"), "{error}");
     assert_eq!((error.code(), error.is_of_content()), (Some(ErrorCode::MembersDiffer), false));
-    eprintln!("found after {took:?}");
-    let told = members[0].handle.difference().expect("an alarm");
-    assert!(told.contains("replies and events"), "{told}");
+    eprintln!("found after {detection_time:?}");
+    let alarm = members[0].handle.difference().expect("an alarm");
+    assert!(alarm.contains("replies and events"), "{alarm}");
     add(&members[0], "after").await;
     assert!(members.iter().all(|member| member.handle.fatal().is_none()));
 }
@@ -65,20 +66,20 @@ async fn a_leader_with_other_replies_than_a_majority_stops_as_well() {
     let (_net, mut members) = with_odd_ones(&[2, 3], REPLY).await;
     let (error, _) = ends(members.remove(0), Duration::from_secs(2)).await;
     assert!(matches!(*error, FatalError::Differs { .. }), "{error}");
-    let rest: Vec<&Member> = members.iter().collect();
-    let leader = rest[leader_of(&rest).await];
+    let survivors: Vec<&Member> = members.iter().collect();
+    let leader = survivors[leader_of(&survivors).await];
     add(leader, "after").await;
-    assert!(!has_user(&leader.handle.state().1, "right"), "what the majority made of it stands");
+    assert!(!has_user(&leader.current_state(), "right"), "the majority's version wins");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_record_that_nobody_reads_is_found_within_a_minute() {
     let (_net, mut members) = with_odd_ones(&[3], RECORD).await;
-    // Nothing happens that would show it.
-    let (error, took) = ends(members.remove(2), Duration::from_secs(60)).await;
+    // No further command runs that could reveal the difference.
+    let (error, detection_time) = ends(members.remove(2), Duration::from_secs(60)).await;
     assert!(matches!(*error, FatalError::Differs { .. }), "{error}");
     assert!(error.to_string().contains("principals"), "{error}");
-    eprintln!("found after {took:?}");
+    eprintln!("found after {detection_time:?}");
     add(&members[0], "after").await;
     assert!(members.iter().all(|member| member.handle.fatal().is_none()));
 }
@@ -86,29 +87,29 @@ async fn a_record_that_nobody_reads_is_found_within_a_minute() {
 #[tokio::test(start_paused = true)]
 async fn of_two_that_differ_the_leader_goes_on() {
     let net = Net::default();
-    let first = Member::start(&net, 1, &MemoryDisk::default()).await;
-    first.init().await.unwrap();
-    let second = Member::start(&net, 2, &MemoryDisk::default()).await;
-    first.handle.add_learner(second.id, second.peer()).await.unwrap();
-    first.handle.change_membership(ids(&[1, 2])).await.unwrap();
-    add(&first, "first").await;
-    net.change(second.id, "right", REPLY);
-    add(&first, "right").await;
-    let (error, _) = ends(second, Duration::from_secs(2)).await;
+    let leader = Member::start(&net, 1, &MemoryDisk::default()).await;
+    leader.init().await.unwrap();
+    let follower = Member::start(&net, 2, &MemoryDisk::default()).await;
+    leader.handle.add_learner(follower.id, follower.peer()).await.unwrap();
+    leader.handle.change_membership(ids(&[1, 2])).await.unwrap();
+    add(&leader, "first").await;
+    net.corrupt_entries(follower.id, "right", REPLY);
+    add(&leader, "right").await;
+    let (error, _) = ends(follower, Duration::from_secs(2)).await;
     assert!(matches!(*error, FatalError::Differs { .. }), "{error}");
-    assert!(first.handle.fatal().is_none());
+    assert!(leader.handle.fatal().is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_a_third_opinion_the_follower_stops_and_nothing_is_committed() {
     let (net, mut members) = with_odd_ones(&[2], RECORD).await;
-    net.cut(MemberId(3), true);
+    net.partition(MemberId(3));
     let (error, _) = ends(members.remove(1), Duration::from_secs(90)).await;
     assert!(matches!(*error, FatalError::Differs { .. }), "{error}");
-    let leader = members[0].handle.clone();
-    let ask = async move { leader.propose(ADMIN, None, &add_user("after")).await };
-    let answer = timeout(Duration::from_secs(5), ask).await;
-    assert!(!matches!(answer, Ok(Ok(_))), "one of three decides nothing: {answer:?}");
+    let leader_handle = members[0].handle.clone();
+    let proposal = async move { leader_handle.propose(ADMIN, None, &add_user("after")).await };
+    let answer = timeout(Duration::from_secs(5), proposal).await;
+    assert!(!matches!(answer, Ok(Ok(_))), "one of three members cannot commit: {answer:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -116,59 +117,67 @@ async fn members_that_agree_go_on_however_busy_they_are() {
     let net = Net::default();
     let members = three(&net).await;
     members[0].leads().await;
-    let began = Instant::now();
-    let mut asked = 0;
-    while began.elapsed() < Duration::from_secs(12) {
-        add(&members[0], &format!("user-{asked}")).await;
-        tokio::time::sleep(Duration::from_millis(asked % 40)).await;
-        asked += 1;
+    let started_at = Instant::now();
+    let mut proposal_count = 0;
+    while started_at.elapsed() < Duration::from_secs(12) {
+        add(&members[0], &format!("user-{proposal_count}")).await;
+        tokio::time::sleep(Duration::from_millis(proposal_count % 40)).await;
+        proposal_count += 1;
     }
     for member in &members {
-        let (equal, unequal) = member.handle.compared();
-        assert_eq!((member.handle.fatal().is_none(), unequal), (true, 0));
-        assert!(equal > 40, "{} has compared {equal} slices only", member.id);
+        let (matching_slice_count, difference_count) = member.handle.compared();
+        assert!(member.handle.fatal().is_none());
+        assert_eq!(difference_count, 0);
+        assert!(
+            matching_slice_count > 40,
+            "{} has compared {matching_slice_count} slices only",
+            member.id
+        );
     }
 }
 
-/// Starts member 3 of three anew, on a copy of its disk from before what was acked since.
-async fn comes_back_with_an_old_copy(elections: bool) {
+/// Restarts member 3 from a copy of its disk that predates entries it has acknowledged, and checks
+/// that it stops. With `should_change_leader`, the copy also predates its latest vote.
+async fn comes_back_with_an_old_copy(should_change_leader: bool) {
     let net = Net::default();
     let mut members = three(&net).await;
     members[0].leads().await;
     add(&members[0], "before").await;
     let disk = members.remove(2).kill(Crash::Process).await;
-    let old = disk.copy();
-    let third = Member::start(&net, 3, &disk).await;
-    // Its word is needed for these.
-    net.cut(MemberId(2), true);
-    for nth in 0..5 {
-        add(&members[0], &format!("user-{nth}")).await;
+    let stale_disk = disk.copy();
+    let third_member = Member::start(&net, 3, &disk).await;
+    // With member 2 partitioned, these entries need member 3's acknowledgment to commit.
+    net.partition(MemberId(2));
+    for number in 0..5 {
+        add(&members[0], &format!("user-{number}")).await;
     }
-    net.cut(MemberId(2), false);
-    let leader = if elections { &members[1] } else { &members[0] };
-    if elections {
+    net.heal_partition(MemberId(2));
+    let leader = if should_change_leader { &members[1] } else { &members[0] };
+    if should_change_leader {
         members[0].handle.transfer_leadership(MemberId(2)).await.unwrap();
         leader.leads().await;
         add(leader, "of-another-leader").await;
-        // It tells what it has voted.
+        // Give member 3 time to report its vote to the others.
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
-    third.kill(Crash::Process).await;
-    let third = Member::start(&net, 3, &old).await;
-    let (error, _) = ends(third, Duration::from_secs(2)).await;
+    third_member.kill(Crash::Process).await;
+    let third_member = Member::start(&net, 3, &stale_disk).await;
+    let (error, _) = ends(third_member, Duration::from_secs(2)).await;
     assert!(matches!(*error, FatalError::OldCopy { .. }), "{error}");
     assert!(error.is_of_content() && error.code() == Some(ErrorCode::FolderOutdated));
-    let leader = leader.leads().await.member;
-    add(members.iter().find(|member| member.id == leader).unwrap(), "after").await;
+    let leader_id = leader.leads().await.member;
+    add(members.iter().find(|member| member.id == leader_id).unwrap(), "after").await;
     assert!(members.iter().all(|member| member.handle.fatal().is_none()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_lacks_what_it_acked_is_turned_away() {
-    comes_back_with_an_old_copy(false).await;
+    let should_change_leader = false;
+    comes_back_with_an_old_copy(should_change_leader).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_has_forgotten_its_vote_is_turned_away() {
-    comes_back_with_an_old_copy(true).await;
+    let should_change_leader = true;
+    comes_back_with_an_old_copy(should_change_leader).await;
 }

@@ -1,4 +1,4 @@
-//! Disks that are full.
+//! Members with full disks: they reject new work, keep running on their reserve, and recover.
 
 use crate::replication::cluster::{leader_of, three};
 use crate::replication::support::{ADMIN, Member, Net, add_user, has_user};
@@ -9,27 +9,28 @@ use yard_coordinator::env::{Crash, MemoryDisk};
 use yard_coordinator::proposer::ProposeError;
 use yard_core::command::{Command, JobCommand};
 
-/// Longer than it may take until everything is well again.
+/// More than the cluster needs to react to a disk that has filled up or has been freed.
 const BACK: Duration = Duration::from_secs(10);
 
-/// Something that is no new work, and takes much of the log.
+/// A large command that adds no new work, so that a leader with a full disk still accepts it.
 fn no_new_work() -> Command {
     Command::Job(JobCommand::Hold { job: JobId(9), reason: "x".repeat(8 << 10) })
 }
 
-/// From now on nothing more fits.
+/// Shrinks the disk to the size of its files, so that it is full.
 fn fill(disk: &MemoryDisk) {
     disk.set_capacity(Some(disk.used_bytes()));
 }
 
-/// Waits until new work is refused.
+/// Proposes new work until the member rejects it because of a full disk.
 async fn refuses(member: &Member) {
-    let asks = async {
-        let mut nth = 0;
+    let propose_until_rejected = async {
+        let mut number = 0;
         loop {
-            nth += 1;
-            let asked = member.handle.propose(ADMIN, None, &add_user(&format!("more-{nth}"))).await;
-            match asked {
+            number += 1;
+            let result =
+                member.handle.propose(ADMIN, None, &add_user(&format!("more-{number}"))).await;
+            match result {
                 Ok(_) => {}
                 Err(ProposeError::DiskFull) => return,
                 Err(error) => panic!("{error}"),
@@ -37,18 +38,18 @@ async fn refuses(member: &Member) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(BACK, asks).await.unwrap();
+    timeout(BACK, propose_until_rejected).await.unwrap();
 }
 
-/// Waits until new work is taken, on whichever member.
+/// Tries to add a user until the leader among `members` accepts it. Returns the time that took.
 async fn takes(members: &[&Member], name: &str) -> Duration {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         let leader = members[leader_of(members).await];
         if let Ok(Ok(_)) = leader.handle.propose(ADMIN, None, &add_user(name)).await {
-            return began.elapsed();
+            return started_at.elapsed();
         }
-        assert!(began.elapsed() < BACK, "still nothing new is taken");
+        assert!(started_at.elapsed() < BACK, "new work is still rejected");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -64,29 +65,33 @@ async fn alone_it_keeps_room_for_what_ends_and_comes_back_by_itself() {
     fill(&disk);
     refuses(&member).await;
     assert!(member.handle.disks()[&member.id].is_full);
-    let mut acked = 0;
-    // Until the reserve is used up, too.
+    let mut acked_count = 0;
+    // Commands that add no work are accepted until the reserve is used up, too.
     loop {
         match member.handle.propose(ADMIN, None, &no_new_work()).await {
             Ok(_) => {}
             Err(ProposeError::DiskFull) => break,
             Err(error) => panic!("{error}"),
         }
-        acked += 1;
+        acked_count += 1;
     }
-    assert!(acked > 40, "{acked} ends of things, then nothing");
-    let before = member.handle.state().1;
-    // It lives, and starts again as it is.
+    assert!(acked_count > 40, "{acked_count} commands fit into the reserve");
+    let state_before_crash = member.current_state();
+    // The member can restart while its disk is still full.
     let disk = member.kill(Crash::Nothing).await;
     let member = Member::start(&net, 1, &disk).await;
     member.leads().await;
-    assert_eq!(member.handle.state().1.principals.iter().count(), before.principals.iter().count());
+    assert_eq!(
+        member.current_state().principals.iter().count(),
+        state_before_crash.principals.iter().count()
+    );
     refuses(&member).await;
     assert!(member.handle.fatal().is_none());
     disk.set_capacity(None);
-    let took = takes(&[&member], "after").await;
-    eprintln!("{acked} ends of things on a full disk; back after {took:?}");
+    let recovery_time = takes(&[&member], "after").await;
+    eprintln!("{acked_count} ends of things on a full disk; back after {recovery_time:?}");
     tokio::time::sleep(Duration::from_secs(1)).await;
+    // The reserve has been re-created, so it helps again the next time.
     fill(&disk);
     refuses(&member).await;
     assert!(member.handle.propose(ADMIN, None, &no_new_work()).await.is_ok());
@@ -101,21 +106,24 @@ async fn a_burst_that_the_reserve_cannot_take_ends_nobody() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     fill(&disk);
     refuses(&member).await;
-    // Each of them would fit alone.
+    // Each command alone would fit into the reserve.
     let burst = (0..200).map(|_| {
         let handle = member.handle.clone();
         tokio::spawn(async move { handle.propose(ADMIN, None, &no_new_work()).await })
     });
-    let mut taken = 0;
-    let mut refused = 0;
-    for asked in burst.collect::<Vec<_>>() {
-        match asked.await.unwrap() {
-            Ok(_) => taken += 1,
-            Err(ProposeError::DiskFull) => refused += 1,
+    let mut accepted_count = 0;
+    let mut rejected_count = 0;
+    for proposal in burst.collect::<Vec<_>>() {
+        match proposal.await.unwrap() {
+            Ok(_) => accepted_count += 1,
+            Err(ProposeError::DiskFull) => rejected_count += 1,
             Err(error) => panic!("{error}"),
         }
     }
-    assert!(taken > 0 && refused > 0, "{taken} taken, {refused} refused");
+    assert!(
+        accepted_count > 0 && rejected_count > 0,
+        "{accepted_count} taken, {rejected_count} refused"
+    );
     assert!(member.handle.fatal().is_none());
     disk.set_capacity(None);
     takes(&[&member], "after").await;
@@ -128,25 +136,30 @@ async fn a_snapshot_that_finds_no_room_costs_nothing() {
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     member.handle.take_snapshot().await.unwrap();
-    let first = loop {
+    let first_snapshot_index = loop {
         match member.handle.snapshot() {
             Some((index, _)) => break index,
             None => tokio::time::sleep(Duration::from_millis(1)).await,
         }
     };
-    for nth in 0..50 {
-        member.handle.propose(ADMIN, None, &add_user(&format!("u{nth}"))).await.unwrap().unwrap();
+    for number in 0..50 {
+        member
+            .handle
+            .propose(ADMIN, None, &add_user(&format!("u{number}")))
+            .await
+            .unwrap()
+            .unwrap();
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     disk.set_capacity(Some(disk.used_bytes() + 200));
     member.handle.take_snapshot().await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(member.handle.snapshot().map(|(index, _)| index), Some(first));
+    assert_eq!(member.handle.snapshot().map(|(index, _)| index), Some(first_snapshot_index));
     assert!(!disk.names().iter().any(|name| name.ends_with(".tmp")), "{:?}", disk.names());
     disk.set_capacity(None);
     member.handle.take_snapshot().await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(member.handle.snapshot().is_some_and(|(index, _)| index > first));
+    assert!(member.handle.snapshot().is_some_and(|(index, _)| index > first_snapshot_index));
     assert!(member.handle.fatal().is_none());
 }
 
@@ -154,42 +167,47 @@ async fn a_snapshot_that_finds_no_room_costs_nothing() {
 async fn a_leader_whose_disk_is_full_hands_over_to_one_with_room() {
     let net = Net::default();
     let members = three(&net).await;
-    members[0].leads().await;
+    let old_leader = &members[0];
+    old_leader.leads().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    fill(&members[0].disk);
-    let rest: Vec<&Member> = members[1..].iter().collect();
-    let leader = timeout(BACK, leader_of(&rest)).await.unwrap();
-    let took = takes(&[rest[leader]], "after").await;
-    assert!(took < Duration::from_secs(1), "{took:?}");
+    fill(&old_leader.disk);
+    let followers: Vec<&Member> = members[1..].iter().collect();
+    let new_leader = followers[timeout(BACK, leader_of(&followers)).await.unwrap()];
+    let recovery_time = takes(&[new_leader], "after").await;
+    assert!(recovery_time < Duration::from_secs(1), "{recovery_time:?}");
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(rest[leader].handle.disks()[&members[0].id].is_full, "the others know of it");
-    // It takes what the others commit, as long as its reserve lasts, and then goes without.
+    assert!(new_leader.handle.disks()[&old_leader.id].is_full, "the full disk is reported");
+    // The old leader stores new entries until its reserve is used up, and then falls behind.
     for _ in 0..150 {
-        assert!(rest[leader].handle.propose(ADMIN, None, &no_new_work()).await.is_ok());
+        assert!(new_leader.handle.propose(ADMIN, None, &no_new_work()).await.is_ok());
     }
-    rest[leader].handle.propose(ADMIN, None, &add_user("last")).await.unwrap().unwrap();
+    new_leader.handle.propose(ADMIN, None, &add_user("last")).await.unwrap().unwrap();
     assert!(members.iter().all(|member| member.handle.fatal().is_none()));
-    members[0].disk.set_capacity(None);
-    let index = rest[leader].handle.read_barrier().await.unwrap();
-    let state = timeout(BACK, members[0].applied(index)).await.unwrap();
-    assert!(has_user(&state, "last"), "it has caught up");
+    old_leader.disk.set_capacity(None);
+    let index = new_leader.handle.read_barrier().await.unwrap();
+    let state = timeout(BACK, old_leader.applied(index)).await.unwrap();
+    assert!(has_user(&state, "last"), "the old leader has caught up");
 }
 
 #[tokio::test(start_paused = true)]
 async fn when_a_majority_is_full_nothing_new_is_taken_until_it_is_not() {
     let net = Net::default();
     let members = three(&net).await;
-    members[0].leads().await;
+    let leader = &members[0];
+    let followers = &members[1..];
+    leader.leads().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    fill(&members[1].disk);
-    fill(&members[2].disk);
-    refuses(&members[0]).await;
-    for _ in 0..10 {
-        assert!(members[0].handle.propose(ADMIN, None, &no_new_work()).await.is_ok());
+    for follower in followers {
+        fill(&follower.disk);
     }
-    members[1].disk.set_capacity(None);
-    members[2].disk.set_capacity(None);
-    let took = takes(&members.iter().collect::<Vec<_>>(), "after").await;
-    eprintln!("back after {took:?}");
+    refuses(leader).await;
+    for _ in 0..10 {
+        assert!(leader.handle.propose(ADMIN, None, &no_new_work()).await.is_ok());
+    }
+    for follower in followers {
+        follower.disk.set_capacity(None);
+    }
+    let recovery_time = takes(&members.iter().collect::<Vec<_>>(), "after").await;
+    eprintln!("back after {recovery_time:?}");
     assert!(members.iter().all(|member| member.handle.fatal().is_none()));
 }

@@ -1,4 +1,5 @@
-//! Whole members in one thread: restarts, crashes at any step, changes of the leader.
+//! Raft replication, with all members in one process: restarts, crashes at any disk step, and
+//! leader changes.
 
 mod cluster;
 mod consistency;

@@ -1,4 +1,4 @@
-//! One member: what it acked is there after every kind of end.
+//! A single member: acknowledged writes survive clean stops, crashes and disk failures.
 
 use crate::replication::support::{
     ADMIN, Member, Net, Replica, add_user, has_user, replay, request,
@@ -16,29 +16,35 @@ async fn the_state_is_the_same_after_a_restart() {
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
-    let mut replica = Replica(state);
+    let mut replica = Replica { state };
     assert!(matches!(member.init().await, Ok(Reply::Made(_))));
-    for nth in 0..20 {
-        let name = format!("user-{nth}");
-        let outcome = member.handle.propose(ADMIN, request(nth), &add_user(&name)).await;
+    for number in 0..20 {
+        let name = format!("user-{number}");
+        let outcome = member.handle.propose(ADMIN, request(number), &add_user(&name)).await;
         assert!(matches!(outcome, Ok(Ok(Reply::Made(_)))), "{outcome:?}");
     }
-    let again = member.handle.propose(ADMIN, request(3), &add_user("user-3")).await;
-    assert!(matches!(again, Ok(Ok(Reply::Made(_)))), "the same request has the same answer");
-    let refused = member.handle.propose(ADMIN, request(90), &add_user("user-3")).await;
-    assert!(matches!(refused, Ok(Err(Rejection::AlreadyExists(_)))), "{refused:?}");
-    let (index, before) = member.handle.state();
+    let retry_outcome = member.handle.propose(ADMIN, request(3), &add_user("user-3")).await;
+    assert!(
+        matches!(retry_outcome, Ok(Ok(Reply::Made(_)))),
+        "the same request has the same answer"
+    );
+    let duplicate_outcome = member.handle.propose(ADMIN, request(90), &add_user("user-3")).await;
+    assert!(
+        matches!(duplicate_outcome, Ok(Err(Rejection::AlreadyExists(_)))),
+        "{duplicate_outcome:?}"
+    );
+    let (index, state_before_restart) = member.handle.state();
     replay(&mut replica, &mut updates, index).await;
-    assert_eq!(replica.0.history_hash, before.history_hash);
+    assert_eq!(replica.state.history_hash, state_before_restart.history_hash);
     member.stop().await.unwrap();
 
     let member = Member::start(&net, 1, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
-    let mut replica = Replica(state);
+    let mut replica = Replica { state };
     member.leads().await;
     replay(&mut replica, &mut updates, index).await;
-    assert_eq!(replica.0.to_bytes(), before.to_bytes(), "byte for byte");
-    assert_eq!(member.handle.state().1.check(), []);
+    assert_eq!(replica.state.to_bytes(), state_before_restart.to_bytes(), "byte for byte");
+    assert_eq!(member.current_state().check(), []);
     member.stop().await.unwrap();
 }
 
@@ -49,19 +55,20 @@ async fn a_snapshot_takes_the_place_of_the_log() {
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     member.handle.propose(ADMIN, None, &add_user("before")).await.unwrap().unwrap();
-    let (index, before) = member.handle.state();
+    let (index, state_at_snapshot) = member.handle.state();
     member.handle.take_snapshot().await.unwrap();
-    while member.handle.snapshot().is_none_or(|(at, _)| at < index) {
+    while member.handle.snapshot().is_none_or(|(snapshot_index, _)| snapshot_index < index) {
         tokio::task::yield_now().await;
     }
     member.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
     let disk = member.kill(Crash::Nothing).await;
 
     let member = Member::start(&net, 1, &disk).await;
-    let (found, state) = member.handle.state();
-    assert_eq!((found, state.to_bytes() == before.to_bytes()), (index, true));
+    let (loaded_index, loaded_state) = member.handle.state();
+    assert_eq!(loaded_index, index);
+    assert!(loaded_state.to_bytes() == state_at_snapshot.to_bytes());
     member.leads().await;
-    let state = member.handle.state().1;
+    let state = member.current_state();
     assert!(has_user(&state, "before") && has_user(&state, "after"));
     assert_eq!(state.check(), []);
 }
@@ -72,49 +79,55 @@ async fn what_was_acked_survives_a_crash_at_any_step() {
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
-    let begun = member.kill(Crash::Nothing).await;
-    for step in 1..60 {
-        let disk = begun.copy();
-        disk.fail_at(step);
-        let mut acked = Vec::new();
-        let mut tried = 0;
+    let initial_disk = member.kill(Crash::Nothing).await;
+    for failing_step in 1..60 {
+        let disk = initial_disk.copy();
+        disk.fail_at(failing_step);
+        let mut acked_names = Vec::new();
+        let mut proposal_count = 0;
         if let Ok(member) = Member::try_start(&net, 1, &disk).await {
             let mut leadership = member.handle.leadership();
-            let leads = leadership.wait_for(|now| matches!(now, Leadership::Leader { .. })).await;
-            drop(leads);
-            for nth in 0..10 {
-                let name = format!("user-{nth}");
-                tried = nth + 1;
-                match member.handle.propose(ADMIN, request(nth), &add_user(&name)).await {
+            // The wait fails if the disk stops the member first. The proposals below then fail too.
+            let wait_result =
+                leadership.wait_for(|role| matches!(role, Leadership::Leader { .. })).await;
+            drop(wait_result);
+            for number in 0..10 {
+                let name = format!("user-{number}");
+                proposal_count = number + 1;
+                match member.handle.propose(ADMIN, request(number), &add_user(&name)).await {
                     Ok(outcome) => {
                         outcome.unwrap();
-                        acked.push(name);
+                        acked_names.push(name);
                     }
                     Err(ProposeError::Overloaded | ProposeError::TooLarge { .. }) => {
-                        panic!("there was room")
+                        panic!("the proposal is within all limits")
                     }
                     Err(_) => break,
                 }
-                if nth == 4 {
+                if number == 4 {
                     member.handle.take_snapshot().await.ok();
                 }
             }
-            if acked.len() < 10 {
+            if acked_names.len() < 10 {
                 let error = member.wait().await.unwrap_err();
                 assert!(matches!(*error, FatalError::Storage(_)), "{error}");
             } else {
                 member.stop().await.ok();
             }
         }
-        disk.crash(Crash::Some(step));
+        disk.crash(Crash::Some(failing_step));
         let member = Member::start(&net, 1, &disk).await;
         member.leads().await;
-        let state = member.handle.state().1;
-        for name in &acked {
-            assert!(has_user(&state, name), "step {step}: {name} was acked");
+        let state = member.current_state();
+        for name in &acked_names {
+            assert!(has_user(&state, name), "step {failing_step}: {name} was acked");
         }
-        let users = state.principals.iter().count() as u128 - 1;
-        assert!(users <= tried, "step {step}: {users} users, {tried} were asked for");
+        // Do not count the administrator.
+        let user_count = state.principals.iter().count() as u128 - 1;
+        assert!(
+            user_count <= proposal_count,
+            "step {failing_step}: {user_count} users, {proposal_count} were asked for"
+        );
         assert_eq!(state.check(), []);
         member.kill(Crash::Nothing).await;
     }
@@ -125,15 +138,15 @@ async fn a_cluster_begins_once() {
     let net = Net::default();
     let disk = MemoryDisk::default();
     let member = Member::start(&net, 1, &disk).await;
-    let early = member.handle.propose(ADMIN, None, &add_user("early")).await;
-    assert_eq!(early, Err(ProposeError::NotLeader { hint: None }));
+    let early_result = member.handle.propose(ADMIN, None, &add_user("early")).await;
+    assert_eq!(early_result, Err(ProposeError::NotLeader { hint: None }));
     assert!(member.handle.read_barrier().await.is_err());
     member.init().await.unwrap();
     assert!(matches!(member.init().await, Err(Rejection::WrongState(..))));
     let (index, state) = member.handle.state();
     assert_eq!(state.cluster, Some(ClusterId::from_u128(7)));
     assert_eq!(member.handle.read_barrier().await, Ok(index));
-    // Blank, members, LeaderStarted in some order; then the commands.
+    // A blank entry, the membership and `LeaderStarted` precede the commands, in any order.
     assert!(state.membership.is_alone() && state.membership.id.0 > LogIndex(0));
 }
 
@@ -144,18 +157,18 @@ async fn the_clusters_time_follows_the_leaders_monotonic_clock() {
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     let tick = Command::Cluster(Cluster::Tick);
-    let began = member.handle.cluster_ms().unwrap();
+    let started_at_ms = member.handle.cluster_ms().unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     member.handle.propose(Actor::Leader, None, &tick).await.unwrap().unwrap();
-    let stood = member.handle.state().1.now_ms();
-    assert_eq!(stood, began + 5_000);
+    let last_tick_at_ms = member.current_state().now_ms();
+    assert_eq!(last_tick_at_ms, started_at_ms + 5_000);
     let disk = member.kill(Crash::Process).await;
     tokio::time::sleep(std::time::Duration::from_secs(3_600)).await;
     let member = Member::start(&net, 1, &disk).await;
     member.leads().await;
-    let now = member.handle.cluster_ms().unwrap();
-    assert!(now < stood + 1_000, "an hour without a leader does not count: {now}");
-    assert!(member.handle.state().1.clock.wall_ms > 0);
+    let now_ms = member.handle.cluster_ms().unwrap();
+    assert!(now_ms < last_tick_at_ms + 1_000, "an hour without a leader does not count: {now_ms}");
+    assert!(member.current_state().clock.wall_ms > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,16 +178,19 @@ async fn a_failed_flush_ends_the_member_and_nothing_is_acked_after_it() {
     let member = Member::start(&net, 1, &disk).await;
     member.init().await.unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    // A write, and the flush of it; after that the disk seems to work again.
+    // The next step is the write, and the one after it is the flush. Later steps succeed again.
     disk.fail_once_at(disk.steps() + 2);
     let handle = member.handle.clone();
-    let lost = handle.propose(ADMIN, None, &add_user("lost")).await;
-    assert!(matches!(lost, Err(ProposeError::Unknown | ProposeError::Stopped)), "{lost:?}");
+    let unflushed_result = handle.propose(ADMIN, None, &add_user("lost")).await;
+    assert!(
+        matches!(unflushed_result, Err(ProposeError::Unknown | ProposeError::Stopped)),
+        "{unflushed_result:?}"
+    );
     let error = member.wait().await.unwrap_err();
     assert!(matches!(*error, FatalError::Storage(_)), "{error}");
-    assert!(!error.is_of_content(), "to start again is worth a try");
-    let late = handle.propose(ADMIN, None, &add_user("late")).await;
-    assert_eq!(late, Err(ProposeError::Stopped));
+    assert!(!error.is_of_content(), "a restart may help");
+    let result_after_stop = handle.propose(ADMIN, None, &add_user("late")).await;
+    assert_eq!(result_after_stop, Err(ProposeError::Stopped));
 }
 
 #[tokio::test(start_paused = true)]
@@ -187,8 +203,10 @@ async fn what_breaks_stops_the_member() {
     let handle = member.handle.clone();
     let error = member.wait().await.unwrap_err();
     assert_eq!(error.to_string(), "Raft stopped: a test");
-    let late = handle.propose(ADMIN, None, &add_user("late")).await;
-    assert_eq!(late, Err(ProposeError::Stopped));
+    let result_after_stop = handle.propose(ADMIN, None, &add_user("late")).await;
+    assert_eq!(result_after_stop, Err(ProposeError::Stopped));
     assert!(handle.fatal().is_some());
-    let _: &State = &handle.state().1;
+    // The handle of a stopped member still returns its last state.
+    let (_, last_state) = handle.state();
+    let _: &State = &last_state;
 }

@@ -1,4 +1,5 @@
-//! Disks that do not answer. In real time and with real threads: a flush that hangs holds a thread.
+//! Disks whose flushes hang. These tests use real time and real threads, because a hung flush
+//! blocks its thread.
 
 use crate::replication::cluster::{ids, leader_of};
 use crate::replication::support::{ADMIN, Member, Net, add_user, has_user};
@@ -15,48 +16,68 @@ use yard_coordinator::env::{
 use yard_coordinator::proposer::ProposeError;
 use yard_coordinator::raft::FatalError;
 
-/// Holds flushes back while it is shut.
+/// Blocks flushes while it is closed.
 #[derive(Clone, Default)]
-struct Gate(Arc<(Mutex<bool>, Condvar)>);
+struct FlushGate(Arc<GateState>);
 
-impl Gate {
-    fn shut(&self, shut: bool) {
-        *self.0.0.lock().unwrap() = shut;
-        self.0.1.notify_all();
+#[derive(Default)]
+struct GateState {
+    is_closed: Mutex<bool>,
+    changed: Condvar,
+}
+
+impl FlushGate {
+    fn close(&self) {
+        *self.0.is_closed.lock().unwrap() = true;
     }
 
-    fn pass(&self) {
-        drop(self.0.1.wait_while(self.0.0.lock().unwrap(), |shut| *shut).unwrap());
+    fn open(&self) {
+        *self.0.is_closed.lock().unwrap() = false;
+        self.0.changed.notify_all();
+    }
+
+    fn wait_until_open(&self) {
+        let is_closed = self.0.is_closed.lock().unwrap();
+        drop(self.0.changed.wait_while(is_closed, |is_closed| *is_closed).unwrap());
     }
 }
 
-/// A machine whose log is written by a thread of its own, through a gate.
-struct SlowEnv(TestEnv, Gate);
+/// An environment in which blocking work runs on real threads, and file flushes wait at a gate.
+struct GatedEnv {
+    inner: TestEnv,
+    gate: FlushGate,
+}
 
-struct SlowFolder(Arc<dyn Folder>, Gate);
+struct GatedDirectory {
+    inner: Arc<dyn Folder>,
+    gate: FlushGate,
+}
 
-struct SlowFile(Arc<dyn File>, Gate);
+struct GatedFile {
+    inner: Arc<dyn File>,
+    gate: FlushGate,
+}
 
-impl Env for SlowEnv {
+impl Env for GatedEnv {
     fn boot_ms(&self) -> u64 {
-        self.0.boot_ms()
+        self.inner.boot_ms()
     }
 
     fn wall_ms(&self) -> u64 {
-        self.0.wall_ms()
+        self.inner.wall_ms()
     }
 
     fn random(&self) -> u64 {
-        self.0.random()
+        self.inner.random()
     }
 
     fn folder(&self, path: &Path) -> io::Result<Arc<dyn Folder>> {
-        Ok(Arc::new(SlowFolder(self.0.folder(path)?, self.1.clone())))
+        Ok(Arc::new(GatedDirectory { inner: self.inner.folder(path)?, gate: self.gate.clone() }))
     }
 
-    fn blocking(&self, job: Job) -> BoxFuture<'static, ()> {
-        // On the test's only thread, a flush behind a shut gate would also stop all timers.
-        SystemEnv.blocking(job)
+    fn blocking(&self, work: Job) -> BoxFuture<'static, ()> {
+        // On the test's only thread, a flush at a closed gate would also stop all timers.
+        SystemEnv.blocking(work)
     }
 
     fn worker(
@@ -67,104 +88,110 @@ impl Env for SlowEnv {
         SystemEnv.worker(name, work)
     }
 
-    fn listen(&self, at: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        self.0.listen(at)
+    fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
+        self.inner.listen(address)
     }
 
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Socket>> {
-        self.0.dial(host, port)
+        self.inner.dial(host, port)
     }
 }
 
-impl SlowFolder {
+impl GatedDirectory {
     fn slow(&self, file: Arc<dyn File>) -> Arc<dyn File> {
-        Arc::new(SlowFile(file, self.1.clone()))
+        Arc::new(GatedFile { inner: file, gate: self.gate.clone() })
     }
 }
 
-impl Folder for SlowFolder {
+impl Folder for GatedDirectory {
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        Ok(self.slow(self.0.create(name)?))
+        Ok(self.slow(self.inner.create(name)?))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        Ok(self.slow(self.0.open(name)?))
+        Ok(self.slow(self.inner.open(name)?))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.0.rename(from, to)
+        self.inner.rename(from, to)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.remove(name)
+        self.inner.remove(name)
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        self.0.list()
+        self.inner.list()
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync()
+        self.inner.sync()
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        self.0.free_bytes()
+        self.inner.free_bytes()
     }
 
     fn lock(&self, name: &str) -> io::Result<Box<dyn Guard>> {
-        self.0.lock(name)
+        self.inner.lock(name)
     }
 }
 
-impl File for SlowFile {
+impl File for GatedFile {
     fn size(&self) -> io::Result<u64> {
-        self.0.size()
+        self.inner.size()
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read_at(offset, buffer)
+        self.inner.read_at(offset, buffer)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_at(offset, bytes)
+        self.inner.write_at(offset, bytes)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.1.pass();
-        self.0.sync()
+        self.gate.wait_until_open();
+        self.inner.sync()
     }
 }
 
-/// Opens gates at the end, also of a test that fails: threads wait behind them.
-struct Opens(Vec<Gate>);
+/// The gate of each member's disk. Dropping this opens them all, so that no thread stays blocked
+/// after a test fails.
+struct GatedDisks {
+    gates: Vec<FlushGate>,
+}
 
-impl Drop for Opens {
+impl Drop for GatedDisks {
     fn drop(&mut self) {
-        self.0.iter().for_each(|gate| gate.shut(false));
+        self.gates.iter().for_each(FlushGate::open);
     }
 }
 
-/// Three members, led by the first, and the gates of their disks.
-async fn three(net: &Net) -> (Vec<Member>, Opens) {
+/// Starts three members, led by the first. Returns them and their disks' gates in the same order.
+async fn three(net: &Net) -> (Vec<Member>, GatedDisks) {
     let mut members = Vec::new();
     let mut gates = Vec::new();
     for id in 1..=3 {
         let disk = MemoryDisk::default();
-        let gate = Gate::default();
-        let env = SlowEnv(TestEnv::new(disk.clone(), id, 1_000), gate.clone());
+        let gate = FlushGate::default();
+        let start_wall_ms = 1_000;
+        let env =
+            GatedEnv { inner: TestEnv::new(disk.clone(), id, start_wall_ms), gate: gate.clone() };
         members.push(Member::start_in(net, id, &disk, Arc::new(env)).await.unwrap());
         gates.push(gate);
     }
-    members[0].init().await.unwrap();
+    let leader = &members[0];
+    leader.init().await.unwrap();
     for member in &members[1..] {
-        members[0].handle.add_learner(member.id, member.peer()).await.unwrap();
+        leader.handle.add_learner(member.id, member.peer()).await.unwrap();
     }
-    members[0].handle.change_membership(ids(&[1, 2, 3])).await.unwrap();
-    members[0].leads().await;
-    (members, Opens(gates))
+    leader.handle.change_membership(ids(&[1, 2, 3])).await.unwrap();
+    leader.leads().await;
+    (members, GatedDisks { gates })
 }
 
-/// Asks a member for something, and does not wait for the answer.
+/// Proposes a new user in a background Tokio task, which returns the proposal's error, if any.
 fn ask(member: &Member, name: &'static str) -> tokio::task::JoinHandle<Option<ProposeError>> {
     let handle = member.handle.clone();
     tokio::spawn(async move { handle.propose(ADMIN, None, &add_user(name)).await.err() })
@@ -173,56 +200,60 @@ fn ask(member: &Member, name: &'static str) -> tokio::task::JoinHandle<Option<Pr
 #[tokio::test]
 async fn a_leader_whose_disk_is_stuck_hands_over() {
     let net = Net::default();
-    let (members, gates) = three(&net).await;
-    gates.0[0].shut(true);
-    let began = Instant::now();
-    let asked = ask(&members[0], "behind-a-stuck-disk");
-    let rest = [&members[1], &members[2]];
-    let leader = timeout(Duration::from_secs(30), leader_of(&rest)).await.expect("a new leader");
-    eprintln!("another member leads after {:?}", began.elapsed());
-    rest[leader].handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
-    gates.0[0].shut(false);
-    let index = rest[leader].handle.read_barrier().await.unwrap();
-    let state = members[0].applied(index).await;
-    assert!(has_user(&state, "after"), "it follows, and has lost nothing");
-    let told = asked.await.unwrap();
-    let there = has_user(&state, "behind-a-stuck-disk");
-    assert!(told.is_some() || there, "what was acked is there");
+    let (members, disks) = three(&net).await;
+    let old_leader = &members[0];
+    let old_leader_gate = &disks.gates[0];
+    old_leader_gate.close();
+    let started_at = Instant::now();
+    let proposal = ask(old_leader, "behind-a-stuck-disk");
+    let followers = [&members[1], &members[2]];
+    let leader_position =
+        timeout(Duration::from_secs(30), leader_of(&followers)).await.expect("a new leader");
+    let new_leader = followers[leader_position];
+    eprintln!("another member leads after {:?}", started_at.elapsed());
+    new_leader.handle.propose(ADMIN, None, &add_user("after")).await.unwrap().unwrap();
+    old_leader_gate.open();
+    let index = new_leader.handle.read_barrier().await.unwrap();
+    let state = old_leader.applied(index).await;
+    assert!(has_user(&state, "after"), "the old leader follows, and has lost nothing");
+    let proposal_error = proposal.await.unwrap();
+    let is_applied = has_user(&state, "behind-a-stuck-disk");
+    assert!(proposal_error.is_some() || is_applied, "an acknowledged proposal is applied");
     assert!(members.iter().all(|member| member.handle.fatal().is_none()));
 }
 
 #[tokio::test]
 async fn a_leader_whose_disk_is_stuck_ends_when_nobody_takes_over() {
     let net = Net::default();
-    let (mut members, gates) = three(&net).await;
-    gates.0[0].shut(true);
-    net.cut(members[0].id, true);
-    let asked = ask(&members[0], "never");
-    let began = Instant::now();
-    let ended = timeout(Duration::from_secs(30), members.remove(0).wait()).await;
-    // Its flush has not ended, and yet it does not wait for it.
-    let error = ended.expect("it ends").unwrap_err();
+    let (mut members, disks) = three(&net).await;
+    disks.gates[0].close();
+    net.partition(members[0].id);
+    let proposal = ask(&members[0], "never");
+    let started_at = Instant::now();
+    let wait_result = timeout(Duration::from_secs(30), members.remove(0).wait()).await;
+    // The leader exits without waiting for its hung flush.
+    let error = wait_result.expect("the leader exits").unwrap_err();
     assert!(matches!(*error, FatalError::StuckDisk(_)), "{error}");
-    eprintln!("ended after {:?}", began.elapsed());
-    assert!(!has_user(&members[0].handle.state().1, "never"));
-    asked.abort();
+    eprintln!("ended after {:?}", started_at.elapsed());
+    assert!(!has_user(&members[0].current_state(), "never"));
+    proposal.abort();
 }
 
 #[tokio::test]
 async fn followers_whose_disks_are_slow_still_hear_their_leader() {
     let net = Net::default();
-    let (members, gates) = three(&net).await;
-    let before = members[0].leads().await;
-    gates.0[1].shut(true);
-    gates.0[2].shut(true);
-    // As many as a queue of the log takes, and more than one flush.
-    let asked: Vec<_> = (0..50).map(|_| ask(&members[0], "many")).collect();
-    // Longer than any election takes that begins without a heartbeat.
+    let (members, disks) = three(&net).await;
+    let leader = &members[0];
+    let follower_gates = &disks.gates[1..];
+    let leader_id = leader.leads().await;
+    follower_gates.iter().for_each(FlushGate::close);
+    // Few enough to fit into the log's write queue, but more than one flush covers.
+    let proposals: Vec<_> = (0..50).map(|_| ask(leader, "many")).collect();
+    // Long enough for a follower that receives no heartbeats to win an election.
     tokio::time::sleep(Duration::from_millis(1_200)).await;
-    gates.0[1].shut(false);
-    gates.0[2].shut(false);
-    for asked in asked {
-        assert_eq!(asked.await.unwrap(), None, "the leader leads on");
+    follower_gates.iter().for_each(FlushGate::open);
+    for proposal in proposals {
+        assert_eq!(proposal.await.unwrap(), None, "every proposal succeeds");
     }
-    assert_eq!(members[0].leads().await, before, "nobody stood for election");
+    assert_eq!(leader.leads().await, leader_id, "no member started an election");
 }

@@ -1,4 +1,5 @@
-//! Members in one thread: a network of function calls, disks in memory, tokio's clock.
+//! Runs Raft members in one thread, with function calls as the network, in-memory disks and Tokio's
+//! clock.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -21,10 +22,10 @@ use yard_coordinator::storage::{Identity, Peer};
 use yard_core::command::{Access, Actor, Cluster, Command, Rejection, Reply};
 use yard_core::state::State;
 
-/// The administrator that `Initialise` makes.
+/// The administrator that `Cluster::Initialise` creates.
 pub(crate) const ADMIN: Actor = Actor::User(PrincipalId(0));
 
-/// The network between members.
+/// The simulated network between members. Clones refer to the same network.
 #[derive(Clone, Default)]
 pub(crate) struct Net(Arc<Mutex<Wires>>);
 
@@ -32,67 +33,74 @@ pub(crate) struct Net(Arc<Mutex<Wires>>);
 struct Wires {
     members: BTreeMap<MemberId, Handle>,
     cut: BTreeSet<MemberId>,
-    /// Members whose words are lost, and entries on their way to them; they hear heartbeats.
+    /// Members whose outgoing messages and incoming log entries are lost. They still receive
+    /// heartbeats.
     mute: BTreeSet<MemberId>,
-    /// Members on whose way all entries are lost, and nothing else.
+    /// Members whose incoming log entries are lost. All their other messages are delivered.
     starved: BTreeSet<MemberId>,
-    /// Bytes that others get instead of these, in entries on their way to a member.
+    /// Replacements that are applied to incoming log entries, as (recipient, old text, new text).
     changed: Vec<(MemberId, &'static str, &'static str)>,
 }
 
-/// The network as one member sees it.
-struct Port(Net, MemberId);
+/// One member's connection to the network.
+struct Port {
+    net: Net,
+    member: MemberId,
+}
 
 impl Net {
-    /// Cuts a member off, or connects it again.
-    pub(crate) fn cut(&self, member: MemberId, cut: bool) {
-        let mut wires = self.0.lock().unwrap();
-        if cut {
-            wires.cut.insert(member)
-        } else {
-            wires.cut.remove(&member)
-        };
+    /// Drops all messages to and from a member.
+    pub(crate) fn partition(&self, member: MemberId) {
+        self.0.lock().unwrap().cut.insert(member);
     }
 
-    /// What a member sends is lost, and entries on their way to it, or all arrives again. It hears
-    /// heartbeats all the time, as over the connections that are open.
-    pub(crate) fn mute(&self, member: MemberId, mute: bool) {
-        let mut wires = self.0.lock().unwrap();
-        if mute {
-            wires.mute.insert(member)
-        } else {
-            wires.mute.remove(&member)
-        };
+    /// Undoes [`Self::partition`].
+    pub(crate) fn heal_partition(&self, member: MemberId) {
+        self.0.lock().unwrap().cut.remove(&member);
     }
 
-    /// Entries on their way to a member are lost, or arrive again. It hears and says all else.
-    pub(crate) fn starve(&self, member: MemberId, starve: bool) {
-        let mut wires = self.0.lock().unwrap();
-        if starve {
-            wires.starved.insert(member)
-        } else {
-            wires.starved.remove(&member)
-        };
+    /// Drops a member's outgoing messages and incoming log entries. The member still receives
+    /// heartbeats, as it would over connections that are already open.
+    pub(crate) fn mute(&self, member: MemberId) {
+        self.0.lock().unwrap().mute.insert(member);
     }
 
-    /// What was sent to a member as these bytes comes there as those: what a member makes of the
-    /// log is another thing there.
-    pub(crate) fn change(&self, to: MemberId, old: &'static str, new: &'static str) {
+    /// Undoes [`Self::mute`].
+    pub(crate) fn unmute(&self, member: MemberId) {
+        self.0.lock().unwrap().mute.remove(&member);
+    }
+
+    /// Drops the log entries that are sent to a member, and delivers all other messages.
+    pub(crate) fn block_entries(&self, member: MemberId) {
+        self.0.lock().unwrap().starved.insert(member);
+    }
+
+    /// Undoes [`Self::block_entries`].
+    pub(crate) fn unblock_entries(&self, member: MemberId) {
+        self.0.lock().unwrap().starved.remove(&member);
+    }
+
+    /// Replaces `old` with `new` in all log entries sent to a member, so that its state diverges.
+    pub(crate) fn corrupt_entries(&self, to: MemberId, old: &'static str, new: &'static str) {
         assert_eq!(old.len(), new.len());
         self.0.lock().unwrap().changed.push((to, old, new));
     }
 
-    fn as_it_comes(&self, to: MemberId, question: Question, body: Bytes) -> Bytes {
-        let wires = self.0.lock().unwrap();
+    fn as_it_comes(&self, to: MemberId, rpc: Question, body: Bytes) -> Bytes {
+        let network = self.0.lock().unwrap();
         let mut bytes = body.to_vec();
-        for (_, old, new) in wires.changed.iter().filter(|(member, ..)| *member == to) {
-            let places = bytes.windows(old.len()).enumerate();
-            let places = places.filter(|(_, found)| *found == old.as_bytes());
-            for at in places.map(|(at, _)| at).collect::<Vec<_>>() {
-                bytes[at..at + new.len()].copy_from_slice(new.as_bytes());
+        for (_, old, new) in network.changed.iter().filter(|(member, ..)| *member == to) {
+            let offsets: Vec<usize> = bytes
+                .windows(old.len())
+                .enumerate()
+                .filter(|(_, window)| *window == old.as_bytes())
+                .map(|(offset, _)| offset)
+                .collect();
+            for offset in offsets {
+                bytes[offset..offset + new.len()].copy_from_slice(new.as_bytes());
             }
         }
-        if question == Question::Append { bytes.into() } else { body }
+        if rpc == Question::Append { bytes.into() } else { body }
     }
 
     fn is_mute(&self, member: MemberId) -> bool {
@@ -103,34 +111,36 @@ impl Net {
         !self.is_mute(member) && !self.0.lock().unwrap().starved.contains(&member)
     }
 
+    /// The handle of `to`, if that member is running and no partition separates it from `from`.
     fn find(&self, from: MemberId, to: MemberId) -> Option<Handle> {
-        let wires = self.0.lock().unwrap();
-        let apart = wires.cut.contains(&from) || wires.cut.contains(&to);
-        wires.members.get(&to).filter(|_| !apart).cloned()
+        let network = self.0.lock().unwrap();
+        let is_partitioned = network.cut.contains(&from) || network.cut.contains(&to);
+        network.members.get(&to).filter(|_| !is_partitioned).cloned()
     }
 }
 
 impl Transport for Port {
-    fn ask(&self, letter: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let net = self.0.clone();
-        let from = self.1;
-        let ask = async move {
-            let Letter { to, question, lane, body, .. } = letter;
-            let gone = || TransportError::Unreachable(to, "cut off".into());
+    fn ask(&self, request: Letter) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        let net = self.net.clone();
+        let from = self.member;
+        let exchange = async move {
+            let Letter { to, question: rpc, lane, body, .. } = request;
+            let unreachable_error = || TransportError::Unreachable(to, "cut off".into());
             tokio::time::sleep(Duration::from_millis(1)).await;
             let handle = net.find(from, to).filter(|_| lane != Lane::Log || net.gets_entries(to));
-            let handle = handle.filter(|_| !net.is_mute(from)).ok_or_else(gone)?;
-            let body = net.as_it_comes(to, question, body);
-            let answer = handle.answer(question, &body).await;
-            let answer = answer.map_err(|error| TransportError::Failed(to, error.to_string()))?;
-            // The way back may be cut meanwhile.
-            net.find(from, to).filter(|_| !net.is_mute(to)).map(|_| answer).ok_or_else(gone)
+            let handle = handle.filter(|_| !net.is_mute(from)).ok_or_else(unreachable_error)?;
+            let body = net.as_it_comes(to, rpc, body);
+            let result = handle.answer(rpc, &body).await;
+            let response = result.map_err(|error| TransportError::Failed(to, error.to_string()))?;
+            // A partition that began in the meantime loses the response.
+            let can_respond = net.find(from, to).is_some() && !net.is_mute(to);
+            if can_respond { Ok(response) } else { Err(unreachable_error()) }
         };
-        ask.boxed()
+        exchange.boxed()
     }
 }
 
-/// One member and its disk.
+/// A running Raft member and its disk.
 pub(crate) struct Member {
     pub(crate) id: MemberId,
     pub(crate) disk: MemoryDisk,
@@ -145,18 +155,20 @@ impl Member {
         Member::try_start(net, id, disk).await.unwrap()
     }
 
-    /// Starts a member on a disk that may fail.
+    /// Like [`Member::start`], but returns the error if the member cannot start.
     pub(crate) async fn try_start(
         net: &Net,
         id: u64,
         disk: &MemoryDisk,
     ) -> Result<Member, yard_coordinator::proposer::StartError> {
-        // Clocks that have nothing to do with each other.
-        let env = Arc::new(TestEnv::new(disk.clone(), id, 1_000_000 * id));
+        // Each member's wall clock starts at a different time.
+        let seed = id;
+        let start_wall_ms = 1_000_000 * id;
+        let env = Arc::new(TestEnv::new(disk.clone(), seed, start_wall_ms));
         Member::start_in(net, id, disk, env).await
     }
 
-    /// Starts a member in an environment of the test's own.
+    /// Starts a member in an environment that the test supplies.
     pub(crate) async fn start_in(
         net: &Net,
         id: u64,
@@ -166,7 +178,7 @@ impl Member {
         Member::start_built(net, id, disk, env, Build::CURRENT).await
     }
 
-    /// Starts a member of another version.
+    /// Starts a member that runs the given program version.
     pub(crate) async fn start_built(
         net: &Net,
         id: u64,
@@ -180,7 +192,7 @@ impl Member {
         Member::start_as(net, identity, disk, env, build).await
     }
 
-    /// Starts a member of any cluster.
+    /// Starts a member with any identity, such as that of another cluster.
     pub(crate) async fn start_as(
         net: &Net,
         identity: Identity,
@@ -190,10 +202,12 @@ impl Member {
     ) -> Result<Member, yard_coordinator::proposer::StartError> {
         let id = identity.member;
         let disk_options = DiskOptions { reserve_bytes: 256 << 10, ..DiskOptions::DEFAULT };
-        let folder = "data".into();
+        let directory = "data".into();
         let round_trip_ms = ROUND_TRIP_MS;
-        let options = Options { identity, folder, disk: disk_options, round_trip_ms, build };
-        let service = Service::start(options, env, Arc::new(Port(net.clone(), id))).await?;
+        let options =
+            Options { identity, folder: directory, disk: disk_options, round_trip_ms, build };
+        let transport = Arc::new(Port { net: net.clone(), member: id });
+        let service = Service::start(options, env, transport).await?;
         let handle = service.handle();
         net.0.lock().unwrap().members.insert(id, handle.clone());
         let disk = disk.clone();
@@ -201,65 +215,77 @@ impl Member {
         Ok(Member { id, disk, handle, service: Some(service), net })
     }
 
-    /// How others reach it.
+    /// The member's address in the membership.
     pub(crate) fn peer(&self) -> Peer {
         Peer { address: format!("m{}:1", self.id) }
     }
 
-    /// Begins a cluster with it.
+    /// Initializes a new cluster with this member as its only voter.
     pub(crate) async fn init(&self) -> Result<Reply, Rejection> {
         let cluster = ClusterId::from_u128(7);
-        let first = Cluster::Initialise { cluster, admin: "root-admin".into(), unix: None };
-        self.handle.init_cluster(self.peer(), &Command::Cluster(first)).await.unwrap()
+        let initialise = Cluster::Initialise { cluster, admin: "root-admin".into(), unix: None };
+        self.handle.init_cluster(self.peer(), &Command::Cluster(initialise)).await.unwrap()
     }
 
-    /// Stops it in order.
+    /// Shuts the member down cleanly.
     pub(crate) async fn stop(mut self) -> Result<(), Arc<FatalError>> {
         self.net.0.lock().unwrap().members.remove(&self.id);
         self.handle.shutdown();
         self.service.take().unwrap().wait().await
     }
 
-    /// Waits until it has stopped by itself.
+    /// Waits until the member stops without being asked to.
     pub(crate) async fn wait(mut self) -> Result<(), Arc<FatalError>> {
         self.service.take().unwrap().wait().await
     }
 
-    /// Kills it. What it had opened on its disk is closed.
+    /// Simulates a crash of the member, and returns its disk for a restart.
     pub(crate) async fn kill(mut self, crash: Crash) -> MemoryDisk {
         self.net.0.lock().unwrap().members.remove(&self.id);
         self.disk.crash(crash);
-        // It finds its disk gone, and ends without having done anything more.
+        // The crash has invalidated the member's files, so the shutdown cannot write anything.
         self.handle.shutdown();
         let _ = self.service.take().unwrap().wait().await;
         self.disk.clone()
     }
 
-    /// Waits until it leads.
+    /// Waits until this member is the leader, and returns its leader id.
     pub(crate) async fn leads(&self) -> LeaderId {
         let mut leadership = self.handle.leadership();
-        let now = leadership.wait_for(|now| matches!(now, Leadership::Leader { .. })).await;
-        match *now.unwrap() {
+        let role = leadership.wait_for(|role| matches!(role, Leadership::Leader { .. })).await;
+        match *role.unwrap() {
             Leadership::Leader { id, .. } => id,
-            Leadership::Follower { .. } => unreachable!("it was waited for"),
+            Leadership::Follower { .. } => unreachable!("the wait ends only for a leader"),
         }
     }
 
-    /// Waits until it has applied an entry.
+    /// Waits until this member has applied the entry at `index`, and returns its state.
     pub(crate) async fn applied(&self, index: LogIndex) -> State {
-        self.handle.applied().wait_for(|applied| *applied >= index).await.unwrap();
-        State::clone(&self.handle.state().1)
+        self.handle.applied().wait_for(|applied_index| *applied_index >= index).await.unwrap();
+        State::clone(&self.current_state())
+    }
+
+    /// The state as of the last entry that this member has applied.
+    pub(crate) fn current_state(&self) -> Arc<State> {
+        let (_, state) = self.handle.state();
+        state
+    }
+
+    /// The index of the last entry that this member has applied.
+    pub(crate) fn applied_index(&self) -> LogIndex {
+        let (index, _) = self.handle.state();
+        index
     }
 }
 
-/// A command that makes a user.
+/// A command that adds a user.
 pub(crate) fn add_user(name: &str) -> Command {
     Command::Access(Access::AddUser { name: name.into(), unix: None, grants: vec![] })
 }
 
-/// A request id.
-pub(crate) fn request(nth: u128) -> Option<RequestId> {
-    Some(RequestId::from_u128(nth + 1))
+/// A request id that is distinct for each `number`.
+pub(crate) fn request(number: u128) -> Option<RequestId> {
+    Some(RequestId::from_u128(number + 1))
 }
 
 /// Whether the state has a user of this name.
@@ -267,14 +293,19 @@ pub(crate) fn has_user(state: &State, name: &str) -> bool {
     state.principals.iter().any(|(_, user)| &*user.name == name)
 }
 
-/// Applies what a subscription brings until this index, to a state of its own.
-pub(crate) async fn replay(state: &mut Replica, updates: &mut Subscription, upto: LogIndex) {
-    while state.0.applied < upto {
+/// Applies a subscription's entries to `replica` up to `last_index`, and checks that each command
+/// has the same outcome as on the member.
+pub(crate) async fn replay(
+    replica: &mut Replica,
+    updates: &mut Subscription,
+    last_index: LogIndex,
+) {
+    while replica.state.applied < last_index {
         match updates.next().await.unwrap() {
             Update::Entry(entry) => {
-                for (envelope, command, applied) in &entry.outcomes {
-                    let own = state.0.apply(entry.index, envelope, command);
-                    assert_eq!(own, *applied);
+                for (envelope, command, member_outcome) in &entry.outcomes {
+                    let replica_outcome = replica.state.apply(entry.index, envelope, command);
+                    assert_eq!(replica_outcome, *member_outcome);
                 }
             }
             Update::Replaced(index) => panic!("the state was replaced at {index}"),
@@ -282,5 +313,7 @@ pub(crate) async fn replay(state: &mut Replica, updates: &mut Subscription, upto
     }
 }
 
-/// A state that only a test applies to.
-pub(crate) struct Replica(pub(crate) State);
+/// A test's own copy of the state, outside any member.
+pub(crate) struct Replica {
+    pub(crate) state: State,
+}

@@ -1,4 +1,4 @@
-//! An agent that speaks the protocol and runs nothing.
+//! A fake agent, which implements the agent protocol but starts no processes.
 
 use crate::service::cluster::{Cluster, PATIENCE, request_id};
 use std::time::Duration;
@@ -16,25 +16,27 @@ use yard_convert::wire::Payload;
 use yard_core::agent::{Desired, DesiredAssignment, DesiredPhase, Exit, Fence, Report, ReportKind};
 use yard_core::command::{Inventory, SetupId};
 use yard_core::lease::Renewal;
-use yard_proto::internal::agent_message::What as Say;
+use yard_proto::internal::agent_message::What as ToCoordinator;
 use yard_proto::internal::agent_service_client::AgentServiceClient;
-use yard_proto::internal::coordinator_message::What;
+use yard_proto::internal::coordinator_message::What as ToAgent;
 use yard_proto::internal::renew_response::Answer;
 use yard_proto::internal::{self, AgentMessage, CoordinatorMessage, Detail};
 use yard_runtime::identity::{Identity, KeyRequest, Token};
 
 const GIB: u64 = 1 << 30;
+/// The arbitrary timestamp that [`FakeAgent::renew`] sends, and that an acknowledgment echoes.
+pub(crate) const RENEWAL_SENT_AT_MS: u64 = 77;
 
-/// A machine that joined.
+/// The agent of a node that has joined the cluster.
 pub(crate) struct Agent {
     pub(crate) identity: Identity,
     pub(crate) node: NodeId,
     pub(crate) inventory: Inventory,
     lease: LeaseId,
     lease_ms: u64,
-    /// The last report that it made.
+    /// The sequence number of its last report.
     pub(crate) sequence: u64,
-    /// The set that it obeys.
+    /// The fence of the last desired set that it accepted.
     pub(crate) fence: Fence,
     renewals: JoinSet<()>,
 }
@@ -63,29 +65,29 @@ pub(crate) fn inventory(name: &str) -> Inventory {
     }
 }
 
-/// Joins with a token.
+/// Joins the cluster with a token, using a new key and request id.
 pub(crate) async fn join(cluster: &Cluster, token: &Token, name: &str) -> Result<Agent, Status> {
     join_with(cluster, token, name, (KeyRequest::new().unwrap(), request_id())).await
 }
 
-/// The same with this key, as this request.
+/// Like [`join`], but with the given key and request id.
 pub(crate) async fn join_with(
     cluster: &Cluster,
     token: &Token,
     name: &str,
-    as_this: (KeyRequest, bytes::Bytes),
+    key_and_request_id: (KeyRequest, bytes::Bytes),
 ) -> Result<Agent, Status> {
-    let told = inventory(name).to_payload().unwrap();
-    join_telling(cluster, token, name, as_this, told).await
+    let inventory_payload = inventory(name).to_payload().unwrap();
+    join_telling(cluster, token, name, key_and_request_id, inventory_payload).await
 }
 
-/// The same with these words for what the machine has.
+/// Like [`join_with_key`], but sends the given encoded inventory.
 pub(crate) async fn join_telling(
     cluster: &Cluster,
     token: &Token,
     name: &str,
     (key, request_id): (KeyRequest, bytes::Bytes),
-    inventory: bytes::Bytes,
+    inventory_payload: bytes::Bytes,
 ) -> Result<Agent, Status> {
     let (channel, tls) = cluster.stranger();
     let request = internal::JoinRequest {
@@ -94,17 +96,17 @@ pub(crate) async fn join_telling(
         token_secret: Some(token.secret.reveal().to_string().into()),
         csr_der: key.der().to_vec().into(),
         name: name.into(),
-        inventory,
+        inventory: inventory_payload,
     };
-    let joined = AgentServiceClient::new(channel).join(request).await?.into_inner();
-    let certificate = &joined.certificate.unwrap().chain_der[0];
+    let response = AgentServiceClient::new(channel).join(request).await?.into_inner();
+    let certificate = &response.certificate.unwrap().chain_der[0];
     let identity = key.complete(certificate, tls.learned().unwrap()).unwrap();
     Ok(Agent {
         identity,
-        node: NodeId(joined.node_id),
-        inventory: self::inventory(name),
-        lease: LeaseId(joined.lease_id),
-        lease_ms: joined.lease_ms,
+        node: NodeId(response.node_id),
+        inventory: inventory(name),
+        lease: LeaseId(response.lease_id),
+        lease_ms: response.lease_ms,
         sequence: 0,
         fence: Fence::NONE,
         renewals: JoinSet::new(),
@@ -112,7 +114,7 @@ pub(crate) async fn join_telling(
 }
 
 impl Agent {
-    /// A machine with a fresh token.
+    /// Joins with a new token, and starts renewing the node's lease.
     pub(crate) async fn new(cluster: &Cluster, name: &str) -> Agent {
         let token = cluster.admin().join_token().await;
         let mut agent = join(cluster, &token, name).await.unwrap();
@@ -120,7 +122,7 @@ impl Agent {
         agent
     }
 
-    /// Renews its lease from now on.
+    /// Renews the node's lease in the background until the agent is dropped.
     pub(crate) fn keep_alive(&mut self, cluster: &Cluster) {
         let mut client = AgentServiceClient::new(cluster.channel(&self.identity));
         let renewal =
@@ -129,17 +131,22 @@ impl Agent {
         self.renewals.spawn(async move {
             loop {
                 let request = internal::RenewRequest { renewal: payload.clone(), interval_ms: 0 };
-                // While the member restarts there is nobody to ask.
+                // Ignore errors: renewals fail while the coordinator restarts.
                 let _ = client.renew(request).await;
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         });
     }
 
-    /// Asks for its lease once, or for another one.
-    pub(crate) async fn renew(&self, cluster: &Cluster, lease: u64) -> Answer {
-        let lease = LeaseId(lease);
-        let renewal = Renewal { node: self.node, lease, sent_ms: 77, lease_ms: self.lease_ms };
+    /// Sends one renewal for the given lease id, which need not be the node's current one.
+    pub(crate) async fn renew(&self, cluster: &Cluster, lease_id: u64) -> Answer {
+        let lease = LeaseId(lease_id);
+        let renewal = Renewal {
+            node: self.node,
+            lease,
+            sent_ms: RENEWAL_SENT_AT_MS,
+            lease_ms: self.lease_ms,
+        };
         let request =
             internal::RenewRequest { renewal: renewal.to_payload().unwrap(), interval_ms: 0 };
         self.client(cluster).renew(request).await.unwrap().into_inner().answer.unwrap()
@@ -149,43 +156,47 @@ impl Agent {
         AgentServiceClient::new(cluster.channel(&self.identity))
     }
 
-    /// Opens its control stream, and says hello.
+    /// Opens a control stream, and sends `Hello`.
     pub(crate) async fn connect(&self, cluster: &Cluster) -> Stream {
         self.connect_with(cluster, self.hello(SetupId::default())).await
     }
 
-    /// What it says first, with this setup of its pool at hand.
-    pub(crate) fn hello(&self, held: SetupId) -> Say {
-        Say::Hello(internal::Hello {
+    /// The `Hello` message of an agent that already has this version of its pool's setup.
+    pub(crate) fn hello(&self, known_setup: SetupId) -> ToCoordinator {
+        ToCoordinator::Hello(internal::Hello {
             inventory: self.inventory.to_payload().unwrap(),
             fence: self.fence.to_payload().unwrap(),
             held_lease_id: Some(self.lease.0),
             sent: 0,
             agent_version: "0.1.0".into(),
-            setup: Some(held.to_proto()),
+            setup: Some(known_setup.to_proto()),
             through_member_id: None,
             reads_packed_gang: false,
         })
     }
 
-    /// Opens its control stream with this word.
-    pub(crate) async fn connect_with(&self, cluster: &Cluster, first: Say) -> Stream {
-        let (to, messages) = mpsc::channel(16);
-        to.send(AgentMessage { what: Some(first) }).await.unwrap();
-        let stream = self.client(cluster).control(ReceiverStream::new(messages)).await.unwrap();
-        Stream { to, from: stream.into_inner(), sent: 0 }
+    /// Opens a control stream, and sends `first_message` on it.
+    pub(crate) async fn connect_with(
+        &self,
+        cluster: &Cluster,
+        first_message: ToCoordinator,
+    ) -> Stream {
+        let (outbound, outbound_rx) = mpsc::channel(16);
+        outbound.send(AgentMessage { what: Some(first_message) }).await.unwrap();
+        let stream = self.client(cluster).control(ReceiverStream::new(outbound_rx)).await.unwrap();
+        Stream { to: outbound, from: stream.into_inner(), sent: 0 }
     }
 
-    fn report(&mut self, assignment: &DesiredAssignment, what: ReportKind) -> Report {
+    fn report(&mut self, assignment: &DesiredAssignment, kind: ReportKind) -> Report {
         self.sequence += 1;
-        Report { sequence: Sequence(self.sequence), assignment: assignment.id, what }
+        Report { sequence: Sequence(self.sequence), assignment: assignment.id, what: kind }
     }
 
-    /// Everything that one assignment of one node has to tell when it runs and ends.
+    /// The reports of a single-node assignment that starts, exits with `cause`, and is reaped.
     pub(crate) fn run(&mut self, assignment: &DesiredAssignment, cause: ExitCause) -> Vec<Report> {
         assert_eq!(assignment.phase, DesiredPhase::Run);
-        let exit = |link| Exit { link, cause, status: None, rank: Some(0) };
-        let exits = assignment.chain.0.iter().copied().map(exit).collect();
+        let exit_of_link = |link| Exit { link, cause, status: None, rank: Some(0) };
+        let exits = assignment.chain.0.iter().copied().map(exit_of_link).collect();
         vec![
             self.report(assignment, ReportKind::Started(assignment.chain.clone())),
             self.report(assignment, ReportKind::Exited(exits)),
@@ -195,18 +206,20 @@ impl Agent {
 }
 
 impl Stream {
-    pub(crate) async fn say(&mut self, what: Say) {
-        self.to.send(AgentMessage { what: Some(what) }).await.unwrap();
+    pub(crate) async fn say(&mut self, message: ToCoordinator) {
+        self.to.send(AgentMessage { what: Some(message) }).await.unwrap();
     }
 
-    /// Says that the agent is there, and waits until all that it said was heard.
+    /// Sends a ping, and waits for the pong, which shows that the coordinator has processed all
+    /// earlier messages.
     pub(crate) async fn ping(&mut self, agent: &Agent) {
         let fence = agent.fence.to_payload().unwrap();
         let held_lease_id = Some(agent.lease.0);
-        self.say(Say::Ping(internal::Ping { held_lease_id, sent: self.sent, fence })).await;
+        self.say(ToCoordinator::Ping(internal::Ping { held_lease_id, sent: self.sent, fence }))
+            .await;
         loop {
             match self.next().await {
-                Some(What::Pong(_)) => return,
+                Some(ToAgent::Pong(_)) => return,
                 Some(_) => {}
                 None => panic!("the stream ended"),
             }
@@ -219,67 +232,67 @@ impl Stream {
         self.report_as(self.sent, reports).await;
     }
 
-    /// Sends reports as some batch.
-    pub(crate) async fn report_as(&mut self, nth: u64, reports: &Vec<Report>) {
+    /// Sends reports with an explicit batch number.
+    pub(crate) async fn report_as(&mut self, batch_number: u64, reports: &Vec<Report>) {
         let payload = reports.to_payload().unwrap();
-        self.say(Say::Reports(internal::Reports { nth, payload })).await;
+        self.say(ToCoordinator::Reports(internal::Reports { nth: batch_number, payload })).await;
     }
 
-    /// The next message; none: the stream has ended.
-    pub(crate) async fn next(&mut self) -> Option<What> {
-        let next = timeout(PATIENCE, self.from.message()).await.unwrap();
-        next.ok().flatten().map(|message| message.what.unwrap())
+    /// Receives the next message, or `None` if the stream has closed.
+    pub(crate) async fn next(&mut self) -> Option<ToAgent> {
+        let result = timeout(PATIENCE, self.from.message()).await.unwrap();
+        result.ok().flatten().map(|message| message.what.unwrap())
     }
 
     pub(crate) async fn welcome(&mut self) -> internal::Welcome {
         match self.next().await {
-            Some(What::Welcome(welcome)) => welcome,
+            Some(ToAgent::Welcome(welcome)) => welcome,
             other => panic!("{other:?} instead of a welcome"),
         }
     }
 
-    /// The next desired set that has something in it, with the details that came with it.
+    /// Waits for the next non-empty desired set, and returns it with its assignments' details.
     pub(crate) async fn desired(&mut self) -> (Desired, Vec<Detail>) {
         loop {
             match self.next().await {
-                Some(What::Desired(told)) => {
-                    let desired = Desired::from_payload(&told.payload).unwrap();
+                Some(ToAgent::Desired(message)) => {
+                    let desired = Desired::from_payload(&message.payload).unwrap();
                     if !desired.assignments.is_empty() {
-                        return (desired, told.details);
+                        return (desired, message.details);
                     }
                 }
-                Some(What::Goodbye(goodbye)) => panic!("{goodbye:?}"),
+                Some(ToAgent::Goodbye(goodbye)) => panic!("{goodbye:?}"),
                 Some(_) => {}
                 None => panic!("the stream ended"),
             }
         }
     }
 
-    /// Waits until all reports up to this one are acknowledged.
-    pub(crate) async fn acknowledged(&mut self, upto: u64) {
+    /// Waits until all reports up to this sequence number are acknowledged.
+    pub(crate) async fn acknowledged(&mut self, sequence: u64) {
         loop {
             match self.next().await {
-                Some(What::Reported(reported)) if reported.sequence >= upto => return,
-                Some(What::Goodbye(goodbye)) => panic!("{goodbye:?}"),
+                Some(ToAgent::Reported(ack)) if ack.sequence >= sequence => return,
+                Some(ToAgent::Goodbye(goodbye)) => panic!("{goodbye:?}"),
                 Some(_) => {}
                 None => panic!("the stream ended"),
             }
         }
     }
 
-    /// Ends the stream, and waits until the member has seen it.
+    /// Closes the stream, and waits until the coordinator has closed its side.
     pub(crate) async fn leave(self) {
-        let Stream { to, mut from, .. } = self;
-        drop(to);
-        while let Ok(Some(_)) = timeout(PATIENCE, from.message()).await.unwrap() {}
+        let Stream { to: outbound, from: mut inbound, .. } = self;
+        drop(outbound);
+        while let Ok(Some(_)) = timeout(PATIENCE, inbound.message()).await.unwrap() {}
     }
 
-    /// Waits for the goodbye, and says why it came.
+    /// Waits for `Goodbye`, and returns its reason.
     pub(crate) async fn goodbye(&mut self) -> String {
         loop {
             match self.next().await {
-                Some(What::Goodbye(goodbye)) => {
-                    assert!(self.next().await.is_none(), "a goodbye is the last word");
+                Some(ToAgent::Goodbye(goodbye)) => {
+                    assert!(self.next().await.is_none(), "a goodbye is the last message");
                     return goodbye.reason;
                 }
                 Some(_) => {}

@@ -1,4 +1,4 @@
-//! A cluster of one member on loopback, and users that talk to it.
+//! A test cluster with one coordinator on loopback, and API clients for its users.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,7 +24,8 @@ use yard_proto::v1::{self, watch_response};
 use yard_runtime::identity::{Identity, KeyRequest, PrincipalKind, Token, Trust};
 use yard_runtime::tls::{ClientTls, Expect, channel};
 
-/// How long anything may take before a test gives up. Nothing waits for this to pass.
+/// The time after which a test that waits for something fails. A passing test never waits this
+/// long.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
 static REQUESTS: AtomicU64 = AtomicU64::new(1);
@@ -35,18 +36,18 @@ pub(crate) fn request_id() -> bytes::Bytes {
     u128::from(number).to_be_bytes().to_vec().into()
 }
 
-/// A loopback address that only this process uses, also while its member is stopped.
+/// Reserves a loopback address for this process, even while its coordinator is stopped.
 pub(crate) fn reserve_address() -> SocketAddr {
-    // The socket stays bound without listening, so the kernel gives the port to nobody else.
-    let reserved = tokio::net::TcpSocket::new_v4().unwrap();
-    reserved.set_reuseaddr(true).unwrap();
-    reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let address = reserved.local_addr().unwrap();
-    std::mem::forget(reserved);
+    // The socket stays bound without listening, so the kernel gives the port to no other process.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    std::mem::forget(socket);
     address
 }
 
-/// A cluster of one member.
+/// A running cluster with one coordinator.
 pub(crate) struct Cluster {
     root: TempDir,
     folder: PathBuf,
@@ -57,102 +58,122 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Makes a cluster and starts it.
+    /// Initializes a cluster, and starts its coordinator.
     pub(crate) async fn start() -> Cluster {
         Cluster::start_as(Build::CURRENT).await
     }
 
-    /// The same, as another version.
+    /// Like [`TestCluster::start`], but as the given program version.
     pub(crate) async fn start_as(build: Build) -> Cluster {
-        let root = tempfile::tempdir().unwrap();
-        let folder = root.path().join("member");
-        // The address stands in the log, so that the port must be known before it is used.
-        let listen = reserve_address();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let data_dir = temp_dir.path().join("member");
+        // The address is recorded in the log, so the port must be known before the coordinator
+        // starts.
+        let listen_address = reserve_address();
         let options = InitOptions {
-            folder: folder.clone(),
-            address: listen.to_string(),
+            folder: data_dir.clone(),
+            address: listen_address.to_string(),
             admin: "ada".into(),
             admin_unix: None,
             build,
         };
-        let made = init(options, Arc::new(SystemEnv)).await.unwrap();
-        let (handle, running) = Cluster::run(&folder, listen, build).await;
-        Cluster { root, folder, listen, made, handle, running }
+        let init_result = init(options, Arc::new(SystemEnv)).await.unwrap();
+        let (handle, service_task) = Cluster::run(&data_dir, listen_address, build).await;
+        Cluster {
+            root: temp_dir,
+            folder: data_dir,
+            listen: listen_address,
+            made: init_result,
+            handle,
+            running: service_task,
+        }
     }
 
     async fn run(
-        folder: &std::path::Path,
-        listen: SocketAddr,
+        data_dir: &std::path::Path,
+        listen_address: SocketAddr,
         build: Build,
     ) -> (Handle, JoinHandle<Result<(), ServeError>>) {
-        let (handle, running) = Cluster::begin(folder, listen, build).await;
+        let (handle, service_task) = Cluster::begin(data_dir, listen_address, build).await;
         assert!(handle.ready().await);
-        (handle, running)
+        (handle, service_task)
     }
 
     async fn begin(
-        folder: &std::path::Path,
-        listen: SocketAddr,
+        data_dir: &std::path::Path,
+        listen_address: SocketAddr,
         build: Build,
     ) -> (Handle, JoinHandle<Result<(), ServeError>>) {
-        let options = Options { build, ..Options::new(folder.to_path_buf(), listen) };
+        let options = Options { build, ..Options::new(data_dir.to_path_buf(), listen_address) };
         let service = Service::start(options, Arc::new(SystemEnv)).await.unwrap();
         let handle = service.handle();
         (handle, tokio::spawn(service.wait()))
     }
 
-    /// Stops it in order, and starts it again from its folder.
+    /// Shuts the coordinator down cleanly, and restarts it from its data directory.
     pub(crate) async fn restart(self) -> Cluster {
         self.restart_as(Build::CURRENT).await
     }
 
-    /// The same, as another version.
+    /// Like [`TestCluster::restart`], but as the given program version.
     pub(crate) async fn restart_as(mut self, build: Build) -> Cluster {
         self.handle.shutdown();
         timeout(PATIENCE, &mut self.running).await.unwrap().unwrap().unwrap();
-        let (handle, running) = Cluster::run(&self.folder, self.listen, build).await;
-        Cluster { handle, running, ..self }
+        let (handle, service_task) = Cluster::run(&self.folder, self.listen, build).await;
+        Cluster { handle, running: service_task, ..self }
     }
 
-    /// A copy of this one as it is now, at another address: what a former life of it would be.
+    /// Starts a copy of the cluster's current data directory at another address. The copy acts like
+    /// an outdated coordinator of the same cluster.
     pub(crate) async fn copy_of_now(&self) -> Cluster {
-        let root = tempfile::tempdir().unwrap();
-        let folder = root.path().join("member");
-        // The copy fails if the running coordinator renames a temporary file meanwhile.
-        let copy = |_| {
-            let _ = std::fs::remove_dir_all(&folder);
-            let mut cp = std::process::Command::new("cp");
-            cp.arg("-a").args([&self.folder, &folder]).status().unwrap().success()
+        let temp_dir = tempfile::tempdir().unwrap();
+        let data_dir = temp_dir.path().join("member");
+        // Retry, because the copy fails if the running coordinator renames a temporary file
+        // meanwhile.
+        let try_copy = |_| {
+            let _ = std::fs::remove_dir_all(&data_dir);
+            let mut copy_command = std::process::Command::new("cp");
+            copy_command.arg("-a").args([&self.folder, &data_dir]).status().unwrap().success()
         };
-        assert!((0..10).any(copy));
-        let listen = reserve_address();
-        let (handle, running) = Cluster::run(&folder, listen, Build::CURRENT).await;
-        let made = self.made.clone();
-        Cluster { root, folder, listen, made, handle, running }
+        assert!((0..10).any(try_copy));
+        let listen_address = reserve_address();
+        let (handle, service_task) = Cluster::run(&data_dir, listen_address, Build::CURRENT).await;
+        let init_result = self.made.clone();
+        Cluster {
+            root: temp_dir,
+            folder: data_dir,
+            listen: listen_address,
+            made: init_result,
+            handle,
+            running: service_task,
+        }
     }
 
-    /// Stops it in order, and starts it as a version that may not serve. Its folder comes along.
+    /// Restarts the coordinator as a version that may refuse to run, without waiting for it to be
+    /// ready. Returns the directory, which the caller must keep alive, and the coordinator's Tokio
+    /// task.
     pub(crate) async fn come_back_as(
         mut self,
         build: Build,
     ) -> (TempDir, JoinHandle<Result<(), ServeError>>) {
         self.handle.shutdown();
         timeout(PATIENCE, &mut self.running).await.unwrap().unwrap().unwrap();
-        let (_, running) = Cluster::begin(&self.folder, self.listen, build).await;
-        (self.root, running)
+        let (_, service_task) = Cluster::begin(&self.folder, self.listen, build).await;
+        (self.root, service_task)
     }
 
-    /// Stops it in order, and starts it again as one that cannot know yet what was applied: its
-    /// log is gone, and nobody can give it back.
+    /// Restarts the coordinator with its log deleted. No other coordinator can supply the log, so
+    /// it never catches up.
     pub(crate) async fn restart_without_log(mut self) -> Cluster {
         self.handle.shutdown();
         timeout(PATIENCE, &mut self.running).await.unwrap().unwrap().unwrap();
         std::fs::remove_dir_all(self.folder.join("data")).unwrap();
-        let (handle, running) = Cluster::begin(&self.folder, self.listen, Build::CURRENT).await;
-        Cluster { handle, running, ..self }
+        let (handle, service_task) =
+            Cluster::begin(&self.folder, self.listen, Build::CURRENT).await;
+        Cluster { handle, running: service_task, ..self }
     }
 
-    /// Stops it in order.
+    /// Shuts the coordinator down cleanly.
     pub(crate) async fn stop(self) {
         self.handle.shutdown();
         timeout(PATIENCE, self.running).await.unwrap().unwrap().unwrap();
@@ -162,58 +183,59 @@ impl Cluster {
         self.listen.to_string()
     }
 
-    /// A connection of somebody with a certificate.
+    /// A connection that authenticates with the given certificate.
     pub(crate) fn channel(&self, identity: &Identity) -> Channel {
         let tls = ClientTls::new(identity).unwrap();
         channel(&self.address(), &tls, Expect::Any(PrincipalKind::Member)).unwrap()
     }
 
-    /// A connection of somebody who has nothing but a fingerprint.
+    /// A connection without a client certificate, which knows only the fingerprint of the cluster's
+    /// CA.
     pub(crate) fn stranger(&self) -> (Channel, Arc<ClientTls>) {
         let tls = ClientTls::pinned(self.made.admin.trust().fingerprint());
         (channel(&self.address(), &tls, Expect::Any(PrincipalKind::Member)).unwrap(), tls)
     }
 
-    /// The first administrator.
+    /// Clients for the first administrator, `ada`.
     pub(crate) fn admin(&self) -> User {
         self.user(&self.made.admin)
     }
 
-    /// A user with a certificate.
+    /// Clients for the user with this certificate.
     pub(crate) fn user(&self, identity: &Identity) -> User {
         User::new(self.channel(identity))
     }
 
-    /// Adds a user, who logs in with a token.
+    /// Adds a user, and logs that user in with a token.
     pub(crate) async fn add_user(&self, name: &str, grants: Vec<v1::Grant>) -> (User, Identity) {
         let mut admin = self.admin();
-        let add = v1::AddUserRequest {
+        let request = v1::AddUserRequest {
             request_id: request_id(),
             user: name.into(),
             unix_login: String::new(),
             grants,
         };
-        admin.users.add(add).await.unwrap();
+        admin.users.add(request).await.unwrap();
         let token = admin.login_token(name).await;
         let identity = self.log_in(&token).await.unwrap();
         (self.user(&identity), identity)
     }
 
-    /// A certificate of a user that is made with the keys of the member.
-    pub(crate) fn certify(&self, user: PrincipalId, from_wall_ms: u64) -> Identity {
-        user_identity(&self.folder, user, from_wall_ms, &SystemEnv).unwrap()
+    /// Issues a user certificate directly with the coordinator's CA keys, bypassing the API.
+    pub(crate) fn certify(&self, user: PrincipalId, valid_from_wall_ms: u64) -> Identity {
+        user_identity(&self.folder, user, valid_from_wall_ms, &SystemEnv).unwrap()
     }
 
-    /// Uses a login token.
+    /// Redeems a login token with a new key.
     pub(crate) async fn log_in(&self, token: &Token) -> Result<Identity, Status> {
         let key = KeyRequest::new().unwrap();
         let certificate = self.log_in_with(token, &key, request_id()).await?;
-        // The admin trusts the CAs of the same cluster.
+        // The new identity trusts the same CAs as the administrator's.
         let trust: Trust = self.made.admin.trust().clone();
         Ok(key.complete(&certificate, trust).unwrap())
     }
 
-    /// Uses a login token for a key; the certificate.
+    /// Redeems a login token with the given key and request id, and returns the certificate.
     pub(crate) async fn log_in_with(
         &self,
         token: &Token,
@@ -226,12 +248,13 @@ impl Cluster {
             token_secret: Some(token.secret.reveal().to_string().into()),
             csr_der: key.der().to_vec().into(),
         };
-        let mut users = UserServiceClient::new(self.stranger().0);
+        let (anonymous_channel, _) = self.stranger();
+        let mut users = UserServiceClient::new(anonymous_channel);
         Ok(users.login(request).await?.into_inner().chain_der.remove(0))
     }
 }
 
-/// Clients of one user.
+/// The API clients of one user.
 #[derive(Clone)]
 pub(crate) struct User {
     pub(crate) channel: Channel,
@@ -255,8 +278,8 @@ impl User {
     pub(crate) async fn login_token(&mut self, user: &str) -> Token {
         let request =
             v1::CreateLoginTokenRequest { request_id: request_id(), user: user.into(), life_ms: 0 };
-        let answer = self.users.create_login_token(request).await.unwrap().into_inner();
-        answer.token.unwrap().text.parse().unwrap()
+        let response = self.users.create_login_token(request).await.unwrap().into_inner();
+        response.token.unwrap().text.parse().unwrap()
     }
 
     pub(crate) async fn join_token(&mut self) -> Token {
@@ -265,8 +288,8 @@ impl User {
             pool: "default".into(),
             ..Default::default()
         };
-        let answer = self.nodes.create_join_token(request).await.unwrap().into_inner();
-        answer.token.unwrap().text.parse().unwrap()
+        let response = self.nodes.create_join_token(request).await.unwrap().into_inner();
+        response.token.unwrap().text.parse().unwrap()
     }
 
     /// Submits a job file.
@@ -285,20 +308,20 @@ impl User {
         Ok(response.into_inner().job.unwrap())
     }
 
-    /// Watches a job from its submission on, until it is in a state.
-    pub(crate) async fn wait_for(&mut self, submitted: &v1::SubmitResponse, state: JobState) {
+    /// Watches a job's events from its submission on, until it enters `state`.
+    pub(crate) async fn wait_for(&mut self, submit_response: &v1::SubmitResponse, state: JobState) {
         let request = v1::WatchJobsRequest {
-            from_index: submitted.applied_index,
-            job_ids: vec![submitted.job_id],
+            from_index: submit_response.applied_index,
+            job_ids: vec![submit_response.job_id],
             ..Default::default()
         };
-        let wanted = v1::JobState::from(state);
+        let expected_state = v1::JobState::from(state);
         let watch = async {
             let mut events = self.jobs.watch(request).await.unwrap().into_inner();
             while let Some(response) = events.message().await.unwrap() {
                 let Some(watch_response::What::Event(event)) = response.what else { continue };
-                if let Some(v1::event::What::Job(moved)) = event.what
-                    && moved.state() == wanted
+                if let Some(v1::event::What::Job(transition)) = event.what
+                    && transition.state() == expected_state
                 {
                     return;
                 }

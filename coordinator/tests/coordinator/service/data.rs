@@ -1,4 +1,5 @@
-//! Logs and files come from the agent, on a stream that it opens itself.
+//! Reading logs and files. The coordinator sends the agent a ticket, and the agent opens a data
+//! stream on which it receives the request and sends the data.
 
 use crate::service::agent::{Agent, Stream};
 use crate::service::cluster::{Cluster, PATIENCE};
@@ -8,49 +9,52 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 use yard_common::ExitCause;
 use yard_common::state::JobState;
-use yard_proto::internal::agent_data::What as Data;
-use yard_proto::internal::coordinator_message::What;
+use yard_proto::internal::agent_data::What as DataFrame;
+use yard_proto::internal::coordinator_message::What as ToAgent;
 use yard_proto::internal::{self, AgentData, DataErrorKind, MemberData, member_data};
 use yard_proto::v1;
-use yard_proto::v1::logs_response::What as Told;
+use yard_proto::v1::logs_response::What as LogsItem;
 
 const JOB: &str = "name: hello\nranks_per_node: 2\ncommand: echo hi\n";
+const STDOUT: i32 = 1;
+const STDERR: i32 = 2;
 
-pub(crate) fn data(what: Data) -> AgentData {
-    AgentData { what: Some(what) }
+pub(crate) fn data(frame: DataFrame) -> AgentData {
+    AgentData { what: Some(frame) }
 }
 
 fn error(kind: DataErrorKind, message: &str) -> AgentData {
-    data(Data::Error(internal::DataError { kind: kind.into(), message: message.into() }))
+    data(DataFrame::Error(internal::DataError { kind: kind.into(), message: message.into() }))
 }
 
-/// Waits for a question on the control stream.
+/// Waits until the coordinator asks the agent to open a data stream.
 pub(crate) async fn called(stream: &mut Stream) -> internal::DataCall {
     loop {
         match stream.next().await {
-            Some(What::DataCall(call)) => return call,
-            Some(What::Goodbye(goodbye)) => panic!("{goodbye:?}"),
+            Some(ToAgent::DataCall(call)) => return call,
+            Some(ToAgent::Goodbye(goodbye)) => panic!("{goodbye:?}"),
             Some(_) => {}
             None => panic!("the stream ended"),
         }
     }
 }
 
-/// Dials back with a ticket, and gets the question.
+/// Opens a data stream with a ticket. Returns the sender for the agent's frames, the coordinator's
+/// request, and the inbound stream, which the caller must keep open.
 pub(crate) async fn dial(
     cluster: &Cluster,
     agent: &Agent,
     ticket: bytes::Bytes,
 ) -> Result<(mpsc::Sender<AgentData>, member_data::What, Streaming<MemberData>), tonic::Status> {
-    let (to, frames) = mpsc::channel(16);
-    to.send(data(Data::Ticket(ticket))).await.unwrap();
-    let answer = agent.client(cluster).data(ReceiverStream::new(frames)).await?;
-    let mut questions = answer.into_inner();
-    let question = questions.message().await?.unwrap();
-    Ok((to, question.what.unwrap(), questions))
+    let (frame_tx, frame_rx) = mpsc::channel(16);
+    frame_tx.send(data(DataFrame::Ticket(ticket))).await.unwrap();
+    let response = agent.client(cluster).data(ReceiverStream::new(frame_rx)).await?;
+    let mut requests = response.into_inner();
+    let request = requests.message().await?.unwrap();
+    Ok((frame_tx, request.what.unwrap(), requests))
 }
 
-/// What an agent sends of a stream.
+/// A chunk of a rank's stdout or stderr.
 fn log_data(local_rank: u32, stream: i32, offset: u64, text: &'static str) -> internal::LogData {
     internal::LogData { local_rank, stream, offset, data: text.into(), written_wall_ms: 0 }
 }
@@ -61,52 +65,57 @@ async fn logs_are_read_through_a_ticket_that_is_good_once() {
     let mut admin = cluster.admin();
     let mut agent = Agent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let submitted = admin.submit(JOB).await.unwrap();
+    let job = admin.submit(JOB).await.unwrap();
     let (desired, _) = stream.desired().await;
     let request = v1::LogsRequest {
-        job_id: submitted.job_id,
-        positions: vec![v1::LogPosition { rank: 1, stream: 1, offset: 5 }],
+        job_id: job.job_id,
+        positions: vec![v1::LogPosition { rank: 1, stream: STDOUT, offset: 5 }],
         ..Default::default()
     };
-    let mut reader = admin.clone();
-    let asked = tokio::spawn(async move { reader.jobs.logs(request).await });
+    let mut log_reader = admin.clone();
+    let logs_call = tokio::spawn(async move { log_reader.jobs.logs(request).await });
     let call = called(&mut stream).await;
     assert_eq!(call.address, cluster.address());
-    assert!(call.user_id.is_some(), "the agent knows whose share it is");
-    let (to, question, _rest) = dial(&cluster, &agent, call.ticket.clone()).await.unwrap();
-    let again = dial(&cluster, &agent, call.ticket).await.err().unwrap();
-    assert_eq!(again.code(), Code::PermissionDenied, "{again}");
-    let member_data::What::Log(want) = question else { panic!("{question:?}") };
-    let assignment = want.assignment.unwrap();
+    assert!(call.user_id.is_some(), "the call names the reading user");
+    let (frame_tx, data_request, _requests) =
+        dial(&cluster, &agent, call.ticket.clone()).await.unwrap();
+    let reuse_error = dial(&cluster, &agent, call.ticket).await.err().unwrap();
+    assert_eq!(reuse_error.code(), Code::PermissionDenied, "{reuse_error}");
+    let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
+    let assignment = log_request.assignment.unwrap();
     assert_eq!(assignment.allocation_id, desired.assignments[0].id.allocation.0);
     assert_eq!(assignment.attempt, 1);
-    let sources: Vec<_> =
-        want.sources.iter().map(|one| (one.local_rank, one.stream, one.offset)).collect();
-    assert_eq!(sources, [(0, 1, 0), (0, 2, 0), (1, 1, 5), (1, 2, 0)]);
-    let log = log_data(1, 1, 5, "hi\n");
-    to.send(data(Data::Log(log))).await.unwrap();
-    to.send(data(Data::End(internal::DataEnd {}))).await.unwrap();
-    let mut logs = asked.await.unwrap().unwrap().into_inner();
+    let sources: Vec<_> = log_request
+        .sources
+        .iter()
+        .map(|source| (source.local_rank, source.stream, source.offset))
+        .collect();
+    assert_eq!(sources, [(0, STDOUT, 0), (0, STDERR, 0), (1, STDOUT, 5), (1, STDERR, 0)]);
+    let log = log_data(1, STDOUT, 5, "hi\n");
+    frame_tx.send(data(DataFrame::Log(log))).await.unwrap();
+    frame_tx.send(data(DataFrame::End(internal::DataEnd {}))).await.unwrap();
+    let mut logs = logs_call.await.unwrap().unwrap().into_inner();
     let head = logs.message().await.unwrap().unwrap().what.unwrap();
-    let expected = v1::LogHead { attempt: 1, ranks: 2 };
-    assert_eq!(head, v1::logs_response::What::Head(expected));
+    let expected_head = v1::LogHead { attempt: 1, ranks: 2 };
+    assert_eq!(head, v1::logs_response::What::Head(expected_head));
     let chunk = logs.message().await.unwrap().unwrap().what.unwrap();
     let v1::logs_response::What::Chunk(chunk) = chunk else { panic!("{chunk:?}") };
     assert_eq!((chunk.rank, chunk.offset, &chunk.data[..]), (1, 5, &b"hi\n"[..]));
     assert!(logs.message().await.unwrap().is_none());
 
-    // The attempt is over and its resources are free: its logs are still where they were.
+    // After the attempt has finished and its resources are free, its logs are still read from the
+    // node.
     let reports = agent.run(&desired.assignments[0], ExitCause::Exited(0));
     stream.report(&reports).await;
     stream.acknowledged(agent.sequence).await;
-    let request = v1::LogsRequest { job_id: submitted.job_id, ..Default::default() };
-    let asked = tokio::spawn(async move { admin.jobs.logs(request).await });
+    let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
+    let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
     let call = called(&mut stream).await;
-    let (_to, question, _rest) = dial(&cluster, &agent, call.ticket).await.unwrap();
-    let member_data::What::Log(want) = question else { panic!("{question:?}") };
-    let assignment = want.assignment.unwrap();
+    let (_frame_tx, data_request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+    let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
+    let assignment = log_request.assignment.unwrap();
     assert_eq!(assignment.allocation_id, desired.assignments[0].id.allocation.0);
-    asked.abort();
+    logs_call.abort();
     cluster.stop().await;
 }
 
@@ -116,25 +125,22 @@ async fn files_come_in_parts_and_errors_keep_their_kind() {
     let mut admin = cluster.admin();
     let agent = Agent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let submitted = admin.submit(JOB).await.unwrap();
+    let job = admin.submit(JOB).await.unwrap();
     stream.desired().await;
-    let place = v1::FilePlace {
-        job_id: submitted.job_id,
-        path: "model/weights".into(),
-        ..Default::default()
-    };
+    let place =
+        v1::FilePlace { job_id: job.job_id, path: "model/weights".into(), ..Default::default() };
     let request = v1::ReadFileRequest { place: Some(place), offset: 2, len: 0, follow: false };
     let mut reader = admin.clone();
-    let ask = request.clone();
-    let asked = tokio::spawn(async move { reader.jobs.read_file(ask).await });
+    let read_request = request.clone();
+    let read_call = tokio::spawn(async move { reader.jobs.read_file(read_request).await });
     let call = called(&mut stream).await;
-    let (to, question, _rest) = dial(&cluster, &agent, call.ticket).await.unwrap();
-    let member_data::What::File(want) = question else { panic!("{question:?}") };
-    assert_eq!((want.path.as_str(), want.offset), ("model/weights", 2));
+    let (frame_tx, data_request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+    let member_data::What::File(file_request) = data_request else { panic!("{data_request:?}") };
+    assert_eq!((file_request.path.as_str(), file_request.offset), ("model/weights", 2));
     let part = internal::FileData { offset: 2, data: "bc".into(), size_bytes: 4 };
-    to.send(data(Data::File(part))).await.unwrap();
-    to.send(data(Data::End(internal::DataEnd {}))).await.unwrap();
-    let mut parts = asked.await.unwrap().unwrap().into_inner();
+    frame_tx.send(data(DataFrame::File(part))).await.unwrap();
+    frame_tx.send(data(DataFrame::End(internal::DataEnd {}))).await.unwrap();
+    let mut parts = read_call.await.unwrap().unwrap().into_inner();
     let part = parts.message().await.unwrap().unwrap();
     assert_eq!((part.offset, &part.data[..], part.size_bytes), (2, &b"bc"[..], 4));
     assert!(parts.message().await.unwrap().is_none());
@@ -144,14 +150,14 @@ async fn files_come_in_parts_and_errors_keep_their_kind() {
         (DataErrorKind::Busy, "others read too much there", Code::Unavailable),
     ] {
         let mut reader = admin.clone();
-        let ask = request.clone();
-        let asked = tokio::spawn(async move { reader.jobs.read_file(ask).await });
+        let read_request = request.clone();
+        let read_call = tokio::spawn(async move { reader.jobs.read_file(read_request).await });
         let call = called(&mut stream).await;
-        let (to, _question, _rest) = dial(&cluster, &agent, call.ticket).await.unwrap();
-        to.send(error(kind, message)).await.unwrap();
-        let mut parts = asked.await.unwrap().unwrap().into_inner();
-        let refused = parts.message().await.unwrap_err();
-        assert_eq!((refused.code(), refused.message()), (code, message));
+        let (frame_tx, _request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+        frame_tx.send(error(kind, message)).await.unwrap();
+        let mut parts = read_call.await.unwrap().unwrap().into_inner();
+        let status = parts.message().await.unwrap_err();
+        assert_eq!((status.code(), status.message()), (code, message));
     }
     cluster.stop().await;
 }
@@ -162,18 +168,20 @@ async fn without_its_agent_there_is_a_clear_answer() {
     let mut admin = cluster.admin();
     let agent = Agent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let submitted = admin.submit(JOB).await.unwrap();
-    let request = v1::LogsRequest { job_id: submitted.job_id, task_index: 5, ..Default::default() };
+    let job = admin.submit(JOB).await.unwrap();
+    let request = v1::LogsRequest { job_id: job.job_id, task_index: 5, ..Default::default() };
     assert_eq!(admin.jobs.logs(request).await.unwrap_err().code(), Code::NotFound);
     stream.desired().await;
-    let rank = v1::LogsRequest { job_id: submitted.job_id, ranks: vec![2], ..Default::default() };
-    assert_eq!(admin.jobs.logs(rank).await.unwrap_err().code(), Code::NotFound);
+    let unknown_rank_request =
+        v1::LogsRequest { job_id: job.job_id, ranks: vec![2], ..Default::default() };
+    assert_eq!(admin.jobs.logs(unknown_rank_request).await.unwrap_err().code(), Code::NotFound);
     stream.leave().await;
-    let request = v1::LogsRequest { job_id: submitted.job_id, ..Default::default() };
-    let refused = admin.jobs.logs(request).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-    let names = |node| refused.message().contains(&format!("node {node} is unreachable"));
-    assert!(names("n1") || names("n2"), "{refused}");
+    let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
+    let status = admin.jobs.logs(request).await.unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable, "{status}");
+    let is_reported_unreachable =
+        |node| status.message().contains(&format!("node {node} is unreachable"));
+    assert!(is_reported_unreachable("n1") || is_reported_unreachable("n2"), "{status}");
     cluster.stop().await;
 }
 
@@ -183,16 +191,16 @@ async fn an_agent_that_died_with_a_question_is_asked_again() {
     let mut admin = cluster.admin();
     let agent = Agent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let submitted = admin.submit(JOB).await.unwrap();
+    let job = admin.submit(JOB).await.unwrap();
     stream.desired().await;
-    let request = v1::LogsRequest { job_id: submitted.job_id, ..Default::default() };
-    let asked = tokio::spawn(async move { admin.jobs.logs(request).await });
+    let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
+    let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
     called(&mut stream).await;
     stream.leave().await;
     let mut stream = agent.connect(&cluster).await;
     let call = called(&mut stream).await;
-    let (_to, _question, _rest) = dial(&cluster, &agent, call.ticket).await.unwrap();
-    asked.await.unwrap().unwrap();
+    let (_frame_tx, _request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+    logs_call.await.unwrap().unwrap();
     cluster.stop().await;
 }
 
@@ -200,10 +208,10 @@ async fn an_agent_that_died_with_a_question_is_asked_again() {
 async fn a_job_without_an_attempt_has_no_output() {
     let cluster = Cluster::start().await;
     let mut admin = cluster.admin();
-    let held = admin.submit("name: h\nhold: true\ncommand: x\n").await.unwrap();
-    let request = v1::LogsRequest { job_id: held.job_id, ..Default::default() };
-    let refused = admin.jobs.logs(request).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+    let held_job = admin.submit("name: h\nhold: true\ncommand: x\n").await.unwrap();
+    let request = v1::LogsRequest { job_id: held_job.job_id, ..Default::default() };
+    let status = admin.jobs.logs(request).await.unwrap_err();
+    assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
     cluster.stop().await;
 }
 
@@ -212,100 +220,109 @@ async fn a_member_that_starts_from_a_snapshot_knows_what_runs() {
     let cluster = Cluster::start().await;
     let mut agent = Agent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let submitted = cluster.admin().submit(JOB).await.unwrap();
+    let job = cluster.admin().submit(JOB).await.unwrap();
     let (desired, _) = stream.desired().await;
     agent.fence = desired.fence;
     let raft = cluster.handle.raft();
     let (index, _) = raft.state();
     raft.take_snapshot().await.unwrap();
-    while raft.snapshot().is_none_or(|(at, _)| at < index) {
+    while raft.snapshot().is_none_or(|(snapshot_index, _)| snapshot_index < index) {
         tokio::task::yield_now().await;
     }
     let cluster = cluster.restart().await;
     let mut admin = cluster.admin();
     let mut stream = agent.connect(&cluster).await;
     stream.welcome().await;
-    // What happened before the snapshot can be watched no more.
-    let old = v1::EventsRequest { from_index: submitted.applied_index, kinds: Vec::new() };
-    let mut old = admin.cluster.events(old).await.unwrap().into_inner();
-    let told = old.message().await.unwrap().unwrap().what;
-    assert!(matches!(told, Some(v1::watch_response::What::Compacted(_))), "{told:?}");
-    let get = v1::GetJobRequest { job_id: submitted.job_id };
-    let now = admin.jobs.get(get).await.unwrap().into_inner().applied_index;
-    let from = v1::SubmitResponse { applied_index: now + 1, ..submitted.clone() };
+    // Events from before the snapshot can no longer be watched.
+    let events_request = v1::EventsRequest { from_index: job.applied_index, kinds: Vec::new() };
+    let mut events = admin.cluster.events(events_request).await.unwrap().into_inner();
+    let first_item = events.message().await.unwrap().unwrap().what;
+    assert!(matches!(first_item, Some(v1::watch_response::What::Compacted(_))), "{first_item:?}");
+    let get_request = v1::GetJobRequest { job_id: job.job_id };
+    let applied_index = admin.jobs.get(get_request).await.unwrap().into_inner().applied_index;
+    let watch_start = v1::SubmitResponse { applied_index: applied_index + 1, ..job.clone() };
     let reports = agent.run(&desired.assignments[0], ExitCause::Exited(3));
     stream.report(&reports).await;
     stream.acknowledged(agent.sequence).await;
-    admin.wait_for(&from, JobState::Failed).await;
-    let request = v1::ExplainRequest { job_id: submitted.job_id, task_index: None };
-    let explained = admin.jobs.explain(request).await.unwrap().into_inner();
-    let failure = explained.explanation.unwrap().failure.unwrap();
+    admin.wait_for(&watch_start, JobState::Failed).await;
+    let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
+    let explain_response = admin.jobs.explain(request).await.unwrap().into_inner();
+    let failure = explain_response.explanation.unwrap().failure.unwrap();
     assert_eq!((failure.attempt, failure.rank, failure.node.as_str()), (1, Some(0), "n1"));
-    let request = v1::LogsRequest { job_id: submitted.job_id, ..Default::default() };
-    let asked = tokio::spawn(async move { admin.jobs.logs(request).await });
-    // The explanation asked for the last lines, and did not wait for ever.
+    let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
+    let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
+    // Skip the data call with which the explanation requested the log's tail. It has timed out.
     called(&mut stream).await;
     let call = called(&mut stream).await;
-    let (_to, question, _rest) = dial(&cluster, &agent, call.ticket).await.unwrap();
-    let member_data::What::Log(want) = question else { panic!("{question:?}") };
-    assert_eq!(want.assignment.unwrap().allocation_id, desired.assignments[0].id.allocation.0);
-    asked.abort();
+    let (_frame_tx, data_request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+    let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
+    assert_eq!(
+        log_request.assignment.unwrap().allocation_id,
+        desired.assignments[0].id.allocation.0
+    );
+    logs_call.abort();
     cluster.stop().await;
 }
 
-/// Lets a gang of two with one rank each start, and gives its job.
+/// Connects two agents, and submits a job with one rank on each. Returns the job and the control
+/// streams once both agents have their assignments.
 async fn gang(cluster: &Cluster, agents: [&Agent; 2]) -> (v1::SubmitResponse, [Stream; 2]) {
     let mut streams = [agents[0].connect(cluster).await, agents[1].connect(cluster).await];
     let spec = "name: gang\nnodes: 2\ncommand: echo hi\n";
-    let submitted = cluster.admin().submit(spec).await.unwrap();
+    let job = cluster.admin().submit(spec).await.unwrap();
     for stream in &mut streams {
         stream.desired().await;
     }
-    (submitted, streams)
+    (job, streams)
 }
 
 #[tokio::test]
 async fn a_node_that_is_away_does_not_keep_the_logs_of_the_others() {
     let cluster = Cluster::start().await;
     let mut admin = cluster.admin();
-    let one = Agent::new(&cluster, "n1").await;
-    let two = Agent::new(&cluster, "n2").await;
-    let (submitted, [mut stream, away]) = gang(&cluster, [&one, &two]).await;
-    away.leave().await;
-    let request = v1::LogsRequest { job_id: submitted.job_id, ..Default::default() };
-    let ask = request.clone();
+    let first_agent = Agent::new(&cluster, "n1").await;
+    let second_agent = Agent::new(&cluster, "n2").await;
+    let (job, [mut stream, second_stream]) = gang(&cluster, [&first_agent, &second_agent]).await;
+    second_stream.leave().await;
+    let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
+    let logs_request = request.clone();
     let mut reader = admin.clone();
-    let asked = tokio::spawn(async move { reader.jobs.logs(ask).await });
+    let logs_call = tokio::spawn(async move { reader.jobs.logs(logs_request).await });
     let call = called(&mut stream).await;
-    let (to, _question, _rest) = dial(&cluster, &one, call.ticket).await.unwrap();
-    let log = log_data(0, 1, 0, "hi\n");
-    to.send(data(Data::Log(log))).await.unwrap();
-    to.send(data(Data::End(internal::DataEnd {}))).await.unwrap();
-    let mut answers = asked.await.unwrap().unwrap().into_inner();
+    let (frame_tx, _request, _requests) = dial(&cluster, &first_agent, call.ticket).await.unwrap();
+    let log = log_data(0, STDOUT, 0, "hi\n");
+    frame_tx.send(data(DataFrame::Log(log))).await.unwrap();
+    frame_tx.send(data(DataFrame::End(internal::DataEnd {}))).await.unwrap();
+    let mut responses = logs_call.await.unwrap().unwrap().into_inner();
     let mut chunks = Vec::new();
     let mut gaps = Vec::new();
     let mut ends = Vec::new();
-    while let Some(answer) = answers.message().await.unwrap() {
-        match answer.what.unwrap() {
-            Told::Head(head) => assert_eq!(head.ranks, 2),
-            Told::Chunk(chunk) => chunks.push((chunk.rank, chunk.data)),
-            Told::Gap(gap) => gaps.push((gap.rank, gap.len, gap.reason)),
-            Told::End(end) => ends.push((end.rank, end.stream, end.complete)),
+    while let Some(response) = responses.message().await.unwrap() {
+        match response.what.unwrap() {
+            LogsItem::Head(head) => assert_eq!(head.ranks, 2),
+            LogsItem::Chunk(chunk) => chunks.push(chunk),
+            LogsItem::Gap(gap) => gaps.push(gap),
+            LogsItem::End(end) => ends.push((end.rank, end.stream, end.complete)),
         }
     }
     assert_eq!(chunks.len(), 1);
     assert_eq!(gaps.len(), 2, "{gaps:?}");
-    assert!(
-        gaps.iter().all(|(rank, len, why)| *rank != chunks[0].0
-            && *len == 0
-            && why == "node n2 is unreachable: its agent is not connected"),
-        "{gaps:?}"
+    let reachable_rank = chunks[0].rank;
+    for gap in &gaps {
+        assert_ne!(gap.rank, reachable_rank, "{gaps:?}");
+        assert_eq!(gap.len, 0, "{gaps:?}");
+        assert_eq!(gap.reason, "node n2 is unreachable: its agent is not connected");
+    }
+    let unreachable_rank = gaps[0].rank;
+    let is_complete = false;
+    assert_eq!(
+        ends,
+        [(unreachable_rank, STDOUT, is_complete), (unreachable_rank, STDERR, is_complete)]
     );
-    assert_eq!(ends, [(gaps[0].0, 1, false), (gaps[0].0, 2, false)]);
-    // With nobody there is nothing to tell.
+    // If no node is reachable, the whole request fails.
     stream.leave().await;
-    let refused = admin.jobs.logs(request).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+    let status = admin.jobs.logs(request).await.unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable, "{status}");
     cluster.stop().await;
 }
 
@@ -313,78 +330,84 @@ async fn a_node_that_is_away_does_not_keep_the_logs_of_the_others() {
 async fn a_node_that_comes_back_is_followed_again() {
     let cluster = Cluster::start().await;
     let mut admin = cluster.admin();
-    let one = Agent::new(&cluster, "n1").await;
-    let two = Agent::new(&cluster, "n2").await;
-    let (submitted, [mut first, mut second]) = gang(&cluster, [&one, &two]).await;
+    let first_agent = Agent::new(&cluster, "n1").await;
+    let second_agent = Agent::new(&cluster, "n2").await;
+    let (job, [mut first_stream, mut second_stream]) =
+        gang(&cluster, [&first_agent, &second_agent]).await;
     let follow = true;
-    let request = v1::LogsRequest { job_id: submitted.job_id, follow, ..Default::default() };
-    let asked = tokio::spawn(async move { admin.jobs.logs(request).await });
-    let call = called(&mut first).await;
-    let (_one, ..) = dial(&cluster, &one, call.ticket).await.unwrap();
-    let call = called(&mut second).await;
-    let (to, _question, _rest) = dial(&cluster, &two, call.ticket).await.unwrap();
-    let log = |offset, text: &'static str| data(Data::Log(log_data(0, 1, offset, text)));
-    to.send(log(0, "abc")).await.unwrap();
-    let mut answers = asked.await.unwrap().unwrap().into_inner();
-    let mut next = async || loop {
-        match timeout(PATIENCE, answers.message()).await.unwrap().unwrap().unwrap().what.unwrap() {
-            Told::Head(_) => {}
-            other => return other,
+    let request = v1::LogsRequest { job_id: job.job_id, follow, ..Default::default() };
+    let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
+    let call = called(&mut first_stream).await;
+    let (_first_frame_tx, ..) = dial(&cluster, &first_agent, call.ticket).await.unwrap();
+    let call = called(&mut second_stream).await;
+    let (frame_tx, _request, _requests) = dial(&cluster, &second_agent, call.ticket).await.unwrap();
+    let log_frame =
+        |offset, text: &'static str| data(DataFrame::Log(log_data(0, STDOUT, offset, text)));
+    frame_tx.send(log_frame(0, "abc")).await.unwrap();
+    let mut responses = logs_call.await.unwrap().unwrap().into_inner();
+    let mut next_item = async || loop {
+        match timeout(PATIENCE, responses.message()).await.unwrap().unwrap().unwrap().what.unwrap()
+        {
+            LogsItem::Head(_) => {}
+            item => return item,
         }
     };
-    assert!(matches!(next().await, Told::Chunk(chunk) if &chunk.data[..] == b"abc"));
-    // Its agent dies with the stream, and answers when it is asked again.
-    drop(to);
+    assert!(matches!(next_item().await, LogsItem::Chunk(chunk) if &chunk.data[..] == b"abc"));
+    // Break the data stream. The reader gets a gap for stdout and one for stderr, and the
+    // coordinator calls the agent again.
+    drop(frame_tx);
     for _ in 0..2 {
-        assert!(matches!(next().await, Told::Gap(gap) if gap.len == 0));
+        assert!(matches!(next_item().await, LogsItem::Gap(gap) if gap.len == 0));
     }
-    // So many read there that it has no place: that is no end either, and nothing new to tell.
-    let call = called(&mut second).await;
-    let (to, _question, _rest) = dial(&cluster, &two, call.ticket).await.unwrap();
-    to.send(error(DataErrorKind::Busy, "no place")).await.unwrap();
-    let call = called(&mut second).await;
-    let (to, question, _rest) = dial(&cluster, &two, call.ticket).await.unwrap();
-    let member_data::What::Log(want) = question else { panic!("{question:?}") };
-    let offsets: Vec<u64> = want.sources.iter().map(|source| source.offset).collect();
+    // A busy agent neither ends the logs nor causes another gap: the coordinator retries.
+    let call = called(&mut second_stream).await;
+    let (frame_tx, _request, _requests) = dial(&cluster, &second_agent, call.ticket).await.unwrap();
+    frame_tx.send(error(DataErrorKind::Busy, "no place")).await.unwrap();
+    let call = called(&mut second_stream).await;
+    let (frame_tx, data_request, _requests) =
+        dial(&cluster, &second_agent, call.ticket).await.unwrap();
+    let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
+    let offsets: Vec<u64> = log_request.sources.iter().map(|source| source.offset).collect();
     assert_eq!(offsets, [3, 0]);
-    to.send(log(3, "de")).await.unwrap();
-    assert!(matches!(next().await, Told::Chunk(chunk) if chunk.offset == 3));
+    frame_tx.send(log_frame(3, "de")).await.unwrap();
+    assert!(matches!(next_item().await, LogsItem::Chunk(chunk) if chunk.offset == 3));
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn copies_are_taken_of_own_ranks_alone() {
     let cluster = Cluster::start().await;
-    let one = Agent::new(&cluster, "n1").await;
-    let two = Agent::new(&cluster, "n2").await;
-    let (submitted, _streams) = gang(&cluster, [&one, &two]).await;
-    let copy = |job_id, rank, text: &'static str| internal::LogCopy {
+    let first_agent = Agent::new(&cluster, "n1").await;
+    let second_agent = Agent::new(&cluster, "n2").await;
+    let (job, _streams) = gang(&cluster, [&first_agent, &second_agent]).await;
+    let log_copy = |job_id, rank, text: &'static str| internal::LogCopy {
         job_id,
         attempt: 1,
         rank,
-        stream: 1,
+        stream: STDOUT,
         data: text.into(),
         ..internal::LogCopy::default()
     };
-    let job_id = submitted.job_id;
-    let mut refused = Vec::new();
-    for agent in [&one, &two] {
+    let job_id = job.job_id;
+    let mut refused_positions = Vec::new();
+    for agent in [&first_agent, &second_agent] {
         let copies = vec![
-            copy(job_id, 0, "zero\n"),
-            copy(job_id, 1, "one\n"),
-            copy(job_id + 1, 0, "nobody's\n"),
+            log_copy(job_id, 0, "zero\n"),
+            log_copy(job_id, 1, "one\n"),
+            log_copy(job_id + 1, 0, "nobody's\n"),
         ];
         let request = internal::CopyLogsRequest { copies };
-        let answer = agent.client(&cluster).copy_logs(request).await.unwrap();
-        refused.push(answer.into_inner().refused);
+        let response = agent.client(&cluster).copy_logs(request).await.unwrap();
+        refused_positions.push(response.into_inner().refused);
     }
-    // Each took one rank, and none another job's.
-    refused.sort();
-    assert_eq!(refused, [[0, 2], [1, 2]]);
-    let many = vec![copy(job_id, 0, ""); yard_common::limits::LOG_REPLICA_PIECES_MAX + 1];
-    let request = internal::CopyLogsRequest { copies: many };
-    let answer = one.client(&cluster).copy_logs(request).await.unwrap_err();
-    assert_eq!(answer.code(), Code::InvalidArgument, "{answer}");
+    // For each node, the copies of the other node's rank and of the unknown job were refused.
+    refused_positions.sort();
+    assert_eq!(refused_positions, [[0, 2], [1, 2]]);
+    let too_many_copies =
+        vec![log_copy(job_id, 0, ""); yard_common::limits::LOG_REPLICA_PIECES_MAX + 1];
+    let request = internal::CopyLogsRequest { copies: too_many_copies };
+    let status = first_agent.client(&cluster).copy_logs(request).await.unwrap_err();
+    assert_eq!(status.code(), Code::InvalidArgument, "{status}");
     cluster.stop().await;
 }
 
@@ -394,24 +417,26 @@ async fn a_failure_shows_the_last_lines_of_the_rank_that_failed() {
     let mut admin = cluster.admin();
     let mut agent = Agent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let submitted = admin.submit(JOB).await.unwrap();
+    let job = admin.submit(JOB).await.unwrap();
     let (desired, _) = stream.desired().await;
     let reports = agent.run(&desired.assignments[0], ExitCause::Exited(3));
     stream.report(&reports).await;
-    admin.wait_for(&submitted, JobState::Failed).await;
-    let request = v1::ExplainRequest { job_id: submitted.job_id, task_index: None };
-    let asked = tokio::spawn(async move { admin.jobs.explain(request).await });
+    admin.wait_for(&job, JobState::Failed).await;
+    let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
+    let explain_call = tokio::spawn(async move { admin.jobs.explain(request).await });
     let call = called(&mut stream).await;
-    let (to, question, _rest) = dial(&cluster, &agent, call.ticket).await.unwrap();
-    let member_data::What::Log(want) = question else { panic!("{question:?}") };
-    let source = &want.sources[0];
-    assert_eq!((source.local_rank, source.stream, want.tail_lines, want.follow), (0, 2, 20, false));
-    assert_eq!(want.assignment.unwrap().attempt, 1);
-    let log = log_data(0, 2, 9, "boom\n");
-    to.send(data(Data::Log(log))).await.unwrap();
-    to.send(data(Data::End(internal::DataEnd {}))).await.unwrap();
-    let explained = asked.await.unwrap().unwrap().into_inner();
-    let failure = explained.explanation.unwrap().failure.unwrap();
+    let (frame_tx, data_request, _requests) = dial(&cluster, &agent, call.ticket).await.unwrap();
+    let member_data::What::Log(log_request) = data_request else { panic!("{data_request:?}") };
+    let source = &log_request.sources[0];
+    assert_eq!((source.local_rank, source.stream), (0, STDERR));
+    assert_eq!(log_request.tail_lines, 20);
+    assert!(!log_request.follow);
+    assert_eq!(log_request.assignment.unwrap().attempt, 1);
+    let log = log_data(0, STDERR, 9, "boom\n");
+    frame_tx.send(data(DataFrame::Log(log))).await.unwrap();
+    frame_tx.send(data(DataFrame::End(internal::DataEnd {}))).await.unwrap();
+    let response = explain_call.await.unwrap().unwrap().into_inner();
+    let failure = response.explanation.unwrap().failure.unwrap();
     assert_eq!((failure.rank, &failure.stderr_tail[..]), (Some(0), &b"boom\n"[..]));
     cluster.stop().await;
 }

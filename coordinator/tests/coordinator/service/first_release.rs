@@ -1,4 +1,4 @@
-//! An agent of the first release in a cluster of this version.
+//! Compatibility with agents of the first release, 0.1.0.
 
 use crate::service::agent::join_telling;
 use crate::service::cluster::{Cluster, request_id};
@@ -16,11 +16,11 @@ use yard_core::command::{
 };
 use yard_core::job::{Context, compile};
 use yard_proto::internal::Hello;
-use yard_proto::internal::agent_message::What as Say;
+use yard_proto::internal::agent_message::What as ToCoordinator;
 use yard_proto::v1;
 use yard_runtime::identity::KeyRequest;
 
-/// What it tells of its machine: the fields that there were.
+/// The node inventory with only the fields that version 0.1.0 sends.
 #[derive(Encode)]
 struct Inventory {
     #[n(0)]
@@ -37,28 +37,30 @@ struct Inventory {
     version: String,
     #[n(6)]
     conditions: Vec<Condition>,
+    /// The number of the last health check request that the agent completed.
     #[n(7)]
     checked: u32,
     #[n(8)]
     setup: Option<SetupReport>,
 }
 
-/// Submits a job that only agents which carry out launch specs can run.
+/// Submits a job that needs the `launch` capability, which agents of 0.1.0 lack. Returns its id.
 async fn submit_for_later_agents(cluster: &Cluster) -> u64 {
-    let spec = Draft::read(b"name: later\ncommand: a\nworkdir: /srv\n", None);
-    let spec = spec.validate(&features()).unwrap();
+    let draft = Draft::read(b"name: later\ncommand: a\nworkdir: /srv\n", None);
+    let spec = draft.validate(&features()).unwrap();
     let context = Context::NONE;
-    let mut plan = compile(&spec, &context);
-    plan.shape.place.needs = Some(vec![LAUNCH.into()]);
+    let mut compiled = compile(&spec, &context);
+    compiled.shape.place.needs = Some(vec![LAUNCH.into()]);
     let workspace = WorkspaceId(0);
     let queue = QueueId(0);
-    let new = Submit { workspace, queue, experiment: None, plan, spec: spec.to_json().into() };
-    let command = Command::Job(JobCommand::Submit(Box::new(new)));
+    let submission =
+        Submit { workspace, queue, experiment: None, plan: compiled, spec: spec.to_json().into() };
+    let command = Command::Job(JobCommand::Submit(Box::new(submission)));
     let actor = Actor::User(PrincipalId(0));
-    let request = RequestId::from_u128(7);
-    let reply = cluster.handle.raft().propose(actor, Some(request), &command).await;
-    let Reply::Job(job) = reply.unwrap().unwrap() else { panic!("it makes a job") };
-    job.0
+    let submit_request_id = RequestId::from_u128(7);
+    let reply = cluster.handle.raft().propose(actor, Some(submit_request_id), &command).await;
+    let Reply::Job(job_id) = reply.unwrap().unwrap() else { panic!("a submit returns a job id") };
+    job_id.0
 }
 
 #[tokio::test]
@@ -76,34 +78,39 @@ async fn it_gets_the_jobs_that_it_can_run_and_no_others() {
         checked: 0,
         setup: None,
     };
-    let inventory: Bytes = minicbor::to_vec(&inventory).unwrap().into();
+    let inventory_payload: Bytes = minicbor::to_vec(&inventory).unwrap().into();
     let token = admin.join_token().await;
     let key = KeyRequest::new().unwrap();
-    let joined = join_telling(&cluster, &token, "old", (key, request_id()), inventory.clone());
-    let mut agent = joined.await.unwrap();
+    let join_call =
+        join_telling(&cluster, &token, "old", (key, request_id()), inventory_payload.clone());
+    let mut agent = join_call.await.unwrap();
     agent.keep_alive(&cluster);
-    let Say::Hello(hello) = agent.hello(SetupId::default()) else { panic!("it says hello") };
-    let hello = Say::Hello(Hello { inventory, ..hello });
+    let ToCoordinator::Hello(hello) = agent.hello(SetupId::default()) else {
+        panic!("not a hello")
+    };
+    let hello = ToCoordinator::Hello(Hello { inventory: inventory_payload, ..hello });
     let mut stream = agent.connect_with(&cluster, hello).await;
 
-    let later = submit_for_later_agents(&cluster).await;
-    // The first release knows neither a name with `_` nor `retry.healthy`.
-    let plain = "name: train_v2\nretry: {healthy: 5m}\ncommand: echo hi\n";
-    let plain = admin.submit(plain).await.unwrap();
+    let unsupported_job_id = submit_for_later_agents(&cluster).await;
+    // The first release accepts neither `_` in a name nor `retry.healthy`, so it must not receive
+    // them.
+    let spec = "name: train_v2\nretry: {healthy: 5m}\ncommand: echo hi\n";
+    let supported_job = admin.submit(spec).await.unwrap();
     let (desired, details) = stream.desired().await;
     let [assignment] = &desired.assignments[..] else { panic!("{desired:?}") };
-    assert_eq!(assignment.job.0, plain.job_id);
-    assert!(details[0].spec.contains("echo hi"), "it reads the job's text: {details:?}");
+    assert_eq!(assignment.job.0, supported_job.job_id);
+    assert!(details[0].spec.contains("echo hi"), "the agent needs the job file: {details:?}");
     assert!(!details[0].spec.contains("train_v2") && !details[0].spec.contains("healthy"));
     let reports = agent.run(assignment, ExitCause::Exited(0));
     stream.report(&reports).await;
     stream.acknowledged(agent.sequence).await;
-    admin.wait_for(&plain, JobState::Succeeded).await;
+    admin.wait_for(&supported_job, JobState::Succeeded).await;
 
-    let request = v1::ExplainRequest { job_id: later, task_index: None };
-    let explained = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();
-    assert_eq!(explained.reason(), v1::PendingReason::Unsatisfiable);
-    let told: Vec<&str> = explained.constraints.iter().map(|one| one.text.as_str()).collect();
-    assert!(told.contains(&"old: its agent (0.1.0) does not support launch"), "{told:?}");
+    let request = v1::ExplainRequest { job_id: unsupported_job_id, task_index: None };
+    let explanation = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();
+    assert_eq!(explanation.reason(), v1::PendingReason::Unsatisfiable);
+    let texts: Vec<&str> =
+        explanation.constraints.iter().map(|constraint| constraint.text.as_str()).collect();
+    assert!(texts.contains(&"old: its agent (0.1.0) does not support launch"), "{texts:?}");
     cluster.stop().await;
 }

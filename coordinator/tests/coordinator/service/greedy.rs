@@ -1,4 +1,5 @@
-//! What one user asks for at once, and what the same user gets meanwhile.
+//! Per-user limits on concurrent calls and watches, and their effect on the same user's other
+//! calls.
 
 use crate::service::bad_input::begin;
 use crate::service::cluster::{Cluster, PATIENCE};
@@ -13,12 +14,17 @@ use yard_proto::v1;
 async fn calls_whose_requests_do_not_come_keep_nobody_waiting() {
     let cluster = Cluster::start().await;
     let mut admin = cluster.admin();
-    let submit = || begin(admin.channel.clone(), "/yard.v1.JobService/Submit", vec![0]);
-    let begun = select_all((0..=USER_CALLS_MAX).map(|_| Box::pin(submit())));
-    let own = Box::pin(admin.users.who_am_i(v1::WhoAmIRequest {}));
-    match timeout(PATIENCE, select(begun, own)).await.expect("it waits for none of them") {
-        Either::Left(((refused, ..), _)) => panic!("{refused}"),
-        Either::Right((own, _)) => assert_eq!(own.unwrap().into_inner().user.unwrap().name, "ada"),
+    let unfinished_submit = || begin(admin.channel.clone(), "/yard.v1.JobService/Submit", vec![0]);
+    let stalled_calls = select_all((0..=USER_CALLS_MAX).map(|_| Box::pin(unfinished_submit())));
+    let who_am_i_call = Box::pin(admin.users.who_am_i(v1::WhoAmIRequest {}));
+    match timeout(PATIENCE, select(stalled_calls, who_am_i_call))
+        .await
+        .expect("the stalled calls block no other call")
+    {
+        Either::Left(((error, ..), _)) => panic!("{error}"),
+        Either::Right((response, _)) => {
+            assert_eq!(response.unwrap().into_inner().user.unwrap().name, "ada")
+        }
     }
     cluster.stop().await;
 }
@@ -29,15 +35,16 @@ async fn a_watch_beyond_the_bound_is_for_later_or_another_member() {
     let mut watches = Vec::new();
     let mut admin = cluster.admin();
     let request = v1::WatchJobsRequest::default();
-    for nth in 0..USER_WATCHES_MAX {
-        if nth % (STREAMS_PER_CONNECTION_MAX as usize / 2) == 0 {
+    for watch_index in 0..USER_WATCHES_MAX {
+        // Spread the watches over several connections, to stay below the per-connection limit.
+        if watch_index % (STREAMS_PER_CONNECTION_MAX as usize / 2) == 0 {
             admin = cluster.admin();
         }
         watches.push(admin.jobs.watch(request.clone()).await.unwrap());
     }
-    let refused = cluster.admin().jobs.watch(request.clone()).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-    assert!(Refused::read(&refused).retry_after_ms.is_some(), "{refused}");
+    let error = cluster.admin().jobs.watch(request.clone()).await.unwrap_err();
+    assert_eq!(error.code(), Code::Unavailable, "{error}");
+    assert!(Refused::read(&error).retry_after_ms.is_some(), "{error}");
     cluster.admin().submit("name: a\nhold: true\ncommand: x\n").await.unwrap();
     drop(watches);
     cluster.stop().await;

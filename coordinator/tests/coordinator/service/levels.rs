@@ -1,4 +1,5 @@
-//! The feature level: who holds it up, who may join then, and what people see of it.
+//! The feature level: which coordinators block a raise, which may join afterwards, and what users
+//! see.
 
 use crate::service::agent::{Agent, inventory};
 use crate::service::cluster::{Cluster, PATIENCE, request_id};
@@ -13,11 +14,13 @@ use yard_proto::v1;
 use yard_proto::v1::volume_service_client::VolumeServiceClient;
 use yard_runtime::identity::KeyRequest;
 
-/// The level that clusters of this version begin with, and the one after it.
+/// The feature level at which clusters of this version start.
 const CURRENT: u32 = Build::CURRENT.feature_level_max.0;
 const NEXT: u32 = CURRENT + 1;
+/// The error code for a coordinator that does not support a feature level.
+const VERSION_TOO_OLD: &str = "Y3007";
 
-/// A later version.
+/// A simulated next version, which supports one more feature level.
 fn next() -> Build {
     Build { version: "9.0.0", feature_level_max: FeatureLevel(NEXT), ..Build::CURRENT }
 }
@@ -30,14 +33,15 @@ fn raise(level: u32) -> v1::RaiseFeatureLevelRequest {
 async fn a_level_that_a_member_does_not_understand_is_refused_by_name() {
     let cluster = Cluster::start().await;
     let mut admin = cluster.admin();
-    let refused = admin.cluster.raise_feature_level(raise(NEXT)).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert_eq!(Refused::read(&refused).reason, "Y3007");
+    let error = admin.cluster.raise_feature_level(raise(NEXT)).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    assert_eq!(Refused::read(&error).reason, VERSION_TOO_OLD);
     let version = Build::CURRENT.version;
-    let text = format!("coordinator 1 (version {version}) supports levels up to {CURRENT}");
-    assert!(refused.message().contains(&text), "{refused}");
-    assert!(refused.message().contains("is already at feature level"), "{refused}");
-    // The one that there is is as good as done.
+    let expected_text =
+        format!("coordinator 1 (version {version}) supports levels up to {CURRENT}");
+    assert!(error.message().contains(&expected_text), "{error}");
+    assert!(error.message().contains("is already at feature level"), "{error}");
+    // A raise to the current level succeeds and changes nothing.
     admin.cluster.raise_feature_level(raise(CURRENT)).await.unwrap();
     cluster.stop().await;
 }
@@ -46,77 +50,84 @@ async fn a_level_that_a_member_does_not_understand_is_refused_by_name() {
 async fn a_level_is_raised_once_and_holds_for_who_joins_and_who_comes_back() {
     let cluster = Cluster::start().await.restart_as(next()).await;
     let mut admin = cluster.admin();
-    let skipped = admin.cluster.raise_feature_level(raise(NEXT + 1)).await.unwrap_err();
-    let text = format!("supports levels up to {NEXT}");
-    assert!(skipped.message().contains(&text), "{skipped}");
-    let first = admin.cluster.raise_feature_level(raise(NEXT)).await.unwrap().into_inner();
-    let again = admin.cluster.raise_feature_level(raise(NEXT)).await.unwrap().into_inner();
-    assert!(first.applied_index > 0 && again.applied_index >= first.applied_index);
+    let too_high_error = admin.cluster.raise_feature_level(raise(NEXT + 1)).await.unwrap_err();
+    let expected_text = format!("supports levels up to {NEXT}");
+    assert!(too_high_error.message().contains(&expected_text), "{too_high_error}");
+    let first_response = admin.cluster.raise_feature_level(raise(NEXT)).await.unwrap().into_inner();
+    let repeat_response =
+        admin.cluster.raise_feature_level(raise(NEXT)).await.unwrap().into_inner();
+    assert!(
+        first_response.applied_index > 0
+            && repeat_response.applied_index >= first_response.applied_index
+    );
     let status = admin.cluster.status(v1::StatusRequest::default()).await.unwrap().into_inner();
     assert_eq!((status.feature_level, status.feature_level_max), (NEXT, NEXT));
     assert_eq!(status.members[0].feature_level_max, Some(NEXT));
     assert_eq!(status.members[0].version, "9.0.0");
 
-    // A machine of an earlier version is told before its token is spent.
+    // A coordinator of an earlier version is rejected without using up its token.
     let token = member_token(&mut admin).await;
     let key = KeyRequest::new().unwrap();
-    let refused = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", CURRENT).await.unwrap_err();
-    assert_eq!(Refused::read(&refused).reason, "Y3007");
-    assert!(refused.message().contains("install version 9.0.0 or a later one"), "{refused}");
-    let joined = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", NEXT).await.unwrap();
-    assert_eq!(joined.member_id, 2);
-    // It does not run, so nobody knows what it will understand.
-    let early = admin.cluster.raise_feature_level(raise(NEXT + 1)).await.unwrap_err();
-    assert!(early.message().contains("coordinator 2 "), "{early}");
+    let join_error = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", CURRENT).await.unwrap_err();
+    assert_eq!(Refused::read(&join_error).reason, VERSION_TOO_OLD);
+    assert!(join_error.message().contains("install version 9.0.0 or a later one"), "{join_error}");
+    let join_response = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", NEXT).await.unwrap();
+    assert_eq!(join_response.member_id, 2);
+    // Coordinator 2 is not running, so the levels that it supports are unknown.
+    let blocked_error = admin.cluster.raise_feature_level(raise(NEXT + 1)).await.unwrap_err();
+    assert!(blocked_error.message().contains("coordinator 2 "), "{blocked_error}");
 
-    let (folder, running) = cluster.come_back_as(Build::CURRENT).await;
-    let error = timeout(PATIENCE, running).await.unwrap().unwrap().unwrap_err();
+    let (temp_dir, service_task) = cluster.come_back_as(Build::CURRENT).await;
+    let error = timeout(PATIENCE, service_task).await.unwrap().unwrap().unwrap_err();
     assert!(error.is_of_version() && !error.is_of_folder(), "{error:?}");
-    assert!(folder.path().exists());
+    assert!(temp_dir.path().exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_an_agent_can_do_is_written_down_when_all_members_know_of_it() {
     let capability = Capability { name: "launch".into(), found: "".into(), lacks: None };
     let capabilities = Some(Box::from([capability]));
-    let mut told = inventory("n1");
-    told.capabilities = capabilities.clone();
-    let update = NodeCommand::Update { node: NodeId(0), inventory: told };
+    let mut node_inventory = inventory("n1");
+    node_inventory.capabilities = capabilities.clone();
+    let update = NodeCommand::Update { node: NodeId(0), inventory: node_inventory };
     let level = requires(&Command::Node(update)).0;
-    let earlier = Build { feature_level_max: FeatureLevel(level - 1), ..Build::CURRENT };
-    let cluster = Cluster::start_as(earlier).await.restart().await;
+    let earlier_build = Build { feature_level_max: FeatureLevel(level - 1), ..Build::CURRENT };
+    let cluster = Cluster::start_as(earlier_build).await.restart().await;
     let mut agent = Agent::new(&cluster, "n1").await;
     agent.inventory.capabilities = capabilities.clone();
     let mut stream = agent.connect(&cluster).await;
     stream.ping(&agent).await;
     let node = agent.node;
-    let written = || cluster.handle.raft().state().1.nodes[node].facts.capabilities.clone();
-    assert_eq!(written(), None);
+    let stored_capabilities = || {
+        let (_, state) = cluster.handle.raft().state();
+        state.nodes[node].facts.capabilities.clone()
+    };
+    assert_eq!(stored_capabilities(), None);
     cluster.admin().cluster.raise_feature_level(raise(level)).await.unwrap();
-    let heard = async {
-        while written() != capabilities {
+    let wait_until_stored = async {
+        while stored_capabilities() != capabilities {
             stream.ping(&agent).await;
         }
     };
-    timeout(PATIENCE, heard).await.unwrap();
+    timeout(PATIENCE, wait_until_stored).await.unwrap();
     drop(stream);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_need_a_higher_level_name_it() {
-    let first = Build { feature_level_max: FeatureLevel(0), ..Build::CURRENT };
-    let cluster = Cluster::start_as(first).await.restart().await;
+    let first_build = Build { feature_level_max: FeatureLevel(0), ..Build::CURRENT };
+    let cluster = Cluster::start_as(first_build).await.restart().await;
     let mut admin = cluster.admin();
-    let refused = admin.submit("name: train_v2\ncommand: a").await.unwrap_err();
-    assert!(refused.message().contains("needs feature level 1"), "{refused}");
+    let error = admin.submit("name: train_v2\ncommand: a").await.unwrap_err();
+    assert!(error.message().contains("needs feature level 1"), "{error}");
     let request = v1::CreateVolumeRequest {
         request_id: request_id(),
         workspace: "default".into(),
         name: "sets".into(),
         definition: "{kind: nfs, source: 'nas:/sets'}".into(),
     };
-    let refused = VolumeServiceClient::new(admin.channel).create(request).await.unwrap_err();
-    assert!(refused.message().contains("needs feature level 5"), "{refused}");
+    let error = VolumeServiceClient::new(admin.channel).create(request).await.unwrap_err();
+    assert!(error.message().contains("needs feature level 5"), "{error}");
     cluster.stop().await;
 }

@@ -1,4 +1,5 @@
-//! Members join, vote, take over, and leave: over real connections, in one process.
+//! Coordinator membership: joins, leader transfers and removals, over real connections in one
+//! process.
 
 use crate::service::agent::Agent;
 use crate::service::cluster::{Cluster, PATIENCE, User, request_id, reserve_address};
@@ -31,28 +32,40 @@ use yard_proto::v1::secret_service_client::SecretServiceClient;
 use yard_runtime::identity::{Authority, Identity, KeyRequest, Token};
 use yard_runtime::tls::{ClientTls, Expect, channel};
 
-/// What a program of this version understands.
+/// The highest feature level that this version supports.
 const LEVEL: u32 = Build::CURRENT.feature_level_max.0;
+/// The error code for a coordinator that is no longer part of the cluster.
+const NOT_IN_CLUSTER: &str = "Y3008";
 
-/// A member beyond the first one.
+/// A coordinator that joined the test cluster after the founding one.
 struct Other {
     root: TempDir,
     address: SocketAddr,
     id: MemberId,
+    /// The coordinator's handle and Tokio task. `None` while it is stopped.
     running: Option<(Handle, JoinHandle<Result<(), ServeError>>)>,
 }
 
 pub(crate) async fn member_token(admin: &mut User) -> Token {
     let request = v1::CreateMemberTokenRequest { request_id: request_id(), life_ms: 0 };
-    let answer = admin.cluster.create_member_token(request).await.unwrap().into_inner();
-    answer.token.unwrap().text.parse().unwrap()
+    let response = admin.cluster.create_member_token(request).await.unwrap().into_inner();
+    response.token.unwrap().text.parse().unwrap()
 }
 
-fn options(folder: PathBuf, token: &Token, at: String, address: String) -> JoinOptions {
-    let members = vec![at];
-    let patience = Duration::from_secs(10);
-    let build = Build::CURRENT;
-    JoinOptions { folder, token: token.clone(), members, address, patience, build }
+fn options(
+    data_dir: PathBuf,
+    token: &Token,
+    cluster_address: String,
+    own_address: String,
+) -> JoinOptions {
+    JoinOptions {
+        folder: data_dir,
+        token: token.clone(),
+        members: vec![cluster_address],
+        address: own_address,
+        patience: Duration::from_secs(10),
+        build: Build::CURRENT,
+    }
 }
 
 impl Other {
@@ -60,16 +73,18 @@ impl Other {
         Other::join_in(cluster, tempfile::tempdir().unwrap()).await
     }
 
-    async fn join_in(cluster: &Cluster, root: TempDir) -> Other {
+    async fn join_in(cluster: &Cluster, temp_dir: TempDir) -> Other {
         let address = reserve_address();
         let token = member_token(&mut cluster.admin()).await;
-        let folder = root.path().join("member");
-        let at = cluster.address();
-        let joined = join(options(folder, &token, at, address.to_string())).await.unwrap();
-        assert_eq!(joined.cluster, cluster.made.cluster);
-        let mut other = Other { root, address, id: joined.member, running: None };
-        other.start().await;
-        other
+        let data_dir = temp_dir.path().join("member");
+        let cluster_address = cluster.address();
+        let join_result =
+            join(options(data_dir, &token, cluster_address, address.to_string())).await.unwrap();
+        assert_eq!(join_result.cluster, cluster.made.cluster);
+        let mut coordinator =
+            Other { root: temp_dir, address, id: join_result.member, running: None };
+        coordinator.start().await;
+        coordinator
     }
 
     fn folder(&self) -> PathBuf {
@@ -84,16 +99,17 @@ impl Other {
     }
 
     fn handle(&self) -> &Handle {
-        &self.running.as_ref().unwrap().0
+        let (handle, _) = self.running.as_ref().unwrap();
+        handle
     }
 
     async fn stop(&mut self) {
-        let (handle, running) = self.running.take().unwrap();
+        let (handle, service_task) = self.running.take().unwrap();
         handle.shutdown();
-        timeout(PATIENCE, running).await.unwrap().unwrap().unwrap();
+        timeout(PATIENCE, service_task).await.unwrap().unwrap().unwrap();
     }
 
-    /// The administrator, as seen by this member.
+    /// Clients for the administrator that connect to this coordinator.
     fn admin(&self, cluster: &Cluster) -> User {
         user_at(self.address, &cluster.made.admin)
     }
@@ -101,43 +117,45 @@ impl Other {
 
 fn channel_at(address: SocketAddr, identity: &Identity) -> Channel {
     let tls = ClientTls::new(identity).unwrap();
-    let tree = Expect::Any(yard_runtime::identity::PrincipalKind::Member);
-    channel(&address.to_string(), &tls, tree).unwrap()
+    let expected_peer = Expect::Any(yard_runtime::identity::PrincipalKind::Member);
+    channel(&address.to_string(), &tls, expected_peer).unwrap()
 }
 
 fn user_at(address: SocketAddr, identity: &Identity) -> User {
     User::new(channel_at(address, identity))
 }
 
-/// Waits until something comes.
-async fn comes<T, F: Future<Output = Option<T>>>(what: &str, look: impl Fn() -> F) -> T {
-    let end = Instant::now() + PATIENCE;
+/// Calls `probe` until it returns a value. Fails the test after `TEST_TIMEOUT`.
+async fn comes<T, F: Future<Output = Option<T>>>(description: &str, probe: impl Fn() -> F) -> T {
+    let deadline = Instant::now() + PATIENCE;
     loop {
-        if let Some(found) = look().await {
-            return found;
+        if let Some(value) = probe().await {
+            return value;
         }
-        assert!(Instant::now() < end, "still not: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// The voters, once there are so many and no change is under way.
+/// Waits until there are `count` voters, and no membership change is in progress.
 async fn voters(handle: &Handle, count: usize) {
     comes("voters", || async {
-        let membership = handle.raft().state().1.membership.clone();
+        let (_, state) = handle.raft().state();
+        let membership = &state.membership;
         (membership.joint.is_none() && membership.voters.len() == count).then_some(())
     })
     .await;
 }
 
+/// Starts a cluster led by coordinator 1, and joins coordinators 2 and 3.
 async fn three() -> (Cluster, [Other; 2]) {
     let cluster = Cluster::start().await;
-    let others = [Other::join(&cluster).await, Other::join(&cluster).await];
+    let followers = [Other::join(&cluster).await, Other::join(&cluster).await];
     voters(&cluster.handle, 3).await;
-    for other in &others {
-        assert!(timeout(PATIENCE, other.handle().ready()).await.unwrap());
+    for follower in &followers {
+        assert!(timeout(PATIENCE, follower.handle().ready()).await.unwrap());
     }
-    (cluster, others)
+    (cluster, followers)
 }
 
 fn led_by(handle: &Handle) -> Option<MemberId> {
@@ -151,25 +169,25 @@ const JOB: &str = "name: j\nresources: { cpus: 1, memory: 1MiB }\ncommand: \"tru
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_from_tokens_to_a_lost_leader() {
-    let (cluster, mut others) = three().await;
-    assert_eq!(others.each_ref().map(|other| other.id), [MemberId(2), MemberId(3)]);
-    let before = cluster.admin().submit(JOB).await.unwrap();
-    // Any member takes a job, and knows of all others.
-    let through = others[1].admin(&cluster).submit(JOB).await.unwrap();
-    assert_eq!(through.job_id, before.job_id + 1);
-    // The same request takes effect once, whichever members are asked.
+    let (cluster, mut followers) = three().await;
+    assert_eq!(followers.each_ref().map(|follower| follower.id), [MemberId(2), MemberId(3)]);
+    let first_job = cluster.admin().submit(JOB).await.unwrap();
+    // A follower accepts a job too, and continues the same sequence of job ids.
+    let forwarded_job = followers[1].admin(&cluster).submit(JOB).await.unwrap();
+    assert_eq!(forwarded_job.job_id, first_job.job_id + 1);
+    // A repeated request takes effect once, even if it is sent to different coordinators.
     let request = v1::SubmitRequest {
         request_id: request_id(),
         spec: JOB.into(),
         submit_dir: "/srv".into(),
         ..Default::default()
     };
-    let mut ids = Vec::new();
-    for mut user in [others[0].admin(&cluster), others[1].admin(&cluster), cluster.admin()] {
-        ids.push(user.jobs.submit(request.clone()).await.unwrap().into_inner().job_id);
+    let mut job_ids = Vec::new();
+    for mut user in [followers[0].admin(&cluster), followers[1].admin(&cluster), cluster.admin()] {
+        job_ids.push(user.jobs.submit(request.clone()).await.unwrap().into_inner().job_id);
     }
-    assert_eq!(ids, [through.job_id + 1; 3]);
-    let status = others[0].admin(&cluster).cluster.status(v1::StatusRequest::default()).await;
+    assert_eq!(job_ids, [forwarded_job.job_id + 1; 3]);
+    let status = followers[0].admin(&cluster).cluster.status(v1::StatusRequest::default()).await;
     let status = status.unwrap().into_inner();
     let roles: Vec<_> = status.members.iter().map(v1::Member::role).collect();
     use v1::MemberRole::{Follower, Leader};
@@ -181,87 +199,90 @@ async fn three_members_from_tokens_to_a_lost_leader() {
     }
     assert_eq!(status.leader.map(|leader| leader.member_id), Some(1));
 
-    let answers = others.each_ref().map(|other| other.admin(&cluster));
+    let follower_clients = followers.each_ref().map(|follower| follower.admin(&cluster));
     cluster.stop().await;
-    let [mut two, mut three] = answers;
-    let after = comes("a new leader", || {
-        let mut two = two.clone();
-        async move { two.submit(JOB).await.ok() }
+    let [mut second_client, mut third_client] = follower_clients;
+    let job_after_failover = comes("a new leader", || {
+        let mut second_client = second_client.clone();
+        async move { second_client.submit(JOB).await.ok() }
     })
     .await;
-    assert_eq!(after.job_id, through.job_id + 2);
-    for id in [before.job_id, through.job_id, after.job_id] {
-        assert_eq!(three.job(id).await.unwrap().id, id);
+    assert_eq!(job_after_failover.job_id, forwarded_job.job_id + 2);
+    for id in [first_job.job_id, forwarded_job.job_id, job_after_failover.job_id] {
+        assert_eq!(third_client.job(id).await.unwrap().id, id);
     }
-    let _ = two.job(before.job_id).await.unwrap();
-    others[0].stop().await;
-    others[1].stop().await;
+    let _ = second_client.job(first_job.job_id).await.unwrap();
+    followers[0].stop().await;
+    followers[1].stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_member_can_issue_certificates_and_renew_its_own() {
-    let (cluster, others) = three().await;
-    for other in &others {
-        let mut admin = other.admin(&cluster);
+    let (cluster, followers) = three().await;
+    for follower in &followers {
+        let mut admin = follower.admin(&cluster);
         let token = admin.join_token().await;
         assert_eq!(token.fingerprint, cluster.made.admin.trust().fingerprint());
-        let authority = Authority::load(&other.folder().join("authority")).unwrap();
+        let authority = Authority::load(&follower.folder().join("authority")).unwrap();
         assert_eq!(authority.trust().fingerprint(), token.fingerprint);
         let mode = |path: &Path| {
             use std::os::unix::fs::PermissionsExt;
             std::fs::metadata(path).unwrap().permissions().mode() & 0o777
         };
-        assert_eq!(mode(&other.folder().join("authority")), 0o700);
-        assert_eq!(mode(&other.folder().join("authority/member-ca.key")), 0o600);
-        assert!(!other.folder().join("request.key").exists());
+        assert_eq!(mode(&follower.folder().join("authority")), 0o700);
+        assert_eq!(mode(&follower.folder().join("authority/member-ca.key")), 0o600);
+        assert!(!follower.folder().join("request.key").exists());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_restarts_and_catches_up() {
-    let (cluster, mut others) = three().await;
-    others[0].stop().await;
-    let submitted = cluster.admin().submit(JOB).await.unwrap();
-    others[0].start().await;
-    assert!(timeout(PATIENCE, others[0].handle().ready()).await.unwrap());
-    let job = others[0].admin(&cluster).job(submitted.job_id).await.unwrap();
-    assert_eq!(job.id, submitted.job_id);
-    let own = cluster.handle.raft();
-    let other = others[0].handle().raft();
-    let (index, _) = own.state();
-    other.applied().wait_for(|applied| *applied >= index).await.unwrap();
-    let hash = |state: &yard_core::state::State| (state.history_hash, state.digest);
-    if other.state().0 == own.state().0 {
-        assert_eq!(hash(&other.state().1), hash(&own.state().1));
+    let (cluster, mut followers) = three().await;
+    followers[0].stop().await;
+    let submit_response = cluster.admin().submit(JOB).await.unwrap();
+    followers[0].start().await;
+    assert!(timeout(PATIENCE, followers[0].handle().ready()).await.unwrap());
+    let job = followers[0].admin(&cluster).job(submit_response.job_id).await.unwrap();
+    assert_eq!(job.id, submit_response.job_id);
+    let leader_raft = cluster.handle.raft();
+    let follower_raft = followers[0].handle().raft();
+    let (index, _) = leader_raft.state();
+    follower_raft.applied().wait_for(|applied_index| *applied_index >= index).await.unwrap();
+    let hashes = |state: &yard_core::state::State| (state.history_hash, state.digest);
+    let (follower_index, follower_state) = follower_raft.state();
+    let (leader_index, leader_state) = leader_raft.state();
+    if follower_index == leader_index {
+        assert_eq!(hashes(&follower_state), hashes(&leader_state));
     }
 }
 
-/// Makes users, with one entry of the log for each.
-async fn add_users(handle: &Handle, which: std::ops::RangeInclusive<u64>) {
+/// Adds a user for each number, with one log entry per user.
+async fn add_users(handle: &Handle, numbers: std::ops::RangeInclusive<u64>) {
     let raft = handle.raft();
-    for nth in which {
-        let name = format!("user-{nth}");
+    for number in numbers {
+        let name = format!("user-{number}");
         let unix = None;
         let grants = vec![];
-        let add = Command::Access(Access::AddUser { name, unix, grants });
-        raft.propose(Actor::User(PrincipalId(0)), None, &add).await.unwrap().unwrap();
+        let command = Command::Access(Access::AddUser { name, unix, grants });
+        raft.propose(Actor::User(PrincipalId(0)), None, &command).await.unwrap().unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_joins_believes_a_leader_that_the_first_entries_do_not_name() {
     let cluster = Cluster::start().await;
-    // More than the leader sends at a time: the first ones name the founder alone.
+    // More entries than the leader sends in one batch, so that the first batch names only the
+    // founding coordinator as a member.
     add_users(&cluster.handle, 0..=700).await;
-    let others = [Other::join(&cluster).await, Other::join(&cluster).await];
+    let followers = [Other::join(&cluster).await, Other::join(&cluster).await];
     voters(&cluster.handle, 3).await;
-    let to = v1::TransferLeaderRequest { member_id: others[0].id.0 };
-    cluster.admin().cluster.transfer_leader(to).await.unwrap();
-    let late = Other::join(&cluster).await;
-    let (index, _) = others[0].handle().raft().state();
-    let mut applied = late.handle().raft().applied();
-    let caught_up = applied.wait_for(|applied| *applied >= index);
-    timeout(PATIENCE, caught_up).await.expect("it catches up").unwrap();
+    let transfer_request = v1::TransferLeaderRequest { member_id: followers[0].id.0 };
+    cluster.admin().cluster.transfer_leader(transfer_request).await.unwrap();
+    let joiner = Other::join(&cluster).await;
+    let (index, _) = followers[0].handle().raft().state();
+    let mut applied_rx = joiner.handle().raft().applied();
+    let catch_up = applied_rx.wait_for(|applied_index| *applied_index >= index);
+    timeout(PATIENCE, catch_up).await.expect("the joiner catches up").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -269,121 +290,128 @@ async fn a_member_that_comes_late_gets_a_snapshot_and_is_told_of_attempts() {
     let cluster = Cluster::start().await;
     let mut agent = Agent::new(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
-    let submitted = cluster.admin().submit(JOB).await.unwrap();
+    let job = cluster.admin().submit(JOB).await.unwrap();
     let (desired, _) = stream.desired().await;
     let reports = agent.run(&desired.assignments[0], ExitCause::Exited(3));
     stream.report(&reports).await;
-    cluster.admin().wait_for(&submitted, JobState::Failed).await;
+    cluster.admin().wait_for(&job, JobState::Failed).await;
     let raft = cluster.handle.raft();
-    // More than are kept behind a snapshot.
+    // More entries than the log retains before a snapshot.
     add_users(&cluster.handle, 0..=LOG_KEPT_ENTRIES).await;
     let (index, _) = raft.state();
     raft.take_snapshot().await.unwrap();
     comes("the snapshot", || async {
-        raft.snapshot().is_some_and(|(at, _)| at >= index).then_some(())
+        raft.snapshot().is_some_and(|(snapshot_index, _)| snapshot_index >= index).then_some(())
     })
     .await;
-    // Let it drop what the snapshot holds.
+    // Give the leader time to purge the entries that the snapshot covers.
     sleep(Duration::from_millis(100)).await;
-    let other = Other::join(&cluster).await;
-    let late = other.handle().raft();
-    late.applied().wait_for(|applied| *applied >= index).await.unwrap();
-    let own = raft.state();
-    let found = late.state();
-    assert_eq!(found.1.principals.len(), own.1.principals.len());
-    assert!(late.snapshot().is_some(), "the log alone does not reach back that far");
+    let joiner = Other::join(&cluster).await;
+    let joiner_raft = joiner.handle().raft();
+    joiner_raft.applied().wait_for(|applied_index| *applied_index >= index).await.unwrap();
+    let (_, leader_state) = raft.state();
+    let (_, joiner_state) = joiner_raft.state();
+    assert_eq!(joiner_state.principals.len(), leader_state.principals.len());
+    assert!(joiner_raft.snapshot().is_some(), "the leader has purged the earliest entries");
     add_users(&cluster.handle, 99_999..=99_999).await;
-    let (index, expected) = raft.state();
-    late.applied().wait_for(|applied| *applied >= index).await.unwrap();
-    assert_eq!(late.state().1.principals.len(), expected.principals.len());
-    // Where it ran is not in the state any more.
-    let attempts = async |mut user: User| {
-        let request = v1::AttemptsRequest { job_id: submitted.job_id, ..Default::default() };
-        user.jobs.attempts(request).await.ok().map(|answer| answer.into_inner().attempts)
+    let (index, leader_state) = raft.state();
+    joiner_raft.applied().wait_for(|applied_index| *applied_index >= index).await.unwrap();
+    let (_, joiner_state) = joiner_raft.state();
+    assert_eq!(joiner_state.principals.len(), leader_state.principals.len());
+    // The state no longer records where the job ran, so the joiner needs the attempt journal.
+    let list_attempts = async |mut user: User| {
+        let request = v1::AttemptsRequest { job_id: job.job_id, ..Default::default() };
+        user.jobs.attempts(request).await.ok().map(|response| response.into_inner().attempts)
     };
-    let expected = attempts(cluster.admin()).await.unwrap();
-    assert_eq!(expected[0].shares[0].node, "n1");
-    comes("what is remembered", || async {
-        attempts(other.admin(&cluster)).await.filter(|found| *found == expected)
+    let expected_attempts = list_attempts(cluster.admin()).await.unwrap();
+    assert_eq!(expected_attempts[0].shares[0].node, "n1");
+    comes("the attempt journal", || async {
+        list_attempts(joiner.admin(&cluster))
+            .await
+            .filter(|attempts| *attempts == expected_attempts)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lead_is_handed_over_and_a_member_removed() {
-    let (cluster, mut others) = three().await;
+    let (cluster, mut followers) = three().await;
+    let [second_coordinator, third_coordinator] = &mut followers;
     let mut admin = cluster.admin();
-    let to = v1::TransferLeaderRequest { member_id: 3 };
-    let answer = admin.cluster.transfer_leader(to).await.unwrap().into_inner();
-    assert_eq!(answer.leader.unwrap().member_id, 3);
+    let transfer_request = v1::TransferLeaderRequest { member_id: 3 };
+    let response = admin.cluster.transfer_leader(transfer_request).await.unwrap().into_inner();
+    assert_eq!(response.leader.unwrap().member_id, 3);
     assert_eq!(led_by(&cluster.handle), Some(MemberId(3)));
-    // Who does not lead names who does.
-    let remove = v1::RemoveMemberRequest { member_id: 2 };
-    let refused = admin.cluster.remove_member(remove).await.unwrap_err();
-    let leader = Refused::read(&refused).metadata.get("leader").cloned();
-    assert_eq!(leader, Some(others[1].address.to_string()));
+    // A follower rejects the removal, and names the leader.
+    let remove_second = v1::RemoveMemberRequest { member_id: 2 };
+    let error = admin.cluster.remove_member(remove_second).await.unwrap_err();
+    let leader_address = Refused::read(&error).metadata.get("leader").cloned();
+    assert_eq!(leader_address, Some(third_coordinator.address.to_string()));
 
-    let identity = Identity::load(&others[0].folder().join("identity")).unwrap();
-    let mut leader = others[1].admin(&cluster);
-    // So that nothing of it is under way when it is gone.
-    others[0].stop().await;
-    let answer = leader.cluster.remove_member(remove).await.unwrap().into_inner();
-    assert_eq!(answer.members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 3]);
+    let identity = Identity::load(&second_coordinator.folder().join("identity")).unwrap();
+    let mut leader_admin = third_coordinator.admin(&cluster);
+    // Stop coordinator 2 first, so that none of its requests is in flight when it is removed.
+    second_coordinator.stop().await;
+    let response = leader_admin.cluster.remove_member(remove_second).await.unwrap().into_inner();
+    assert_eq!(response.members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 3]);
     // The follower applies the removal after the leader has replied.
     comes("the removal", || async {
         cluster.handle.raft().state().1.has_left(MemberId(2)).then_some(())
     })
     .await;
-    // Its certificate is refused from now on.
-    for address in [others[1].address.to_string(), cluster.address()] {
+    // The removed coordinator's certificate is rejected from now on.
+    for address in [third_coordinator.address.to_string(), cluster.address()] {
         let tls = ClientTls::new(&identity).unwrap();
-        let tree = Expect::Any(yard_runtime::identity::PrincipalKind::Member);
-        let mut client = MemberServiceClient::new(channel(&address, &tls, tree).unwrap());
-        let refused = client.read_index(ReadIndexRequest {}).await.unwrap_err();
-        assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
+        let expected_peer = Expect::Any(yard_runtime::identity::PrincipalKind::Member);
+        let mut client = MemberServiceClient::new(channel(&address, &tls, expected_peer).unwrap());
+        let error = client.read_index(ReadIndexRequest {}).await.unwrap_err();
+        assert_eq!(error.code(), Code::Unauthenticated, "{error:?}");
     }
-    // Of two, none can go while the other is away; the leader itself goes last.
-    let own = v1::RemoveMemberRequest { member_id: 3 };
-    let refused = leader.cluster.remove_member(own).await.unwrap_err();
-    let next = Refused::read(&refused).metadata.get("leader").cloned();
-    assert_eq!(next, Some(cluster.address()), "it handed over: {refused:?}");
-    comes("the next leader works", || {
+    // A leader that is asked to remove itself first transfers leadership. The new leader removes
+    // it.
+    let remove_third = v1::RemoveMemberRequest { member_id: 3 };
+    let error = leader_admin.cluster.remove_member(remove_third).await.unwrap_err();
+    let new_leader_address = Refused::read(&error).metadata.get("leader").cloned();
+    assert_eq!(new_leader_address, Some(cluster.address()), "leadership moved: {error:?}");
+    comes("the removal by the new leader", || {
         let mut admin = admin.clone();
-        async move { admin.cluster.remove_member(own).await.ok() }
+        async move { admin.cluster.remove_member(remove_third).await.ok() }
     })
     .await;
     voters(&cluster.handle, 1).await;
-    let last = v1::RemoveMemberRequest { member_id: 1 };
-    let refused = admin.cluster.remove_member(last).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
+    // The last coordinator cannot be removed.
+    let remove_last = v1::RemoveMemberRequest { member_id: 1 };
+    let error = admin.cluster.remove_member(remove_last).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition, "{error:?}");
     assert!(cluster.admin().submit(JOB).await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_is_removed_if_the_rest_could_not_work() {
-    let (cluster, mut others) = three().await;
-    others[0].stop().await;
+    let (cluster, mut followers) = three().await;
+    let [second_coordinator, _] = &mut followers;
+    second_coordinator.stop().await;
     let mut admin = cluster.admin();
-    comes("silence is noticed", || {
+    comes("coordinator 2 to be reported unreachable", || {
         let mut admin = admin.clone();
         async move {
             let status = admin.cluster.status(v1::StatusRequest::default()).await.ok()?;
-            let told = &status.get_ref().members[1].unreachable;
+            let unreachable_reason = &status.get_ref().members[1].unreachable;
             sleep(Duration::from_millis(600)).await;
-            (!told.is_empty()).then_some(())
+            (!unreachable_reason.is_empty()).then_some(())
         }
     })
     .await;
-    let to = v1::TransferLeaderRequest { member_id: 2 };
-    let refused = admin.cluster.transfer_leader(to).await.unwrap_err();
-    assert!(refused.message().contains("does not answer"), "{refused:?}");
-    let well = v1::RemoveMemberRequest { member_id: 3 };
-    let refused = admin.cluster.remove_member(well).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert!(refused.message().contains("only 1 answer"), "{refused:?}");
-    // The dead one may go.
-    let dead = v1::RemoveMemberRequest { member_id: 2 };
-    admin.cluster.remove_member(dead).await.unwrap();
+    let transfer_request = v1::TransferLeaderRequest { member_id: 2 };
+    let error = admin.cluster.transfer_leader(transfer_request).await.unwrap_err();
+    assert!(error.message().contains("does not answer"), "{error:?}");
+    let remove_healthy = v1::RemoveMemberRequest { member_id: 3 };
+    let error = admin.cluster.remove_member(remove_healthy).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    assert!(error.message().contains("only 1 answer"), "{error:?}");
+    // The stopped coordinator can be removed.
+    let remove_stopped = v1::RemoveMemberRequest { member_id: 2 };
+    admin.cluster.remove_member(remove_stopped).await.unwrap();
     voters(&cluster.handle, 2).await;
 }
 
@@ -412,176 +440,185 @@ async fn a_join_whose_answer_was_lost_is_asked_again_and_nobody_else_gets_in() {
     let cluster = Cluster::start().await;
     let token = member_token(&mut cluster.admin()).await;
     let key = KeyRequest::new().unwrap();
-    let thief = KeyRequest::new().unwrap();
-    for bad in ["", "no port", "http://a:1/x"] {
-        let refused = ask_to_join(&cluster, &token, &key, bad, LEVEL).await.unwrap_err();
-        assert_eq!(refused.code(), Code::InvalidArgument, "{bad}");
+    let other_key = KeyRequest::new().unwrap();
+    for invalid_address in ["", "no port", "http://a:1/x"] {
+        let error = ask_to_join(&cluster, &token, &key, invalid_address, LEVEL).await.unwrap_err();
+        assert_eq!(error.code(), Code::InvalidArgument, "{invalid_address}");
     }
-    let first = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", LEVEL).await.unwrap();
-    let again = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", LEVEL).await.unwrap();
-    assert_eq!((first.member_id, again.member_id), (2, 2));
-    assert_eq!(again.authority_key_pem.len(), 3);
-    assert!(!format!("{again:?}").contains("PRIVATE KEY"), "keys do not show");
-    let refused = ask_to_join(&cluster, &token, &thief, "127.0.0.1:2", LEVEL).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unauthenticated);
-    // A token of another kind.
-    let node = cluster.admin().join_token().await;
-    let refused = ask_to_join(&cluster, &node, &thief, "127.0.0.1:2", LEVEL).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unauthenticated);
-    // Once it is to leave, its token is good for nothing.
-    let leave = v1::RemoveMemberRequest { member_id: 2 };
-    cluster.admin().cluster.remove_member(leave).await.unwrap();
-    let refused = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", LEVEL).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unauthenticated);
+    let first_response = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", LEVEL).await.unwrap();
+    let retry_response = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", LEVEL).await.unwrap();
+    assert_eq!((first_response.member_id, retry_response.member_id), (2, 2));
+    assert_eq!(retry_response.authority_key_pem.len(), 3);
+    assert!(!format!("{retry_response:?}").contains("PRIVATE KEY"), "keys are redacted");
+    let error = ask_to_join(&cluster, &token, &other_key, "127.0.0.1:2", LEVEL).await.unwrap_err();
+    assert_eq!(error.code(), Code::Unauthenticated);
+    // A node's join token does not admit a coordinator.
+    let node_token = cluster.admin().join_token().await;
+    let error =
+        ask_to_join(&cluster, &node_token, &other_key, "127.0.0.1:2", LEVEL).await.unwrap_err();
+    assert_eq!(error.code(), Code::Unauthenticated);
+    // Once the coordinator is removed, its token is no longer valid.
+    let remove_request = v1::RemoveMemberRequest { member_id: 2 };
+    cluster.admin().cluster.remove_member(remove_request).await.unwrap();
+    let error = ask_to_join(&cluster, &token, &key, "127.0.0.1:1", LEVEL).await.unwrap_err();
+    assert_eq!(error.code(), Code::Unauthenticated);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_key_of_a_join_outlasts_the_refusal_of_a_former_member() {
     let cluster = Cluster::start().await;
-    let root = tempfile::tempdir().unwrap();
-    // One that knows nothing of the token, with the same CAs: a copy of before.
-    let former = cluster.copy_of_now().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    // An outdated copy has the same CAs, but does not know the token that is created next.
+    let outdated_copy = cluster.copy_of_now().await;
     let token = member_token(&mut cluster.admin()).await;
-    let folder = root.path().join("member");
-    let own = reserve_address().to_string();
-    let nowhere = reserve_address().to_string();
-    let join_at = |members: &[&str]| JoinOptions {
+    let data_dir = temp_dir.path().join("member");
+    let own_address = reserve_address().to_string();
+    let unused_address = reserve_address().to_string();
+    let options_for = |addresses: &[&str]| JoinOptions {
         patience: Duration::ZERO,
-        members: members.iter().map(ToString::to_string).collect(),
-        ..options(folder.clone(), &token, String::new(), own.clone())
+        members: addresses.iter().map(ToString::to_string).collect(),
+        ..options(data_dir.clone(), &token, String::new(), own_address.clone())
     };
-    assert!(matches!(join(join_at(&[&nowhere])).await, Err(JoinError::Nobody { .. })));
-    // The cluster lets the machine in, and the answer is lost.
-    let key_file = root.path().join(".member.join/request.key");
+    assert!(matches!(join(options_for(&[&unused_address])).await, Err(JoinError::Nobody { .. })));
+    // The cluster accepts the join, but the response is lost.
+    let key_file = temp_dir.path().join(".member.join/request.key");
     let key = KeyRequest::load(&key_file).unwrap();
-    let lost = ask_to_join(&cluster, &token, &key, &own, LEVEL).await.unwrap();
-    let refused = join(join_at(&[&former.address()])).await;
-    assert!(matches!(refused, Err(JoinError::Refused(_))), "{refused:?}");
-    assert!(key_file.exists(), "whoever was asked before may have let it in");
-    let joined = join(join_at(&[&former.address(), &cluster.address()])).await.unwrap();
-    assert_eq!(joined.member, MemberId(lost.member_id));
+    let lost_response = ask_to_join(&cluster, &token, &key, &own_address, LEVEL).await.unwrap();
+    let result = join(options_for(&[&outdated_copy.address()])).await;
+    assert!(matches!(result, Err(JoinError::Refused(_))), "{result:?}");
+    assert!(key_file.exists(), "an earlier try may have been accepted");
+    let join_result =
+        join(options_for(&[&outdated_copy.address(), &cluster.address()])).await.unwrap();
+    assert_eq!(join_result.member, MemberId(lost_response.member_id));
 
-    // A key that nobody can have let in goes.
-    let folder = root.path().join("other");
+    // The key is deleted only if no coordinator can have accepted it.
+    let data_dir = temp_dir.path().join("other");
     let token = member_token(&mut cluster.admin()).await;
-    let key_file = root.path().join(".other.join/request.key");
-    let join_at = |members: &[&str]| JoinOptions {
-        members: members.iter().map(ToString::to_string).collect(),
-        ..options(folder.clone(), &token, String::new(), reserve_address().to_string())
+    let key_file = temp_dir.path().join(".other.join/request.key");
+    let options_for = |addresses: &[&str]| JoinOptions {
+        members: addresses.iter().map(ToString::to_string).collect(),
+        ..options(data_dir.clone(), &token, String::new(), reserve_address().to_string())
     };
-    let refused = join(join_at(&[&nowhere, &former.address()])).await;
-    assert!(matches!(refused, Err(JoinError::Refused(_))) && key_file.exists());
-    std::fs::remove_dir_all(root.path().join(".other.join")).unwrap();
-    let refused = join(join_at(&[&former.address()])).await;
-    assert!(matches!(refused, Err(JoinError::Refused(_))) && !key_file.exists());
+    let result = join(options_for(&[&unused_address, &outdated_copy.address()])).await;
+    assert!(matches!(result, Err(JoinError::Refused(_))) && key_file.exists());
+    std::fs::remove_dir_all(temp_dir.path().join(".other.join")).unwrap();
+    let result = join(options_for(&[&outdated_copy.address()])).await;
+    assert!(matches!(result, Err(JoinError::Refused(_))) && !key_file.exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_removed_hears_of_it_and_stops() {
-    let (cluster, mut others) = three().await;
-    let remove = v1::RemoveMemberRequest { member_id: 3 };
-    cluster.admin().cluster.remove_member(remove).await.unwrap();
-    let (_, running) = others[1].running.take().unwrap();
-    let error = timeout(PATIENCE, running).await.unwrap().unwrap().unwrap_err();
+    let (cluster, mut followers) = three().await;
+    let [_, third_coordinator] = &mut followers;
+    let remove_request = v1::RemoveMemberRequest { member_id: 3 };
+    cluster.admin().cluster.remove_member(remove_request).await.unwrap();
+    let (_, service_task) = third_coordinator.running.take().unwrap();
+    let error = timeout(PATIENCE, service_task).await.unwrap().unwrap().unwrap_err();
     assert_eq!(error.code(), Some(yard_common::ErrorCode::NotAMember), "{error:?}");
-    assert!(error.is_of_folder(), "to start it again does not help");
+    assert!(error.is_of_folder(), "a restart cannot help");
     assert!(cluster.admin().submit(JOB).await.is_ok());
-    // Nor does it.
-    others[1].start().await;
-    let (_, running) = others[1].running.take().unwrap();
-    timeout(PATIENCE, running).await.unwrap().unwrap().unwrap_err();
+    // After a restart, it stops again.
+    third_coordinator.start().await;
+    let (_, service_task) = third_coordinator.running.take().unwrap();
+    timeout(PATIENCE, service_task).await.unwrap().unwrap().unwrap_err();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_of_another_life_is_no_part_of_this_one() {
-    let (cluster, others) = three().await;
-    let identity = Identity::load(&others[0].folder().join("identity")).unwrap();
+    let (cluster, followers) = three().await;
+    let identity = Identity::load(&followers[0].folder().join("identity")).unwrap();
     let tls = ClientTls::new(&identity).unwrap();
-    let tree = Expect::Any(yard_runtime::identity::PrincipalKind::Member);
-    let mut client = MemberServiceClient::new(channel(&cluster.address(), &tls, tree).unwrap());
+    let expected_peer = Expect::Any(yard_runtime::identity::PrincipalKind::Member);
+    let mut client =
+        MemberServiceClient::new(channel(&cluster.address(), &tls, expected_peer).unwrap());
     client.read_index(ReadIndexRequest {}).await.unwrap();
+    let other_incarnation: u32 = 7;
     let mut request = tonic::Request::new(ReadIndexRequest {});
-    request.metadata_mut().insert(yard_proto::INCARNATION, 7.into());
-    let refused = client.read_index(request).await.unwrap_err();
-    assert_eq!(Refused::read(&refused).reason, "Y3008", "{refused:?}");
-    // The certificate is right, and the life is not: no vote is heard.
+    request.metadata_mut().insert(yard_proto::INCARNATION, other_incarnation.into());
+    let error = client.read_index(request).await.unwrap_err();
+    assert_eq!(Refused::read(&error).reason, NOT_IN_CLUSTER, "{error:?}");
+    // A vote request with the wrong incarnation is rejected too, despite its valid certificate.
     let mut request = tonic::Request::new(yard_proto::internal::RaftMessage::default());
-    request.metadata_mut().insert(yard_proto::INCARNATION, 7.into());
-    let refused = client.vote(request).await.unwrap_err();
-    assert_eq!(Refused::read(&refused).reason, "Y3008", "{refused:?}");
+    request.metadata_mut().insert(yard_proto::INCARNATION, other_incarnation.into());
+    let error = client.vote(request).await.unwrap_err();
+    assert_eq!(Refused::read(&error).reason, NOT_IN_CLUSTER, "{error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_folder_is_complete_or_not_there() {
     let cluster = Cluster::start().await;
-    let root = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let token = member_token(&mut cluster.admin()).await;
-    let folder = root.path().join("member");
-    let own = reserve_address().to_string();
-    // Nobody is there: the same key is kept for the next try.
-    let nowhere = JoinOptions {
+    let data_dir = temp_dir.path().join("member");
+    let own_address = reserve_address().to_string();
+    // No coordinator is reachable. The key is kept for the next try.
+    let unreachable_options = JoinOptions {
         patience: Duration::ZERO,
-        ..options(folder.clone(), &token, reserve_address().to_string(), own.clone())
+        ..options(data_dir.clone(), &token, reserve_address().to_string(), own_address.clone())
     };
-    assert!(matches!(join(nowhere).await, Err(JoinError::Nobody { .. })));
-    assert!(!folder.exists());
-    let key = std::fs::read(root.path().join(".member.join/request.key")).unwrap();
+    assert!(matches!(join(unreachable_options).await, Err(JoinError::Nobody { .. })));
+    assert!(!data_dir.exists());
+    let key = std::fs::read(temp_dir.path().join(".member.join/request.key")).unwrap();
     assert!(!key.is_empty());
-    // Another cluster is there: it hears nothing. A try before may have been let in, so its key is
-    // kept.
-    let other = Cluster::start().await;
-    let foreign = options(folder.clone(), &token, other.address(), own.clone());
-    let error = join(foreign).await.unwrap_err();
+    // The address belongs to another cluster, which never receives the token. The key is kept,
+    // because an earlier try may have been accepted.
+    let foreign_cluster = Cluster::start().await;
+    let foreign_options =
+        options(data_dir.clone(), &token, foreign_cluster.address(), own_address.clone());
+    let error = join(foreign_options).await.unwrap_err();
     assert!(matches!(error, JoinError::Foreign(_)), "{error:?}");
-    assert!(!folder.exists());
-    assert_eq!(std::fs::read(root.path().join(".member.join/request.key")).unwrap(), key);
+    assert!(!data_dir.exists());
+    assert_eq!(std::fs::read(temp_dir.path().join(".member.join/request.key")).unwrap(), key);
 
-    let right = options(folder.clone(), &token, cluster.address(), own.clone());
-    let joined = join(right.clone()).await.unwrap();
-    assert_eq!(join(right).await.unwrap(), joined, "it finds out that it has joined");
-    assert!(!root.path().join(".member.join").exists());
-    let more = member_token(&mut cluster.admin()).await;
-    let taken = join(options(folder, &more, cluster.address(), own)).await.unwrap_err();
-    assert!(matches!(taken, JoinError::AtomicDir(_)), "{taken:?}");
+    let valid_options = options(data_dir.clone(), &token, cluster.address(), own_address.clone());
+    let join_result = join(valid_options.clone()).await.unwrap();
+    assert_eq!(join(valid_options).await.unwrap(), join_result, "a repeated join finds the result");
+    assert!(!temp_dir.path().join(".member.join").exists());
+    let second_token = member_token(&mut cluster.admin()).await;
+    let occupied_error =
+        join(options(data_dir, &second_token, cluster.address(), own_address)).await.unwrap_err();
+    assert!(matches!(occupied_error, JoinError::AtomicDir(_)), "{occupied_error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_key_of_secrets_comes_at_once_and_who_cannot_keep_it_opens_them_too() {
     let cluster = Cluster::start().await;
     let mut admin = cluster.admin();
-    let set = v1::SetSecretRequest {
+    let set_request = v1::SetSecretRequest {
         request_id: request_id(),
         workspace: "default".into(),
         name: "hub".into(),
         value: Some(v1::SecretValue { data: "canary".into() }),
     };
-    SecretServiceClient::new(admin.channel.clone()).set(set).await.unwrap();
+    SecretServiceClient::new(admin.channel.clone()).set(set_request).await.unwrap();
     let mut agent = Agent::new(&cluster, "n1").await;
-    let found = Capability { name: "secrets".into(), found: "".into(), lacks: None };
-    agent.inventory.capabilities = Some([found].into());
+    let capability = Capability { name: "secrets".into(), found: "".into(), lacks: None };
+    agent.inventory.capabilities = Some([capability].into());
     let mut stream = agent.connect(&cluster).await;
     stream.welcome().await;
     admin.submit("name: a\ncommand: 'true'\nsecrets: { KEY: hub }\n").await.unwrap();
     let (_, details) = stream.desired().await;
 
-    // An earlier version has installed it, and its service may not write there.
-    let root = tempfile::tempdir().unwrap();
-    std::fs::write(root.path().join("member-keys"), "").unwrap();
-    let mut closed = Other::join_in(&cluster, root).await;
+    // A file blocks the key directory. This simulates a coordinator that an earlier version
+    // installed, and whose service may not write there.
+    let temp_dir = tempfile::tempdir().unwrap();
+    std::fs::write(temp_dir.path().join("member-keys"), "").unwrap();
+    let mut coordinator_without_key_dir = Other::join_in(&cluster, temp_dir).await;
     let request = SecretsRequest { allocation_id: details[0].allocation_id, ..Default::default() };
-    let client = AgentServiceClient::new(channel_at(closed.address, &agent.identity));
-    let answer = comes("a secret", || {
+    let client =
+        AgentServiceClient::new(channel_at(coordinator_without_key_dir.address, &agent.identity));
+    let secrets_call = comes("a secret", || {
         let mut client = client.clone();
         async move { client.secrets(request).await.ok() }
     });
-    let secrets = answer.await.into_inner().secrets;
+    let secrets = secrets_call.await.into_inner().secrets;
     assert_eq!(&secrets[0].value.as_ref().unwrap().data[..], b"canary");
 
-    let mut other = Other::join(&cluster).await;
-    let keys = other.root.path().join("member-keys");
-    comes("the key", || async { std::fs::read_dir(&keys).ok()?.next()?.ok() }).await;
-    other.stop().await;
-    closed.stop().await;
+    let mut normal_coordinator = Other::join(&cluster).await;
+    let key_dir = normal_coordinator.root.path().join("member-keys");
+    comes("the key", || async { std::fs::read_dir(&key_dir).ok()?.next()?.ok() }).await;
+    normal_coordinator.stop().await;
+    coordinator_without_key_dir.stop().await;
     stream.leave().await;
     cluster.stop().await;
 }

@@ -1,4 +1,4 @@
-//! A whole member over real TLS on loopback, with users and agents that speak the protocol.
+//! A complete coordinator with real TLS on loopback, called by test users and fake agents.
 
 mod access;
 mod agent;

@@ -1,4 +1,4 @@
-//! Jobs in images, in a cluster that still has agents of version 0.4.0.
+//! Jobs with container images, in a cluster that still has agents of version 0.4.0.
 
 use crate::service::agent::{Agent, Stream};
 use crate::service::cluster::{Cluster, PATIENCE};
@@ -11,21 +11,29 @@ use yard_core::command::capability::{IMAGE, IMAGE_USER};
 use yard_proto::v1;
 
 /// Connects an agent, and waits until the state has its capabilities.
-async fn join(cluster: &Cluster, name: &str, version: &str, can: &[&str]) -> (Agent, Stream) {
+async fn join(
+    cluster: &Cluster,
+    name: &str,
+    version: &str,
+    capability_names: &[&str],
+) -> (Agent, Stream) {
     let capability =
         |name: &&str| Capability { name: (*name).into(), found: "".into(), lacks: None };
     let mut agent = Agent::new(cluster, name).await;
     agent.inventory.version = version.into();
-    agent.inventory.capabilities = Some(can.iter().map(capability).collect());
+    agent.inventory.capabilities = Some(capability_names.iter().map(capability).collect());
     let mut stream = agent.connect(cluster).await;
     let node = agent.node;
-    let is_known = || cluster.handle.raft().state().1.nodes[node].facts.can(IMAGE);
-    let reported = async {
-        while !is_known() {
+    let are_capabilities_stored = || {
+        let (_, state) = cluster.handle.raft().state();
+        state.nodes[node].facts.can(IMAGE)
+    };
+    let wait_until_stored = async {
+        while !are_capabilities_stored() {
             stream.ping(&agent).await;
         }
     };
-    timeout(PATIENCE, reported).await.unwrap();
+    timeout(PATIENCE, wait_until_stored).await.unwrap();
     (agent, stream)
 }
 
@@ -33,21 +41,24 @@ async fn join(cluster: &Cluster, name: &str, version: &str, can: &[&str]) -> (Ag
 async fn an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_it() {
     let cluster = Cluster::start().await;
     let mut admin = cluster.admin();
-    let (mut old, mut stream) = join(&cluster, "old", "0.4.0", &[IMAGE]).await;
+    let (mut old_agent, mut stream) = join(&cluster, "old", "0.4.0", &[IMAGE]).await;
     let job = admin.submit("command: a\nimage: app\nretry: none").await.unwrap();
     let (desired, _) = stream.desired().await;
-    let reports = old.run(&desired.assignments[0], ExitCause::Exited(126));
+    let reports = old_agent.run(&desired.assignments[0], ExitCause::Exited(126));
     stream.report(&reports).await;
     admin.wait_for(&job, JobState::Failed).await;
     // An explanation would wait for the logs of a connected agent.
     stream.leave().await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
-    let explained = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();
-    let facts = explained.failure.unwrap().facts;
-    assert!(facts.iter().any(|fact| fact.contains("agent (0.4.0)")), "{facts:?}");
+    let explanation = admin.jobs.explain(request).await.unwrap().into_inner().explanation.unwrap();
+    let failure_details = explanation.failure.unwrap().facts;
+    assert!(
+        failure_details.iter().any(|detail| detail.contains("agent (0.4.0)")),
+        "{failure_details:?}"
+    );
 
-    let (_new, stream) = join(&cluster, "new", "0.5.0", &[IMAGE, IMAGE_USER]).await;
-    for (fields, avoids) in [
+    let (_new_agent, stream) = join(&cluster, "new", "0.5.0", &[IMAGE, IMAGE_USER]).await;
+    for (fields, should_avoid_old_agent) in [
         ("image: app", true),
         ("image: app\nnodes: 2", false),
         ("image: app\nplace: {only_nodes: [old]}", false),
@@ -55,8 +66,13 @@ async fn an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_it() {
     ] {
         let job = admin.submit(&format!("command: a\nhold: true\n{fields}")).await.unwrap();
         let (_, state) = cluster.handle.raft().state();
-        let mut needs = state.jobs[JobId(job.job_id)].plan.shape.place.needs.iter().flatten();
-        assert_eq!(needs.any(|name| **name == *IMAGE_USER), avoids, "{fields}");
+        let mut required_capabilities =
+            state.jobs[JobId(job.job_id)].plan.shape.place.needs.iter().flatten();
+        assert_eq!(
+            required_capabilities.any(|name| **name == *IMAGE_USER),
+            should_avoid_old_agent,
+            "{fields}"
+        );
     }
     stream.leave().await;
     cluster.stop().await;

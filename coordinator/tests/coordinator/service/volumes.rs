@@ -1,4 +1,4 @@
-//! Volumes that operators describe, and jobs name.
+//! Volumes that operators define, and that jobs mount by name.
 
 use crate::service::agent::Agent;
 use crate::service::cluster::{Cluster, request_id};
@@ -23,25 +23,29 @@ async fn a_volume_is_described_once_and_told_to_the_nodes_of_jobs_that_name_it()
     let cluster = Cluster::start().await;
     let mut admin = cluster.admin();
     let mut volumes = VolumeServiceClient::new(admin.channel.clone());
-    let job = "name: a\ncommand: 'true'\nmounts: [{name: data, path: /data, read_only: true}]\n";
-    let refused = admin.submit(job).await.unwrap_err();
-    assert_eq!(refused.code(), Code::NotFound);
-    assert!(refused.message().contains("has no volume data"), "{refused}");
-    let bad = volumes.create(create("{kind: nfs, source: 'nas:/a,suid'}")).await.unwrap_err();
-    assert_eq!(bad.code(), Code::InvalidArgument);
+    let spec = "name: a\ncommand: 'true'\nmounts: [{name: data, path: /data, read_only: true}]\n";
+    let unknown_volume_error = admin.submit(spec).await.unwrap_err();
+    assert_eq!(unknown_volume_error.code(), Code::NotFound);
+    assert!(
+        unknown_volume_error.message().contains("has no volume data"),
+        "{unknown_volume_error}"
+    );
+    let invalid_source_error =
+        volumes.create(create("{kind: nfs, source: 'nas:/a,suid'}")).await.unwrap_err();
+    assert_eq!(invalid_source_error.code(), Code::InvalidArgument);
     volumes.create(create("{kind: nfs, source: 'nas:/sets'}")).await.unwrap();
 
     let mut agent = Agent::new(&cluster, "n1").await;
-    let found = Capability { name: "mount.nfs".into(), found: "".into(), lacks: None };
-    agent.inventory.capabilities = Some([found].into());
+    let capability = Capability { name: "mount.nfs".into(), found: "".into(), lacks: None };
+    agent.inventory.capabilities = Some([capability].into());
     let mut stream = agent.connect(&cluster).await;
     stream.welcome().await;
-    admin.submit(job).await.unwrap();
+    admin.submit(spec).await.unwrap();
     let (_, details) = stream.desired().await;
     let launch = LaunchSpec::from_payload(&details[0].launch).unwrap();
     let mount = &launch.mounts[0];
-    let told = (&*mount.kind, &*mount.source, &*mount.target, mount.read_only);
-    assert_eq!(told, ("nfs", "nas:/sets", "/data", true));
+    assert_eq!((&*mount.kind, &*mount.source, &*mount.target), ("nfs", "nas:/sets", "/data"));
+    assert!(mount.read_only);
     stream.leave().await;
     cluster.stop().await;
 }
