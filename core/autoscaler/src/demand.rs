@@ -16,42 +16,45 @@ use yard_scheduler::{NewMachines, forecast};
 pub struct Demand {
     /// Machines to order, most urgent first. Together they stay within each pool's maximum.
     pub requests: Vec<Request>,
-    /// Machines that waiting jobs rely on, including those in `keep`. None may be removed as idle.
+    /// Machines that waiting jobs rely on, including those in `drains_to_cancel`. None of them may
+    /// be removed as idle.
     pub needed: BTreeSet<MachineId>,
-    /// Machines that drain because they were idle, and that waiting jobs can use.
+    /// Machines that are draining because they were idle, and that waiting jobs can use.
     pub keep: Vec<MachineId>,
-    /// When the demand may change even if the state does not, in `cluster_ms`.
+    /// When the demand may change even if the state does not, in cluster time.
     pub next_ms: Option<u64>,
 }
 
 /// Computes the demand of the waiting jobs.
 pub fn demand(state: &State, now_ms: u64) -> Demand {
     let forecast = forecast(state, now_ms);
-    let request = |NewMachines { pool, offering, count, gang, workspace }| Request {
+    let to_request = |NewMachines { pool, offering, count, gang, workspace }| Request {
         pool,
         offering,
         count,
         gang,
         workspace,
     };
-    let pauses = state.managed_pools.iter().flat_map(|(_, pool)| {
-        let backoffs = pool.backoffs.iter().map(|backoff| backoff.until_ms);
-        let gangs = pool.failed_gangs().iter().map(|gang| gang.paused_until_ms);
-        backoffs.chain(gangs).chain([pool.paused_until_ms])
+    let pause_end_times_ms = state.managed_pools.iter().flat_map(|(_, pool)| {
+        let backoff_end_times_ms = pool.backoffs.iter().map(|backoff| backoff.until_ms);
+        let gang_pause_end_times_ms = pool.failed_gangs().iter().map(|gang| gang.paused_until_ms);
+        backoff_end_times_ms.chain(gang_pause_end_times_ms).chain([pool.paused_until_ms])
     });
     // The forecast relies on a rebooted machine until its boot timeout.
-    let reboots = state.managed_pools.iter().flat_map(|(id, pool)| {
-        let rebooted = state.machines_of(*id).filter_map(|(_, machine)| machine.rebooted_ms);
-        rebooted.map(|at_ms| at_ms.saturating_add(pool.settings.boot_timeout_ms))
+    let reboot_deadlines_ms = state.managed_pools.iter().flat_map(|(id, pool)| {
+        let reboot_times_ms = state.machines_of(*id).filter_map(|(_, machine)| machine.rebooted_ms);
+        reboot_times_ms.map(|at_ms| at_ms.saturating_add(pool.settings.boot_timeout_ms))
     });
-    // The forecast includes a gang in back-off from `RETRY_CLAIM_MS` before its retry.
-    let retries = state.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Backoff(..)));
-    let retries = retries.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_CLAIM_MS));
+    // The forecast includes a gang that is in back-off, starting `RETRY_CLAIM_MS` before its retry.
+    let backoff_timers =
+        state.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Backoff(..)));
+    let claim_times_ms = backoff_timers.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_CLAIM_MS));
+    let change_times_ms = pause_end_times_ms.chain(reboot_deadlines_ms).chain(claim_times_ms);
     Demand {
-        requests: forecast.orders.into_iter().map(request).collect(),
+        requests: forecast.orders.into_iter().map(to_request).collect(),
         needed: forecast.needed,
         keep: forecast.keep,
-        next_ms: pauses.chain(reboots).chain(retries).filter(|at_ms| *at_ms > now_ms).min(),
+        next_ms: change_times_ms.filter(|at_ms| *at_ms > now_ms).min(),
     }
 }
 

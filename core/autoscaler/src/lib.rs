@@ -28,9 +28,10 @@ pub struct Request {
     pub offering: Offering,
     /// The number of machines.
     pub count: u32,
-    /// The job whose gang needs all of them; none: each is useful alone.
+    /// The job whose gang needs all of the machines. `None` if each is useful alone.
     pub gang: Option<JobId>,
-    /// The workspace that pays for their boot; none: they are for the pool's minimum.
+    /// The workspace that pays for their boot. `None` if they are for the pool's minimum or initial
+    /// size.
     pub workspace: Option<WorkspaceId>,
 }
 
@@ -38,11 +39,11 @@ pub struct Request {
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decisions {
-    /// Drains, reboots and deletions, to be proposed first.
+    /// Drains, cancelled drains, reboots and deletions. They are proposed before the orders.
     pub commands: Vec<ProvisionCommand>,
     /// Orders, most urgent first.
     pub requests: Vec<Request>,
-    /// When to decide again if the state does not change, in `cluster_ms`.
+    /// When to decide again if the state does not change, in cluster time.
     pub next_ms: Option<u64>,
 }
 

@@ -1,16 +1,16 @@
 //! The leader's decisions about managed pools (docs/adr/0061).
 //!
-//! Each pool gets one round, in which a machine receives at most one command:
+//! Each pool gets one round of decisions, in which a machine receives at most one command:
 //!
-//! 1. `scale_in`: drains are finished or cancelled, and announced reclaims start one.
-//! 2. `gang_orders`: a gang that will not be complete is released.
+//! 1. `scale_in`: drains are finished or cancelled, and machines with a reclaim notice are drained.
+//! 2. `gang_orders`: the machines of a gang that will not be complete are removed.
 //! 3. `resize`: machines above the maximum are removed.
 //! 4. `repair`: broken machines are rebooted or replaced.
 //! 5. `scale_in`: idle machines are drained.
 //! 6. `orders`: machines are ordered for waiting jobs, and up to the minimum.
 //!
-//! **Invariant:** deadlines are checked with `Round::is_due`, so each one that could change a
-//! decision is in [`Decisions::next_ms`].
+//! **Invariant:** deadlines are checked with `PoolRound::is_due_else_wake`, so [`Decisions`] asks
+//! for another round no later than the first deadline that could change a decision.
 
 mod gang_orders;
 mod orders;
@@ -31,7 +31,7 @@ use yard_core::mutant;
 use yard_core::provision::{Machine, ManagedPool, ProvisionCommand, Reason, RunningJobs};
 use yard_core::state::{Node, State};
 
-/// Decides which machines to order, reboot and remove. `now_ms` is the leader's `cluster_ms`, which
+/// Decides which machines to order, reboot and remove. `now_ms` is the leader's cluster time, which
 /// advances between commands, unlike [`State::now_ms`].
 pub fn decide(state: &State, now_ms: u64) -> Decisions {
     if state.managed_pools.is_empty() {
@@ -39,18 +39,18 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
     }
     let demand = demand(state, now_ms);
     let file_servers: BTreeSet<NodeId> = exports(state).into_keys().collect();
-    let next_ms = demand.next_ms.filter(|at_ms| *at_ms > now_ms);
-    let mut decisions = Decisions { next_ms, ..Decisions::default() };
+    let wake_at_ms = demand.next_ms.filter(|at_ms| *at_ms > now_ms);
+    let mut decisions = Decisions { next_ms: wake_at_ms, ..Decisions::default() };
     let mut requests = demand.requests.clone();
-    for (&id, pool) in state.managed_pools.iter() {
+    for (&pool_id, pool) in state.managed_pools.iter() {
         let machines: Vec<_> =
-            state.machines_of(id).map(|record| PoolMachine::new(state, record)).collect();
-        let service = state.services.get(&pool.settings.provider);
-        let is_over_budget = state.exhausted_budget(id, None).is_some();
+            state.machines_of(pool_id).map(|record| PoolMachine::new(state, record)).collect();
+        let provider = state.services.get(&pool.settings.provider);
+        let is_over_budget = state.exhausted_budget(pool_id, None).is_some();
         let mut round = Round {
             state,
             now_ms,
-            id,
+            id: pool_id,
             pool,
             machines: &machines,
             min: if is_over_budget { 0 } else { pool.settings.min },
@@ -58,8 +58,8 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
             incomplete_gangs: BTreeSet::new(),
             demand: &demand,
             file_servers: &file_servers,
-            connected_ms: service
-                .and_then(|service| service.active.as_ref().map(|_| service.changed_ms)),
+            connected_ms: provider
+                .and_then(|provider| provider.active.as_ref().map(|_| provider.changed_ms)),
             size: machines.iter().filter(|entry| entry.machine.counts_toward_min()).count() as u32,
             has_failures: false,
             decided: BTreeSet::new(),
@@ -67,14 +67,15 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
         };
         round.finish_drains();
         round.drain_reclaimed();
-        let has_released = round.release_gang_orders();
+        let has_released_gang = round.release_gang_orders();
         round.resize();
         round.repair();
         round.drain_idle();
-        if has_released || round.has_failures {
-            // The demand relied on these machines, and their failures may open the circuit breaker.
-            // Applying the commands triggers the next round, which places the orders.
-            requests.retain(|request| request.pool != id);
+        if has_released_gang || round.has_failures {
+            // The demand relied on the removed machines, and their failures may open the circuit
+            // breaker, so order nothing now. Applying the commands triggers the next round, which
+            // places the orders.
+            requests.retain(|request| request.pool != pool_id);
         } else {
             round.order(&mut requests);
         }
@@ -95,23 +96,23 @@ impl<'a> PoolMachine<'a> {
         PoolMachine { id, machine, node: machine.node.and_then(|node| state.nodes.get(node)) }
     }
 
-    /// Whether it is expected to become ready for the first time.
+    /// Whether the machine is expected to become ready for the first time.
     fn is_starting(self) -> bool {
         self.machine.counts_toward_min() && self.machine.ready_ms.is_none()
     }
 
-    /// Whether it has joined, and sends no heartbeats.
+    /// Whether the machine has joined, and its node sends no heartbeats.
     fn is_unreachable(self) -> bool {
         self.node.is_some_and(|node| node.state != NodeState::Up)
     }
 
-    /// Whether it never ran a job, and so holds no results.
+    /// Whether the machine never ran a job, and so holds no results.
     fn is_unused(self) -> bool {
         self.machine.busy_ms == 0 && self.node.is_none_or(Node::is_idle)
     }
 }
 
-/// The decisions about one pool.
+/// The inputs and the working state of one round of decisions about one pool.
 struct Round<'a> {
     state: &'a State,
     now_ms: u64,
@@ -122,17 +123,19 @@ struct Round<'a> {
     min: u32,
     /// Whether the pool's own budget is exhausted.
     is_over_budget: bool,
-    /// The gangs whose healthy machines wait for a replacement.
+    /// The jobs whose gangs have healthy machines that wait for a failed one to be replaced.
     incomplete_gangs: BTreeSet<JobId>,
     demand: &'a Demand,
+    /// The nodes of the cluster that serve a directory to other nodes.
     file_servers: &'a BTreeSet<NodeId>,
-    /// Since when an instance of its provider is connected; none: no instance is.
+    /// Since when an instance of the pool's provider has been connected. `None` if none is.
     connected_ms: Option<u64>,
-    /// The machines that count toward the minimum once this round's commands are applied.
+    /// The number of machines that are neither draining nor being deleted, once the commands
+    /// proposed so far are applied.
     size: u32,
     /// Whether this round removes a machine that has failed or is reclaimed.
     has_failures: bool,
-    /// The machines that have received their command.
+    /// The machines for which this round has proposed a command.
     decided: BTreeSet<MachineId>,
     decisions: &'a mut Decisions,
 }
@@ -141,8 +144,8 @@ impl<'a> Round<'a> {
     /// Schedules another round at `at_ms`, unless that time has passed.
     fn wake_at(&mut self, at_ms: u64) {
         if at_ms > self.now_ms && !mutant!("deadline_not_awaited") {
-            let next_ms = self.decisions.next_ms.get_or_insert(at_ms);
-            *next_ms = at_ms.min(*next_ms);
+            let earliest_at_ms = self.decisions.next_ms.get_or_insert(at_ms);
+            *earliest_at_ms = at_ms.min(*earliest_at_ms);
         }
     }
 
@@ -152,11 +155,14 @@ impl<'a> Round<'a> {
         at_ms <= self.now_ms
     }
 
-    /// Whether `for_ms` have passed since `since_ms` with a provider connected. Without one, a VM
-    /// is neither created nor rebooted, and nothing shows whether it was reclaimed.
-    fn has_timed_out(&mut self, since_ms: u64, for_ms: u64) -> bool {
-        let Some(connected_ms) = self.connected_ms else { return false };
-        self.is_due(since_ms.max(connected_ms).saturating_add(for_ms))
+    /// Whether `timeout_ms` has passed since `since_ms` with a provider connected. If the timeout
+    /// is still running, another round is scheduled for its end.
+    ///
+    /// Time without a provider does not count: a VM is then neither created nor rebooted, and a
+    /// reclaim cannot be detected.
+    fn has_timed_out(&mut self, since_ms: u64, timeout_ms: u64) -> bool {
+        let Some(connected_since_ms) = self.connected_ms else { return false };
+        self.is_due(since_ms.max(connected_since_ms).saturating_add(timeout_ms))
     }
 
     /// The machines that match `predicate` and have no command yet, oldest first.
@@ -180,6 +186,8 @@ impl<'a> Round<'a> {
         self.propose(entry, ProvisionCommand::Keep(entry.id));
     }
 
+    /// Deletes a machine without draining it. With `force`, apply accepts the command even if the
+    /// node may still run jobs or hold results.
     fn delete(&mut self, entry: PoolMachine<'_>, reason: Reason, force: bool) {
         self.has_failures |= reason.is_failure();
         self.size -= u32::from(entry.machine.counts_toward_min());
@@ -187,12 +195,16 @@ impl<'a> Round<'a> {
     }
 
     /// Deletes a machine that has not joined, and drains any other.
-    fn remove(&mut self, entry: PoolMachine<'_>, reason: Reason, running: RunningJobs) {
+    fn remove(&mut self, entry: PoolMachine<'_>, reason: Reason, running_jobs_policy: RunningJobs) {
         if entry.node.is_none() {
-            return self.delete(entry, reason, false);
+            let force = false;
+            return self.delete(entry, reason, force);
         }
         self.has_failures |= reason.is_failure();
         self.size -= u32::from(entry.machine.counts_toward_min());
-        self.propose(entry, ProvisionCommand::Drain { machine: entry.id, reason, running });
+        self.propose(
+            entry,
+            ProvisionCommand::Drain { machine: entry.id, reason, running: running_jobs_policy },
+        );
     }
 }

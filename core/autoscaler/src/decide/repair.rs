@@ -1,8 +1,8 @@
-//! Repair: a broken machine is rebooted once, and then replaced.
+//! Machine repair: a broken machine is rebooted once, and then replaced.
 //!
 //! A machine that never became ready holds no results, so only its boot timeout and the circuit
-//! breaker limit its repair. For the others, a common cause such as a network partition must not
-//! destroy the pool, so their repairs are also limited in rate.
+//! breaker limit its repair. Repairs of the other machines are also rate-limited, so that a common
+//! cause such as a network partition does not destroy the pool.
 
 use super::{PoolMachine, Round};
 use crate::limits::{REPAIR_WINDOW_MS, REPAIRS_PERCENT_MAX, REPAIRS_SMALL_POOL_MAX};
@@ -13,16 +13,17 @@ use yard_core::mutant;
 use yard_core::provision::{MachinePhase, ProvisionCommand, Reason, RunningJobs};
 use yard_core::state::Node;
 
-// None of the next three waits is longer than the pool's boot timeout.
+// The next three timeouts are capped at the pool's boot timeout where they are used.
 /// How long after its join a node may retry a failed setup.
 const SETUP_RETRY_MS: u64 = 2 * 60_000;
-/// How long a node may be unreachable.
+/// How long a node may be unreachable before it is repaired.
 const UNREACHABLE_MS: u64 = 5 * 60_000;
-/// How long a node may be unhealthy. A cordon ends earlier if the node passes its check.
+/// How long a node may be unhealthy or cordoned before it is repaired. A node that passes its
+/// health check in this time is uncordoned instead.
 const UNHEALTHY_MS: u64 = 15 * 60_000;
 /// How long each step of a repair waits while many nodes are unreachable.
 const PARTITION_MS: u64 = 3_600_000;
-/// A node that is unhealthy again so soon after a reboot is replaced.
+/// A node that is unhealthy again within this time after a reboot is replaced.
 const RELAPSE_MS: u64 = 3_600_000;
 
 /// The repairs that the limits still allow in this round.
@@ -38,7 +39,7 @@ struct RepairBudget {
 impl Round<'_> {
     /// Reboots or replaces the broken machines whose timeout has expired.
     pub(super) fn repair(&mut self) {
-        let mut broken = self.undecided(|entry| match entry.machine.phase {
+        let mut broken_machines = self.undecided(|entry| match entry.machine.phase {
             MachinePhase::Requested | MachinePhase::Booting => true,
             MachinePhase::Joined => {
                 // A node that an operator drained is not broken.
@@ -48,22 +49,24 @@ impl Round<'_> {
             MachinePhase::Draining => entry.is_unreachable(),
             MachinePhase::Deleting | MachinePhase::Deleted => false,
         });
-        broken.sort_by_key(|entry| entry.machine.unhealthy_since_ms);
-        let is_partition = broken.iter().any(|entry| entry.is_unreachable()) && self.is_partition();
-        let mut budget = self.budget();
-        for entry in broken {
-            // Running jobs are not interrupted, not even on an unreachable node. A node with a bad
-            // GPU still accepts jobs, and would never be empty without a drain.
-            let is_occupied = entry.node.is_some_and(|node| {
+        broken_machines.sort_by_key(|entry| entry.machine.unhealthy_since_ms);
+        let is_partition_likely =
+            broken_machines.iter().any(|entry| entry.is_unreachable()) && self.is_partition();
+        let mut allowance = self.budget();
+        for entry in broken_machines {
+            // Running jobs are not interrupted, not even on an unreachable node, and a maintenance
+            // window is awaited. A node that still accepts jobs, as one with a bad GPU does, is not
+            // skipped: it would never become empty without a drain.
+            let should_defer_repair = entry.node.is_some_and(|node| {
                 !node.allocations.is_empty() && !node.takes_work(self.now_ms)
                     || node.is_away(self.now_ms) && !self.is_due(node.maintenance_until_ms)
             });
-            if is_occupied {
+            if should_defer_repair {
                 continue;
             }
             match entry.machine.ready_ms {
                 None => self.repair_unready(entry),
-                Some(_) => self.repair_node(entry, is_partition, &mut budget),
+                Some(_) => self.repair_node(entry, is_partition_likely, &mut allowance),
             }
         }
     }
@@ -71,21 +74,24 @@ impl Round<'_> {
     /// Repairs a machine that has never been ready.
     fn repair_unready(&mut self, entry: PoolMachine<'_>) {
         let machine = entry.machine;
-        let timeout_ms = self.pool.settings.boot_timeout_ms;
+        let boot_timeout_ms = self.pool.settings.boot_timeout_ms;
         let reason = fault_of(entry);
-        // The other machines of a gang's order are paid for while they wait.
+        // A reboot does not restart the timeout of a waiting gang's machine, since the gang's other
+        // machines cost money while they wait.
         let is_gang_waiting = self.state.waiting_gang(machine).is_some();
-        let since_ms =
+        let boot_started_at_ms =
             machine.rebooted_ms.filter(|_| !is_gang_waiting).unwrap_or(machine.ordered_ms);
-        let is_late = self.has_timed_out(since_ms, timeout_ms) && !mutant!("boot_timeout_ignored");
+        let has_boot_timed_out = self.has_timed_out(boot_started_at_ms, boot_timeout_ms)
+            && !mutant!("boot_timeout_ignored");
         let may_reboot = machine.reboots == 0 && machine.phase != MachinePhase::Requested;
-        if is_late && (is_gang_waiting || !may_reboot) {
+        if has_boot_timed_out && (is_gang_waiting || !may_reboot) {
             // Without `force`, apply would refuse a node that is still marked as reachable.
-            return self.delete(entry, reason, entry.node.is_some() && entry.is_unused());
+            let force = entry.node.is_some() && entry.is_unused();
+            return self.delete(entry, reason, force);
         }
-        let has_failed = entry.node.is_some_and(has_failed_setup)
-            && self.has_timed_out(machine.phase_ms, SETUP_RETRY_MS.min(timeout_ms));
-        if may_reboot && (is_late || has_failed) {
+        let has_setup_timed_out = entry.node.is_some_and(has_failed_setup)
+            && self.has_timed_out(machine.phase_ms, SETUP_RETRY_MS.min(boot_timeout_ms));
+        if may_reboot && (has_boot_timed_out || has_setup_timed_out) {
             self.propose(entry, ProvisionCommand::Reboot(entry.id, reason));
         }
     }
@@ -94,84 +100,98 @@ impl Round<'_> {
     fn repair_node(
         &mut self,
         entry: PoolMachine<'_>,
-        is_partition: bool,
-        budget: &mut RepairBudget,
+        is_partition_likely: bool,
+        allowance: &mut RepairBudget,
     ) {
         let machine = entry.machine;
-        let timeout_ms = self.pool.settings.boot_timeout_ms;
-        let Some(since_ms) = machine.unhealthy_since_ms else { return };
+        let boot_timeout_ms = self.pool.settings.boot_timeout_ms;
+        let Some(unhealthy_since_ms) = machine.unhealthy_since_ms else { return };
         let reason = fault_of(entry);
         let is_unreachable = entry.is_unreachable();
-        let (wait_ms, reboot_ms) = if is_unreachable && is_partition {
-            (PARTITION_MS, PARTITION_MS.max(timeout_ms))
+        let (fault_timeout_ms, reboot_timeout_ms) = if is_unreachable && is_partition_likely {
+            (PARTITION_MS, PARTITION_MS.max(boot_timeout_ms))
         } else if entry.node.is_some_and(|node| node.setup_due) {
             // The pool's setup runs again, and may reboot the node.
-            (timeout_ms, timeout_ms)
+            (boot_timeout_ms, boot_timeout_ms)
         } else if is_unreachable {
-            (UNREACHABLE_MS.min(timeout_ms), timeout_ms)
+            (UNREACHABLE_MS.min(boot_timeout_ms), boot_timeout_ms)
         } else {
-            (UNHEALTHY_MS.min(timeout_ms), timeout_ms)
+            (UNHEALTHY_MS.min(boot_timeout_ms), boot_timeout_ms)
         };
-        // The results on an unreachable node are abandoned only if a reboot did not bring it back.
-        let relapse_ms = if is_unreachable { 0 } else { RELAPSE_MS };
-        let rebooted_ms = machine.rebooted_ms.filter(|at_ms| at_ms + relapse_ms >= since_ms);
-        let is_due = self.has_timed_out(since_ms, wait_ms)
-            && rebooted_ms.is_none_or(|at_ms| self.has_timed_out(at_ms, reboot_ms))
+        // An unreachable node is replaced, and its results abandoned, only if a reboot during this
+        // outage did not bring it back. So earlier reboots do not count.
+        let relapse_window_ms = if is_unreachable { 0 } else { RELAPSE_MS };
+        let recent_reboot_at_ms =
+            machine.rebooted_ms.filter(|at_ms| at_ms + relapse_window_ms >= unhealthy_since_ms);
+        let is_repair_due = self.has_timed_out(unhealthy_since_ms, fault_timeout_ms)
+            && recent_reboot_at_ms.is_none_or(|at_ms| self.has_timed_out(at_ms, reboot_timeout_ms))
             && self.is_due(self.pool.paused_until_ms);
-        if !is_due {
+        if !is_repair_due {
             return;
         }
-        if budget.repairs == 0 {
-            return self.wake_at(budget.refill_ms);
+        if allowance.repairs == 0 {
+            return self.wake_at(allowance.refill_ms);
         }
         let is_empty = entry.node.is_none_or(|node| node.allocations.is_empty());
-        if is_empty && rebooted_ms.is_none() && machine.reboots == machine.reboots_done {
+        if is_empty && recent_reboot_at_ms.is_none() && machine.reboots == machine.reboots_done {
             self.propose(entry, ProvisionCommand::Reboot(entry.id, reason));
-        } else if budget.replacements == 0 || self.is_file_server(entry) {
+        } else if allowance.replacements == 0 || self.is_file_server(entry) {
             return;
         } else if is_unreachable {
-            // A node stays `Suspect` if too few of its arbiters are left to declare it lost.
-            self.delete(entry, reason, !self.state.may_delete(machine));
-            budget.replacements -= 1;
+            // A node stays `Suspect` if too few of its arbiters remain for it to be marked `Lost`.
+            // Only a forced deletion can remove it then.
+            let force = !self.state.may_delete(machine);
+            self.delete(entry, reason, force);
+            allowance.replacements -= 1;
         } else if !self.waits_to_save(entry) {
             self.remove(entry, reason, RunningJobs::Wait);
-            budget.replacements -= 1;
+            allowance.replacements -= 1;
         } else {
             return;
         }
-        budget.repairs -= 1;
+        allowance.repairs -= 1;
     }
 
     fn budget(&self) -> RepairBudget {
-        let ends_ms = self.pool.repairs_ms.iter().map(|at_ms| at_ms + REPAIR_WINDOW_MS);
-        let recent = ends_ms.filter(|end_ms| *end_ms > self.now_ms);
-        let allowed = self.machines.len() * REPAIRS_PERCENT_MAX / 100;
+        let expiry_times_ms = self.pool.repairs_ms.iter().map(|at_ms| at_ms + REPAIR_WINDOW_MS);
+        let unexpired_repairs =
+            expiry_times_ms.filter(|expires_at_ms| *expires_at_ms > self.now_ms);
+        let percentage_allowance = self.machines.len() * REPAIRS_PERCENT_MAX / 100;
         RepairBudget {
-            repairs: allowed.max(REPAIRS_SMALL_POOL_MAX).saturating_sub(recent.clone().count()),
-            refill_ms: recent.min().unwrap_or(0),
+            repairs: percentage_allowance
+                .max(REPAIRS_SMALL_POOL_MAX)
+                .saturating_sub(unexpired_repairs.clone().count()),
+            refill_ms: unexpired_repairs.min().unwrap_or(0),
             replacements: BREAKER_FAILURES.saturating_sub(self.pool.failures).max(1),
         }
     }
 
     /// Whether so many nodes of the pool, or of the cluster, are unreachable that the network or
-    /// the coordinators are the likelier cause: at least two, and more than a third.
+    /// the coordinators are the likelier cause.
     fn is_partition(&self) -> bool {
-        let is_many = |(down, total): (usize, usize)| down >= 2 && 3 * down > total;
-        let count = |(down, total), node: &Node| {
-            (down + usize::from(node.state != NodeState::Up), total + 1)
-        };
-        let is_staying = |node: &&Node| {
+        let is_not_being_deleted = |node: &&Node| {
             self.state.machine_of(node).is_none_or(|machine| machine.phase < MachinePhase::Deleting)
         };
-        let pool = self.machines.iter().filter_map(|entry| entry.node);
-        let cluster = self.state.nodes.iter().map(|(_, node)| node);
+        let pool_nodes = self.machines.iter().filter_map(|entry| entry.node);
+        let cluster_nodes = self.state.nodes.iter().map(|(_, node)| node);
         !mutant!("partition_ignored")
-            && (is_many(pool.filter(is_staying).fold((0, 0), count))
-                || is_many(cluster.filter(is_staying).fold((0, 0), count)))
+            && (are_many_unreachable(pool_nodes.filter(is_not_being_deleted))
+                || are_many_unreachable(cluster_nodes.filter(is_not_being_deleted)))
     }
 }
 
-/// The fault of a machine that accepts no jobs.
+/// Whether at least two of `nodes`, and more than a third, are unreachable.
+fn are_many_unreachable<'a>(nodes: impl Iterator<Item = &'a Node>) -> bool {
+    let mut unreachable_count = 0;
+    let mut total_count = 0;
+    for node in nodes {
+        unreachable_count += usize::from(node.state != NodeState::Up);
+        total_count += 1;
+    }
+    unreachable_count >= 2 && 3 * unreachable_count > total_count
+}
+
+/// Why a broken machine needs repair.
 fn fault_of(entry: PoolMachine<'_>) -> Reason {
     match entry.node.filter(|node| node.has_connected()) {
         None => Reason::NotJoined,
@@ -182,6 +202,6 @@ fn fault_of(entry: PoolMachine<'_>) -> Reason {
 }
 
 fn has_failed_setup(node: &Node) -> bool {
-    let has_failed = |stage| matches!(stage, SetupStage::Failed | SetupStage::Refused);
-    node.setup_due && node.facts.setup.is_some_and(|report| has_failed(report.stage))
+    let is_failed_stage = |stage| matches!(stage, SetupStage::Failed | SetupStage::Refused);
+    node.setup_due && node.facts.setup.is_some_and(|report| is_failed_stage(report.stage))
 }

@@ -9,35 +9,44 @@ use yard_core::provision::{MachinePhase, Reason};
 use yard_core::state::{Allocation, State};
 
 /// Busy machines are chosen in batches of a sixteenth of the remaining excess, but at least one.
-/// The losses are recomputed after each batch.
+/// The work that each removal would lose is recomputed after each batch.
 const BATCH_DIVISOR: usize = 16;
+
+/// The cost of stopping one allocation.
+struct StopCost {
+    /// The work that is lost, as [`lost_work`] measures it.
+    lost_work: u128,
+    /// The number of candidates for removal that the allocation runs on.
+    machine_count: usize,
+}
 
 impl<'a> Round<'a> {
     /// Removes the machines above the maximum: those without jobs first, and then those whose jobs
     /// lose the least work. File servers stay.
     pub(super) fn resize(&mut self) {
         let settings = &self.pool.settings;
-        let mut excess = self.size.saturating_sub(settings.max) as usize;
-        if excess == 0 || mutant!("resize_ignored") {
+        let mut excess_count = self.size.saturating_sub(settings.max) as usize;
+        if excess_count == 0 || mutant!("resize_ignored") {
             return;
         }
         let candidates = self
             .undecided(|entry| entry.machine.counts_toward_min() && !self.is_file_server(entry));
-        // A machine that cannot save its results yet stays first in line, even if it runs jobs
-        // again. Otherwise one machine after another would be stopped in its place.
-        let (mut preferred, busy): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|entry| {
-            entry.machine.unsaved.is_some()
-                || entry.node.is_none_or(|node| node.allocations.is_empty())
-        });
-        preferred.sort_by_key(|entry| {
+        // A machine that cannot save its results yet is chosen ahead of busy machines, even if it
+        // runs jobs again. Otherwise one machine after another would be stopped in its place.
+        let (mut first_to_remove, busy_machines): (Vec<_>, Vec<_>) =
+            candidates.into_iter().partition(|entry| {
+                entry.machine.unsaved.is_some()
+                    || entry.node.is_none_or(|node| node.allocations.is_empty())
+            });
+        first_to_remove.sort_by_key(|entry| {
             let machine = entry.machine;
             let is_healthy = machine.unhealthy_since_ms.is_none();
-            let progress = (machine.phase, machine.ready_ms.is_some(), is_healthy);
-            (machine.unsaved.is_some(), progress, Reverse(entry.id))
+            let boot_progress = (machine.phase, machine.ready_ms.is_some(), is_healthy);
+            (machine.unsaved.is_some(), boot_progress, Reverse(entry.id))
         });
-        preferred.truncate(excess);
-        excess -= preferred.len();
-        for entry in preferred.into_iter().chain(self.cheapest(busy, excess)) {
+        first_to_remove.truncate(excess_count);
+        excess_count -= first_to_remove.len();
+        for entry in first_to_remove.into_iter().chain(self.cheapest(busy_machines, excess_count)) {
             if !self.waits_to_save(entry) {
                 self.remove(entry, Reason::Resized, settings.running);
             }
@@ -45,29 +54,41 @@ impl<'a> Round<'a> {
     }
 
     /// Greedily chooses the `count` busy machines whose jobs lose the least work. Stopping one
-    /// machine of a gang loses the work of all, so that loss is divided among the machines that it
-    /// frees. Those can then be removed at no further cost.
-    fn cheapest(&self, mut busy: Vec<PoolMachine<'a>>, count: usize) -> Vec<PoolMachine<'a>> {
-        let leaving =
+    /// machine of a gang loses the work of the whole gang, so that loss is divided among the
+    /// machines that the stop frees. The gang's other machines can then be removed at no further
+    /// cost.
+    fn cheapest(
+        &self,
+        mut busy_machines: Vec<PoolMachine<'a>>,
+        count: usize,
+    ) -> Vec<PoolMachine<'a>> {
+        let leaving_machines =
             self.machines.iter().filter(|entry| entry.machine.phase > MachinePhase::Joined);
-        let mut stopped: BTreeSet<AllocationId> =
-            leaving.flat_map(|entry| allocations(*entry)).collect();
-        // For each allocation: the work that a stop loses, and the number of its busy machines.
-        let mut losses: BTreeMap<AllocationId, (u128, usize)> = BTreeMap::new();
-        for id in busy.iter().flat_map(|entry| allocations(*entry)) {
-            let loss = || (lost_work(self.state, &self.state.allocations[id], self.now_ms), 0);
-            losses.entry(id).or_insert_with(loss).1 += 1;
+        let mut stopped_allocations: BTreeSet<AllocationId> =
+            leaving_machines.flat_map(|entry| allocations(*entry)).collect();
+        let mut stop_costs: BTreeMap<AllocationId, StopCost> = BTreeMap::new();
+        for id in busy_machines.iter().flat_map(|entry| allocations(*entry)) {
+            let cost = stop_costs.entry(id).or_insert_with(|| StopCost {
+                lost_work: lost_work(self.state, &self.state.allocations[id], self.now_ms),
+                machine_count: 0,
+            });
+            cost.machine_count += 1;
         }
         let mut chosen = Vec::new();
-        while chosen.len() < count && !busy.is_empty() {
-            let remaining = count - chosen.len();
-            busy.sort_by_cached_key(|entry| {
-                let running = allocations(*entry).filter(|id| !stopped.contains(id));
-                let shares = running.map(|id| losses[&id].0 / losses[&id].1.min(remaining) as u128);
-                (shares.sum::<u128>(), allocations(*entry).next(), Reverse(entry.id))
+        while chosen.len() < count && !busy_machines.is_empty() {
+            let remaining_count = count - chosen.len();
+            busy_machines.sort_by_cached_key(|entry| {
+                let running_allocations =
+                    allocations(*entry).filter(|id| !stopped_allocations.contains(id));
+                let per_machine_losses = running_allocations.map(|id| {
+                    let cost = &stop_costs[&id];
+                    cost.lost_work / cost.machine_count.min(remaining_count) as u128
+                });
+                (per_machine_losses.sum::<u128>(), allocations(*entry).next(), Reverse(entry.id))
             });
-            for entry in busy.drain(..(remaining / BATCH_DIVISOR).clamp(1, busy.len())) {
-                stopped.extend(allocations(entry));
+            let batch_len = (remaining_count / BATCH_DIVISOR).clamp(1, busy_machines.len());
+            for entry in busy_machines.drain(..batch_len) {
+                stopped_allocations.extend(allocations(entry));
                 chosen.push(entry);
             }
         }
@@ -80,14 +101,19 @@ fn allocations(entry: PoolMachine<'_>) -> impl Iterator<Item = AllocationId> {
 }
 
 /// The work since an attempt's start or last checkpoint, in thousandths of a machine-millisecond.
+/// It is 0 for an attempt that is already stopping.
 fn lost_work(state: &State, allocation: &Allocation, now_ms: u64) -> u128 {
     if allocation.cause.is_some() {
         return 0;
     }
-    let task = allocation.left().tasks().next().map(|(index, _)| index);
-    let checkpoint = task.and_then(|index| state.jobs[allocation.job].checkpoint_of(index));
-    let started_ms = allocation.limit_from_ms.unwrap_or(allocation.granted_ms);
-    let saved_ms = checkpoint.map_or(0, |checkpoint| checkpoint.at.cluster_ms).max(started_ms);
-    let size = allocation.shares.iter().map(|share| state.nodes[share.node].permille_of(share));
-    u128::from(now_ms.saturating_sub(saved_ms)) * u128::from(size.sum::<u64>())
+    let task_index = allocation.left().tasks().next().map(|(index, _)| index);
+    let checkpoint = task_index.and_then(|index| state.jobs[allocation.job].checkpoint_of(index));
+    let started_at_ms = allocation.limit_from_ms.unwrap_or(allocation.granted_ms);
+    let saved_at_ms =
+        checkpoint.map_or(0, |checkpoint| checkpoint.at.cluster_ms).max(started_at_ms);
+    let machine_permilles = allocation
+        .shares
+        .iter()
+        .map(|assignment| state.nodes[assignment.node].permille_of(assignment));
+    u128::from(now_ms.saturating_sub(saved_at_ms)) * u128::from(machine_permilles.sum::<u64>())
 }

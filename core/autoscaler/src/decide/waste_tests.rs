@@ -1,5 +1,5 @@
-//! Cloud failures that could make a pool spend without limit. Each test simulates the leader and
-//! the cloud.
+//! Tests of cloud failures that could make a pool spend without limit. Each test simulates the
+//! leader and the cloud.
 
 use crate::support::machines::{configure, provisioning};
 use crate::support::{Lab, gang};
@@ -20,42 +20,52 @@ use yard_scheduler::{Budget, Cache, Policy, plan};
 const SECOND: u64 = 1_000;
 const MINUTE: u64 = 60 * SECOND;
 const DAY: u64 = 24 * 60 * MINUTE;
+const GPUS_PER_MACHINE: usize = 2;
 
 /// The simulated behavior of a new VM.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum VmBehavior {
     Works,
     NeverJoins,
+    /// The VM joins, and the cloud warns that it may reclaim it.
     AtRisk,
     /// The VM joins, and is powered off three seconds later.
     Lost {
         reclaimed: bool,
     },
+    /// The cloud refuses to create the VM.
     OverQuota,
 }
 
+/// A power-off that the simulated cloud has scheduled.
+struct Shutdown {
+    at_ms: u64,
+    machine: MachineId,
+    is_reclaimed: bool,
+}
+
+/// A cluster with one managed pool, and a simulated cloud.
 struct World {
     lab: Lab,
     pool: PoolId,
-    /// The machines to power off: when, which, and whether the cloud reports a reclaim.
-    shutdowns: Vec<(u64, MachineId, bool)>,
+    shutdowns: Vec<Shutdown>,
 }
 
 impl World {
     /// A pool of up to 8 machines with a boot timeout of 10 seconds.
-    fn new(change: impl FnOnce(&mut Provisioning)) -> World {
-        let mut lab = Lab::new();
-        let provider = lab.add_provider("cloud");
+    fn new(edit_settings: impl FnOnce(&mut Provisioning)) -> World {
+        let mut cluster = Lab::new();
+        let provider = cluster.add_provider("cloud");
         let mut settings = Provisioning { boot_timeout_ms: 10 * SECOND, ..provisioning(provider) };
-        change(&mut settings);
-        let pool = lab.add_managed_pool("gpu", settings);
+        edit_settings(&mut settings);
+        let pool = cluster.add_managed_pool("gpu", settings);
         let [host, version, driver, account] = ["h", "1", "fake", "a"].map(Box::from);
         let instance = Instance { host, version, driver, account };
-        lab.provision(ProvisionCommand::SetInstance(provider, Some(instance)));
-        World { lab, pool, shutdowns: Vec::new() }
+        cluster.provision(ProvisionCommand::SetInstance(provider, Some(instance)));
+        World { lab: cluster, pool, shutdowns: Vec::new() }
     }
 
-    /// Spot machines of two shapes in two zones, with a fallback.
+    /// A pool of spot machines of two shapes in two zones, which falls back to on-demand machines.
     fn with_choices() -> World {
         World::new(|settings| {
             settings
@@ -67,8 +77,8 @@ impl World {
         })
     }
 
-    fn submit(&mut self, nodes: u32) -> JobId {
-        self.lab.submit(JobPlan { prepare_ms: 30 * DAY, ..gang(nodes, 4) })
+    fn submit(&mut self, node_count: u32) -> JobId {
+        self.lab.submit(JobPlan { prepare_ms: 30 * DAY, ..gang(node_count, 4) })
     }
 
     fn managed(&self) -> &ManagedPool {
@@ -83,28 +93,35 @@ impl World {
         self.lab.state.jobs[job].allocations > 0
     }
 
-    /// Runs the scheduler, the autoscaler and the cloud for a time.
-    fn run(&mut self, for_ms: u64, behavior: impl Fn(&World, MachineId, &Machine) -> VmBehavior) {
-        let end_ms = self.lab.now_ms + for_ms;
-        while self.lab.now_ms < end_ms {
-            let applied = self.lab.state.applied;
+    /// Runs the scheduler, the autoscaler and the cloud for `duration_ms`. `behavior` decides what
+    /// each new VM does.
+    fn run(
+        &mut self,
+        duration_ms: u64,
+        behavior: impl Fn(&World, MachineId, &Machine) -> VmBehavior,
+    ) {
+        let end_at_ms = self.lab.now_ms + duration_ms;
+        while self.lab.now_ms < end_at_ms {
+            let applied_before = self.lab.state.applied;
             let decisions = decide(&self.lab.state, self.lab.now_ms);
             decisions.commands.into_iter().for_each(|command| _ = self.lab.provision(command));
             decisions.requests.into_iter().for_each(|request| self.order(request));
             self.simulate_cloud(&behavior);
             let state = &self.lab.state;
             let now_ms = self.lab.now_ms;
-            let planned =
+            let outcome =
                 plan(&mut Cache::default(), state, now_ms, &Policy::default(), Budget::UNLIMITED);
-            if !planned.plan.is_empty() {
-                self.lab.ok(Actor::Leader, Command::Plan(planned.plan));
+            if !outcome.plan.is_empty() {
+                self.lab.ok(Actor::Leader, Command::Plan(outcome.plan));
             }
-            if self.lab.state.applied == applied {
-                let shutdowns = self.shutdowns.iter().map(|(at_ms, ..)| *at_ms);
-                let timers = self.lab.state.timers.next_ms();
-                let next_ms =
-                    shutdowns.chain(decisions.next_ms).chain(timers).fold(end_ms, u64::min);
-                self.lab.now_ms = next_ms.max(self.lab.now_ms + 1);
+            if self.lab.state.applied == applied_before {
+                let shutdown_times_ms = self.shutdowns.iter().map(|shutdown| shutdown.at_ms);
+                let next_timer_at_ms = self.lab.state.timers.next_ms();
+                let next_event_at_ms = shutdown_times_ms
+                    .chain(decisions.next_ms)
+                    .chain(next_timer_at_ms)
+                    .fold(end_at_ms, u64::min);
+                self.lab.now_ms = next_event_at_ms.max(self.lab.now_ms + 1);
                 self.lab.ok(Actor::Leader, Command::Cluster(Cluster::Tick));
             }
         }
@@ -112,17 +129,21 @@ impl World {
 
     fn order(&mut self, request: Request) {
         let Request { pool, offering, count, gang, workspace } = request;
-        let order = Order { offering, gang, workspace, ..self.lab.order_of(pool, 0, count.into()) };
+        let offering_index = 0;
+        let base_order = self.lab.order_of(pool, offering_index, count.into());
+        let order = Order { offering, gang, workspace, ..base_order };
         self.lab.provision(ProvisionCommand::Order(Box::new(order)));
     }
 
     /// Simulates the provider and the agents.
     fn simulate_cloud(&mut self, behavior: &impl Fn(&World, MachineId, &Machine) -> VmBehavior) {
         let now_ms = self.lab.now_ms;
-        for (_, id, reclaimed) in
-            self.shutdowns.extract_if(.., |(at_ms, ..)| *at_ms <= now_ms).collect::<Vec<_>>()
-        {
-            self.lab.observe(id, |machine| Observation::Stopped { machine, reclaimed });
+        let due_shutdowns: Vec<_> =
+            self.shutdowns.extract_if(.., |shutdown| shutdown.at_ms <= now_ms).collect();
+        for shutdown in due_shutdowns {
+            let reclaimed = shutdown.is_reclaimed;
+            self.lab
+                .observe(shutdown.machine, |machine| Observation::Stopped { machine, reclaimed });
         }
         let machines =
             self.lab.state.machines_of(self.pool).map(|(id, machine)| (id, machine.clone()));
@@ -143,18 +164,20 @@ impl World {
 
     fn create(&mut self, id: MachineId, behavior: VmBehavior) {
         match behavior {
-            VmBehavior::Works => _ = self.lab.boot_machine(id, 2),
+            VmBehavior::Works => _ = self.lab.boot_machine(id, GPUS_PER_MACHINE),
             VmBehavior::NeverJoins => self.lab.observe(id, Observation::Created),
             VmBehavior::AtRisk => {
-                let node = self.lab.boot_machine(id, 2);
+                let node = self.lab.boot_machine(id, GPUS_PER_MACHINE);
                 let name = "rebalance recommendation".into();
-                let plan =
+                let notice =
                     Some(NoticePlan { kind: NoticeKind::AtRisk, name, in_ms: 0, lead_ms: 0 });
-                self.lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
+                let command = NodeCommand::Notice { node, plan: notice };
+                self.lab.ok(Actor::Node(node), Command::Node(command));
             }
             VmBehavior::Lost { reclaimed } => {
-                self.lab.boot_machine(id, 2);
-                self.shutdowns.push((self.lab.now_ms + 3 * SECOND, id, reclaimed));
+                self.lab.boot_machine(id, GPUS_PER_MACHINE);
+                let at_ms = self.lab.now_ms + 3 * SECOND;
+                self.shutdowns.push(Shutdown { at_ms, machine: id, is_reclaimed: reclaimed });
             }
             VmBehavior::OverQuota => {
                 let error = ProviderError { kind: ErrorKind::Quota, message: "3 at most".into() };
@@ -166,35 +189,41 @@ impl World {
     /// Lets each job that has a node run and succeed.
     fn finish_jobs(&mut self) {
         let allocations = self.lab.state.allocations.iter();
-        let placed: Vec<_> =
+        let placements: Vec<_> =
             allocations.map(|(id, allocation)| (id, allocation.shares[0].node)).collect();
-        for (allocation, node) in placed {
+        for (allocation, node) in placements {
             self.lab.run_to_end(node, allocation, ExitCause::Exited(0));
         }
     }
 
-    /// The VMs that have joined and are not leaving.
+    /// The number of VMs that have joined and are neither draining nor being deleted.
     fn joined_count(&self) -> usize {
         let machines = self.lab.state.machines_of(self.pool);
         machines.filter(|(_, machine)| machine.phase == MachinePhase::Joined).count()
     }
 
+    /// The shape, zone and purchase option of each machine that was ordered, in order.
     fn offerings(&self) -> Vec<String> {
-        let show = |machine: &Machine| {
+        let format_offering = |machine: &Machine| {
             let zone = machine.offering.zone.as_deref().unwrap_or_default();
             format!("{} {zone} {:?}", machine.offering.shape, machine.capacity)
         };
-        self.lab.state.machines.iter().map(|(_, machine)| show(machine)).collect()
+        self.lab.state.machines.iter().map(|(_, machine)| format_offering(machine)).collect()
     }
 }
 
 #[test]
 fn only_the_bad_vm_of_a_gang_is_replaced() {
-    let mut world = World::new(|settings| (settings.max, settings.idle_ms) = (4, 0));
+    let mut world = World::new(|settings| {
+        settings.max = 4;
+        settings.idle_ms = 0;
+    });
     let job = world.submit(4);
     world.run(
         2 * MINUTE,
-        |_, id, _| if id.0 % 4 == 0 { VmBehavior::NeverJoins } else { VmBehavior::Works },
+        |_, MachineId(number), _| {
+            if number % 4 == 0 { VmBehavior::NeverJoins } else { VmBehavior::Works }
+        },
     );
     assert!(world.is_placed(job));
     assert_eq!(world.ordered(), 5);
@@ -208,17 +237,17 @@ fn a_gang_that_is_never_complete_is_paused_then_stopped_and_other_jobs_still_run
         if world.joined_count() < 3 { VmBehavior::Works } else { VmBehavior::NeverJoins }
     };
     world.run(2 * MINUTE, behavior);
-    let gang = &world.managed().failed_gangs()[0];
-    assert_eq!((gang.job, gang.releases, gang.pauses), (job, 1, 1));
-    assert!(gang.cost_micros > 0 && world.ordered() <= 10, "{gang:?}");
+    let failed_gang = &world.managed().failed_gangs()[0];
+    assert_eq!((failed_gang.job, failed_gang.releases, failed_gang.pauses), (job, 1, 1));
+    assert!(failed_gang.cost_micros > 0 && world.ordered() <= 10, "{failed_gang:?}");
     world.run(DAY / 2, behavior);
-    let ordered = world.ordered();
+    let ordered_before = world.ordered();
     assert!(world.managed().failed_gangs()[0].is_stopped());
-    assert!(ordered <= 10 * u64::from(BREAKER_PAUSES_MAX), "{ordered}");
-    let small = world.submit(1);
+    assert!(ordered_before <= 10 * u64::from(BREAKER_PAUSES_MAX), "{ordered_before}");
+    let small_job = world.submit(1);
     world.run(DAY / 2, behavior);
-    assert!(world.is_placed(small));
-    assert_eq!(world.ordered(), ordered + 1);
+    assert!(world.is_placed(small_job));
+    assert_eq!(world.ordered(), ordered_before + 1);
 }
 
 #[test]
@@ -238,7 +267,12 @@ fn a_gang_above_the_clouds_quota_is_not_ordered_after_every_backoff() {
 fn machines_that_the_minimum_keeps_from_a_failed_order_do_not_fail_the_next_order() {
     let mut world = World::new(|settings| settings.min = 2);
     let job = world.submit(4);
-    world.run(MINUTE, |_, id, _| if id.0 == 4 { VmBehavior::OverQuota } else { VmBehavior::Works });
+    world.run(
+        MINUTE,
+        |_, MachineId(number), _| {
+            if number == 4 { VmBehavior::OverQuota } else { VmBehavior::Works }
+        },
+    );
     assert_eq!(world.joined_count(), 2);
     world.run(DAY / 24, |_, _, _| VmBehavior::Works);
     assert!(world.is_placed(job));
@@ -247,16 +281,18 @@ fn machines_that_the_minimum_keeps_from_a_failed_order_do_not_fail_the_next_orde
 
 #[test]
 fn machines_that_the_minimum_keeps_from_a_failed_order_do_not_clear_the_failure() {
-    let mut world =
-        World::new(|settings| (settings.min, settings.boot_timeout_ms) = (2, 10 * MINUTE));
+    let mut world = World::new(|settings| {
+        settings.min = 2;
+        settings.boot_timeout_ms = 10 * MINUTE;
+    });
     world.submit(4);
     let behavior = |world: &World, _, _: &Machine| {
         if world.joined_count() < 2 { VmBehavior::Works } else { VmBehavior::NeverJoins }
     };
     world.run(DAY, behavior);
-    let ordered = world.ordered();
+    let ordered_before = world.ordered();
     world.run(DAY / 4, behavior);
-    assert_eq!(world.ordered(), ordered);
+    assert_eq!(world.ordered(), ordered_before);
 }
 
 #[test]
@@ -267,30 +303,33 @@ fn early_reclaims_lead_through_all_choices_to_the_fallback() {
         Capacity::Spot => VmBehavior::Lost { reclaimed: true },
         Capacity::Dedicated | Capacity::Reserved => VmBehavior::Works,
     });
-    let spot = ["small a Spot", "small b Spot", "large a Spot", "large b Spot"];
-    assert_eq!(world.offerings(), [&spot[..], &["small a Dedicated"]].concat());
+    let spot_offerings = ["small a Spot", "small b Spot", "large a Spot", "large b Spot"];
+    assert_eq!(world.offerings(), [&spot_offerings[..], &["small a Dedicated"]].concat());
     assert!(world.is_placed(job) && !world.managed().is_failing());
 }
 
 #[test]
 fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_until_it_is_reset() {
-    for (mut world, reclaimed) in
+    for (mut world, is_reclaimed) in
         [(World::with_choices(), true), (World::new(|settings| settings.min = 1), false)]
     {
-        if reclaimed {
+        if is_reclaimed {
             world.submit(1);
         }
-        world.run(2 * MINUTE, |_, _, _| VmBehavior::Lost { reclaimed });
-        let reason = if reclaimed { Reason::Reclaimed } else { Reason::Stopped };
+        world.run(2 * MINUTE, |_, _, _| VmBehavior::Lost { reclaimed: is_reclaimed });
+        let reason = if is_reclaimed { Reason::Reclaimed } else { Reason::Stopped };
         let alarm = world.managed().waste.as_ref().unwrap().alarm.clone();
         assert_eq!(alarm, Some(WasteCause::EarlyLosses(reason)));
-        let ordered = world.ordered();
-        assert!(ordered <= 10, "{ordered}");
-        world.run(DAY / 2, |_, _, _| VmBehavior::Lost { reclaimed });
+        let ordered_before = world.ordered();
+        assert!(ordered_before <= 10, "{ordered_before}");
+        world.run(DAY / 2, |_, _, _| VmBehavior::Lost { reclaimed: is_reclaimed });
         assert!(world.managed().is_stopped());
-        assert_eq!(world.ordered(), ordered + u64::from(BREAKER_PAUSES_MAX) - 1);
+        assert_eq!(world.ordered(), ordered_before + u64::from(BREAKER_PAUSES_MAX) - 1);
         let settings = world.managed().settings.clone();
-        world.lab.ok(world.lab.user(), configure("gpu", false, settings, 0));
+        // Applying the settings again resets the circuit breaker.
+        let should_create = false;
+        let initial_size = 0;
+        world.lab.ok(world.lab.user(), configure("gpu", should_create, settings, initial_size));
         world.run(MINUTE, |_, _, _| VmBehavior::Works);
         assert_eq!((world.joined_count(), world.managed().is_failing()), (1, false));
     }
@@ -302,7 +341,10 @@ fn a_machine_that_does_work_closes_the_circuit_breaker() {
     world.submit(1);
     world.run(2 * MINUTE, |_, _, _| VmBehavior::Lost { reclaimed: true });
     world.run(10 * MINUTE, |_, _, _| VmBehavior::Works);
-    assert!(world.joined_count() == 1 && world.managed().is_failing(), "it is still on probation");
+    assert!(
+        world.joined_count() == 1 && world.managed().is_failing(),
+        "the machine is on probation"
+    );
     world.run(10 * MINUTE, |_, _, _| VmBehavior::Works);
     assert!(!world.managed().is_failing());
 }
@@ -342,13 +384,16 @@ fn an_idle_vm_is_not_kept_at_the_cost_of_a_workspace_without_budget() {
 #[test]
 fn a_node_at_risk_runs_jobs_only_if_no_other_has_capacity() {
     let mut world = World::with_choices();
-    let first = world.submit(1);
+    let job = world.submit(1);
     world.run(2 * MINUTE, |_, _, _| VmBehavior::AtRisk);
-    assert!(world.is_placed(first));
+    assert!(world.is_placed(job));
     assert_eq!(world.ordered(), 1);
 
     let mut world = World::new(|settings| settings.min = 2);
-    world.run(MINUTE, |_, id, _| if id.0 == 1 { VmBehavior::AtRisk } else { VmBehavior::Works });
+    world.run(
+        MINUTE,
+        |_, MachineId(number), _| if number == 1 { VmBehavior::AtRisk } else { VmBehavior::Works },
+    );
     world.submit(1);
     world.run(MINUTE, |_, _, _| VmBehavior::Works);
     let is_busy = |id| world.lab.state.machines[MachineId(id)].busy_since_ms.is_some();

@@ -11,7 +11,8 @@ pub struct CallId(pub u64);
 /// A driver call to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// To be passed to [`Reconciler::finish`](super::Reconciler::finish) with the result.
+    /// The id to pass to [`Reconciler::finish_call`](super::Reconciler::finish_call) with the
+    /// result.
     pub id: CallId,
     /// The cluster, whose id is the tag of its VMs.
     pub cluster: ClusterId,
@@ -19,7 +20,7 @@ pub struct Call {
     pub action: Action,
 }
 
-/// The calls of the provider contract.
+/// The operations that every provider driver implements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Describe the shape with this name. Returns [`Reply::Described`].
@@ -32,7 +33,7 @@ pub enum Action {
     List,
     /// Delete a VM. Returns [`Reply::Done`].
     Delete(VmRef),
-    /// Reset a VM. Returns [`Reply::Done`].
+    /// Reboot a VM with a hard reset. Returns [`Reply::Done`].
     Reboot(VmRef),
     /// Read a VM's console output. Returns [`Reply::BootLog`].
     BootLog(VmRef),
@@ -43,7 +44,7 @@ pub enum Action {
 pub struct VmRef {
     /// Its name.
     pub name: Box<str>,
-    /// Its zone; none: the default zone.
+    /// Its zone, or `None` for the default zone.
     pub zone: Option<Box<str>>,
 }
 

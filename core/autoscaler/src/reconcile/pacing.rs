@@ -6,12 +6,13 @@ use crate::limits::{CALLS_MAX, POLL_BURST, POLL_INTERVAL_MS, REPEAT_MS_MAX, RETR
 const RETRY_FIRST_MS: u64 = 250;
 /// The pause of all calls of a kind after the first of them is throttled.
 const THROTTLE_FIRST_MS: u64 = 1_000;
-/// The delay before an observation is first repeated.
+/// The delay before an observation is first sent again.
 const REPEAT_FIRST_MS: u64 = 2_000;
 
-/// `first_ms`, doubled `times` times, and at most `max_ms`.
-fn doubled_ms(first_ms: u64, times: u32, max_ms: u64) -> u64 {
-    (first_ms << times.min(16)).min(max_ms)
+/// `initial_ms` after a number of doublings, capped at `max_ms`.
+fn doubled_ms(initial_ms: u64, doublings: u32, max_ms: u64) -> u64 {
+    // The cap keeps the shift from overflowing.
+    (initial_ms << doublings.min(16)).min(max_ms)
 }
 
 /// The delay before retrying a call that has failed `failures` times in a row.
@@ -36,9 +37,9 @@ impl Default for Lane {
 }
 
 impl Lane {
-    /// When a call that is due at `due_ms` can start; none: after another call has finished.
-    pub(super) fn start_ms(&self, due_ms: u64) -> Option<u64> {
-        (self.running < self.window).then(|| due_ms.max(self.paused_until_ms))
+    /// When a call that is due at `due_at_ms` can start. `None` if another call must finish first.
+    pub(super) fn start_ms(&self, due_at_ms: u64) -> Option<u64> {
+        (self.running < self.window).then(|| due_at_ms.max(self.paused_until_ms))
     }
 
     pub(super) fn start(&mut self) {
@@ -47,7 +48,8 @@ impl Lane {
 
     pub(super) fn finish(&mut self, is_throttled: bool, now_ms: u64) {
         self.running -= 1;
-        // Calls that finish during a pause started before it, and are no new evidence.
+        // A call that finishes during a pause started before it, so its result does not change the
+        // limit.
         if now_ms < self.paused_until_ms {
             return;
         }
@@ -92,7 +94,7 @@ impl Repeat {
         self.due_ms
     }
 
-    /// Whether to send now. If so, schedules the next repetition.
+    /// If a send is due, schedules the one after it and returns `true`.
     pub(super) fn fire(&mut self, now_ms: u64) -> bool {
         let is_due = self.due_ms <= now_ms;
         if is_due {

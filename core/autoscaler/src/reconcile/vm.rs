@@ -13,7 +13,7 @@ use yard_core::provision::{
 
 /// The first interval between polls. It doubles up to [`POLL_INTERVAL_MS`].
 const POLL_FIRST_MS: u64 = 25;
-/// The first interval for a VM that was just created, and is expected to boot for a while.
+/// The first poll interval for a VM that was just created, and is expected to boot for a while.
 const POLL_BOOTING_MS: u64 = 1_000;
 /// The delay before repeating a delete call that had no visible effect. Azure allows four a minute.
 const DELETE_AGAIN_MS: u64 = 15_000;
@@ -29,7 +29,8 @@ pub(super) const FAILURES_REPORTED: u32 = 3;
 pub(super) enum Goal {
     /// The work has this intent for the VM.
     Intent(Intent),
-    /// The VM is listed although its machine was deleted: a create call took effect late.
+    /// The VM must be deleted again: it is listed although its machine was deleted, because a
+    /// create call took effect late.
     Purge,
     /// The VM has no intent. It is checked for existence, and deleted only if an operator asks for
     /// it.
@@ -41,11 +42,11 @@ pub(super) enum Goal {
 pub(super) struct Vm {
     pub(super) key: VmRef,
     pub(super) goal: Goal,
-    /// The running call whose result counts. Results from before a change of the goal do not.
+    /// The running call whose result is used. A call from before a change of the goal is ignored.
     pub(super) awaited: Option<CallId>,
-    /// The result of the last `get` of an unknown VM.
+    /// Whether the last `get` of an unknown VM found it. `None` before the first.
     pub(super) exists: Option<bool>,
-    /// Whether it is unknown, and an operator wants it deleted.
+    /// Whether the VM is unknown, and an operator wants it deleted.
     is_discarded: bool,
     /// The next call, and when it is due.
     next: Option<(Kind, u64)>,
@@ -53,31 +54,31 @@ pub(super) struct Vm {
     visible_ms: u64,
     poll_ms: u64,
     budget: PollBudget,
-    /// The call that failed last, and the failures in a row.
+    /// The kind of call that failed last, and the number of failures in a row.
     failing: Option<(Kind, u32)>,
-    /// Whether the state may have an error on record for this machine.
+    /// Whether the cluster may have an error on record for this machine.
     has_error: bool,
     /// When a delete call last succeeded.
     deleted_ms: Option<u64>,
-    /// The boot log, which is read at most once per goal. `None`: not read yet. `Some(None)`: empty
-    /// or unavailable.
+    /// The boot log, which is read at most once per goal. It is `None` until it is read, and
+    /// `Some(None)` if it was empty or unavailable.
     boot_log: Option<Option<Box<str>>>,
-    /// Observations that are repeated until the goal changes.
+    /// Observations that are sent repeatedly, until they are replaced or the goal changes.
     conclusion: Vec<Observation>,
     repeat: Repeat,
 }
 
 impl Vm {
     /// Starts to track a VM that may have been created just now.
-    pub(super) fn new(key: VmRef, goal: Goal, now_ms: u64, visibility_ms: u64) -> Vm {
+    pub(super) fn new(vm_ref: VmRef, goal: Goal, now_ms: u64, visibility_delay_ms: u64) -> Vm {
         let mut vm = Vm {
-            key,
+            key: vm_ref,
             goal,
             awaited: None,
             exists: None,
             is_discarded: false,
             next: None,
-            visible_ms: now_ms + visibility_ms,
+            visible_ms: now_ms + visibility_delay_ms,
             poll_ms: POLL_FIRST_MS,
             budget: PollBudget::default(),
             failing: None,
@@ -98,7 +99,7 @@ impl Vm {
             None if vm.goal == Goal::Unknown => Some((Kind::Get, now_ms + UNKNOWN_AFTER_MS)),
             None => Some((Kind::Get, now_ms)),
         };
-        // An earlier instance may have reported an error.
+        // An earlier instance of the provider service may have reported an error.
         vm.has_error = !matches!(vm.wanted(), None | Some(Wanted::Create { .. }));
         vm
     }
@@ -111,24 +112,28 @@ impl Vm {
     }
 
     /// Updates the intent after new work has arrived.
-    pub(super) fn set_intent(&mut self, intent: Intent, now_ms: u64, visibility_ms: u64) {
-        let (is_same, was_creating) = match (self.wanted(), &intent.wanted) {
+    pub(super) fn set_intent(&mut self, intent: Intent, now_ms: u64, visibility_delay_ms: u64) {
+        let (is_same_action, was_creating) = match (self.wanted(), &intent.wanted) {
             (Some(Wanted::Delete { .. }), Wanted::Delete { .. }) => (true, false),
-            (Some(old), new) => (old == new, matches!(old, Wanted::Create { .. })),
+            (Some(old_action), new_action) => {
+                (old_action == new_action, matches!(old_action, Wanted::Create { .. }))
+            }
             (None, _) => (false, true),
         };
-        if is_same {
+        if is_same_action {
             return;
         }
-        let key = VmRef { name: intent.name.clone(), zone: intent.offering.zone.clone() };
-        let old =
-            std::mem::replace(self, Vm::new(key, Goal::Intent(intent), now_ms, visibility_ms));
-        self.budget = old.budget;
-        self.has_error = old.has_error;
-        // After a create, the visibility delay restarts: another instance may have created the VM
-        // later than this one did.
+        let vm_ref = VmRef { name: intent.name.clone(), zone: intent.offering.zone.clone() };
+        let previous = std::mem::replace(
+            self,
+            Vm::new(vm_ref, Goal::Intent(intent), now_ms, visibility_delay_ms),
+        );
+        self.budget = previous.budget;
+        self.has_error = previous.has_error;
+        // After a create, the visibility delay restarts, since another instance of the provider
+        // service may have created the VM later than this one did.
         if !was_creating {
-            self.visible_ms = old.visible_ms;
+            self.visible_ms = previous.visible_ms;
         } else if self.wanted() == Some(&Wanted::Watch { reachable: false }) {
             self.poll_ms = POLL_BOOTING_MS;
             self.poll(now_ms);
@@ -144,49 +149,53 @@ impl Vm {
         }
     }
 
-    /// Whether a reboot is running or done. Starting over would reboot the VM a second time.
+    /// Whether a reboot call is planned, running or done. Tracking the VM from scratch could then
+    /// reboot it a second time.
     pub(super) fn is_rebooting(&self) -> bool {
         matches!(self.wanted(), Some(Wanted::Reboot(_))) && self.boot_log.is_some()
     }
 
-    /// Whether it has neither a running nor a planned call.
+    /// Whether the VM has neither a running nor a planned call.
     pub(super) fn is_at_rest(&self) -> bool {
         self.next.is_none() && self.awaited.is_none()
     }
 
-    /// Checks its state soon, unless other calls are under way or its goal is reached.
+    /// Schedules a `get` now, if the VM is only watched or has no intent, and has no pending call.
     pub(super) fn check(&mut self, now_ms: u64) {
         if self.is_at_rest() && matches!(self.wanted(), None | Some(Wanted::Watch { .. })) {
             self.next = Some((Kind::Get, now_ms));
         }
     }
 
-    /// Distrusts `NotFound` until `visible_ms`. Called after a create call with any result, since
-    /// the VM may be new.
-    pub(super) fn hide_until(&mut self, visible_ms: u64) {
-        self.visible_ms = self.visible_ms.max(visible_ms);
+    /// Distrusts `NotFound` until `visible_at_ms`. Called after a create call with any result,
+    /// since the VM may be new.
+    pub(super) fn hide_until(&mut self, visible_at_ms: u64) {
+        self.visible_ms = self.visible_ms.max(visible_at_ms);
     }
 
-    /// Its next call, and when that is due.
+    /// The VM's planned call, and when it is due within the rate limit for polls.
     pub(super) fn next_call(&self) -> Option<(Kind, u64)> {
-        let (kind, due_ms) = self.next?;
-        Some((
-            kind,
-            if kind == Kind::Get { due_ms.max(self.budget.available_ms()) } else { due_ms },
-        ))
+        let (kind, planned_at_ms) = self.next?;
+        let due_at_ms = if kind == Kind::Get {
+            planned_at_ms.max(self.budget.available_ms())
+        } else {
+            planned_at_ms
+        };
+        Some((kind, due_at_ms))
     }
 
-    /// Starts its next call.
+    /// Starts the planned call.
     pub(super) fn start(&mut self, id: CallId, now_ms: u64) -> Option<Action> {
-        let key = self.key.clone();
-        let action = match self.next.take()?.0 {
+        let vm_ref = self.key.clone();
+        let (kind, _) = self.next.take()?;
+        let action = match kind {
             Kind::Create => Action::Create(Box::new(self.create_arguments()?)),
-            Kind::Delete => Action::Delete(key),
-            Kind::Reboot => Action::Reboot(key),
-            Kind::BootLog => Action::BootLog(key),
+            Kind::Delete => Action::Delete(vm_ref),
+            Kind::Reboot => Action::Reboot(vm_ref),
+            Kind::BootLog => Action::BootLog(vm_ref),
             Kind::Get => {
                 self.budget.take(now_ms);
-                Action::Get(key)
+                Action::Get(vm_ref)
             }
             Kind::Describe | Kind::List => return None,
         };
@@ -199,7 +208,7 @@ impl Vm {
         &mut self,
         kind: Kind,
         result: Result<Reply, ProviderError>,
-        started_ms: u64,
+        started_at_ms: u64,
         now_ms: u64,
     ) -> Option<Observation> {
         self.awaited = None;
@@ -207,11 +216,11 @@ impl Vm {
             Ok(reply) => reply,
             Err(error) => return self.fail(kind, error, now_ms),
         };
-        self.failing = self.failing.filter(|(failed, _)| *failed != kind);
+        self.failing = self.failing.filter(|(failed_kind, _)| *failed_kind != kind);
         let name = self.key.name.clone();
         match (kind, reply) {
             (Kind::Create, _) => self.conclude([Observation::Created(name.clone())]),
-            (Kind::Get, Reply::State(state)) => self.observe(state, started_ms, now_ms),
+            (Kind::Get, Reply::State(state)) => self.observe(state, started_at_ms, now_ms),
             (Kind::BootLog, Reply::BootLog(text)) => self.after_boot_log(Some(text), now_ms),
             (Kind::Delete, _) if mutant!("delete_unconfirmed") => self.conclude_deleted(),
             (Kind::Delete, _) => {
@@ -219,8 +228,8 @@ impl Vm {
                 self.next = Some((Kind::Get, now_ms));
             }
             (Kind::Reboot, _) => {
-                if let Some(&Wanted::Reboot(number)) = self.wanted() {
-                    self.conclude([Observation::Rebooted(name.clone(), number)]);
+                if let Some(&Wanted::Reboot(reboot_number)) = self.wanted() {
+                    self.conclude([Observation::Rebooted(name.clone(), reboot_number)]);
                 }
             }
             (Kind::Get | Kind::BootLog | Kind::Describe | Kind::List, _) => {
@@ -232,7 +241,7 @@ impl Vm {
         has_recovered.then_some(Observation::Retrying(name, None))
     }
 
-    /// When its observations are sent next.
+    /// When the VM's repeated observations are next sent. `None` if it has none.
     pub(super) fn report_ms(&self) -> Option<u64> {
         let has_observations =
             !self.conclusion.is_empty() || matches!(self.boot_log, Some(Some(_)));
@@ -266,31 +275,35 @@ impl Vm {
         })
     }
 
+    /// Schedules what follows a failed call. Returns an observation that is sent only once.
     fn fail(&mut self, kind: Kind, error: ProviderError, now_ms: u64) -> Option<Observation> {
         let name = self.key.name.clone();
-        let is_final = is_final(&error);
-        if kind == Kind::Create && is_final {
+        let is_permanent = is_final(&error);
+        if kind == Kind::Create && is_permanent {
             self.conclude([Observation::CreateFailed(name, error)]);
             return None;
         }
         let failures = self.failing.map_or(0, |(_, failures)| failures).saturating_add(1);
-        if kind == Kind::BootLog && (is_final || failures >= FAILURES_REPORTED) {
+        if kind == Kind::BootLog && (is_permanent || failures >= FAILURES_REPORTED) {
             // A missing boot log must not keep a broken machine running.
             self.failing = None;
             self.after_boot_log(None, now_ms);
             return None;
         }
         self.failing = Some((kind, failures));
-        // A reboot also fails if the VM is stopped or gone.
-        let retry = if kind == Kind::Reboot { Kind::Get } else { kind };
-        self.next = Some((retry, now_ms + retry_ms(failures)));
-        // The work does not show whether the error is on record, so it is sent again now and then.
-        let is_due = failures.is_multiple_of(FAILURES_REPORTED) || is_final && failures == 1;
-        let is_reported = is_due && self.wanted().is_some();
-        self.has_error |= is_reported;
-        is_reported.then_some(Observation::Retrying(name, Some(error)))
+        // A reboot also fails if the VM is stopped or gone, so get its state before the retry.
+        let retry_kind = if kind == Kind::Reboot { Kind::Get } else { kind };
+        self.next = Some((retry_kind, now_ms + retry_ms(failures)));
+        // The work does not show whether the cluster has recorded the error, so report it
+        // periodically.
+        let is_report_due =
+            failures.is_multiple_of(FAILURES_REPORTED) || is_permanent && failures == 1;
+        let should_report = is_report_due && self.wanted().is_some();
+        self.has_error |= should_report;
+        should_report.then_some(Observation::Retrying(name, Some(error)))
     }
 
+    /// Stores the boot log, and schedules the reboot or deletion that waited for it.
     fn after_boot_log(&mut self, text: Option<Box<str>>, now_ms: u64) {
         let is_reboot = matches!(self.wanted(), Some(Wanted::Reboot(_)));
         self.boot_log = Some(text.filter(|text| !text.is_empty()));
@@ -298,11 +311,12 @@ impl Vm {
         self.next = Some((if is_reboot { Kind::Reboot } else { Kind::Delete }, now_ms));
     }
 
-    /// Acts on the result of a `get` that started at `started_ms`.
-    fn observe(&mut self, state: VmState, started_ms: u64, now_ms: u64) {
-        let is_visible = started_ms >= self.visible_ms || mutant!("not_found_trusted");
+    /// Acts on the result of a `get` that started at `started_at_ms`.
+    fn observe(&mut self, state: VmState, started_at_ms: u64, now_ms: u64) {
+        let is_past_visibility_delay =
+            started_at_ms >= self.visible_ms || mutant!("not_found_trusted");
         let exists = match state {
-            VmState::NotFound if !is_visible => return self.poll(now_ms),
+            VmState::NotFound if !is_past_visibility_delay => return self.poll(now_ms),
             VmState::NotFound | VmState::Terminated { .. } => false,
             VmState::Running | VmState::Failed(_) | VmState::Stopped { .. } | VmState::Deleting => {
                 true
@@ -318,7 +332,8 @@ impl Vm {
             None | Some(Wanted::Delete { .. }) if exists => self.delete_again(&state, now_ms),
             None | Some(Wanted::Delete { .. }) => self.conclude_deleted(),
             Some(&Wanted::Watch { reachable }) => {
-                // A reachable agent is better evidence than the absence of a record.
+                // If the agent is reachable, the VM runs, even if the provider reports it as
+                // missing or failed.
                 let is_refuted =
                     reachable && matches!(state, VmState::NotFound | VmState::Failed(_));
                 if !reachable || state == VmState::Deleting {
@@ -366,9 +381,10 @@ impl Vm {
     /// Polls a VM that still exists, or repeats its deletion: a delete call has no effect on a VM
     /// that was not visible yet.
     fn delete_again(&mut self, state: &VmState, now_ms: u64) {
-        let wait_ms = if *state == VmState::Deleting { DELETE_STUCK_MS } else { DELETE_AGAIN_MS };
+        let retry_delay_ms =
+            if *state == VmState::Deleting { DELETE_STUCK_MS } else { DELETE_AGAIN_MS };
         match self.deleted_ms {
-            Some(deleted_ms) if now_ms < deleted_ms + wait_ms => self.poll(now_ms),
+            Some(accepted_at_ms) if now_ms < accepted_at_ms + retry_delay_ms => self.poll(now_ms),
             Some(_) | None => self.next = Some((Kind::Delete, now_ms)),
         }
     }
@@ -379,10 +395,10 @@ impl Vm {
         }
     }
 
-    fn conclude(&mut self, conclusion: impl Into<Vec<Observation>>) {
-        let conclusion = conclusion.into();
-        if self.conclusion != conclusion {
-            self.conclusion = conclusion;
+    fn conclude(&mut self, observations: impl Into<Vec<Observation>>) {
+        let observations = observations.into();
+        if self.conclusion != observations {
+            self.conclusion = observations;
             self.repeat = Repeat::default();
         }
     }
