@@ -1,7 +1,8 @@
-//! The conditions of a machine and its GPUs, tracked from one reading to the next.
+//! Tracks the health conditions of a node and its GPUs from one poll to the next.
 //!
-//! What a look shows holds for as long as looks show it, with some patience for what flickers.
-//! What an XID said holds until a check finds the GPU well, or until the next boot.
+//! A condition that polls detect is active for as long as they detect it, with debouncing against
+//! flapping. A condition that an XID raised is *sticky*: it stays active until a health check finds
+//! the GPU healthy, or until the next boot.
 
 use super::reading::{Answer, Reading};
 use super::recovery::repairs;
@@ -12,98 +13,127 @@ use yard_common::gpu::GpuDevice;
 use yard_core::command::Condition;
 use yard_core::limits::{CONDITION_BYTES_MAX, CONDITIONS_MAX};
 
-/// Faults of GPUs that an agent remembers; the oldest are forgotten first.
+/// The most XID events that an agent remembers. The oldest are dropped first.
 const GPU_FAULTS_MAX: usize = 1_024;
-/// How long a fault of a GPU counts, in milliseconds: a day.
+/// How long an XID event counts toward a repetition, in milliseconds: one day.
 const GPU_FAULT_WINDOW_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// What a condition is of: the kind, and the device if it is about one.
+/// Identifies a condition: its kind, and the position of its device if it concerns one.
 type Key = (ConditionKind, Option<u16>);
 
-/// What was seen at one look.
+/// The results of one health poll.
 #[derive(Clone, Debug)]
 pub struct Seen<'a> {
-    /// Devices of the machine, in the order that holds for this boot.
+    /// The node's devices, in an order that is fixed until the next boot.
     pub devices: &'a [GpuDevice],
-    /// One reading for each device that was found; none at all if the driver did not answer.
+    /// One reading for each device that was found. Empty if the driver did not respond.
     pub readings: &'a [Reading],
-    /// Why the list of devices is not whole: the driver does not work or does not answer.
+    /// Why the readings are incomplete: the driver has failed or does not respond.
     pub driver: Option<&'a str>,
-    /// What others found wrong with the machine.
+    /// Problems of the node that other checks found, each with its reason.
     pub others: &'a [(ConditionKind, String)],
-    /// What was told before in this boot.
+    /// The conditions that were last reported in this boot.
     pub before: &'a [Condition],
-    /// The machine's clock, in milliseconds since 1970.
+    /// The node's wall clock, in milliseconds since 1970.
     pub wall_ms: u64,
-    /// The boot clock.
+    /// The node's boot clock, in milliseconds.
     pub now_ms: u64,
 }
 
-/// What holds now.
+/// The health of a node after a poll.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Judged {
-    /// Sorted, each once.
+    /// The active conditions, sorted and without duplicates.
     pub conditions: Vec<Condition>,
-    /// Devices that nothing new is to be granted of, by position.
+    /// The positions of the devices that must get no new work.
     pub barred: BTreeSet<u16>,
 }
 
-/// What holds until somebody says otherwise.
+/// The details of an active condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Sticky {
-    why: String,
+struct ConditionDetails {
+    reason: String,
+    /// Whether only a reboot clears the condition.
     until_boot: bool,
 }
 
-/// The memory of one machine.
+/// A condition that has appeared or disappeared, but perhaps not for long enough to be reported.
+#[derive(Clone, Copy, Debug)]
+struct PendingChange {
+    /// Whether polls now detect the condition.
+    is_detected: bool,
+    since_ms: u64,
+}
+
+/// One XID that the driver reported.
+#[derive(Clone, Copy, Debug)]
+struct XidEvent {
+    device: u16,
+    xid: u32,
+    at_ms: u64,
+}
+
+/// Derives the conditions of one node from health polls and XIDs.
 #[derive(Clone, Debug, Default)]
 pub struct ConditionTracker {
     rules: Rules,
-    sticky: BTreeMap<Key, Sticky>,
-    /// Since when looks show what does not hold (true), or do not show what holds.
-    differs: BTreeMap<Key, (bool, u64)>,
-    /// XIDs of the last day: device, number, time.
-    faults: Vec<(u16, u32, u64)>,
+    /// The conditions that stay active until a health check or a reboot clears them.
+    sticky: BTreeMap<Key, ConditionDetails>,
+    pending_changes: BTreeMap<Key, PendingChange>,
+    /// The XIDs of the last day, oldest first.
+    recent_xids: Vec<XidEvent>,
 }
 
 impl ConditionTracker {
-    /// A judge that goes on from what was told before in this boot.
+    /// A tracker that continues from the conditions that were last reported in this boot.
     #[must_use]
-    pub fn new(rules: Rules, before: &[Condition]) -> ConditionTracker {
-        let kept = before.iter().filter(|condition| is_sticky(condition.kind));
-        let kept = kept.map(|condition| {
-            let Condition { kind, device, why, until_boot, .. } = condition;
-            ((*kind, *device), Sticky { why: why.clone(), until_boot: *until_boot })
-        });
-        ConditionTracker { rules, sticky: kept.collect(), ..ConditionTracker::default() }
+    pub fn new(overrides: Rules, previous_conditions: &[Condition]) -> ConditionTracker {
+        let sticky = previous_conditions.iter().filter(|condition| is_sticky(condition.kind)).map(
+            |condition| {
+                let Condition { kind, device, why: reason, until_boot, .. } = condition;
+                (
+                    (*kind, *device),
+                    ConditionDetails { reason: reason.clone(), until_boot: *until_boot },
+                )
+            },
+        );
+        ConditionTracker {
+            rules: overrides,
+            sticky: sticky.collect(),
+            ..ConditionTracker::default()
+        }
     }
 
-    /// The driver reports an XID of a device, at this time of the boot clock.
+    /// Records an XID that the driver reported for a device at `now_ms` on the boot clock, and
+    /// returns its consequences.
     pub fn xid(&mut self, device: u16, xid: u32, now_ms: u64) -> Verdict {
-        self.faults.retain(|(_, _, at_ms)| at_ms.saturating_add(GPU_FAULT_WINDOW_MS) > now_ms);
-        let same = |fault: &&(u16, u32, u64)| (fault.0, fault.1) == (device, xid);
-        let verdict = decide(xid, self.faults.iter().filter(same).count(), &self.rules);
-        if self.faults.len() >= GPU_FAULTS_MAX {
-            self.faults.remove(0);
+        self.recent_xids.retain(|event| event.at_ms.saturating_add(GPU_FAULT_WINDOW_MS) > now_ms);
+        let is_same_error = |event: &&XidEvent| event.device == device && event.xid == xid;
+        let earlier_count = self.recent_xids.iter().filter(is_same_error).count();
+        let verdict = decide(xid, earlier_count, &self.rules);
+        if self.recent_xids.len() >= GPU_FAULTS_MAX {
+            self.recent_xids.remove(0);
         }
-        self.faults.push((device, xid, now_ms));
+        self.recent_xids.push(XidEvent { device, xid, at_ms: now_ms });
         if let Some(kind) = verdict.condition {
-            let why = format!("XID {xid}: {}", rule_of(xid, &self.rules).meaning);
-            let new = Sticky { why, until_boot: verdict.until_boot };
-            let old = self.sticky.entry((kind, Some(device))).or_insert_with(|| new.clone());
-            // What lasts longer stays.
-            if new.until_boot && !old.until_boot {
-                *old = new;
+            let reason = format!("XID {xid}: {}", rule_of(xid, &self.rules).meaning);
+            let new_details = ConditionDetails { reason, until_boot: verdict.until_boot };
+            let stored_details =
+                self.sticky.entry((kind, Some(device))).or_insert_with(|| new_details.clone());
+            // A fault that lasts until the next boot replaces one that a health check can clear.
+            if new_details.until_boot && !stored_details.until_boot {
+                *stored_details = new_details;
             }
         }
         verdict
     }
 
-    /// A check was asked for: what an XID said of devices that now answer, and have nothing on
-    /// them, is forgotten, unless only a boot ends it. Returns whether something was.
+    /// Applies a requested health check: clears the sticky conditions of devices that respond, have
+    /// no processes and need no recovery. Conditions that only a reboot clears remain. Returns
+    /// whether any condition was cleared.
     pub fn check(&mut self, devices: &[GpuDevice], readings: &[Reading]) -> bool {
-        let is_well = |device: u16| {
+        let is_healthy = |device: u16| {
             let uuid = devices.get(usize::from(device)).map(|device| &device.uuid);
             readings.iter().any(|reading| {
                 Some(&reading.uuid) == uuid
@@ -112,106 +142,151 @@ impl ConditionTracker {
                     && repairs(reading).is_empty()
             })
         };
-        let before = self.sticky.len();
-        self.sticky.retain(|(_, device), held| held.until_boot || !device.is_none_or(is_well));
-        self.sticky.len() < before
+        let count_before = self.sticky.len();
+        self.sticky
+            .retain(|(_, device), details| details.until_boot || !device.is_none_or(is_healthy));
+        self.sticky.len() < count_before
     }
 
-    /// Takes a look in.
-    pub fn look(&mut self, seen: &Seen<'_>) -> Judged {
-        let mut found = BTreeMap::new();
-        for (position, device) in (0..).zip(seen.devices) {
-            let reading = seen.readings.iter().find(|one| one.uuid == device.uuid);
-            for (kind, why) in of_device(reading, seen.driver) {
-                found.insert((kind, Some(position)), why);
-            }
-        }
-        if let Some(why) = seen.driver {
-            found.insert((ConditionKind::Driver, None), why.to_string());
-        }
-        found.extend(seen.others.iter().map(|(kind, why)| ((*kind, None), why.clone())));
-        let before: BTreeMap<Key, &Condition> =
-            seen.before.iter().map(|one| ((one.kind, one.device), one)).collect();
-        let mut holds = self.settle(&found, &before, seen.now_ms);
-        let in_range = |device: Option<u16>| {
-            device.is_none_or(|device| usize::from(device) < seen.devices.len())
+    /// Records the results of a poll, and returns the conditions that are now active.
+    pub fn look(&mut self, observation: &Seen<'_>) -> Judged {
+        let detected = detected_conditions(observation);
+        let previous: BTreeMap<Key, &Condition> = observation
+            .before
+            .iter()
+            .map(|condition| ((condition.kind, condition.device), condition))
+            .collect();
+        let mut active = self.debounce(&detected, &previous, observation.now_ms);
+        let is_known_device = |device: Option<u16>| {
+            device.is_none_or(|device| usize::from(device) < observation.devices.len())
         };
-        for (key, held) in self.sticky.iter().filter(|((_, device), _)| in_range(*device)) {
-            holds.insert(*key, (held.why.clone(), held.until_boot));
+        for (key, details) in self.sticky.iter().filter(|((_, device), _)| is_known_device(*device))
+        {
+            active.insert(*key, details.clone());
         }
-        let conditions = holds.into_iter().take(CONDITIONS_MAX).map(|(key, (why, until_boot))| {
-            // A text that changes from look to look would be news each time.
-            // That of a setup says how far it is.
-            let is_news = |old: &Condition| key.0 == ConditionKind::Setup && old.why != short(&why);
-            let old = before.get(&key).filter(|old| old.until_boot == until_boot && !is_news(old));
-            let since_wall_ms = old.map_or(seen.wall_ms, |old| old.since_wall_ms);
-            let why = old.map_or_else(|| short(&why), |old| old.why.clone());
-            Condition { kind: key.0, device: key.1, since_wall_ms, why, until_boot }
-        });
-        let conditions: Vec<Condition> = conditions.collect();
-        let bars = |one: &&Condition| one.kind.bars() == Bars::Gpu;
-        let barred = conditions.iter().filter(bars).filter_map(|one| one.device).collect();
-        Judged { conditions, barred }
+        let conditions: Vec<Condition> = active
+            .into_iter()
+            .take(CONDITIONS_MAX)
+            .map(|(key, details)| {
+                condition_to_report(key, &details, previous.get(&key).copied(), observation.wall_ms)
+            })
+            .collect();
+        let barred_devices = conditions
+            .iter()
+            .filter(|condition| condition.kind.bars() == Bars::Gpu)
+            .filter_map(|condition| condition.device)
+            .collect();
+        Judged { conditions, barred: barred_devices }
     }
 
-    /// What holds of what is seen, with patience: what flickers is neither told as come nor as
-    /// gone.
-    fn settle(
+    /// The polled conditions that are active. A condition is raised or cleared only after polls
+    /// have agreed for its debounce delay.
+    fn debounce(
         &mut self,
-        found: &BTreeMap<Key, String>,
-        before: &BTreeMap<Key, &Condition>,
+        detected: &BTreeMap<Key, String>,
+        previous: &BTreeMap<Key, &Condition>,
         now_ms: u64,
-    ) -> BTreeMap<Key, (String, bool)> {
-        let held = before.keys().filter(|(kind, _)| !is_sticky(*kind));
-        let keys: BTreeSet<Key> = found.keys().chain(held).copied().collect();
-        self.differs.retain(|key, _| keys.contains(key));
-        let mut holds = BTreeMap::new();
+    ) -> BTreeMap<Key, ConditionDetails> {
+        let previous_polled_keys = previous.keys().filter(|(kind, _)| !is_sticky(*kind));
+        let keys: BTreeSet<Key> = detected.keys().chain(previous_polled_keys).copied().collect();
+        self.pending_changes.retain(|key, _| keys.contains(key));
+        let mut active = BTreeMap::new();
         for key in keys {
-            let now = found.get(&key);
-            let was = before.get(&key);
-            let (come_ms, go_ms) = patience_ms(key.0);
-            if now.is_some() == was.is_some() {
-                self.differs.remove(&key);
+            let detected_reason = detected.get(&key);
+            let previous_condition = previous.get(&key);
+            let is_detected = detected_reason.is_some();
+            let was_active = previous_condition.is_some();
+            let (kind, _) = key;
+            let (raise_delay_ms, clear_delay_ms) = patience_ms(kind);
+            if is_detected == was_active {
+                self.pending_changes.remove(&key);
             } else {
-                let differs = self.differs.entry(key).or_insert((now.is_some(), now_ms));
-                // What has just come to hold, and is gone at the next look, is gone since then.
-                if differs.0 != now.is_some() {
-                    *differs = (now.is_some(), now_ms);
+                let new_change = PendingChange { is_detected, since_ms: now_ms };
+                let change = self.pending_changes.entry(key).or_insert(new_change);
+                // A change in the opposite direction restarts the delay. That happens if a
+                // condition disappears in the poll right after it was raised, or the reverse.
+                if change.is_detected != is_detected {
+                    *change = new_change;
                 }
             }
-            let lasted = |ms: u64| {
-                let since_ms = self.differs.get(&key).map_or(now_ms, |(_, since_ms)| *since_ms);
-                now_ms.saturating_sub(since_ms) >= ms
+            let has_lasted = |delay_ms: u64| {
+                let since_ms =
+                    self.pending_changes.get(&key).map_or(now_ms, |change| change.since_ms);
+                now_ms.saturating_sub(since_ms) >= delay_ms
             };
-            let stays = match (now.is_some(), was.is_some()) {
+            let is_active = match (is_detected, was_active) {
                 (true, true) => true,
-                (true, false) => lasted(come_ms),
-                (false, true) => !lasted(go_ms),
+                (true, false) => has_lasted(raise_delay_ms),
+                (false, true) => !has_lasted(clear_delay_ms),
                 (false, false) => false,
             };
-            if stays {
-                let old = || was.map(|old| old.why.clone()).unwrap_or_default();
-                holds.insert(key, (now.cloned().unwrap_or_else(old), false));
+            if is_active {
+                let previous_reason = || {
+                    previous_condition.map(|condition| condition.why.clone()).unwrap_or_default()
+                };
+                let reason = detected_reason.cloned().unwrap_or_else(previous_reason);
+                active.insert(key, ConditionDetails { reason, until_boot: false });
             }
         }
-        holds
+        active
     }
 }
 
-/// Whether a condition holds until somebody says otherwise.
+/// The conditions that one poll detected, each with its reason, before debouncing.
+fn detected_conditions(observation: &Seen<'_>) -> BTreeMap<Key, String> {
+    let mut detected = BTreeMap::new();
+    for (position, device) in (0..).zip(observation.devices) {
+        let reading = observation.readings.iter().find(|reading| reading.uuid == device.uuid);
+        for (kind, reason) in of_device(reading, observation.driver) {
+            detected.insert((kind, Some(position)), reason);
+        }
+    }
+    if let Some(reason) = observation.driver {
+        detected.insert((ConditionKind::Driver, None), reason.to_string());
+    }
+    for (kind, reason) in observation.others {
+        detected.insert((*kind, None), reason.clone());
+    }
+    detected
+}
+
+/// The report of an active condition. A condition that was reported before keeps its time and its
+/// reason, since a text that changes with each poll would cause a new report each time. The
+/// exception is the pool's setup, whose text shows its progress.
+fn condition_to_report(
+    (kind, device): Key,
+    details: &ConditionDetails,
+    previous: Option<&Condition>,
+    wall_ms: u64,
+) -> Condition {
+    let until_boot = details.until_boot;
+    let unchanged = previous.filter(|previous| {
+        let has_setup_progressed =
+            kind == ConditionKind::Setup && previous.why != short(&details.reason);
+        previous.until_boot == until_boot && !has_setup_progressed
+    });
+    let since_wall_ms = unchanged.map_or(wall_ms, |condition| condition.since_wall_ms);
+    let reason =
+        unchanged.map_or_else(|| short(&details.reason), |condition| condition.why.clone());
+    Condition { kind, device, since_wall_ms, why: reason, until_boot }
+}
+
+/// Whether conditions of this kind are restored as sticky after a restart of the agent, and are
+/// exempt from the delay before a condition is cleared.
 fn is_sticky(kind: ConditionKind) -> bool {
     matches!(kind, ConditionKind::GpuFault)
 }
 
-/// How long looks must agree until something counts as come, and as gone, in milliseconds.
+/// How long polls must agree before a condition is raised, and before it is cleared, in
+/// milliseconds.
 fn patience_ms(kind: ConditionKind) -> (u64, u64) {
     match kind {
-        // A process that starts or ends may be seen at a bad moment.
+        // A job's process that is just starting or exiting may briefly appear to be foreign.
         ConditionKind::GpuForeign => (2_000, 0),
-        // Memory of a process is given back some time after its end.
+        // The driver frees the memory of a process some time after it exits.
         ConditionKind::GpuDirty => (8_000, 0),
         ConditionKind::GpuSlow => (60_000, 60_000),
-        // A driver that restarts answers once, and not the next time.
+        // A restarting driver may respond to one poll and fail the next.
         ConditionKind::GpuUnresponsive | ConditionKind::GpuGone | ConditionKind::Driver => {
             (0, 1_000)
         }
@@ -229,51 +304,54 @@ fn patience_ms(kind: ConditionKind) -> (u64, u64) {
     }
 }
 
-/// What one look shows of a device.
-fn of_device(reading: Option<&Reading>, driver: Option<&str>) -> Vec<(ConditionKind, String)> {
+/// The conditions that one poll detected on a device, each with its reason.
+fn of_device(
+    reading: Option<&Reading>,
+    driver_error: Option<&str>,
+) -> Vec<(ConditionKind, String)> {
     let Some(reading) = reading else {
-        return vec![match driver {
-            Some(why) => (ConditionKind::GpuUnresponsive, why.to_string()),
+        return vec![match driver_error {
+            Some(reason) => (ConditionKind::GpuUnresponsive, reason.to_string()),
             None => (ConditionKind::GpuGone, "the driver no longer lists the GPU".to_string()),
         }];
     };
-    let silent = match &reading.answer {
+    let failure = match &reading.answer {
         Answer::Yes => None,
         Answer::Lost => Some("the driver reports the GPU as lost".to_string()),
-        Answer::Failed(why) => Some(format!("the driver reports: {why}")),
+        Answer::Failed(reason) => Some(format!("the driver reports: {reason}")),
         Answer::Hung => Some("the driver did not respond in time".to_string()),
     };
-    if let Some(why) = silent {
-        return vec![(ConditionKind::GpuUnresponsive, why)];
+    if let Some(reason) = failure {
+        return vec![(ConditionKind::GpuUnresponsive, reason)];
     }
-    let mut found = Vec::new();
+    let mut conditions = Vec::new();
     if reading.uncorrected > 0 {
-        let why = format!("{} uncorrected memory errors", reading.uncorrected);
-        found.push((ConditionKind::GpuMemory, why));
+        let reason = format!("{} uncorrected memory errors", reading.uncorrected);
+        conditions.push((ConditionKind::GpuMemory, reason));
     }
-    found.extend(repairs(reading));
+    conditions.extend(repairs(reading));
     if let Some(pid) = reading.foreign.first() {
-        let more = match reading.foreign.len() {
+        let others_suffix = match reading.foreign.len() {
             1 => String::new(),
             count => format!(" and {} others", count - 1),
         };
-        let why = format!("in use outside any job by process {pid}{more}");
-        found.push((ConditionKind::GpuForeign, why));
+        let reason = format!("in use outside any job by process {pid}{others_suffix}");
+        conditions.push((ConditionKind::GpuForeign, reason));
     }
     if reading.is_dirty() {
-        let why = format!("{} MiB in use by no visible process", reading.used_bytes >> 20);
-        found.push((ConditionKind::GpuDirty, why));
+        let reason = format!("{} MiB in use by no visible process", reading.used_bytes >> 20);
+        conditions.push((ConditionKind::GpuDirty, reason));
     }
     if let Some(link) = reading.narrow_link() {
-        let why = format!("the PCI link uses {} of {} lanes", link.width, link.width_max);
-        found.push((ConditionKind::GpuSlow, why));
+        let reason = format!("the PCI link uses {} of {} lanes", link.width, link.width_max);
+        conditions.push((ConditionKind::GpuSlow, reason));
     } else if !reading.slowed_by.is_empty() {
-        found.push((ConditionKind::GpuSlow, reading.slowed_by.clone()));
+        conditions.push((ConditionKind::GpuSlow, reading.slowed_by.clone()));
     }
-    found
+    conditions
 }
 
-/// A text within its bound.
+/// The text, truncated to [`CONDITION_BYTES_MAX`] at a character boundary.
 fn short(text: &str) -> String {
     let mut end = text.len().min(CONDITION_BYTES_MAX);
     while !text.is_char_boundary(end) {
@@ -306,200 +384,212 @@ mod tests {
         ["a", "b"].map(|uuid| Reading::clean(uuid, 80 * GIB)).into()
     }
 
-    /// Looks once, and remembers what was told.
+    /// Records one poll at time 0. See `poll_at`.
     fn look(
-        judge: &mut ConditionTracker,
-        told: &mut Vec<Condition>,
+        tracker: &mut ConditionTracker,
+        reported: &mut Vec<Condition>,
         readings: &[Reading],
-        driver: Option<&str>,
+        driver_error: Option<&str>,
     ) -> String {
-        look_at(judge, told, readings, driver, 0)
+        look_at(tracker, reported, readings, driver_error, 0)
     }
 
-    /// The same at a time of the boot clock.
+    /// Records one poll at `now_ms` on the boot clock, and updates `reported`. Returns the active
+    /// conditions and the barred devices, such as `GpuGone@1 Driver|1`.
     fn look_at(
-        judge: &mut ConditionTracker,
-        told: &mut Vec<Condition>,
+        tracker: &mut ConditionTracker,
+        reported: &mut Vec<Condition>,
         readings: &[Reading],
-        driver: Option<&str>,
+        driver_error: Option<&str>,
         now_ms: u64,
     ) -> String {
         let devices = devices();
-        let before = told.clone();
-        let seen = Seen {
+        let previous_conditions = reported.clone();
+        let observation = Seen {
             devices: &devices,
             readings,
-            driver,
+            driver: driver_error,
             others: &[],
-            before: &before,
+            before: &previous_conditions,
             wall_ms: 1_000 + now_ms,
             now_ms,
         };
-        let judged = judge.look(&seen);
-        *told = judged.conditions;
-        let one = |one: &Condition| match one.device {
-            Some(device) => format!("{}@{device}", one.kind),
-            None => one.kind.to_string(),
+        let assessment = tracker.look(&observation);
+        *reported = assessment.conditions;
+        let format_condition = |condition: &Condition| match condition.device {
+            Some(device) => format!("{}@{device}", condition.kind),
+            None => condition.kind.to_string(),
         };
-        let barred: Vec<String> = judged.barred.iter().map(u16::to_string).collect();
-        let told: Vec<String> = told.iter().map(one).collect();
-        format!("{}|{}", told.join(" "), barred.join(" "))
+        let barred_devices: Vec<String> = assessment.barred.iter().map(u16::to_string).collect();
+        let conditions: Vec<String> = reported.iter().map(format_condition).collect();
+        format!("{}|{}", conditions.join(" "), barred_devices.join(" "))
     }
 
     #[test]
     fn a_gpu_that_vanishes_is_barred_and_the_other_one_is_not() {
-        let mut judge = ConditionTracker::default();
-        let mut told = Vec::new();
-        assert_eq!(look(&mut judge, &mut told, &clean(), None), "|");
-        assert_eq!(look(&mut judge, &mut told, &clean()[..1], None), "GpuGone@1|1");
-        // Back for one look may be a driver that restarts.
-        assert_eq!(look(&mut judge, &mut told, &clean(), None), "GpuGone@1|1");
-        assert_eq!(look_at(&mut judge, &mut told, &clean(), None, 1_000), "|");
+        let mut tracker = ConditionTracker::default();
+        let mut reported = Vec::new();
+        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), "|");
+        assert_eq!(look(&mut tracker, &mut reported, &clean()[..1], None), "GpuGone@1|1");
+        // One good poll does not clear the condition: the driver may be restarting.
+        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), "GpuGone@1|1");
+        assert_eq!(look_at(&mut tracker, &mut reported, &clean(), None, 1_000), "|");
     }
 
     #[test]
     fn a_driver_that_hangs_says_nothing_about_what_is_there() {
-        let mut judge = ConditionTracker::default();
-        let mut told = Vec::new();
-        let all = "GpuUnresponsive@0 GpuUnresponsive@1 Driver|0 1";
-        assert_eq!(look(&mut judge, &mut told, &[], Some("no answer")), all);
-        assert_eq!(look(&mut judge, &mut told, &clean(), None), all);
-        assert_eq!(look_at(&mut judge, &mut told, &clean(), None, 1_000), "|");
-        let mut one = clean();
-        one[1].answer = Answer::Hung;
-        assert_eq!(look(&mut judge, &mut told, &one, None), "GpuUnresponsive@1|1");
+        let mut tracker = ConditionTracker::default();
+        let mut reported = Vec::new();
+        let all_unresponsive = "GpuUnresponsive@0 GpuUnresponsive@1 Driver|0 1";
+        assert_eq!(look(&mut tracker, &mut reported, &[], Some("no answer")), all_unresponsive);
+        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), all_unresponsive);
+        assert_eq!(look_at(&mut tracker, &mut reported, &clean(), None, 1_000), "|");
+        let mut one_gpu_hung = clean();
+        one_gpu_hung[1].answer = Answer::Hung;
+        assert_eq!(look(&mut tracker, &mut reported, &one_gpu_hung, None), "GpuUnresponsive@1|1");
     }
 
     #[test]
     fn what_the_driver_says_of_repairs_holds_for_as_long_as_it_says_so() {
-        for (change, told_of) in [
+        for (faulty_reading, expected) in [
             (Reading { reset_due: true, ..Reading::clean("a", GIB) }, "GpuResetDue@0|"),
             (Reading { repair_failed: true, ..Reading::clean("a", GIB) }, "GpuFault@0|0"),
             (recovery(1), "GpuFault@0|0"),
             (recovery(2), "GpuFault@0|0"),
             (recovery(3), "GpuFault@0|0"),
-            // NVIDIA: "no new work should be scheduled", while what runs may end.
+            // NVIDIA: "no new work should be scheduled", but running work may finish.
             (recovery(4), "GpuFault@0|0"),
             (recovery(5), "GpuFault@0|0"),
             (recovery(6), "GpuFault@0|0"),
             (recovery(7), "GpuFault@0|0"),
             (recovery(9), "GpuFault@0|0"),
         ] {
-            let mut judge = ConditionTracker::default();
-            let mut told = Vec::new();
-            let bad = [change, Reading::clean("b", GIB)];
-            assert_eq!(look(&mut judge, &mut told, &bad, None), told_of, "{bad:?}");
-            assert!(!judge.check(&devices(), &bad));
-            assert_eq!(look(&mut judge, &mut told, &clean(), None), "|", "{bad:?}");
+            let mut tracker = ConditionTracker::default();
+            let mut reported = Vec::new();
+            let readings = [faulty_reading, Reading::clean("b", GIB)];
+            assert_eq!(
+                look(&mut tracker, &mut reported, &readings, None),
+                expected,
+                "{readings:?}"
+            );
+            assert!(!tracker.check(&devices(), &readings));
+            assert_eq!(look(&mut tracker, &mut reported, &clean(), None), "|", "{readings:?}");
         }
     }
 
-    fn recovery(number: u64) -> Reading {
-        Reading { recovery: Recovery::of_nvml(number), ..Reading::clean("a", GIB) }
+    fn recovery(nvml_action: u64) -> Reading {
+        Reading { recovery: Recovery::of_nvml(nvml_action), ..Reading::clean("a", GIB) }
     }
 
     #[test]
     fn what_flickers_is_not_told() {
-        let mut judge = ConditionTracker::default();
-        let mut told = Vec::new();
-        let mut used = clean();
-        used[0].processes = vec![7];
-        used[0].foreign = vec![7];
-        let mut at =
-            |readings: &[Reading], now_ms| look_at(&mut judge, &mut told, readings, None, now_ms);
-        assert_eq!(at(&used, 0), "|");
-        assert_eq!(at(&clean(), 1_000), "|");
-        assert_eq!(at(&used, 2_000), "|", "it is another one");
-        assert_eq!(at(&used, 4_000), "GpuForeign@0|0");
-        assert_eq!(at(&clean(), 4_001), "|");
-        let mut dirty = clean();
-        dirty[1].used_bytes = 40 * GIB;
-        assert_eq!(at(&dirty, 5_000), "|");
-        assert_eq!(at(&dirty, 13_000), "GpuDirty@1|1");
-        let mut slow = clean();
-        slow[0].slowed_by = "heat".into();
-        assert_eq!(at(&slow, 20_000), "|");
-        assert_eq!(at(&slow, 79_999), "|");
-        assert_eq!(at(&slow, 80_000), "GpuSlow@0|", "it may be used");
-        assert_eq!(at(&clean(), 81_000), "GpuSlow@0|");
-        assert_eq!(at(&clean(), 141_000), "|");
+        let mut tracker = ConditionTracker::default();
+        let mut reported = Vec::new();
+        let mut foreign_use = clean();
+        foreign_use[0].processes = vec![7];
+        foreign_use[0].foreign = vec![7];
+        let mut poll_result_at = |readings: &[Reading], now_ms| {
+            look_at(&mut tracker, &mut reported, readings, None, now_ms)
+        };
+        assert_eq!(poll_result_at(&foreign_use, 0), "|");
+        assert_eq!(poll_result_at(&clean(), 1_000), "|");
+        assert_eq!(poll_result_at(&foreign_use, 2_000), "|", "the delay has restarted");
+        assert_eq!(poll_result_at(&foreign_use, 4_000), "GpuForeign@0|0");
+        assert_eq!(poll_result_at(&clean(), 4_001), "|");
+        let mut leaked_memory = clean();
+        leaked_memory[1].used_bytes = 40 * GIB;
+        assert_eq!(poll_result_at(&leaked_memory, 5_000), "|");
+        assert_eq!(poll_result_at(&leaked_memory, 13_000), "GpuDirty@1|1");
+        let mut throttled = clean();
+        throttled[0].slowed_by = "heat".into();
+        assert_eq!(poll_result_at(&throttled, 20_000), "|");
+        assert_eq!(poll_result_at(&throttled, 79_999), "|");
+        assert_eq!(poll_result_at(&throttled, 80_000), "GpuSlow@0|", "a slow GPU is not barred");
+        assert_eq!(poll_result_at(&clean(), 81_000), "GpuSlow@0|");
+        assert_eq!(poll_result_at(&clean(), 141_000), "|");
     }
 
     #[test]
     fn lanes_count_while_the_gpu_works() {
-        let mut judge = ConditionTracker::default();
-        let mut told = Vec::new();
+        let mut tracker = ConditionTracker::default();
+        let mut reported = Vec::new();
         let link = Link { width: 8, width_max: 16, generation: 1, generation_max: 5 };
-        let mut narrow = clean();
-        narrow[0].link = Some(link);
-        let mut at =
-            |readings: &[Reading], now_ms| look_at(&mut judge, &mut told, readings, None, now_ms);
-        assert_eq!(at(&narrow, 0), "|");
-        assert_eq!(at(&narrow, 60_000), "|", "it saves power");
-        narrow[0].busy_percent = 95;
-        assert_eq!(at(&narrow, 70_000), "|");
-        assert_eq!(at(&narrow, 130_000), "GpuSlow@0|");
-        assert!(told[0].why.contains("8 of 16 lanes"), "{told:?}");
+        let mut half_width = clean();
+        half_width[0].link = Some(link);
+        let mut poll_result_at = |readings: &[Reading], now_ms| {
+            look_at(&mut tracker, &mut reported, readings, None, now_ms)
+        };
+        assert_eq!(poll_result_at(&half_width, 0), "|");
+        assert_eq!(
+            poll_result_at(&half_width, 60_000),
+            "|",
+            "an idle GPU drops lanes to save power"
+        );
+        half_width[0].busy_percent = 95;
+        assert_eq!(poll_result_at(&half_width, 70_000), "|");
+        assert_eq!(poll_result_at(&half_width, 130_000), "GpuSlow@0|");
+        assert!(reported[0].why.contains("8 of 16 lanes"), "{reported:?}");
     }
 
     #[test]
     fn memory_that_the_kernel_keeps_or_nobody_can_name_is_not_dirty() {
-        let used = Reading { used_bytes: 40 * GIB, ..Reading::clean("a", 80 * GIB) };
-        assert!(used.is_dirty());
-        assert!(!Reading { is_system_memory: true, ..used.clone() }.is_dirty());
-        assert!(!Reading { lists_processes: false, ..used.clone() }.is_dirty());
-        assert!(!Reading { processes: vec![7], ..used }.is_dirty());
+        let half_used = Reading { used_bytes: 40 * GIB, ..Reading::clean("a", 80 * GIB) };
+        assert!(half_used.is_dirty());
+        assert!(!Reading { is_system_memory: true, ..half_used.clone() }.is_dirty());
+        assert!(!Reading { lists_processes: false, ..half_used.clone() }.is_dirty());
+        assert!(!Reading { processes: vec![7], ..half_used }.is_dirty());
     }
 
     #[test]
     fn a_condition_keeps_its_time_and_its_text() {
-        let mut judge = ConditionTracker::default();
-        let mut told = Vec::new();
-        let mut worn = clean();
-        worn[0].uncorrected = 1;
-        look(&mut judge, &mut told, &worn, None);
-        let first = told.clone();
-        worn[0].uncorrected = 2;
-        look(&mut judge, &mut told, &worn, None);
-        assert_eq!(told, first, "each new count would be news");
+        let mut tracker = ConditionTracker::default();
+        let mut reported = Vec::new();
+        let mut readings = clean();
+        readings[0].uncorrected = 1;
+        look(&mut tracker, &mut reported, &readings, None);
+        let first_report = reported.clone();
+        readings[0].uncorrected = 2;
+        look(&mut tracker, &mut reported, &readings, None);
+        assert_eq!(reported, first_report, "a new error count must not cause a new report");
     }
 
     #[test]
     fn a_fault_holds_until_a_check_or_a_boot() {
-        let mut judge = ConditionTracker::default();
-        let mut told = Vec::new();
-        assert!(judge.xid(0, 119, 5).ends && judge.xid(1, 79, 5).ends);
-        let both = "GpuFault@0 GpuFault@1|0 1";
-        assert_eq!(look(&mut judge, &mut told, &clean(), None), both);
-        assert!(told[1].until_boot && told[1].why.starts_with("XID 79"), "{told:?}");
-        // Another agent of the same boot.
-        let mut judge = ConditionTracker::new(Rules::default(), &told);
-        assert_eq!(look(&mut judge, &mut told, &clean(), None), both);
-        let mut used = clean();
-        used[0].processes = vec![7];
-        assert!(!judge.check(&devices(), &used), "it is in use");
-        assert!(judge.check(&devices(), &clean()));
-        assert_eq!(look(&mut judge, &mut told, &clean(), None), "GpuFault@1|1");
+        let mut tracker = ConditionTracker::default();
+        let mut reported = Vec::new();
+        // XID 119 needs a reset, and XID 79 a reboot.
+        assert!(tracker.xid(0, 119, 5).ends && tracker.xid(1, 79, 5).ends);
+        let both_faulty = "GpuFault@0 GpuFault@1|0 1";
+        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), both_faulty);
+        assert!(reported[1].until_boot && reported[1].why.starts_with("XID 79"), "{reported:?}");
+        // The agent restarts without a reboot.
+        let mut tracker = ConditionTracker::new(Rules::default(), &reported);
+        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), both_faulty);
+        let mut in_use = clean();
+        in_use[0].processes = vec![7];
+        assert!(!tracker.check(&devices(), &in_use), "the GPU is in use");
+        assert!(tracker.check(&devices(), &clean()));
+        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), "GpuFault@1|1");
     }
 
     #[test]
     fn the_second_contained_error_of_a_day_takes_the_gpu_out() {
-        let mut judge = ConditionTracker::default();
-        let mut told = Vec::new();
-        assert_eq!(judge.xid(0, 74, 5).condition, None);
-        assert_eq!(judge.xid(1, 74, 6).condition, None, "another GPU");
-        assert_eq!(judge.xid(0, 74, 5 + GPU_FAULT_WINDOW_MS).condition, None, "another day");
-        assert!(judge.xid(0, 74, 7 + GPU_FAULT_WINDOW_MS).condition.is_some());
-        assert_eq!(look(&mut judge, &mut told, &clean(), None), "GpuFault@0|0");
+        let mut tracker = ConditionTracker::default();
+        let mut reported = Vec::new();
+        assert_eq!(tracker.xid(0, 74, 5).condition, None);
+        assert_eq!(tracker.xid(1, 74, 6).condition, None, "another GPU");
+        assert_eq!(tracker.xid(0, 74, 5 + GPU_FAULT_WINDOW_MS).condition, None, "another day");
+        assert!(tracker.xid(0, 74, 7 + GPU_FAULT_WINDOW_MS).condition.is_some());
+        assert_eq!(look(&mut tracker, &mut reported, &clean(), None), "GpuFault@0|0");
     }
 
     #[test]
     fn what_is_kept_is_bounded() {
-        let mut judge = ConditionTracker::default();
+        let mut tracker = ConditionTracker::default();
         for at_ms in 0..2 * GPU_FAULTS_MAX as u64 {
-            let _ = judge.xid(0, 13, at_ms);
+            let _ = tracker.xid(0, 13, at_ms);
         }
-        assert_eq!(judge.faults.len(), GPU_FAULTS_MAX);
+        assert_eq!(tracker.recent_xids.len(), GPU_FAULTS_MAX);
         assert_eq!(short(&"ä".repeat(200)).len(), CONDITION_BYTES_MAX - 1);
     }
 }

@@ -1,14 +1,14 @@
-//! Health of machines and GPUs, decided from what an agent saw: which error of a driver means
-//! what, and which conditions hold.
+//! The health of nodes and GPUs, derived from an agent's observations: the meaning of each GPU
+//! driver error (XID), and the conditions that follow.
 //!
 //! ```text
-//!   XIDs, readings --> judge --> conditions --> the coordinator, as they come and go
-//!                         \----> attempts that are ended, or whose end is blamed on a GPU
+//!   XIDs, readings --> ConditionTracker --> conditions, reported to the leader when they change
+//!                                    \----> attempts to kill, or whose failure is blamed on a GPU
 //! ```
 //!
-//! **Invariants:** an error that nobody knows takes the GPU out of use once it is idle, and never
-//! ends an attempt. A condition that comes and goes from one look to the next is not told. What
-//! bars a GPU says how it ends: by itself, by a check, or with the next boot.
+//! **Invariants:** an unknown XID takes the GPU out of service once it is idle, and never kills an
+//! attempt. Conditions that tend to flap are debounced. Each condition that bars a GPU has a
+//! defined way to clear: automatically, by a health check, or at the next boot.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 

@@ -2,70 +2,70 @@
 
 use super::recovery::Recovery;
 
-/// Whether the driver answered for a GPU.
+/// How the driver responded to the queries about a GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// It did.
+    /// The queries succeeded.
     Yes,
-    /// It says that the GPU is lost.
+    /// The driver reports the GPU as lost.
     Lost,
-    /// It says something else.
+    /// The driver returned another error, with this message.
     Failed(String),
-    /// It has not answered in time.
+    /// The driver did not respond in time.
     Hung,
 }
 
-/// A PCI link: lanes and generation, as they are and as they could be.
+/// The current and the maximum width and generation of a PCI link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Link {
-    /// Lanes now. They may fall while a GPU is idle, to save power.
+    /// The current number of lanes. It may drop while the GPU is idle, to save power.
     pub width: u32,
-    /// Lanes that GPU and slot have.
+    /// The most lanes that both the GPU and its slot support.
     pub width_max: u32,
-    /// Generation now. It falls likewise.
+    /// The current PCIe generation. It may also drop while the GPU is idle.
     pub generation: u32,
-    /// Generation that GPU and slot have.
+    /// The highest generation that both the GPU and its slot support.
     pub generation_max: u32,
 }
 
-/// What one look at a GPU, or at one MIG instance, showed.
+/// The result of one health poll of a GPU or a MIG instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reading {
     /// UUID of the device.
     pub uuid: String,
-    /// Whether there was an answer. Without one the rest says nothing.
+    /// How the driver responded. Unless that is a success, the fields below are meaningless.
     pub answer: Answer,
-    /// Memory in bytes.
+    /// Total memory, in bytes.
     pub memory_bytes: u64,
     /// Memory that is in use, in bytes.
     pub used_bytes: u64,
-    /// Whether the kernel hands its memory out as it does that of the machine (Grace): then it
-    /// keeps pages of processes that have ended.
+    /// Whether the kernel manages the GPU's memory like system memory, as on NVIDIA Grace. The
+    /// kernel then keeps pages cached after their processes have exited.
     pub is_system_memory: bool,
-    /// How busy it is; 0 also where the driver does not say.
+    /// The GPU's utilization. Also 0 if the driver does not report it.
     pub busy_percent: u32,
-    /// Errors of its memory since the driver was loaded that could not be corrected.
+    /// The number of uncorrectable memory errors since the driver was loaded.
     pub uncorrected: u64,
-    /// Whether a repair of its memory waits for a reset.
+    /// Whether a memory repair takes effect only after a reset.
     pub reset_due: bool,
-    /// Whether a repair of its memory failed.
+    /// Whether a memory repair has failed.
     pub repair_failed: bool,
-    /// What the driver says that it needs.
+    /// The recovery action that the driver recommends.
     pub recovery: Recovery,
-    /// Its link, where that is known.
+    /// The GPU's PCI link, if the driver reports it.
     pub link: Option<Link>,
-    /// What slows it down beyond what it is built for, for people; empty: nothing.
+    /// Why the GPU is abnormally throttled, as text for users. Empty if it is not.
     pub slowed_by: String,
-    /// Whether the driver lists processes.
+    /// Whether the driver can list the processes that use the GPU.
     pub lists_processes: bool,
-    /// Processes on it.
+    /// The ids of the processes that use the GPU.
     pub processes: Vec<u32>,
-    /// Those of them that belong to no attempt.
+    /// The ids of those processes that belong to no attempt.
     pub foreign: Vec<u32>,
 }
 
 impl Reading {
-    /// A GPU that answered, with nothing on it.
+    /// The reading of a healthy, idle GPU.
     #[must_use]
     pub fn clean(uuid: &str, memory_bytes: u64) -> Reading {
         Reading {
@@ -87,21 +87,22 @@ impl Reading {
         }
     }
 
-    /// Whether much of the memory is in use, and nobody uses it. Drivers keep some for themselves.
+    /// Whether the GPU is *dirty*: much of its memory is in use, although no process uses the GPU.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
-        const OWN_BYTES: u64 = 1 << 30;
-        let is_known = self.lists_processes && !self.is_system_memory;
-        let is_much = self.used_bytes > OWN_BYTES + self.memory_bytes / 50;
-        is_known && self.processes.is_empty() && is_much
+        // The driver itself may use this much, and 2% of the GPU's memory in addition.
+        const DRIVER_RESERVE_BYTES: u64 = 1 << 30;
+        let is_usage_attributable = self.lists_processes && !self.is_system_memory;
+        let exceeds_reserve = self.used_bytes > DRIVER_RESERVE_BYTES + self.memory_bytes / 50;
+        is_usage_attributable && self.processes.is_empty() && exceeds_reserve
     }
 
-    /// Its link, if it has fewer lanes than it could have while the GPU works. An idle one gives
-    /// lanes up to save power.
+    /// The PCI link, if it has fewer lanes than its maximum while the GPU is busy. An idle GPU
+    /// drops lanes to save power.
     #[must_use]
     pub fn narrow_link(&self) -> Option<Link> {
-        const WORKS_PERCENT: u32 = 10;
-        let works = self.busy_percent >= WORKS_PERCENT;
-        self.link.filter(|link| works && link.width > 0 && link.width < link.width_max)
+        const BUSY_PERCENT_MIN: u32 = 10;
+        let is_busy = self.busy_percent >= BUSY_PERCENT_MIN;
+        self.link.filter(|link| is_busy && link.width > 0 && link.width < link.width_max)
     }
 }

@@ -1,33 +1,34 @@
-//! Recovery of GPUs: what the driver says that one needs, and what follows from it.
+//! GPU recovery: the actions that the driver recommends, and the conditions that follow from them.
 
 use super::reading::Reading;
 use yard_common::condition::ConditionKind;
 use yard_core::command::Condition;
 
-/// What the driver says that a GPU needs, as NVML numbers it.
+/// The recovery action that the driver recommends for a GPU, as NVML reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Recovery {
-    /// Nothing, as far as it says.
+    /// No action is needed, or the driver reports none.
     #[default]
     None,
-    /// It works in part. What runs may end, nothing new may start, then it needs a reset.
+    /// The GPU works in part. Running work may finish, no new work may start, and then the GPU
+    /// needs a reset.
     DrainAndReset,
-    /// A reset.
+    /// Reset the GPU.
     Reset,
-    /// A reset of its PCI bus.
+    /// Reset the GPU's PCI bus.
     BusReset,
-    /// An end of the traffic between it and other GPUs.
+    /// Stop the peer-to-peer traffic between this GPU and others.
     DrainP2p,
-    /// That the machines whose GPUs share memory by links find each other again.
+    /// Recover the IMEX domain: the nodes whose GPUs share memory over NVLink.
     RecoverDomain,
-    /// A boot of the machine.
+    /// Reboot the node.
     Reboot,
-    /// Something that this version does not know, by its number.
+    /// An action that this version does not know, with its NVML number.
     Other(u64),
 }
 
 impl Recovery {
-    /// The meaning of `nvmlDeviceGpuRecoveryAction_t`.
+    /// Converts a value of `nvmlDeviceGpuRecoveryAction_t`.
     #[must_use]
     pub fn of_nvml(number: u64) -> Recovery {
         match number {
@@ -38,29 +39,32 @@ impl Recovery {
             4 => Recovery::DrainAndReset,
             5 => Recovery::RecoverDomain,
             6 => Recovery::BusReset,
-            // Of the operating system, and of the whole machine.
+            // NVML has two kinds of reboot: of the operating system (2), and of the whole machine
+            // (7).
             7 => Recovery::Reboot,
             other => Recovery::Other(other),
         }
     }
 }
 
-/// What the driver says of repairs.
+/// The conditions that follow from a GPU's memory repairs and recovery action, each with its
+/// reason.
 pub(super) fn repairs(reading: &Reading) -> Vec<(ConditionKind, String)> {
-    let due = "a memory repair is pending until the GPU is reset";
-    let due = reading.reset_due.then(|| (ConditionKind::GpuResetDue, due.to_string()));
-    let bad = barred_by(reading).map(|why| (ConditionKind::GpuFault, why));
-    due.into_iter().chain(bad).collect()
+    let pending_reason = "a memory repair is pending until the GPU is reset";
+    let pending_repair =
+        reading.reset_due.then(|| (ConditionKind::GpuResetDue, pending_reason.to_string()));
+    let fault = barred_by(reading).map(|reason| (ConditionKind::GpuFault, reason));
+    pending_repair.into_iter().chain(fault).collect()
 }
 
-/// Why nothing new may run on a GPU, as far as the driver says so itself. A repair that waits for a
-/// reset is no such reason: NVIDIA lets new work start then.
+/// The fault that the driver reports for a GPU, if it bars new work. A memory repair that waits for
+/// a reset does not: NVIDIA allows new work to start then.
 #[must_use]
 pub fn barred_by(reading: &Reading) -> Option<String> {
     if reading.repair_failed {
         return Some("a memory repair failed: replace the GPU".to_string());
     }
-    let what = match reading.recovery {
+    let action = match reading.recovery {
         Recovery::None => return None,
         Recovery::DrainAndReset => "a drain, followed by a reset",
         Recovery::Reset => "a reset",
@@ -72,16 +76,17 @@ pub fn barred_by(reading: &Reading) -> Option<String> {
             return Some(format!("the driver asks for recovery action {number}"));
         }
     };
-    Some(format!("the driver asks for {what}"))
+    Some(format!("the driver asks for {action}"))
 }
 
-/// Whether something waits for somebody to reset a GPU, at this time of the machine's clock.
+/// Whether a condition calls for a reset of its GPU at the node's wall time `wall_ms`.
 #[must_use]
 pub fn waits_for_reset(condition: &Condition, wall_ms: u64) -> bool {
-    // Errors that call for a repair come in numbers: it is not the time yet to look away.
-    const REPAIR_MS: u64 = 60_000;
+    // Memory errors come in bursts, so the GPU stays under observation for a while before its
+    // reset.
+    const RESET_DELAY_MS: u64 = 60_000;
     match condition.kind {
-        ConditionKind::GpuResetDue => condition.since_wall_ms + REPAIR_MS <= wall_ms,
+        ConditionKind::GpuResetDue => condition.since_wall_ms + RESET_DELAY_MS <= wall_ms,
         ConditionKind::GpuFault => !condition.until_boot,
         ConditionKind::GpuGone
         | ConditionKind::GpuUnresponsive
@@ -114,11 +119,14 @@ mod tests {
             why: String::new(),
             until_boot,
         };
-        let waits = |kind, until_boot, ms| waits_for_reset(&condition(kind, until_boot), ms);
-        assert!(waits(ConditionKind::GpuFault, false, 1_000));
-        assert!(!waits(ConditionKind::GpuFault, true, 99_000), "a boot does it");
-        assert!(!waits(ConditionKind::GpuResetDue, false, 60_999));
-        assert!(waits(ConditionKind::GpuResetDue, false, 61_000));
-        assert!(!waits(ConditionKind::GpuSlow, false, 99_000));
+        let fault = condition(ConditionKind::GpuFault, false);
+        assert!(waits_for_reset(&fault, 1_000));
+        let fault_until_boot = condition(ConditionKind::GpuFault, true);
+        assert!(!waits_for_reset(&fault_until_boot, 99_000), "only a reboot clears this fault");
+        let pending_repair = condition(ConditionKind::GpuResetDue, false);
+        assert!(!waits_for_reset(&pending_repair, 60_999));
+        assert!(waits_for_reset(&pending_repair, 61_000));
+        let throttling = condition(ConditionKind::GpuSlow, false);
+        assert!(!waits_for_reset(&throttling, 99_000));
     }
 }

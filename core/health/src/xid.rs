@@ -1,7 +1,8 @@
-//! XIDs: the numbers by which the driver of NVIDIA GPUs reports errors, and what follows from each.
+//! XIDs: the error numbers of NVIDIA's GPU driver, and the consequences of each.
 //!
-//! The table follows NVIDIA's catalogue of XIDs and its "immediate action" for each
-//! (docs.nvidia.com/deploy/xid-errors). A configuration may replace the action of single numbers.
+//! The table follows NVIDIA's XID catalog and its "immediate action" for each XID
+//! (docs.nvidia.com/deploy/xid-errors). The agent's configuration may override the action of
+//! individual XIDs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,66 +11,74 @@ use thiserror::Error;
 use yard_common::condition::ConditionKind;
 use yard_common::limits::XID_RULES_MAX;
 
-/// What is done about an error.
+/// The agent's response to an XID, from the least to the most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
-    /// It is written down.
+    /// The XID is only logged.
     Note,
-    /// An attempt that fails by it is tried again. A second one on the same GPU within a day takes
-    /// the GPU out of use.
+    /// An attempt that fails because of the XID is retried. The same XID on the same GPU again
+    /// within a day takes the GPU out of service.
     Restart,
-    /// The GPU is out of use until it was reset, and a check finds it well.
+    /// Running work continues. The GPU is out of service until it has been reset and passes a
+    /// health check.
     Drain,
-    /// What runs on the GPU is ended, and the GPU is out of use until it was reset, and a check
-    /// finds it well.
+    /// The attempts on the GPU are killed. The GPU is out of service until it has been reset and
+    /// passes a health check.
     Reset,
-    /// What runs on the GPU is ended, and the GPU is out of use until the machine boots again.
+    /// The attempts on the GPU are killed. The GPU is out of service until the node reboots.
     Reboot,
 }
 
-/// Whose fault an error is.
+/// The cause of an XID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Blame {
-    /// The code that ran.
+    /// The job's code.
     User,
-    /// The machine.
+    /// The node's hardware or driver.
     Machine,
-    /// It does not tell.
+    /// The XID does not identify a cause.
     Nobody,
 }
 
-/// One line of the table.
+/// How one XID is interpreted and handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct XidRule {
-    /// What is done.
+    /// The agent's response.
     pub action: Action,
-    /// Whose fault it is.
+    /// The cause.
     pub blame: Blame,
-    /// What it means, for people.
+    /// A description for users.
     pub meaning: &'static str,
 }
 
-/// What follows from one error on one GPU.
+/// The consequences of one XID on one GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Verdict {
-    /// Whether what runs on the GPU is ended.
+    /// Whether the attempts on the GPU must be killed.
     pub ends: bool,
-    /// Whether a failure of what runs on the GPU is the GPU's.
+    /// Whether a failure of an attempt on the GPU is attributed to the GPU.
     pub blames_gpu: bool,
-    /// What holds of the GPU from now on.
+    /// The condition to raise for the GPU.
     pub condition: Option<ConditionKind>,
-    /// Whether only a boot ends the condition.
+    /// Whether only a reboot clears the condition.
     pub until_boot: bool,
 }
 
+/// The XID of a memory repair that takes effect at the next reset.
+const XID_MEMORY_REPAIRED: u32 = 63;
+/// The XID of a memory error that affects only one process.
+const XID_CONTAINED_MEMORY_ERROR: u32 = 94;
+
+/// Inclusive ranges of XIDs, with their action, cause and description.
 type Line = (&'static [(u32, u32)], Action, Blame, &'static str);
 
-/// Ranges of numbers, both ends included. The first line that has a number counts.
+/// The default rules. The first row that includes an XID applies.
 ///
-/// Where the catalogue asks for a reset, and the driver keeps what runs apart from the error, what
-/// runs may end by itself: `Drain`. Where it names a procedure instead, the driver says by its
-/// recovery action what is needed ([`Recovery`](super::Recovery)), and the line here is the least.
+/// If the catalog recommends a reset, but the driver isolates running work from the error, the
+/// action is `Drain`, so that this work may finish. If the catalog names a procedure instead of an
+/// action, the row has the mildest action that is needed, and the driver's
+/// [`RecoveryAction`](super::RecoveryAction) may require more.
 const TABLE: &[Line] = {
     use Action::{Drain, Note, Reboot, Reset, Restart};
     use Blame::{Machine, Nobody, User};
@@ -165,57 +174,63 @@ const TABLE: &[Line] = {
     ]
 };
 
-/// What nobody knows: the GPU is emptied and looked at, and nothing is ended for it.
+/// The rule for XIDs that are not in the table: the GPU is drained and checked, and no attempt is
+/// killed.
 const UNKNOWN: XidRule =
     XidRule { action: Action::Drain, blame: Blame::Nobody, meaning: "unknown XID" };
 
-/// Actions that a configuration gives to single numbers.
+/// The actions that the agent's configuration sets for individual XIDs, instead of the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules(BTreeMap<u32, Action>);
 
-/// Why rules are refused.
+/// Why configured overrides are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RulesError {
-    /// Too many.
+    /// There are this many overrides, which exceeds the limit.
     #[error("{0} XID rules, and the limit is {XID_RULES_MAX}")]
     TooMany(usize),
-    /// One number twice.
+    /// This XID has two overrides.
     #[error("XID {0} has two rules")]
     Twice(u32),
 }
 
 impl Rules {
-    /// Rules of a configuration.
+    /// Validates the overrides from a configuration.
     ///
     /// # Errors
-    /// If there are too many, or two for one number.
-    pub fn new(all: impl IntoIterator<Item = (u32, Action)>) -> Result<Rules, RulesError> {
-        let mut rules = BTreeMap::new();
-        for (xid, action) in all {
-            if rules.insert(xid, action).is_some() {
+    /// If there are too many, or two for the same XID.
+    pub fn new(entries: impl IntoIterator<Item = (u32, Action)>) -> Result<Rules, RulesError> {
+        let mut actions = BTreeMap::new();
+        for (xid, action) in entries {
+            if actions.insert(xid, action).is_some() {
                 return Err(RulesError::Twice(xid));
             }
         }
-        if rules.len() > XID_RULES_MAX {
-            return Err(RulesError::TooMany(rules.len()));
+        if actions.len() > XID_RULES_MAX {
+            return Err(RulesError::TooMany(actions.len()));
         }
-        Ok(Rules(rules))
+        Ok(Rules(actions))
     }
 }
 
-/// The rule for an XID.
+/// Whether one of the inclusive `ranges` contains `xid`.
+fn ranges_contain(ranges: &[(u32, u32)], xid: u32) -> bool {
+    ranges.iter().any(|(first, last)| (*first..=*last).contains(&xid))
+}
+
+/// The rule for an XID: the default, with any configured override applied.
 #[must_use]
-pub fn rule_of(xid: u32, rules: &Rules) -> XidRule {
-    let has = |line: &&Line| line.0.iter().any(|(first, last)| (*first..=*last).contains(&xid));
-    let listed = TABLE.iter().find(has);
-    let rule = listed.map_or(UNKNOWN, |(_, action, blame, meaning)| XidRule {
+pub fn rule_of(xid: u32, overrides: &Rules) -> XidRule {
+    let row = TABLE.iter().find(|(ranges, ..)| ranges_contain(ranges, xid));
+    let rule = row.map_or(UNKNOWN, |(_, action, blame, meaning)| XidRule {
         action: *action,
         blame: *blame,
         meaning,
     });
-    match rules.0.get(&xid) {
+    match overrides.0.get(&xid) {
         None => rule,
-        // Who takes a GPU out of use, or tries again, takes the blame off the code.
+        // An operator who configures a retry or a drain for an application error attributes that
+        // error to the node.
         Some(action) if *action > Action::Note && rule.blame == Blame::User => {
             XidRule { action: *action, blame: Blame::Machine, ..rule }
         }
@@ -223,20 +238,23 @@ pub fn rule_of(xid: u32, rules: &Rules) -> XidRule {
     }
 }
 
-/// What follows from an XID on a GPU. `before`: the same XID on the same GPU within the last day.
-pub fn decide(xid: u32, before: usize, rules: &Rules) -> Verdict {
-    let rule = rule_of(xid, rules);
-    let (ends, condition) = match rule.action {
-        Action::Note if xid == 63 => (false, Some(ConditionKind::GpuResetDue)),
+/// The consequences of an XID on a GPU. `earlier_count` is how often the same XID occurred on that
+/// GPU within the last day.
+pub fn decide(xid: u32, earlier_count: usize, overrides: &Rules) -> Verdict {
+    let rule = rule_of(xid, overrides);
+    let (is_fatal, condition) = match rule.action {
+        Action::Note if xid == XID_MEMORY_REPAIRED => (false, Some(ConditionKind::GpuResetDue)),
         Action::Note => (false, None),
-        Action::Restart if before > 0 => (false, Some(ConditionKind::GpuFault)),
-        Action::Restart if xid == 94 => (false, Some(ConditionKind::GpuResetDue)),
+        Action::Restart if earlier_count > 0 => (false, Some(ConditionKind::GpuFault)),
+        Action::Restart if xid == XID_CONTAINED_MEMORY_ERROR => {
+            (false, Some(ConditionKind::GpuResetDue))
+        }
         Action::Restart => (false, None),
         Action::Drain => (false, Some(ConditionKind::GpuFault)),
         Action::Reset | Action::Reboot => (true, Some(ConditionKind::GpuFault)),
     };
-    let blames_gpu = ends || rule.blame == Blame::Machine;
-    Verdict { ends, blames_gpu, condition, until_boot: rule.action == Action::Reboot }
+    let blames_gpu = is_fatal || rule.blame == Blame::Machine;
+    Verdict { ends: is_fatal, blames_gpu, condition, until_boot: rule.action == Action::Reboot }
 }
 
 impl FromStr for Action {
@@ -295,11 +313,11 @@ mod tests {
 
     #[test]
     fn a_contained_error_costs_no_gpu_until_it_comes_again() {
-        let verdict = decide(94, 0, &Rules::default());
+        let verdict = decide(XID_CONTAINED_MEMORY_ERROR, 0, &Rules::default());
         assert!(!verdict.ends && verdict.blames_gpu);
         assert_eq!(verdict.condition, Some(ConditionKind::GpuResetDue));
-        let second = decide(94, 1, &Rules::default());
-        assert_eq!(second.condition, Some(ConditionKind::GpuFault));
+        let repeat_verdict = decide(XID_CONTAINED_MEMORY_ERROR, 1, &Rules::default());
+        assert_eq!(repeat_verdict.condition, Some(ConditionKind::GpuFault));
     }
 
     #[test]
@@ -313,18 +331,18 @@ mod tests {
 
     #[test]
     fn a_configuration_replaces_single_lines() {
-        let rules = Rules::new([(13, Action::Restart), (79, Action::Note)]).unwrap();
-        assert!(decide(13, 0, &rules).blames_gpu);
-        assert_eq!(decide(79, 0, &rules).condition, None);
-        assert_eq!(decide(48, 0, &rules), decide(48, 0, &Rules::default()));
-        let twice = Rules::new([(1, Action::Note), (1, Action::Drain)]);
-        assert_eq!(twice, Err(RulesError::Twice(1)));
-        let many = Rules::new((0..=XID_RULES_MAX as u32).map(|xid| (xid, Action::Note)));
-        assert_eq!(many, Err(RulesError::TooMany(XID_RULES_MAX + 1)));
+        let overrides = Rules::new([(13, Action::Restart), (79, Action::Note)]).unwrap();
+        assert!(decide(13, 0, &overrides).blames_gpu);
+        assert_eq!(decide(79, 0, &overrides).condition, None);
+        assert_eq!(decide(48, 0, &overrides), decide(48, 0, &Rules::default()));
+        let duplicate = Rules::new([(1, Action::Note), (1, Action::Drain)]);
+        assert_eq!(duplicate, Err(RulesError::Twice(1)));
+        let too_many = Rules::new((0..=XID_RULES_MAX as u32).map(|xid| (xid, Action::Note)));
+        assert_eq!(too_many, Err(RulesError::TooMany(XID_RULES_MAX + 1)));
     }
 
-    /// NVIDIA's catalogue for Ampere and later: the column "immediate action", without the numbers
-    /// that it calls unused and those for which it names a procedure.
+    /// Compares with the column "immediate action" of NVIDIA's catalog for Ampere and later. XIDs
+    /// that the catalog lists as unused, or for which it names a procedure, are left out.
     #[test]
     fn the_table_follows_the_catalogue() {
         const IGNORE: &[(u32, u32)] = &[
@@ -373,28 +391,29 @@ mod tests {
             (155, 156),
             (158, 158),
         ];
-        // It names no action for these: they say more about another one.
-        const NONE: &[(u32, u32)] = &[(162, 165), (171, 172)];
+        // The catalog names no action for these XIDs, which only add detail to another XID.
+        const NO_ACTION: &[(u32, u32)] = &[(162, 165), (171, 172)];
         const RESTART_MACHINE: &[(u32, u32)] = &[(79, 79), (151, 151)];
         for (ranges, actions) in [
             (IGNORE, &[Action::Note][..]),
-            (NONE, &[Action::Note]),
+            (NO_ACTION, &[Action::Note]),
             (RESET_GPU, &[Action::Drain, Action::Reset]),
             (RESTART_MACHINE, &[Action::Reboot]),
         ] {
             for xid in ranges.iter().flat_map(|(first, last)| *first..=*last) {
-                assert!(actions.contains(&of(xid).0), "{xid}: {:?}", of(xid));
+                let (action, blame) = of(xid);
+                assert!(actions.contains(&action), "{xid}: {action:?}, {blame:?}");
             }
         }
         for xid in RESTART_APP.iter().flat_map(|(first, last)| *first..=*last) {
-            let fits = [(Action::Note, Blame::User), (Action::Restart, Blame::Machine)];
-            assert!(fits.contains(&of(xid)), "{xid}: {:?}", of(xid));
+            let acceptable_rules = [(Action::Note, Blame::User), (Action::Restart, Blame::Machine)];
+            assert!(acceptable_rules.contains(&of(xid)), "{xid}: {:?}", of(xid));
         }
     }
 
     #[test]
     fn what_is_told_is_what_the_number_means() {
-        let means = |xid| rule_of(xid, &Rules::default()).meaning;
+        let description = |xid| rule_of(xid, &Rules::default()).meaning;
         for (xid, word) in [
             (136, "training"),
             (155, "taken down"),
@@ -403,17 +422,15 @@ mod tests {
             (143, "initialize"),
             (168, "memory"),
         ] {
-            assert!(means(xid).contains(word), "{xid}: {}", means(xid));
+            assert!(description(xid).contains(word), "{xid}: {}", description(xid));
         }
     }
 
     #[test]
     fn each_number_is_on_one_line() {
         for xid in 0..400 {
-            let lines = TABLE
-                .iter()
-                .filter(|line| line.0.iter().any(|(first, last)| (*first..=*last).contains(&xid)));
-            assert!(lines.count() <= 1, "{xid}");
+            let rows = TABLE.iter().filter(|(ranges, ..)| ranges_contain(ranges, xid));
+            assert!(rows.count() <= 1, "{xid}");
         }
         for action in ["note", "restart", "drain", "reset", "reboot"] {
             assert_eq!(action.parse::<Action>().unwrap().to_string(), action);
