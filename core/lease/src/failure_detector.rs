@@ -23,22 +23,24 @@ const _: () = assert!(heartbeat::INTERVAL_MS_MAX < HELD_MS);
 /// milliseconds. The leader polls several times within this period.
 pub const MUTE_MS: u64 = 3_000;
 
-/// A loss is imminent from this long before a lease expires until this long after, in milliseconds.
-const NEAR_MS: (u64, u64) = (600, 2_000);
+/// A node's loss counts as imminent from this long before its lease expires, in milliseconds.
+const IMMINENT_LOSS_LEAD_MS: u64 = 600;
+/// A node's loss counts as imminent until this long after its lease expires, in milliseconds.
+const IMMINENT_LOSS_LAG_MS: u64 = 2_000;
 
 /// How long the leader waits for a node once most of its arbiters are reachable again, in
 /// milliseconds. Nodes do not all reconnect at the same moment after a partition, and their ranks
 /// have survived it.
 const RECONNECT_GRACE_MS: u64 = 10_000;
 
-/// The leader's knowledge about unreachable nodes.
+/// The leader's state for deciding which nodes are suspect or lost.
 #[derive(Debug, Default)]
 pub struct FailureDetector {
     /// The time since each node's last heartbeat, as each coordinator reported it, in milliseconds.
     silent_ms: BTreeMap<NodeId, BTreeMap<MemberId, u64>>,
     /// When each voter last replied, or was first polled, by the leader's boot clock.
     replied_ms: BTreeMap<MemberId, u64>,
-    /// Votes on nodes, with the lease and the membership that they are about.
+    /// The vote on each node, with the lease and the membership that it is about.
     votes: BTreeMap<NodeId, (LeaseId, Membership, LossVote)>,
     /// Since when each node has been unreachable, by the leader's boot clock.
     unreachable_since_ms: BTreeMap<NodeId, u64>,
@@ -49,7 +51,7 @@ pub struct FailureDetector {
     evicted_ms: Option<u64>,
     /// The leases that a majority has promised not to renew.
     expired_leases: BTreeMap<NodeLease, ExpiredLease>,
-    /// The promises and rolls that arbiters have persisted.
+    /// The promises and arbiter sets that arbiters have persisted.
     outvoting: Outvoting,
 }
 
@@ -63,7 +65,7 @@ struct ExpiredLease {
     arbiters_unreachable_ms: Option<u64>,
 }
 
-/// The result of one sweep of the failure detector.
+/// The result of one evaluation of all nodes.
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
@@ -77,10 +79,10 @@ pub struct Verdict {
     /// For each arbiter, the leases that it must promise not to vouch for. This replaces earlier
     /// requests.
     pub given_up: BTreeMap<NodeId, Vec<NodeLease>>,
-    /// The command for the next roll, which is to be proposed too.
+    /// The command that starts the next arbiter set, which must be proposed too.
     pub roll: Option<Cluster>,
-    /// Whether a node with jobs is about to be lost. Their recovery waits for the next sweep, which
-    /// should therefore run soon.
+    /// Whether a node with jobs is about to be lost. The jobs' recovery waits for the next
+    /// evaluation, which should therefore run soon.
     pub is_near: bool,
 }
 
@@ -107,50 +109,52 @@ impl FailureDetector {
         }
     }
 
-    /// The leases for which a coordinator is asked to promise: those of nodes that are suspect to a
-    /// majority. Otherwise a coordinator with a broken link to a healthy node would promise for its
-    /// lease, and for each lease that replaced it.
+    /// The leases that a coordinator is asked to promise not to renew: those of nodes that are
+    /// suspect to a majority. Without that condition, a coordinator with a broken link to a healthy
+    /// node would promise for the node's lease, and again for each lease that replaced it.
     ///
     /// A coordinator is also always asked about the nodes whose heartbeats it receives. It makes no
     /// new promise then, but repeats any promise to an earlier leader, which would otherwise go
     /// unnoticed.
     #[must_use]
     pub fn asks(&self, member: MemberId) -> Vec<(NodeId, LeaseId)> {
-        let votes = self.votes.iter().filter(|(node, (_, membership, _))| {
-            self.silent_ms.get(node).is_some_and(|silent_ms| {
-                let sees_node = silent_ms.get(&member).is_some_and(|&ms| ms <= SUSPECT_MS);
-                sees_node || is_suspect(membership, silent_ms)
+        let requested_votes = self.votes.iter().filter(|(node, (_, membership, _))| {
+            self.silent_ms.get(node).is_some_and(|heartbeat_ages_ms| {
+                let has_recent_heartbeat =
+                    heartbeat_ages_ms.get(&member).is_some_and(|&age_ms| age_ms <= SUSPECT_MS);
+                has_recent_heartbeat || is_suspect(membership, heartbeat_ages_ms)
             })
         });
-        votes.map(|(node, (lease, ..))| (*node, *lease)).collect()
+        requested_votes.map(|(node, (lease, ..))| (*node, *lease)).collect()
     }
 
     /// Records a coordinator's reply: the time since each node's last heartbeat, in milliseconds,
     /// and its votes on the requested leases. `now_ms` is from the leader's boot clock.
     pub fn count(
         &mut self,
-        by: MemberId,
-        silent_ms: &[(NodeId, u64)],
+        sender: MemberId,
+        heartbeat_ages_ms: &[(NodeId, u64)],
         lease_votes: &[LeaseVote],
         now_ms: u64,
     ) {
-        self.replied_ms.insert(by, now_ms);
-        for (node, silent_ms) in silent_ms {
-            self.silent_ms.entry(*node).or_default().insert(by, *silent_ms);
+        self.replied_ms.insert(sender, now_ms);
+        for (node, age_ms) in heartbeat_ages_ms {
+            self.silent_ms.entry(*node).or_default().insert(sender, *age_ms);
         }
         for lease_vote in lease_votes {
             match lease_vote {
                 LeaseVote::Promised(promise) => {
                     // A coordinator cannot promise on behalf of another.
-                    let is_own = promise.member == by;
-                    if let Some((_, _, vote)) = self.votes.get_mut(&promise.node).filter(|_| is_own)
+                    let is_from_sender = promise.member == sender;
+                    if let Some((_, _, vote)) =
+                        self.votes.get_mut(&promise.node).filter(|_| is_from_sender)
                     {
                         vote.on_promise(promise);
                     }
                 }
-                LeaseVote::Heard { node, silent_ms } => {
+                LeaseVote::Heard { node, silent_ms: heartbeat_age_ms } => {
                     if let Some((_, _, vote)) = self.votes.get_mut(node) {
-                        vote.on_heard(by, *silent_ms);
+                        vote.on_heard(sender, *heartbeat_age_ms);
                     }
                 }
             }
@@ -158,8 +162,8 @@ impl FailureDetector {
     }
 
     /// Records that an arbiter has persisted its terms.
-    pub fn on_receipt(&mut self, by: NodeId, receipt: Receipt) {
-        self.outvoting.on_receipt(by, receipt);
+    pub fn on_receipt(&mut self, arbiter: NodeId, ack: Receipt) {
+        self.outvoting.on_receipt(arbiter, ack);
     }
 
     /// Derives commands from the replies so far. `reported_lease` gives the lease that a node's
@@ -171,40 +175,41 @@ impl FailureDetector {
         reported_lease: impl Fn(NodeId) -> Option<(LeaseId, u64)>,
         now_ms: u64,
     ) -> Verdict {
-        let roll = self.outvoting.next_roll(state, now_ms);
-        let mut verdict = Verdict { roll, ..Verdict::default() };
-        let interval_ms = heartbeat::proposed_ms(state.nodes.len());
-        let unresponsive = self.unresponsive_voters(&state.membership, now_ms);
+        let next_arbiter_set = self.outvoting.next_roll(state, now_ms);
+        let mut verdict = Verdict { roll: next_arbiter_set, ..Verdict::default() };
+        let unresponsive_voters = self.unresponsive_voters(&state.membership, now_ms);
         for (id, node) in monitored_nodes(state) {
             let lease = node.lease;
             let holds_lease = reported_lease(id)
-                .is_some_and(|(held, at_ms)| held == lease && now_ms <= at_ms + HELD_MS);
-            let silent_ms = self.silent_ms.entry(id).or_default();
-            let is_down = state.membership.is_majority(|member| {
-                let is_overdue = silent_ms.get(&member).is_some_and(|&ms| ms > SUSPECT_MS);
+                .is_some_and(|(reported, at_ms)| reported == lease && now_ms <= at_ms + HELD_MS);
+            let heartbeat_ages_ms = self.silent_ms.entry(id).or_default();
+            let is_unreachable = state.membership.is_majority(|member| {
+                let is_overdue =
+                    heartbeat_ages_ms.get(&member).is_some_and(|&age_ms| age_ms > SUSPECT_MS);
                 // An unresponsive coordinator may still serve the node, which then holds its lease.
-                is_overdue || !holds_lease && unresponsive.contains(&member)
+                is_overdue || !holds_lease && unresponsive_voters.contains(&member)
             });
-            if is_down {
-                let unseen_ms = state.membership.majority_ms(|by| silent_ms.get(&by).copied());
-                let lease_ms = state.lease_ms(node.pool);
-                let unseen_ms =
-                    unseen_ms.unwrap_or(0) + heartbeat::allowance_ms(interval_ms, lease_ms);
-                self.unreachable_since_ms.entry(id).or_insert(now_ms.saturating_sub(unseen_ms));
-                let near_ms = lease_ms.saturating_sub(NEAR_MS.0)..lease_ms + NEAR_MS.1;
-                verdict.is_near |= near_ms.contains(&unseen_ms) && !node.allocations.is_empty();
+            if is_unreachable {
+                let majority_age_ms =
+                    state.membership.majority_ms(|member| heartbeat_ages_ms.get(&member).copied());
+                let unreachable_for_ms =
+                    unadjusted_age_ms(state, node, majority_age_ms.unwrap_or(0));
+                self.unreachable_since_ms
+                    .entry(id)
+                    .or_insert(now_ms.saturating_sub(unreachable_for_ms));
+                verdict.is_near |= is_loss_of_jobs_imminent(state, node, unreachable_for_ms);
             } else {
                 self.unreachable_since_ms.remove(&id);
             }
-            let away = node.is_away(state.now_ms());
-            let monitored_ms = self.monitored_for_ms(id, away, now_ms);
-            let suspect = is_down && monitored_ms > SUSPECT_MS;
+            let is_in_maintenance = node.is_away(state.now_ms());
+            let monitored_for_ms = self.monitored_for_ms(id, is_in_maintenance, now_ms);
+            let should_suspect = is_unreachable && monitored_for_ms > SUSPECT_MS;
             let commands = &mut verdict.commands;
             match node.state {
-                NodeState::Up if suspect && !away => {
+                NodeState::Up if should_suspect && !is_in_maintenance => {
                     commands.push(NodeCommand::Suspect { node: id, lease });
                 }
-                NodeState::Suspect if !is_down && !away => {
+                NodeState::Suspect if !is_unreachable && !is_in_maintenance => {
                     commands.push(NodeCommand::Returned { node: id, lease });
                 }
                 NodeState::Lost if holds_lease => {
@@ -215,26 +220,27 @@ impl FailureDetector {
             let vote = self.votes.get(&id).filter(|_| node.state != NodeState::Lost);
             match vote.map_or(Outcome::Open, |(_, _, vote)| vote.outcome()) {
                 Outcome::Open => {}
-                Outcome::Lift(lift) if !is_down => commands.push(NodeCommand::Lift(lift)),
+                Outcome::Lift(lift) if !is_unreachable => commands.push(NodeCommand::Lift(lift)),
                 // Only a minority can reach the node, so it could not hold a new lease either.
                 Outcome::Lift(_) => {}
                 // The lease expired, but the node is reachable again: it was in maintenance, was
-                // held back by the limit, or has just returned. It needs a new lease.
-                Outcome::Lost(_) if !is_down => {
+                // spared by the eviction limit, or has just returned. It needs a new lease.
+                Outcome::Lost(_) if !is_unreachable => {
                     commands.push(NodeCommand::Lift(Lift { node: id, lease }));
                 }
-                // Its ranks still rely on maintenance, or its agent has had no time to reconnect.
+                // Wait while the node's ranks may rely on its maintenance window, and then for one
+                // lease duration, so that its agent can reconnect.
                 Outcome::Lost(_)
                     if node.maintenance_until_ms > state.now_ms()
-                        || monitored_ms <= state.lease_ms(node.pool) => {}
+                        || monitored_for_ms <= state.lease_ms(node.pool) => {}
                 Outcome::Lost(lost) => self.try_mark_lost(state, node, lost, now_ms, &mut verdict),
             }
         }
         verdict
     }
 
-    /// Marks a node with an expired lease `Lost`, unless its jobs may outlive the lease and must
-    /// still be waited for.
+    /// Adds the command that marks a node with an expired lease `Lost`, unless its jobs may outlive
+    /// the lease and must still be waited for.
     fn try_mark_lost(
         &mut self,
         state: &State,
@@ -244,74 +250,87 @@ impl FailureDetector {
         verdict: &mut Verdict,
     ) {
         let Lost { node: id, lease, .. } = lost;
-        let new_expiry = ExpiredLease { since_ms: now_ms, arbiters_unreachable_ms: None };
-        let expiry = self.expired_leases.entry((id, lease)).or_insert(new_expiry);
+        let newly_expired = ExpiredLease { since_ms: now_ms, arbiters_unreachable_ms: None };
+        let expired_lease = self.expired_leases.entry((id, lease)).or_insert(newly_expired);
         if node.is_taken(state.now_ms()) {
-            // The cloud announced this shutdown, so the network is not the cause.
-            let has_waited = now_ms.saturating_sub(expiry.since_ms) >= state.patience_ms(node);
-            return verdict.commands.extend(has_waited.then_some(NodeCommand::Lost(lost)));
+            // The cloud announced this shutdown, so the network is not the cause: neither the
+            // arbiters nor the eviction limit apply.
+            let have_job_leases_expired =
+                now_ms.saturating_sub(expired_lease.since_ms) >= state.patience_ms(node);
+            return verdict
+                .commands
+                .extend(have_job_leases_expired.then_some(NodeCommand::Lost(lost)));
         }
         let needs_arbiters = state.outlives_lease(node) && !mutant!("arbiters_not_asked");
         let is_reachable = |arbiter| {
             state.nodes.get(arbiter).is_some() && !self.unreachable_since_ms.contains_key(&arbiter)
         };
         if needs_arbiters && !state.rolls.outvote(id, is_reachable) {
-            expiry.arbiters_unreachable_ms = Some(now_ms);
+            expired_lease.arbiters_unreachable_ms = Some(now_ms);
             return verdict.undecided.push(id);
         }
-        let is_healing =
-            expiry.arbiters_unreachable_ms.is_some_and(|at_ms| now_ms < at_ms + RECONNECT_GRACE_MS);
-        let has_longer_job_lease = now_ms.saturating_sub(expiry.since_ms) < state.patience_ms(node);
-        if is_healing && !mutant!("last_heard_is_lost")
-            || has_longer_job_lease && !mutant!("job_lease_ignored")
+        let is_in_reconnect_grace = expired_lease
+            .arbiters_unreachable_ms
+            .is_some_and(|at_ms| now_ms < at_ms + RECONNECT_GRACE_MS);
+        let may_job_lease_be_valid =
+            now_ms.saturating_sub(expired_lease.since_ms) < state.patience_ms(node);
+        if is_in_reconnect_grace && !mutant!("last_heard_is_lost")
+            || may_job_lease_be_valid && !mutant!("job_lease_ignored")
         {
             return;
         }
-        let fence_start_ms = expiry.arbiters_unreachable_ms.unwrap_or(expiry.since_ms);
+        let fence_started_at_ms =
+            expired_lease.arbiters_unreachable_ms.unwrap_or(expired_lease.since_ms);
         if needs_arbiters {
             Outvoting::ask(state, (id, lease), &mut verdict.given_up);
             if !self.outvoting.is_outvoted(state, (id, lease)) {
                 return;
             }
         }
-        // One fence time after the last renewal or poll, the ranks are dead and not worth sparing.
+        // The eviction limit protects running ranks. They are dead one fence time after the last
+        // renewal or won poll, so the limit no longer applies then.
         let fence_ms = state.fence_ms(node.pool, state.membership.is_alone());
-        let is_spared = state.is_evicted_slowly(node) && now_ms < fence_start_ms + fence_ms;
-        if is_spared && !self.try_evict(state, id, now_ms) {
+        let is_rate_limited =
+            state.is_evicted_slowly(node) && now_ms < fence_started_at_ms + fence_ms;
+        if is_rate_limited && !self.try_evict(state, id, now_ms) {
             verdict.held_back.push(id);
         } else {
             verdict.commands.push(NodeCommand::Lost(lost));
         }
     }
 
-    /// The voters that do not reply. The last report of a dead coordinator is no evidence that a
-    /// node is alive, since both may have failed together. Empty if most voters do not reply: then
-    /// the leader itself is partitioned, and knows nothing about any node.
+    /// The voters that have not replied within [`COORDINATOR_REPLY_TIMEOUT_MS`]. The last report of
+    /// a dead coordinator is no evidence that a node is alive, since both may have failed together.
+    /// Empty if most voters do not reply: then the leader itself is partitioned, and knows nothing
+    /// about any node.
     fn unresponsive_voters(&mut self, membership: &Membership, now_ms: u64) -> BTreeSet<MemberId> {
         self.replied_ms.retain(|member, _| membership.is_voter(*member));
         let voters = membership.voters.iter().chain(membership.joint.iter().flatten());
         let is_unresponsive = |member: &MemberId| {
-            let replied_ms = *self.replied_ms.entry(*member).or_insert(now_ms);
-            now_ms.saturating_sub(replied_ms) > MUTE_MS
+            let replied_at_ms = *self.replied_ms.entry(*member).or_insert(now_ms);
+            now_ms.saturating_sub(replied_at_ms) > MUTE_MS
         };
         let unresponsive: BTreeSet<MemberId> = voters.copied().filter(is_unresponsive).collect();
         let has_quorum = membership.is_majority(|member| !unresponsive.contains(&member));
         if has_quorum { unresponsive } else { BTreeSet::new() }
     }
 
-    /// For how long missed heartbeats of a node have counted: 0 during maintenance, the time since
-    /// its end afterwards, and `u64::MAX` if the node had none.
-    fn monitored_for_ms(&mut self, id: NodeId, away: bool, now_ms: u64) -> u64 {
-        if away {
+    /// Records whether a node is in maintenance. Returns for how long its missed heartbeats have
+    /// counted: 0 during maintenance, the time since its end afterwards, and `u64::MAX` if the node
+    /// had none.
+    fn monitored_for_ms(&mut self, id: NodeId, is_in_maintenance: bool, now_ms: u64) -> u64 {
+        if is_in_maintenance {
             self.maintenance_ended_ms.insert(id, None);
             return 0;
         }
         if mutant!("leave_is_silence") {
             return u64::MAX;
         }
-        let since_ms =
-            self.maintenance_ended_ms.get_mut(&id).map(|since_ms| *since_ms.get_or_insert(now_ms));
-        since_ms.map_or(u64::MAX, |since_ms| now_ms.saturating_sub(since_ms))
+        let ended_at_ms = self
+            .maintenance_ended_ms
+            .get_mut(&id)
+            .map(|ended_at_ms| *ended_at_ms.get_or_insert(now_ms));
+        ended_at_ms.map_or(u64::MAX, |ended_at_ms| now_ms.saturating_sub(ended_at_ms))
     }
 
     /// Whether the eviction limit allows marking an unreachable node `Lost` now. If the limit
@@ -320,26 +339,40 @@ impl FailureDetector {
         let since_ms = self.unreachable_since_ms.get(&id).copied().unwrap_or(now_ms);
         let is_unexpected =
             |id: NodeId| !state.nodes.get(id).is_some_and(|node| state.is_leaving(node));
-        let failure_times_ms =
+        let unexpected_failures =
             self.unreachable_since_ms.iter().filter(|(id, _)| is_unexpected(**id));
         let mut failure_times_ms: Vec<u64> =
-            failure_times_ms.map(|(_, since_ms)| *since_ms).collect();
+            unexpected_failures.map(|(_, since_ms)| *since_ms).collect();
         failure_times_ms.sort_unstable();
-        let nodes = state.nodes.len() as u64;
+        let node_count = state.nodes.len() as u64;
         match EvictionLimitRule::default().judge(
             since_ms,
             &failure_times_ms,
-            nodes,
+            node_count,
             self.evicted_ms,
         ) {
             EvictionLimit::Off => true,
-            EvictionLimit::On { next_ms } if next_ms <= now_ms => {
+            EvictionLimit::On { next_ms: next_eviction_at_ms } if next_eviction_at_ms <= now_ms => {
                 self.evicted_ms = Some(now_ms);
                 true
             }
             EvictionLimit::On { .. } => false,
         }
     }
+}
+
+/// The true time since a node's last heartbeat. Coordinators report `adjusted_age_ms`, from which
+/// they have subtracted the allowance for a long heartbeat interval.
+fn unadjusted_age_ms(state: &State, node: &Node, adjusted_age_ms: u64) -> u64 {
+    let interval_ms = heartbeat::proposed_ms(state.nodes.len());
+    adjusted_age_ms + heartbeat::allowance_ms(interval_ms, state.lease_ms(node.pool))
+}
+
+/// Whether a node has jobs, and has been unreachable for about one lease duration.
+fn is_loss_of_jobs_imminent(state: &State, node: &Node, unreachable_for_ms: u64) -> bool {
+    let lease_ms = state.lease_ms(node.pool);
+    let window_ms = lease_ms.saturating_sub(IMMINENT_LOSS_LEAD_MS)..lease_ms + IMMINENT_LOSS_LAG_MS;
+    window_ms.contains(&unreachable_for_ms) && !node.allocations.is_empty()
 }
 
 /// The nodes whose missed heartbeats count. A machine that has joined and is still starting its

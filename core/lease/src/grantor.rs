@@ -9,8 +9,8 @@ use yard_core::lease::membership::{Membership, MembershipId};
 use yard_core::lease::message::{Ack, Promise, PromiseRecord, Refusal, Renewal};
 use yard_core::lease::times::LeaseTimes;
 
-/// A longer gap between calls of [`LeaseGrantor::lives`] is a stall, in milliseconds: the process
-/// was stopped or starved of CPU, or its machine was suspended.
+/// A longer gap between calls of [`LeaseGrantor::record_liveness`] counts as a stall: the process
+/// was stopped or starved of CPU, or its machine was suspended. In milliseconds.
 pub const STILL_MS: u64 = 1_000;
 
 /// One coordinator's view of the leases of all nodes. All times are from its own boot clock.
@@ -26,7 +26,7 @@ pub struct LeaseGrantor {
     /// after it must cover every node.
     longest: LeaseTimes,
     started_ms: u64,
-    /// The time of the last call of `lives`; `None` if there was none.
+    /// The time of the last call of `record_liveness`. `None` if there was none.
     alive_ms: Option<u64>,
     /// When the last stall ended, or the process started. Earlier messages are unread or lost.
     resumed_ms: u64,
@@ -72,8 +72,8 @@ struct Promised {
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Judgement {
-    /// The promise must be persisted first: write [`Intent::record`], sync, and then call
-    /// [`LeaseGrantor::confirm`].
+    /// The promise must be persisted first: write [`PendingPromise::record`], sync, and then call
+    /// [`LeaseGrantor::confirm_durable`].
     Persist(Intent),
     /// The promise is still being written to disk.
     Pending,
@@ -81,7 +81,8 @@ pub enum Judgement {
     Promised(Promise),
     /// The coordinator cannot promise yet.
     Heard {
-        /// The time since this coordinator last received a heartbeat from the node.
+        /// The time since this coordinator last received a heartbeat from the node, as
+        /// [`LeaseGrantor::adjusted_heartbeat_age_ms`] gives it.
         silent_ms: u64,
         /// The remaining wait, if the node sends no further renewal.
         left_ms: u64,
@@ -93,15 +94,15 @@ pub enum Judgement {
     },
 }
 
-/// A promise that is not on disk yet. Only [`LeaseGrantor::confirm`] turns it into a message.
-/// Dropping it is safe: this coordinator then keeps refusing the lease.
+/// A promise that is not on disk yet. Only [`LeaseGrantor::confirm_durable`] turns it into a
+/// message. Dropping it is safe: this coordinator then keeps refusing the lease.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Intent(Promise);
 
 impl Intent {
-    /// The record that must be durable before [`LeaseGrantor::confirm`]. Many records may share one
-    /// sync.
+    /// The record that must be durable before [`LeaseGrantor::confirm_durable`]. Many records may
+    /// share one sync.
     #[must_use]
     pub fn record(&self) -> PromiseRecord {
         PromiseRecord { node: self.0.node, lease: self.0.lease }
@@ -113,18 +114,18 @@ impl LeaseGrantor {
     /// acknowledges renewals immediately, but promises nothing until the longest lease that it may
     /// have forgotten has expired.
     ///
-    /// `longest` is the longest lease of any pool, and is the same on all coordinators. It may be
-    /// lowered only when no node has had a longer lease for that long.
+    /// `longest_times` is the longest lease of any pool, and is the same on all coordinators. It
+    /// may be shortened only when no node has had a longer lease for that long.
     #[must_use]
     pub fn new(
         member: MemberId,
         membership: Membership,
-        longest: LeaseTimes,
+        longest_times: LeaseTimes,
         now_ms: u64,
     ) -> LeaseGrantor {
         LeaseGrantor {
             member,
-            longest,
+            longest: longest_times,
             started_ms: now_ms,
             alive_ms: None,
             resumed_ms: now_ms,
@@ -140,34 +141,39 @@ impl LeaseGrantor {
     pub fn restore(&mut self, records: impl IntoIterator<Item = PromiseRecord>) {
         for record in records {
             let promise = &mut self.nodes.entry(record.node).or_default().promise;
-            let lease = promise.map_or(record.lease, |known| known.lease.max(record.lease));
+            let lease = promise.map_or(record.lease, |loaded| loaded.lease.max(record.lease));
             *promise = Some(Promised { lease, durable: true });
         }
     }
 
-    /// Records that this coordinator is running. Call this several times per [`STILL_MS`], and
-    /// before each request from the leader is handled.
+    /// Records that this coordinator is running. Call this several times per
+    /// [`STALL_THRESHOLD_MS`], and before each request from the leader is handled.
     ///
     /// A stalled coordinator receives nothing, and must not mistake that for missed heartbeats.
     /// After a stall, it makes no promise for a node until the node has had time to renew.
     pub fn lives(&mut self, now_ms: u64) {
-        let last_ms = self.alive_ms.map_or(now_ms, |last_ms| last_ms.max(now_ms));
-        let is_stall = |alive_ms: &u64| now_ms.saturating_sub(*alive_ms) > STILL_MS;
-        if let Some(alive_ms) = self.alive_ms.filter(is_stall) {
-            self.on_stall(alive_ms, now_ms);
+        let latest_at_ms =
+            self.alive_ms.map_or(now_ms, |previous_at_ms| previous_at_ms.max(now_ms));
+        let has_stalled_since = |at_ms: &u64| now_ms.saturating_sub(*at_ms) > STILL_MS;
+        if let Some(stalled_since_ms) = self.alive_ms.filter(has_stalled_since) {
+            self.on_stall(stalled_since_ms, now_ms);
         }
-        self.alive_ms = Some(last_ms);
+        self.alive_ms = Some(latest_at_ms);
     }
 
     /// Handles a stall of this coordinator from `since_ms` to `now_ms`.
     fn on_stall(&mut self, since_ms: u64, now_ms: u64) {
         self.resumed_ms = now_ms;
-        let proposed_ms = self.proposed_interval_ms();
-        for entry in self.nodes.values_mut() {
-            let suspect_ms = SUSPECT_MS + entry.allowance_ms(proposed_ms, self.longest);
-            // A stall does not excuse a node that was already suspect.
-            if since_ms.saturating_sub(entry.unseen_since_ms(self.started_ms)) <= suspect_ms {
-                entry.resumed_ms = now_ms;
+        let proposed_interval_ms = self.proposed_interval_ms();
+        for record in self.nodes.values_mut() {
+            let suspect_threshold_ms =
+                SUSPECT_MS + record.allowance_ms(proposed_interval_ms, self.longest);
+            // Restart the count of missed heartbeats, unless the node was already suspect before
+            // the stall.
+            if since_ms.saturating_sub(record.unseen_since_ms(self.started_ms))
+                <= suspect_threshold_ms
+            {
+                record.resumed_ms = now_ms;
             }
         }
     }
@@ -196,18 +202,19 @@ impl LeaseGrantor {
     /// Records the committed lease of a node, from a snapshot or from an applied command.
     pub fn lease_applied(&mut self, node: NodeId, lease: LeaseId) {
         // A node that has just joined needs time for its first heartbeat.
-        let joined = |now_ms| NodeRecord {
+        let new_record_at = |now_ms| NodeRecord {
             resumed_ms: now_ms,
             no_promise_until_ms: now_ms + self.longest.lease_ms(),
             ..NodeRecord::default()
         };
-        let entry = self.nodes.entry(node).or_insert(self.alive_ms.map(joined).unwrap_or_default());
+        let record =
+            self.nodes.entry(node).or_insert(self.alive_ms.map(new_record_at).unwrap_or_default());
         assert!(
-            entry.current.is_none_or(|current| current <= lease),
+            record.current.is_none_or(|current| current <= lease),
             "the committed lease of node {node} fell from {:?} to {lease}",
-            entry.current
+            record.current
         );
-        entry.current = Some(lease);
+        record.current = Some(lease);
     }
 
     /// Forgets a removed node, whose id is never used again. Its record may be erased from disk
@@ -222,32 +229,32 @@ impl LeaseGrantor {
     /// # Errors
     /// The reason why this coordinator refuses the renewal. A refusal extends no deadline.
     pub fn on_renewal(&mut self, renewal: &Renewal, now_ms: u64) -> Result<Ack, Refusal> {
-        let settled = self.is_settled();
-        let known = self.nodes.get_mut(&renewal.node);
-        let Some((entry, current)) =
-            known.and_then(|entry| entry.current.map(|lease| (entry, lease)))
-        else {
+        let is_membership_applied = self.is_settled();
+        let Some(record) = self.nodes.get_mut(&renewal.node) else {
             return Err(Refusal::UnknownNode);
         };
-        entry.last_renewal_ms = entry.last_renewal_ms.max(Some(now_ms));
+        let Some(committed_lease) = record.current else { return Err(Refusal::UnknownNode) };
+        record.last_renewal_ms = record.last_renewal_ms.max(Some(now_ms));
         let lease_ms = renewal.lease_ms.min(self.longest.lease_ms());
-        entry.no_promise_until_ms = entry.no_promise_until_ms.max(now_ms.saturating_add(lease_ms));
-        entry.lease_ms = Some(lease_ms);
-        if renewal.lease != current {
-            return Err(Refusal::OtherLease { current });
+        record.no_promise_until_ms =
+            record.no_promise_until_ms.max(now_ms.saturating_add(lease_ms));
+        record.lease_ms = Some(lease_ms);
+        if renewal.lease != committed_lease {
+            return Err(Refusal::OtherLease { current: committed_lease });
         }
-        let promised = entry.promise.is_some_and(|promised| renewal.lease <= promised.lease);
-        if promised {
+        let has_promised = record.promise.is_some_and(|promise| renewal.lease <= promise.lease);
+        if has_promised {
             return Err(Refusal::Promised);
         }
         if renewal.lease_ms > self.longest.lease_ms() {
             return Err(Refusal::TooLong { longest_ms: self.longest.lease_ms() });
         }
-        if !settled {
+        if !is_membership_applied {
             return Err(Refusal::Unsettled);
         }
-        let until_ms = now_ms.saturating_add(self.longest.promise_wait_of(renewal.lease_ms));
-        entry.relied_on_until_ms = entry.relied_on_until_ms.max(Some(until_ms));
+        let relied_on_until_ms =
+            now_ms.saturating_add(self.longest.promise_wait_of(renewal.lease_ms));
+        record.relied_on_until_ms = record.relied_on_until_ms.max(Some(relied_on_until_ms));
         Ok(Ack {
             member: self.member,
             node: renewal.node,
@@ -259,51 +266,60 @@ impl LeaseGrantor {
 
     /// Handles the leader's request to promise that this lease is never renewed again.
     ///
-    /// Renewals are refused as soon as this returns [`Judgement::Persist`], before anything is on
-    /// disk: a renewal that was acknowledged during the write would outlive the promise.
+    /// Renewals are refused as soon as this returns [`PromiseResponse::MustPersist`], before
+    /// anything is on disk: a renewal that was acknowledged during the write would outlive the
+    /// promise.
     pub fn ask(&mut self, node: NodeId, lease: LeaseId, now_ms: u64) -> Judgement {
-        let silent_ms = self.silent_ms(node, now_ms);
-        let wait_end_ms = self.wait_end_ms(node);
-        let settled = self.is_settled();
+        let heartbeat_age_ms = self.silent_ms(node, now_ms);
+        let wait_ends_at_ms = self.wait_end_ms(node);
+        let is_membership_applied = self.is_settled();
         let promise = Promise { member: self.member, node, lease, membership: self.membership.id };
-        let Some(entry) = self.nodes.get_mut(&node).filter(|entry| entry.current == Some(lease))
+        let Some(record) = self.nodes.get_mut(&node).filter(|record| record.current == Some(lease))
         else {
-            let current = self.nodes.get(&node).and_then(|entry| entry.current);
+            let current = self.nodes.get(&node).and_then(|record| record.current);
             return Judgement::OtherLease { current };
         };
-        if !settled {
-            return Judgement::Heard { silent_ms, left_ms: self.longest.promise_wait_ms() };
+        if !is_membership_applied {
+            return Judgement::Heard {
+                silent_ms: heartbeat_age_ms,
+                left_ms: self.longest.promise_wait_ms(),
+            };
         }
         // The time must be strictly later: clocks are read in whole milliseconds, so at an equal
         // reading the last millisecond may not have passed.
-        if now_ms <= wait_end_ms {
+        if now_ms <= wait_ends_at_ms {
             return Judgement::Heard {
-                silent_ms,
-                left_ms: (wait_end_ms - now_ms).saturating_add(1),
+                silent_ms: heartbeat_age_ms,
+                left_ms: (wait_ends_at_ms - now_ms).saturating_add(1),
             };
         }
-        match entry.promise {
-            Some(known) if known.lease >= lease && known.durable => Judgement::Promised(promise),
-            Some(known) if known.lease >= lease => Judgement::Pending,
+        match record.promise {
+            Some(existing) if existing.lease >= lease && existing.durable => {
+                Judgement::Promised(promise)
+            }
+            Some(existing) if existing.lease >= lease => Judgement::Pending,
             // A node that was just refused is about to switch to the next lease. A promise before
             // its first renewal would force yet another lease, and so on forever.
-            Some(_) | None if now_ms <= entry.no_promise_until_ms => {
-                let left_ms = (entry.no_promise_until_ms - now_ms).saturating_add(1);
-                Judgement::Heard { silent_ms, left_ms }
+            Some(_) | None if now_ms <= record.no_promise_until_ms => {
+                let remaining_wait_ms = (record.no_promise_until_ms - now_ms).saturating_add(1);
+                Judgement::Heard { silent_ms: heartbeat_age_ms, left_ms: remaining_wait_ms }
             }
             Some(_) | None => {
-                entry.promise = Some(Promised { lease, durable: false });
+                record.promise = Some(Promised { lease, durable: false });
                 Judgement::Persist(Intent(promise))
             }
         }
     }
 
-    /// Records that the intent is durable, and returns the promise to send.
-    pub fn confirm(&mut self, intent: Intent) -> Promise {
-        let Intent(promise) = intent;
-        let known = self.nodes.get_mut(&promise.node).and_then(|entry| entry.promise.as_mut());
-        if let Some(known) = known.filter(|known| known.lease == promise.lease) {
-            known.durable = true;
+    /// Records that a pending promise is durable, and returns the promise to send.
+    pub fn confirm(&mut self, pending_promise: Intent) -> Promise {
+        let Intent(promise) = pending_promise;
+        let stored_promise =
+            self.nodes.get_mut(&promise.node).and_then(|record| record.promise.as_mut());
+        if let Some(stored_promise) =
+            stored_promise.filter(|stored_promise| stored_promise.lease == promise.lease)
+        {
+            stored_promise.durable = true;
         }
         promise
     }
@@ -311,18 +327,19 @@ impl LeaseGrantor {
     /// The time since the node's last renewal arrived, as far as this process knows.
     #[must_use]
     pub fn last_seen_ms(&self, node: NodeId, now_ms: u64) -> u64 {
-        let entry = self.nodes.get(&node);
-        let unknown_node_ms = self.started_ms.max(self.resumed_ms);
-        let from_ms = entry.map_or(unknown_node_ms, |entry| entry.unseen_since_ms(self.started_ms));
-        now_ms.saturating_sub(from_ms)
+        let record = self.nodes.get(&node);
+        let listening_since_ms = self.started_ms.max(self.resumed_ms);
+        let unseen_since_ms =
+            record.map_or(listening_since_ms, |record| record.unseen_since_ms(self.started_ms));
+        now_ms.saturating_sub(unseen_since_ms)
     }
 
-    /// [`Self::last_seen_ms`] minus the allowance for a long heartbeat interval. Suspicion depends
-    /// on this value.
+    /// [`Self::heartbeat_age_ms`] minus the allowance for a long heartbeat interval. Suspicion
+    /// depends on this value.
     #[must_use]
     pub fn silent_ms(&self, node: NodeId, now_ms: u64) -> u64 {
-        let entry = self.nodes.get(&node).copied().unwrap_or_default();
-        let allowance_ms = entry.allowance_ms(self.proposed_interval_ms(), self.longest);
+        let record = self.nodes.get(&node).copied().unwrap_or_default();
+        let allowance_ms = record.allowance_ms(self.proposed_interval_ms(), self.longest);
         self.last_seen_ms(node, now_ms).saturating_sub(allowance_ms)
     }
 
@@ -334,7 +351,7 @@ impl LeaseGrantor {
 
     /// Records the heartbeat interval that a node has announced.
     pub fn on_interval(&mut self, node: NodeId, interval_ms: u64) {
-        self.nodes.entry(node).and_modify(|entry| entry.interval_ms = Some(interval_ms));
+        self.nodes.entry(node).and_modify(|record| record.interval_ms = Some(interval_ms));
     }
 
     /// Whether the latest membership of the log is applied.
@@ -346,28 +363,30 @@ impl LeaseGrantor {
     /// acknowledgments: neither a recorded one, nor one from before its start, nor one under a
     /// replaced membership. The node has also had time to renew after the last stall.
     fn wait_end_ms(&self, node: NodeId) -> u64 {
-        let entry = self.nodes.get(&node);
-        let relied_on_until_ms = entry.and_then(|entry| entry.relied_on_until_ms);
-        let longest_ms = self.longest.promise_wait_ms();
-        let lease_ms = entry.and_then(|entry| entry.lease_ms);
-        let node_wait_ms = lease_ms.map_or(longest_ms, |ms| self.longest.promise_wait_of(ms));
-        let after_settling_ms = self.membership_applied_ms.saturating_add(longest_ms);
-        let after_stall_ms = self.resumed_ms.saturating_add(node_wait_ms);
-        after_settling_ms.max(after_stall_ms).max(relied_on_until_ms.unwrap_or(0))
+        let record = self.nodes.get(&node);
+        let relied_on_until_ms = record.and_then(|record| record.relied_on_until_ms);
+        let longest_wait_ms = self.longest.promise_wait_ms();
+        let lease_ms = record.and_then(|record| record.lease_ms);
+        let node_wait_ms = lease_ms
+            .map_or(longest_wait_ms, |duration_ms| self.longest.promise_wait_of(duration_ms));
+        let membership_wait_ends_at_ms = self.membership_applied_ms.saturating_add(longest_wait_ms);
+        let stall_wait_ends_at_ms = self.resumed_ms.saturating_add(node_wait_ms);
+        membership_wait_ends_at_ms.max(stall_wait_ends_at_ms).max(relied_on_until_ms.unwrap_or(0))
     }
 }
 
 impl NodeRecord {
-    fn allowance_ms(&self, proposed_ms: u64, longest: LeaseTimes) -> u64 {
+    /// The extra time that the node's heartbeat interval allows before the node is suspect.
+    fn allowance_ms(&self, proposed_interval_ms: u64, longest_times: LeaseTimes) -> u64 {
         heartbeat::allowance_ms(
-            self.interval_ms.unwrap_or(proposed_ms),
-            self.lease_ms.unwrap_or(longest.lease_ms()),
+            self.interval_ms.unwrap_or(proposed_interval_ms),
+            self.lease_ms.unwrap_or(longest_times.lease_ms()),
         )
     }
 
-    /// Since when no renewal has arrived, for a coordinator that started at `started_ms`.
-    fn unseen_since_ms(&self, started_ms: u64) -> u64 {
-        self.last_renewal_ms.unwrap_or(started_ms).max(self.resumed_ms)
+    /// Since when no renewal has arrived, for a coordinator that started at `started_at_ms`.
+    fn unseen_since_ms(&self, started_at_ms: u64) -> u64 {
+        self.last_renewal_ms.unwrap_or(started_at_ms).max(self.resumed_ms)
     }
 }
 
@@ -382,17 +401,18 @@ mod tests {
         let node = NodeId(1);
         let lease = LeaseId(1);
         let member = MemberId(1);
-        for (announced_ms, suspect_ms) in [(0, 1_000), (750, 1_500), (u64::MAX, 1_500)] {
+        for (announced_interval_ms, suspect_at_ms) in [(0, 1_000), (750, 1_500), (u64::MAX, 1_500)]
+        {
             let membership = Membership::of(MembershipId(LogIndex(1)), [member]);
             let mut grantor = LeaseGrantor::new(member, membership, LeaseTimes::DEFAULT, 0);
             grantor.lease_applied(node, lease);
             let renewal = Renewal { node, lease, sent_ms: 0, lease_ms: 3_000 };
             grantor.on_renewal(&renewal, 0).unwrap();
-            grantor.on_interval(node, announced_ms);
-            assert_eq!(grantor.silent_ms(node, suspect_ms), SUSPECT_MS);
-            let end_ms = LeaseTimes::DEFAULT.promise_wait_ms();
-            assert!(matches!(grantor.ask(node, lease, end_ms), Judgement::Heard { .. }));
-            assert!(matches!(grantor.ask(node, lease, end_ms + 1), Judgement::Persist(_)));
+            grantor.on_interval(node, announced_interval_ms);
+            assert_eq!(grantor.silent_ms(node, suspect_at_ms), SUSPECT_MS);
+            let wait_ends_at_ms = LeaseTimes::DEFAULT.promise_wait_ms();
+            assert!(matches!(grantor.ask(node, lease, wait_ends_at_ms), Judgement::Heard { .. }));
+            assert!(matches!(grantor.ask(node, lease, wait_ends_at_ms + 1), Judgement::Persist(_)));
         }
     }
 

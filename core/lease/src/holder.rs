@@ -9,7 +9,7 @@ use yard_core::lease::message::{Ack, Renewal};
 use yard_core::lease::times::{Deadline, LeaseTimes, RENEWALS_PER_LEASE_MAX};
 use yard_core::mutant;
 
-/// Most memberships whose acknowledgments are counted concurrently. During a change, the
+/// The most memberships whose acknowledgments are counted concurrently. During a change, the
 /// acknowledgments of one renewal may name three: old, joint and new.
 pub const MEMBERSHIPS_KEPT_MAX: usize = 4;
 
@@ -43,7 +43,7 @@ pub struct LeaseHolder {
     /// Ascending by membership id.
     tallies: Vec<AckTally>,
     /// The deadlines from acknowledgments that are no longer tallied, such as those of earlier
-    /// leases. Indexed by [`Deadline`].
+    /// leases. Indexed by [`DeadlineKind`].
     inherited_ms: [Option<u64>; 3],
     /// When the last won arbiter poll was sent.
     vouched_ms: Option<u64>,
@@ -61,9 +61,9 @@ struct AckTally {
 }
 
 impl AckTally {
-    fn record_ack(&mut self, member: MemberId, sent_ms: u64) {
-        let latest_ms = self.sent_ms.entry(member).or_insert(sent_ms);
-        *latest_ms = sent_ms.max(*latest_ms);
+    fn record_ack(&mut self, member: MemberId, sent_at_ms: u64) {
+        let latest_sent_at_ms = self.sent_ms.entry(member).or_insert(sent_at_ms);
+        *latest_sent_at_ms = sent_at_ms.max(*latest_sent_at_ms);
         self.majority_ms = if mutant!("ack_one_enough") {
             self.sent_ms.values().copied().max()
         } else {
@@ -131,24 +131,27 @@ impl LeaseHolder {
     /// The current value of a deadline, or `None` if no majority has ever acknowledged a renewal.
     /// The ranks that it governs must be dead at that instant; `now >= deadline` is too late.
     ///
-    /// A self-kill deadline comes from the latest membership under which a majority acknowledged,
-    /// even if that moves it back: a node that renews under several coordinators loses the hour
-    /// that a single one granted. It is never before the expiry of the lease.
+    /// A `fenced` or `tolerant` deadline comes from the latest membership under which a majority
+    /// acknowledged, even if that makes it earlier: a node that renews under several coordinators
+    /// loses the hour that a single one granted. Such a deadline is never before the expiry of the
+    /// lease.
     #[must_use]
-    pub fn deadline_ms(&self, deadline: Deadline) -> Option<u64> {
-        let inherited_ms = self.inherited_ms[deadline as usize];
+    pub fn deadline_ms(&self, kind: Deadline) -> Option<u64> {
+        let inherited_deadline_ms = self.inherited_ms[kind as usize];
         let times = self.times();
-        let mut counted_ms = self.tallies.iter().filter_map(|tally| {
-            let after_ms = times.after_ms(deadline, &tally.membership);
-            Some(tally.majority_ms?.saturating_add(after_ms))
+        let mut tallied_deadlines_ms = self.tallies.iter().filter_map(|tally| {
+            let timeout_ms = times.after_ms(kind, &tally.membership);
+            Some(tally.majority_ms?.saturating_add(timeout_ms))
         });
-        match deadline {
-            Deadline::Strict => counted_ms.max().max(inherited_ms),
+        match kind {
+            Deadline::Strict => tallied_deadlines_ms.max().max(inherited_deadline_ms),
             Deadline::Fenced | Deadline::Tolerant => {
-                let latest_ms = counted_ms.next_back().or(inherited_ms);
-                let vouched_ms = self.vouched_ms.zip(times.after_poll_ms(deadline));
-                let vouched_ms = vouched_ms.map(|(at_ms, for_ms)| at_ms.saturating_add(for_ms));
-                latest_ms.max(vouched_ms).max(self.deadline_ms(Deadline::Strict))
+                let renewal_deadline_ms =
+                    tallied_deadlines_ms.next_back().or(inherited_deadline_ms);
+                let won_poll = self.vouched_ms.zip(times.after_poll_ms(kind));
+                let poll_deadline_ms =
+                    won_poll.map(|(sent_at_ms, timeout_ms)| sent_at_ms.saturating_add(timeout_ms));
+                renewal_deadline_ms.max(poll_deadline_ms).max(self.deadline_ms(Deadline::Strict))
             }
         }
     }
@@ -156,7 +159,7 @@ impl LeaseHolder {
     /// All deadlines, for the agent and its shims. A deadline that does not exist yet is 0.
     #[must_use]
     pub fn deadlines(&self) -> Lease {
-        let deadline_ms = |deadline| self.deadline_ms(deadline).unwrap_or(0);
+        let deadline_ms = |kind| self.deadline_ms(kind).unwrap_or(0);
         Lease {
             id: self.lease,
             strict_ms: deadline_ms(Deadline::Strict),
@@ -170,7 +173,9 @@ impl LeaseHolder {
     /// The lease times, with the fence times of the node's pool.
     #[must_use]
     pub fn times(&self) -> LeaseTimes {
-        self.fence_ms.map_or(self.times, |(ms, alone_ms)| self.times.with_fence(ms, alone_ms))
+        self.fence_ms.map_or(self.times, |(fence_ms, single_voter_fence_ms)| {
+            self.times.with_fence(fence_ms, single_voter_fence_ms)
+        })
     }
 
     /// Records the fence times that the leader has sent for the node's pool.
@@ -195,9 +200,9 @@ impl LeaseHolder {
         }
     }
 
-    /// Whether a rank may start now. Every isolation class needs a valid lease for that. If the
-    /// caller is paused between this check and the start, the shim catches it: it checks the
-    /// deadline again before it lets the rank run.
+    /// Whether a rank may start now. Every isolation class needs a valid lease for that. A pause of
+    /// the caller between this check and the start is safe, since the shim checks the deadline
+    /// again before it lets the rank run.
     #[must_use]
     pub fn may_start(&self, now_ms: u64) -> bool {
         matches!(self.state(now_ms), LeaseState::Held { .. })
@@ -224,6 +229,8 @@ impl LeaseHolder {
         }
     }
 
+    /// Adopts `times`, and stops counting acknowledgments of the renewals so far. Their deadlines
+    /// remain.
     fn restart(&mut self, times: LeaseTimes) {
         self.save_deadlines();
         self.send_times_ms.clear();
@@ -231,17 +238,18 @@ impl LeaseHolder {
         self.times = times;
     }
 
-    /// An acknowledgment that takes a whole lease duration would yield a strict deadline in the
-    /// past, and shows that the network is too slow to hold a lease.
+    /// Forgets the renewals that are older than the lease duration. An acknowledgment that takes
+    /// that long would yield a strict deadline in the past, and shows that the network is too slow
+    /// to hold a lease.
     fn drop_expired_send_times(&mut self, now_ms: u64) {
         let lease_ms = self.times.lease_ms();
-        self.send_times_ms.retain(|sent_ms| sent_ms.saturating_add(lease_ms) > now_ms);
+        self.send_times_ms.retain(|sent_at_ms| sent_at_ms.saturating_add(lease_ms) > now_ms);
     }
 
     /// Saves the deadlines, before the tallies that they derive from are dropped.
     fn save_deadlines(&mut self) {
         self.inherited_ms = [Deadline::Strict, Deadline::Fenced, Deadline::Tolerant]
-            .map(|deadline| self.deadline_ms(deadline));
+            .map(|kind| self.deadline_ms(kind));
     }
 
     /// The tally of this membership, created if necessary. `None` if the membership is older than
@@ -264,8 +272,8 @@ impl LeaseHolder {
             index -= 1;
         }
         let membership = membership.clone();
-        let fresh = AckTally { membership, sent_ms: BTreeMap::new(), majority_ms: None };
-        self.tallies.insert(index, fresh);
+        let new_tally = AckTally { membership, sent_ms: BTreeMap::new(), majority_ms: None };
+        self.tallies.insert(index, new_tally);
         Some(&mut self.tallies[index])
     }
 }
@@ -278,20 +286,20 @@ mod tests {
 
     #[test]
     fn a_longer_duration_applies_only_to_renewals_that_asked_for_it() {
-        let ack = |Renewal { node, lease, sent_ms, .. }| {
+        let ack_of = |Renewal { node, lease, sent_ms: sent_at_ms, .. }| {
             let membership = Membership::of(MembershipId(LogIndex(1)), [MemberId(1)]);
-            Ack { member: MemberId(1), node, lease, sent_ms, membership }
+            Ack { member: MemberId(1), node, lease, sent_ms: sent_at_ms, membership }
         };
         let mut holder = LeaseHolder::new(NodeId(1), LeaseId(1), LeaseTimes::DEFAULT);
-        let early = ack(holder.renewal(0));
-        let long = LeaseTimes::new(30_000, 500, 200).unwrap();
-        holder.set_times(long, 0);
-        assert!(holder.on_ack(&early, 0));
-        holder.set_times(long, 1);
-        assert!(!holder.on_ack(&early, 1));
+        let short_lease_ack = ack_of(holder.renewal(0));
+        let longer_times = LeaseTimes::new(30_000, 500, 200).unwrap();
+        holder.set_times(longer_times, 0);
+        assert!(holder.on_ack(&short_lease_ack, 0));
+        holder.set_times(longer_times, 1);
+        assert!(!holder.on_ack(&short_lease_ack, 1));
         assert_eq!(holder.deadline_ms(Deadline::Strict), Some(3_000));
-        let late = ack(holder.renewal(1));
-        assert!(holder.on_ack(&late, 2));
+        let long_lease_ack = ack_of(holder.renewal(1));
+        assert!(holder.on_ack(&long_lease_ack, 2));
         assert_eq!(holder.deadline_ms(Deadline::Strict), Some(30_001));
     }
 }

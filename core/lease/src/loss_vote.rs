@@ -31,7 +31,7 @@ enum Vote {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Outcome {
-    /// Undecided: keep polling.
+    /// Neither command is justified yet: keep polling.
     Open,
     /// The node is lost.
     Lost(Lost),
@@ -47,7 +47,7 @@ impl LossVote {
         LossVote { node, lease, membership, votes: BTreeMap::new() }
     }
 
-    /// Whether this vote is about this lease under this membership; if not, drop it.
+    /// Whether this vote is about this lease under this membership. If not, the vote is obsolete.
     #[must_use]
     pub fn is_on(&self, node: NodeId, lease: LeaseId, membership: MembershipId) -> bool {
         (self.node, self.lease, self.membership.id) == (node, lease, membership)
@@ -56,20 +56,21 @@ impl LossVote {
     /// Counts a promise. Returns whether it counts: it must be for this node, lease and
     /// membership, by a voter.
     pub fn on_promise(&mut self, promise: &Promise) -> bool {
-        let counts = promise.node == self.node
+        let is_valid = promise.node == self.node
             && promise.lease == self.lease
             && promise.membership == self.membership.id
             && self.membership.is_voter(promise.member);
-        if counts {
+        if is_valid {
             self.votes.insert(promise.member, Vote::Promised);
         }
-        counts
+        is_valid
     }
 
-    /// Records that a coordinator has not promised, and last saw the node `silent_ms` ago.
-    pub fn on_heard(&mut self, member: MemberId, silent_ms: u64) {
+    /// Records that a coordinator has not promised, and received the node's last heartbeat
+    /// `heartbeat_age_ms` ago.
+    pub fn on_heard(&mut self, member: MemberId, heartbeat_age_ms: u64) {
         if self.membership.is_voter(member) && self.votes.get(&member) != Some(&Vote::Promised) {
-            self.votes.insert(member, Vote::Heard { silent_ms });
+            self.votes.insert(member, Vote::Heard { silent_ms: heartbeat_age_ms });
         }
     }
 
@@ -89,20 +90,22 @@ impl LossVote {
         let has_promise = self.votes.values().any(|vote| *vote == Vote::Promised);
         let is_alive = self.votes.values().any(|vote| match vote {
             Vote::Promised => false,
-            Vote::Heard { silent_ms } => *silent_ms <= SUSPECT_MS,
+            Vote::Heard { silent_ms: heartbeat_age_ms } => *heartbeat_age_ms <= SUSPECT_MS,
         });
         if has_promise && is_alive { Outcome::Lift(Lift { node, lease }) } else { Outcome::Open }
     }
 }
 
-/// Whether a node is suspect: a majority has had no heartbeat for longer than [`SUSPECT_MS`].
+/// Whether a node is suspect: a majority has had no heartbeat for longer than [`SUSPECT_AFTER_MS`].
 ///
-/// `silent_ms` has the time since the node's last heartbeat for each coordinator that reported one,
-/// by that coordinator's clock. Suspicion is only a hint for users and for preparations; it never
-/// suffices to mark a node `Lost`.
+/// `heartbeat_ages_ms` has the time since the node's last heartbeat for each coordinator that
+/// reported one, by that coordinator's clock. Suspicion is only a hint for users and for
+/// preparations; it never suffices to mark a node `Lost`.
 #[must_use]
-pub fn is_suspect(membership: &Membership, silent_ms: &BTreeMap<MemberId, u64>) -> bool {
-    membership.is_majority(|member| silent_ms.get(&member).is_some_and(|&ms| ms > SUSPECT_MS))
+pub fn is_suspect(membership: &Membership, heartbeat_ages_ms: &BTreeMap<MemberId, u64>) -> bool {
+    membership.is_majority(|member| {
+        heartbeat_ages_ms.get(&member).is_some_and(|&age_ms| age_ms > SUSPECT_MS)
+    })
 }
 
 #[cfg(test)]
@@ -136,15 +139,15 @@ mod tests {
     #[test]
     fn promises_for_another_node_lease_or_membership_or_by_a_non_voter_do_not_count() {
         let mut vote = LossVote::new(NODE, LEASE, three());
-        let good = promise(1);
-        for bad in [
-            Promise { node: NodeId(6), ..good },
-            Promise { lease: LeaseId(1), ..good },
-            Promise { lease: LeaseId(3), ..good },
-            Promise { membership: MembershipId(LogIndex(8)), ..good },
-            Promise { member: MemberId(4), ..good },
+        let valid_promise = promise(1);
+        for invalid_promise in [
+            Promise { node: NodeId(6), ..valid_promise },
+            Promise { lease: LeaseId(1), ..valid_promise },
+            Promise { lease: LeaseId(3), ..valid_promise },
+            Promise { membership: MembershipId(LogIndex(8)), ..valid_promise },
+            Promise { member: MemberId(4), ..valid_promise },
         ] {
-            assert!(!vote.on_promise(&bad), "{bad:?}");
+            assert!(!vote.on_promise(&invalid_promise), "{invalid_promise:?}");
         }
         assert!(!vote.majority());
     }
@@ -157,7 +160,7 @@ mod tests {
         vote.on_promise(&promise(1));
         assert_eq!(vote.outcome(), Outcome::Lift(Lift { node: NODE, lease: LEASE }));
         vote.on_heard(MemberId(2), 2_900);
-        assert_eq!(vote.outcome(), Outcome::Open, "the member's own wait is not over");
+        assert_eq!(vote.outcome(), Outcome::Open, "the coordinator's own wait is not over");
         vote.on_promise(&promise(2));
         vote.on_heard(MemberId(2), 0);
         assert!(matches!(vote.outcome(), Outcome::Lost(_)), "a promise is never taken back");
@@ -165,11 +168,11 @@ mod tests {
 
     #[test]
     fn suspicion_needs_a_majority() {
-        let silent = |times: [u64; 3]| -> BTreeMap<MemberId, u64> {
-            (1..).map(MemberId).zip(times).collect()
+        let heartbeat_ages = |ages_ms: [u64; 3]| -> BTreeMap<MemberId, u64> {
+            (1..).map(MemberId).zip(ages_ms).collect()
         };
-        assert!(!is_suspect(&three(), &silent([9_000, 1_000, 0])));
-        assert!(is_suspect(&three(), &silent([9_000, 1_001, 0])));
+        assert!(!is_suspect(&three(), &heartbeat_ages([9_000, 1_000, 0])));
+        assert!(is_suspect(&three(), &heartbeat_ages([9_000, 1_001, 0])));
         assert!(!is_suspect(&three(), &BTreeMap::new()));
     }
 }

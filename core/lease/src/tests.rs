@@ -14,26 +14,27 @@ fn membership(id: u64, voters: &[u64]) -> Membership {
     Membership::of(MembershipId(LogIndex(id)), voters.iter().copied().map(MemberId))
 }
 
-fn joint(id: u64, old: &[u64], new: &[u64]) -> Membership {
-    let new: BTreeSet<_> = new.iter().copied().map(MemberId).collect();
-    Membership { joint: Some(new), ..membership(id, old) }
+fn joint(id: u64, old_voters: &[u64], new_voters: &[u64]) -> Membership {
+    let new_voters: BTreeSet<_> = new_voters.iter().copied().map(MemberId).collect();
+    Membership { joint: Some(new_voters), ..membership(id, old_voters) }
 }
 
-fn ack(member: u64, sent_ms: u64, membership: &Membership) -> Ack {
+fn ack(member: u64, sent_at_ms: u64, membership: &Membership) -> Ack {
     let membership = membership.clone();
-    Ack { member: MemberId(member), node: NODE, lease: LEASE, sent_ms, membership }
+    Ack { member: MemberId(member), node: NODE, lease: LEASE, sent_ms: sent_at_ms, membership }
 }
 
-fn holder(sends: &[u64]) -> LeaseHolder {
+/// A holder that has sent a renewal at each of these times.
+fn holder(send_times_ms: &[u64]) -> LeaseHolder {
     let mut holder = LeaseHolder::new(NODE, LEASE, LeaseTimes::DEFAULT);
-    for &sent_ms in sends {
-        let _ = holder.renewal(sent_ms);
+    for &sent_at_ms in send_times_ms {
+        let _ = holder.renewal(sent_at_ms);
     }
     holder
 }
 
-fn renewal(sent_ms: u64) -> Renewal {
-    Renewal { node: NODE, lease: LEASE, sent_ms, lease_ms: 3_000 }
+fn renewal(sent_at_ms: u64) -> Renewal {
+    Renewal { node: NODE, lease: LEASE, sent_ms: sent_at_ms, lease_ms: 3_000 }
 }
 
 /// The grantor of coordinator 1 of three. It started at time 0, and knows the node.
@@ -44,76 +45,76 @@ fn grantor() -> LeaseGrantor {
     grantor
 }
 
-fn intent(judgement: Judgement) -> Intent {
-    match judgement {
-        Judgement::Persist(intent) => intent,
-        other => panic!("no intent: {other:?}"),
+fn intent(response: Judgement) -> Intent {
+    match response {
+        Judgement::Persist(pending_promise) => pending_promise,
+        other => panic!("no promise to persist: {other:?}"),
     }
 }
 
 #[test]
 fn the_deadline_is_one_lease_after_the_latest_renewal_that_a_majority_acked() {
-    let three = membership(1, &[1, 2, 3]);
+    let three_voters = membership(1, &[1, 2, 3]);
     let mut holder = holder(&[1_000, 1_500, 2_000]);
     assert_eq!(holder.state(2_100), LeaseState::Expired);
-    assert!(holder.on_ack(&ack(1, 2_000, &three), 2_100));
+    assert!(holder.on_ack(&ack(1, 2_000, &three_voters), 2_100));
     assert!(!holder.may_start(2_100), "one of three");
-    assert!(holder.on_ack(&ack(2, 1_000, &three), 2_100));
+    assert!(holder.on_ack(&ack(2, 1_000, &three_voters), 2_100));
     assert_eq!(holder.state(2_100), LeaseState::Held { until_ms: 4_000 });
-    assert!(holder.on_ack(&ack(3, 1_500, &three), 2_100));
+    assert!(holder.on_ack(&ack(3, 1_500, &three_voters), 2_100));
     assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_500));
-    assert!(holder.on_ack(&ack(3, 1_000, &three), 2_100));
+    assert!(holder.on_ack(&ack(3, 1_000, &three_voters), 2_100));
     assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_500), "a late ack shortens nothing");
     assert!(holder.may_start(4_499) && !holder.may_start(4_500));
 }
 
 #[test]
 fn self_kill_times_follow_the_membership() {
-    let single = membership(1, &[1]);
-    let three = membership(2, &[1, 2, 3]);
-    let mut alone = holder(&[1_000]);
-    alone.on_ack(&ack(1, 1_000, &single), 1_000);
-    assert_eq!(alone.deadline_ms(Deadline::Fenced), Some(3_601_000));
-    let mut many = holder(&[1_000]);
-    many.on_ack(&ack(1, 1_000, &three), 1_000);
-    many.on_ack(&ack(2, 1_000, &three), 1_000);
-    assert_eq!(many.deadline_ms(Deadline::Fenced), Some(61_000));
-    assert_eq!(many.deadline_ms(Deadline::Tolerant), Some(1_000 + 6 * 3_600_000));
+    let single_voter = membership(1, &[1]);
+    let three_voters = membership(2, &[1, 2, 3]);
+    let mut single_voter_holder = holder(&[1_000]);
+    single_voter_holder.on_ack(&ack(1, 1_000, &single_voter), 1_000);
+    assert_eq!(single_voter_holder.deadline_ms(Deadline::Fenced), Some(3_601_000));
+    let mut three_voter_holder = holder(&[1_000]);
+    three_voter_holder.on_ack(&ack(1, 1_000, &three_voters), 1_000);
+    three_voter_holder.on_ack(&ack(2, 1_000, &three_voters), 1_000);
+    assert_eq!(three_voter_holder.deadline_ms(Deadline::Fenced), Some(61_000));
+    assert_eq!(three_voter_holder.deadline_ms(Deadline::Tolerant), Some(1_000 + 6 * 3_600_000));
 }
 
 #[test]
 fn acks_that_match_no_recent_renewal_do_not_count() {
-    let single = membership(1, &[1]);
+    let single_voter = membership(1, &[1]);
     let mut holder = holder(&[1_000]);
-    let good = ack(1, 1_000, &single);
-    for bad in [
-        ack(1, 1_001, &single),
-        ack(1, u64::MAX, &single),
-        ack(2, 1_000, &single),
-        Ack { node: NodeId(6), ..good.clone() },
-        Ack { lease: LeaseId(3), ..good.clone() },
-        Ack { lease: LeaseId(1), ..good.clone() },
+    let valid_ack = ack(1, 1_000, &single_voter);
+    for invalid_ack in [
+        ack(1, 1_001, &single_voter),
+        ack(1, u64::MAX, &single_voter),
+        ack(2, 1_000, &single_voter),
+        Ack { node: NodeId(6), ..valid_ack.clone() },
+        Ack { lease: LeaseId(3), ..valid_ack.clone() },
+        Ack { lease: LeaseId(1), ..valid_ack.clone() },
         ack(1, 1_000, &membership(1, &[])),
     ] {
-        assert!(!holder.on_ack(&bad, 1_000), "{bad:?}");
+        assert!(!holder.on_ack(&invalid_ack, 1_000), "{invalid_ack:?}");
     }
-    assert!(!holder.on_ack(&good, 4_000), "the renewal is one lease duration old");
+    assert!(!holder.on_ack(&valid_ack, 4_000), "the renewal is one lease duration old");
     assert_eq!(holder.deadline_ms(Deadline::Tolerant), None);
 }
 
 #[test]
 fn majorities_do_not_mix_memberships() {
-    let old = membership(1, &[1, 2, 3]);
-    let change = joint(2, &[1, 2, 3], &[3, 4, 5]);
-    let new = membership(3, &[3, 4, 5]);
+    let old_membership = membership(1, &[1, 2, 3]);
+    let transition = joint(2, &[1, 2, 3], &[3, 4, 5]);
+    let new_membership = membership(3, &[3, 4, 5]);
     let mut holder = holder(&[1_000, 1_500]);
-    holder.on_ack(&ack(1, 1_000, &old), 1_500);
-    holder.on_ack(&ack(2, 1_000, &change), 1_500);
-    holder.on_ack(&ack(4, 1_000, &new), 1_500);
+    holder.on_ack(&ack(1, 1_000, &old_membership), 1_500);
+    holder.on_ack(&ack(2, 1_000, &transition), 1_500);
+    holder.on_ack(&ack(4, 1_000, &new_membership), 1_500);
     assert!(!holder.may_start(1_500));
-    holder.on_ack(&ack(3, 1_500, &change), 1_500);
+    holder.on_ack(&ack(3, 1_500, &transition), 1_500);
     assert!(!holder.may_start(1_500), "two of the old half, one of the new");
-    holder.on_ack(&ack(5, 1_500, &change), 1_500);
+    holder.on_ack(&ack(5, 1_500, &transition), 1_500);
     assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_000));
 }
 
@@ -134,22 +135,22 @@ fn old_memberships_are_dropped_without_losing_a_deadline() {
     }
     assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_000));
     assert!(!holder.on_ack(&ack(1, 1_000, &membership(1, &[1])), 1_000), "no longer kept");
-    let oldest_kept = 50 - MEMBERSHIPS_KEPT_MAX as u64;
-    assert!(holder.on_ack(&ack(2, 1_000, &membership(oldest_kept, &[1, 2, 3])), 1_000));
+    let oldest_tallied_id = 50 - MEMBERSHIPS_KEPT_MAX as u64;
+    assert!(holder.on_ack(&ack(2, 1_000, &membership(oldest_tallied_id, &[1, 2, 3])), 1_000));
 }
 
 #[test]
 fn the_next_lease_keeps_earlier_deadlines_and_needs_new_acks() {
-    let single = membership(1, &[1]);
+    let single_voter = membership(1, &[1]);
     let mut holder = holder(&[1_000]);
-    holder.on_ack(&ack(1, 1_000, &single), 1_000);
-    let longer = LeaseTimes::new(40_000, 1_000, 200).unwrap();
-    holder.succeed(LeaseId(3), longer);
+    holder.on_ack(&ack(1, 1_000, &single_voter), 1_000);
+    let longer_times = LeaseTimes::new(40_000, 1_000, 200).unwrap();
+    holder.succeed(LeaseId(3), longer_times);
     assert_eq!(holder.deadline_ms(Deadline::Strict), Some(4_000), "not 41,000");
-    assert!(!holder.on_ack(&ack(1, 1_000, &single), 1_100), "an answer to the old lease");
-    let sent = holder.renewal(1_200);
-    assert_eq!((sent.lease, sent.lease_ms), (LeaseId(3), 40_000));
-    assert!(holder.on_ack(&Ack { lease: LeaseId(3), ..ack(1, 1_200, &single) }, 1_300));
+    assert!(!holder.on_ack(&ack(1, 1_000, &single_voter), 1_100), "an ack of the old lease");
+    let new_renewal = holder.renewal(1_200);
+    assert_eq!((new_renewal.lease, new_renewal.lease_ms), (LeaseId(3), 40_000));
+    assert!(holder.on_ack(&Ack { lease: LeaseId(3), ..ack(1, 1_200, &single_voter) }, 1_300));
     assert_eq!(holder.deadline_ms(Deadline::Strict), Some(41_200));
     holder.succeed(LeaseId(2), LeaseTimes::DEFAULT);
     assert_eq!(holder.lease(), LeaseId(3), "an older lease is ignored");
@@ -158,21 +159,21 @@ fn the_next_lease_keeps_earlier_deadlines_and_needs_new_acks() {
 #[test]
 fn a_coordinator_promises_only_after_its_wait() {
     let mut grantor = grantor();
-    let answered = grantor.on_renewal(&renewal(77), 10_000).unwrap();
-    assert_eq!((answered.sent_ms, answered.member), (77, MemberId(1)));
-    let early = grantor.ask(NODE, LEASE, 10_000 + WAIT_MS);
-    assert_eq!(early, Judgement::Heard { silent_ms: WAIT_MS, left_ms: 1 });
-    let intent = intent(grantor.ask(NODE, LEASE, 10_001 + WAIT_MS));
-    assert_eq!(intent.record(), PromiseRecord { node: NODE, lease: LEASE });
+    let renewal_ack = grantor.on_renewal(&renewal(77), 10_000).unwrap();
+    assert_eq!((renewal_ack.sent_ms, renewal_ack.member), (77, MemberId(1)));
+    let response = grantor.ask(NODE, LEASE, 10_000 + WAIT_MS);
+    assert_eq!(response, Judgement::Heard { silent_ms: WAIT_MS, left_ms: 1 });
+    let pending_promise = intent(grantor.ask(NODE, LEASE, 10_001 + WAIT_MS));
+    assert_eq!(pending_promise.record(), PromiseRecord { node: NODE, lease: LEASE });
 }
 
 #[test]
 fn renewals_are_refused_before_the_promise_is_durable() {
     let mut grantor = grantor();
-    let intent = intent(grantor.ask(NODE, LEASE, 10_000));
+    let pending_promise = intent(grantor.ask(NODE, LEASE, 10_000));
     assert_eq!(grantor.on_renewal(&renewal(1), 10_001), Err(Refusal::Promised));
     assert_eq!(grantor.ask(NODE, LEASE, 10_002), Judgement::Pending);
-    let promise = grantor.confirm(intent);
+    let promise = grantor.confirm(pending_promise);
     assert_eq!(promise.lease, LEASE);
     assert_eq!(grantor.ask(NODE, LEASE, 10_003), Judgement::Promised(promise));
     assert_eq!(grantor.on_renewal(&renewal(1), 10_004), Err(Refusal::Promised));
@@ -182,17 +183,21 @@ fn renewals_are_refused_before_the_promise_is_durable() {
 #[test]
 fn a_committed_lease_lifts_a_promise() {
     let mut grantor = grantor();
-    let intent = intent(grantor.ask(NODE, LEASE, 10_000));
-    let _ = grantor.confirm(intent);
-    let next = Renewal { lease: LeaseId(3), ..renewal(1) };
-    let known = Refusal::OtherLease { current: LEASE };
-    assert_eq!(grantor.on_renewal(&next, 10_001), Err(known), "not committed here yet");
+    let pending_promise = intent(grantor.ask(NODE, LEASE, 10_000));
+    let _ = grantor.confirm(pending_promise);
+    let next_lease_renewal = Renewal { lease: LeaseId(3), ..renewal(1) };
+    let not_yet_applied = Refusal::OtherLease { current: LEASE };
+    assert_eq!(
+        grantor.on_renewal(&next_lease_renewal, 10_001),
+        Err(not_yet_applied),
+        "not committed here yet"
+    );
     grantor.lease_applied(NODE, LeaseId(3));
-    assert!(grantor.on_renewal(&next, 10_002).is_ok());
-    let old = Refusal::OtherLease { current: LeaseId(3) };
-    assert_eq!(grantor.on_renewal(&renewal(1), 10_003), Err(old));
-    let late = grantor.ask(NODE, LEASE, 20_000);
-    assert_eq!(late, Judgement::OtherLease { current: Some(LeaseId(3)) });
+    assert!(grantor.on_renewal(&next_lease_renewal, 10_002).is_ok());
+    let superseded = Refusal::OtherLease { current: LeaseId(3) };
+    assert_eq!(grantor.on_renewal(&renewal(1), 10_003), Err(superseded));
+    let response_for_old_lease = grantor.ask(NODE, LEASE, 20_000);
+    assert_eq!(response_for_old_lease, Judgement::OtherLease { current: Some(LeaseId(3)) });
 }
 
 #[test]
@@ -204,8 +209,8 @@ fn a_restart_keeps_promises_and_repeats_the_wait() {
     ];
     grantor.restore(records);
     assert_eq!(grantor.on_renewal(&renewal(1), 1), Err(Refusal::Promised));
-    let early = grantor.ask(NODE, LEASE, WAIT_MS);
-    assert_eq!(early, Judgement::Heard { silent_ms: WAIT_MS - 1, left_ms: 1 });
+    let response = grantor.ask(NODE, LEASE, WAIT_MS);
+    assert_eq!(response, Judgement::Heard { silent_ms: WAIT_MS - 1, left_ms: 1 });
     assert!(matches!(grantor.ask(NODE, LEASE, WAIT_MS + 1), Judgement::Promised(_)));
 }
 
@@ -221,47 +226,47 @@ fn a_restored_promise_waits_for_its_node_to_be_applied() {
 
 #[test]
 fn nothing_is_acked_or_promised_while_the_membership_changes() {
-    let old = membership(1, &[1, 2, 3]);
-    let new = membership(9, &[1, 2]);
+    let old_membership = membership(1, &[1, 2, 3]);
+    let new_membership = membership(9, &[1, 2]);
     let mut grantor = grantor();
-    grantor.membership_appended(new.id);
+    grantor.membership_appended(new_membership.id);
     assert_eq!(grantor.on_renewal(&renewal(1), 10_000), Err(Refusal::Unsettled));
     assert!(matches!(grantor.ask(NODE, LEASE, 10_000), Judgement::Heard { .. }));
-    grantor.membership_appended(old.id);
+    grantor.membership_appended(old_membership.id);
     assert!(grantor.on_renewal(&renewal(1), 10_001).is_ok(), "the entry was truncated");
-    grantor.membership_appended(new.id);
-    grantor.membership_applied(new.clone(), 20_000);
-    assert_eq!(grantor.on_renewal(&renewal(1), 10_002).unwrap().membership, new);
-    let early = grantor.ask(NODE, LEASE, 20_000 + WAIT_MS);
-    assert!(matches!(early, Judgement::Heard { left_ms: 1, .. }), "{early:?}");
-    let promise = intent(grantor.ask(NODE, LEASE, 20_001 + WAIT_MS));
-    assert_eq!(grantor.confirm(promise).membership, new.id);
+    grantor.membership_appended(new_membership.id);
+    grantor.membership_applied(new_membership.clone(), 20_000);
+    assert_eq!(grantor.on_renewal(&renewal(1), 10_002).unwrap().membership, new_membership);
+    let response = grantor.ask(NODE, LEASE, 20_000 + WAIT_MS);
+    assert!(matches!(response, Judgement::Heard { left_ms: 1, .. }), "{response:?}");
+    let pending_promise = intent(grantor.ask(NODE, LEASE, 20_001 + WAIT_MS));
+    assert_eq!(grantor.confirm(pending_promise).membership, new_membership.id);
 }
 
 #[test]
 fn the_wait_covers_the_lease_duration_that_the_holder_requested() {
-    let longest = LeaseTimes::new(40_000, 1_000, 200).unwrap();
-    let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1]), longest, 0);
+    let longest_times = LeaseTimes::new(40_000, 1_000, 200).unwrap();
+    let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1]), longest_times, 0);
     grantor.lease_applied(NODE, LEASE);
-    let long = Renewal { lease_ms: 40_000, ..renewal(1) };
-    assert!(grantor.on_renewal(&long, 100_000).is_ok());
+    let long_renewal = Renewal { lease_ms: 40_000, ..renewal(1) };
+    assert!(grantor.on_renewal(&long_renewal, 100_000).is_ok());
     assert!(grantor.on_renewal(&renewal(1), 100_500).is_ok());
-    let early = grantor.ask(NODE, LEASE, 100_000 + longest.promise_wait_ms());
-    assert!(matches!(early, Judgement::Heard { left_ms: 1, .. }), "{early:?}");
-    let too_long = Renewal { lease_ms: 40_001, ..renewal(1) };
+    let response = grantor.ask(NODE, LEASE, 100_000 + longest_times.promise_wait_ms());
+    assert!(matches!(response, Judgement::Heard { left_ms: 1, .. }), "{response:?}");
+    let too_long_renewal = Renewal { lease_ms: 40_001, ..renewal(1) };
     let refusal = Refusal::TooLong { longest_ms: 40_000 };
-    assert_eq!(grantor.on_renewal(&too_long, 100_000), Err(refusal));
+    assert_eq!(grantor.on_renewal(&too_long_renewal, 100_000), Err(refusal));
 }
 
 #[test]
 fn no_promise_is_made_for_a_new_lease_before_the_node_can_renew_it() {
     let mut grantor = grantor();
-    let promise = intent(grantor.ask(NODE, LEASE, WAIT_MS + 1));
-    grantor.confirm(promise);
+    let pending_promise = intent(grantor.ask(NODE, LEASE, WAIT_MS + 1));
+    grantor.confirm(pending_promise);
     assert_eq!(grantor.on_renewal(&renewal(9_000), 9_000), Err(Refusal::Promised));
     grantor.lease_applied(NODE, LeaseId(3));
-    let early = grantor.ask(NODE, LeaseId(3), 12_000);
-    assert_eq!(early, Judgement::Heard { silent_ms: 3_000, left_ms: 1 });
+    let response = grantor.ask(NODE, LeaseId(3), 12_000);
+    assert_eq!(response, Judgement::Heard { silent_ms: 3_000, left_ms: 1 });
     assert!(
         matches!(grantor.ask(NODE, LeaseId(3), 12_001), Judgement::Persist(_)),
         "the wait is over"
@@ -284,8 +289,8 @@ fn a_committed_lease_never_decreases() {
 #[test]
 fn extreme_times_do_not_overflow() {
     let mut grantor = grantor();
-    let far = Renewal { sent_ms: u64::MAX, ..renewal(1) };
-    assert!(grantor.on_renewal(&far, u64::MAX).is_ok());
+    let latest_possible_renewal = Renewal { sent_ms: u64::MAX, ..renewal(1) };
+    assert!(grantor.on_renewal(&latest_possible_renewal, u64::MAX).is_ok());
     assert!(matches!(grantor.ask(NODE, LEASE, u64::MAX), Judgement::Heard { .. }));
     let mut holder = holder(&[u64::MAX - 1]);
     holder.on_ack(&ack(1, u64::MAX - 1, &membership(1, &[1])), u64::MAX - 1);
@@ -300,20 +305,20 @@ fn a_stalled_coordinator_does_not_mistake_its_stall_for_missed_heartbeats() {
         assert!(grantor.on_renewal(&renewal(now_ms), now_ms).is_ok());
     }
     // The coordinator was stopped for a minute, and read none of the node's renewals.
-    let resumed_ms = 70_000;
-    grantor.lives(resumed_ms);
-    assert_eq!(grantor.silent_ms(NODE, resumed_ms), 0);
-    let is_waiting = |judgement| matches!(judgement, Judgement::Heard { .. });
-    assert!(is_waiting(grantor.ask(NODE, LEASE, resumed_ms)));
-    for now_ms in (resumed_ms..=resumed_ms + WAIT_MS).step_by(250) {
+    let resumed_at_ms = 70_000;
+    grantor.lives(resumed_at_ms);
+    assert_eq!(grantor.silent_ms(NODE, resumed_at_ms), 0);
+    let is_waiting = |response| matches!(response, Judgement::Heard { .. });
+    assert!(is_waiting(grantor.ask(NODE, LEASE, resumed_at_ms)));
+    for now_ms in (resumed_at_ms..=resumed_at_ms + WAIT_MS).step_by(250) {
         grantor.lives(now_ms);
         assert!(is_waiting(grantor.ask(NODE, LEASE, now_ms)), "at {now_ms}");
     }
     // A node that sends nothing after the stall is unreachable.
-    let wait_end_ms = resumed_ms + WAIT_MS + 1;
-    grantor.lives(wait_end_ms);
-    assert_eq!(grantor.silent_ms(NODE, wait_end_ms), WAIT_MS + 1);
-    let _ = intent(grantor.ask(NODE, LEASE, wait_end_ms));
+    let wait_ends_at_ms = resumed_at_ms + WAIT_MS + 1;
+    grantor.lives(wait_ends_at_ms);
+    assert_eq!(grantor.silent_ms(NODE, wait_ends_at_ms), WAIT_MS + 1);
+    let _ = intent(grantor.ask(NODE, LEASE, wait_ends_at_ms));
 }
 
 #[test]
@@ -329,20 +334,20 @@ fn short_coordinator_pauses_do_not_hide_missed_heartbeats() {
 
 #[test]
 fn after_a_stall_a_coordinator_waits_for_each_nodes_own_lease_duration() {
-    let longest = LeaseTimes::new(60_000, 10_000, 200).unwrap();
-    let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1, 2, 3]), longest, 0);
+    let longest_times = LeaseTimes::new(60_000, 10_000, 200).unwrap();
+    let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1, 2, 3]), longest_times, 0);
     grantor.lease_applied(NODE, LEASE);
     for now_ms in (0..=70_000).step_by(500) {
         grantor.lives(now_ms);
         assert!(grantor.on_renewal(&renewal(now_ms), now_ms).is_ok());
     }
     // The wait depends on this node's lease, not on the longest allowed one.
-    let resumed_ms = 80_000;
-    grantor.lives(resumed_ms);
-    let wait_end_ms = resumed_ms + longest.promise_wait_of(3_000);
-    let early = grantor.ask(NODE, LEASE, wait_end_ms);
-    assert!(matches!(early, Judgement::Heard { left_ms: 1, .. }), "{early:?}");
-    let _ = intent(grantor.ask(NODE, LEASE, wait_end_ms + 1));
+    let resumed_at_ms = 80_000;
+    grantor.lives(resumed_at_ms);
+    let wait_ends_at_ms = resumed_at_ms + longest_times.promise_wait_of(3_000);
+    let response = grantor.ask(NODE, LEASE, wait_ends_at_ms);
+    assert!(matches!(response, Judgement::Heard { left_ms: 1, .. }), "{response:?}");
+    let _ = intent(grantor.ask(NODE, LEASE, wait_ends_at_ms + 1));
 }
 
 #[test]
