@@ -1,10 +1,10 @@
-//! How much the state holds, and how quickly it changes. Prints `name value unit` lines.
+//! Benchmarks of the state's size and speed. Prints `name value unit` lines.
 //!
-//! Questions: how many task transitions a second does one core apply, also while a clone is held
-//! for a snapshot? What does a clone cost at a million jobs? What do a million jobs, and arrays of
-//! a million tasks in several conditions, take in memory and in a snapshot?
+//! They measure task transitions per second on one core, with and without a clone held for a
+//! snapshot; the cost of a clone at a million jobs; and the memory and snapshot size of a million
+//! jobs, and of arrays of a million tasks with different failure rates.
 
-// A benchmark measures time, which `core` itself may not look at.
+// A benchmark reads the clock, which `core` itself may not do.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, unused_crate_dependencies)]
 
 #[path = "../tests/support/mod.rs"]
@@ -20,9 +20,15 @@ use yard_core::command::*;
 use yard_core::state::State;
 
 const MILLION: u32 = 1_000_000;
+/// The number of tasks in each chain.
+const CHAIN_LEN: u32 = 250;
+/// A task goes from queued through preparing and running to succeeded.
+const TRANSITIONS_PER_TASK: f64 = 3.0;
+const PAGE_BYTES: f64 = 4096.0;
 
 fn main() {
-    // Memory is measured in a process of its own for each case: freed memory is used again.
+    // Each memory case runs in its own process, since reuse of freed memory would distort the
+    // result.
     let case = std::env::args().nth(1).filter(|argument| !argument.starts_with('-'));
     match case.as_deref() {
         Some("array_transitions") => array_transitions(),
@@ -36,8 +42,8 @@ fn main() {
             array_transitions();
             job_transitions();
             for case in ["million_jobs", "untouched", "one_percent_failed", "every_second_failed"] {
-                let this = std::env::current_exe().expect("the path of this program");
-                let status = std::process::Command::new(this).arg(case).status();
+                let program = std::env::current_exe().expect("the path of this program");
+                let status = std::process::Command::new(program).arg(case).status();
                 assert!(status.is_ok_and(|status| status.success()), "{case} failed");
             }
         }
@@ -51,20 +57,22 @@ fn print(name: &str, value: f64, unit: &str) {
 /// Resident memory of this process in bytes.
 fn resident() -> f64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages: f64 = statm.split(' ').nth(1).and_then(|p| p.parse().ok()).unwrap_or(0.0);
-    pages * 4096.0
+    let pages: f64 = statm.split(' ').nth(1).and_then(|field| field.parse().ok()).unwrap_or(0.0);
+    pages * PAGE_BYTES
 }
 
-fn lab(nodes: u32) -> (Lab, Vec<NodeId>) {
-    let mut lab = Lab::new();
-    lab.audit = false;
-    let nodes = (0..nodes).map(|i| lab.join(&format!("n{i}"), 64, &[])).collect();
-    (lab, nodes)
+fn lab(node_count: u32) -> (Lab, Vec<NodeId>) {
+    let mut cluster = Lab::new();
+    cluster.audit = false;
+    let nodes = (0..node_count).map(|index| cluster.join(&format!("n{index}"), 64, &[])).collect();
+    (cluster, nodes)
 }
 
-/// Takes a clone every so often, and keeps it until the next: what a snapshot in progress does.
+/// Simulates snapshots in progress: clones the state periodically, and holds each clone until the
+/// next.
 #[derive(Default)]
 struct Snapshots {
+    /// The number of steps between clones. `None` if no clones are taken.
     every: Option<u32>,
     held: Option<State>,
     seen: u32,
@@ -73,153 +81,181 @@ struct Snapshots {
 impl Snapshots {
     fn step(&mut self, state: &State) {
         self.seen += 1;
-        if self.every.is_some_and(|every| self.seen % every == 1) {
+        if self.every.is_some_and(|interval| self.seen % interval == 1) {
             self.held = Some(state.clone());
         }
     }
 }
 
-/// Runs one chain of an array to its end. `range` tasks end in one range each: 1 is the worst.
-fn run_chain(lab: &mut Lab, job: JobId, node: NodeId, first: u32, range: u32, bad: u32) {
-    let count = 250;
-    let allocation = lab.place(job, TaskRange { first, len: count }, &[node]);
-    let link = ChainLink { tasks: TaskRange { first, len: count }, attempt: AttemptNumber(1) };
-    lab.report(node, allocation, ReportKind::Started(Chain(vec![link])));
-    let exits = (first..first + count).step_by(range as usize).map(|first| {
-        let fails = bad > 0 && first.wrapping_mul(2_654_435_761) % bad == 0;
-        let cause = ExitCause::Exited(i32::from(fails));
-        let link = ChainLink { tasks: TaskRange { first, len: range }, ..link };
-        Exit { link, cause, status: None, rank: None }
-    });
-    lab.report(node, allocation, ReportKind::Exited(exits.collect()));
-    lab.reap(node, allocation);
+/// Runs one chain of an array to its end. Each exit report covers `tasks_per_exit` tasks, so 1 is
+/// the slowest case. About one report in `fail_one_in` is a failure, or none if that is 0.
+fn run_chain(
+    cluster: &mut Lab,
+    job: JobId,
+    node: NodeId,
+    first_task: u32,
+    tasks_per_exit: u32,
+    fail_one_in: u32,
+) {
+    /// Knuth's multiplicative hash, which scatters the failures.
+    const HASH_MULTIPLIER: u32 = 2_654_435_761;
+    let tasks = TaskRange { first: first_task, len: CHAIN_LEN };
+    let allocation = cluster.place(job, tasks, &[node]);
+    let link = ChainLink { tasks, attempt: AttemptNumber(1) };
+    cluster.report(node, allocation, ReportKind::Started(Chain(vec![link])));
+    let exits =
+        (first_task..first_task + CHAIN_LEN).step_by(tasks_per_exit as usize).map(|first| {
+            let has_failed =
+                fail_one_in > 0 && first.wrapping_mul(HASH_MULTIPLIER) % fail_one_in == 0;
+            let cause = ExitCause::Exited(i32::from(has_failed));
+            let link = ChainLink { tasks: TaskRange { first, len: tasks_per_exit }, ..link };
+            Exit { link, cause, status: None, rank: None }
+        });
+    cluster.report(node, allocation, ReportKind::Exited(exits.collect()));
+    cluster.reap(node, allocation);
 }
 
-/// Transitions of array tasks: queued, preparing, running, succeeded are three each.
+/// Measures the transitions per second of array tasks.
 fn array_transitions() {
-    for (name, range, every) in [
+    for (name, tasks_per_exit, clone_interval) in [
         ("apply_array_tasks_one_by_one", 1, None),
         ("apply_array_tasks_one_by_one_clone_held", 1, Some(1_000)),
-        ("apply_array_tasks_in_ranges", 250, None),
+        ("apply_array_tasks_in_ranges", CHAIN_LEN, None),
     ] {
-        let (mut lab, nodes) = lab(1_000);
-        let job = lab.submit(array(MILLION));
-        let mut snapshots = Snapshots { every, ..Snapshots::default() };
-        let began = Instant::now();
-        for (i, first) in (0..MILLION).step_by(250).enumerate() {
-            run_chain(&mut lab, job, nodes[i % nodes.len()], first, range, 0);
-            snapshots.step(&lab.state);
+        let (mut cluster, nodes) = lab(1_000);
+        let job = cluster.submit(array(MILLION));
+        let mut snapshots = Snapshots { every: clone_interval, ..Snapshots::default() };
+        let started_at = Instant::now();
+        let fail_one_in = 0;
+        for (chain_index, first_task) in (0..MILLION).step_by(CHAIN_LEN as usize).enumerate() {
+            let node = nodes[chain_index % nodes.len()];
+            run_chain(&mut cluster, job, node, first_task, tasks_per_exit, fail_one_in);
+            snapshots.step(&cluster.state);
         }
-        let seconds = began.elapsed().as_secs_f64();
-        print(name, 3.0 * f64::from(MILLION) / seconds, "transitions/s");
+        let seconds = started_at.elapsed().as_secs_f64();
+        print(name, TRANSITIONS_PER_TASK * f64::from(MILLION) / seconds, "transitions/s");
     }
 }
 
-/// Transitions of separate jobs: a plan places a round of them, and each node reports once what
-/// started, ended and was reaped there.
+/// Measures the transitions per second of separate jobs. For each batch of jobs, one plan places
+/// them on a node, and one command reports that they started, exited and were reaped.
 fn job_transitions() {
-    for (name, batch, every) in [
+    for (name, batch_len, clone_interval) in [
         ("apply_separate_jobs_one_by_one", 1, None),
         ("apply_separate_jobs_in_batches", 64, None),
         ("apply_separate_jobs_in_batches_clone_held", 64, Some(50)),
     ] {
-        let (mut lab, nodes) = lab(1_000);
-        let count = 200_000;
-        let jobs: Vec<_> = (0..count).map(|_| lab.submit(single())).collect();
-        let mut snapshots = Snapshots { every, ..Snapshots::default() };
-        let began = Instant::now();
-        let mut commands = 0;
-        for (i, jobs) in jobs.chunks(batch).enumerate() {
-            run_batch(&mut lab, jobs, nodes[i % nodes.len()]);
-            commands += 2;
-            snapshots.step(&lab.state);
+        let (mut cluster, nodes) = lab(1_000);
+        let job_count = 200_000;
+        let jobs: Vec<_> = (0..job_count).map(|_| cluster.submit(single())).collect();
+        let mut snapshots = Snapshots { every: clone_interval, ..Snapshots::default() };
+        let started_at = Instant::now();
+        let mut command_count = 0;
+        for (batch_index, jobs) in jobs.chunks(batch_len).enumerate() {
+            run_batch(&mut cluster, jobs, nodes[batch_index % nodes.len()]);
+            command_count += 2;
+            snapshots.step(&cluster.state);
         }
-        let seconds = began.elapsed().as_secs_f64();
-        print(name, 3.0 * f64::from(count) / seconds, "transitions/s");
-        print(&format!("{name}_commands"), f64::from(commands) / seconds, "commands/s");
+        let seconds = started_at.elapsed().as_secs_f64();
+        print(name, TRANSITIONS_PER_TASK * f64::from(job_count) / seconds, "transitions/s");
+        print(&format!("{name}_commands"), f64::from(command_count) / seconds, "commands/s");
     }
 }
 
-/// Places jobs on one node, and lets it report all that happens to them.
-fn run_batch(lab: &mut Lab, jobs: &[JobId], node: NodeId) {
-    let first = lab.state.allocations.next_id().0;
-    let share = ShareChoice { node, group: 0, gpus: GpuGrant::NONE };
-    let placement =
-        |job: &JobId| Placement { job: *job, tasks: vec![TaskRange::one(0)], shares: vec![share] };
+/// Places jobs on one node, and reports their start, exit and reaping in one command.
+fn run_batch(cluster: &mut Lab, jobs: &[JobId], node: NodeId) {
+    let first_allocation = cluster.state.allocations.next_id().0;
+    let assignment_choice = ShareChoice { node, group: 0, gpus: GpuGrant::NONE };
+    let placement = |job: &JobId| Placement {
+        job: *job,
+        tasks: vec![TaskRange::one(0)],
+        shares: vec![assignment_choice],
+    };
     let plan = Plan { placements: jobs.iter().map(placement).collect(), ..Plan::default() };
-    lab.ok(Actor::Leader, Command::Plan(plan));
+    cluster.ok(Actor::Leader, Command::Plan(plan));
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
     let exit = Exit { link, cause: ExitCause::Exited(0), status: None, rank: None };
     let mut reports = Vec::with_capacity(3 * jobs.len());
-    for allocation in (first..).take(jobs.len()) {
+    for allocation in (first_allocation..).take(jobs.len()) {
         let assignment = AssignmentId { allocation: AllocationId(allocation), group: 0 };
-        for what in [
+        for kind in [
             ReportKind::Started(Chain(vec![link])),
             ReportKind::Exited(vec![exit]),
             ReportKind::Reaped,
         ] {
-            reports.push(Report { sequence: lab.next_sequence(node), assignment, what });
+            reports.push(Report { sequence: cluster.next_sequence(node), assignment, what: kind });
         }
     }
-    lab.ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
+    cluster.ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
 }
 
 fn million_jobs() {
-    let before = resident();
-    let (mut lab, _) = lab(10);
-    let began = Instant::now();
-    for i in 0..MILLION {
-        let mut plan = single();
-        plan.name = format!("job-{i}").into();
-        let request = lab.request();
-        let mut submit = lab.submission(plan);
+    let baseline_bytes = resident();
+    let (mut cluster, _) = lab(10);
+    let started_at = Instant::now();
+    for nth in 0..MILLION {
+        let mut job = single();
+        job.name = format!("job-{nth}").into();
+        let request = cluster.request();
+        let mut submit = cluster.submission(job);
         submit.spec = format!(
-            r#"{{"name":"job-{i}","command":"python3 train.py --seed {i}","time_limit":"2h"}}"#
+            r#"{{"name":"job-{nth}","command":"python3 train.py --seed {nth}","time_limit":"2h"}}"#
         )
         .into();
         let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-        let _ = lab.apply(lab.user(), Some(request), command);
+        let _ = cluster.apply(cluster.user(), Some(request), command);
     }
-    print("submit_separate_jobs", f64::from(MILLION) / began.elapsed().as_secs_f64(), "jobs/s");
-    lab.last = None;
-    print("memory_million_jobs", (resident() - before) / f64::from(1 << 20), "MiB");
-    let began = Instant::now();
-    let clones: Vec<_> = (0..1_000).map(|_| lab.state.clone()).collect();
-    print("clone_million_jobs", began.elapsed().as_secs_f64() * 1e3 / 1_000.0, "ms");
+    print(
+        "submit_separate_jobs",
+        f64::from(MILLION) / started_at.elapsed().as_secs_f64(),
+        "jobs/s",
+    );
+    cluster.last = None;
+    print("memory_million_jobs", (resident() - baseline_bytes) / f64::from(1 << 20), "MiB");
+    let started_at = Instant::now();
+    let clones: Vec<_> = (0..1_000).map(|_| cluster.state.clone()).collect();
+    print("clone_million_jobs", started_at.elapsed().as_secs_f64() * 1e3 / 1_000.0, "ms");
     drop(clones);
-    let held = lab.state.clone();
-    let began = Instant::now();
-    lab.submit(single());
-    print("first_submit_after_clone", began.elapsed().as_secs_f64() * 1e3, "ms");
-    drop(held);
-    snapshot("million_jobs", &lab.state);
+    let held_clone = cluster.state.clone();
+    let started_at = Instant::now();
+    cluster.submit(single());
+    print("first_submit_after_clone", started_at.elapsed().as_secs_f64() * 1e3, "ms");
+    drop(held_clone);
+    snapshot("million_jobs", &cluster.state);
 }
 
 fn snapshot(name: &str, state: &State) {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let bytes = state.to_bytes();
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     print(&format!("snapshot_{name}"), bytes.len() as f64 / f64::from(1 << 20), "MiB");
     print(&format!("snapshot_{name}_write"), seconds * 1e3, "ms");
-    let began = Instant::now();
-    let read = State::from_bytes(&bytes).map(|state| state.jobs.len());
-    assert_eq!(read.ok(), Some(state.jobs.len()));
-    print(&format!("snapshot_{name}_read"), began.elapsed().as_secs_f64() * 1e3, "ms");
+    let started_at = Instant::now();
+    let decoded_job_count = State::from_bytes(&bytes).map(|state| state.jobs.len());
+    assert_eq!(decoded_job_count.ok(), Some(state.jobs.len()));
+    print(&format!("snapshot_{name}_read"), started_at.elapsed().as_secs_f64() * 1e3, "ms");
 }
 
-/// An array of a million tasks of which one in `bad` failed, all others succeeded.
-fn array_memory(name: &str, bad: Option<u32>) {
-    let (mut lab, nodes) = lab(100);
-    let before = resident();
-    let job = lab.submit(array(MILLION));
-    if let Some(bad) = bad {
-        for (i, first) in (0..MILLION).step_by(250).enumerate() {
-            run_chain(&mut lab, job, nodes[i % nodes.len()], first, 1, bad);
+/// Measures an array of a million tasks. About one task in `fail_one_in` has failed and the others
+/// have succeeded. With `None`, no task has run.
+fn array_memory(name: &str, fail_one_in: Option<u32>) {
+    let (mut cluster, nodes) = lab(100);
+    let baseline_bytes = resident();
+    let job = cluster.submit(array(MILLION));
+    if let Some(fail_one_in) = fail_one_in {
+        let tasks_per_exit = 1;
+        for (chain_index, first_task) in (0..MILLION).step_by(CHAIN_LEN as usize).enumerate() {
+            let node = nodes[chain_index % nodes.len()];
+            run_chain(&mut cluster, job, node, first_task, tasks_per_exit, fail_one_in);
         }
     }
-    lab.last = None;
-    let runs = lab.state.jobs[job].tasks.run_count();
-    print(&format!("memory_array_{name}"), (resident() - before) / f64::from(1 << 20), "MiB");
-    print(&format!("runs_array_{name}"), runs as f64, "runs");
-    snapshot(&format!("array_{name}"), &lab.state);
+    cluster.last = None;
+    let run_count = cluster.state.jobs[job].tasks.run_count();
+    print(
+        &format!("memory_array_{name}"),
+        (resident() - baseline_bytes) / f64::from(1 << 20),
+        "MiB",
+    );
+    print(&format!("runs_array_{name}"), run_count as f64, "runs");
+    snapshot(&format!("array_{name}"), &cluster.state);
 }

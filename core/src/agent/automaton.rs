@@ -1,7 +1,7 @@
 //! The state machine of an agent: one input in, a list of actions out.
 //!
-//! An input only records new facts. [`Agent::advance`] then takes whichever step is due for each
-//! assignment in its current state, so the order of the inputs does not matter.
+//! An input only updates the agent's state. [`Agent::advance`] then takes whichever step is due for
+//! each assignment in its current state, so the order of the inputs does not matter.
 
 use super::desired::{AssignmentId, DesiredPhase};
 use super::machine::{Action, Input, Lease, ShimEvent};
@@ -14,7 +14,7 @@ use crate::stall::StallReport;
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
-use yard_common::id::Sequence;
+use yard_common::id::{AllocationId, Sequence};
 use yard_common::state::AssignmentState;
 
 /// The state machine of one agent. See the [module](super) for its invariants.
@@ -28,7 +28,7 @@ pub struct Agent {
     is_confirmed: bool,
     /// The last report that was sent on this connection.
     last_sent: Sequence,
-    /// The time of the last requested timer, until it fires.
+    /// When the last requested timer is due. `None` once it has fired.
     timer_ms: Option<u64>,
     pub(super) now_ms: u64,
 }
@@ -37,8 +37,10 @@ pub struct Agent {
 #[derive(Default)]
 pub(super) struct Effects {
     pub(super) changes: Vec<Change>,
+    /// The assignments whose records must be written to disk, or deleted there.
     pub(super) touched: BTreeSet<AssignmentId>,
-    /// Assignments that became ready and need no `Ready` report. Their shims repeat the event.
+    /// Assignments that became ready and need no `Ready` report. That change needs no flush, since
+    /// their shims repeat the event.
     ready: BTreeSet<AssignmentId>,
     pub(super) actions: Vec<Action>,
     /// Whether the changes must be flushed, even if they are recoverable.
@@ -52,7 +54,7 @@ impl Agent {
         Agent { persistent, lease, is_confirmed: false, last_sent, timer_ms: None, now_ms }
     }
 
-    /// The state that is on disk once the `Persist` or `Note` of the last step is done.
+    /// The state that is on disk once the `Persist` or `WriteUnflushed` of the last step is done.
     #[must_use]
     pub fn kept(&self) -> &PersistentState {
         &self.persistent
@@ -80,7 +82,9 @@ impl Agent {
             Input::Connected(last_received) => self.connect(last_received, &mut effects),
             Input::Acknowledged(up_to) => self.acknowledge(up_to, &mut effects),
             Input::Tick => self.timer_ms = self.timer_ms.filter(|at_ms| *at_ms > self.now_ms),
-            Input::Fault { id, xid, ends } => self.on_fault(id, xid, ends, &mut effects),
+            Input::Fault { id, xid, ends: is_fatal } => {
+                self.on_fault(id, xid, is_fatal, &mut effects)
+            }
             Input::Full(id) => self.on_disk_full(id, &mut effects),
             Input::Checkpoint(id, report) => self.on_checkpoint(id, &report, &mut effects),
             Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut effects),
@@ -106,14 +110,15 @@ impl Agent {
             });
         }
         if !self.is_confirmed {
-            // `connect` issues these actions again once the state is confirmed.
-            effects.actions.retain(|order| !matches!(order, Action::Prepare(_)));
+            // `on_connected` issues these actions again once the state is confirmed.
+            effects.actions.retain(|action| !matches!(action, Action::Prepare(_)));
         }
         let mut actions = Vec::new();
         if !effects.changes.is_empty() {
             // A flush delays short jobs, so it is skipped for changes that can be recovered.
-            let write = if effects.is_recoverable() { Action::Note } else { Action::Persist };
-            actions.push(write(effects.changes));
+            let write_action =
+                if effects.is_recoverable() { Action::Note } else { Action::Persist };
+            actions.push(write_action(effects.changes));
         }
         actions.append(&mut effects.actions);
         self.send_pending_reports(&mut actions);
@@ -124,16 +129,18 @@ impl Agent {
     /// Takes the step of one assignment that is due, if any.
     fn advance(&mut self, id: AssignmentId, effects: &mut Effects) {
         let may_start = self.may_start();
-        let is_blocked = self.waits_for_older_incarnation(id);
+        let awaits_older_incarnation = self.waits_for_older_incarnation(id);
         let outbox_has_space = self.persistent.outbox.len() < AGENT_OUTBOX_MAX;
         let is_confirmed = self.is_confirmed;
         let now_ms = self.now_ms;
         let lease = self.lease;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.is_live() && record.order < Order::Start && record.assignment.keep < record.len {
-            // After a disk rollback, the record may show a start that left no trace on the node.
-            let recalled = record.on_cut(record.assignment.keep.max(record.started));
-            self.report(id, recalled, effects);
+            // Before the start instruction, tasks are recalled without involving the shim. After a
+            // disk rollback, the record may count started tasks that left no trace on the node;
+            // those are not recalled.
+            let recall_report = record.on_cut(record.assignment.keep.max(record.started));
+            self.report(id, recall_report, effects);
         }
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.is_live() && record.ended == record.len {
@@ -156,12 +163,17 @@ impl Agent {
                     DesiredPhase::Start | DesiredPhase::Run => may_start,
                     DesiredPhase::Prepare | DesiredPhase::Stop { .. } => false,
                 };
-                // A shim created after its deadline is killed immediately, costing a retry.
+                // A shim that is created after its lease deadline would be killed immediately,
+                // which would cost a retry.
                 let is_before_deadline = lease
                     .is_none_or(|lease| now_ms < record.assignment.deadline_ms(&lease))
                     || mutant!("made_to_be_killed");
                 let may_prepare = outbox_has_space && is_before_deadline;
-                if record.order == Order::Nothing && may_prepare && !is_blocked && is_confirmed {
+                if record.order == Order::Nothing
+                    && may_prepare
+                    && !awaits_older_incarnation
+                    && is_confirmed
+                {
                     record.order = Order::Prepare;
                     effects.order(id, Action::Prepare(id));
                 }
@@ -177,22 +189,21 @@ impl Agent {
     /// an assignment, its record stays, so that it is not mistaken for a new one.
     fn drop_finished_records(&mut self, effects: &mut Effects) {
         self.persistent.records.retain(|id, record| {
-            let done = record.state == AssignmentState::Reaped && !record.wanted;
-            if done {
+            let is_finished = record.state == AssignmentState::Reaped && !record.wanted;
+            if is_finished {
                 effects.touched.insert(*id);
             }
-            !done
+            !is_finished
         });
     }
 
     /// Whether `id` must wait until the assignments of older incarnations are reaped. A restored
     /// cluster may not know them, and may allocate the resources that they hold.
     fn waits_for_older_incarnation(&self, id: AssignmentId) -> bool {
-        let first_allocation = self.persistent.fence.incarnation.first_number();
-        let is_older = |id: &AssignmentId| id.allocation.0 < first_allocation;
-        !is_older(&id) && { self.persistent.records.iter() }
-            .take_while(|(id, _)| is_older(id))
-            .any(|(_, record)| record.state != AssignmentState::Reaped)
+        let first_allocation_number = self.persistent.fence.incarnation.first_number();
+        let is_older = |id: &AssignmentId| id.allocation < AllocationId(first_allocation_number);
+        let mut older_records = self.persistent.records.iter().take_while(|(id, _)| is_older(id));
+        !is_older(&id) && older_records.any(|(_, record)| record.state != AssignmentState::Reaped)
     }
 
     /// Whether a rank may start now: the lease under which the desired set was created is the one
@@ -208,9 +219,8 @@ impl Agent {
         let Some(lease) = self.lease else { return };
         let now_ms = self.now_ms;
         for (id, record) in &mut self.persistent.records {
-            let is_active = record.is_live() && record.order > Order::Nothing && !record.killed;
-            if is_active && now_ms >= record.assignment.deadline_ms(&lease) {
-                record.stop_at(ExitCause::Lost(LostReason::LeaseExpired), now_ms, false);
+            if record.has_unkilled_shim() && now_ms >= record.assignment.deadline_ms(&lease) {
+                record.stop_immediately(ExitCause::Lost(LostReason::LeaseExpired), now_ms);
                 effects.touched.insert(*id);
             }
         }
@@ -220,7 +230,8 @@ impl Agent {
     fn on_shim(&mut self, id: AssignmentId, event: &ShimEvent, effects: &mut Effects) {
         let now_ms = self.now_ms;
         let Some(record) = self.persistent.records.get_mut(&id) else {
-            // The shim has no record: `Agent::restore` found it and ordered its kill.
+            // The agent has no record of this shim: `Agent::restore` found it, and requested its
+            // kill.
             if *event == ShimEvent::Reaped {
                 effects.actions.push(Action::Release(id));
             }
@@ -230,7 +241,7 @@ impl Agent {
             return;
         }
         effects.touched.insert(id);
-        let live = record.is_live();
+        let is_live = record.is_live();
         let reports: Vec<ReportKind> = match event {
             ShimEvent::Prepared => {
                 let ready_report = record.on_prepared();
@@ -240,24 +251,26 @@ impl Agent {
                 ready_report.into_iter().collect()
             }
             // During a stop, the cause of the stop takes precedence over the failure.
-            ShimEvent::Failed(cause) if live && record.stop.is_none() => record.on_failed(*cause),
+            ShimEvent::Failed(cause) if is_live && record.stop.is_none() => {
+                record.on_failed(*cause)
+            }
             ShimEvent::Failed(_) => Vec::new(),
             ShimEvent::Started(count) => record.on_started(*count).into_iter().collect(),
-            ShimEvent::Ended { first, endings } => {
-                record.on_ended(*first, endings).into_iter().collect()
+            ShimEvent::Ended { first: first_position, endings: exits } => {
+                record.on_ended(*first_position, exits).into_iter().collect()
             }
             // The reply to a recall may race with a failure that ended the whole chain.
-            ShimEvent::Cut(len) if live => record.on_cut(*len).into_iter().collect(),
+            ShimEvent::Cut(len) if is_live => record.on_cut(*len).into_iter().collect(),
             ShimEvent::Cut(_) => Vec::new(),
-            ShimEvent::Died { started } => {
-                if live {
-                    record.started = record.started.max((*started).min(record.len));
+            ShimEvent::Died { started: started_count } => {
+                if is_live {
+                    record.started = record.started.max((*started_count).min(record.len));
                     let cause = if mutant!("unknown_is_success") {
                         ExitCause::Exited(0)
                     } else {
                         ExitCause::Lost(LostReason::Shim)
                     };
-                    record.stop_at(cause, now_ms, false);
+                    record.stop_immediately(cause, now_ms);
                 }
                 Vec::new()
             }
@@ -266,7 +279,8 @@ impl Agent {
         self.report(id, reports, effects);
     }
 
-    /// A GPU of an assignment has failed.
+    /// Records that a GPU of an assignment has failed, and kills the assignment if the fault is
+    /// fatal.
     fn on_fault(&mut self, id: AssignmentId, xid: u32, is_fatal: bool, effects: &mut Effects) {
         let now_ms = self.now_ms;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
@@ -276,17 +290,18 @@ impl Agent {
         // Later faults are consequences of the first one.
         let first_xid = *record.fault.get_or_insert(xid);
         if is_fatal {
-            record.stop_at(ExitCause::GpuFault(first_xid), now_ms, false);
+            record.stop_immediately(ExitCause::GpuFault(first_xid), now_ms);
         }
         effects.touched.insert(id);
     }
 
-    /// Kills an assignment that exceeds its disk limit. The input repeats while it does.
+    /// Kills an assignment that exceeds its disk limit. The input repeats for as long as the limit
+    /// is exceeded.
     fn on_disk_full(&mut self, id: AssignmentId, effects: &mut Effects) {
         let now_ms = self.now_ms;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
-        if record.is_live() && record.order > Order::Nothing && !record.killed {
-            record.stop_at(ExitCause::DiskFull, now_ms, false);
+        if record.has_unkilled_shim() {
+            record.stop_immediately(ExitCause::DiskFull, now_ms);
             effects.touched.insert(id);
         }
     }
@@ -319,7 +334,8 @@ impl Agent {
         self.report(id, reports, effects);
     }
 
-    /// Puts reports into the outbox. They are sent when they are on disk.
+    /// Adds reports to the outbox, and marks the assignment's record as changed. The reports are
+    /// sent once they are on disk.
     pub(super) fn report(
         &mut self,
         assignment: AssignmentId,
@@ -327,9 +343,9 @@ impl Agent {
         effects: &mut Effects,
     ) {
         effects.touched.insert(assignment);
-        for what in kinds {
+        for kind in kinds {
             let report =
-                Report { sequence: Sequence(self.persistent.last.0 + 1), assignment, what };
+                Report { sequence: self.persistent.next_sequence(), assignment, what: kind };
             effects.change(&mut self.persistent, Change::Reported(report));
         }
     }
@@ -337,44 +353,48 @@ impl Agent {
     /// Handles a new control stream, whose leader has received reports up to `last_received`.
     fn connect(&mut self, last_received: Sequence, effects: &mut Effects) {
         if self.persistent.unconfirmed.is_some() || last_received > self.acknowledged() {
-            let uncertain = self.checkpoints_up_to(last_received);
+            let checkpoints_to_resend = self.checkpoints_up_to(last_received);
             effects.change(&mut self.persistent, Change::Acknowledged(last_received));
-            uncertain.iter().for_each(|(id, report)| self.report_checkpoint(*id, report, effects));
+            checkpoints_to_resend
+                .iter()
+                .for_each(|(id, report)| self.report_checkpoint(*id, report, effects));
             // Flush the confirmation before sending any report created in the meantime.
             effects.flush = true;
         }
         self.last_sent = self.acknowledged();
         if !self.is_confirmed {
             self.is_confirmed = true;
-            let waiting = self.persistent.records.values().filter(|record| record.waits_for_shim());
-            effects.actions.extend(waiting.map(|record| Action::Prepare(record.id())));
+            let awaiting_shim =
+                self.persistent.records.values().filter(|record| record.waits_for_shim());
+            effects.actions.extend(awaiting_shim.map(|record| Action::Prepare(record.id())));
         }
     }
 
     /// The sequence number of the last acknowledged report.
     fn acknowledged(&self) -> Sequence {
         match self.persistent.outbox.front() {
-            Some(first) => Sequence(first.sequence.0 - 1),
+            Some(oldest_report) => Sequence(oldest_report.sequence.0 - 1),
             None => self.persistent.last,
         }
     }
 
     fn acknowledge(&mut self, up_to: Sequence, effects: &mut Effects) {
-        // Before the confirmation, an acknowledgement is meant for an earlier run of the agent.
+        // Before the confirmation, an acknowledgment is meant for an earlier run of the agent.
         if self.is_confirmed && up_to > self.acknowledged() {
             effects.change(&mut self.persistent, Change::Acknowledged(up_to));
         }
     }
 
-    /// Sends unsent reports in order, at most `AGENT_SENDS_MAX` beyond the last acknowledged one.
+    /// Sends unsent reports in order, up to the limit of reports that may await an acknowledgment.
     fn send_pending_reports(&mut self, actions: &mut Vec<Action>) {
         if !self.is_confirmed {
             return;
         }
-        let limit = self.acknowledged().0.saturating_add(AGENT_SENDS_MAX);
+        let window_end = Sequence(self.acknowledged().0.saturating_add(AGENT_SENDS_MAX));
         let last_sent = self.last_sent;
-        let due = self.persistent.outbox.iter().skip_while(|report| report.sequence <= last_sent);
-        for report in due.take_while(|report| report.sequence.0 <= limit) {
+        let unsent =
+            self.persistent.outbox.iter().skip_while(|report| report.sequence <= last_sent);
+        for report in unsent.take_while(|report| report.sequence <= window_end) {
             self.last_sent = report.sequence;
             actions.push(Action::Send(report.clone()));
         }
@@ -382,27 +402,27 @@ impl Agent {
 
     /// Requests a tick at the next deadline, unless an earlier tick is already pending.
     fn set_timer(&mut self, actions: &mut Vec<Action>) {
-        let active = self.persistent.records.values();
-        let active = active
-            .filter(|record| record.is_live() && record.order > Order::Nothing && !record.killed);
-        let deadlines = active.filter_map(|record| {
-            let kill_ms = record.stop.map(|stop| stop.kill_at_ms);
-            let lease_ms = self.lease.map(|lease| record.assignment.deadline_ms(&lease));
-            kill_ms.into_iter().chain(lease_ms).chain(record.signal_at_ms).min()
+        let active_records =
+            self.persistent.records.values().filter(|record| record.has_unkilled_shim());
+        let deadlines_ms = active_records.filter_map(|record| {
+            let kill_at_ms = record.stop.map(|stop| stop.kill_at_ms);
+            let lease_deadline_ms = self.lease.map(|lease| record.assignment.deadline_ms(&lease));
+            kill_at_ms.into_iter().chain(lease_deadline_ms).chain(record.signal_at_ms).min()
         });
-        let Some(next_ms) = deadlines.min() else { return };
-        if self.timer_ms.is_none_or(|at_ms| next_ms < at_ms) {
-            self.timer_ms = Some(next_ms);
-            actions.push(Action::SetTimer(next_ms));
+        let Some(next_deadline_ms) = deadlines_ms.min() else { return };
+        if self.timer_ms.is_none_or(|at_ms| next_deadline_ms < at_ms) {
+            self.timer_ms = Some(next_deadline_ms);
+            actions.push(Action::SetTimer(next_deadline_ms));
         }
     }
 }
 
 impl Effects {
-    /// Whether every change would be repeated after a power loss. This holds for acknowledgements,
-    /// since the reports are then resent, and for ready shims, since nothing has started.
+    /// Whether every change would be made again if a power loss discarded it. This holds for
+    /// acknowledgments, since the reports are then resent, and for ready shims, since nothing has
+    /// started.
     fn is_recoverable(&self) -> bool {
-        let recoverable = |change: &Change| match change {
+        let is_change_recoverable = |change: &Change| match change {
             Change::Acknowledged(_) => true,
             Change::Recorded(record) => self.ready.contains(&record.id()),
             Change::Booted(_)
@@ -410,7 +430,7 @@ impl Effects {
             | Change::Forgotten(_)
             | Change::Reported(_) => false,
         };
-        !self.flush && self.actions.is_empty() && self.changes.iter().all(recoverable)
+        !self.flush && self.actions.is_empty() && self.changes.iter().all(is_change_recoverable)
     }
 
     /// Applies a change to the persistent state, and queues it for writing.
@@ -425,7 +445,7 @@ impl Effects {
         self.actions.push(action);
     }
 
-    /// Orders the kill, once.
+    /// Queues the kill of an assignment, unless it was already requested.
     fn kill(&mut self, record: &mut Record) {
         if !record.killed {
             record.killed = true;

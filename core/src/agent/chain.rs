@@ -1,7 +1,7 @@
-//! Chains: same-shape tasks of one array that run in turn on one allocation.
+//! Chains: tasks of one array, with the same resource request, that run in turn on one allocation.
 //!
-//! A place in a chain is a *position*, 0 .. len. Ranges compress it, but every position is one
-//! task with its own attempt number.
+//! A task's index within its chain is its *position*, in `0..len`. A chain is stored as ranges of
+//! tasks, but every position is one task with its own attempt number.
 
 use minicbor::{Decode, Encode};
 use std::fmt;
@@ -13,12 +13,13 @@ pub struct ChainLink {
     /// The tasks, in the order in which they run.
     #[n(0)]
     pub tasks: TaskRange,
-    /// The attempt of each of them.
+    /// The attempt number of each of these tasks.
     #[n(1)]
     pub attempt: AttemptNumber,
 }
 
-/// Tasks that run in turn. A task that runs alone is a chain of one. Displays as `3#1,7-9#2`.
+/// Tasks that run in turn. A task that runs alone is a chain of one. Displays as `TASKS#ATTEMPT`
+/// for each link, such as `3#1,7-9#2`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Chain(#[n(0)] pub Vec<ChainLink>);
@@ -30,7 +31,7 @@ impl Chain {
         Chain(vec![ChainLink { tasks: TaskRange::one(task), attempt }])
     }
 
-    /// Number of tasks.
+    /// The number of tasks.
     #[must_use]
     pub fn len(&self) -> u32 {
         self.0.iter().fold(0, |sum: u32, link| sum.saturating_add(link.tasks.len))
@@ -47,40 +48,40 @@ impl Chain {
         self.0.iter().flat_map(|link| link.tasks.indices().map(|task| (task, link.attempt)))
     }
 
-    /// The tasks at the positions `from .. to`. Positions past the end are ignored.
+    /// The tasks at the positions `start..end`. Positions past the end of the chain are ignored.
     #[must_use]
-    pub fn slice(&self, from: u32, to: u32) -> Chain {
-        Chain(self.links(from, to).collect())
+    pub fn slice(&self, start: u32, end: u32) -> Chain {
+        Chain(self.links(start, end).collect())
     }
 
-    /// The links that cover the positions `from .. to`, trimmed to that range.
-    fn links(&self, from: u32, to: u32) -> impl Iterator<Item = ChainLink> + '_ {
-        let mut position = 0u32;
+    /// The links that cover the positions `start..end`, trimmed to that range.
+    fn links(&self, start: u32, end: u32) -> impl Iterator<Item = ChainLink> + '_ {
+        let mut link_position = 0u32;
         self.0.iter().filter_map(move |link| {
-            let skip = from.saturating_sub(position).min(link.tasks.len);
-            let keep = to.saturating_sub(position).min(link.tasks.len);
-            position = position.saturating_add(link.tasks.len);
-            let first = link.tasks.first.saturating_add(skip);
-            (skip < keep).then(|| {
-                let tasks = TaskRange { first, len: keep - skip };
+            let start_offset = start.saturating_sub(link_position).min(link.tasks.len);
+            let end_offset = end.saturating_sub(link_position).min(link.tasks.len);
+            link_position = link_position.saturating_add(link.tasks.len);
+            let first = link.tasks.first.saturating_add(start_offset);
+            (start_offset < end_offset).then(|| {
+                let tasks = TaskRange { first, len: end_offset - start_offset };
                 ChainLink { tasks, attempt: link.attempt }
             })
         })
     }
 
-    /// Whether `links` are the tasks of this chain that start at position `from`.
+    /// Whether `links` are the tasks of this chain from position `start` on.
     #[must_use]
-    pub fn has(&self, from: u32, links: &[ChainLink]) -> bool {
+    pub fn has(&self, start: u32, links: &[ChainLink]) -> bool {
         let len = links.iter().fold(0, |sum: u32, link| sum.saturating_add(link.tasks.len));
-        self.links(from, from.saturating_add(len)).eq(links.iter().copied())
+        self.links(start, start.saturating_add(len)).eq(links.iter().copied())
     }
 }
 
 impl fmt::Display for Chain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, link) in self.0.iter().enumerate() {
-            let comma = if index == 0 { "" } else { "," };
-            write!(f, "{comma}{}#{}", link.tasks, link.attempt)?;
+            let separator = if index == 0 { "" } else { "," };
+            write!(f, "{separator}{}#{}", link.tasks, link.attempt)?;
         }
         Ok(())
     }
@@ -117,13 +118,13 @@ mod tests {
             from in 0u32..30,
             to in 0u32..30,
         ) {
-            let plain: Vec<_> = chain.tasks().collect();
-            let end = plain.len().min(to as usize);
-            let expected = plain.get(from as usize..end).unwrap_or_default();
+            let plain_list: Vec<_> = chain.tasks().collect();
+            let clamped_end = plain_list.len().min(to as usize);
+            let expected = plain_list.get(from as usize..clamped_end).unwrap_or_default();
             let slice = chain.slice(from, to);
             prop_assert_eq!(slice.tasks().collect::<Vec<_>>(), expected);
             prop_assert!(chain.has(from, &slice.0));
-            prop_assert_eq!(chain.len() as usize, plain.len());
+            prop_assert_eq!(chain.len() as usize, plain_list.len());
         }
     }
 }

@@ -1,9 +1,10 @@
-//! Forwards a job's checkpoint reports to the coordinator, and tracks their acknowledgement.
+//! Forwards a job's checkpoint reports to the leader, and tracks their acknowledgment.
 //!
-//! A shim numbers the checkpoints of its job, and reports the next one only after the previous one
-//! is published. So an assignment has one report in flight, however often its job reports and
-//! however long the cluster has no leader. One more may follow when the assignment ends or its
-//! agent restarts.
+//! A checkpoint is *published* once the cluster has committed and accepted its report. A shim
+//! numbers the checkpoints of its job, and reports the next one only after the previous one is
+//! published. So an assignment has one report in flight, however often its job reports and however
+//! long the cluster has no leader. One more may follow when the assignment exits or its agent
+//! restarts.
 
 use super::automaton::{Agent, Effects};
 use super::desired::{AssignmentId, DesiredPhase};
@@ -18,7 +19,7 @@ use yard_common::id::Sequence;
 /// A checkpoint, as a job has reported it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CheckpointReport {
-    /// Counts the reports of one assignment, from 1.
+    /// The number of this report among the assignment's checkpoint reports, from 1.
     #[n(0)]
     pub number: u64,
     /// The location of the checkpoint.
@@ -41,35 +42,37 @@ impl Agent {
         effects: &mut Effects,
     ) {
         let last_reported = self.persistent.records.get(&id).and_then(|record| record.checkpoint);
-        if last_reported.is_none_or(|(number, _)| number < report.number) {
+        if last_reported.is_none_or(|(last_number, _)| last_number < report.number) {
             self.report_checkpoint(id, report, effects);
         }
     }
 
     /// The latest checkpoint of each assignment, if its report is in the outbox at or before
-    /// `last`. A new stream acknowledges these reports before its first desired set, so the agent
-    /// cannot know whether they were accepted, and reports them again.
+    /// `last_received`. A new control stream acknowledges these reports before its first desired
+    /// set, so the agent cannot know whether they were accepted, and reports them again.
     pub(super) fn checkpoints_up_to(
         &self,
-        last: Sequence,
+        last_received: Sequence,
     ) -> Vec<(AssignmentId, CheckpointReport)> {
-        let received = self.persistent.outbox.iter().take_while(|report| report.sequence <= last);
-        let checkpoint = |entry: &Report| {
-            let ReportKind::Checkpoint(report) = &entry.what else { return None };
-            let (_, sequence) = self.persistent.records.get(&entry.assignment)?.checkpoint?;
-            (sequence == entry.sequence).then(|| (entry.assignment, report.clone()))
+        let received_reports =
+            self.persistent.outbox.iter().take_while(|report| report.sequence <= last_received);
+        let as_latest_checkpoint = |queued_report: &Report| {
+            let ReportKind::Checkpoint(report) = &queued_report.what else { return None };
+            let (_, sequence) =
+                self.persistent.records.get(&queued_report.assignment)?.checkpoint?;
+            (sequence == queued_report.sequence).then(|| (queued_report.assignment, report.clone()))
         };
-        received.filter_map(checkpoint).collect()
+        received_reports.filter_map(as_latest_checkpoint).collect()
     }
 
-    /// Reports a checkpoint, unless its attempt has ended or was replaced.
+    /// Reports a checkpoint, unless its attempt has finished on this node or in the cluster.
     pub(super) fn report_checkpoint(
         &mut self,
         id: AssignmentId,
         report: &CheckpointReport,
         effects: &mut Effects,
     ) {
-        let sequence = Sequence(self.persistent.last.0 + 1);
+        let sequence = self.persistent.next_sequence();
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.is_live() && !record.is_replaced() {
             record.checkpoint = Some((report.number, sequence));
@@ -88,7 +91,7 @@ impl Agent {
 }
 
 impl Record {
-    /// Whether the coordinator considers the attempt ended.
+    /// Whether the cluster considers the attempt finished, although it may still run on this node.
     fn is_replaced(&self) -> bool {
         let phase = self.assignment.phase;
         !self.wanted
@@ -100,11 +103,12 @@ impl PersistentState {
     /// The number of an assignment's last checkpoint, once it is published.
     ///
     /// A rejected report is acknowledged too. But the leader sends the desired set before each
-    /// acknowledgement, so by then the agent knows that the attempt has ended.
+    /// acknowledgment, so by then the agent knows that the attempt has finished.
     #[must_use]
     pub fn published(&self, record: &Record) -> Option<u64> {
         let (number, sequence) = record.checkpoint?;
-        let is_committed = self.outbox.front().is_none_or(|first| first.sequence > sequence);
+        let is_committed =
+            self.outbox.front().is_none_or(|oldest_report| oldest_report.sequence > sequence);
         (is_committed && !record.is_replaced()).then_some(number)
     }
 }

@@ -36,12 +36,13 @@ impl fmt::Display for Fence {
 /// All assignments that one node must hold. An assignment that is not in the set is released:
 /// nothing of it may remain on the node.
 ///
-/// The coordinator keeps an assignment in the set, as `Stop` if necessary, until it has received
-/// `Reaped`. An agent reports that even for an assignment that it first sees as `Stop`, but it
+/// The leader keeps an assignment in the set, as `Stop` if necessary, until it has received
+/// `Reaped`. An agent reports that even for an assignment that it first receives as `Stop`, but it
 /// cannot report on one that was in none of the sets it received.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Desired {
-    /// The set's own fence. The agent ignores a set that is not above the last one it obeyed.
+    /// The version of the set. The agent ignores a set whose fence is not above that of the last
+    /// set that it accepted.
     #[n(0)]
     pub fence: Fence,
     /// The node's lease when the set was created. Ranks start only under this lease, so a set from
@@ -57,14 +58,14 @@ pub struct Desired {
     pub check: u32,
 }
 
-/// The share of an allocation on this node: one per group that has ranks here. Displays as
-/// `57` or, beyond the first group, `57/1`.
+/// Identifies the part of an allocation on one node. There is one for each of the job's groups that
+/// has ranks there. Displays as `57` or, beyond the first group, as `57/1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct AssignmentId {
     /// The allocation that it belongs to. The id is never reused, even after a restore.
     #[n(0)]
     pub allocation: AllocationId,
-    /// The group of the task.
+    /// The index of the group in the job.
     #[n(1)]
     pub group: u8,
 }
@@ -78,7 +79,7 @@ impl fmt::Display for AssignmentId {
     }
 }
 
-/// One assignment, as the coordinator wants it.
+/// One assignment of a desired set.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DesiredAssignment {
     /// The id of the assignment.
@@ -91,7 +92,8 @@ pub struct DesiredAssignment {
     #[n(2)]
     pub chain: Chain,
     /// The number of tasks of the chain that have started or may still start. A later set may lower
-    /// it, which recalls the unstarted tasks beyond it. A recall is final.
+    /// it, which *recalls* the unstarted tasks beyond it: they return to the queue. A recall is
+    /// final.
     #[n(3)]
     pub keep: u32,
     /// The phase that the assignment must reach.
@@ -108,9 +110,9 @@ pub struct DesiredAssignment {
     /// How much longer the job's lease is than the node's; `None` if it is not longer.
     #[n(7)]
     pub lease_extra_ms: Option<u64>,
-    /// During a stop, requests a checkpoint from the ranks. The stop signal is delayed until a set
-    /// arrives without this field, for at most this many milliseconds. The grace period starts with
-    /// the signal.
+    /// Set during a stop to request a checkpoint from the ranks. The stop signal is then delayed
+    /// until a set arrives without this field, but for at most this many milliseconds. The grace
+    /// period starts with the signal.
     #[n(8)]
     pub checkpoint_ms: Option<u64>,
     /// What a trial or a batch worker may do next.
@@ -119,7 +121,7 @@ pub struct DesiredAssignment {
 }
 
 /// How long an attempt keeps running while its node is partitioned. The node's lease holder
-/// computes the deadlines; see [`Lease`](super::Lease).
+/// computes the deadlines; see [`LeaseDeadlines`](super::LeaseDeadlines).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Isolation {
@@ -129,7 +131,7 @@ pub enum Isolation {
     /// Beyond the lease, so that an outage of the whole control plane affects no job.
     #[n(1)]
     Fenced,
-    /// For hours: the job cannot restart.
+    /// For hours, since the job cannot be restarted elsewhere.
     #[n(2)]
     Tolerant,
 }
@@ -152,7 +154,8 @@ pub enum DesiredPhase {
         /// The exit cause of every task that exits after the signal.
         #[n(0)]
         cause: ExitCause,
-        /// Time between signal and kill, in milliseconds. A later, shorter one wins.
+        /// The time between the signal and the kill, in milliseconds. A later set can move the kill
+        /// earlier, but not later.
         #[n(1)]
         grace_ms: u64,
     },
@@ -182,12 +185,12 @@ pub enum DesiredError {
         /// The number of tasks.
         found: u32,
     },
-    /// More tasks to keep than there are.
+    /// `startable_tasks` exceeds the length of the chain. The message calls that field `keep`.
     #[error("keep: {found} for assignment {id}; give at most the length of its chain, {len}")]
     Keep {
         /// The assignment.
         id: AssignmentId,
-        /// The value of `keep`.
+        /// The value of `startable_tasks`.
         found: u32,
         /// The length of the chain.
         len: u32,
@@ -205,18 +208,19 @@ pub enum DesiredError {
 }
 
 impl Desired {
-    /// Checks the limits. The code that decodes a set must call this before the set is obeyed.
+    /// Checks the limits. The code that decodes a set must call this before it passes the set to
+    /// the automaton.
     ///
     /// # Errors
     /// The first limit that is violated.
     pub fn check(&self) -> Result<(), DesiredError> {
         if self.assignments.len() > NODE_ASSIGNMENTS_MAX {
-            let found = self.assignments.len();
-            return Err(DesiredError::TooMany { fence: self.fence, found });
+            let count = self.assignments.len();
+            return Err(DesiredError::TooMany { fence: self.fence, found: count });
         }
-        let mut seen = BTreeSet::new();
+        let mut seen_ids = BTreeSet::new();
         for assignment in &self.assignments {
-            if !seen.insert(assignment.id) {
+            if !seen_ids.insert(assignment.id) {
                 return Err(DesiredError::Twice(assignment.id));
             }
             assignment.check()?;
@@ -234,18 +238,20 @@ impl DesiredAssignment {
 
     fn check(&self) -> Result<(), DesiredError> {
         let id = self.id;
-        let found = self.chain.len();
-        if found == 0
-            || found > CHAIN_TASKS_MAX
+        let chain_len = self.chain.len();
+        if chain_len == 0
+            || chain_len > CHAIN_TASKS_MAX
             || self.chain.0.iter().any(|link| link.tasks.len == 0)
         {
-            return Err(DesiredError::ChainLength { id, found });
+            return Err(DesiredError::ChainLength { id, found: chain_len });
         }
-        if self.keep > found {
-            return Err(DesiredError::Keep { id, found: self.keep, len: found });
+        if self.keep > chain_len {
+            return Err(DesiredError::Keep { id, found: self.keep, len: chain_len });
         }
-        if let Some(found) = self.checkpoint_ms.filter(|ms| *ms > DURATION_MS_MAX) {
-            return Err(DesiredError::TooLong { field: "checkpoint_ms", id, found });
+        if let Some(timeout_ms) =
+            self.checkpoint_ms.filter(|timeout_ms| *timeout_ms > DURATION_MS_MAX)
+        {
+            return Err(DesiredError::TooLong { field: "checkpoint_ms", id, found: timeout_ms });
         }
         match self.phase {
             DesiredPhase::Stop { grace_ms, .. } if grace_ms > DURATION_MS_MAX => {
@@ -264,7 +270,7 @@ mod tests {
     use super::*;
     use yard_common::id::{AttemptNumber, TaskRange};
 
-    fn desired(count: u64) -> Desired {
+    fn desired(assignment_count: u64) -> Desired {
         let assignment = |allocation| DesiredAssignment {
             id: AssignmentId { allocation: AllocationId(allocation), group: 0 },
             job: JobId(1),
@@ -278,7 +284,7 @@ mod tests {
             permit: None,
         };
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(9) };
-        let assignments = (0..count).map(assignment).collect();
+        let assignments = (0..assignment_count).map(assignment).collect();
         Desired { fence, lease: LeaseId(1), assignments, check: 0 }
     }
 
@@ -300,31 +306,32 @@ mod tests {
         let mut duplicate = desired(2);
         duplicate.assignments[1].id = duplicate.assignments[0].id;
         assert_eq!(error_text(&duplicate), "assignments: 0 is listed twice; merge the entries");
-        let mut empty = desired(1);
-        empty.assignments[0].chain = Chain::default();
-        assert_eq!(error_text(&empty), "chain: assignment 0 has 0 tasks; give 1 to 256");
+        let mut empty_chain = desired(1);
+        empty_chain.assignments[0].chain = Chain::default();
+        assert_eq!(error_text(&empty_chain), "chain: assignment 0 has 0 tasks; give 1 to 256");
         let mut empty_link = desired(1);
         empty_link.assignments[0].chain.0[0].tasks = TaskRange { first: 0, len: 0 };
         assert!(empty_link.check().is_err());
-        let mut excess_keep = desired(1);
-        excess_keep.assignments[0].keep = 2;
+        let mut too_many_startable = desired(1);
+        too_many_startable.assignments[0].keep = 2;
         assert_eq!(
-            error_text(&excess_keep),
+            error_text(&too_many_startable),
             "keep: 2 for assignment 0; give at most the length of its chain, 1"
         );
-        let mut long = desired(1);
-        long.assignments[0].id.group = 2;
-        long.assignments[0].phase =
+        let mut long_grace = desired(1);
+        long_grace.assignments[0].id.group = 2;
+        long_grace.assignments[0].phase =
             DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: u64::MAX };
         assert!(
-            error_text(&long).starts_with("grace_ms: 18446744073709551615 ms for assignment 0/2;")
+            error_text(&long_grace)
+                .starts_with("grace_ms: 18446744073709551615 ms for assignment 0/2;")
         );
     }
 
     #[test]
     fn a_new_incarnation_is_above_every_generation_of_the_old() {
-        let old = Fence { incarnation: Incarnation(1), generation: Generation(u64::MAX) };
-        let new = Fence { incarnation: Incarnation(2), generation: Generation(1) };
-        assert!(Fence::NONE < old && old < new);
+        let old_fence = Fence { incarnation: Incarnation(1), generation: Generation(u64::MAX) };
+        let new_fence = Fence { incarnation: Incarnation(2), generation: Generation(1) };
+        assert!(Fence::NONE < old_fence && old_fence < new_fence);
     }
 }

@@ -13,14 +13,15 @@ pub fn log_replica_members(
     job: JobId,
     members: impl IntoIterator<Item = MemberId>,
 ) -> Vec<MemberId> {
+    let score = |member: MemberId| mix(mix(job.0) ^ member.0);
     let mut scored: Vec<(u64, MemberId)> =
-        members.into_iter().map(|member| (mix(mix(job.0) ^ member.0), member)).collect();
-    scored.sort_unstable_by(|a, b| b.cmp(a));
+        members.into_iter().map(|member| (score(member), member)).collect();
+    scored.sort_unstable_by_key(|scored_member| std::cmp::Reverse(*scored_member));
     scored.dedup();
     scored.into_iter().map(|(_, member)| member).collect()
 }
 
-/// Spreads the bits of a number (SplitMix64: Steele, Lea, Flood 2014).
+/// Hashes a number with the SplitMix64 mixing function (Steele, Lea, Flood 2014).
 fn mix(number: u64) -> u64 {
     let mut mixed = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -36,22 +37,22 @@ mod tests {
     #[test]
     fn jobs_spread_evenly_and_keep_their_order_when_members_change() {
         let members = |count: u64| (1..=count).map(MemberId);
-        let mut first_choices = BTreeMap::new();
+        let mut first_choice_counts = BTreeMap::new();
         for job in (1..=3_000).map(JobId) {
-            let order = log_replica_members(job, members(3));
-            assert_eq!(order.len(), 3);
-            *first_choices.entry(order[0]).or_insert(0) += 1;
-            // Removing or adding a member does not change the order of the others.
+            let preferences = log_replica_members(job, members(3));
+            assert_eq!(preferences.len(), 3);
+            *first_choice_counts.entry(preferences[0]).or_insert(0) += 1;
+            // Removing or adding a coordinator does not change the order of the others.
             let after_removal =
-                log_replica_members(job, members(3).filter(|member| *member != order[0]));
-            assert_eq!(after_removal, order[1..]);
+                log_replica_members(job, members(3).filter(|member| *member != preferences[0]));
+            assert_eq!(after_removal, preferences[1..]);
             let mut after_addition = log_replica_members(job, members(4));
             after_addition.retain(|member| *member != MemberId(4));
-            assert_eq!(after_addition, order);
+            assert_eq!(after_addition, preferences);
         }
         assert!(
-            first_choices.values().all(|count| (900..1_100).contains(count)),
-            "{first_choices:?}"
+            first_choice_counts.values().all(|count| (900..1_100).contains(count)),
+            "{first_choice_counts:?}"
         );
     }
 }

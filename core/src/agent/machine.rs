@@ -9,7 +9,8 @@
 //!    lease. At the deadline of its isolation it kills the ranks itself, unless they were already
 //!    killed.
 //! 4. The events of one shim arrive in the order in which they happened. Duplicates are allowed.
-//! 5. The driver collects [`Found`] only once the actions of an earlier agent can no longer arrive.
+//! 5. The driver collects each [`ObservedShim`] only once the actions of an earlier agent process
+//!    can no longer reach the shim.
 
 use super::checkpoint::CheckpointReport;
 use super::desired::{AssignmentId, Desired, Isolation};
@@ -23,16 +24,17 @@ use yard_common::id::{LeaseId, Sequence};
 /// An input of the automaton.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// A desired set from the coordinator, which has passed `Desired::check`.
+    /// A desired set from the leader, which has passed `DesiredSet::validate`.
     Desired(Desired),
     /// An event from a shim.
     Shim(AssignmentId, ShimEvent),
-    /// A majority of the coordinators answered a renewal, or a maintenance lease was committed.
+    /// New lease deadlines: a majority of the coordinators acknowledged a renewal, or a maintenance
+    /// window was committed.
     Lease(Lease),
     /// A control stream to the leader has opened. The leader has received reports up to this one,
     /// and later ones are resent. Nothing is prepared or started before the first such input.
     Connected(Sequence),
-    /// The coordinator has committed every report up to this one.
+    /// The leader has committed every report up to this one.
     Acknowledged(Sequence),
     /// A requested timer has fired.
     Tick,
@@ -40,9 +42,10 @@ pub enum Input {
     Fault {
         /// The assignment.
         id: AssignmentId,
-        /// The GPU driver's Xid error code.
+        /// The GPU driver's XID error code.
         xid: u32,
-        /// Whether the fault kills the running task. If not, it is blamed if the task fails.
+        /// Whether the fault kills the running task. If not, the fault becomes the exit cause if
+        /// the task fails.
         ends: bool,
     },
     /// The job has reported a checkpoint. This precedes the exit of the task, and may repeat.
@@ -64,11 +67,11 @@ pub enum Input {
     Progress(AssignmentId, Progress),
 }
 
-/// The deadlines of the node's lease. All are of the boot clock. A deadline has passed when
-/// `now >= deadline`.
+/// The deadlines of the node's lease, by the boot clock. A deadline has passed when `now >=
+/// deadline`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Which lease is being renewed.
+    /// The lease that is being renewed.
     pub id: LeaseId,
     /// The expiry of the lease itself: from then on nothing starts, and `strict` ranks are dead.
     pub strict_ms: u64,
@@ -76,27 +79,30 @@ pub struct Lease {
     pub fenced_ms: u64,
     /// When the node kills its `tolerant` ranks.
     pub tolerant_ms: u64,
-    /// The expiry of the committed maintenance lease; 0 without one. Nothing is killed before it,
-    /// since the coordinators have promised not to mark the node `Lost`.
+    /// The end of the node's committed maintenance window; 0 without one. Nothing is killed before
+    /// then, since the coordinators have promised not to mark the node `Lost`.
     pub maintenance_ms: u64,
     /// The longest time by which the stop signal precedes a kill at these deadlines.
     pub grace_ms: u64,
 }
 
 impl Lease {
-    /// Merges these newly received deadlines with the earlier ones. The expiry of the lease never
-    /// moves back within one boot. The kill deadlines may move back with a later answer, which
-    /// knows of more coordinators, but a delayed answer never shortens them.
+    /// Merges these newly received deadlines with the previous ones. The expiry of the lease never
+    /// becomes earlier within one boot. The `fenced` and `tolerant` deadlines may become earlier
+    /// with a newer renewal, since they are shorter with several coordinators than with one.
+    /// Deadlines that arrive out of order never shorten them.
     #[must_use]
-    pub fn after(self, before: Lease) -> Lease {
-        let is_later = self.strict_ms >= before.strict_ms;
-        let self_kill = |new: u64, old: u64| if is_later { new } else { new.max(old) };
+    pub fn after(self, previous: Lease) -> Lease {
+        let is_newer = self.strict_ms >= previous.strict_ms;
+        let merge_kill_deadline = |new_at_ms: u64, previous_at_ms: u64| {
+            if is_newer { new_at_ms } else { new_at_ms.max(previous_at_ms) }
+        };
         Lease {
-            id: self.id.max(before.id),
-            strict_ms: self.strict_ms.max(before.strict_ms),
-            fenced_ms: self_kill(self.fenced_ms, before.fenced_ms),
-            tolerant_ms: self_kill(self.tolerant_ms, before.tolerant_ms),
-            maintenance_ms: self.maintenance_ms.max(before.maintenance_ms),
+            id: self.id.max(previous.id),
+            strict_ms: self.strict_ms.max(previous.strict_ms),
+            fenced_ms: merge_kill_deadline(self.fenced_ms, previous.fenced_ms),
+            tolerant_ms: merge_kill_deadline(self.tolerant_ms, previous.tolerant_ms),
+            maintenance_ms: self.maintenance_ms.max(previous.maintenance_ms),
             grace_ms: self.grace_ms,
         }
     }
@@ -105,31 +111,33 @@ impl Lease {
     /// lease is than the node's.
     #[must_use]
     pub fn deadline_ms(&self, isolation: Isolation, extra_ms: u64) -> u64 {
-        let base_ms = match isolation {
+        let base_deadline_ms = match isolation {
             Isolation::Strict => self.strict_ms,
             Isolation::Fenced => self.fenced_ms,
             Isolation::Tolerant => self.tolerant_ms,
         };
-        base_ms.saturating_add(extra_ms).max(self.maintenance_ms)
+        base_deadline_ms.saturating_add(extra_ms).max(self.maintenance_ms)
     }
 
-    /// When those processes get their stop signal, given the job's `grace_ms`. This is never before
-    /// the lease expires, so `strict` ranks get no grace period unless their job has its own lease.
+    /// When the processes with this isolation get their stop signal, given the job's `grace_ms`.
+    /// This is never before the node's lease expires, so `strict` ranks get no grace period unless
+    /// their job has a longer lease. They then get at most a quarter of that `extra_ms`.
     #[must_use]
     pub fn signal_ms(&self, isolation: Isolation, extra_ms: u64, grace_ms: u64) -> u64 {
-        let grace_max_ms = match isolation {
+        let grace_limit_ms = match isolation {
             Isolation::Strict => self.grace_ms.min(extra_ms / 4),
             Isolation::Fenced | Isolation::Tolerant => self.grace_ms,
         };
         let deadline_ms = self.deadline_ms(isolation, extra_ms);
-        deadline_ms.saturating_sub(grace_ms.min(grace_max_ms)).max(self.strict_ms)
+        deadline_ms.saturating_sub(grace_ms.min(grace_limit_ms)).max(self.strict_ms)
     }
 }
 
 /// An event that a shim sends to its agent. Counts are from the start of the chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShimEvent {
-    /// Code, mounts, image and checks are done.
+    /// Preparation has finished: the code, the mounts and the image are in place, and the checks
+    /// have passed.
     Prepared,
     /// The shim failed with this cause before any rank started.
     Failed(ExitCause),
@@ -137,12 +145,12 @@ pub enum ShimEvent {
     Started(u32),
     /// Consecutive tasks have exited.
     Ended {
-        /// Position of the first of them.
+        /// The position of the first of these tasks.
         first: u32,
         /// How each task exited, in order.
         endings: Vec<Ending>,
     },
-    /// The chain is cut: this many tasks have started or may still start, no more.
+    /// The chain is truncated: only this many tasks have started or may still start.
     Cut(u32),
     /// The shim has died, leaving its cgroup unsupervised.
     Died {
@@ -154,15 +162,15 @@ pub enum ShimEvent {
     Reaped,
 }
 
-/// How one task of a chain ended on this node.
+/// How one task of a chain exited on this node, as its shim observed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ending {
-    /// The wait status of the rank to blame, or success if every rank succeeded.
+    /// The wait status of the rank that caused the failure, or success if every rank succeeded.
     pub status: ExitCause,
     /// Whether the task exited after the stop signal or the kill. Such a task gets the cause of the
     /// stop, even if it saved its work and exited with 0.
     pub stopped: bool,
-    /// The local rank to blame.
+    /// The local rank that caused the failure, if any.
     pub rank: Option<u32>,
 }
 
@@ -172,26 +180,27 @@ pub struct Ending {
 pub enum Action {
     /// Write these changes to disk atomically. Always the first action of its list.
     Persist(Vec<Change>),
-    /// Replaces `Persist` where no flush is needed. The changes survive an agent crash, and are
-    /// flushed with the next `Persist` at the latest; a power loss may discard them.
+    /// Like `Persist`, but without a flush. The changes survive an agent crash, and are flushed
+    /// with the next `Persist` at the latest; a power loss may discard them.
     Note(Vec<Change>),
-    /// Create the shim, and prepare.
+    /// Create the shim, which then prepares the assignment.
     Prepare(AssignmentId),
     /// Run the first `len` tasks of the chain in turn, once prepared.
     Start {
         /// The assignment.
         id: AssignmentId,
-        /// Tasks of the chain to run.
+        /// The number of tasks to run.
         len: u32,
     },
-    /// Start no task at position `len` or beyond, and answer `Cut`.
+    /// Start no task at position `len` or beyond. The shim answers with `Truncated`.
     Cut {
         /// The assignment.
         id: AssignmentId,
-        /// Tasks of the chain to keep.
+        /// The number of tasks that remain in the chain.
         len: u32,
     },
-    /// Send the stop signal to the ranks, start no further task, and answer `Cut`.
+    /// Send the stop signal to the ranks, and start no further task. The shim answers with
+    /// `Truncated`.
     SignalStop(AssignmentId),
     /// Kill every process, start no further task, and answer `Reaped` when none remains, even if
     /// there is no shim.
@@ -202,10 +211,10 @@ pub enum Action {
     Send(Report),
     /// Deliver a `Tick` at this time, or immediately if it has passed.
     SetTimer(u64),
-    /// The persistent state is stale: the coordinator has received reports up to this one, which it
-    /// lacks. The state may list work that finished long ago, and omit work that is running.
+    /// The persistent state is stale: the leader has received reports up to this one, which the
+    /// state lacks. The state may list work that finished long ago, and omit work that is running.
     ///
-    /// Stop this agent and everything that runs on the node. Report the node to the coordinator as
+    /// Stop this agent and everything that runs on the node. Report the node to the leader as
     /// rebooted, which ends every attempt on it. Then restart from
     /// [`PersistentState::new`](super::PersistentState::new), with this report as the last one.
     /// Always the only action of its list.
@@ -217,19 +226,20 @@ pub enum Action {
 pub struct Found {
     /// The assignment.
     pub id: AssignmentId,
-    /// Whether the shim runs.
+    /// Whether the shim's process is running.
     pub alive: bool,
-    /// Whether it has finished preparing.
+    /// Whether the shim has finished preparing.
     pub prepared: bool,
-    /// Whether it has received `Action::Start`.
+    /// Whether the shim has received `Action::Start`.
     pub start_given: bool,
-    /// Tasks that have started, or may have if its record cannot be read.
+    /// The number of tasks that have started, or may have if the shim's record is unreadable.
     pub started: u32,
-    /// Tasks that have started or may still start. Valid only if `start_given` is set.
+    /// The number of tasks that have started or may still start. Valid only if
+    /// `has_received_start`.
     pub len: u32,
-    /// How tasks ended, from the first position on.
+    /// How each task exited, from the first position on.
     pub endings: Vec<Ending>,
-    /// The cause, if it failed before any rank started.
+    /// The cause, if the shim failed before any rank started.
     pub failed: Option<ExitCause>,
     /// The last checkpoint that its job has reported.
     pub checkpoint: Option<CheckpointReport>,

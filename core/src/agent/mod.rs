@@ -2,35 +2,36 @@
 //! the node, and returns actions. The agent process and the simulator drive the same code.
 //!
 //! ```text
-//!   coordinator --Desired--> +-------+ --Prepare, Start, Cut, SignalStop, Kill--> shims
-//!   coordinator <--Report--- | Agent | <--Prepared, Started, Ended, Reaped------- shims
-//!          lease --Lease---> +-------+ --Persist--> disk, before anything that follows from it
+//!   leader --DesiredSet--> +-------+ --Prepare, Start, Truncate, SignalStop, Kill--> shims
+//!   leader <----Report---- | Agent | <--Prepared, Started, Exited, Reaped----------- shims
+//!   lease holder --------> +-------+ --Persist--> disk, before anything that follows from it
 //! ```
 //!
 //! Each assignment moves through `Preparing -> Ready -> Running -> Exited -> Reaped`. These
 //! invariants hold in every interleaving of crashes, duplicates, delays and reboots:
-//! - **Fences.** A set is obeyed only if its fence is above that of the last one obeyed, and the
-//!   new fence is on disk first. The node's fence covers the task's attempt number: apply assigns
-//!   both, so a set with a higher fence never brings back an attempt that a higher attempt
-//!   replaced. If one set has two attempts of a task, the lower one is stopped.
-//! - **At most once.** A task of a chain starts at most once per assignment. The start order is on
-//!   disk before the shim receives it. Unless a live shim proves that the order never arrived, the
-//!   tasks that it covered are lost and not started again.
+//! - **Fences.** A set is accepted only if its fence is above that of the last accepted one, and
+//!   the new fence is on disk before the agent acts on the set. The fence also orders the attempts
+//!   of a task: apply assigns both numbers, so a set with a higher fence never brings back an
+//!   attempt that a higher attempt replaced. If one set has two attempts of a task, the lower one
+//!   is stopped.
+//! - **At most once.** A task of a chain starts at most once per assignment. The start instruction
+//!   is on disk before the shim receives it. After a crash, unless the shim's state proves that the
+//!   instruction never arrived, the tasks that it covered count as lost and are not started again.
 //! - **Lease.** A task starts only under the lease with which the set was created, and before its
 //!   strict deadline. Ranks that outlive the deadline of their isolation are killed, and reported
-//!   as `Lost(LeaseExpired)` once the coordinator is reachable.
+//!   as `Lost(LeaseExpired)` once the leader is reachable.
 //! - **Exits.** The kernel's wait status is reported exactly. `Lost` and the causes of a kill are
 //!   reported only once no process remains, since a new attempt may follow immediately.
 //! - **Reports.** Each report is on disk before it is sent, and is resent, in order, until it is
-//!   acknowledged. Each task of a chain is reported exactly once as exited or recalled. `Reaped` is
-//!   the last report on an assignment.
+//!   acknowledged. Each task of a chain is reported exactly once, as exited or as recalled (it will
+//!   never start on this node). `Reaped` is the last report on an assignment.
 //! - **Release.** An assignment that leaves the set is killed, reaped, cleaned up and forgotten.
 //! - **Incarnations.** After a restore from a backup, no assignment of the new incarnation is
-//!   prepared until those of all older ones are reaped: the coordinator may unknowingly allocate
-//!   their resources again.
+//!   prepared until those of all older ones are reaped: the restored cluster may not know them, and
+//!   may allocate their resources again.
 //! - **Stale state.** Only the record on disk distinguishes an unstarted task from a lost one. So
 //!   an agent first asks a leader which reports it has received from the node. If the leader has
-//!   more than the disk, the disk was rolled back, and the agent resets: [`Action::BeginAnew`].
+//!   more than the disk, the disk was rolled back, and the agent resets: [`Action::ResetState`].
 
 mod automaton;
 mod chain;

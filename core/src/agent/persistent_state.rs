@@ -14,13 +14,13 @@ pub struct PersistentState {
     /// The boot in which this state was last written.
     #[n(0)]
     pub boot: BootId,
-    /// The last set that was obeyed.
+    /// The fence of the last desired set that the agent accepted.
     #[n(1)]
     pub fence: Fence,
     /// The lease of that set.
     #[n(2)]
     pub lease: LeaseId,
-    /// Assignments of that set, and others that are not reaped yet.
+    /// The records of that set's assignments, and of others that are not reaped yet.
     #[n(3)]
     pub records: BTreeMap<AssignmentId, Record>,
     /// Reports that are not acknowledged, in order.
@@ -29,9 +29,10 @@ pub struct PersistentState {
     /// The sequence number of the last report created.
     #[n(5)]
     pub last: Sequence,
-    /// The last report created before the agent started, until a leader confirms that it has
-    /// received no later one. If this state is stale, reports created since the start may reuse the
-    /// sequence numbers of reports that the leader already has.
+    /// The last report that was created before the agent started. `None` once a leader has
+    /// confirmed that it has received no later one. Until then this state may be stale, and reports
+    /// created since the start may reuse the sequence numbers of reports that the leader already
+    /// has.
     #[n(6)]
     #[cbor(default)]
     pub unconfirmed: Option<Sequence>,
@@ -43,7 +44,7 @@ pub enum Change {
     /// The node has rebooted.
     #[n(0)]
     Booted(#[n(0)] BootId),
-    /// The agent obeys a new desired set.
+    /// The agent has accepted a new desired set.
     #[n(1)]
     Obeyed {
         /// Its fence.
@@ -53,16 +54,17 @@ pub enum Change {
         #[n(1)]
         lease: LeaseId,
     },
-    /// The record is new, or has changed.
+    /// An assignment's record is new, or has changed.
     #[n(2)]
     Recorded(#[n(0)] Record),
-    /// The assignment is reaped, and has left the desired set.
+    /// An assignment's record is deleted: the assignment is reaped, and has left the desired set.
     #[n(3)]
     Forgotten(#[n(0)] AssignmentId),
     /// A report was added to the outbox.
     #[n(4)]
     Reported(#[n(0)] Report),
-    /// The coordinator has received the reports up to this one, and has none beyond `last`.
+    /// The leader has received the reports up to this one. This also confirms the state, since the
+    /// leader has no report that the state lacks.
     #[n(5)]
     Acknowledged(#[n(0)] Sequence),
 }
@@ -70,17 +72,18 @@ pub enum Change {
 impl PersistentState {
     /// The state of an agent that has just joined.
     ///
-    /// An agent whose state is lost or stale also starts from here, with the `last` report that the
-    /// coordinator has received; see [`Action::BeginAnew`](super::Action::BeginAnew).
+    /// An agent whose state is lost or stale also starts from here, with the last report that the
+    /// leader has received as `last_sequence`; see
+    /// [`Action::ResetState`](super::Action::ResetState).
     #[must_use]
-    pub fn new(boot: BootId, fence: Fence, last: Sequence) -> PersistentState {
+    pub fn new(boot: BootId, fence: Fence, last_sequence: Sequence) -> PersistentState {
         PersistentState {
             boot,
             fence,
             lease: LeaseId(0),
             records: BTreeMap::new(),
             outbox: VecDeque::new(),
-            last,
+            last: last_sequence,
             unconfirmed: None,
         }
     }
@@ -91,10 +94,15 @@ impl PersistentState {
         self.unconfirmed.get_or_insert(self.last);
     }
 
-    /// Whether this state is stale, given the last report that the coordinator has received. The
-    /// disk was then rolled back, or has lost flushed writes.
+    /// The sequence number of the next report.
+    pub(super) fn next_sequence(&self) -> Sequence {
+        Sequence(self.last.0 + 1)
+    }
+
+    /// Whether this state is stale, given the last report that the leader has received. The disk
+    /// was then rolled back, or has lost flushed writes.
     pub(super) fn is_older_than(&self, last_received: Sequence) -> bool {
-        // The mutant trusts whatever state the agent finds.
+        // The mutant skips this check.
         last_received > self.unconfirmed.unwrap_or(self.last) && !mutant!("old_memory_trusted")
     }
 
@@ -115,8 +123,8 @@ impl PersistentState {
             }
             Change::Reported(report) => {
                 let sequence = report.sequence;
-                let last = self.last;
-                assert!(sequence > last, "report {sequence} comes after {last}");
+                let last_sequence = self.last;
+                assert!(sequence > last_sequence, "report {sequence} comes after {last_sequence}");
                 self.last = sequence;
                 self.outbox.push_back(report);
             }
@@ -141,10 +149,11 @@ mod tests {
     fn unsent_reports_do_not_hide_a_stale_disk() {
         let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
         let mut persistent = PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(10));
+        // The agent starts twice without reaching a leader, and creates five reports each time.
         for _ in 0..2 {
             persistent.begin();
             for _ in 0..5 {
-                let sequence = Sequence(persistent.last.0 + 1);
+                let sequence = persistent.next_sequence();
                 persistent.apply(Change::Reported(Report {
                     sequence,
                     assignment,

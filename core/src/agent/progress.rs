@@ -11,7 +11,7 @@ use crate::batch::{WorkGrant, WorkReport};
 use crate::search::TrialReport;
 use minicbor::{Decode, Encode};
 
-/// What an attempt has done so far.
+/// The cumulative progress of a trial or a batch worker.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Progress {
     /// The results of a trial.
@@ -22,13 +22,13 @@ pub enum Progress {
     Work(#[n(0)] WorkReport),
 }
 
-/// What an attempt may do next.
+/// The cluster's permission for a trial or a batch worker to continue.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Permit {
-    /// A trial has passed this many rungs.
+    /// The trial has been promoted past this many rungs.
     #[n(0)]
     Rungs(#[n(0)] u8),
-    /// The work of a batch worker.
+    /// The items that a batch worker may process.
     #[n(1)]
     Work(#[n(0)] WorkGrant),
 }

@@ -1,6 +1,7 @@
 //! Reconciles an agent's records with a newer desired set.
 
 use super::automaton::{Agent, Effects};
+use super::chain::Chain;
 use super::desired::{AssignmentId, Desired, DesiredAssignment, DesiredPhase};
 use super::machine::Action;
 use super::persistent_state::Change;
@@ -14,7 +15,7 @@ use yard_common::id::{AttemptNumber, JobId, TaskRange};
 use yard_common::state::AssignmentState;
 
 impl Agent {
-    /// Applies a desired set, unless its fence is not above that of the last one obeyed.
+    /// Applies a desired set, unless its fence is not above that of the last accepted one.
     pub(super) fn reconcile(&mut self, desired: Desired, effects: &mut Effects) {
         if desired.fence <= self.persistent.fence && !mutant!("fence_ignored") {
             return;
@@ -24,12 +25,12 @@ impl Agent {
         self.persistent.fence = fence;
         self.persistent.lease = lease;
         effects.changes.push(Change::Obeyed { fence, lease });
-        let mut wanted: BTreeMap<AssignmentId, DesiredAssignment> =
+        let mut unmatched_assignments: BTreeMap<AssignmentId, DesiredAssignment> =
             desired.assignments.into_iter().map(|assignment| (assignment.id, assignment)).collect();
         let now_ms = self.now_ms;
         for (id, record) in &mut self.persistent.records {
             effects.touched.insert(*id);
-            match wanted.remove(id) {
+            match unmatched_assignments.remove(id) {
                 Some(assignment) => update_record(record, assignment, now_ms, effects),
                 None => {
                     record.wanted = false;
@@ -37,7 +38,7 @@ impl Agent {
                 }
             }
         }
-        for (id, assignment) in wanted {
+        for (id, assignment) in unmatched_assignments {
             effects.touched.insert(id);
             let mut record = Record::new(assignment.clone());
             match assignment.phase {
@@ -47,7 +48,7 @@ impl Agent {
                     // record is gone. Treat it as lost, so that it never starts twice.
                     record.order = Order::Start;
                     record.started = record.len;
-                    record.stop_at(ExitCause::Lost(LostReason::Unknown), now_ms, false);
+                    record.stop_immediately(ExitCause::Lost(LostReason::Unknown), now_ms);
                 }
                 DesiredPhase::Stop { cause, grace_ms } => {
                     ask_to_stop(&mut record, cause, grace_ms, now_ms, effects);
@@ -62,20 +63,20 @@ impl Agent {
         }
     }
 
-    /// Assignments with a task that another assignment holds in a higher attempt. A set created
-    /// after both attempts lists at most one of them; if that ever fails, the lower one is stopped.
+    /// The assignments with a task that another assignment holds in a higher attempt. A set that
+    /// was created after both attempts lists at most one of them, so this is only a safeguard.
     fn superseded(&self) -> BTreeSet<AssignmentId> {
-        let live = self
+        let active_records = self
             .persistent
             .records
             .values()
             .filter(|record| record.is_live() && record.stop.is_none());
-        let mut links: Vec<(JobId, TaskRange, AttemptNumber, AssignmentId)> = live
+        let mut links: Vec<(JobId, TaskRange, AttemptNumber, AssignmentId)> = active_records
             .flat_map(|record| {
-                let links = record.remaining().0.into_iter();
+                let Chain(remaining_links) = record.remaining();
                 let job = record.assignment.job;
                 let id = record.id();
-                links.map(move |link| (job, link.tasks, link.attempt, id))
+                remaining_links.into_iter().map(move |link| (job, link.tasks, link.attempt, id))
             })
             .collect();
         links.sort_unstable();
@@ -105,31 +106,37 @@ fn update_record(
 ) {
     record.wanted = true;
     if (record.assignment.job, &record.assignment.chain) != (assignment.job, &assignment.chain) {
-        // The id now names different work, so the work that runs under it is no longer wanted.
+        // The id now names different work, so stop the work that runs under it.
         return release(record, now_ms, effects);
     }
-    let keep = assignment.keep;
-    if keep < record.len && keep < record.assignment.keep && record.order == Order::Start {
-        effects.order(record.id(), Action::Cut { id: record.id(), len: keep });
+    let startable_tasks = assignment.keep;
+    if startable_tasks < record.len
+        && startable_tasks < record.assignment.keep
+        && record.order == Order::Start
+    {
+        effects.order(record.id(), Action::Cut { id: record.id(), len: startable_tasks });
     }
     record.assignment = assignment;
     let DesiredPhase::Stop { cause, grace_ms } = record.assignment.phase else { return };
-    let is_unsignalled = record.stop.is_none() || record.signal_at_ms.is_some();
-    let may_wait = record.state == AssignmentState::Running && is_unsignalled;
-    match record.assignment.checkpoint_ms.filter(|_| may_wait) {
-        Some(wait_ms) => {
-            let at_ms = now_ms.saturating_add(wait_ms).min(record.signal_at_ms.unwrap_or(u64::MAX));
-            record.signal_at_ms = Some(at_ms);
-            record.stop_at(cause, at_ms.saturating_add(grace_ms), true);
+    let is_signal_unsent = record.stop.is_none() || record.signal_at_ms.is_some();
+    let may_await_checkpoint = record.state == AssignmentState::Running && is_signal_unsent;
+    match record.assignment.checkpoint_ms.filter(|_| may_await_checkpoint) {
+        Some(timeout_ms) => {
+            // A later set never postpones the signal.
+            let signal_at_ms =
+                now_ms.saturating_add(timeout_ms).min(record.signal_at_ms.unwrap_or(u64::MAX));
+            record.signal_at_ms = Some(signal_at_ms);
+            record.schedule_requested_stop(cause, signal_at_ms.saturating_add(grace_ms));
         }
         None => ask_to_stop(record, cause, grace_ms, now_ms, effects),
     }
 }
 
-/// Stops an assignment that is no longer wanted. Its attempt has already ended on the coordinator,
-/// so the cause has no effect.
+/// Stops an assignment that is no longer desired, without a grace period. Its attempt has already
+/// finished in the cluster's state, so the cause has no effect.
 fn release(record: &mut Record, now_ms: u64, effects: &mut Effects) {
-    ask_to_stop(record, ExitCause::StoppedWithGang, 0, now_ms, effects);
+    let grace_ms = 0;
+    ask_to_stop(record, ExitCause::StoppedWithGang, grace_ms, now_ms, effects);
 }
 
 /// Stops an assignment: signals its ranks now, and kills them after the grace period. An assignment
@@ -145,9 +152,9 @@ fn ask_to_stop(
         return;
     }
     let grace_ms = if record.order == Order::Start { grace_ms } else { 0 };
-    let was_delayed = record.signal_at_ms.take().is_some();
-    if (record.stop.is_none() || was_delayed) && grace_ms > 0 {
+    let was_signal_delayed = record.signal_at_ms.take().is_some();
+    if (record.stop.is_none() || was_signal_delayed) && grace_ms > 0 {
         effects.order(record.id(), Action::SignalStop(record.id()));
     }
-    record.stop_at(cause, now_ms.saturating_add(grace_ms), true);
+    record.schedule_requested_stop(cause, now_ms.saturating_add(grace_ms));
 }

@@ -1,8 +1,9 @@
-//! The agent's record of one assignment, and what it reports when that changes.
+//! The agent's record of one assignment, and the reports that follow from its changes.
 //!
-//! Invariants for the positions of the chain: `ended <= started <= len <= chain.len()`; `started`
-//! and `ended` only increase, and `len` only decreases. Positions below `ended` were reported as
-//! exited, and those from `len` on as recalled, so each is reported once.
+//! Invariants for the positions of the chain: `exited_count <= started_count <= effective_len <=
+//! chain.len()`. The two counts only increase, and `effective_len` only decreases. Positions below
+//! `exited_count` were reported as exited, and those from `effective_len` on as recalled, so each
+//! is reported once.
 
 use super::chain::{Chain, ChainLink};
 use super::desired::{AssignmentId, DesiredAssignment, DesiredPhase};
@@ -15,17 +16,21 @@ use yard_common::cause::LostReason;
 use yard_common::id::{Sequence, TaskRange};
 use yard_common::state::AssignmentState;
 
-/// The furthest order given to an assignment's shim. It is on disk before the shim receives it.
+/// The wait status of a process that `SIGKILL` has killed.
+const KILLED_BY_SIGKILL: ExitCause = ExitCause::Signaled(9);
+
+/// How far an assignment's shim was instructed to go. An instruction is on disk before the shim
+/// receives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Order {
-    /// No order was given.
+    /// No instruction was given, so no shim was created.
     #[n(0)]
     Nothing,
-    /// The shim was ordered to prepare.
+    /// The shim was instructed to prepare.
     #[n(1)]
     Prepare,
-    /// The shim was ordered to run the chain. Ranks may have started, even if none was reported.
+    /// The shim was instructed to run the chain. Ranks may have started, even if none was reported.
     #[n(2)]
     Start,
 }
@@ -39,7 +44,8 @@ pub struct Stop {
     /// When to kill, by the boot clock.
     #[n(1)]
     pub kill_at_ms: u64,
-    /// Whether the coordinator requested the stop. If not, the agent must report an exit.
+    /// Whether a desired set caused the stop. If not, the agent must report an exit even if no task
+    /// has started, so that the leader learns the cause.
     #[n(2)]
     pub asked: bool,
 }
@@ -50,31 +56,33 @@ pub struct Record {
     /// The assignment, from the last desired set that listed it.
     #[n(0)]
     pub assignment: DesiredAssignment,
-    /// Whether the last set lists it. If not, the record is dropped once it is reaped.
+    /// Whether the last desired set lists the assignment. If not, the record is dropped once it is
+    /// reaped.
     #[n(1)]
     pub wanted: bool,
     /// The observed state.
     #[n(2)]
     pub state: AssignmentState,
-    /// The furthest order given to the shim.
+    /// The furthest instruction that was given to the shim.
     #[n(3)]
     pub order: Order,
-    /// Tasks that have started or may still start.
+    /// The length of the chain without its recalled tasks: those that have started or may still
+    /// start.
     #[n(4)]
     pub len: u32,
-    /// Tasks that have started, or may have.
+    /// The number of tasks that have started, or may have.
     #[n(5)]
     pub started: u32,
-    /// Tasks that have ended.
+    /// The number of tasks that have exited.
     #[n(6)]
     pub ended: u32,
     /// Set once the assignment must stop early.
     #[n(7)]
     pub stop: Option<Stop>,
-    /// Whether the kill was ordered since the agent started.
+    /// Whether the kill was requested since the agent started.
     #[n(8)]
     pub killed: bool,
-    /// The Xid code of the first GPU fault during the current task.
+    /// The XID of the first GPU fault during the current task.
     #[n(9)]
     #[cbor(default)]
     pub fault: Option<u32>,
@@ -90,8 +98,23 @@ pub struct Record {
     pub checkpoint: Option<(u64, Sequence)>,
 }
 
+/// How one task exited: the fields of an [`Exit`] other than its tasks.
+#[derive(Clone, Copy)]
+struct ExitDetails {
+    cause: ExitCause,
+    overridden_status: Option<ExitCause>,
+    rank: Option<u32>,
+}
+
+impl ExitDetails {
+    /// The exit of a task for which no wait status is known.
+    fn without_status(cause: ExitCause) -> ExitDetails {
+        ExitDetails { cause, overridden_status: None, rank: None }
+    }
+}
+
 impl Record {
-    /// The record of a new assignment, for which no order was given yet.
+    /// The record of a new assignment, for which no instruction was given yet.
     #[must_use]
     pub fn new(assignment: DesiredAssignment) -> Record {
         let len = assignment.chain.len();
@@ -127,29 +150,37 @@ impl Record {
         }
     }
 
-    /// Whether it was ordered to prepare, and has neither started nor been stopped. If its shim is
-    /// gone, it needs a new one.
+    /// Whether the chain has not finished, a shim was requested for it, and its kill was not.
+    pub(super) fn has_unkilled_shim(&self) -> bool {
+        self.is_live() && self.order > Order::Nothing && !self.killed
+    }
+
+    /// Whether the shim was instructed to prepare, and the assignment has neither started nor been
+    /// stopped. If its shim is gone, the assignment needs a new one.
     pub(super) fn waits_for_shim(&self) -> bool {
         matches!(self.state, AssignmentState::Preparing | AssignmentState::Ready)
             && self.order == Order::Prepare
             && self.stop.is_none()
     }
 
-    /// The tasks that it may still run.
+    /// The tasks that are running or may still start.
     #[must_use]
     pub fn remaining(&self) -> Chain {
         self.assignment.chain.slice(self.ended, self.len.min(self.assignment.keep))
     }
 
-    /// Moves to the state `next`.
+    /// Moves to `next_state`.
     ///
     /// # Panics
     /// If `AssignmentState` does not allow the transition.
-    fn enter(&mut self, next: AssignmentState) {
+    fn enter(&mut self, next_state: AssignmentState) {
         let id = self.id();
         let state = self.state;
-        assert!(state.may_become(next), "assignment {id} cannot go from {state} to {next}");
-        self.state = next;
+        assert!(
+            state.may_become(next_state),
+            "assignment {id} cannot go from {state} to {next_state}"
+        );
+        self.state = next_state;
     }
 
     /// Records that preparation has finished. Returns `Ready` if the assignment waits for its gang.
@@ -166,14 +197,17 @@ impl Record {
     /// Records that `count` tasks have started in total.
     ///
     /// # Panics
-    /// If a task started after its recall, or without an order.
+    /// If a task started after its recall, or without the start instruction.
     pub(super) fn on_started(&mut self, count: u32) -> Option<ReportKind> {
         if count <= self.started {
             return None;
         }
         let id = self.id();
-        let len = self.len;
-        assert!(count <= len, "assignment {id} started {count} tasks, {len} are not recalled");
+        let effective_len = self.len;
+        assert!(
+            count <= effective_len,
+            "assignment {id} started {count} tasks, {effective_len} are not recalled"
+        );
         assert!(self.order == Order::Start, "assignment {id} started without an order");
         if self.state != AssignmentState::Running {
             self.enter(AssignmentState::Running);
@@ -193,70 +227,81 @@ impl Record {
             && self.stop.is_none()
             && self.ended == position
             && self.started > position;
-        let (silent, report) = match stall {
-            StallReport::Silent(for_ms) => (true, ReportKind::Silent { for_ms }),
+        let (is_stalled, report) = match stall {
+            StallReport::Silent(inactive_for_ms) => {
+                (true, ReportKind::Silent { for_ms: inactive_for_ms })
+            }
             StallReport::Active => (false, ReportKind::Active),
         };
-        if !is_running || self.silent == silent {
+        if !is_running || self.silent == is_stalled {
             return None;
         }
-        self.silent = silent;
+        self.silent = is_stalled;
         Some(report)
     }
 
-    /// Records the exits of the tasks from position `first` on, skipping those already known.
+    /// Records the exits of the tasks from `first_position` on, skipping those already known.
     ///
     /// # Panics
     /// If the exit of an earlier task is missing.
-    pub(super) fn on_ended(&mut self, first: u32, endings: &[Ending]) -> Option<ReportKind> {
+    pub(super) fn on_ended(&mut self, first: u32, exits: &[Ending]) -> Option<ReportKind> {
         let id = self.id();
         let known = self.ended;
         assert!(first <= known, "assignment {id} ended at {first}, only {known} are known to have");
-        let new_endings = endings.get((known - first) as usize..).unwrap_or_default();
-        if new_endings.is_empty() {
+        let new_exits = exits.get((known - first) as usize..).unwrap_or_default();
+        if new_exits.is_empty() {
             return None;
         }
-        let stop = self.stop.map(|stop| stop.cause);
-        // A shim may see its ranks killed before it receives the kill order.
-        let killed = self.killed;
+        let stop_cause = self.stop.map(|stop| stop.cause);
+        // A shim may observe that its ranks were killed before it receives the kill request.
+        let is_kill_requested = self.killed;
         let was_stopped =
-            |ending: &Ending| ending.stopped || killed && ending.status == ExitCause::Signaled(9);
+            |exit: &Ending| exit.stopped || is_kill_requested && exit.status == KILLED_BY_SIGKILL;
         self.silent = false;
         // The fault belongs to the task that was running: the first of this batch.
-        let mut fault = self.fault.take();
-        let ended = new_endings.iter().map(|ending| match (stop, fault.take()) {
-            (Some(cause), _) if was_stopped(ending) => (cause, Some(ending.status), ending.rank),
-            (_, Some(xid)) if !ending.status.is_success() => {
-                (ExitCause::GpuFault(xid), Some(ending.status), ending.rank)
+        let mut gpu_fault_xid = self.fault.take();
+        let to_details = |exit: &Ending| {
+            let overriding_cause = match (stop_cause, gpu_fault_xid.take()) {
+                (Some(cause), _) if was_stopped(exit) => Some(cause),
+                (_, Some(xid)) if !exit.status.is_success() => Some(ExitCause::GpuFault(xid)),
+                _ => None,
+            };
+            ExitDetails {
+                cause: overriding_cause.unwrap_or(exit.status),
+                overridden_status: overriding_cause.map(|_| exit.status),
+                rank: exit.rank,
             }
-            _ => (ending.status, None, ending.rank),
-        });
-        let ended: Vec<_> = ended.collect();
-        Some(ReportKind::Exited(self.end_tasks(ended.into_iter())))
+        };
+        let details: Vec<ExitDetails> = new_exits.iter().map(to_details).collect();
+        Some(ReportKind::Exited(self.end_tasks(details.into_iter())))
     }
 
-    /// Records the next tasks as ended. Each item has an [`Exit`]'s cause, status and rank.
-    fn end_tasks(
-        &mut self,
-        ended: impl Iterator<Item = (ExitCause, Option<ExitCause>, Option<u32>)>,
-    ) -> Vec<Exit> {
+    /// Records the next tasks as exited, one for each item of `details`. Returns their exits, with
+    /// equal exits of consecutive tasks merged.
+    fn end_tasks(&mut self, details: impl Iterator<Item = ExitDetails>) -> Vec<Exit> {
         let tasks = self.assignment.chain.tasks().skip(self.ended as usize);
         let mut exits: Vec<Exit> = Vec::new();
-        let mut count = self.ended;
-        for ((task, attempt), (cause, status, rank)) in tasks.zip(ended) {
-            count += 1;
+        let mut exited_count = self.ended;
+        for ((task, attempt), ExitDetails { cause, overridden_status, rank }) in tasks.zip(details)
+        {
+            exited_count += 1;
             let link = ChainLink { tasks: TaskRange::one(task), attempt };
-            let exit = Exit { link, cause, status, rank };
+            let exit = Exit { link, cause, status: overridden_status, rank };
             match exits.last_mut() {
-                Some(last) if last.continues_with(&exit) => last.link.tasks.len += 1,
+                Some(previous_exit) if previous_exit.continues_with(&exit) => {
+                    previous_exit.link.tasks.len += 1
+                }
                 Some(_) | None => exits.push(exit),
             }
         }
         let id = self.id();
         let len = self.len;
-        assert!(count <= len, "assignment {id} ended {count} tasks, {len} are not recalled");
-        self.ended = count;
-        self.started = self.started.max(count);
+        assert!(
+            exited_count <= len,
+            "assignment {id} ended {exited_count} tasks, {len} are not recalled"
+        );
+        self.ended = exited_count;
+        self.started = self.started.max(exited_count);
         exits
     }
 
@@ -269,11 +314,14 @@ impl Record {
             return None;
         }
         let id = self.id();
-        let started = self.started;
-        assert!(started <= len, "assignment {id} cut at {len}, but {started} have started");
-        let tail = self.assignment.chain.slice(len, self.len);
+        let started_count = self.started;
+        assert!(
+            started_count <= len,
+            "assignment {id} cut at {len}, but {started_count} have started"
+        );
+        let recalled_tasks = self.assignment.chain.slice(len, self.len);
         self.len = len;
-        Some(ReportKind::Recalled(tail))
+        Some(ReportKind::Recalled(recalled_tasks))
     }
 
     /// Records a failure before any rank started. The first task gets the cause; the others are
@@ -281,8 +329,8 @@ impl Record {
     pub(super) fn on_failed(&mut self, cause: ExitCause) -> Vec<ReportKind> {
         let mut reports = Vec::new();
         if self.started == 0 && self.len > 0 {
-            let first = self.end_tasks(std::iter::once((cause, None, None)));
-            reports.push(ReportKind::Exited(first));
+            let exits = self.end_tasks(std::iter::once(ExitDetails::without_status(cause)));
+            reports.push(ReportKind::Exited(exits));
         }
         reports.extend(self.on_cut(self.ended));
         reports
@@ -294,14 +342,16 @@ impl Record {
 
     /// Records that no process remains, and reports every task that is not accounted for yet.
     pub(super) fn on_reaped(&mut self) -> Vec<ReportKind> {
-        let unknown = ExitCause::Lost(LostReason::Shim);
-        let (cause, asked) = self.stop.map_or((unknown, false), |stop| (stop.cause, stop.asked));
+        let shim_lost = ExitCause::Lost(LostReason::Shim);
+        let (cause, is_requested) =
+            self.stop.map_or((shim_lost, false), |stop| (stop.cause, stop.asked));
         let mut reports = Vec::new();
         if self.ended < self.started {
-            let missing = (self.started - self.ended) as usize;
-            let ends = std::iter::repeat_n((cause, None, None), missing);
-            reports.push(ReportKind::Exited(self.end_tasks(ends)));
-        } else if !asked && self.is_live() {
+            let unaccounted_count = (self.started - self.ended) as usize;
+            let details =
+                std::iter::repeat_n(ExitDetails::without_status(cause), unaccounted_count);
+            reports.push(ReportKind::Exited(self.end_tasks(details)));
+        } else if !is_requested && self.is_live() {
             reports.extend(self.on_failed(cause));
         }
         reports.extend(self.on_cut(self.ended));
@@ -310,12 +360,20 @@ impl Record {
         reports
     }
 
-    /// Schedules a kill at `kill_at_ms`. An existing stop keeps its cause, and the earlier kill
-    /// time wins.
-    pub(super) fn stop_at(&mut self, cause: ExitCause, kill_at_ms: u64, asked: bool) {
-        let earlier_ms = self.stop.map_or(kill_at_ms, |stop| stop.kill_at_ms.min(kill_at_ms));
-        let stop = self.stop.get_or_insert(Stop { cause, kill_at_ms, asked });
-        stop.kill_at_ms = earlier_ms;
+    /// Schedules a kill for now, on the agent's own initiative.
+    pub(super) fn stop_immediately(&mut self, cause: ExitCause, now_ms: u64) {
+        self.stop_at(Stop { cause, kill_at_ms: now_ms, asked: false });
+    }
+
+    /// Schedules the kill for a stop that a desired set caused.
+    pub(super) fn schedule_requested_stop(&mut self, cause: ExitCause, kill_at_ms: u64) {
+        self.stop_at(Stop { cause, kill_at_ms, asked: true });
+    }
+
+    /// Records a stop. An existing stop keeps its cause, and the earlier kill time wins.
+    fn stop_at(&mut self, new_stop: Stop) {
+        let stop = self.stop.get_or_insert(new_stop);
+        stop.kill_at_ms = stop.kill_at_ms.min(new_stop.kill_at_ms);
     }
 }
 

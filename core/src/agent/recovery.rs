@@ -13,73 +13,75 @@ use yard_common::id::BootId;
 use yard_common::state::AssignmentState;
 
 impl Agent {
-    /// Creates an agent from its persistent state. `boot` is the current boot, and `found` lists
+    /// Creates an agent from its persistent state. `boot` is the current boot, and `shims` lists
     /// all shims on the node. Adopts the shims that have a record, and kills the others.
     ///
     /// `lease` is the lease that the shims hold in shared memory; `None` after a reboot.
     pub fn restore(
         persistent: PersistentState,
         boot: BootId,
-        found: Vec<Found>,
+        shims: Vec<Found>,
         lease: Option<Lease>,
         now_ms: u64,
     ) -> (Agent, Vec<Action>) {
         let mut agent = Agent::new(persistent, lease, now_ms);
         let mut effects = Effects::default();
-        let rebooted = agent.persistent.boot != boot;
-        if rebooted {
+        let has_rebooted = agent.persistent.boot != boot;
+        if has_rebooted {
             effects.change(&mut agent.persistent, Change::Booted(boot));
         }
-        let mut found: BTreeMap<AssignmentId, Found> =
-            found.into_iter().map(|shim| (shim.id, shim)).collect();
+        let mut unadopted_shims: BTreeMap<AssignmentId, Found> =
+            shims.into_iter().map(|shim| (shim.id, shim)).collect();
         let ids: Vec<AssignmentId> = agent.persistent.records.keys().copied().collect();
         for id in ids {
-            agent.adopt(id, found.remove(&id), rebooted, &mut effects);
+            agent.adopt(id, unadopted_shims.remove(&id), has_rebooted, &mut effects);
         }
         // A record is written before its shim is created. So the remaining shims belong to records
         // that were reaped and dropped, or to a persistent state that was lost.
-        effects.actions.extend(found.into_keys().map(Action::Kill));
+        effects.actions.extend(unadopted_shims.into_keys().map(Action::Kill));
         agent.expire(&mut effects);
         let actions = agent.finish(effects);
         (agent, actions)
     }
 
-    /// Updates one record from the state of its shim, if one was found.
+    /// Updates one record from the state of its shim, if the node has one.
     fn adopt(
         &mut self,
         id: AssignmentId,
-        found: Option<Found>,
-        rebooted: bool,
+        observed_shim: Option<Found>,
+        has_rebooted: bool,
         effects: &mut Effects,
     ) {
-        // Report these before the exit, after which the coordinator would reject them.
-        if let Some(report) = found.as_ref().and_then(|shim| shim.checkpoint.as_ref()) {
+        // Report the checkpoint and the progress before the exit, after which the leader would
+        // reject them.
+        if let Some(report) = observed_shim.as_ref().and_then(|shim| shim.checkpoint.as_ref()) {
             self.on_checkpoint(id, report, effects);
         }
-        if let Some(progress) = found.as_ref().and_then(|shim| shim.progress.clone()) {
+        if let Some(progress) = observed_shim.as_ref().and_then(|shim| shim.progress.clone()) {
             self.on_progress(id, progress, effects);
         }
         let now_ms = self.now_ms;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.state == AssignmentState::Reaped {
-            if found.is_some() {
+            if observed_shim.is_some() {
                 effects.actions.push(Action::Release(id));
             }
             return;
         }
-        let alive = found.as_ref().is_some_and(|shim| shim.alive) && !rebooted;
+        let is_shim_alive = observed_shim.as_ref().is_some_and(|shim| shim.alive) && !has_rebooted;
         let mut reports = Vec::new();
-        match &found {
-            Some(shim) => reports = catch_up(record, shim, alive),
-            // Without a trace of the shim, every task covered by the start order may have started.
+        match &observed_shim {
+            Some(shim) => reports = catch_up(record, shim, is_shim_alive),
+            // Without a trace of the shim, every task that the start instruction covered may have
+            // started.
             None if record.order == Order::Start => record.started = record.len,
             None => {}
         }
-        // The agent may have crashed between recording the kill and ordering it.
+        // The agent may have crashed between recording the kill and sending it.
         record.killed = false;
-        match found {
-            Some(shim) if alive => repeat_orders(record, &shim, now_ms, effects),
-            _ if rebooted => mark_lost(record, LostReason::Reboot, now_ms),
+        match observed_shim {
+            Some(shim) if is_shim_alive => repeat_orders(record, &shim, now_ms, effects),
+            _ if has_rebooted => mark_lost(record, LostReason::Reboot, now_ms),
             Some(_) => mark_lost(record, LostReason::Shim, now_ms),
             None => match record.order {
                 Order::Nothing => {}
@@ -91,14 +93,14 @@ impl Agent {
             },
         }
         self.report(id, reports, effects);
-        if rebooted {
+        if has_rebooted {
             self.reaped(id, effects);
         }
     }
 }
 
-/// Records what the shim has done since the record was written, and returns the reports.
-fn catch_up(record: &mut Record, shim: &Found, alive: bool) -> Vec<ReportKind> {
+/// Records the shim's progress since the record was written, and returns the reports.
+fn catch_up(record: &mut Record, shim: &Found, is_shim_alive: bool) -> Vec<ReportKind> {
     let mut reports = Vec::new();
     if !record.is_live() {
         // Every task is accounted for.
@@ -110,14 +112,16 @@ fn catch_up(record: &mut Record, shim: &Found, alive: bool) -> Vec<ReportKind> {
     if shim.start_given {
         record.order = Order::Start;
         reports.extend(record.on_cut(shim.len));
-        if alive {
+        if is_shim_alive {
             reports.extend(record.on_started(shim.started));
         } else {
             record.started = record.started.max(shim.started.min(record.len));
         }
-        reports.extend(record.on_ended(0, &shim.endings));
+        let first_position = 0;
+        reports.extend(record.on_ended(first_position, &shim.endings));
     } else if record.order == Order::Start {
-        // The agent crashed before it sent the start order: the shim proves that nothing ran.
+        // The agent crashed before it sent the start instruction: the shim's state proves that
+        // nothing ran.
         record.order = Order::Prepare;
     }
     if let Some(cause) = shim.failed.filter(|_| record.stop.is_none()) {
@@ -126,7 +130,7 @@ fn catch_up(record: &mut Record, shim: &Found, alive: bool) -> Vec<ReportKind> {
     reports
 }
 
-/// Repeats the orders that a live shim may have missed.
+/// Repeats the instructions that a live shim may have missed.
 fn repeat_orders(record: &mut Record, shim: &Found, now_ms: u64, effects: &mut Effects) {
     let id = record.id();
     if !record.is_live() {
@@ -146,17 +150,17 @@ fn repeat_orders(record: &mut Record, shim: &Found, now_ms: u64, effects: &mut E
             }
         }
         (Order::Start, None) => {
-            let keep = record.assignment.keep;
-            if keep < record.len {
-                effects.actions.push(Action::Cut { id, len: keep });
+            let startable_tasks = record.assignment.keep;
+            if startable_tasks < record.len {
+                effects.actions.push(Action::Cut { id, len: startable_tasks });
             }
         }
     }
 }
 
-/// Stops an assignment that has no shim. Its tasks without a recorded exit are lost.
+/// Stops an assignment that has no live shim. Its tasks without a recorded exit are lost.
 fn mark_lost(record: &mut Record, reason: LostReason, now_ms: u64) {
     if record.is_live() {
-        record.stop_at(ExitCause::Lost(reason), now_ms, false);
+        record.stop_immediately(ExitCause::Lost(reason), now_ms);
     }
 }

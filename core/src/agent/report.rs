@@ -11,8 +11,8 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{FeatureLevel, Sequence};
 
-/// One fact about an assignment. Kept by the agent until the coordinator has acknowledged it, and
-/// sent again in order after each reconnect; a sequence that was seen before is a no-op.
+/// One event of an assignment. The agent keeps it until the leader has acknowledged it, and resends
+/// it in order after each reconnect. Applying a sequence number a second time has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Report {
     /// The position in the node's sequence of reports.
@@ -21,7 +21,7 @@ pub struct Report {
     /// The assignment.
     #[n(1)]
     pub assignment: AssignmentId,
-    /// The fact.
+    /// The event.
     #[n(2)]
     pub what: ReportKind,
 }
@@ -30,17 +30,17 @@ pub struct Report {
 /// once as either exited or recalled. `Reaped` is the last report on an assignment.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ReportKind {
-    /// Prepared; waits for the gang.
+    /// The assignment is prepared, and waits for the rest of its gang.
     #[n(0)]
     Ready,
     /// Ranks of these tasks have started, in this order.
     #[n(1)]
     Started(#[n(0)] Chain),
-    /// These tasks have ended on this node, in this order.
+    /// These tasks have exited on this node, in this order.
     #[n(2)]
     Exited(#[n(0)] Vec<Exit>),
-    /// These tasks never started here and never will: the coordinator cut the chain, stopped or
-    /// released the assignment, or the end of an earlier task also ended the chain.
+    /// These tasks never started on this node and never will: the leader truncated the chain, or
+    /// stopped or released the assignment, or the failure of an earlier task also ended the chain.
     #[n(3)]
     Recalled(#[n(0)] Chain),
     /// No process of the assignment remains on the node; its resources are free.
@@ -125,39 +125,40 @@ impl Report {
 
 /// The feature level that introduced a cause.
 fn known_since(cause: ExitCause) -> FeatureLevel {
-    match () {
-        () if cause == ExitCause::NodeOutOfMemory => feature::NODE_FAULTS,
-        () if matches!(cause, ExitCause::InputMissing(_)) => feature::POOL_VOLUMES,
-        () if cause == ExitCause::PrepareFailed(PrepareStep::ImageRefused) => feature::IMAGES,
-        () if cause == CREDENTIALS_EXPIRED || cause == SECRET_KEY_LOST => feature::OPERATIONS,
-        () if cause == ExitCause::PrepareFailed(PrepareStep::CodeLost) => feature::OPERATIONS,
-        () => feature::INITIAL,
+    match cause {
+        ExitCause::NodeOutOfMemory => feature::NODE_FAULTS,
+        ExitCause::InputMissing(_) => feature::POOL_VOLUMES,
+        ExitCause::PrepareFailed(PrepareStep::ImageRefused) => feature::IMAGES,
+        CREDENTIALS_EXPIRED | SECRET_KEY_LOST | ExitCause::PrepareFailed(PrepareStep::CodeLost) => {
+            feature::OPERATIONS
+        }
+        _ => feature::INITIAL,
     }
 }
 
 /// The substitute for a cause in a cluster that does not know it.
 fn older_cause(cause: ExitCause) -> ExitCause {
-    match () {
-        () if cause == ExitCause::NodeOutOfMemory => ExitCause::OutOfMemory,
-        () if cause == CREDENTIALS_EXPIRED => ExitCause::PrepareFailed(PrepareStep::Image),
-        () if cause == SECRET_KEY_LOST => ExitCause::PrepareFailed(PrepareStep::Secret),
-        () => ExitCause::PrepareFailed(PrepareStep::Setup),
+    match cause {
+        ExitCause::NodeOutOfMemory => ExitCause::OutOfMemory,
+        CREDENTIALS_EXPIRED => ExitCause::PrepareFailed(PrepareStep::Image),
+        SECRET_KEY_LOST => ExitCause::PrepareFailed(PrepareStep::Secret),
+        _ => ExitCause::PrepareFailed(PrepareStep::Setup),
     }
 }
 
-/// How consecutive tasks of a chain ended.
+/// How consecutive tasks of a chain exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Exit {
-    /// Which tasks, and in which attempt.
+    /// The tasks and their attempt number.
     #[n(0)]
     pub link: ChainLink,
-    /// Why they ended. A task that exits after a stop signal has the cause of the stop.
+    /// Why they exited. A task that exits after a stop signal has the cause of the stop.
     #[n(1)]
     pub cause: ExitCause,
-    /// The wait status, if `cause` overrides it. It is only for diagnosis, and decides nothing.
+    /// The wait status, if `cause` overrides it. It is only for diagnosis, and affects no decision.
     #[n(2)]
     pub status: Option<ExitCause>,
-    /// The first local rank that failed, if one is to blame.
+    /// The first local rank that failed, if the failure is attributed to one.
     #[n(3)]
     pub rank: Option<u32>,
 }
@@ -176,19 +177,23 @@ mod tests {
             assignment: AssignmentId { allocation: AllocationId(1), group: 0 },
             what: ReportKind::Exited(vec![exit]),
         };
-        let new = report(exit(ExitCause::NodeOutOfMemory, None));
-        assert_eq!(new.requires(), feature::NODE_FAULTS);
-        assert_eq!(new.clone().at_level(feature::NODE_FAULTS), new);
-        let old = report(exit(ExitCause::OutOfMemory, None));
-        assert_eq!(new.at_level(feature::INITIAL), old);
-        assert_eq!(old.requires(), feature::INITIAL);
-        let missing = report(exit(ExitCause::InputMissing(2), None));
-        assert_eq!(missing.requires(), feature::POOL_VOLUMES);
-        let setup = report(exit(ExitCause::PrepareFailed(PrepareStep::Setup), None));
-        assert_eq!(missing.at_level(feature::JOB_DATA), setup);
-        let image = report(exit(ExitCause::PrepareFailed(PrepareStep::Image), None));
-        assert_eq!(report(exit(CREDENTIALS_EXPIRED, None)).at_level(feature::PROVISIONING), image);
-        let evidence = report(exit(ExitCause::Cancelled, Some(ExitCause::NodeOutOfMemory)));
-        assert_eq!(evidence.at_level(feature::INITIAL).requires(), feature::INITIAL);
+        let node_oom = report(exit(ExitCause::NodeOutOfMemory, None));
+        assert_eq!(node_oom.requires(), feature::NODE_FAULTS);
+        assert_eq!(node_oom.clone().at_level(feature::NODE_FAULTS), node_oom);
+        let plain_oom = report(exit(ExitCause::OutOfMemory, None));
+        assert_eq!(node_oom.at_level(feature::INITIAL), plain_oom);
+        assert_eq!(plain_oom.requires(), feature::INITIAL);
+        let input_missing = report(exit(ExitCause::InputMissing(2), None));
+        assert_eq!(input_missing.requires(), feature::POOL_VOLUMES);
+        let prepare_failed = report(exit(ExitCause::PrepareFailed(PrepareStep::Setup), None));
+        assert_eq!(input_missing.at_level(feature::JOB_DATA), prepare_failed);
+        let image_failed = report(exit(ExitCause::PrepareFailed(PrepareStep::Image), None));
+        assert_eq!(
+            report(exit(CREDENTIALS_EXPIRED, None)).at_level(feature::PROVISIONING),
+            image_failed
+        );
+        let cancelled_with_node_oom =
+            report(exit(ExitCause::Cancelled, Some(ExitCause::NodeOutOfMemory)));
+        assert_eq!(cancelled_with_node_oom.at_level(feature::INITIAL).requires(), feature::INITIAL);
     }
 }

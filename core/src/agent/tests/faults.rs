@@ -1,42 +1,46 @@
-//! GPU faults and full disks: which tasks are killed, and with which exit cause.
+//! Tests of GPU faults and full disks: which tasks are killed, and with which exit cause.
 
 use super::machine::ShimStep;
 use super::script::*;
 use crate::agent::*;
 use yard_common::ExitCause;
 
-fn fault(xid: u32, ends: bool) -> Input {
-    Input::Fault { id: FIRST, xid, ends }
+fn fatal_fault(xid: u32) -> Input {
+    Input::Fault { id: FIRST, xid, ends: true }
+}
+
+fn non_fatal_fault(xid: u32) -> Input {
+    Input::Fault { id: FIRST, xid, ends: false }
 }
 
 #[test]
 fn a_fault_that_ends_the_attempt_is_its_cause() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    world.step(fault(79, true));
+    world.step(fatal_fault(79));
     assert!(world.machine.shims[&FIRST].kill_given, "the kill is immediate");
     // A follow-up error from the GPU driver changes nothing.
-    world.step(fault(45, false));
+    world.step(non_fatal_fault(45));
     shim_step(&mut world, FIRST, ShimStep::FinishKill);
-    let reported = take_reports(&mut world);
+    let reports = take_reports(&mut world);
     assert!(
-        reported.iter().any(|line| line.starts_with("0: exited 0#1 GpuFault(xid 79)")),
-        "{reported:?}"
+        reports.iter().any(|line| line.starts_with("0: exited 0#1 GpuFault(xid 79)")),
+        "{reports:?}"
     );
-    assert!(reported.contains(&"0: recalled 1#1".to_string()), "{reported:?}");
-    assert_eq!(reported.last().unwrap(), "0: reaped");
+    assert!(reports.contains(&"0: recalled 1#1".to_string()), "{reports:?}");
+    assert_eq!(reports.last().unwrap(), "0: reaped");
 }
 
 #[test]
 fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
-    world.step(fault(94, false));
+    world.step(non_fatal_fault(94));
     assert!(!world.machine.shims[&FIRST].kill_given);
     // The fault must survive an agent restart.
     restart(&mut world);
     shim_step(&mut world, FIRST, ShimStep::End(ExitCause::Signaled(6)));
-    let reported = take_reports(&mut world);
-    let exit = "0: exited 0#1 GpuFault(xid 94) (was Signaled(6))".to_string();
-    assert!(reported.contains(&exit), "{reported:?}");
+    let reports = take_reports(&mut world);
+    let expected_exit = "0: exited 0#1 GpuFault(xid 94) (was Signaled(6))".to_string();
+    assert!(reports.contains(&expected_exit), "{reports:?}");
     // The next task of the chain had no fault.
     shim_step(&mut world, FIRST, ShimStep::StartNext);
     shim_step(&mut world, FIRST, ShimStep::End(ExitCause::Exited(3)));
@@ -46,24 +50,25 @@ fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
 #[test]
 fn a_gpu_fault_does_not_override_a_success() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.step(fault(94, false));
+    world.step(non_fatal_fault(94));
     shim_step(&mut world, FIRST, OK);
     assert!(take_reports(&mut world).contains(&"0: exited 0#1 Exited(0)".to_string()));
     // A fault after the exit is ignored.
-    world.step(fault(79, true));
+    world.step(fatal_fault(79));
     shim_step(&mut world, FIRST, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
-/// The exit that a shim reports if its ranks are killed before it receives the kill order.
+/// The exit that a shim reports if its ranks are killed before it receives the kill request.
 const KILLED: Ending = Ending { status: ExitCause::Signaled(9), stopped: false, rank: None };
 
+/// The cause and the overridden status of the first exit in each `Exited` report of the outbox.
 fn exits_in_outbox(agent: &Agent) -> Vec<(ExitCause, Option<ExitCause>)> {
-    let reported = agent.kept().outbox.iter().filter_map(|report| match &report.what {
+    let first_exits = agent.kept().outbox.iter().filter_map(|report| match &report.what {
         ReportKind::Exited(exits) => Some((exits[0].cause, exits[0].status)),
         _ => None,
     });
-    reported.collect()
+    first_exits.collect()
 }
 
 #[test]
@@ -71,13 +76,13 @@ fn ranks_killed_by_the_agent_get_the_cause_of_the_stop() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 0 };
     update_desired(&mut world, FIRST, |assignment| assignment.phase = stop);
-    let preempted = [(ExitCause::Preempted, Some(KILLED.status))];
+    let expected_exits = [(ExitCause::Preempted, Some(KILLED.status))];
     let mut agent = world.agent.clone().unwrap();
-    let ended = ShimEvent::Ended { first: 0, endings: vec![KILLED] };
-    let _ = agent.step(Input::Shim(FIRST, ended), world.now_ms);
-    assert_eq!(exits_in_outbox(&agent), preempted);
-    // The result is the same if a restarted agent finds the exit.
-    let found = Found {
+    let exit_event = ShimEvent::Ended { first: 0, endings: vec![KILLED] };
+    let _ = agent.step(Input::Shim(FIRST, exit_event), world.now_ms);
+    assert_eq!(exits_in_outbox(&agent), expected_exits);
+    // The result is the same if a restarted agent reads the exit from the shim's record.
+    let shim = Found {
         id: FIRST,
         alive: true,
         prepared: true,
@@ -89,10 +94,10 @@ fn ranks_killed_by_the_agent_get_the_cause_of_the_stop() {
         checkpoint: None,
         progress: None,
     };
-    let kept = world.disk.clone();
-    let boot = kept.boot;
-    let (agent, _) = Agent::restore(kept, boot, vec![found], None, world.now_ms);
-    assert_eq!(exits_in_outbox(&agent), preempted);
+    let persistent = world.disk.clone();
+    let boot = persistent.boot;
+    let (agent, _) = Agent::restore(persistent, boot, vec![shim], None, world.now_ms);
+    assert_eq!(exits_in_outbox(&agent), expected_exits);
 }
 
 #[test]
@@ -101,8 +106,8 @@ fn exceeding_the_disk_limit_is_the_cause_whatever_the_shim_reports() {
     world.step(Input::Full(FIRST));
     assert!(world.machine.shims[&FIRST].kill_given, "the kill is immediate");
     let mut agent = world.agent.clone().unwrap();
-    let ended = ShimEvent::Ended { first: 0, endings: vec![KILLED] };
-    let _ = agent.step(Input::Shim(FIRST, ended), world.now_ms);
+    let exit_event = ShimEvent::Ended { first: 0, endings: vec![KILLED] };
+    let _ = agent.step(Input::Shim(FIRST, exit_event), world.now_ms);
     assert_eq!(exits_in_outbox(&agent), [(ExitCause::DiskFull, Some(KILLED.status))]);
     // The cause also holds if the shim dies without reporting an exit.
     shim_step(&mut world, FIRST, ShimStep::Die);

@@ -4,7 +4,7 @@ use crate::agent::{Action, AssignmentId, Ending, Found, ShimEvent};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use yard_common::ExitCause;
 
-/// One shim, its record on disk included.
+/// A fake shim, including its record on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Shim {
     pub(super) dead: bool,
@@ -14,7 +14,7 @@ pub(super) struct Shim {
     pub(super) len: u32,
     pub(super) started: u32,
     pub(super) endings: Vec<Ending>,
-    /// Whether ranks of the last started task run.
+    /// Whether ranks of the last started task are running.
     pub(super) running: bool,
     pub(super) signalled: bool,
     pub(super) kill_given: bool,
@@ -26,29 +26,41 @@ pub(super) enum ShimStep {
     Prepare,
     FailPrepare(ExitCause),
     StartNext,
+    /// The running task exits with this status.
     End(ExitCause),
     Die,
+    /// A requested kill completes, and the assignment is reaped.
     FinishKill,
 }
 
-/// The machine of one node.
+/// A fake node and its shims.
 #[derive(Debug, Default)]
 pub(super) struct Machine {
     pub(super) shims: BTreeMap<AssignmentId, Shim>,
     /// Events for the agent, in order. They are lost when the agent crashes.
     pub(super) events: VecDeque<(AssignmentId, ShimEvent)>,
-    /// How often each task started. This survives all crashes.
+    /// How often each task started, by assignment and position. This survives all crashes.
     pub(super) starts: BTreeMap<(AssignmentId, u32), u32>,
     /// The exit that the shim recorded for each task.
     pub(super) recorded_endings: BTreeMap<(AssignmentId, u32), Ending>,
     /// Assignments for which the agent has written a `Reaped` report.
     pub(super) reported_reaped: BTreeSet<AssignmentId>,
-    /// Assignments whose records on this machine were damaged.
+    /// Assignments whose shims were destroyed together with their records.
     pub(super) damaged: BTreeSet<AssignmentId>,
-    /// Kills of assignments without a shim.
+    /// Assignments that have no shim, and whose requested kill has not completed yet.
     kills_without_shim: BTreeSet<AssignmentId>,
     /// Until when a task may start: the strict deadline in shared memory.
     pub(super) start_until_ms: u64,
+}
+
+impl Shim {
+    fn can_start_next_task(&self) -> bool {
+        self.prepared
+            && self.start_given
+            && !self.signalled
+            && !self.running
+            && self.started < self.len
+    }
 }
 
 impl Machine {
@@ -79,8 +91,11 @@ impl Machine {
                 }
             },
             Action::Release(id) => {
-                let removed = self.shims.remove(&id);
-                assert!(!removed.is_some_and(|shim| shim.running), "{id} released while it runs");
+                let released_shim = self.shims.remove(&id);
+                assert!(
+                    !released_shim.is_some_and(|shim| shim.running),
+                    "{id} released while it runs"
+                );
             }
             Action::Persist(_)
             | Action::Note(_)
@@ -105,7 +120,7 @@ impl Machine {
             self.events.push_back((id, ShimEvent::Reaped));
             return true;
         }
-        let start_until_ms = self.start_until_ms;
+        let is_lease_valid = now_ms < self.start_until_ms;
         let Some(shim) = self.shims.get_mut(&id) else { return false };
         let is_healthy = !shim.dead && !shim.kill_given && shim.failed.is_none();
         match step {
@@ -117,15 +132,7 @@ impl Machine {
                 shim.failed = Some(cause);
                 self.events.push_back((id, ShimEvent::Failed(cause)));
             }
-            ShimStep::StartNext
-                if is_healthy
-                    && shim.prepared
-                    && shim.start_given
-                    && !shim.signalled
-                    && !shim.running
-                    && shim.started < shim.len
-                    && now_ms < start_until_ms =>
-            {
+            ShimStep::StartNext if is_healthy && shim.can_start_next_task() && is_lease_valid => {
                 let position = shim.started;
                 shim.started += 1;
                 shim.running = true;
@@ -138,13 +145,13 @@ impl Machine {
                 self.events.push_back((id, ShimEvent::Started(position + 1)));
             }
             ShimStep::End(status) if !shim.dead && !shim.kill_given && shim.running => {
-                let stopped = shim.signalled;
-                self.end(id, Ending { status, stopped, rank: None });
+                let was_stopped = shim.signalled;
+                self.end(id, Ending { status, stopped: was_stopped, rank: None });
             }
             ShimStep::Die if !shim.dead => {
                 shim.dead = true;
-                let started = shim.started;
-                self.events.push_back((id, ShimEvent::Died { started }));
+                let started_count = shim.started;
+                self.events.push_back((id, ShimEvent::Died { started: started_count }));
             }
             ShimStep::FinishKill if shim.kill_given => {
                 if shim.running && shim.dead {
@@ -167,16 +174,16 @@ impl Machine {
         true
     }
 
-    fn end(&mut self, id: AssignmentId, ending: Ending) {
+    fn end(&mut self, id: AssignmentId, exit: Ending) {
         let shim = self.shims.entry(id).or_default();
         let position = shim.started - 1;
         shim.running = false;
-        shim.endings.push(ending);
-        self.recorded_endings.insert((id, position), ending);
-        self.events.push_back((id, ShimEvent::Ended { first: position, endings: vec![ending] }));
+        shim.endings.push(exit);
+        self.recorded_endings.insert((id, position), exit);
+        self.events.push_back((id, ShimEvent::Ended { first: position, endings: vec![exit] }));
     }
 
-    /// Makes a shim resend its `Prepared`, `Started` and `Ended` events.
+    /// Makes a shim resend its `Prepared`, `Started` and `Exited` events.
     pub(super) fn repeat(&mut self, id: AssignmentId) {
         let Some(shim) = self.shims.get(&id).filter(|shim| !shim.dead) else { return };
         if shim.prepared {
@@ -185,8 +192,8 @@ impl Machine {
         if shim.started > 0 {
             self.events.push_back((id, ShimEvent::Started(shim.started)));
         }
-        let endings = shim.endings.clone();
-        self.events.push_back((id, ShimEvent::Ended { first: 0, endings }));
+        let exits = shim.endings.clone();
+        self.events.push_back((id, ShimEvent::Ended { first: 0, endings: exits }));
     }
 
     /// Destroys a shim with its records and ranks, and drops its pending events.
@@ -207,9 +214,9 @@ impl Machine {
         }
     }
 
-    /// The shims as a restarted agent finds them.
+    /// The shims as a restarted agent observes them.
     pub(super) fn found(&self) -> Vec<Found> {
-        let found = |(id, shim): (&AssignmentId, &Shim)| Found {
+        let observe = |(id, shim): (&AssignmentId, &Shim)| Found {
             id: *id,
             alive: !shim.dead,
             prepared: shim.prepared,
@@ -221,10 +228,10 @@ impl Machine {
             checkpoint: None,
             progress: None,
         };
-        self.shims.iter().map(found).collect()
+        self.shims.iter().map(observe).collect()
     }
 
-    /// Whether ranks of this assignment run.
+    /// Whether ranks of this assignment are running.
     pub(super) fn runs(&self, id: AssignmentId) -> bool {
         self.shims.get(&id).is_some_and(|shim| shim.running)
     }

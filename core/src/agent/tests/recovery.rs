@@ -1,4 +1,4 @@
-//! Stale sets, dead agents, dead shims, reboots and lost messages.
+//! Tests of stale sets, dead agents, dead shims, reboots and lost messages.
 
 use super::machine::{Shim, ShimStep};
 use super::script::*;
@@ -12,17 +12,18 @@ use yard_common::id::{AttemptNumber, Incarnation, Sequence};
 fn a_set_that_is_not_newer_is_ignored() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
     update_desired(&mut world, FIRST, |assignment| assignment.phase = STOP);
-    let stopped = world.disk.clone();
+    let disk_after_stop = world.disk.clone();
     world.deliver_set(0);
     world.deliver_set(1);
-    assert_eq!(world.disk, stopped);
+    assert_eq!(world.disk, disk_after_stop);
     restart(&mut world);
     world.deliver_set(0);
-    assert_eq!(world.disk.fence, stopped.fence, "the fence outlives the agent");
+    assert_eq!(world.disk.fence, disk_after_stop.fence, "the fence outlives the agent");
     assert!(world.disk.records[&FIRST].stop.is_some());
 }
 
-/// The gang was ready, so the assignment was on this node before, and may have started.
+/// The phase `Start` means that the gang was ready. So the assignment was on this node before, and
+/// may have started.
 #[test]
 fn a_start_of_an_unknown_assignment_is_reported_lost() {
     let mut world = world_with_assignment(DesiredPhase::Start, Isolation::Fenced, 1);
@@ -41,17 +42,17 @@ fn a_restarted_agent_reports_the_exact_status_of_an_exit_that_it_missed() {
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 OutOfMemory"]);
 }
 
-/// The shim is alive and has not received the start order, which proves that nothing ran.
+/// The shim is alive and has not received the start instruction, which proves that nothing ran.
 #[test]
 fn a_recorded_but_unsent_start_is_sent_after_the_restart() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
     shim_step(&mut world, FIRST, ShimStep::Prepare);
     world.want(FIRST, |assignment| assignment.phase = DesiredPhase::Start);
     world.crash_in = Some(1);
-    world.deliver_set(usize::MAX);
+    world.deliver_latest_set();
     assert!(world.agent.is_none() && !world.machine.shims[&FIRST].start_given);
     world.restart();
-    assert!(!world.machine.shims[&FIRST].start_given, "a leader has to be asked first");
+    assert!(!world.machine.shims[&FIRST].start_given, "a leader must confirm first");
     world.connect();
     assert!(world.machine.shims[&FIRST].start_given);
 }
@@ -59,16 +60,16 @@ fn a_recorded_but_unsent_start_is_sent_after_the_restart() {
 /// A world whose chain has finished, and whose disk was rolled back to before the chain started.
 fn rolled_back_world() -> World {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 2);
-    let disk = world.disk.clone();
-    let last_received = world.last_received;
+    let old_disk = world.disk.clone();
+    let received_before = world.last_received;
     for step in [ShimStep::Prepare, ShimStep::StartNext, OK, ShimStep::StartNext, OK] {
         shim_step(&mut world, FIRST, step);
     }
     shim_step(&mut world, FIRST, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world).last().unwrap(), "0: reaped");
-    assert!(world.last_received > last_received);
-    world.roll_back_disk(disk);
-    // At that time the shim existed, but had not received the start order.
+    assert!(world.last_received > received_before);
+    world.roll_back_disk(old_disk);
+    // When the disk had that state, the shim existed, but had not received the start instruction.
     world.machine.shims.insert(FIRST, Shim::default());
     world
 }
@@ -78,7 +79,7 @@ fn an_agent_with_a_stale_disk_runs_nothing_again() {
     let mut world = rolled_back_world();
     world.restart();
     world.renew();
-    assert!(!world.machine.shims[&FIRST].start_given, "a leader has to be asked first");
+    assert!(!world.machine.shims[&FIRST].start_given, "a leader must confirm first");
     world.connect();
     assert_eq!(world.reset_after, Some(world.last_received));
     assert!(world.agent.is_none() && !world.machine.shims[&FIRST].start_given);
@@ -102,7 +103,7 @@ fn a_recorded_but_unsent_stop_is_sent_after_the_restart() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.want(FIRST, |assignment| assignment.phase = STOP);
     world.crash_in = Some(1);
-    world.deliver_set(usize::MAX);
+    world.deliver_latest_set();
     assert!(world.agent.is_none() && !world.machine.shims[&FIRST].signalled);
     world.restart();
     assert!(world.machine.shims[&FIRST].signalled);
@@ -160,36 +161,36 @@ fn unknown_shims_are_killed_and_cleaned_up() {
 fn an_assignment_that_leaves_the_set_is_killed_and_forgotten() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.drop_wanted(FIRST);
-    world.deliver_set(usize::MAX);
+    world.deliver_latest_set();
     shim_step(&mut world, FIRST, ShimStep::FinishKill);
-    let cause = "StoppedWithGang (was Signaled(9))";
+    let expected_cause = "StoppedWithGang (was Signaled(9))";
     assert_eq!(
         take_reports(&mut world),
-        [format!("0: exited 0#1 {cause}"), "0: reaped".to_owned()]
+        [format!("0: exited 0#1 {expected_cause}"), "0: reaped".to_owned()]
     );
     assert!(world.disk.records.is_empty());
 }
 
-/// The restored state may grant the very GPUs that an attempt from after the backup still holds.
+/// The restored cluster may allocate the GPUs that an attempt from after the backup still holds.
 #[test]
 fn a_new_incarnation_prepares_nothing_until_older_assignments_are_reaped() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    let old = world.sets.len() - 1;
+    let old_set_index = world.sets.len() - 1;
     world.restore_cluster(Incarnation(2));
     world.add(DesiredPhase::Run, Isolation::Fenced, 1);
-    let new = *world.wanted.keys().next().unwrap();
-    world.deliver_set(usize::MAX);
+    let new_id = *world.wanted.keys().next().unwrap();
+    world.deliver_latest_set();
     assert!(world.machine.shims[&FIRST].kill_given);
-    assert!(!world.machine.shims.contains_key(&new), "the old incarnation still holds the node");
-    assert_eq!(world.disk.records[&new].order, Order::Nothing);
+    assert!(!world.machine.shims.contains_key(&new_id), "the old incarnation still holds the node");
+    assert_eq!(world.disk.records[&new_id].order, Order::Nothing);
     restart(&mut world);
-    assert!(!world.machine.shims.contains_key(&new), "also across a crash of the agent");
+    assert!(!world.machine.shims.contains_key(&new_id), "even after an agent crash");
     shim_step(&mut world, FIRST, ShimStep::FinishKill);
-    assert!(world.machine.shims.contains_key(&new));
+    assert!(world.machine.shims.contains_key(&new_id));
     // A surviving coordinator of the old incarnation is ignored, whatever its generation.
-    let obeyed = world.disk.clone();
-    world.deliver_set(old);
-    assert_eq!(world.disk, obeyed);
+    let disk_before = world.disk.clone();
+    world.deliver_set(old_set_index);
+    assert_eq!(world.disk, disk_before);
 }
 
 /// No coordinator creates such a set. If one ever does, the higher attempt must win.
@@ -219,13 +220,13 @@ fn reports_are_sent_again_in_order_until_they_are_acknowledged() {
     world.in_flight.clear();
     shim_step(&mut world, FIRST, OK);
     shim_step(&mut world, FIRST, ShimStep::FinishKill);
-    let first_try: Vec<Report> = world.in_flight.iter().cloned().collect();
-    assert_eq!(first_try.len(), 2);
+    let first_sent_reports: Vec<Report> = world.in_flight.iter().cloned().collect();
+    assert_eq!(first_sent_reports.len(), 2);
     world.connect();
-    assert_eq!(world.in_flight, first_try);
-    world.step(Input::Acknowledged(first_try[0].sequence));
+    assert_eq!(world.in_flight, first_sent_reports);
+    world.step(Input::Acknowledged(first_sent_reports[0].sequence));
     restart(&mut world);
-    assert_eq!(world.in_flight, &first_try[1..]);
+    assert_eq!(world.in_flight, &first_sent_reports[1..]);
     world.step(Input::Acknowledged(Sequence(u64::MAX)));
     assert!(world.disk.outbox.is_empty());
 }
@@ -243,7 +244,7 @@ fn sends_and_the_outbox_are_bounded() {
     restart(&mut world);
     assert_eq!(world.in_flight.len() as u64, AGENT_SENDS_MAX);
     world.add(DesiredPhase::Run, Isolation::Fenced, 1);
-    world.deliver_set(usize::MAX);
+    world.deliver_latest_set();
     assert!(!world.machine.shims.contains_key(&SECOND), "nothing new while the outbox is full");
     world.step(Input::Acknowledged(Sequence(AGENT_SENDS_MAX)));
     assert_eq!(world.in_flight.len() as u64, 2 * AGENT_SENDS_MAX);
@@ -265,11 +266,11 @@ fn a_recall_survives_an_agent_crash() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
     world.want(FIRST, |assignment| assignment.keep = 1);
     world.crash_in = Some(1);
-    world.deliver_set(usize::MAX);
-    assert!(world.agent.is_none(), "it died between writing and ordering");
+    world.deliver_latest_set();
+    assert!(world.agent.is_none(), "the agent crashed between the write and the recall");
     world.restart();
     world.connect();
-    world.deliver_events(9);
+    world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1#1"]);
 }
 
@@ -277,7 +278,7 @@ fn a_recall_survives_an_agent_crash() {
 fn a_running_task_survives_the_recall_of_its_whole_chain() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
     update_desired(&mut world, FIRST, |assignment| assignment.keep = 0);
-    world.deliver_events(9);
+    world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1#1"]);
     // After a disk rollback, the record shows the start, and the node has no trace of it.
     world.crash();
@@ -291,7 +292,7 @@ fn a_whole_chain_can_be_recalled_before_it_starts() {
     for phase in [DesiredPhase::Prepare, DesiredPhase::Run] {
         let mut world = world_with_assignment(phase, Isolation::Fenced, 2);
         update_desired(&mut world, FIRST, |assignment| assignment.keep = 0);
-        world.deliver_events(9);
+        world.deliver_all_events();
         shim_step(&mut world, FIRST, ShimStep::FinishKill);
         assert_eq!(take_reports(&mut world), ["0: recalled 0-1#1", "0: reaped"]);
         assert!(world.machine.starts.is_empty());

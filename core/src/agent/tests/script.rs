@@ -7,6 +7,7 @@ use yard_common::ExitCause;
 use yard_common::id::AllocationId;
 
 pub(super) const OK: ShimStep = ShimStep::End(ExitCause::Exited(0));
+/// A stop with a grace period of 10 seconds.
 pub(super) const STOP: DesiredPhase =
     DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 10_000 };
 
@@ -19,19 +20,19 @@ pub(super) const SECOND: AssignmentId = AssignmentId { allocation: AllocationId(
 pub(super) fn world_with_assignment(
     phase: DesiredPhase,
     isolation: Isolation,
-    tasks: u32,
+    task_count: u32,
 ) -> World {
     let mut world = World::new();
     world.connect();
     world.renew();
-    world.add(phase, isolation, tasks);
-    world.deliver_set(usize::MAX);
+    world.add(phase, isolation, task_count);
+    world.deliver_latest_set();
     world
 }
 
 /// Like [`world_with_assignment`], with the first task running.
-pub(super) fn world_with_running_task(isolation: Isolation, tasks: u32) -> World {
-    let mut world = world_with_assignment(DesiredPhase::Run, isolation, tasks);
+pub(super) fn world_with_running_task(isolation: Isolation, task_count: u32) -> World {
+    let mut world = world_with_assignment(DesiredPhase::Run, isolation, task_count);
     shim_step(&mut world, FIRST, ShimStep::Prepare);
     shim_step(&mut world, FIRST, ShimStep::StartNext);
     assert_eq!(take_reports(&mut world), ["0: started 0#1"]);
@@ -41,20 +42,21 @@ pub(super) fn world_with_running_task(isolation: Isolation, tasks: u32) -> World
 /// Makes a shim take a step, and delivers its events to the agent.
 pub(super) fn shim_step(world: &mut World, id: AssignmentId, step: ShimStep) {
     assert!(world.machine.step(id, step, world.now_ms), "{id} cannot {step:?}");
-    world.deliver_events(usize::from(u8::MAX));
+    world.deliver_all_events();
 }
 
 /// Changes a desired assignment, and delivers the new set to the agent.
 pub(super) fn update_desired(
     world: &mut World,
     id: AssignmentId,
-    change: impl FnOnce(&mut DesiredAssignment),
+    edit: impl FnOnce(&mut DesiredAssignment),
 ) {
-    world.want(id, change);
-    world.deliver_set(usize::MAX);
+    world.want(id, edit);
+    world.deliver_latest_set();
 }
 
-/// Delivers and acknowledges the reports in flight. Returns one line per reported fact.
+/// Delivers and acknowledges the reports in flight. Returns one line per report, or per exit of an
+/// `Exited` report.
 pub(super) fn take_reports(world: &mut World) -> Vec<String> {
     let mut lines = Vec::new();
     while let Some(report) = world.in_flight.front().cloned() {
@@ -64,13 +66,15 @@ pub(super) fn take_reports(world: &mut World) -> Vec<String> {
             ReportKind::Started(chain) => lines.push(format!("{id}: started {chain}")),
             ReportKind::Exited(exits) => lines.extend(exits.iter().map(|exit| {
                 let tasks = Chain(vec![exit.link]);
-                let status =
+                let status_suffix =
                     exit.status.map(|status| format!(" (was {status})")).unwrap_or_default();
-                format!("{id}: exited {tasks} {}{status}", exit.cause)
+                format!("{id}: exited {tasks} {}{status_suffix}", exit.cause)
             })),
             ReportKind::Recalled(chain) => lines.push(format!("{id}: recalled {chain}")),
             ReportKind::Reaped => lines.push(format!("{id}: reaped")),
-            ReportKind::Silent { for_ms } => lines.push(format!("{id}: silent for {for_ms} ms")),
+            ReportKind::Silent { for_ms: inactive_for_ms } => {
+                lines.push(format!("{id}: silent for {inactive_for_ms} ms"))
+            }
             ReportKind::Active => lines.push(format!("{id}: active")),
             ReportKind::Checkpoint(checkpoint) => {
                 lines.push(format!("{id}: checkpoint {}", checkpoint.step));
@@ -85,6 +89,7 @@ pub(super) fn take_reports(world: &mut World) -> Vec<String> {
     lines
 }
 
+/// Crashes the agent, restarts it, and reconnects it to the leader.
 pub(super) fn restart(world: &mut World) {
     world.crash();
     world.restart();

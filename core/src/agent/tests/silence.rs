@@ -1,4 +1,5 @@
-//! Stall reports: sent once, only for the running task, and remembered across agent restarts.
+//! Tests of stall reports, which are sent once, only for the running task, and remembered across
+//! agent restarts.
 
 use super::machine::ShimStep;
 use super::script::*;
@@ -8,8 +9,9 @@ use crate::limits::AGENT_OUTBOX_MAX;
 use crate::stall::StallReport;
 use yard_common::ExitCause;
 
-fn reports_after(world: &mut World, position: u32, news: StallReport) -> Vec<String> {
-    world.step(Input::Silence { id: FIRST, position, news });
+/// Passes the agent the stall status of the task at `position`, and returns the resulting reports.
+fn reports_after(world: &mut World, position: u32, report: StallReport) -> Vec<String> {
+    world.step(Input::Silence { id: FIRST, position, news: report });
     take_reports(world)
 }
 
@@ -34,12 +36,12 @@ fn a_stall_is_reported_once_even_across_a_restart() {
 fn stalls_are_reported_only_for_the_running_task() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
     take_reports(&mut world);
-    assert!(reports_after(&mut world, 1, StallReport::Silent(1)).is_empty(), "it has not started");
+    assert!(reports_after(&mut world, 1, StallReport::Silent(1)).is_empty(), "task 1 is unstarted");
     reports_after(&mut world, 0, StallReport::Silent(1));
     shim_step(&mut world, FIRST, ShimStep::End(ExitCause::Exited(0)));
     take_reports(&mut world);
-    assert!(reports_after(&mut world, 0, StallReport::Active).is_empty(), "it has ended");
-    assert!(reports_after(&mut world, 1, StallReport::Silent(1)).is_empty(), "it has not started");
+    assert!(reports_after(&mut world, 0, StallReport::Active).is_empty(), "task 0 has exited");
+    assert!(reports_after(&mut world, 1, StallReport::Silent(1)).is_empty(), "task 1 is unstarted");
     shim_step(&mut world, FIRST, ShimStep::StartNext);
     take_reports(&mut world);
     let reports = reports_after(&mut world, 1, StallReport::Silent(2));
@@ -48,17 +50,17 @@ fn stalls_are_reported_only_for_the_running_task() {
         let cause = ExitCause::Cancelled;
         assignment.phase = DesiredPhase::Stop { cause, grace_ms: 1_000 };
     });
-    assert!(reports_after(&mut world, 1, StallReport::Active).is_empty(), "it stops");
+    assert!(reports_after(&mut world, 1, StallReport::Active).is_empty(), "task 1 is stopping");
 }
 
 #[test]
 fn stall_reports_are_dropped_when_the_outbox_is_half_full() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    let mut agent = world.agent.clone().expect("it runs");
+    let mut agent = world.agent.clone().expect("the agent is running");
     let stall_input = |index: usize| {
-        let news =
+        let report =
             if index.is_multiple_of(2) { StallReport::Silent(1) } else { StallReport::Active };
-        Input::Silence { id: FIRST, position: 0, news }
+        Input::Silence { id: FIRST, position: 0, news: report }
     };
     for index in 0..AGENT_OUTBOX_MAX {
         let _ = agent.step(stall_input(index), world.now_ms);

@@ -1,4 +1,4 @@
-//! The lifecycle of an assignment without crashes: prepare, start, recall, stop, deadlines.
+//! Tests of an assignment's lifecycle without crashes: prepare, start, recall, stop, deadlines.
 
 use super::machine::ShimStep;
 use super::script::*;
@@ -23,19 +23,19 @@ fn a_gang_is_prepared_waits_and_starts() {
     // Leftover processes are killed before the resources are freed.
     shim_step(&mut world, FIRST, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
-    assert!(world.machine.shims.is_empty(), "and nothing stays on the machine");
+    assert!(world.machine.shims.is_empty(), "no shim remains on the node");
 
     // The record stays while the set lists the assignment, so that it is not mistaken for a new
     // one.
     world.publish_set();
-    world.deliver_set(usize::MAX);
+    world.deliver_latest_set();
     assert!(world.machine.shims.is_empty() && world.disk.records.len() == 1);
     world.drop_wanted(FIRST);
-    world.deliver_set(usize::MAX);
+    world.deliver_latest_set();
     assert!(world.disk.records.is_empty());
 }
 
-/// Only one disk write lies between the arrival of a single-node task and its start.
+/// A single-node task needs only one disk write between its arrival and its start.
 #[test]
 fn a_single_node_task_is_prepared_and_started_in_one_step() {
     let mut world = World::new();
@@ -59,14 +59,14 @@ fn a_single_node_task_is_prepared_and_started_in_one_step() {
 fn consecutive_tasks_with_the_same_exit_are_one_range() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 4);
     world.machine.step(FIRST, ShimStep::Prepare, 0);
-    for status in [0, 0, 3, 0, 0] {
+    for exit_code in [0, 0, 3, 0, 0] {
         world.machine.step(FIRST, ShimStep::StartNext, 0);
-        world.machine.step(FIRST, ShimStep::End(ExitCause::Exited(status)), 0);
+        world.machine.step(FIRST, ShimStep::End(ExitCause::Exited(exit_code)), 0);
     }
     // The agent was busy, and receives all of the progress in one batch.
     world.machine.events.clear();
     world.machine.repeat(FIRST);
-    world.deliver_events(9);
+    world.deliver_all_events();
     assert_eq!(
         take_reports(&mut world),
         [
@@ -83,14 +83,15 @@ fn consecutive_tasks_with_the_same_exit_are_one_range() {
 fn a_recall_spares_tasks_that_have_started() {
     let mut world = world_with_running_task(Isolation::Fenced, 4);
     update_desired(&mut world, FIRST, |assignment| assignment.keep = 0);
-    world.deliver_events(9);
+    world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1-3#1,9#2"]);
     shim_step(&mut world, FIRST, OK);
     shim_step(&mut world, FIRST, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 Exited(0)", "0: reaped"]);
 }
 
-/// The coordinator waits for the recall of the tail, even if the agent never saw a higher `keep`.
+/// The leader waits for the recall report, even if the agent never received a set in which those
+/// tasks were startable.
 #[test]
 fn a_tail_that_was_cut_before_the_first_set_is_recalled_too() {
     let mut world = World::new();
@@ -118,14 +119,15 @@ fn a_failed_step_blames_the_first_task_and_frees_the_rest() {
     assert_eq!(take_reports(&mut world), ["0: reaped"]);
 }
 
-/// Found by a random schedule: the shim had nothing left to recall when the order came.
+/// Regression test from a random schedule: the failure has already recalled the chain when the shim
+/// answers the recall.
 #[test]
 fn a_recall_may_race_with_a_failure() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
     world.machine.step(FIRST, ShimStep::FailPrepare(cause), 0);
     update_desired(&mut world, FIRST, |assignment| assignment.keep = 0);
-    world.deliver_events(9);
+    world.deliver_all_events();
     restart(&mut world);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 PrepareFailed(Code)"]);
 }
@@ -145,7 +147,7 @@ fn an_exit_after_the_signal_has_the_cause_of_the_stop() {
 #[test]
 fn the_kill_comes_after_the_grace_and_a_shorter_grace_wins() {
     let mut world = world_with_running_task(Isolation::Tolerant, 1);
-    let killed = |world: &World| world.machine.shims[&FIRST].kill_given;
+    let is_killed = |world: &World| world.machine.shims[&FIRST].kill_given;
     update_desired(&mut world, FIRST, |assignment| assignment.phase = STOP);
     world.pass_time(4_000);
     let cancel = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 1_000 };
@@ -153,10 +155,10 @@ fn the_kill_comes_after_the_grace_and_a_shorter_grace_wins() {
     update_desired(&mut world, FIRST, |assignment| assignment.phase = STOP);
     world.pass_time(999);
     world.tick();
-    assert!(!killed(&world));
+    assert!(!is_killed(&world));
     world.pass_time(1);
     world.tick();
-    assert!(killed(&world));
+    assert!(is_killed(&world));
     shim_step(&mut world, FIRST, ShimStep::FinishKill);
     // The first cause stays, since the task was already stopping.
     let reports = take_reports(&mut world);
@@ -165,19 +167,19 @@ fn the_kill_comes_after_the_grace_and_a_shorter_grace_wins() {
 
 #[test]
 fn each_isolation_has_its_own_deadline() {
-    for (isolation, dies_after_ms) in [
+    for (isolation, killed_after_ms) in [
         (Isolation::Strict, Some(LEASE_MS)),
         (Isolation::Fenced, Some(FENCED_MS)),
         (Isolation::Tolerant, None),
     ] {
         let mut world = world_with_running_task(isolation, 2);
-        world.pass_time(dies_after_ms.unwrap_or(10 * FENCED_MS) - 1);
+        world.pass_time(killed_after_ms.unwrap_or(10 * FENCED_MS) - 1);
         world.tick();
         assert!(!world.machine.shims[&FIRST].kill_given, "{isolation:?}");
         world.pass_time(1);
         world.tick();
-        assert_eq!(world.machine.shims[&FIRST].kill_given, dies_after_ms.is_some());
-        if dies_after_ms.is_some() {
+        assert_eq!(world.machine.shims[&FIRST].kill_given, killed_after_ms.is_some());
+        if killed_after_ms.is_some() {
             assert!(take_reports(&mut world).is_empty(), "no report while ranks may still run");
             shim_step(&mut world, FIRST, ShimStep::FinishKill);
             assert_eq!(
@@ -220,21 +222,21 @@ fn nothing_starts_without_the_lease_of_its_set() {
     let mut world = World::new();
     world.connect();
     world.add(DesiredPhase::Run, Isolation::Fenced, 1);
-    world.deliver_set(usize::MAX);
-    let started = |world: &World| world.machine.shims[&FIRST].start_given;
-    assert!(world.machine.shims.contains_key(&FIRST) && !started(&world), "only prepared");
+    world.deliver_latest_set();
+    let has_started = |world: &World| world.machine.shims[&FIRST].start_given;
+    assert!(world.machine.shims.contains_key(&FIRST) && !has_started(&world), "only prepared");
 
     // The node was marked `Lost` meanwhile: an old set starts nothing under the new lease.
     world.lease_id = LeaseId(2);
     world.renew();
-    assert!(!started(&world));
+    assert!(!has_started(&world));
     world.publish_set();
-    world.deliver_set(usize::MAX);
-    assert!(started(&world));
+    world.deliver_latest_set();
+    assert!(has_started(&world));
 
     world.add(DesiredPhase::Run, Isolation::Fenced, 1);
     world.pass_time(LEASE_MS);
-    world.deliver_set(usize::MAX);
+    world.deliver_latest_set();
     assert!(!world.machine.shims[&SECOND].start_given, "the lease has expired");
     world.renew();
     assert!(world.machine.shims[&SECOND].start_given);
@@ -247,7 +249,7 @@ fn no_shim_is_created_after_its_deadline() {
     world.renew();
     world.pass_time(LEASE_MS);
     world.add(DesiredPhase::Run, Isolation::Strict, 1);
-    world.deliver_set(usize::MAX);
+    world.deliver_latest_set();
     assert!(world.machine.shims.is_empty(), "the lease has expired");
     world.renew();
     assert!(world.machine.shims[&FIRST].start_given);
@@ -259,7 +261,7 @@ fn a_new_lease_without_a_renewal_kills_nothing() {
     let mut world = World::new();
     world.connect();
     world.add(DesiredPhase::Run, Isolation::Strict, 1);
-    world.deliver_set(usize::MAX);
+    world.deliver_latest_set();
     world.step(Input::Lease(Lease {
         id: LeaseId(2),
         strict_ms: 0,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use yard_common::ExitCause;
 use yard_common::id::{
     AllocationId, AttemptNumber, BootId, Generation, Incarnation, JobId, LeaseId, Sequence,
-    TaskRange,
+    TaskIndex, TaskRange,
 };
 use yard_common::state::AssignmentState;
 
@@ -15,7 +15,8 @@ pub(super) const LEASE_MS: u64 = 3_000;
 pub(super) const FENCED_MS: u64 = 60_000;
 pub(super) const TOLERANT_MS: u64 = 3_600_000;
 
-/// What the coordinator knows of one assignment.
+/// The reports that the coordinator has received about one assignment. Tasks are identified by
+/// their positions in the chain.
 #[derive(Debug, Default)]
 pub(super) struct Reported {
     pub(super) ready: bool,
@@ -23,6 +24,23 @@ pub(super) struct Reported {
     pub(super) exits: BTreeMap<u32, Exit>,
     pub(super) recalled: Vec<u32>,
     pub(super) reaped: bool,
+}
+
+impl Reported {
+    fn record_start(&mut self, id: AssignmentId, position: u32) {
+        assert!(!self.started.contains(&position), "{id}: {position} started twice");
+        assert!(!self.exits.contains_key(&position), "{id}: {position} had exited");
+        self.started.push(position);
+    }
+
+    fn record_recall(&mut self, id: AssignmentId, position: u32) {
+        assert!(!self.recalled.contains(&position), "{id}: {position} recalled twice");
+        self.recalled.push(position);
+    }
+
+    fn has_running_task(&self) -> bool {
+        self.started.iter().any(|position| !self.exits.contains_key(position))
+    }
 }
 
 #[derive(Debug)]
@@ -33,6 +51,7 @@ pub(super) struct World {
     pub(super) disk: PersistentState,
     /// The part of `disk` that would survive a power loss.
     flushed: PersistentState,
+    /// `None` while the agent is not running.
     pub(super) agent: Option<Agent>,
     /// The agent crashes after this many further actions.
     pub(super) crash_in: Option<usize>,
@@ -53,7 +72,8 @@ pub(super) struct World {
     pub(super) created: BTreeMap<AssignmentId, DesiredAssignment>,
     /// The last state on disk of every assignment that the agent has recorded.
     pub(super) known: BTreeMap<AssignmentId, AssignmentState>,
-    /// Set when the agent finds its disk stale: the last report that the coordinator has received.
+    /// Set when the agent detects that its disk is stale: the last report that the coordinator has
+    /// received.
     pub(super) reset_after: Option<Sequence>,
 }
 
@@ -90,29 +110,32 @@ impl World {
 
     // --- The coordinator --------------------------------------------------------------------
 
-    /// Adds a desired assignment with `tasks` tasks in attempt 1. If there are more than two, one
-    /// task in attempt 2 follows.
-    pub(super) fn add(&mut self, phase: DesiredPhase, isolation: Isolation, tasks: u32) {
-        let number = self.created.len() as u32;
+    /// Adds a desired assignment with `task_count` tasks in attempt 1. If there are more than two,
+    /// one task in attempt 2 follows. Each assignment has its own ten task indexes, and every two
+    /// assignments share an allocation.
+    pub(super) fn add(&mut self, phase: DesiredPhase, isolation: Isolation, task_count: u32) {
+        let assignment_index = self.created.len() as u32;
         let id = AssignmentId {
-            allocation: AllocationId(self.incarnation.first_number() + u64::from(number / 2)),
-            group: (number % 2) as u8,
+            allocation: AllocationId(
+                self.incarnation.first_number() + u64::from(assignment_index / 2),
+            ),
+            group: (assignment_index % 2) as u8,
         };
         let mut chain = Chain(vec![ChainLink {
-            tasks: TaskRange { first: number * 10, len: tasks },
+            tasks: TaskRange { first: assignment_index * 10, len: task_count },
             attempt: AttemptNumber(1),
         }]);
-        if tasks > 2 {
-            let tasks = TaskRange::one(number * 10 + 9);
+        if task_count > 2 {
+            let tasks = TaskRange::one(assignment_index * 10 + 9);
             chain.0.push(ChainLink { tasks, attempt: AttemptNumber(2) });
         }
-        let keep = chain.len();
+        let startable_tasks = chain.len();
         let job = JobId(1);
         let assignment = DesiredAssignment {
             id,
             job,
             chain,
-            keep,
+            keep: startable_tasks,
             phase,
             isolation,
             time_limit_ms: None,
@@ -125,10 +148,10 @@ impl World {
         self.publish_set();
     }
 
-    /// Changes one desired assignment.
-    pub(super) fn want(&mut self, id: AssignmentId, change: impl FnOnce(&mut DesiredAssignment)) {
+    /// Changes one desired assignment, and publishes the new set.
+    pub(super) fn want(&mut self, id: AssignmentId, edit: impl FnOnce(&mut DesiredAssignment)) {
         if let Some(assignment) = self.wanted.get_mut(&id) {
-            change(assignment);
+            edit(assignment);
             self.publish_set();
         }
     }
@@ -178,13 +201,12 @@ impl World {
         self.last_received = report.sequence;
         let id = report.assignment;
         let chain = self.created[&id].chain.clone();
-        let position = |task, attempt| {
-            let index = chain.tasks().position(|entry| entry == (task, attempt));
-            index.unwrap_or_else(|| panic!("{id} has no task {task} in attempt {attempt}")) as u32
+        let position_of = |task_attempt: (TaskIndex, AttemptNumber)| {
+            let index = chain.tasks().position(|candidate| candidate == task_attempt);
+            index.unwrap_or_else(|| panic!("{id} has no task and attempt {task_attempt:?}")) as u32
         };
-        let positions = |part: &Chain| -> Vec<u32> {
-            part.tasks().map(|(task, attempt)| position(task, attempt)).collect()
-        };
+        let positions =
+            |subchain: &Chain| -> Vec<u32> { subchain.tasks().map(position_of).collect() };
         let reported = self.reported.entry(id).or_default();
         assert!(!reported.reaped, "{id}: {report:?} after `Reaped`");
         match report.what {
@@ -194,42 +216,31 @@ impl World {
             | ReportKind::Checkpoint(_)
             | ReportKind::Progress(_)
             | ReportKind::CheckpointProgress => {
-                let runs =
-                    reported.started.iter().any(|position| !reported.exits.contains_key(position));
-                assert!(runs, "{id}: {report:?} while nothing runs");
+                assert!(reported.has_running_task(), "{id}: {report:?} while nothing runs");
             }
-            ReportKind::Started(part) => {
-                for position in positions(&part) {
-                    assert!(
-                        !reported.started.contains(&position),
-                        "{id}: {position} started twice"
-                    );
-                    assert!(!reported.exits.contains_key(&position), "{id}: {position} had exited");
-                    reported.started.push(position);
+            ReportKind::Started(started_tasks) => {
+                for position in positions(&started_tasks) {
+                    reported.record_start(id, position);
                 }
             }
             ReportKind::Exited(exits) => {
                 for exit in exits {
                     for position in positions(&Chain(vec![exit.link])) {
-                        let twice = reported.exits.insert(position, exit).is_some();
-                        assert!(!twice, "{id}: {position} exited twice");
+                        let is_duplicate = reported.exits.insert(position, exit).is_some();
+                        assert!(!is_duplicate, "{id}: {position} exited twice");
                         check_exit(&self.machine, id, position, &exit);
                     }
                 }
             }
-            ReportKind::Recalled(part) => {
-                for position in positions(&part) {
-                    assert!(
-                        !reported.recalled.contains(&position),
-                        "{id}: {position} recalled twice"
-                    );
-                    reported.recalled.push(position);
+            ReportKind::Recalled(recalled_tasks) => {
+                for position in positions(&recalled_tasks) {
+                    reported.record_recall(id, position);
                 }
             }
             ReportKind::Reaped => {
                 reported.reaped = true;
-                let accounted = reported.exits.len() + reported.recalled.len();
-                assert_eq!(accounted, chain.len() as usize, "{id}: {reported:?}");
+                let accounted_count = reported.exits.len() + reported.recalled.len();
+                assert_eq!(accounted_count, chain.len() as usize, "{id}: {reported:?}");
                 assert!(self.machine.reported_reaped.contains(&id));
             }
         }
@@ -241,7 +252,11 @@ impl World {
 
     // --- The network ------------------------------------------------------------------------
 
-    /// Delivers the set that was sent as number `index`, or the latest.
+    pub(super) fn deliver_latest_set(&mut self) {
+        self.deliver_set(self.sets.len().saturating_sub(1));
+    }
+
+    /// Delivers the set that was sent as number `index`, or the latest if there are fewer.
     pub(super) fn deliver_set(&mut self, index: usize) {
         let index = index.min(self.sets.len().saturating_sub(1));
         if let Some(set) = self.sets.get(index).cloned() {
@@ -275,17 +290,17 @@ impl World {
             maintenance_ms: 0,
             grace_ms: 0,
         };
-        // An agent that is dead renews nothing.
+        // A dead agent renews no lease.
         if self.agent.is_some() {
             self.lease = Some(lease);
             self.step(Input::Lease(lease));
-            // The step above saw the old deadline first; shims get the new one only now.
+            // The agent has first enforced the old deadline. Shims get the new one only now.
             self.machine.start_until_ms = lease.strict_ms;
         }
     }
 
-    pub(super) fn pass_time(&mut self, ms: u64) {
-        self.now_ms += ms;
+    pub(super) fn pass_time(&mut self, duration_ms: u64) {
+        self.now_ms += duration_ms;
     }
 
     /// Fires the timer if it is due.
@@ -294,6 +309,12 @@ impl World {
             self.timer_ms = None;
             self.step(Input::Tick);
         }
+    }
+
+    /// Delivers the pending shim events, and those that they cause, to the agent.
+    pub(super) fn deliver_all_events(&mut self) {
+        const EVENTS_MAX: usize = 255;
+        self.deliver_events(EVENTS_MAX);
     }
 
     /// Delivers up to `count` shim events to the agent, in order.
@@ -324,16 +345,17 @@ impl World {
         self.lease = None;
     }
 
+    /// Starts the agent, unless it is running.
     pub(super) fn restart(&mut self) {
         if self.agent.is_some() {
             return;
         }
         self.in_flight.clear();
         let boot = BootId::from_u128(self.boot);
-        let found = self.machine.found();
+        let shims = self.machine.found();
         self.disk.begin();
-        let kept = self.disk.clone();
-        let (agent, actions) = Agent::restore(kept, boot, found, self.lease, self.now_ms);
+        let persistent = self.disk.clone();
+        let (agent, actions) = Agent::restore(persistent, boot, shims, self.lease, self.now_ms);
         self.agent = Some(agent);
         self.perform(actions);
     }
@@ -351,12 +373,12 @@ impl World {
         for (index, action) in actions.into_iter().enumerate() {
             match &mut self.crash_in {
                 Some(0) => return self.crash(),
-                Some(remaining) => *remaining -= 1,
+                Some(remaining_actions) => *remaining_actions -= 1,
                 None => {}
             }
             match action {
                 Action::Persist(changes) => {
-                    assert_eq!(index, 0, "writing comes first");
+                    assert_eq!(index, 0, "the write must be the first action");
                     assert!(!changes.is_empty());
                     for change in changes {
                         self.disk.apply(change);
@@ -365,7 +387,7 @@ impl World {
                     self.check_written_state();
                 }
                 Action::Note(changes) => {
-                    assert_eq!(index, 0, "writing comes first");
+                    assert_eq!(index, 0, "the write must be the first action");
                     for change in changes {
                         self.disk.apply(change);
                     }
@@ -377,14 +399,18 @@ impl World {
                     return self.crash();
                 }
                 Action::Send(report) => {
-                    let oldest = self.disk.outbox.front().map(|first| first.sequence);
-                    let stored = self.disk.outbox.contains(&report);
-                    assert!(stored, "{report:?} is not on disk, which begins at {oldest:?}");
+                    let oldest_sequence =
+                        self.disk.outbox.front().map(|oldest_report| oldest_report.sequence);
+                    let is_stored = self.disk.outbox.contains(&report);
+                    assert!(
+                        is_stored,
+                        "{report:?} is not on disk, which begins at {oldest_sequence:?}"
+                    );
                     self.in_flight.push_back(report);
                 }
-                order => {
-                    self.check_order(&order);
-                    self.machine.order(&order);
+                instruction => {
+                    self.check_order(&instruction);
+                    self.machine.order(&instruction);
                 }
             }
         }
@@ -402,40 +428,54 @@ impl World {
     fn check_written_state(&mut self) {
         for (id, record) in &self.disk.records {
             let state = self.known.entry(*id).or_insert(record.state);
-            let valid = *state == record.state || state.may_become(record.state);
-            let skipped = state.successors().iter().any(|next| next.may_become(record.state));
-            assert!(valid || skipped, "{id} went from {state} to {}", record.state);
+            let is_valid_transition = *state == record.state || state.may_become(record.state);
+            let is_valid_double_transition =
+                state.successors().iter().any(|next_state| next_state.may_become(record.state));
+            assert!(
+                is_valid_transition || is_valid_double_transition,
+                "{id} went from {state} to {}",
+                record.state
+            );
             *state = record.state;
         }
-        let reaped = self.disk.outbox.iter().filter(|report| report.what == ReportKind::Reaped);
-        for report in reaped {
+        let reaped_reports =
+            self.disk.outbox.iter().filter(|report| report.what == ReportKind::Reaped);
+        for report in reaped_reports {
             let id = report.assignment;
             assert!(!self.machine.runs(id), "{id} is reported reaped and runs");
             self.machine.reported_reaped.insert(id);
         }
         for report in &self.disk.outbox {
             if let ReportKind::Exited(exits) = &report.what {
-                let lost = exits.iter().any(|exit| matches!(exit.cause, ExitCause::Lost(_)));
+                let is_lost = exits.iter().any(|exit| matches!(exit.cause, ExitCause::Lost(_)));
                 let id = report.assignment;
-                assert!(!(lost && self.machine.runs(id)), "{id} is reported lost and runs");
+                assert!(!(is_lost && self.machine.runs(id)), "{id} is reported lost and runs");
             }
         }
     }
 
-    /// Checks that an order is on disk first, and that nothing starts without the lease of the set.
-    fn check_order(&self, order: &Action) {
-        match order {
+    /// Checks that an instruction is on disk before the shim receives it, and that nothing starts
+    /// without the lease of the set.
+    fn check_order(&self, instruction: &Action) {
+        match instruction {
             Action::Prepare(id) => {
-                assert!(self.disk.records[id].order >= Order::Prepare, "{id} prepared unwritten");
+                assert!(
+                    self.disk.records[id].order >= Order::Prepare,
+                    "{id} prepared before the write"
+                );
             }
             Action::Start { id, .. } => {
-                assert_eq!(self.disk.records[id].order, Order::Start, "{id} started unwritten");
+                assert_eq!(
+                    self.disk.records[id].order,
+                    Order::Start,
+                    "{id} started before the write"
+                );
                 let lease = self.lease.expect("nothing starts without a lease");
-                assert_eq!(lease.id, self.disk.lease, "{id} starts under a lease of its set");
+                assert_eq!(lease.id, self.disk.lease, "{id} must start under the lease of its set");
                 assert!(self.now_ms < lease.strict_ms, "{id} starts after the deadline");
             }
             Action::SignalStop(id) => {
-                assert!(self.disk.records[id].stop.is_some(), "{id} stopped unwritten");
+                assert!(self.disk.records[id].stop.is_some(), "{id} stopped before the write");
             }
             Action::Release(id) => {
                 assert!(!self.machine.runs(*id), "{id} released while it runs");
@@ -463,16 +503,19 @@ impl World {
             }
             let Some(lease) = self.lease else { continue };
             let deadline_ms = record.assignment.deadline_ms(&lease);
-            let late =
+            let is_overdue_without_timer =
                 self.now_ms >= deadline_ms && self.timer_ms.is_none_or(|at_ms| at_ms > self.now_ms);
-            assert!(!late || record.killed, "{id} outlives its deadline of {deadline_ms} unseen");
+            assert!(
+                !is_overdue_without_timer || record.killed,
+                "{id} outlives its deadline of {deadline_ms}"
+            );
         }
     }
 
     // --- Healing ----------------------------------------------------------------------------
 
     /// Runs without faults until nothing has changed for longer than any grace period of the random
-    /// schedules.
+    /// schedules. Each round takes one second.
     pub(super) fn settle(&mut self) {
         self.crash_in = None;
         self.restart();
@@ -480,11 +523,11 @@ impl World {
         self.publish_set();
         let mut quiet_rounds = 0;
         for _ in 0..200 {
-            let before = (self.disk.clone(), self.machine.shims.clone(), self.last_received);
+            let state_before = (self.disk.clone(), self.machine.shims.clone(), self.last_received);
             self.pass_time(1_000);
             self.tick();
             self.renew();
-            self.deliver_set(usize::MAX);
+            self.deliver_latest_set();
             for id in self.machine.ids() {
                 for step in [
                     ShimStep::FinishKill,
@@ -500,7 +543,7 @@ impl World {
                 self.deliver_report();
             }
             self.acknowledge();
-            if before != (self.disk.clone(), self.machine.shims.clone(), self.last_received) {
+            if state_before != (self.disk.clone(), self.machine.shims.clone(), self.last_received) {
                 quiet_rounds = 0;
             } else if quiet_rounds == 6 {
                 return;
@@ -508,26 +551,30 @@ impl World {
                 quiet_rounds += 1;
             }
         }
-        panic!("the world does not come to rest: {self:#?}");
+        panic!("the world does not stabilize: {self:#?}");
     }
 }
 
 /// Checks that a reported exit matches the shim's record, and that no status is invented.
 fn check_exit(machine: &Machine, id: AssignmentId, position: u32, exit: &Exit) {
-    let recorded = machine.recorded_endings.get(&(id, position));
+    let recorded_exit = machine.recorded_endings.get(&(id, position));
     if machine.damaged.contains(&id) {
-        let invented = exit.cause.is_success() && recorded.is_none();
-        return assert!(!invented, "{id}: {exit:?} was made up");
+        let is_invented = exit.cause.is_success() && recorded_exit.is_none();
+        return assert!(!is_invented, "{id}: {exit:?} was never observed");
     }
-    match recorded {
-        Some(ending) if matches!(exit.cause, ExitCause::GpuFault(_)) => {
-            assert_eq!(exit.status, Some(ending.status), "{id}: {exit:?}");
+    match recorded_exit {
+        Some(observed_exit) if matches!(exit.cause, ExitCause::GpuFault(_)) => {
+            assert_eq!(exit.status, Some(observed_exit.status), "{id}: {exit:?}");
         }
-        Some(ending) if !ending.stopped => assert_eq!(exit.cause, ending.status, "{id}"),
-        Some(ending) => assert_eq!(exit.status, Some(ending.status), "{id}: {exit:?}"),
+        Some(observed_exit) if !observed_exit.stopped => {
+            assert_eq!(exit.cause, observed_exit.status, "{id}")
+        }
+        Some(observed_exit) => {
+            assert_eq!(exit.status, Some(observed_exit.status), "{id}: {exit:?}")
+        }
         None => {
-            let invented = matches!(exit.cause, ExitCause::Exited(_) | ExitCause::Signaled(_));
-            assert!(!invented && exit.status.is_none(), "{id}: {exit:?} was made up");
+            let is_invented = matches!(exit.cause, ExitCause::Exited(_) | ExitCause::Signaled(_));
+            assert!(!is_invented && exit.status.is_none(), "{id}: {exit:?} was never observed");
         }
     }
 }
