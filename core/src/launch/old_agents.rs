@@ -1,7 +1,7 @@
 //! Keeps jobs off old agents that would accept them, and then fail them or run them incorrectly.
 //!
-//! Fields that came with a capability are in `needs.rs`. This file has the jobs whose fields
-//! an old agent knows, but not with their present meaning.
+//! `capabilities.rs` handles the job fields that were introduced together with a capability. This
+//! file handles the fields that an old agent knows, but with an earlier meaning.
 
 use super::program::program;
 use super::{Reader, Word, mpi};
@@ -11,7 +11,7 @@ use yard_common::id::FeatureLevel;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::{Command, Launch};
 
-/// Variables that the agents of 0.1.0 do not set.
+/// Names, or prefixes of names, of the environment variables that the agents of 0.1.0 do not set.
 const LAUNCH_VARIABLES: [&str; 6] = [
     "YARD_MASTER_PORT",
     "YARD_ROLE_RANK",
@@ -20,38 +20,40 @@ const LAUNCH_VARIABLES: [&str; 6] = [
     "YARD_SHARED_TEMP",
     "AZ_BATCHAI_SHARED_JOB_TEMP",
 ];
-/// The longest line that is still passed as one argument, leaving space for `"$@"`.
+/// The longest shell line that is still passed as one argument, leaving space for `"$@"`.
 const LINE_BYTES_MAX: usize = 127 * 1024;
 
 /// The capabilities that keep a job off old agents, in a cluster at this feature level.
 ///
-/// A capability is required only from the level on at which the cluster can enforce it. Below that,
-/// the job is accepted as earlier versions accepted it. Multi-node MPI is the exception: it never
-/// ran on the first agents, so it is rejected.
+/// A capability is required only once the feature level allows the cluster to enforce it. At lower
+/// levels, the job is accepted as earlier versions accepted it. Multi-node MPI is the exception: it
+/// never ran on the agents of 0.1.0, so it requires its capability at every level.
 pub(crate) fn needs(spec: &JobSpec, level: FeatureLevel) -> Vec<&'static str> {
-    let is_gang = spec.nodes.max() > 1;
+    let is_multi_node = spec.nodes.max() > 1;
     let is_mpi =
         super::launcher(spec.launch).is_some_and(|launcher| launcher.program == mpi::MPI.program);
     let commands = || spec.command.iter().chain(&spec.prepare);
     let mentions = |name: &str| {
-        let args = spec.args.iter().map(|word| word.as_str());
+        let args = spec.args.iter().map(|arg| arg.as_str());
         commands().flat_map(texts).chain(args).any(|text| text.contains(name))
     };
     let has_variable = |name: &str| spec.env.keys().any(|key| key.as_str() == name);
-    // The first agents would run the node's own Python.
+    // The agents of 0.1.0 would ignore the virtual environment, and run the node's own Python.
     let activates_python =
         (has_variable("VIRTUAL_ENV") || has_variable("CONDA_PREFIX")) && !has_variable("PATH");
-    let needs_launch_spec = is_gang && spec.launch == Launch::Custom
+    let needs_launch_spec = is_multi_node && spec.launch == Launch::Custom
         || activates_python
         || LAUNCH_VARIABLES.into_iter().any(mentions)
         || commands().any(|command| is_run_differently(spec, command));
     let has_checkpoints = spec.checkpoint.is_some();
-    let needs = [
-        (is_gang && is_mpi, feature::INITIAL, capability::PMI),
-        // Only the node finds out whether the program uses MPICH, which the first agents fail.
+    // Each rule has a condition, the feature level from which it applies, and a capability.
+    let rules = [
+        (is_multi_node && is_mpi, feature::INITIAL, capability::PMI),
+        // Only the node can detect whether the program uses MPICH, which fails on 0.1.0 agents.
         (is_mpi, feature::CAPABILITIES, capability::PMI),
         (needs_launch_spec, feature::CAPABILITIES, capability::LAUNCH),
-        // Without it, `yard report` fails and `$YARD_RESUME_FROM` is not set.
+        // On an agent without this capability, `yard report` fails and `$YARD_RESUME_FROM` is
+        // unset.
         (has_checkpoints, feature::RECOVERY, capability::CHECKPOINT),
         (
             has_checkpoints && mentions("YARD_RESUME_PREVIOUS"),
@@ -59,20 +61,21 @@ pub(crate) fn needs(spec: &JobSpec, level: FeatureLevel) -> Vec<&'static str> {
             capability::CHECKPOINT_RESUME,
         ),
     ];
-    let needs = needs.into_iter().filter(|(is_needed, since, _)| *is_needed && level >= *since);
-    needs.map(|(.., name)| name).collect()
+    let applicable_rules =
+        rules.into_iter().filter(|(is_needed, level_min, _)| *is_needed && level >= *level_min);
+    applicable_rules.map(|(.., capability_name)| capability_name).collect()
 }
 
 /// The shell line or the arguments of a command.
 pub(super) fn texts(command: &Command) -> Vec<&str> {
     match command {
         Command::Shell(line) => vec![line.as_str()],
-        Command::Exec(words) => words.iter().map(|word| word.as_str()).collect(),
+        Command::Exec(arguments) => arguments.iter().map(|argument| argument.as_str()).collect(),
     }
 }
 
-/// Whether the agents of 0.1.0 would run the command differently. They pass every line to the shell
-/// unchanged, as one argument, and expand `${NAME}` in every argument of a list.
+/// Whether the agents of 0.1.0 would run the command differently. They pass every shell line to the
+/// shell unchanged, as one argument, and expand `${NAME}` in every element of an argument list.
 fn is_run_differently(spec: &JobSpec, command: &Command) -> bool {
     match command {
         Command::Shell(line) => {
@@ -86,8 +89,10 @@ fn is_run_differently(spec: &JobSpec, command: &Command) -> bool {
                 || line.starts_with("#!") && is_other_language()
         }
         Command::Exec(_) => {
-            let words = program(spec, command, &spec.args).words;
-            words.iter().any(|word| matches!(word, Word::Text(text) if text.contains("${")))
+            let arguments = program(spec, command, &spec.args).words;
+            arguments
+                .iter()
+                .any(|argument| matches!(argument, Word::Text(text) if text.contains("${")))
         }
     }
 }
@@ -99,17 +104,18 @@ mod tests {
     use yard_common::id::FeatureLevel;
     use yard_common::spec::JobSpec;
 
+    /// The capabilities that a job requires at a feature level, separated by spaces.
     fn needs(yaml: &str, level: FeatureLevel) -> String {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-        let plan = compile(&spec, &Context { level, ..Context::NONE });
-        plan.shape.place.needs.unwrap_or_default().join(" ")
+        let compiled = compile(&spec, &Context { level, ..Context::NONE });
+        compiled.shape.place.needs.unwrap_or_default().join(" ")
     }
 
     #[test]
     fn jobs_that_an_old_agent_would_fail_need_a_capability() {
-        let long = format!("command: echo {}", "x".repeat(128 * 1024));
-        let checkpoint = "checkpoint: {dir: /c}\ncommand: a";
-        for (yaml, at_initial_level, expected) in [
+        let long_line_job = format!("command: echo {}", "x".repeat(128 * 1024));
+        let checkpoint_job = "checkpoint: {dir: /c}\ncommand: a";
+        for (yaml, at_initial_level, at_highest_level) in [
             ("command: a\nnodes: 2\nlaunch: torch", "", ""),
             ("command: a\nlaunch: mpi", "", "launch.pmi"),
             ("command: a\nlaunch: custom", "", ""),
@@ -123,16 +129,16 @@ mod tests {
             ("command: a\nprepare: \"a\\r\\nb\"", "", "launch"),
             ("command: [bash, -c, 'echo ${HOME}']", "", "launch"),
             ("command: a\nenv: {VIRTUAL_ENV: /v}", "", "launch"),
-            (&long, "", "launch"),
-            (checkpoint, "", "checkpoint"),
+            (&long_line_job, "", "launch"),
+            (checkpoint_job, "", "checkpoint"),
             (
-                &format!("{checkpoint} $YARD_RESUME_PREVIOUS"),
+                &format!("{checkpoint_job} $YARD_RESUME_PREVIOUS"),
                 "",
                 "checkpoint checkpoint.resume launch",
             ),
         ] {
             let actual = [feature::INITIAL, FEATURE_LEVEL_MAX].map(|level| needs(yaml, level));
-            assert_eq!(actual, [at_initial_level, expected], "{yaml:.80}");
+            assert_eq!(actual, [at_initial_level, at_highest_level], "{yaml:.80}");
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Compiles a job's commands into argument lists.
 //!
-//! A list is run directly, with its placeholders expanded, except in arguments that are source
-//! code. A line is passed to the job's shell, unless it must run from a file: see [`Script`].
+//! A job file gives a command as an argument list or as shell text. An argument list is run
+//! directly, with its placeholders expanded, except in arguments that are source code. Shell text
+//! is passed to the job's shell as an argument, unless it must run from a file: see [`Script`].
 
 use super::spec::{Program, Reader, Script, Word};
 use yard_common::spec::JobSpec;
@@ -9,74 +10,77 @@ use yard_common::spec::interpreter::{self, Interpreter, plain_text};
 use yard_common::spec::run::Command;
 use yard_common::spec::text::Text;
 
-/// Bytes of the longest argument that Linux accepts (`MAX_ARG_STRLEN`), including its NUL.
+/// The size of the longest argument that Linux accepts (`MAX_ARG_STRLEN`), including its NUL.
 const WORD_BYTES_MAX: usize = 128 * 1024;
-/// The default shell.
 const DEFAULT_SHELL: [&str; 2] = ["/bin/bash", "-c"];
 
 /// Compiles a command, with `args` appended.
 pub(super) fn program(spec: &JobSpec, command: &Command, args: &[Text]) -> Program {
-    let args = args.iter().map(|word| word.as_str());
+    let args = args.iter().map(|arg| arg.as_str());
     match command {
         Command::Exec(list) => {
-            let words: Vec<&str> = list.iter().map(|word| word.as_str()).chain(args).collect();
-            Program { words: exec(&words), script: None }
+            let arguments: Vec<&str> = list.iter().map(Text::as_str).chain(args).collect();
+            Program { words: exec(&arguments), script: None }
         }
-        Command::Shell(line) => shell(spec, &plain_text(line.as_str()), &args.collect::<Vec<_>>()),
+        Command::Shell(text) => shell(spec, &plain_text(text.as_str()), &args.collect::<Vec<_>>()),
     }
 }
 
 /// Compiles an argument list. Placeholders are not expanded in arguments that are source code, such
 /// as that of `bash -c`, so that a value never becomes code.
-fn exec(words: &[&str]) -> Vec<Word> {
-    let code = interpreter::code(words);
-    let is_code = |index: usize| code.iter().any(|code| code.at == index);
-    let word = |(index, word): (usize, &&str)| {
-        if word.contains("${") && !is_code(index) {
-            Word::Template((*word).into())
+fn exec(arguments: &[&str]) -> Vec<Word> {
+    let code_arguments = interpreter::code(arguments);
+    let is_code = |index: usize| code_arguments.iter().any(|code| code.at == index);
+    let compile_argument = |(index, argument): (usize, &&str)| {
+        if argument.contains("${") && !is_code(index) {
+            Word::Template((*argument).into())
         } else {
-            Word::Text((*word).into())
+            Word::Text((*argument).into())
         }
     };
-    words.iter().enumerate().map(word).collect()
+    arguments.iter().enumerate().map(compile_argument).collect()
 }
 
 /// Compiles one or more lines for the job's shell.
-fn shell(spec: &JobSpec, line: &str, args: &[&str]) -> Program {
-    let shell: Vec<&str> = spec.shell.iter().map(|word| word.as_str()).collect();
-    let is_shell =
-        shell.iter().any(|word| Interpreter::of(word).is_some_and(Interpreter::is_shell));
-    let trimmed = line.trim();
+fn shell(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
+    let shell_command: Vec<&str> = spec.shell.iter().map(|argument| argument.as_str()).collect();
+    // The job field `shell` may also name another interpreter, such as Python.
+    let is_unix_shell = shell_command
+        .iter()
+        .any(|argument| Interpreter::of(argument).is_some_and(Interpreter::is_shell));
+    let trimmed_source = source.trim();
     // Append the arguments to a single line as `"$@"`, so that the shell does not parse them.
-    let text: Box<str> = if is_shell && !args.is_empty() && !trimmed.contains('\n') {
-        format!("{trimmed} \"$@\"").into()
+    let text: Box<str> = if is_unix_shell && !args.is_empty() && !trimmed_source.contains('\n') {
+        format!("{trimmed_source} \"$@\"").into()
     } else {
-        line.into()
+        source.into()
     };
-    let plain = |word: &&str| Word::Text((*word).into());
-    let args = args.iter().map(plain);
-    if let Some((words, extension, reader)) = script_runner(&shell, &text) {
-        let words = words.into_iter().map(|word| Word::Text(word.into()));
-        let words = words.chain([Word::Script]).chain(args).collect();
-        return Program {
-            words,
-            script: Some(Script { text, extension: extension.into(), reader }),
-        };
+    let literal = |argument: &&str| Word::Text((*argument).into());
+    let args = args.iter().map(literal);
+    if let Some((runner, extension, interpreter_kind)) = script_runner(&shell_command, &text) {
+        let runner = runner.into_iter().map(|argument| Word::Text(argument.into()));
+        let arguments = runner.chain([Word::Script]).chain(args).collect();
+        let script = Script { text, extension: extension.into(), reader: interpreter_kind };
+        return Program { words: arguments, script: Some(script) };
     }
-    // A shell takes the first argument after the line as the script's name, `$0`.
-    let name = (is_shell && args.len() > 0).then(|| Word::Text("yard".into()));
-    let words = shell.iter().map(plain).chain([Word::Text(text)]).chain(name).chain(args);
-    Program { words: words.collect(), script: None }
+    // A shell takes the first argument after the text as the script's name, `$0`.
+    let script_name = (is_unix_shell && args.len() > 0).then(|| Word::Text("yard".into()));
+    let arguments =
+        shell_command.iter().map(literal).chain([Word::Text(text)]).chain(script_name).chain(args);
+    Program { words: arguments.collect(), script: None }
 }
 
-/// The command that runs `text` from a file, with the file's extension and reader. `None` if the
-/// text is passed to its interpreter as an argument.
-fn script_runner(shell: &[&str], text: &str) -> Option<(Vec<String>, &'static str, Reader)> {
-    if let Some(runner) = shebang_runner(text).filter(|_| shell == DEFAULT_SHELL) {
+/// The command that runs `text` from a file, the file's extension, and the kind of interpreter.
+/// `None` if the text is passed to its interpreter as an argument.
+fn script_runner(
+    shell_command: &[&str],
+    text: &str,
+) -> Option<(Vec<String>, &'static str, Reader)> {
+    if let Some(runner) = shebang_runner(text).filter(|_| shell_command == DEFAULT_SHELL) {
         return Some(runner);
     }
-    let (language, words) = interpreter::with_file(shell)?;
-    let is_long = text.len() >= WORD_BYTES_MAX;
+    let (language, runner_for_file) = interpreter::with_file(shell_command)?;
+    let is_too_long = text.len() >= WORD_BYTES_MAX;
     let is_multiline = || text.trim_end().contains('\n');
     let is_script = match language.name() {
         // Inline code in these languages loads relative paths from the working directory. In a
@@ -84,31 +88,34 @@ fn script_runner(shell: &[&str], text: &str) -> Option<(Vec<String>, &'static st
         "perl" | "ruby" | "node" | "nodejs" | "julia" => false,
         _ => text.starts_with("#!") || !language.is_shell() && is_multiline(),
     };
-    (is_script || is_long).then(|| (words, language.extension(), reader_of(language)))
+    (is_script || is_too_long).then(|| (runner_for_file, language.extension(), reader_of(language)))
 }
 
 fn reader_of(language: &Interpreter) -> Reader {
-    match () {
-        () if language.is_shell() => Reader::Shell,
-        () if language.is_python() => Reader::Python,
-        () => Reader::Other,
+    if language.is_shell() {
+        Reader::Shell
+    } else if language.is_python() {
+        Reader::Python
+    } else {
+        Reader::Other
     }
 }
 
-/// The interpreter that the text's `#!` line names, unless the default shell can run the text.
+/// Like [`script_runner`], for the interpreter that the text's `#!` line names. `None` without such
+/// a line, or if the default shell can run the text.
 fn shebang_runner(text: &str) -> Option<(Vec<String>, &'static str, Reader)> {
-    let first = text.lines().next()?.strip_prefix("#!")?;
-    let words: Vec<String> = first.split_whitespace().map(str::to_string).collect();
-    let is_option = |word: &&String| word.starts_with('-') || word.contains('=');
-    let mut programs = words.iter().filter(|word| !is_option(word));
-    let program = programs.find(|word| word.rsplit('/').next() != Some("env"))?;
-    let language = Interpreter::of(program);
+    let shebang = text.lines().next()?.strip_prefix("#!")?;
+    let runner: Vec<String> = shebang.split_whitespace().map(str::to_string).collect();
+    let is_option = |argument: &&String| argument.starts_with('-') || argument.contains('=');
+    let mut program_paths = runner.iter().filter(|argument| !is_option(argument));
+    let interpreter_path = program_paths.find(|path| path.rsplit('/').next() != Some("env"))?;
+    let language = Interpreter::of(interpreter_path);
     // Bash runs scripts for all of these shells.
     let is_bash_compatible =
         language.is_some_and(|language| matches!(language.name(), "bash" | "sh" | "dash" | "ash"));
     let extension = language.map_or("", Interpreter::extension);
     (!is_bash_compatible)
-        .then(|| (words.clone(), extension, language.map_or(Reader::Other, reader_of)))
+        .then(|| (runner.clone(), extension, language.map_or(Reader::Other, reader_of)))
 }
 
 #[cfg(test)]
@@ -120,12 +127,17 @@ mod tests {
         program(&spec, spec.command.as_ref().unwrap(), &spec.args)
     }
 
+    /// The expanded command line of a job. `YARD_RANK` has a value that a shell would execute.
     fn argv(yaml: &str) -> Vec<String> {
-        let compiled = compiled(yaml);
-        let extension = compiled.script.as_ref().map_or("", |script| &script.extension);
-        let file = format!("/s/job.{extension}");
-        let value = |name: &str| (name == "YARD_RANK").then_some("$(id) 3");
-        compiled.words.iter().map(|word| word.fill(&file, value)).collect()
+        let compiled_command = compiled(yaml);
+        let extension = compiled_command.script.as_ref().map_or("", |script| &script.extension);
+        let script_path = format!("/s/job.{extension}");
+        let value_of = |name: &str| (name == "YARD_RANK").then_some("$(id) 3");
+        compiled_command
+            .words
+            .iter()
+            .map(|argument| argument.fill(&script_path, value_of))
+            .collect()
     }
 
     #[test]
@@ -142,32 +154,33 @@ mod tests {
 
     #[test]
     fn args_are_appended_to_a_single_line_and_are_positional_for_several() {
-        let block = argv("command: |\n  echo one\nargs: [two]");
-        assert_eq!(block, ["/bin/bash", "-c", "echo one \"$@\"", "yard", "two"]);
-        let lines = argv("command: |\n  echo \"$1\"\n  date\nargs: [two]");
-        assert_eq!(lines, ["/bin/bash", "-c", "echo \"$1\"\ndate\n", "yard", "two"]);
+        let single_line = argv("command: |\n  echo one\nargs: [two]");
+        assert_eq!(single_line, ["/bin/bash", "-c", "echo one \"$@\"", "yard", "two"]);
+        let several_lines = argv("command: |\n  echo \"$1\"\n  date\nargs: [two]");
+        assert_eq!(several_lines, ["/bin/bash", "-c", "echo \"$1\"\ndate\n", "yard", "two"]);
         let python = argv("shell: [/usr/bin/env, python3, -c]\ncommand: print(1)\nargs: [two]");
         assert_eq!(python, ["/usr/bin/env", "python3", "-c", "print(1)", "two"]);
     }
 
     #[test]
     fn placeholders_in_a_list_are_expanded_once_without_a_shell() {
-        let words = argv("command: [prog, '--rank=${YARD_RANK}', $HOME]\nargs: ['${YARD_RANK}']");
-        assert_eq!(words, ["prog", "--rank=$(id) 3", "$HOME", "$(id) 3"]);
+        let arguments =
+            argv("command: [prog, '--rank=${YARD_RANK}', $HOME]\nargs: ['${YARD_RANK}']");
+        assert_eq!(arguments, ["prog", "--rank=$(id) 3", "$HOME", "$(id) 3"]);
     }
 
     #[test]
     fn placeholders_in_source_code_are_not_expanded() {
-        let words =
+        let arguments =
             argv("command: [bash, -c, 'echo \"${YARD_RANK}\" ${HOME} $1', x, '${YARD_RANK}']");
-        assert_eq!(words, ["bash", "-c", "echo \"${YARD_RANK}\" ${HOME} $1", "x", "$(id) 3"]);
-        let words = argv("command: [/usr/bin/env, python3]\nargs: [-c, 'f(\"${YARD_RANK}\")']");
-        assert_eq!(words[3], "f(\"${YARD_RANK}\")");
+        assert_eq!(arguments, ["bash", "-c", "echo \"${YARD_RANK}\" ${HOME} $1", "x", "$(id) 3"]);
+        let arguments = argv("command: [/usr/bin/env, python3]\nargs: [-c, 'f(\"${YARD_RANK}\")']");
+        assert_eq!(arguments[3], "f(\"${YARD_RANK}\")");
     }
 
     #[test]
     fn a_script_is_run_from_a_file_by_its_own_interpreter() {
-        for (yaml, words) in [
+        for (yaml, expected) in [
             ("command: |\n  #!/bin/bash\n  date\nargs: [a]", &["/bin/bash", "/s/job.sh", "a"][..]),
             (
                 "shell: [/bin/bash, -eu, -c]\ncommand: |\n  #!/bin/bash -eu\n  date",
@@ -185,7 +198,7 @@ mod tests {
             ("command: |\n  #!/usr/bin/python3\n  f()", &["/usr/bin/python3", "/s/job.py"]),
             ("command: |\n  #!/bin/sh\n  f", &["/bin/bash", "/s/job.sh"]),
         ] {
-            assert_eq!(argv(yaml), words, "{yaml}");
+            assert_eq!(argv(yaml), expected, "{yaml}");
         }
         let julia =
             "shell: [/usr/bin/julia, -e]\ncommand: |\n  #!/usr/bin/julia\n  include(\"a.jl\")";
@@ -194,17 +207,20 @@ mod tests {
 
     #[test]
     fn a_line_too_long_for_an_argument_runs_from_a_file() {
-        let long = format!("echo {}", "x".repeat(WORD_BYTES_MAX));
-        let yaml = format!("command: {long}\nargs: [a]");
+        let long_line = format!("echo {}", "x".repeat(WORD_BYTES_MAX));
+        let yaml = format!("command: {long_line}\nargs: [a]");
         assert_eq!(argv(&yaml), ["/bin/bash", "/s/job.sh", "a"]);
         let script = compiled(&yaml).script.unwrap();
-        assert_eq!((&*script.text, script.reader), (&*format!("{long} \"$@\""), Reader::Shell));
+        assert_eq!(
+            (&*script.text, script.reader),
+            (&*format!("{long_line} \"$@\""), Reader::Shell)
+        );
     }
 
     #[test]
     fn windows_line_endings_are_normalized() {
-        let words = argv("command: \"cd /tmp\\r\\ndate > r.txt\\r\\n\"");
-        assert_eq!(words[2], "cd /tmp\ndate > r.txt\n");
+        let arguments = argv("command: \"cd /tmp\\r\\ndate > r.txt\\r\\n\"");
+        assert_eq!(arguments[2], "cd /tmp\ndate > r.txt\n");
         let script = compiled("command: \"\\uFEFF#!/bin/bash\\r\\ndate\\r\\n\"").script.unwrap();
         assert_eq!(&*script.text, "#!/bin/bash\ndate\n");
     }

@@ -8,13 +8,13 @@ use yard_common::spec::batch::Batch;
 use yard_common::spec::placeholder::PARAM_PREFIX;
 use yard_common::spec::search::Pass;
 
-/// The metric that a trial's node watches.
+/// The metric that a node watches for a trial of a search.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TrialSpec {
-    /// The metric and its rungs.
+    /// The metric, and the early-stopping rule.
     #[n(0)]
     pub objective: Objective,
-    /// The rank whose values count.
+    /// The rank whose metric values are used.
     #[n(1)]
     pub rank: u32,
 }
@@ -22,19 +22,19 @@ pub struct TrialSpec {
 /// The settings of a batch worker, as the job file describes them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct WorkerSpec {
-    /// A directory, a glob pattern or a manifest.
+    /// The source of the items: a directory, a glob pattern or a manifest.
     #[n(0)]
     pub items: String,
-    /// The shared directory.
+    /// The shared directory for the results.
     #[n(1)]
     pub output: String,
-    /// Items per batch.
+    /// The number of items per batch.
     #[n(2)]
     pub size: u32,
-    /// Retries per item.
+    /// How often a failed item is retried.
     #[n(3)]
     pub retries: u32,
-    /// The time limit for one reply.
+    /// The time limit for one reply of the job's program.
     #[n(4)]
     pub timeout_ms: u64,
 }
@@ -57,16 +57,16 @@ pub(super) fn worker(batch: &Batch) -> Box<WorkerSpec> {
     })
 }
 
-/// The arguments that pass a trial's parameters. No shell reads their values.
+/// The arguments that pass a trial's parameters to its program. No shell parses their values.
 pub(super) fn parameter_arguments(spec: &JobSpec) -> Vec<Word> {
     let Some(search) = &spec.search else { return Vec::new() };
-    let dashes = match search.pass {
+    let flag_prefix = match search.pass {
         Pass::Env => return Vec::new(),
         Pass::Flags => "--",
         Pass::Hydra => "",
     };
-    let texts = search.params.iter().map(|param| {
-        format!("{dashes}{}=${{{PARAM_PREFIX}{}}}", param.name, param.variable.upper())
+    let templates = search.params.iter().map(|param| {
+        format!("{flag_prefix}{}=${{{PARAM_PREFIX}{}}}", param.name, param.variable.upper())
     });
-    texts.map(|text| Word::Template(text.into())).collect()
+    templates.map(|template| Word::Template(template.into())).collect()
 }

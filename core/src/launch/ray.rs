@@ -16,13 +16,14 @@ pub(super) const RAY: Launcher = Launcher {
 
 /// Flags for every node. By default, Ray claims the whole machine and sends usage statistics.
 const COMMON_FLAGS: &str = "--num-gpus \"$YARD_NUM_GPUS\" --disable-usage-stats";
-/// Flags for the head node, which runs the command once the head has started.
+/// Flags for the head node, followed by shell code that runs the command once the head is up.
 const HEAD: &str = "--head --node-ip-address \"$YARD_MASTER_ADDR\" --port \"$YARD_MASTER_PORT\" \
     --include-dashboard=false && exec \"$0\" \"$@\"";
 /// Flags for the worker nodes.
 const WORKER: &str = "--address \"$RAY_ADDRESS\" --block";
 
-/// Ray's own defaults and limits for its object store, from its `ray_constants.py`.
+/// The default size of Ray's object store, as a part of the memory. This and the following limits
+/// are Ray's own, from its `ray_constants.py`.
 const STORE_PERMILLE: u64 = 300;
 const STORE_BYTES_MIN: u64 = 75 << 20;
 const STORE_BYTES_MAX: u64 = 200_000_000_000;
@@ -31,48 +32,60 @@ const STORE_ON_DISK_BYTES_MAX: u64 = 10_000_000_000;
 
 fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let cpus = (gang.amounts.cpu_milli / 1_000).max(1);
-    let (preamble, memory) = memory(spec, gang.amounts.memory_bytes);
-    let shell = |role_flags: &str| {
-        let script =
-            format!("{preamble}ray start --num-cpus {cpus}{memory} {COMMON_FLAGS} {role_flags}");
-        ["/bin/sh", "-c", &script].map(|word| Word::Text(word.into())).to_vec()
+    let (preamble, memory_flags) = memory(spec, gang.amounts.memory_bytes);
+    let start_command = |role_flags: &str| {
+        let script = format!(
+            "{preamble}ray start --num-cpus {cpus}{memory_flags} {COMMON_FLAGS} {role_flags}"
+        );
+        ["/bin/sh", "-c", &script].map(|argument| Word::Text(argument.into())).to_vec()
     };
     let wiring = Wiring::new(Starts::Ranks)
         .with_port()
         .set("RAY_ADDRESS", gang.first_rank_address())
         .with_network_variables(spec, gang);
-    match gang.here {
-        0 => Wiring { command_prefix: shell(HEAD), ..wiring },
-        _ => Wiring { replacement: Some(Program { words: shell(WORKER), script: None }), ..wiring },
+    let is_head = gang.here == 0;
+    if is_head {
+        Wiring { command_prefix: start_command(HEAD), ..wiring }
+    } else {
+        let worker = Program { words: start_command(WORKER), script: None };
+        Wiring { replacement: Some(worker), ..wiring }
     }
 }
 
-/// Commands that precede `ray start`, and its flags for the job's memory. Ray sees only the node's
-/// memory, so the job would be killed before Ray spills objects to disk.
+/// The shell commands that precede `ray start`, and the flags that limit Ray to the job's memory.
+/// By default, Ray assumes the node's whole memory, so the job would be killed before Ray spills
+/// objects to disk.
 fn memory(spec: &JobSpec, memory_bytes: u64) -> (String, String) {
     if memory_bytes == 0 {
         return (String::new(), String::new());
     }
-    // The flag overrides these settings of Ray, so they are applied here.
-    let setting = |suffix: &str| {
+    // `--object-store-memory` overrides Ray's own environment variables, so apply them here.
+    let store_setting = |suffix: &str| {
         let name = format!("RAY_DEFAULT_OBJECT_STORE_{suffix}");
         spec.env.iter().find(|(key, _)| key.as_str() == name).map(|(_, value)| value.as_str())
     };
-    let fraction = setting("MEMORY_PROPORTION").and_then(|text| text.strip_prefix("0."));
-    let permille = fraction.and_then(|digits| format!("{digits:0<3.3}").parse().ok());
-    let max = setting("MAX_MEMORY_BYTES").and_then(|text| text.parse().ok());
-    let store = memory_bytes / 1_000 * permille.unwrap_or(STORE_PERMILLE);
-    let store = store.min(max.unwrap_or(STORE_BYTES_MAX)).max(STORE_BYTES_MIN);
-    let heap = memory_bytes.saturating_sub(store).max(STORE_BYTES_MIN);
-    if store <= STORE_ON_DISK_BYTES_MAX {
-        return (String::new(), format!(" --memory {heap} --object-store-memory {store}"));
+    let decimal_digits =
+        store_setting("MEMORY_PROPORTION").and_then(|text| text.strip_prefix("0."));
+    // "0.5" means 500 permille: pad or truncate the decimals to three digits.
+    let permille = decimal_digits.and_then(|digits| format!("{digits:0<3.3}").parse().ok());
+    let store_bytes_max = store_setting("MAX_MEMORY_BYTES").and_then(|text| text.parse().ok());
+    let store_bytes = memory_bytes / 1_000 * permille.unwrap_or(STORE_PERMILLE);
+    let store_bytes =
+        store_bytes.min(store_bytes_max.unwrap_or(STORE_BYTES_MAX)).max(STORE_BYTES_MIN);
+    let heap_bytes = memory_bytes.saturating_sub(store_bytes).max(STORE_BYTES_MIN);
+    if store_bytes <= STORE_ON_DISK_BYTES_MAX {
+        return (
+            String::new(),
+            format!(" --memory {heap_bytes} --object-store-memory {store_bytes}"),
+        );
     }
-    let fit = format!(
+    // Shrink a large store to 95 % of `/dev/shm`, but not below the size that Ray allows on disk.
+    let shrink_to_shm = format!(
         "store=$(($(stat -f -c '%a * %S' /dev/shm 2>/dev/null || echo 0) / 20 * 19)); \
          [ $store -gt {STORE_ON_DISK_BYTES_MAX} ] || store={STORE_ON_DISK_BYTES_MAX}; \
-         [ $store -lt {store} ] || store={store}; "
+         [ $store -lt {store_bytes} ] || store={store_bytes}; "
     );
-    (fit, format!(" --memory {heap} --object-store-memory $store"))
+    (shrink_to_shm, format!(" --memory {heap_bytes} --object-store-memory $store"))
 }
 
 #[cfg(test)]
@@ -81,26 +94,28 @@ mod tests {
     use crate::launch::GangNode;
     use yard_common::Amounts;
 
-    /// The scripts of the head and of a worker.
+    /// The shell scripts of the head and of a worker.
     fn scripts(env: &str, memory_bytes: u64) -> [String; 2] {
         let spec = JobSpec::from_yaml(&format!("launch: ray\ncommand: a\nenv: {{{env}}}")).unwrap();
         let nodes = [GangNode { group: 0, address: "a", ranks: 1 }; 2];
-        [0, 1].map(|here| {
-            let gang = Gang::new(&nodes, here, Amounts { memory_bytes, ..Amounts::ZERO });
+        [0, 1].map(|node_index| {
+            let gang = Gang::new(&nodes, node_index, Amounts { memory_bytes, ..Amounts::ZERO });
             let Wiring { command_prefix, replacement, .. } = wire(&spec, &gang);
-            replacement.map_or(command_prefix, |program| program.words)[2].fill("", |_| None)
+            let arguments = replacement.map_or(command_prefix, |program| program.words);
+            // The script follows `/bin/sh -c`.
+            arguments[2].fill("", |_| None)
         })
     }
 
     #[test]
     fn every_node_gets_the_memory_of_the_job() {
         const GB: u64 = 1_000_000_000;
-        let half = "RAY_DEFAULT_OBJECT_STORE_MEMORY_PROPORTION: '0.5'";
-        let capped = "RAY_DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES: '1000000000'";
+        let half_proportion = "RAY_DEFAULT_OBJECT_STORE_MEMORY_PROPORTION: '0.5'";
+        let capped_at_1_gb = "RAY_DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES: '1000000000'";
         for (env, memory_bytes, expected) in [
             ("", 10 * GB, " --memory 7000000000 --object-store-memory 3000000000 "),
-            (half, 10 * GB, " --memory 5000000000 --object-store-memory 5000000000 "),
-            (capped, 10 * GB, " --memory 9000000000 --object-store-memory 1000000000 "),
+            (half_proportion, 10 * GB, " --memory 5000000000 --object-store-memory 5000000000 "),
+            (capped_at_1_gb, 10 * GB, " --memory 9000000000 --object-store-memory 1000000000 "),
             ("", GB / 5, " --object-store-memory 78643200 "),
             (
                 "",

@@ -1,7 +1,8 @@
 //! Volumes that have a server, and the volumes that a pool mounts for all of its jobs.
 //!
-//! A node that has such a volume mounted reports when the server is unreachable, through the
-//! capability that jobs require for it. So no job is placed where it would hang on that server.
+//! A job requires a *reachability capability* for each volume with a server. A node that has the
+//! volume mounted reports that capability as unavailable while the server is unreachable. So no job
+//! is placed where it would hang on that server.
 
 use super::data::{MountSpec, Sources, mounts};
 use super::spec::LaunchSpec;
@@ -20,13 +21,13 @@ impl MountSpec {
         !["local", "tmpfs"].contains(&&*self.kind)
     }
 
-    /// Whether it has an option that agents before 0.5.0 ignore.
+    /// Whether the volume has a bucket tuning option, which agents before 0.5.0 ignore.
     pub(crate) fn has_tuning_options(&self) -> bool {
         self.options.iter().any(|(name, _)| is_tuning_option(&self.kind, name))
     }
 
-    /// Sets `answers`, the capability for the server's reachability. It is the same for all mounts
-    /// with the same source, options and credentials. `workspace` is the owner of the secret.
+    /// Sets the reachability capability. It is the same for all mounts with the same kind, source,
+    /// options and credentials. `workspace` is the owner of the secret.
     pub(super) fn with_reachability_capability(self, workspace: Option<WorkspaceId>) -> MountSpec {
         let MountSpec { kind, source, options, secret, .. } = &self;
         let secret = secret.as_ref().map(|name| (workspace, name));
@@ -48,34 +49,40 @@ pub fn pool_volumes(
     pool: PoolId,
     workspace: WorkspaceId,
 ) -> Vec<(WorkspaceId, MountSpec)> {
-    let mounts = state.pools.get(pool).and_then(|pool| pool.set.mounts.as_ref());
-    let volumes = mounts.into_iter().flatten().filter_map(|mount| {
-        let spec = volume(state, mount.workspace, &mount.name)?;
-        // Two workspaces may have secrets with the same name, and no name contains a slash.
-        let secret = spec.secret.map(|name| {
+    let pool_mounts = state.pools.get(pool).and_then(|pool| pool.set.mounts.as_ref());
+    let volumes = pool_mounts.into_iter().flatten().filter_map(|mount| {
+        let mount_spec = volume(state, mount.workspace, &mount.name)?;
+        // Two workspaces may have secrets with the same name, so prefix the secret of another
+        // workspace with its id. That is unambiguous, since no name contains a slash.
+        let secret = mount_spec.secret.map(|name| {
             if mount.workspace == workspace {
                 name
             } else {
                 format!("{}/{name}", mount.workspace).into()
             }
         });
-        Some((mount.workspace, MountSpec { target: mount.path.as_str().into(), secret, ..spec }))
+        Some((
+            mount.workspace,
+            MountSpec { target: mount.path.as_str().into(), secret, ..mount_spec },
+        ))
     });
     volumes.collect()
 }
 
 /// Whether one of two paths equals or contains the other.
-pub(crate) fn overlap(a: &str, b: &str) -> bool {
-    a.starts_with('/') == b.starts_with('/') && parts(a).zip(parts(b)).all(|(a, b)| a == b)
+pub(crate) fn overlap(left: &str, right: &str) -> bool {
+    let mut component_pairs = parts(left).zip(parts(right));
+    left.starts_with('/') == right.starts_with('/')
+        && component_pairs.all(|(left_part, right_part)| left_part == right_part)
 }
 
 /// The components of a path, without empty ones and `.`.
 pub(super) fn parts(path: &str) -> impl Iterator<Item = &str> {
-    path.split('/').filter(|part| !matches!(*part, "" | "."))
+    path.split('/').filter(|component| !matches!(*component, "" | "."))
 }
 
-/// Whether a pool's volume is mounted for a job with these mount points. It is not if one of them
-/// is at, below or above its target, since the mounts would have to be nested.
+/// Whether a pool's volume overlaps none of a job's mount points. Only then is it mounted for the
+/// job, since the mounts would otherwise have to be nested.
 pub fn is_beside<'a>(volume: &MountSpec, mut job_targets: impl Iterator<Item = &'a str>) -> bool {
     job_targets.all(|path| !overlap(path, &volume.target))
 }
@@ -84,10 +91,10 @@ pub fn is_beside<'a>(volume: &MountSpec, mut job_targets: impl Iterator<Item = &
 #[must_use]
 pub fn with_pool(mut launch: LaunchSpec, volumes: Vec<(WorkspaceId, MountSpec)>) -> LaunchSpec {
     let job_targets = || launch.mounts.iter().map(|mount| &*mount.target);
-    let specs = volumes.into_iter().map(|(_, volume)| volume);
-    let mut added: Vec<MountSpec> =
-        specs.filter(|volume| is_beside(volume, job_targets())).collect();
-    launch.mounts.append(&mut added);
-    launch.mounts.sort_by(|a, b| a.target.cmp(&b.target));
+    let mount_specs = volumes.into_iter().map(|(_, volume)| volume);
+    let mut added_mounts: Vec<MountSpec> =
+        mount_specs.filter(|volume| is_beside(volume, job_targets())).collect();
+    launch.mounts.append(&mut added_mounts);
+    launch.mounts.sort_by(|left, right| left.target.cmp(&right.target));
     launch
 }

@@ -1,8 +1,9 @@
 //! `YARD_SHARED_TEMP`: a directory that all nodes of a gang share, and that is removed with the
 //! attempt.
 //!
-//! It is created for jobs that mention it. A shell line can supply a default if it is unset. An
-//! argument list cannot, so such a job runs only on nodes that have a shared directory.
+//! The directory is created for jobs that mention the variable. A shell line can supply a default
+//! if the variable is unset. An argument list cannot, so a job that uses it there runs only on
+//! nodes that have a shared directory.
 
 use super::{Gang, Variable};
 use yard_common::spec::JobSpec;
@@ -10,27 +11,28 @@ use yard_common::spec::run::Command;
 
 /// The name of the environment variable.
 pub const SHARED_TEMP: &str = "YARD_SHARED_TEMP";
-/// Its name in scripts that were written for Azure Batch AI.
+/// The name of the variable in scripts that were written for Azure Batch AI.
 const BATCH_AI_SHARED_TEMP: &str = "AZ_BATCHAI_SHARED_JOB_TEMP";
 
 /// Whether the job cannot run without the directory.
 pub(crate) fn is_needed(spec: &JobSpec) -> bool {
     let placeholder = format!("${{{SHARED_TEMP}}}");
-    let mut words = commands(spec).flat_map(|command| match command {
-        Command::Exec(words) => words.as_slice(),
+    let mut arguments = commands(spec).flat_map(|command| match command {
+        Command::Exec(arguments) => arguments.as_slice(),
         Command::Shell(_) => &[],
     });
-    words.any(|word| word.as_str().contains(&placeholder))
+    arguments.any(|argument| argument.as_str().contains(&placeholder))
 }
 
 /// The variables that hold the directory's path, if the job mentions it and the gang has one.
 pub(super) fn variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
-    let is_named = |text: &str| text.contains(SHARED_TEMP) || text.contains(BATCH_AI_SHARED_TEMP);
-    let mut named = commands(spec).filter(|command| match command {
-        Command::Exec(words) => words.iter().any(|word| is_named(word.as_str())),
-        Command::Shell(line) => is_named(line.as_str()),
+    let has_mention =
+        |text: &str| text.contains(SHARED_TEMP) || text.contains(BATCH_AI_SHARED_TEMP);
+    let is_mentioned = commands(spec).any(|command| match command {
+        Command::Exec(arguments) => arguments.iter().any(|argument| has_mention(argument.as_str())),
+        Command::Shell(line) => has_mention(line.as_str()),
     });
-    let Some(directory) = gang.shared.filter(|_| named.next().is_some()) else {
+    let Some(directory) = gang.shared.filter(|_| is_mentioned) else {
         return Vec::new();
     };
     let path = format!("{directory}/yard-{}", gang.allocation.0);
@@ -41,8 +43,8 @@ pub(super) fn variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
 }
 
 fn commands(spec: &JobSpec) -> impl Iterator<Item = &Command> {
-    let roles = spec.roles.iter().map(|role| &role.command);
-    spec.command.iter().chain(&spec.prepare).chain(roles)
+    let role_commands = spec.roles.iter().map(|role| &role.command);
+    spec.command.iter().chain(&spec.prepare).chain(role_commands)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Launch specs: what an agent carries out for one assignment, whatever job file it came from.
+//! Launch specs: the instructions for one assignment, independent of the job file's format.
 //!
 //! Fields are only ever added, with a default. An agent rejects an assignment with a variant that
 //! it does not know. It should never get one, since each feature that older agents lack requires a
@@ -22,29 +22,29 @@ pub struct LaunchSpec {
     /// The program that each rank runs.
     #[n(1)]
     pub program: Program,
-    /// The command that runs once on the node before the first task.
+    /// The job's `prepare` command, which runs once on the node before the first task.
     #[n(2)]
     pub prepare: Option<Prepare>,
-    /// The launcher's variables, as templates. The job's variables override them.
+    /// The launcher's environment variables, as templates. Those in `env` override them.
     #[n(3)]
     pub variables: Vec<Variable>,
-    /// The job's variables, which are not expanded.
+    /// The job's own environment variables, which are not expanded.
     #[n(4)]
     pub env: Vec<Variable>,
-    /// The ranks' working directory. A relative path is below the code or submission directory,
-    /// which is also the default.
+    /// The ranks' working directory. The default, and the base of a relative path, is the directory
+    /// of the job's code, or else the one from which the job was submitted.
     #[n(5)]
     pub workdir: Option<Box<str>>,
     /// The permission bits that are cleared on new files.
     #[n(6)]
     pub umask: u16,
-    /// Limits of each process.
+    /// The resource limits of the ranks.
     #[n(7)]
     pub limits: Limits,
     /// How ranks are stopped.
     #[n(8)]
     pub stop: Stop,
-    /// How checkpoints are requested from the ranks; `None` if they are not.
+    /// The checkpoint settings; `None` if the job has none.
     #[n(9)]
     pub checkpoint: Option<Checkpoint>,
     /// How the ranks' logs are stored.
@@ -59,21 +59,21 @@ pub struct LaunchSpec {
     /// The process exits for which the job has a retry rule, and which it therefore expects.
     #[n(13)]
     pub expected: Vec<CausePattern>,
-    /// The inactivity after which a stall is reported, in milliseconds; `None` means never.
+    /// How long the ranks may be inactive before a stall is reported; `None` means no limit.
     #[n(14)]
     pub silence_ms: Option<u64>,
-    /// The shell for an exec session whose user has none.
+    /// The shell of an exec session, if the user has no login shell.
     #[n(15)]
     pub shell: Box<str>,
     /// Scripts that shadow programs of the same name on the job's `PATH`.
     #[n(16)]
     #[cbor(default)]
     pub wrappers: Vec<Wrapper>,
-    /// Whether the nodes check that they reach each other before the start.
+    /// Whether the nodes check that they can reach each other before the ranks start.
     #[n(19)]
     #[cbor(default)]
     pub preflight: bool,
-    /// The files that are shipped with the job.
+    /// The job's code bundle.
     #[n(20)]
     pub code: Option<CodeRef>,
     /// The file in `code` that lists the job's Python packages.
@@ -104,19 +104,20 @@ pub struct LaunchSpec {
     /// The keys under which the node reports the job's cache entries to the leader.
     #[n(27)]
     pub locality: Option<Box<LocalityKeys>>,
-    /// The root file system of the ranks; `None` means that of the node.
+    /// The root file system of the ranks; `None` means the node's own.
     #[n(28)]
     pub image: Option<Box<ImageSpec>>,
-    /// The network interface that the job names. The node checks it.
+    /// The network interface that the job file names. The node checks that it is usable.
     #[n(30)]
     pub interface: Option<Box<str>>,
-    /// If the command starts the ranks: the network devices of the whole gang, as UCX names them.
+    /// The network devices of the whole gang, as UCX names them. Present only if the job's own
+    /// command starts the ranks.
     #[n(31)]
     pub gang_devices: Option<Vec<Box<str>>>,
-    /// The logs and files that have the job's metrics.
+    /// The logs and files from which the job's metrics are read.
     #[n(32)]
     pub metrics: Option<Box<super::MetricSources>>,
-    /// The job's external tracker.
+    /// The job's external experiment tracker.
     #[n(33)]
     pub tracker: Option<Box<super::Tracker>>,
     /// Present for a trial of a search.
@@ -127,13 +128,14 @@ pub struct LaunchSpec {
     pub worker: Option<Box<super::WorkerSpec>>,
 }
 
-/// A script that adds arguments to its own, and runs the next program of the same name on `PATH`.
+/// A script that shadows a program: it runs the next program of the same name on `PATH`, with
+/// additional arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Wrapper {
-    /// Its name.
+    /// The name of the program.
     #[n(0)]
     pub name: Box<str>,
-    /// Its script, which names its interpreter.
+    /// The text of the script, including its `#!` line.
     #[n(1)]
     pub text: Box<str>,
 }
@@ -154,20 +156,22 @@ pub enum Starts {
 
 /// A program that starts the ranks of all nodes, such as `mpirun`.
 ///
-/// It reaches the other nodes through the command `YARD_RSH`, which replaces `ssh`. The directory
-/// [`RANK_OUTPUT`] is next to `YARD_HOSTFILE`. It has two pipes for the logs of each rank of the
-/// node, `RANK.out` and `RANK.err`, and one for its exit code if it fails, `RANK.end`, which older
-/// agents do not create.
+/// The program reaches the other nodes through the command in `YARD_RSH`, which replaces `ssh`.
+///
+/// The directory [`RANK_PIPES_DIR`] is next to the file `YARD_HOSTFILE`. For each rank of the node,
+/// it has the pipes `RANK.out` and `RANK.err` for the logs, and `RANK.end` for the exit code of a
+/// failure. Older agents do not create `RANK.end`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Starter {
-    /// Its command line, to which the job's program is appended.
+    /// The command line, to which the job's program is appended.
     #[n(0)]
     pub words: Vec<Word>,
-    /// Variables for it and its children, as templates. They override the job's variables.
+    /// Environment variables for the program and its children, as templates. They override the
+    /// job's variables.
     #[n(1)]
     pub variables: Vec<Variable>,
     /// Present if the ranks use MPI, and the program is Open MPI's `mpirun`. An agent that detects
-    /// another MPI starts the ranks directly; older agents cannot, and run the program.
+    /// another MPI starts the ranks directly; older agents do not detect it, and run `mpirun`.
     #[n(2)]
     #[cbor(default)]
     pub mpi: Option<Mpi>,
@@ -179,10 +183,10 @@ pub struct Mpi {
     /// The MPI implementation; `None` if the node must detect it.
     #[n(0)]
     pub kind: Option<MpiKind>,
-    /// Whether each rank has CPUs of its own.
+    /// Whether each rank is bound to CPUs of its own.
     #[n(1)]
     pub binds: bool,
-    /// Binds each rank to a group of CPUs, which it may share with other ranks.
+    /// If present, each rank is bound to one socket or NUMA node, which other ranks may share.
     #[n(2)]
     #[cbor(default)]
     pub within: Option<CpuGroup>,
@@ -200,7 +204,7 @@ pub enum CpuGroup {
     Numa,
 }
 
-/// A family of MPI libraries. The launcher of one cannot start the ranks of the other.
+/// A family of MPI libraries. The `mpirun` of one family cannot start the ranks of the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum MpiKind {
@@ -212,7 +216,7 @@ pub enum MpiKind {
     Mpich,
 }
 
-/// The name of the directory with the ranks' pipes; see [`Starter`].
+/// The name of the directory with the ranks' pipes; see [`StarterProgram`].
 pub const RANK_OUTPUT: &str = "output";
 
 /// An environment variable.
@@ -233,25 +237,26 @@ impl Variable {
         Variable { name: name.into(), value: value.into() }
     }
 
-    /// Expands the template with the variables that are already set. Returns `None` if it refers to
-    /// an unset one: a process that is not a rank has no `YARD_RANK`, and so gets no `RANK`.
+    /// Expands the template. `value_of` returns the value of a variable that is already set. The
+    /// result is `None` if the template refers to an unset variable: a process that is not a rank
+    /// has no `YARD_RANK`, and so gets no `RANK`.
     #[must_use]
-    pub fn fill<'v>(&self, value: impl Fn(&str) -> Option<&'v str>) -> Option<String> {
+    pub fn fill<'v>(&self, value_of: impl Fn(&str) -> Option<&'v str>) -> Option<String> {
         let is_set = |piece: Piece<'_>| match piece {
             Piece::Text(_) => true,
-            Piece::Placeholder(name) => value(name).is_some(),
+            Piece::Placeholder(name) => value_of(name).is_some(),
         };
-        pieces(&self.value).all(is_set).then(|| expand(&self.value, value))
+        pieces(&self.value).all(is_set).then(|| expand(&self.value, value_of))
     }
 }
 
 /// A command that is ready to run.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Program {
-    /// The program and its arguments.
+    /// The command line, starting with the executable.
     #[n(0)]
     pub words: Vec<Word>,
-    /// The script that has to be in a file, if there is one.
+    /// The script to write to a file before the program starts, if any.
     #[n(1)]
     pub script: Option<Script>,
 }
@@ -265,25 +270,29 @@ pub enum Word {
     /// Text in which `${NAME}` is expanded. An unset variable expands to the empty string.
     #[n(1)]
     Template(#[n(0)] Box<str>),
-    /// The path of the script.
+    /// The path of the file that holds [`Program::script`].
     #[n(2)]
     Script,
 }
 
 impl Word {
-    /// Expands the word with these variables. `script` is the path of the script file.
+    /// Expands the argument. `value_of` returns the value of an environment variable.
     #[must_use]
-    pub fn fill<'v>(&self, script: &str, value: impl Fn(&str) -> Option<&'v str>) -> String {
+    pub fn fill<'v>(
+        &self,
+        script_path: &str,
+        value_of: impl Fn(&str) -> Option<&'v str>,
+    ) -> String {
         match self {
             Word::Text(text) => text.to_string(),
-            Word::Template(text) => expand(text, value),
-            Word::Script => script.to_string(),
+            Word::Template(text) => expand(text, value_of),
+            Word::Script => script_path.to_string(),
         }
     }
 }
 
-/// A script that runs from a file. It then has a name, may be as long as a job file, and can
-/// re-execute itself.
+/// A script that runs from a file. Unlike inline code, it has a path, may be as long as a job file,
+/// and can re-execute itself.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Script {
     /// The content of the file.
@@ -301,8 +310,8 @@ pub struct Script {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Reader {
-    /// A shell. It stays the main process of its rank, and waits for the script's commands. Unlike
-    /// with `-c`, it never `exec`s the last command of a file.
+    /// A shell. It stays the main process of its rank, and waits for the script's commands: a shell
+    /// `exec`s the last command of `-c` text, but never that of a file.
     #[n(0)]
     Shell,
     /// Python, which searches for modules next to the file.
@@ -319,7 +328,7 @@ pub struct Prepare {
     /// The command.
     #[n(0)]
     pub program: Program,
-    /// How long it may take, in milliseconds.
+    /// The time limit of the command.
     #[n(1)]
     pub timeout_ms: u64,
 }
@@ -327,19 +336,19 @@ pub struct Prepare {
 /// Resource limits, per process except for `pids`. `None` keeps the node's limit.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Limits {
-    /// Open files.
+    /// The number of open files (`RLIMIT_NOFILE`).
     #[n(0)]
     pub nofile: Bound,
-    /// Bytes of locked memory.
+    /// Bytes of locked memory (`RLIMIT_MEMLOCK`).
     #[n(1)]
     pub memlock: Bound,
-    /// Bytes of a core file.
+    /// Bytes of a core file (`RLIMIT_CORE`).
     #[n(2)]
     pub core: Bound,
-    /// Bytes of the stack.
+    /// Bytes of the stack (`RLIMIT_STACK`).
     #[n(3)]
     pub stack: Option<Bound>,
-    /// Processes and threads of the whole assignment.
+    /// The number of processes and threads of the whole assignment (`pids.max` of its cgroup).
     #[n(4)]
     pub pids: Option<Bound>,
 }
@@ -350,7 +359,7 @@ pub enum Bound {
     /// As high as the node allows.
     #[n(0)]
     Max,
-    /// This value.
+    /// Exactly this value.
     #[n(1)]
     At(#[n(0)] u64),
 }
@@ -358,18 +367,19 @@ pub enum Bound {
 /// How ranks are stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Stop {
-    /// Linux's number of the first signal.
+    /// The Linux number of the signal that requests the stop.
     #[n(0)]
     pub signal: i32,
-    /// The time from that signal to the kill, in milliseconds.
+    /// The time from that signal to `SIGKILL`.
     #[n(1)]
     pub grace_ms: u64,
-    /// Whether every process gets the signal, or only the main process of each rank.
+    /// Whether every process gets the signal. Otherwise only the main process of each rank does.
     #[n(2)]
     pub to_all: bool,
 }
 
-/// How ranks save checkpoints and resume from them. A request always uses a file that they poll.
+/// How ranks save checkpoints and resume from them. A checkpoint request always creates a file that
+/// the ranks can poll, and may also send a signal.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Checkpoint {
     /// The directory for checkpoints.
@@ -384,7 +394,8 @@ pub struct Checkpoint {
     /// The interval of periodic requests, in milliseconds; `None` means only on demand.
     #[n(3)]
     pub every_ms: Option<u64>,
-    /// Whether each attempt has a directory of its own below `dir`.
+    /// Whether `checkpoint.mode` is `published`, in which each attempt has its own directory below
+    /// `dir`. The other mode is `simple`.
     #[n(4)]
     #[cbor(default)]
     pub published: bool,
@@ -395,7 +406,7 @@ pub struct Checkpoint {
     /// The location and step of the task's last checkpoint, if it has reported one.
     #[n(6)]
     pub resume: Option<(Box<str>, u64)>,
-    /// The checkpoint before that one, and its step.
+    /// The location and step of the checkpoint before `resume`.
     #[n(7)]
     pub previous: Option<(Box<str>, u64)>,
     /// The name of the node that reported the last checkpoint.
@@ -404,10 +415,11 @@ pub struct Checkpoint {
     /// `checkpoint.format`; `None` if the job reports its checkpoints itself.
     #[n(9)]
     pub format: Option<Box<str>>,
-    /// An option that is appended to the command of the ranks, with the checkpoint to resume from.
+    /// A flag that is appended to the ranks' command, with the checkpoint to resume from as its
+    /// value.
     #[n(10)]
     pub resume_flag: Option<Box<str>>,
-    /// Whether each task has its own directory below `dir` in simple mode.
+    /// Whether each task has its own directory below `dir`. Applies only in `simple` mode.
     #[n(11)]
     #[cbor(default)]
     pub per_task: bool,
@@ -415,20 +427,21 @@ pub struct Checkpoint {
     #[n(12)]
     #[cbor(default)]
     pub checks_sharing: bool,
-    /// Whether the cluster was restored, and the task has published no checkpoint since. Its
-    /// storage may then have a newer one than `resume`.
+    /// Whether the cluster was restored from a backup, and the task has published no checkpoint
+    /// since. `dir` may then hold a newer checkpoint than `resume`.
     #[n(13)]
     #[cbor(default)]
     pub restored: bool,
 }
 
-/// How the ranks' logs are stored.
+/// How the ranks' logs, their stdout and stderr, are stored. Not to be confused with the job's
+/// declared outputs, [`OutputSpec`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Output {
-    /// Bytes that are kept per rank.
+    /// The size limit of the logs of one rank.
     #[n(0)]
     pub bytes_max: u64,
-    /// How long they are kept after the attempt ends, in milliseconds.
+    /// The retention period of the logs, counted from the end of the attempt.
     #[n(1)]
     pub keep_ms: u64,
     /// The user's directory for the log export.
@@ -453,7 +466,7 @@ pub struct GpuView {
 /// The rendezvous port on which the first rank listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RankPort {
-    /// The port that the job names; `None` means any free port.
+    /// The port that the job file names; `None` means any free port.
     #[n(0)]
     pub fixed: Option<u16>,
 }
@@ -464,10 +477,14 @@ mod tests {
 
     #[test]
     fn a_template_expands_only_if_all_its_variables_are_set() {
-        let value = |name: &str| (name == "YARD_RANK").then_some("${YARD_RANK}");
-        let fill = |template: &str| Variable::new("X", template).fill(value);
-        assert_eq!(fill("r${YARD_RANK}").unwrap(), "r${YARD_RANK}", "values are not read again");
-        assert_eq!(fill("1$2").unwrap(), "1$2");
-        assert_eq!(fill("${YARD_RANK}${YARD_MASTER_PORT}"), None);
+        let value_of = |name: &str| (name == "YARD_RANK").then_some("${YARD_RANK}");
+        let expand_template = |template: &str| Variable::new("X", template).fill(value_of);
+        assert_eq!(
+            expand_template("r${YARD_RANK}").unwrap(),
+            "r${YARD_RANK}",
+            "values are not expanded again"
+        );
+        assert_eq!(expand_template("1$2").unwrap(), "1$2");
+        assert_eq!(expand_template("${YARD_RANK}${YARD_MASTER_PORT}"), None);
     }
 }

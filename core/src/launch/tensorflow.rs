@@ -19,27 +19,32 @@ pub(super) const TENSORFLOW: Launcher = Launcher {
     wire,
 };
 
-/// The task types that train. The first two lead, and Batch AI scripts count them as workers.
+/// The task types that lead the training. Scripts for Azure Batch AI count them as workers.
+const CHIEF_TYPES: [&str; 2] = ["chief", "master"];
+/// All task types that train.
 const WORKERS: [&str; 3] = ["chief", "master", "worker"];
 /// The distance between the ports of ranks at one address. It is large because consecutive
-/// allocations have consecutive ports, and often run on one machine.
+/// allocations have consecutive ports, and often run on the same node.
 const PORT_STRIDE: u64 = 1_009;
 
-/// A rank as a task of the TensorFlow cluster.
+/// A rank, which TensorFlow calls a task of its cluster.
 struct Task<'a> {
+    /// The task type, such as `worker` or `ps`.
     kind: &'a str,
+    /// The `host:port` on which it listens.
     address: String,
     /// The position of its node in the gang.
     node_index: usize,
 }
 
+/// All ranks of the gang, in order.
 fn tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<Task<'a>> {
-    let fixed = spec.launch_options.port.and_then(|port| u16::try_from(port.get()).ok());
+    let fixed_port = spec.launch_options.port.and_then(|port| u16::try_from(port.get()).ok());
     let mut ranks_at_address: BTreeMap<&str, u16> = BTreeMap::new();
     let mut tasks = Vec::new();
     for (node_index, node) in gang.nodes.iter().enumerate() {
         let role = spec.roles.get(usize::from(node.group));
-        let kind = role.map_or("worker", |role| role.name.as_str());
+        let task_type = role.map_or("worker", |role| role.name.as_str());
         let host = if node.address.contains(':') {
             format!("[{}]", node.address)
         } else {
@@ -47,18 +52,19 @@ fn tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<Task<'a>> {
         };
         for _ in 0..node.ranks {
             let earlier_ranks = ranks_at_address.entry(node.address).or_default();
-            let port = match (*earlier_ranks, fixed) {
-                // Usually each rank has its own address, and uses the port known to be free.
+            let port = match (*earlier_ranks, fixed_port) {
+                // The first rank at an address, usually the only one, uses the port that is known
+                // to be free.
                 (0, _) => "${YARD_MASTER_PORT}".to_string(),
                 (earlier_ranks, Some(port)) => port.saturating_add(earlier_ranks).to_string(),
                 (earlier_ranks, None) => {
-                    let other =
-                        gang.allocation.0.wrapping_add(PORT_STRIDE * u64::from(earlier_ranks));
-                    usual_port(AllocationId(other)).to_string()
+                    let offset = PORT_STRIDE * u64::from(earlier_ranks);
+                    let shifted_allocation = AllocationId(gang.allocation.0.wrapping_add(offset));
+                    usual_port(shifted_allocation).to_string()
                 }
             };
             *earlier_ranks = earlier_ranks.saturating_add(1);
-            tasks.push(Task { kind, address: format!("{host}:{port}"), node_index });
+            tasks.push(Task { kind: task_type, address: format!("{host}:{port}"), node_index });
         }
     }
     tasks
@@ -66,50 +72,50 @@ fn tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<Task<'a>> {
 
 fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let tasks = tasks(spec, gang);
-    let is_here = |task: &&Task<'_>| task.node_index == gang.here;
-    let own_kind = tasks.iter().find(is_here).map_or("worker", |task| task.kind);
-    let hosts = |kinds: &[&str]| {
-        let hosts = tasks.iter().filter(|task| kinds.contains(&task.kind));
-        hosts.map(|task| task.address.as_str()).collect::<Vec<_>>().join(",")
+    let is_local = |task: &&Task<'_>| task.node_index == gang.here;
+    let local_type = tasks.iter().find(is_local).map_or("worker", |task| task.kind);
+    let host_list = |task_types: &[&str]| {
+        let matching_tasks = tasks.iter().filter(|task| task_types.contains(&task.kind));
+        matching_tasks.map(|task| task.address.as_str()).collect::<Vec<_>>().join(",")
     };
-    // A single rank needs no config, and some strategies reject a cluster of one.
-    let config = (tasks.len() > 1).then(|| config(&tasks, own_kind));
+    // A single rank needs no config, and some distribution strategies reject a cluster of one.
+    let config = (tasks.len() > 1).then(|| config(&tasks, local_type));
     Wiring::new(Starts::Ranks)
         .with_port()
         .set_if_some("TF_CONFIG", config.as_deref())
         // For scripts that were written for Azure Batch AI.
-        .set("AZ_BATCHAI_PS_HOSTS", &hosts(&["ps"]))
-        .set("AZ_BATCHAI_WORKER_HOSTS", &hosts(&WORKERS))
-        .set("AZ_BATCHAI_TASK_INDEX", &batch_ai_task_index(&tasks, own_kind, gang.here))
+        .set("AZ_BATCHAI_PS_HOSTS", &host_list(&["ps"]))
+        .set("AZ_BATCHAI_WORKER_HOSTS", &host_list(&WORKERS))
+        .set("AZ_BATCHAI_TASK_INDEX", &batch_ai_task_index(&tasks, local_type, gang.here))
         .with_network_variables(spec, gang)
 }
 
 /// The index of this node's rank in its Batch AI host list, assuming one rank per node.
-fn batch_ai_task_index(tasks: &[Task<'_>], own_kind: &str, here: usize) -> String {
-    let has_chief =
-        own_kind == "worker" && tasks.iter().any(|task| WORKERS[..2].contains(&task.kind));
-    if !has_chief {
+fn batch_ai_task_index(tasks: &[Task<'_>], local_type: &str, local_node_index: usize) -> String {
+    let follows_chief =
+        local_type == "worker" && tasks.iter().any(|task| CHIEF_TYPES.contains(&task.kind));
+    if !follows_chief {
         return "${YARD_ROLE_RANK}".into();
     }
-    let earlier_tasks = tasks.iter().take_while(|task| task.node_index != here);
+    let earlier_tasks = tasks.iter().take_while(|task| task.node_index != local_node_index);
     earlier_tasks.filter(|task| WORKERS.contains(&task.kind)).count().to_string()
 }
 
-/// The text of `TF_CONFIG`. An evaluator is no part of the cluster that it watches.
-fn config(tasks: &[Task<'_>], own_kind: &str) -> String {
-    let mut kinds: Vec<&str> = Vec::new();
+/// The text of `TF_CONFIG`. TensorFlow does not count an evaluator as part of the cluster.
+fn config(tasks: &[Task<'_>], local_type: &str) -> String {
+    let mut task_types: Vec<&str> = Vec::new();
     for task in tasks.iter().filter(|task| task.kind != "evaluator") {
-        if !kinds.contains(&task.kind) {
-            kinds.push(task.kind);
+        if !task_types.contains(&task.kind) {
+            task_types.push(task.kind);
         }
     }
-    let cluster_entry = |kind: &&str| {
-        let tasks = tasks.iter().filter(|task| task.kind == *kind);
+    let cluster_entry = |task_type: &&str| {
+        let tasks = tasks.iter().filter(|task| task.kind == *task_type);
         let addresses: Vec<String> = tasks.map(|task| format!("{:?}", task.address)).collect();
-        format!("{kind:?}: [{}]", addresses.join(", "))
+        format!("{task_type:?}: [{}]", addresses.join(", "))
     };
-    let cluster: Vec<String> = kinds.iter().map(cluster_entry).collect();
-    let cluster = cluster.join(", ");
-    let task = format!("{{\"type\": {own_kind:?}, \"index\": ${{YARD_ROLE_RANK}}}}");
-    format!("{{\"cluster\": {{{cluster}}}, \"task\": {task}}}")
+    let cluster_entries: Vec<String> = task_types.iter().map(cluster_entry).collect();
+    let cluster = cluster_entries.join(", ");
+    let task_json = format!("{{\"type\": {local_type:?}, \"index\": ${{YARD_ROLE_RANK}}}}");
+    format!("{{\"cluster\": {{{cluster}}}, \"task\": {task_json}}}")
 }

@@ -1,6 +1,7 @@
 //! `torchrun`: each node starts PyTorch's own launcher, which starts a process for each GPU.
 //!
-//! `torchrun` takes the defaults of its flags from `PET_*`, so `torchrun train.py` needs no flags.
+//! `torchrun` reads the defaults of its flags from the environment variables `PET_*`, so `torchrun
+//! train.py` needs no flags.
 
 use super::{Decides, Gang, Launcher, Starts, Wiring};
 use crate::command::capability;
@@ -18,7 +19,7 @@ pub(super) const TORCHRUN: Launcher = Launcher {
 
 fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
     let backend = spec.launch_options.backend.map(|backend| backend.to_string());
-    let processes = match gang.resources(spec).gpu_request().count {
+    let processes_per_node = match gang.resources(spec).gpu_request().count {
         GpuCount::Whole(_) | GpuCount::Mig(..) => "${YARD_NUM_GPUS}",
         GpuCount::None | GpuCount::Part(_) => "1",
     };
@@ -26,7 +27,7 @@ fn wire(spec: &JobSpec, gang: &Gang<'_>) -> Wiring {
         .with_port()
         .set("PET_NNODES", "${YARD_WORLD_SIZE}")
         .set("PET_NODE_RANK", "${YARD_RANK}")
-        .set("PET_NPROC_PER_NODE", processes)
+        .set("PET_NPROC_PER_NODE", processes_per_node)
         .set("PET_MASTER_ADDR", "${YARD_MASTER_ADDR}")
         .set("PET_MASTER_PORT", "${YARD_MASTER_PORT}")
         .with_threads(spec, gang)

@@ -7,23 +7,23 @@ use crate::state::State;
 use yard_common::id::WorkspaceId;
 use yard_common::spec::volume::{PROGRAM, Volume, VolumeKind};
 
-/// Looks up a workspace volume by name. `None` if it does not exist, or only a later version
-/// understands it. The job sets the mount point, and [`super::on_node`] adapts the result to a
-/// node.
+/// Looks up a workspace volume by name. `None` if it does not exist, or if only a later version can
+/// parse its definition. The result has no mount point, since the job sets that. [`super::on_node`]
+/// adapts it to a node.
 #[must_use]
 pub fn volume(state: &State, workspace: WorkspaceId, name: &str) -> Option<MountSpec> {
-    let id = *state.mount_names.get(&(workspace, name.into()))?;
-    let volume = Volume::read(&state.mounts.get(id)?.definition).ok()?;
-    let mut spec = spec_of(workspace, &volume);
+    let volume_id = *state.mount_names.get(&(workspace, name.into()))?;
+    let volume = Volume::read(&state.mounts.get(volume_id)?.definition).ok()?;
+    let mut mount_spec = spec_of(workspace, &volume);
     if volume.kind == VolumeKind::Node {
-        // Added after the reachability capability is computed, so that volumes with the same
-        // definition share that capability.
-        spec.options.push((EXPORT.into(), export_name(name, id)));
+        // The export name is added after the reachability capability is computed, so that volumes
+        // with the same definition share that capability.
+        mount_spec.options.push((EXPORT.into(), export_name(name, volume_id)));
     }
-    Some(spec)
+    Some(mount_spec)
 }
 
-/// Reads a stored definition for replicated decisions. All coordinators get the same result,
+/// Parses a stored volume definition for use in apply. All coordinators get the same result,
 /// whatever the validation rules of their version.
 pub(crate) fn stored_volume(workspace: WorkspaceId, definition: &str) -> Option<MountSpec> {
     Some(spec_of(workspace, &Volume::read_stored(definition)?))
@@ -33,12 +33,12 @@ fn spec_of(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
     let mut options: Vec<(Box<str>, Box<str>)> =
         volume.plain_options().map(|(name, value)| (name.into(), value.into())).collect();
     // The mount program becomes part of the kind, so that only nodes that have it mount the volume.
-    let program = options.iter().position(|(name, _)| **name == *PROGRAM);
-    let kind = match program.filter(|_| volume.kind == VolumeKind::Custom) {
+    let program_index = options.iter().position(|(name, _)| **name == *PROGRAM);
+    let kind = match program_index.filter(|_| volume.kind == VolumeKind::Custom) {
         Some(index) => format!("{CUSTOM}.{}", options.remove(index).1).into(),
         None => volume.kind.as_str().into(),
     };
-    let spec = MountSpec {
+    let mount_spec = MountSpec {
         kind,
         source: volume.source.as_ref().map_or("", |source| source.as_str()).into(),
         options,
@@ -49,5 +49,5 @@ fn spec_of(workspace: WorkspaceId, volume: &Volume) -> MountSpec {
         answers: None,
         public: volume.public,
     };
-    spec.with_reachability_capability(Some(workspace))
+    mount_spec.with_reachability_capability(Some(workspace))
 }

@@ -6,8 +6,9 @@
 
 use super::spec::Wrapper;
 
-/// Sets `next` to the real program, and `each` to the number of processes per rank. Outside a rank,
-/// as in `prepare`, it runs the real program with no added arguments.
+/// The start of every wrapper, with `PROGRAM` in place of the program's name. It sets `$next` to
+/// the real program, and `$each` to the number of processes per rank. Outside a rank, as in
+/// `prepare`, it runs the real program with no added arguments.
 const PREAMBLE: &str = r#"#!/bin/sh
 next=
 set -f
