@@ -1,21 +1,25 @@
 //! Arbiters: how a node without a lease distinguishes a cluster without a leader from a network
 //! partition that isolates the node.
 //!
+//! A node that cannot renew its lease polls its arbiters. An arbiter *vouches* for the node if it
+//! has no lease either, and has not *promised* the leader to refuse that node's lease.
+//!
 //! ```text
 //!   node without a lease              its arbiters                       leader
-//!        |                                 |<------ Terms: arbiter list -----|
-//!        |------ Question(lease) --------->|                                 |
-//!        |<----- vouches: it has no -------|                                 |
-//!        |       lease either              |<------ Terms: promise (n, l) ---|  lease is over
-//!   more than half: its ranks get          |  persists that, and never       |
-//!   a fence time from the question         |  vouches for that lease again   |
-//!        |                                 |------- Receipt ---------------->|  half: commits Lost
+//!        |                                 |<-- ArbiterTerms: arbiter list --|
+//!        |------ VouchQuery(lease) ------->|                                 |
+//!        |<----- vouches, if it has -------|                                 |
+//!        |       no lease either           |<-- ArbiterTerms: promises ------|  lease expired
+//!   more than half vouch: its fence        |  persists each promise, and     |
+//!   time restarts from the query           |  never vouches for that lease   |
+//!        |                                 |------- TermsAck --------------->|  half promised:
+//!        |                                 |                                 |  commits Lost
 //! ```
 //!
-//! The majority that wins a poll ([`may_go_on`]) and the half that promises
-//! ([`outvote`](super::Rolls::outvote)) exclude each other: no poll that begins after a loss is
-//! committed can be won. So the ranks of a lost node are killed within a fence time of that commit,
-//! whichever links and nodes have failed. No clocks are compared.
+//! The majority that wins a poll ([`wins_poll`]) and the half that promises
+//! ([`is_outvoted`](super::ArbiterSets::is_outvoted)) exclude each other: no poll that begins after
+//! a loss is committed can be won. So the ranks of a lost node are killed within a fence time of
+//! that commit, whichever links and nodes have failed. No clocks are compared.
 
 use super::roll::{RollId, arbiters, may_go_on};
 use crate::limits::{ARBITER_PROMISES_MAX, ARBITERS_MAX, LABEL_BYTES_MAX};
@@ -28,11 +32,11 @@ use yard_common::id::{Incarnation, LeaseId, NodeId};
 /// A lease of a node. A promise for it also covers all earlier leases of that node.
 pub type NodeLease = (NodeId, LeaseId);
 
-/// The arbiter and fencing settings that the leader sends to a node. The node persists them before
-/// anything that it receives later.
+/// The arbiter and fencing settings that the leader sends to a node; unrelated to Raft's terms. The
+/// node persists them before anything that it receives later.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Terms {
-    /// The roll from which the node's arbiters were chosen.
+    /// The arbiter set from which the node's arbiters were chosen.
     #[n(0)]
     pub roll: RollId,
     /// The arbiters that the node polls.
@@ -44,7 +48,7 @@ pub struct Terms {
     /// The fence time after a renewal in a cluster with a single coordinator.
     #[n(3)]
     pub fence_alone_ms: u64,
-    /// Leases of other nodes for which this node must never vouch again, oldest first.
+    /// The leases of other nodes for which this node promises never to vouch again, oldest first.
     #[n(4)]
     pub given_up: Vec<NodeLease>,
 }
@@ -63,10 +67,10 @@ pub struct Contact {
     pub port: u16,
 }
 
-/// A node's acknowledgment that it has persisted its [`Terms`].
+/// A node's acknowledgment that it has persisted its [`ArbiterTerms`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Receipt {
-    /// The roll that the node uses for its polls from now on.
+    /// The arbiter set that the node uses for its polls from now on.
     #[n(0)]
     pub roll: RollId,
     /// The requested promises that the node has persisted.
@@ -74,8 +78,8 @@ pub struct Receipt {
     pub given_up: Vec<NodeLease>,
 }
 
-/// The request that a node without a lease sends to its arbiters. The sender is identified by its
-/// certificate.
+/// The request to vouch that a node without a lease sends to its arbiters. The sender is identified
+/// by its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Question {
     /// The cluster incarnation that the sender knows.
@@ -87,22 +91,26 @@ pub struct Question {
 }
 
 impl State {
-    /// The terms for a node, or `None` if it is unknown. `given_up` has the promises that the
+    /// The terms for a node, or `None` if the node is unknown. `promises` are those that the
     /// failure detector requests from the node.
     #[must_use]
-    pub fn terms(&self, id: NodeId, given_up: Vec<NodeLease>) -> Option<Terms> {
-        let pool = self.nodes.get(id)?.pool;
-        let contact = |node: NodeId| {
-            let facts = self.nodes.get(node).map(|node| &node.facts);
-            let host = facts.map(|facts| facts.address.clone()).unwrap_or_default();
-            Contact { node, host, port: facts.and_then(|facts| facts.peer_port()).unwrap_or(0) }
+    pub fn terms(&self, node_id: NodeId, promises: Vec<NodeLease>) -> Option<Terms> {
+        let pool = self.nodes.get(node_id)?.pool;
+        let address_of = |arbiter: NodeId| {
+            let inventory = self.nodes.get(arbiter).map(|node| &node.facts);
+            let host = inventory.map(|inventory| inventory.address.clone()).unwrap_or_default();
+            let port = inventory.and_then(|inventory| inventory.peer_port()).unwrap_or(0);
+            Contact { node: arbiter, host, port }
         };
+        let fence_ms_by_membership =
+            [false, true].map(|has_single_voter| self.fence_ms(pool, has_single_voter));
+        let [fence_ms, single_voter_fence_ms] = fence_ms_by_membership;
         Some(Terms {
             roll: self.roll_id(),
-            arbiters: arbiters(&self.rolls.present, id).into_iter().map(contact).collect(),
-            fence_ms: self.fence_ms(pool, false),
-            fence_alone_ms: self.fence_ms(pool, true),
-            given_up,
+            arbiters: arbiters(&self.rolls.present, node_id).into_iter().map(address_of).collect(),
+            fence_ms,
+            fence_alone_ms: single_voter_fence_ms,
+            given_up: promises,
         })
     }
 }
@@ -113,38 +121,39 @@ impl Terms {
     /// # Errors
     /// A message that describes the first exceeded limit.
     pub fn check(&self) -> Result<(), String> {
-        let is_long = |contact: &Contact| contact.host.len() > LABEL_BYTES_MAX;
-        if self.arbiters.len() >= ARBITERS_MAX || self.arbiters.iter().any(is_long) {
+        let has_long_host = |address: &Contact| address.host.len() > LABEL_BYTES_MAX;
+        if self.arbiters.len() >= ARBITERS_MAX || self.arbiters.iter().any(has_long_host) {
             return Err(format!("more than {ARBITERS_MAX} arbiters, or too long an address"));
         }
         check_promises(&self.given_up)
     }
 
     /// Merges these newly received terms with the `stored` ones. Promises accumulate, and an older
-    /// roll never replaces a newer one, since a message from a deposed leader may arrive late.
+    /// arbiter set never replaces a newer one, since a message from a deposed leader may arrive
+    /// late.
     #[must_use]
     pub fn after(&self, stored: Option<&Terms>) -> Terms {
         let Some(stored) = stored else { return self.clone() };
         let newer = if self.roll >= stored.roll { self } else { stored };
         // Node and lease ids of another incarnation have no meaning in this one.
         let is_same_incarnation = |terms: &&Terms| terms.roll.incarnation == newer.roll.incarnation;
-        let promises = [stored, self]
+        let all_promises = [stored, self]
             .into_iter()
             .filter(is_same_incarnation)
             .flat_map(|terms| &terms.given_up);
-        let mut given_up: Vec<NodeLease> = Vec::new();
-        for &(node, lease) in promises {
-            if !covers(&given_up, (node, lease)) {
-                given_up.retain(|(other, _)| *other != node);
-                given_up.push((node, lease));
+        let mut promises: Vec<NodeLease> = Vec::new();
+        for &(node, lease) in all_promises {
+            if !covers(&promises, (node, lease)) {
+                promises.retain(|(other_node, _)| *other_node != node);
+                promises.push((node, lease));
             }
         }
-        given_up.drain(..given_up.len().saturating_sub(ARBITER_PROMISES_MAX));
-        Terms { given_up, ..newer.clone() }
+        promises.drain(..promises.len().saturating_sub(ARBITER_PROMISES_MAX));
+        Terms { given_up: promises, ..newer.clone() }
     }
 
-    /// The receipt for these terms. Send it only once `stored`, the result of
-    /// [`after`](Self::after), is on disk.
+    /// The acknowledgment of these terms. Send it only once `stored`, the result of
+    /// [`merged_with`](Self::merged_with), is on disk.
     #[must_use]
     pub fn receipt(&self, stored: &Terms) -> Receipt {
         let is_stored = |lease: &&NodeLease| covers(&stored.given_up, **lease);
@@ -154,13 +163,13 @@ impl Terms {
         }
     }
 
-    /// Whether a node with these terms vouches for `asker`. A node that holds its own lease does
-    /// not: the coordinators are then available, and `asker` is partitioned from them.
+    /// Whether a node with these terms vouches for `requester`. A node that holds its own lease
+    /// does not: the coordinators are then available, and `requester` is partitioned from them.
     #[must_use]
-    pub fn vouches(&self, asker: NodeId, question: Question, holds_lease: bool) -> bool {
-        let is_given_up =
-            covers(&self.given_up, (asker, question.lease)) && !mutant!("arbiter_forgets");
-        !holds_lease && question.incarnation == self.roll.incarnation && !is_given_up
+    pub fn vouches(&self, requester: NodeId, query: Question, holds_lease: bool) -> bool {
+        let has_promised =
+            covers(&self.given_up, (requester, query.lease)) && !mutant!("arbiter_forgets");
+        !holds_lease && query.incarnation == self.roll.incarnation && !has_promised
     }
 }
 
@@ -174,8 +183,8 @@ impl Receipt {
     }
 }
 
-fn check_promises(given_up: &[NodeLease]) -> Result<(), String> {
-    match given_up.len() {
+fn check_promises(promises: &[NodeLease]) -> Result<(), String> {
+    match promises.len() {
         0..=ARBITER_PROMISES_MAX => Ok(()),
         len => Err(format!("{len} promises, at most {ARBITER_PROMISES_MAX} are allowed")),
     }
@@ -184,13 +193,15 @@ fn check_promises(given_up: &[NodeLease]) -> Result<(), String> {
 /// Whether `promises` include one for this lease, or for a later lease of the same node.
 #[must_use]
 pub fn covers(promises: &[NodeLease], (node, lease): NodeLease) -> bool {
-    promises.iter().any(|&(other, up_to)| other == node && up_to >= lease)
+    promises
+        .iter()
+        .any(|&(promised_node, promised_lease)| promised_node == node && promised_lease >= lease)
 }
 
-/// One round of questions to all arbiters of a node.
+/// One round of queries to all arbiters of a node.
 #[derive(Clone, Debug)]
 pub struct Poll {
-    /// The question that each arbiter receives.
+    /// The query that each arbiter receives.
     pub question: Question,
     /// When the poll was sent, by the node's boot clock. A won poll counts from this time, since an
     /// arbiter may have promised right after it answered.
@@ -204,10 +215,15 @@ impl Poll {
     /// Starts a poll that has no answers yet.
     #[must_use]
     pub fn new(terms: &Terms, lease: LeaseId, now_ms: u64) -> Poll {
-        let question = Question { incarnation: terms.roll.incarnation, lease };
-        let not_vouched: BTreeSet<NodeId> =
-            terms.arbiters.iter().map(|contact| contact.node).collect();
-        Poll { question, sent_ms: now_ms, arbiter_count: not_vouched.len(), not_vouched }
+        let query = Question { incarnation: terms.roll.incarnation, lease };
+        let pending_arbiters: BTreeSet<NodeId> =
+            terms.arbiters.iter().map(|address| address.node).collect();
+        Poll {
+            question: query,
+            sent_ms: now_ms,
+            arbiter_count: pending_arbiters.len(),
+            not_vouched: pending_arbiters,
+        }
     }
 
     /// Records that an arbiter has vouched. Returns whether the poll is won.
@@ -223,14 +239,15 @@ mod tests {
 
     const ASKER: NodeId = NodeId(7);
 
-    fn terms(incarnation: u32, number: u64, given_up: &[(u32, u64)]) -> Terms {
-        let contact = |node| Contact { node: NodeId(node), host: "a".into(), port: 1 };
+    /// Terms with four arbiters. `promises` are pairs of a node and a lease.
+    fn terms(incarnation: u32, set_number: u64, promises: &[(u32, u64)]) -> Terms {
+        let address_of = |node| Contact { node: NodeId(node), host: "a".into(), port: 1 };
         Terms {
-            roll: RollId { incarnation: Incarnation(incarnation), number },
-            arbiters: (1..=4).map(contact).collect(),
-            fence_ms: 60_000 + number,
+            roll: RollId { incarnation: Incarnation(incarnation), number: set_number },
+            arbiters: (1..=4).map(address_of).collect(),
+            fence_ms: 60_000 + set_number,
             fence_alone_ms: 60_000,
-            given_up: given_up
+            given_up: promises
                 .iter()
                 .map(|&(node, lease)| (NodeId(node), LeaseId(lease)))
                 .collect(),
@@ -243,49 +260,60 @@ mod tests {
 
     #[test]
     fn an_arbiter_vouches_only_without_a_lease_and_without_a_covering_promise() {
+        const HOLDS_LEASE: bool = true;
+        const HAS_NO_LEASE: bool = false;
         let stored = terms(1, 1, &[(7, 4)]);
-        assert!(stored.vouches(ASKER, question(1, 5), false));
-        assert!(stored.vouches(NodeId(8), question(1, 1), false));
-        assert!(!stored.vouches(ASKER, question(1, 5), true), "the coordinators are available");
-        assert!(!stored.vouches(ASKER, question(1, 4), false));
-        assert!(!stored.vouches(ASKER, question(1, 3), false), "it missed a lease");
-        assert!(!stored.vouches(ASKER, question(2, 5), false), "a backup was restored");
+        assert!(stored.vouches(ASKER, question(1, 5), HAS_NO_LEASE));
+        assert!(stored.vouches(NodeId(8), question(1, 1), HAS_NO_LEASE));
+        assert!(
+            !stored.vouches(ASKER, question(1, 5), HOLDS_LEASE),
+            "the coordinators are available"
+        );
+        assert!(!stored.vouches(ASKER, question(1, 4), HAS_NO_LEASE));
+        assert!(
+            !stored.vouches(ASKER, question(1, 3), HAS_NO_LEASE),
+            "a promise covers earlier leases"
+        );
+        assert!(!stored.vouches(ASKER, question(2, 5), HAS_NO_LEASE), "a backup was restored");
     }
 
     #[test]
     fn promises_accumulate_and_a_deposed_leader_cannot_restore_an_older_roll() {
         let stored = terms(1, 5, &[(7, 4), (8, 2)]);
-        let late = terms(1, 4, &[(7, 3), (8, 3), (9, 1)]);
-        let after = late.after(Some(&stored));
-        assert_eq!(after, terms(1, 5, &[(7, 4), (8, 3), (9, 1)]));
-        assert_eq!(late.receipt(&after), Receipt { roll: stored.roll, given_up: late.given_up });
-        assert_eq!(terms(1, 5, &[]).after(Some(&after)), after, "the stored terms are unchanged");
+        let outdated = terms(1, 4, &[(7, 3), (8, 3), (9, 1)]);
+        let merged = outdated.after(Some(&stored));
+        assert_eq!(merged, terms(1, 5, &[(7, 4), (8, 3), (9, 1)]));
+        assert_eq!(
+            outdated.receipt(&merged),
+            Receipt { roll: stored.roll, given_up: outdated.given_up }
+        );
+        assert_eq!(terms(1, 5, &[]).after(Some(&merged)), merged, "the stored terms are unchanged");
     }
 
     #[test]
     fn a_new_incarnation_drops_and_refuses_promises_of_the_previous_one() {
-        let old = terms(1, 9, &[(7, 4)]);
-        let new = terms(2, 0, &[]);
-        assert_eq!(new.after(Some(&old)), new);
-        assert_eq!(old.after(Some(&new)), new);
-        assert_eq!(old.receipt(&new).given_up, []);
+        let old_terms = terms(1, 9, &[(7, 4)]);
+        let new_terms = terms(2, 0, &[]);
+        assert_eq!(new_terms.after(Some(&old_terms)), new_terms);
+        assert_eq!(old_terms.after(Some(&new_terms)), new_terms);
+        assert_eq!(old_terms.receipt(&new_terms).given_up, []);
     }
 
     #[test]
     fn the_oldest_promises_are_dropped_at_the_limit() {
-        let many: Vec<(u32, u64)> =
+        let promises_at_limit: Vec<(u32, u64)> =
             (0..ARBITER_PROMISES_MAX as u32).map(|node| (node, 1)).collect();
-        let full = terms(1, 1, &many);
-        assert_eq!(full.check(), Ok(()));
-        let after = terms(1, 1, &[(999, 1)]).after(Some(&full));
-        assert_eq!(after, terms(1, 1, &[&many[1..], &[(999, 1)]].concat()));
-        assert!(terms(1, 1, &[&many[..], &[(999, 1)]].concat()).check().is_err());
+        let full_terms = terms(1, 1, &promises_at_limit);
+        assert_eq!(full_terms.check(), Ok(()));
+        let merged = terms(1, 1, &[(999, 1)]).after(Some(&full_terms));
+        assert_eq!(merged, terms(1, 1, &[&promises_at_limit[1..], &[(999, 1)]].concat()));
+        assert!(terms(1, 1, &[&promises_at_limit[..], &[(999, 1)]].concat()).check().is_err());
     }
 
     #[test]
     fn a_poll_counts_each_arbiter_once_and_ignores_other_nodes() {
         let mut poll = Poll::new(&terms(1, 1, &[]), LeaseId(1), 0);
-        let won = [1, 1, 9, 2].map(|node| poll.on_vouch(NodeId(node)));
-        assert_eq!(won, [false, false, false, true]);
+        let is_won_after_each = [1, 1, 9, 2].map(|node| poll.on_vouch(NodeId(node)));
+        assert_eq!(is_won_after_each, [false, false, false, true]);
     }
 }

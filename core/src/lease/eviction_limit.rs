@@ -1,6 +1,7 @@
 //! The eviction limit. When many nodes become unreachable together, a network failure is likelier
-//! than that many crashes. `fenced` jobs are then rescheduled slowly, so that most of them are
-//! still running when the network recovers. `strict` jobs are rescheduled when their lease expires.
+//! than so many simultaneous crashes. The nodes are then *evicted*, that is, marked `Lost`, one at
+//! a time, so that most of their `fenced` jobs are still running when the network recovers.
+//! `strict` jobs are rescheduled as soon as their lease expires.
 
 /// The settings of the eviction limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,7 +12,7 @@ pub struct EvictionLimitRule {
     pub share_percent: u64,
     /// The limit applies only if at least this many nodes failed together.
     pub nodes_min: u64,
-    /// While the limit applies, one node is marked `Lost` per this many milliseconds.
+    /// The interval between two evictions while the limit applies.
     pub every_ms: u64,
 }
 
@@ -21,7 +22,7 @@ impl Default for EvictionLimitRule {
     }
 }
 
-/// Whether the limit delays marking an unreachable node with `fenced` jobs `Lost`.
+/// Whether the limit delays the eviction of an unreachable node that has `fenced` jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvictionLimit {
     /// The node is not part of a mass failure.
@@ -36,46 +37,56 @@ pub enum EvictionLimit {
 impl EvictionLimitRule {
     /// Decides whether the limit applies to one unreachable node. All times are from one clock.
     ///
-    /// `since_ms` is when the node became unreachable. `all_since_ms` has that time for every node
-    /// that is unreachable now, in ascending order. It includes nodes that are marked `Lost`;
-    /// otherwise the first evictions would lift the limit for the rest. It also includes times
-    /// older than the window; otherwise the limit would end after one window. `nodes` is the size
-    /// of the cluster. `last_eviction_ms` is when the limit last allowed an eviction.
+    /// `unreachable_since_ms` is when the node became unreachable. `failure_times_ms` has that time
+    /// for every node that is unreachable now, in ascending order. It includes nodes that are
+    /// marked `Lost`; otherwise the first evictions would lift the limit for the rest. It also
+    /// includes times older than the window; otherwise the limit would end after one window.
+    /// `node_count` is the size of the cluster. `last_eviction_at_ms` is when the limit last
+    /// allowed an eviction.
     #[must_use]
     pub fn judge(
         &self,
-        since_ms: u64,
-        all_since_ms: &[u64],
-        nodes: u64,
-        last_eviction_ms: Option<u64>,
+        unreachable_since_ms: u64,
+        failure_times_ms: &[u64],
+        node_count: u64,
+        last_eviction_at_ms: Option<u64>,
     ) -> EvictionLimit {
-        if !self.is_mass_failure(since_ms, all_since_ms, nodes) {
+        if !self.is_mass_failure(unreachable_since_ms, failure_times_ms, node_count) {
             return EvictionLimit::Off;
         }
-        EvictionLimit::On {
-            next_ms: last_eviction_ms
-                .map_or(0, |last_eviction_ms| last_eviction_ms.saturating_add(self.every_ms)),
-        }
+        let next_eviction_at_ms =
+            last_eviction_at_ms.map_or(0, |at_ms| at_ms.saturating_add(self.every_ms));
+        EvictionLimit::On { next_ms: next_eviction_at_ms }
     }
 
-    /// Whether `together` simultaneous failures among `nodes` nodes are a mass failure.
+    /// Whether so many simultaneous failures in a cluster of this size are a mass failure.
     #[must_use]
-    pub fn is_many(&self, together: u64, nodes: u64) -> bool {
-        together >= self.nodes_min
-            && together.saturating_mul(100) > nodes.saturating_mul(self.share_percent)
+    pub fn is_many(&self, failure_count: u64, node_count: u64) -> bool {
+        failure_count >= self.nodes_min
+            && failure_count.saturating_mul(100) > node_count.saturating_mul(self.share_percent)
     }
 
-    /// Whether enough nodes became unreachable in some window that contains `since_ms`.
-    fn is_mass_failure(&self, since_ms: u64, all_since_ms: &[u64], nodes: u64) -> bool {
-        let first = all_since_ms.partition_point(|ms| ms.saturating_add(self.window_ms) < since_ms);
-        let mut end = first;
-        all_since_ms[first..].iter().take_while(|&&ms| ms <= since_ms).enumerate().any(
-            |(offset, &from_ms)| {
-                let to_ms = from_ms.saturating_add(self.window_ms);
-                end += all_since_ms[end..].partition_point(|&ms| ms <= to_ms);
-                self.is_many((end - (first + offset)) as u64, nodes)
-            },
-        )
+    /// Whether enough nodes became unreachable in some window that contains `unreachable_since_ms`.
+    fn is_mass_failure(
+        &self,
+        unreachable_since_ms: u64,
+        failure_times_ms: &[u64],
+        node_count: u64,
+    ) -> bool {
+        // Try the windows that start at a failure. Their ends only move forward.
+        let first_index = failure_times_ms
+            .partition_point(|at_ms| at_ms.saturating_add(self.window_ms) < unreachable_since_ms);
+        let mut end_index = first_index;
+        let window_starts = failure_times_ms[first_index..]
+            .iter()
+            .take_while(|&&at_ms| at_ms <= unreachable_since_ms);
+        window_starts.enumerate().any(|(offset, &starts_at_ms)| {
+            let ends_at_ms = starts_at_ms.saturating_add(self.window_ms);
+            end_index +=
+                failure_times_ms[end_index..].partition_point(|&at_ms| at_ms <= ends_at_ms);
+            let failure_count = end_index - (first_index + offset);
+            self.is_many(failure_count as u64, node_count)
+        })
     }
 }
 
@@ -86,8 +97,8 @@ mod tests {
     const RULE: EvictionLimitRule =
         EvictionLimitRule { window_ms: 60_000, share_percent: 20, nodes_min: 3, every_ms: 10_000 };
 
-    fn is_limited(since_ms: u64, all_since_ms: &[u64], nodes: u64) -> bool {
-        RULE.judge(since_ms, all_since_ms, nodes, None) != EvictionLimit::Off
+    fn is_limited(unreachable_since_ms: u64, failure_times_ms: &[u64], node_count: u64) -> bool {
+        RULE.judge(unreachable_since_ms, failure_times_ms, node_count, None) != EvictionLimit::Off
     }
 
     #[test]
@@ -121,22 +132,29 @@ mod tests {
 
     #[test]
     fn every_window_is_tried() {
-        // Compares with the obvious algorithm, over all multisets of a few times.
-        let times = [0u64, 30_000, 60_000, 60_001, 90_000, 120_000];
-        for combination in 0..729u32 {
-            let counts = (0..6).map(|offset| combination / 3u32.pow(offset) % 3);
-            let all_since_ms: Vec<u64> =
-                times.iter().zip(counts).flat_map(|(&ms, n)| vec![ms; n as usize]).collect();
-            for &since in &all_since_ms {
-                let expected = all_since_ms.iter().any(|&from| {
-                    let window = from..=from + 60_000;
-                    let together = all_since_ms.iter().filter(|ms| window.contains(ms)).count();
-                    window.contains(&since) && together >= 3 && together * 100 > 20 * 16
+        const NODE_COUNT: usize = 16;
+        // Try all combinations of 0, 1 or 2 failures at each of these times.
+        let times_ms = [0u64, 30_000, 60_000, 60_001, 90_000, 120_000];
+        for combination in 0..3u32.pow(6) {
+            let counts = (0..6).map(|digit| combination / 3u32.pow(digit) % 3);
+            let failure_times_ms: Vec<u64> = times_ms
+                .iter()
+                .zip(counts)
+                .flat_map(|(&at_ms, count)| vec![at_ms; count as usize])
+                .collect();
+            for &failed_at_ms in &failure_times_ms {
+                let expected = failure_times_ms.iter().any(|&starts_at_ms| {
+                    let window = starts_at_ms..=starts_at_ms + 60_000;
+                    let failure_count =
+                        failure_times_ms.iter().filter(|at_ms| window.contains(at_ms)).count();
+                    window.contains(&failed_at_ms)
+                        && failure_count >= 3
+                        && failure_count * 100 > 20 * NODE_COUNT
                 });
                 assert_eq!(
-                    is_limited(since, &all_since_ms, 16),
+                    is_limited(failed_at_ms, &failure_times_ms, NODE_COUNT as u64),
                     expected,
-                    "{since} in {all_since_ms:?}"
+                    "{failed_at_ms} in {failure_times_ms:?}"
                 );
             }
         }

@@ -8,12 +8,13 @@ use crate::state::{Node, State};
 use yard_common::id::{PoolId, QueueId};
 
 /// The shortest fence time, as a multiple of the longest lease of any pool. Arbiters vouch only
-/// once their own lease has expired, and must be polled more than once before ranks get their stop
-/// signal.
+/// once their own lease has expired, and a node must have time to poll them more than once before
+/// its ranks get their stop signal.
 const LEASES_PER_FENCE_MIN: u64 = 3;
 
 impl Isolation {
-    /// By how much the job's own lease exceeds the pool's lease, which delays its deadline.
+    /// The amount by which the job's own lease exceeds the pool's lease. The job's kill deadline is
+    /// later by that much.
     #[must_use]
     pub fn extra_ms(self, pool_lease_ms: u64) -> u64 {
         self.lease_ms.map_or(0, |lease_ms| lease_ms.saturating_sub(pool_lease_ms))
@@ -21,53 +22,60 @@ impl Isolation {
 }
 
 impl State {
-    /// How long a pool's `fenced` ranks outlive the last renewal. `alone` says whether the cluster
-    /// has a single coordinator.
+    /// How long a pool's `fenced` ranks outlive the last renewal. The default depends on whether
+    /// the cluster has a single voting coordinator.
     #[must_use]
-    pub fn fence_ms(&self, pool: PoolId, alone: bool) -> u64 {
-        self.configured_fence_ms(pool, alone).max(self.fence_ms_min())
+    pub fn fence_ms(&self, pool: PoolId, has_single_voter: bool) -> u64 {
+        self.configured_fence_ms(pool, has_single_voter).max(self.fence_ms_min())
     }
 
-    fn configured_fence_ms(&self, pool: PoolId, alone: bool) -> u64 {
-        self.pools[pool].set.fence_ms.unwrap_or(if alone { FENCE_ALONE_MS } else { FENCE_MS })
+    fn configured_fence_ms(&self, pool: PoolId, has_single_voter: bool) -> u64 {
+        let default_fence_ms = if has_single_voter { FENCE_ALONE_MS } else { FENCE_MS };
+        self.pools[pool].set.fence_ms.unwrap_or(default_fence_ms)
     }
 
     fn fence_ms_min(&self) -> u64 {
-        LEASES_PER_FENCE_MIN * self.pools.iter().map(|(id, _)| self.lease_ms(id)).max().unwrap_or(0)
+        let longest_lease_ms =
+            self.pools.iter().map(|(pool, _)| self.lease_ms(pool)).max().unwrap_or(0);
+        LEASES_PER_FENCE_MIN * longest_lease_ms
     }
 
-    /// The class of a job that specifies none: that of its pool, or the one that all pools of its
-    /// queue share. If they differ, it is `Fenced`.
+    /// The isolation class of a job that specifies none: the class of its pool, or the one that all
+    /// pools of its queue share. If those differ, it is `Fenced`.
     #[must_use]
     pub fn default_isolation(&self, pool: Option<PoolId>, queue: QueueId) -> IsolationClass {
         let class_of =
             |pool: PoolId| self.pools[pool].set.isolation.unwrap_or(IsolationClass::Fenced);
         let mut classes = self.pools_for(pool, queue).map(class_of);
-        let first = classes.next().filter(|first| classes.all(|class| class == *first));
-        first.unwrap_or(IsolationClass::Fenced)
+        let common_class =
+            classes.next().filter(|first_class| classes.all(|class| class == *first_class));
+        common_class.unwrap_or(IsolationClass::Fenced)
     }
 
     /// The longest time that a job's ranks keep running on a node that is partitioned from all
     /// others, over all pools that the job may use.
     #[must_use]
-    pub fn cut_off_ms(&self, plan: &JobPlan, queue: QueueId) -> u64 {
-        let alone = self.membership.is_alone();
-        let min_ms = self.fence_ms_min();
+    pub fn cut_off_ms(&self, compiled: &JobPlan, queue: QueueId) -> u64 {
+        let has_single_voter = self.membership.is_alone();
+        let fence_ms_min = self.fence_ms_min();
         let survival_ms = |pool: PoolId| {
             let lease_ms = self.lease_ms(pool);
-            let class_ms = match plan.isolation.class {
+            let class_survival_ms = match compiled.isolation.class {
                 IsolationClass::Strict => lease_ms,
-                IsolationClass::Fenced => self.configured_fence_ms(pool, alone).max(min_ms),
+                IsolationClass::Fenced => {
+                    self.configured_fence_ms(pool, has_single_voter).max(fence_ms_min)
+                }
                 IsolationClass::Tolerant => TOLERANCE_MS,
             };
-            class_ms.saturating_add(plan.isolation.extra_ms(lease_ms))
+            class_survival_ms.saturating_add(compiled.isolation.extra_ms(lease_ms))
         };
-        self.pools_for(plan.shape.pool, queue).map(survival_ms).max().unwrap_or(0)
+        self.pools_for(compiled.shape.pool, queue).map(survival_ms).max().unwrap_or(0)
     }
 
     /// The isolation of each job that has an allocation on a node.
     pub(super) fn isolations_on(&self, node: &Node) -> impl Iterator<Item = Isolation> {
-        let jobs = node.allocations.iter().map(|(id, ())| self.allocations[*id].job);
+        let jobs =
+            node.allocations.iter().map(|(allocation, ())| self.allocations[*allocation].job);
         jobs.map(|job| self.jobs[job].plan.isolation)
     }
 
@@ -89,21 +97,24 @@ impl State {
     /// leases.
     ///
     /// The excess is measured against the shortest valid lease, since the pool's lease may have
-    /// been different when they started. It includes slack for a fast clock on the leader and a
+    /// been different when the jobs started. It includes slack for a fast clock on the leader and a
     /// slow one on the node.
     #[must_use]
     pub fn patience_ms(&self, node: &Node) -> u64 {
-        let extras = self.isolations_on(node).map(|isolation| isolation.extra_ms(LEASE_MS_MIN));
-        let extra_ms = extras.max().unwrap_or(0);
-        extra_ms + (extra_ms * 3 * DRIFT_PPM).div_ceil(1_000_000)
+        let excesses_ms =
+            self.isolations_on(node).map(|isolation| isolation.extra_ms(LEASE_MS_MIN));
+        let excess_ms = excesses_ms.max().unwrap_or(0);
+        let drift_slack_ms = (excess_ms * 3 * DRIFT_PPM).div_ceil(1_000_000);
+        excess_ms + drift_slack_ms
     }
 
-    /// The pools in which a job may run.
+    /// The pools in which a job may run: the one that it names, or else those that its queue
+    /// allows.
     fn pools_for(&self, pool: Option<PoolId>, queue: QueueId) -> impl Iterator<Item = PoolId> {
-        let allowed = self.queues.get(queue).map_or(&[][..], |queue| &queue.set.pools);
+        let allowed_pools = self.queues.get(queue).map_or(&[][..], |queue| &queue.set.pools);
         let is_eligible = move |id: &PoolId| match pool {
             Some(pool) => pool == *id,
-            None => allowed.is_empty() || allowed.contains(id),
+            None => allowed_pools.is_empty() || allowed_pools.contains(id),
         };
         self.pools.iter().map(|(id, _)| id).filter(is_eligible)
     }

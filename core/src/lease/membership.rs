@@ -29,7 +29,7 @@ pub struct Membership {
     /// The voters; during a change, the old ones.
     #[n(1)]
     pub voters: BTreeSet<MemberId>,
-    /// The new voters, during a change.
+    /// The new voters during a change; otherwise `None`.
     #[n(2)]
     pub joint: Option<BTreeSet<MemberId>>,
 }
@@ -41,45 +41,49 @@ impl Membership {
         Membership { id, voters: voters.into_iter().collect(), joint: None }
     }
 
-    /// Whether the member votes, in either half.
+    /// Whether the coordinator is a voter, in either half.
     #[must_use]
     pub fn is_voter(&self, member: MemberId) -> bool {
         self.halves().any(|half| half.contains(&member))
     }
 
-    /// Whether the cluster has a single coordinator.
+    /// Whether the cluster has at most one voter; during a change, in each half.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.halves().all(|half| half.len() <= 1)
     }
 
-    /// Whether the members for which `has` holds are a majority; during a change, of both halves.
-    /// An empty set of voters has no majority.
+    /// Whether the voters that satisfy `is_counted` are a majority; during a change, of both
+    /// halves. An empty set of voters has no majority.
     #[must_use]
-    pub fn is_majority(&self, has: impl Fn(MemberId) -> bool) -> bool {
-        self.halves()
-            .all(|half| 2 * half.iter().filter(|&&member| has(member)).count() > half.len())
+    pub fn is_majority(&self, is_counted: impl Fn(MemberId) -> bool) -> bool {
+        self.halves().all(|half| {
+            let count = half.iter().filter(|&&member| is_counted(member)).count();
+            2 * count > half.len()
+        })
     }
 
-    /// The latest time that a majority of the members has reached or passed; during a change, the
-    /// earlier such time of the two halves. `None` while no majority has a time.
+    /// The latest time that a majority of the voters has reached or passed, where `time_of` gives
+    /// each voter's time. During a change, it is the earlier result of the two halves. `None` while
+    /// no majority has a time.
     #[must_use]
-    pub fn majority_ms(&self, time_ms: impl Fn(MemberId) -> Option<u64>) -> Option<u64> {
-        let mut reached_ms = u64::MAX;
+    pub fn majority_ms(&self, time_of: impl Fn(MemberId) -> Option<u64>) -> Option<u64> {
+        let mut reached_at_ms = u64::MAX;
         for half in self.halves() {
-            // Avoids a heap allocation, since this runs for every renewal of every node. Apply
-            // rejects a half with more than `VOTERS_MAX` voters, so here it has no majority.
+            // Use an array to avoid a heap allocation, since this runs for every renewal of every
+            // node. Apply rejects a half with more than `VOTERS_MAX` voters, so such a half is
+            // treated as having no majority.
             let mut times_ms = [0; VOTERS_MAX];
             let mut len = 0;
-            for ms in half.iter().filter_map(|&member| time_ms(member)) {
-                *times_ms.get_mut(len)? = ms;
+            for at_ms in half.iter().filter_map(|&member| time_of(member)) {
+                *times_ms.get_mut(len)? = at_ms;
                 len += 1;
             }
             let times_ms = &mut times_ms[..len];
-            times_ms.sort_unstable_by(|a, b| b.cmp(a));
-            reached_ms = reached_ms.min(*times_ms.get(half.len() / 2)?);
+            times_ms.sort_unstable_by(|left, right| right.cmp(left));
+            reached_at_ms = reached_at_ms.min(*times_ms.get(half.len() / 2)?);
         }
-        Some(reached_ms)
+        Some(reached_at_ms)
     }
 
     fn halves(&self) -> impl Iterator<Item = &BTreeSet<MemberId>> {
@@ -96,27 +100,29 @@ mod tests {
         ids.iter().copied().map(MemberId).collect()
     }
 
-    fn membership(voters: &[u64], joint: Option<&[u64]>) -> Membership {
+    fn membership(voters: &[u64], new_voters: Option<&[u64]>) -> Membership {
         Membership {
             id: MembershipId(LogIndex(7)),
             voters: members(voters),
-            joint: joint.map(members),
+            joint: new_voters.map(members),
         }
     }
 
     /// The slow, obvious version: the latest time that a majority has reached.
     fn oracle(membership: &Membership, times: &[Option<u64>]) -> Option<u64> {
-        let time = |member: MemberId| times.get(member.index()).copied().flatten();
+        let time_of = |member: MemberId| times.get(member.index()).copied().flatten();
         let mut candidates: Vec<u64> = times.iter().flatten().copied().collect();
         candidates.sort_unstable();
-        candidates.into_iter().rev().find(|&ms| {
-            membership.is_majority(|member| time(member).is_some_and(|reached| reached >= ms))
+        candidates.into_iter().rev().find(|&candidate_at_ms| {
+            membership.is_majority(|member| {
+                time_of(member).is_some_and(|reached_at_ms| reached_at_ms >= candidate_at_ms)
+            })
         })
     }
 
     #[test]
     fn majority_time_matches_the_oracle_for_all_small_cases() {
-        let values = [None, Some(10), Some(20), Some(30)];
+        let possible_times = [None, Some(10), Some(20), Some(30)];
         let voter_sets: [(&[u64], Option<&[u64]>); 7] = [
             (&[], None),
             (&[0], None),
@@ -126,25 +132,26 @@ mod tests {
             (&[0, 1, 2], Some(&[2, 3])),
             (&[0], Some(&[1, 2, 3])),
         ];
-        for (voters, joint) in voter_sets {
-            let membership = membership(voters, joint);
+        for (voters, new_voters) in voter_sets {
+            let membership = membership(voters, new_voters);
+            // Every two bits of `combination` select the time of one of four coordinators.
             for combination in 0..256usize {
                 let times: Vec<_> =
-                    (0..4).map(|index| values[combination >> (2 * index) & 3]).collect();
-                let fast = membership.majority_ms(|member| times[member.index()]);
-                assert_eq!(fast, oracle(&membership, &times), "{membership:?} {times:?}");
+                    (0..4).map(|index| possible_times[combination >> (2 * index) & 3]).collect();
+                let actual = membership.majority_ms(|member| times[member.index()]);
+                assert_eq!(actual, oracle(&membership, &times), "{membership:?} {times:?}");
             }
         }
     }
 
     #[test]
     fn a_change_needs_both_halves() {
-        let change = membership(&[1, 2, 3], Some(&[3, 4, 5]));
-        let has = |set: &'static [u64]| move |member: MemberId| set.contains(&member.0);
-        assert!(!change.is_majority(has(&[1, 2])));
-        assert!(!change.is_majority(has(&[4, 5])));
-        assert!(change.is_majority(has(&[1, 3, 4])));
-        assert!(change.is_voter(MemberId(5)) && !change.is_voter(MemberId(6)));
+        let joint = membership(&[1, 2, 3], Some(&[3, 4, 5]));
+        let is_in = |ids: &'static [u64]| move |member: MemberId| ids.contains(&member.0);
+        assert!(!joint.is_majority(is_in(&[1, 2])));
+        assert!(!joint.is_majority(is_in(&[4, 5])));
+        assert!(joint.is_majority(is_in(&[1, 3, 4])));
+        assert!(joint.is_voter(MemberId(5)) && !joint.is_voter(MemberId(6)));
     }
 
     #[test]

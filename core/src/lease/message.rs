@@ -10,7 +10,7 @@ pub struct Renewal {
     /// The node.
     #[n(0)]
     pub node: NodeId,
-    /// Its lease.
+    /// The lease to renew.
     #[n(1)]
     pub lease: LeaseId,
     /// When the renewal was sent, by the node's own boot clock. Coordinators only echo this time.
@@ -34,7 +34,7 @@ pub struct Ack {
     /// The lease.
     #[n(2)]
     pub lease: LeaseId,
-    /// The time of the renewal, echoed.
+    /// When the renewal was sent, echoed from the [`Renewal`].
     #[n(3)]
     pub sent_ms: u64,
     /// The only membership under which the acknowledgment counts.
@@ -48,7 +48,7 @@ pub enum Refusal {
     /// The node is not in the state that this coordinator has applied.
     #[n(0)]
     UnknownNode,
-    /// The node's committed lease is a different one. The holder asks the leader for it.
+    /// The node's committed lease is a different one. The holder must get it from the leader.
     #[n(1)]
     OtherLease {
         /// The committed lease, as this coordinator has applied it.
@@ -84,7 +84,7 @@ pub struct PromiseRecord {
 }
 
 /// A coordinator's promise to the leader never to renew a lease again. It is durable before it is
-/// sent. Only `yard_lease::LeaseGrantor` creates one, apart from the decoding of a message.
+/// sent. Only `yard_lease::LeaseGrantor` creates promises; all others are decoded from messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Promise {
     /// The coordinator that promised.
@@ -93,11 +93,11 @@ pub struct Promise {
     /// The node.
     #[n(1)]
     pub node: NodeId,
-    /// The lease; lower ones are included.
+    /// The highest lease that the promise covers.
     #[n(2)]
     pub lease: LeaseId,
-    /// The membership that was in force for the whole wait. The promise counts only under this
-    /// membership.
+    /// The membership that was in force during the coordinator's whole wait for the lease to
+    /// expire. The promise counts only under this membership.
     #[n(3)]
     pub membership: MembershipId,
 }
@@ -133,21 +133,25 @@ impl Lost {
     /// nothing: another lease is current, or another membership is in force at the command's log
     /// position. Called by apply.
     #[must_use]
-    pub fn next_lease(&self, current: LeaseId, in_force: MembershipId) -> Option<LeaseId> {
-        (self.lease == current && self.membership == in_force).then(|| next(current))
+    pub fn next_lease(
+        &self,
+        current_lease: LeaseId,
+        current_membership: MembershipId,
+    ) -> Option<LeaseId> {
+        (self.lease == current_lease && self.membership == current_membership)
+            .then(|| next(current_lease))
     }
 }
 
 impl Lift {
-    /// The lease that the node has after this command, or `None` if it came too late.
-    /// Called by apply.
+    /// The node's lease after this command. `None` if the command is outdated, because another
+    /// lease is current. Called by apply.
     #[must_use]
-    pub fn next_lease(&self, current: LeaseId) -> Option<LeaseId> {
-        (self.lease == current).then(|| next(current))
+    pub fn next_lease(&self, current_lease: LeaseId) -> Option<LeaseId> {
+        (self.lease == current_lease).then(|| next(current_lease))
     }
 }
 
-/// The lease after this one.
 fn next(lease: LeaseId) -> LeaseId {
     LeaseId(lease.0.checked_add(1).expect("a node does not live through 2^64 leases"))
 }
@@ -164,8 +168,7 @@ pub enum LeaseVote {
         /// The node.
         #[n(0)]
         node: NodeId,
-        /// The time since the node was last seen, less the allowance for its heartbeat interval,
-        /// in milliseconds.
+        /// The time since the node was last seen, minus the allowance for its heartbeat interval.
         #[n(1)]
         silent_ms: u64,
     },
@@ -178,12 +181,12 @@ mod tests {
 
     #[test]
     fn a_late_command_changes_nothing() {
-        let old = MembershipId(LogIndex(3));
-        let new = MembershipId(LogIndex(8));
-        let lost = Lost { node: NodeId(1), lease: LeaseId(4), membership: old };
-        assert_eq!(lost.next_lease(LeaseId(4), old), Some(LeaseId(5)));
-        assert_eq!(lost.next_lease(LeaseId(5), old), None);
-        assert_eq!(lost.next_lease(LeaseId(4), new), None);
+        let old_membership = MembershipId(LogIndex(3));
+        let new_membership = MembershipId(LogIndex(8));
+        let mark_lost = Lost { node: NodeId(1), lease: LeaseId(4), membership: old_membership };
+        assert_eq!(mark_lost.next_lease(LeaseId(4), old_membership), Some(LeaseId(5)));
+        assert_eq!(mark_lost.next_lease(LeaseId(5), old_membership), None);
+        assert_eq!(mark_lost.next_lease(LeaseId(4), new_membership), None);
         let lift = Lift { node: NodeId(1), lease: LeaseId(4) };
         assert_eq!(lift.next_lease(LeaseId(4)), Some(LeaseId(5)));
         assert_eq!(lift.next_lease(LeaseId(5)), None);

@@ -4,33 +4,36 @@
 //! Each receives the time from the boot clock of its own machine. None compares the clocks of two
 //! machines; only their *rates* are trusted, to within [`DRIFT_PPM`](times::DRIFT_PPM).
 //!
-//! Below, L is the lease duration, K the time that a kill takes, and e the clock drift. A *promise*
-//! is a coordinator's durable commitment never to acknowledge a lease again.
+//! Below, L is the lease duration, K the time to kill a node's ranks, and e the clock drift. The
+//! *holder* is the node's side of the protocol. A *promise* is a coordinator's durable commitment
+//! never to acknowledge a lease again.
 //!
 //! ```text
-//!   node: LeaseHolder                  each coordinator: LeaseGrantor      leader: LossVote
-//!        |                                   |                                  |
-//!        |--- Renewal(lease, sent) --------->|  records until when the          |
-//!        |<-- Ack(sent, membership) ---------|  holder relies on the ack        |
-//!        |                                   |                                  |
-//!   holds until L after the latest           |<------ request for a promise ----|  suspect: 1 s
-//!   `sent` that a majority acked             |  no ack for L(1+3e)+K, uptime    |
-//!   within one membership                    |  and membership at least as old: |
-//!        |                                   |  writes the promise, syncs       |
-//!        |--- Renewal ---------------------->|------- Promise(membership) ----->|  majority:
-//!        |<-- Refusal::Promised -------------|                                  |  commits Lost
-//!        |                                   |<------ Lost or Lift applied -----|  seen again:
-//!        |<-- the next lease ------------------------------------------------------ commits Lift
+//!   node: LeaseHolder         each coordinator: LeaseGrantor       leader: FailureDetector
+//!        |                                   |                               |
+//!        |--- Renewal(lease, sent) --------->|  records until when the       |
+//!        |<-- RenewalAck(sent, membership) --|  holder relies on the ack     |
+//!        |                                   |                               |
+//!   holds until L after the latest           |<--- request for a promise ----|  suspect after 1 s
+//!   `sent` that a majority acked             |  once its last ack, its start |
+//!   within one membership                    |  and its membership are all   |
+//!        |                                   |  L(1+3e)+K old: writes the    |
+//!        |                                   |  promise, and syncs it        |
+//!        |--- Renewal ---------------------->|---- Promise(membership) ----->|  majority promised:
+//!        |<-- RenewalRefusal::Promised ------|                               |  commits MarkLost
+//!        |                                   |<--- either command applied ---|  node seen again:
+//!        |<-- the next lease ------------------------------------------------|  commits
+//!        |                                   |                               |  LiftPromises
 //! ```
 //!
 //! Renewals do not involve the leader, so neither a leader change nor the failure of a minority of
 //! coordinators affects a lease. A deposed leader can neither extend nor end a lease.
 //!
-//! # Why a lost node is dead
+//! # Why the `strict` ranks of a `Lost` node are dead
 //!
-//! *One membership.* Let a lease be lost by the promises of a majority P, and let A be a majority
-//! whose acknowledgments the holder counts. Some coordinator m is in both. The holder counts L from
-//! when it *sent* the renewal that m acknowledged; m counts L(1+3e)+K from when it *received* that
+//! *One membership.* Let a majority P promise not to renew a lease, and let A be a majority whose
+//! acknowledgments the holder counts. Some coordinator m is in both. The holder counts L from when
+//! it *sent* the renewal that m acknowledged; m counts L(1+3e)+K from when it *received* that
 //! renewal, which is later. Even if the holder's clock is slow by e and m's is fast by e, the
 //! holder's deadline and the K for its kill have passed before m may promise ([`LeaseTimes`] checks
 //! the sum). Afterwards m never acknowledges this lease again. So every majority that the holder
@@ -41,40 +44,45 @@
 //! before it is sent, and m starts to refuse the affected renewals before it writes the promise.
 //!
 //! *A membership change* breaks the overlap, since the majority that acknowledged and the one that
-//! promises may belong to different sets. Hence three rules.
-//! (1) An acknowledgment counts within one membership only; in a joint one, in both halves.
-//! (2) A coordinator acknowledges only while the latest membership in its log is applied. Once a
-//! membership is committed, a majority of the previous one has it in their logs, so the previous
-//! one cannot gather a majority of new acknowledgments: every renewal that counted under it was
-//! sent before that commit.
-//! (3) The wait before a promise also counts from when its membership was applied, which is after
-//! the commit. So any coordinator's wait outlasts all renewals under older memberships. The promise
-//! counts under this membership only, and [`Lost::next_lease`] refuses a loss that another
-//! membership entry has overtaken in the log. Acknowledgments under *later* memberships come from
-//! coordinators that, by (2), have applied the loss, and these acknowledge only the next lease.
+//! promises may belong to different sets of voters. Three rules restore it:
+//!
+//! 1. An acknowledgment counts within one membership only; in a joint one, in both halves.
+//! 2. A coordinator acknowledges only while the latest membership in its log is applied. Once a
+//!    membership is committed, a majority of the previous membership has it in their logs. So the
+//!    previous membership cannot gather a majority of new acknowledgments: every renewal that
+//!    counted under it was sent before that commit.
+//! 3. The wait before a promise also counts from when the promise's membership was applied, which
+//!    is after the commit. So any coordinator's wait outlasts all renewals under older memberships.
+//!    The promise counts under this membership only, and [`MarkLost::next_lease`] refuses the
+//!    command if another membership entry has overtaken it in the log. Acknowledgments under
+//!    *later* memberships come from coordinators that, by rule 2, have applied the command, and
+//!    these acknowledge only the next lease.
 //!
 //! *A promise without a loss* occurs if the other coordinators still received the node's renewals.
-//! It never expires: a majority could be lost without the leader ever seeing one. Only a committed
-//! new lease ([`Lift`]) undoes it. A promise is for one lease and all earlier ones, but the wait
-//! before it spans the acknowledgments of all leases of the node, so it covers the deadlines that
-//! the holder keeps from its old lease.
+//! It never expires, since a leader may still count it toward a majority. As such promises
+//! accumulate, the node could lose its lease without the leader ever seeing a majority of them. So
+//! the leader commits a new lease ([`LiftPromises`]); nothing else undoes a promise. A promise is
+//! for one lease and all earlier ones, but the wait before it spans the acknowledgments of all
+//! leases of the node. So the wait also covers the deadlines that the holder keeps from its old
+//! lease.
 //!
 //! Both sides must agree on L. Each renewal carries it, so a pool can change it at any time.
 //!
 //! # How long `fenced` ranks outlive a lost lease
 //!
-//! The next attempt does not wait for these ranks, so the time F until their node kills them limits
-//! how long both attempts may run. F is a minute. With a single coordinator it is an hour, since a
-//! restart of that coordinator would otherwise kill all ranks. A pool may set its own F, the *fence
-//! time*.
+//! The next attempt does not wait for these ranks, so the *fence time* F, after which their node
+//! kills them, limits how long both attempts may run. F is a minute by default. With a single
+//! coordinator it is an hour, since a restart of that coordinator would otherwise kill all ranks. A
+//! pool may set its own F.
 //!
-//! F counts from the last renewal that a majority acknowledged, and its value is that of the latest
-//! membership under which a majority did. So once a node has renewed under several coordinators,
-//! its ranks survive any partition by at most a minute: the last renewal that they acknowledged was
-//! sent at a time s before the partition, its deadline is s + F, and no acknowledgment under an
-//! older membership raises that again. A node that was partitioned before it could renew under them
-//! was granted an hour, and no coordinator can reach it to shorten that. Both sides therefore use
-//! the membership of the node's last renewal.
+//! F counts from the last renewal that a majority acknowledged. Its value depends on the latest
+//! membership under which a majority acknowledged one. So once a node has renewed under several
+//! coordinators, its ranks survive any partition by at most a minute: the last renewal that those
+//! coordinators acknowledged was sent at a time s before the partition, its deadline is s + F, and
+//! no acknowledgment under an older membership raises that deadline again. A node that was
+//! partitioned before it could renew under the larger membership was granted an hour, and no
+//! coordinator can reach it to shorten that. Both sides therefore use the membership of the node's
+//! last renewal.
 //!
 //! A coordinator outage would kill every rank after F. So a node without a lease polls other nodes,
 //! and F restarts from each poll that it wins: see [`arbiter`].
@@ -92,8 +100,9 @@
 //! 5. Commit the commands that `FailureDetector::judge` returns. Apply must call
 //!    [`Lost::next_lease`] and [`Lift::next_lease`].
 //!
-//! `tests/lease_model` checks the rules in every state of small clusters, and `tests/lease_random`
-//! under random schedules. Both also check that each weakened rule fails.
+//! `core/tests/suite/lease_model` checks the rules in every state of small clusters, and
+//! `core/tests/suite/lease_random` under random schedules. Both also check that weakening any rule
+//! breaks the protocol.
 //!
 //! The holder, the grantor and the failure detector are in the crate `yard-lease`.
 

@@ -12,13 +12,13 @@ use thiserror::Error;
 /// The largest tolerated rate error of a machine's boot clock, in parts per million: 0.1 %. Crystal
 /// clocks drift by less than 100 ppm; a larger error means a broken machine.
 pub const DRIFT_PPM: u64 = 1_000;
-/// Shortest lease in milliseconds: below it a routine pause of a machine loses the lease.
+/// The shortest lease. With a shorter one, a routine pause of a machine would lose the lease.
 pub const LEASE_MS_MIN: u64 = 1_000;
-/// Longest lease in milliseconds: covers an announced freeze of a machine.
+/// The longest lease. It covers a freeze of a machine that the cloud has announced.
 pub const LEASE_MS_MAX: u64 = 60_000;
-/// Fewest renewals per lease duration, so that the lease survives one or two lost messages.
+/// The fewest renewals per lease duration, so that the lease survives one or two lost messages.
 pub const RENEWALS_PER_LEASE_MIN: u64 = 3;
-/// Most renewals per lease duration. A holder remembers this many send times.
+/// The most renewals per lease duration. The lease holder remembers this many send times.
 pub const RENEWALS_PER_LEASE_MAX: u64 = 64;
 
 const MILLION: u64 = 1_000_000;
@@ -35,14 +35,22 @@ pub enum Deadline {
     Tolerant,
 }
 
-/// The durations of the lease protocol, in milliseconds. Each pool may have its own.
+/// The durations of the lease protocol. Each pool may have its own.
+///
+/// A *self-kill time* is how long after the last renewal a node kills the ranks of an isolation
+/// class. That of `fenced` ranks is the fence time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTimes {
     lease_ms: u64,
+    /// The interval between two renewals.
     renew_ms: u64,
+    /// How long after a deadline a kill may take to reach the last process.
     kill_ms: u64,
+    /// The self-kill time of `fenced` ranks.
     fenced_ms: u64,
+    /// The self-kill time of `fenced` ranks in a cluster with a single coordinator.
     fenced_alone_ms: u64,
+    /// The self-kill time of `tolerant` ranks.
     tolerant_ms: u64,
 }
 
@@ -64,9 +72,9 @@ pub enum TimesError {
     Renew {
         /// The refused value.
         renew_ms: u64,
-        /// The shortest valid period.
+        /// The shortest valid interval.
         min_ms: u64,
-        /// The longest valid period.
+        /// The longest valid interval.
         max_ms: u64,
     },
     /// The time for a kill is zero, or too long for the clock slack of this lease to cover.
@@ -77,13 +85,13 @@ pub enum TimesError {
         /// The longest valid time.
         max_ms: u64,
     },
-    /// The self-kill times are not in order.
+    /// A self-kill time is too long, or shorter than a time that it must not precede.
     #[error(
         "{field} is {value_ms}; use a value from {min_ms} to {DURATION_MS_MAX} milliseconds: \
          lease, fenced, and fenced alone or tolerant must not shrink in this order"
     )]
     SelfKill {
-        /// The field.
+        /// The name of the invalid field.
         field: &'static str,
         /// The refused value.
         value_ms: u64,
@@ -93,8 +101,8 @@ pub enum TimesError {
 }
 
 impl LeaseTimes {
-    /// Lease 3 s, renewed every 0.5 s, killed within 0.2 s; `fenced` jobs kill themselves after
-    /// 60 s (1 h with a single coordinator), `tolerant` ones after 6 h.
+    /// A lease of 3 s, renewed every 0.5 s, and 0.2 s for a kill. The self-kill time is 60 s for
+    /// `fenced` ranks (1 h with a single coordinator), and 6 h for `tolerant` ones.
     pub const DEFAULT: LeaseTimes = match LeaseTimes::new(3_000, 500, 200) {
         Ok(times) => times,
         Err(_) => panic!("the default lease times are valid"),
@@ -102,29 +110,33 @@ impl LeaseTimes {
 
     /// Validates lease times, and adds the default self-kill times.
     ///
-    /// `lease_ms`: how long one renewal lasts. `renew_ms`: the period of renewals. `kill_ms`: how
-    /// long after a deadline a kill may take to reach the last process.
+    /// `lease_ms` is how long one renewal lasts. `kill_duration_ms` is how long after a deadline a
+    /// kill may take to reach the last process.
     ///
     /// # Errors
-    /// If a value is out of range, or if `kill_ms` is more than the clock slack can cover.
-    pub const fn new(lease_ms: u64, renew_ms: u64, kill_ms: u64) -> Result<Self, TimesError> {
+    /// If a value is out of range, or if `kill_duration_ms` is more than the clock slack can cover.
+    pub const fn new(
+        lease_ms: u64,
+        renew_interval_ms: u64,
+        kill_duration_ms: u64,
+    ) -> Result<Self, TimesError> {
         if lease_ms < LEASE_MS_MIN || lease_ms > LEASE_MS_MAX {
             return Err(TimesError::Lease { lease_ms });
         }
         let min_ms = lease_ms.div_ceil(RENEWALS_PER_LEASE_MAX);
         let max_ms = lease_ms / RENEWALS_PER_LEASE_MIN;
-        if renew_ms < min_ms || renew_ms > max_ms {
-            return Err(TimesError::Renew { renew_ms, min_ms, max_ms });
+        if renew_interval_ms < min_ms || renew_interval_ms > max_ms {
+            return Err(TimesError::Renew { renew_ms: renew_interval_ms, min_ms, max_ms });
         }
         // lease (1 + 3e) + kill >= (1 + e) (lease / (1 - e) + kill), solved for kill.
         let max_ms = lease_ms * (MILLION - 3 * DRIFT_PPM) / (MILLION - DRIFT_PPM);
-        if kill_ms == 0 || kill_ms > max_ms {
-            return Err(TimesError::Kill { kill_ms, max_ms });
+        if kill_duration_ms == 0 || kill_duration_ms > max_ms {
+            return Err(TimesError::Kill { kill_ms: kill_duration_ms, max_ms });
         }
         Ok(LeaseTimes {
             lease_ms,
-            renew_ms,
-            kill_ms,
+            renew_ms: renew_interval_ms,
+            kill_ms: kill_duration_ms,
             fenced_ms: FENCE_MS,
             fenced_alone_ms: FENCE_ALONE_MS,
             tolerant_ms: TOLERANCE_MS,
@@ -133,39 +145,45 @@ impl LeaseTimes {
 
     /// The same lease with other self-kill times.
     ///
-    /// `fenced_alone_ms` is the time of `fenced` jobs under a single coordinator, whose restart
-    /// would otherwise stop the fleet.
+    /// `single_voter_fence_ms` replaces `fence_ms` in a cluster with a single coordinator, whose
+    /// restart would otherwise kill all `fenced` ranks.
     ///
     /// # Errors
-    /// Unless `lease <= fenced <= fenced_alone` and `fenced <= tolerant`, all within
-    /// [`DURATION_MS_MAX`].
+    /// Unless `lease_ms <= fence_ms <= single_voter_fence_ms` and `fence_ms <= tolerance_ms`, all
+    /// within [`DURATION_MS_MAX`].
     pub const fn with_self_kill(
         self,
-        fenced_ms: u64,
-        fenced_alone_ms: u64,
-        tolerant_ms: u64,
+        fence_ms: u64,
+        single_voter_fence_ms: u64,
+        tolerance_ms: u64,
     ) -> Result<Self, TimesError> {
-        let ordered = [
-            ("fenced_ms", fenced_ms, self.lease_ms),
-            ("fenced_alone_ms", fenced_alone_ms, fenced_ms),
-            ("tolerant_ms", tolerant_ms, fenced_ms),
+        // Each check has a field's name, its value and its minimum.
+        let checks = [
+            ("fenced_ms", fence_ms, self.lease_ms),
+            ("fenced_alone_ms", single_voter_fence_ms, fence_ms),
+            ("tolerant_ms", tolerance_ms, fence_ms),
         ];
         let mut index = 0;
-        while index < ordered.len() {
-            let (field, value_ms, min_ms) = ordered[index];
+        while index < checks.len() {
+            let (field, value_ms, min_ms) = checks[index];
             if value_ms < min_ms || value_ms > DURATION_MS_MAX {
                 return Err(TimesError::SelfKill { field, value_ms, min_ms });
             }
             index += 1;
         }
-        Ok(LeaseTimes { fenced_ms, fenced_alone_ms, tolerant_ms, ..self })
+        Ok(LeaseTimes {
+            fenced_ms: fence_ms,
+            fenced_alone_ms: single_voter_fence_ms,
+            tolerant_ms: tolerance_ms,
+            ..self
+        })
     }
 
     /// The same lease with the fence times that the leader has sent. If either is invalid, both
     /// are ignored.
     #[must_use]
-    pub fn with_fence(self, fence_ms: u64, fence_alone_ms: u64) -> Self {
-        self.with_self_kill(fence_ms, fence_alone_ms, self.tolerant_ms).unwrap_or(self)
+    pub fn with_fence(self, fence_ms: u64, single_voter_fence_ms: u64) -> Self {
+        self.with_self_kill(fence_ms, single_voter_fence_ms, self.tolerant_ms).unwrap_or(self)
     }
 
     /// The longest grace period between the ranks' stop signal and their self-kill.
@@ -174,8 +192,8 @@ impl LeaseTimes {
         (self.fenced_ms / 4).min(FENCE_GRACE_MS_MAX)
     }
 
-    /// The period in which a node without a lease polls its arbiters: several polls may be lost
-    /// before its ranks get their stop signal.
+    /// The interval at which a node without a lease polls its arbiters. It is short enough that
+    /// several polls may be lost before the ranks get their stop signal.
     #[must_use]
     pub fn poll_ms(&self) -> u64 {
         self.fenced_ms.min(FENCE_MS) / 12
@@ -197,7 +215,7 @@ impl LeaseTimes {
         self.lease_ms
     }
 
-    /// The period of renewals.
+    /// The interval between two renewals.
     #[must_use]
     pub const fn renew_ms(&self) -> u64 {
         self.renew_ms
@@ -233,13 +251,13 @@ impl LeaseTimes {
 /// The time allowed for a kill after a maintenance deadline, with a margin, in milliseconds.
 const MAINTENANCE_KILL_MS: u64 = 500;
 
-/// Until when ranks may rely on maintenance that was requested at `asked_ms` and granted for
-/// `for_ms`, by their node's boot clock. The result leaves a margin, since the coordinators' clocks
-/// may run faster and a kill takes time.
+/// The time until which ranks may rely on a maintenance lease, by their node's boot clock. The
+/// result leaves a margin, since the coordinators' clocks may run faster and a kill takes time.
 #[must_use]
-pub fn maintenance_until_ms(asked_ms: u64, for_ms: u64) -> u64 {
-    let slack_ms = for_ms.saturating_mul(3 * DRIFT_PPM).div_ceil(MILLION) + MAINTENANCE_KILL_MS;
-    asked_ms.saturating_add(for_ms.saturating_sub(slack_ms))
+pub fn maintenance_until_ms(requested_at_ms: u64, granted_duration_ms: u64) -> u64 {
+    let slack_ms =
+        granted_duration_ms.saturating_mul(3 * DRIFT_PPM).div_ceil(MILLION) + MAINTENANCE_KILL_MS;
+    requested_at_ms.saturating_add(granted_duration_ms.saturating_sub(slack_ms))
 }
 
 impl Default for LeaseTimes {
@@ -256,13 +274,14 @@ mod tests {
 
     /// Whether the wait of these times outlasts the slowest holder, in exact integers.
     fn outlasts_slowest_holder(times: &LeaseTimes) -> bool {
-        let fast = u128::from(MILLION + DRIFT_PPM);
-        let slow = u128::from(MILLION - DRIFT_PPM);
-        let wait = u128::from(times.promise_wait_ms());
-        let lease = u128::from(times.lease_ms);
-        let kill = u128::from(times.kill_ms);
+        let fast_rate = u128::from(MILLION + DRIFT_PPM);
+        let slow_rate = u128::from(MILLION - DRIFT_PPM);
+        let wait_ms = u128::from(times.promise_wait_ms());
+        let lease_ms = u128::from(times.lease_ms);
+        let kill_ms = u128::from(times.kill_ms);
         let million = u128::from(MILLION);
-        wait * million * slow >= lease * million * fast + kill * fast * slow
+        wait_ms * million * slow_rate
+            >= lease_ms * million * fast_rate + kill_ms * fast_rate * slow_rate
     }
 
     #[test]
@@ -276,11 +295,11 @@ mod tests {
     fn the_wait_of_every_valid_lease_outlasts_the_slowest_holder() {
         for lease_ms in LEASE_MS_MIN..=LEASE_MS_MAX {
             let renew_ms = lease_ms / 4;
-            let longest = match LeaseTimes::new(lease_ms, renew_ms, u64::MAX) {
+            let kill_ms_max = match LeaseTimes::new(lease_ms, renew_ms, u64::MAX) {
                 Err(TimesError::Kill { max_ms, .. }) => max_ms,
                 other => panic!("an endless kill was accepted: {other:?}"),
             };
-            for kill_ms in [1, longest / 2, longest] {
+            for kill_ms in [1, kill_ms_max / 2, kill_ms_max] {
                 let times = LeaseTimes::new(lease_ms, renew_ms, kill_ms).unwrap();
                 assert!(outlasts_slowest_holder(&times), "{times:?}");
             }
@@ -291,9 +310,12 @@ mod tests {
     fn without_its_slack_the_wait_would_be_too_short() {
         let times = LeaseTimes::DEFAULT;
         let without_slack_ms = times.promise_wait_ms() - 3 * times.lease_ms() * DRIFT_PPM / MILLION;
-        let fast = MILLION + DRIFT_PPM;
-        let slow = MILLION - DRIFT_PPM;
-        assert!(without_slack_ms * MILLION * slow < 3_000 * MILLION * fast + 200 * fast * slow);
+        let fast_rate = MILLION + DRIFT_PPM;
+        let slow_rate = MILLION - DRIFT_PPM;
+        assert!(
+            without_slack_ms * MILLION * slow_rate
+                < 3_000 * MILLION * fast_rate + 200 * fast_rate * slow_rate
+        );
     }
 
     #[test]
@@ -310,15 +332,16 @@ mod tests {
             (LeaseTimes::DEFAULT.with_self_kill(9_000, 9_000, 8_999), "tolerant_ms is 8999"),
             (LeaseTimes::DEFAULT.with_self_kill(9_000, 9_000, u64::MAX), "tolerant_ms is 1844674"),
         ];
-        for (result, text) in cases {
+        for (result, expected_prefix) in cases {
             let error = result.unwrap_err().to_string();
-            assert!(error.starts_with(text), "{error}");
+            assert!(error.starts_with(expected_prefix), "{error}");
         }
     }
 
     #[test]
     fn ranks_rely_on_less_maintenance_time_than_was_granted() {
-        assert_eq!(maintenance_until_ms(1_000, 120_000), 1_000 + 120_000 - 360 - 500);
+        let drift_slack_ms = 360;
+        assert_eq!(maintenance_until_ms(1_000, 120_000), 1_000 + 120_000 - drift_slack_ms - 500);
         assert_eq!(maintenance_until_ms(1_000, 0), 1_000);
         assert_eq!(maintenance_until_ms(u64::MAX, 600_000), u64::MAX);
     }

@@ -18,11 +18,11 @@ pub enum LossWait {
     },
     /// The end of the maintenance period that was granted to the node's agent.
     Maintenance {
-        /// The end of the period, in `cluster_ms`.
+        /// The end of the period, in cluster time.
         until_ms: u64,
     },
-    /// Confirmation that the node is powered off. It may still be running jobs, together with the
-    /// other unreachable nodes.
+    /// Confirmation that the node is powered off. Too many of its arbiters are unreachable too, and
+    /// may vouch for it, so it may still be running its jobs.
     Confirmation,
     /// The node's turn under the eviction limit, after many nodes became unreachable together.
     EvictionLimit {
@@ -36,8 +36,8 @@ pub enum LossWait {
 impl State {
     /// The event that a node's jobs wait for. `None` if the node is up, removed or unknown.
     #[must_use]
-    pub fn loss_wait(&self, id: NodeId) -> Option<LossWait> {
-        let node = self.nodes.get(id)?;
+    pub fn loss_wait(&self, node_id: NodeId) -> Option<LossWait> {
+        let node = self.nodes.get(node_id)?;
         match node.state {
             NodeState::Up | NodeState::Removed => return None,
             NodeState::Lost => return Some(LossWait::Tolerance),
@@ -50,14 +50,14 @@ impl State {
         let node_count = self.nodes.len() as u64;
         let job_lease_ms =
             self.isolations_on(node).filter_map(|isolation| isolation.lease_ms).max();
-        let unexpected = self.unheard().filter(|(_, node)| !self.is_leaving(node));
-        Some(if self.outlives_lease(node) && !self.rolls.outvote(id, is_reachable) {
+        let unexpectedly_unreachable = self.unheard().filter(|(_, node)| !self.is_leaving(node));
+        Some(if self.outlives_lease(node) && !self.rolls.outvote(node_id, is_reachable) {
             LossWait::Confirmation
         } else if node.maintenance_until_ms > now_ms {
             LossWait::Maintenance { until_ms: node.maintenance_until_ms }
         } else if job_lease_ms.is_none()
             && self.is_evicted_slowly(node)
-            && rule.is_many(unexpected.count() as u64, node_count)
+            && rule.is_many(unexpectedly_unreachable.count() as u64, node_count)
         {
             LossWait::EvictionLimit { every_ms: rule.every_ms }
         } else {
