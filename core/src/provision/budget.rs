@@ -11,16 +11,16 @@ use yard_common::spec::time::month_of_day;
 /// Costs and budgets of all managed pools.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Spending {
-    /// What machines have cost, up to the last reading of each one's meter.
+    /// The cost of all machines, up to the last reading of each machine's meter.
     #[n(0)]
     pub costs: Costs,
-    /// The budgets.
+    /// All budgets of pools and workspaces.
     #[n(1)]
     pub budgets: Ordered<BudgetKey, Budget>,
-    /// When meters, budgets and waste were last reviewed.
+    /// When the last spending review read the meters, and checked budgets and waste.
     #[n(2)]
     pub reviewed: Stamp,
-    /// When they are reviewed next, in `cluster_ms`; none: there is nothing to review.
+    /// When the next review is due, in cluster time; `None` if there is nothing to review.
     #[n(3)]
     pub next_review_ms: Option<u64>,
     /// Alerts that the portal has yet to send to a webhook, by number.
@@ -34,7 +34,7 @@ pub struct Spending {
 /// Identifies a budget. A scope can have one for each period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct BudgetKey {
-    /// Whose spending it limits.
+    /// The pool or workspace whose spending the budget limits.
     #[n(0)]
     pub scope: BudgetScope,
     /// The period after which the budget resets.
@@ -42,7 +42,7 @@ pub struct BudgetKey {
     pub period: BudgetPeriod,
 }
 
-/// Whose spending a budget limits.
+/// The pool or workspace whose spending a budget limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum BudgetScope {
     /// All machines of a managed pool.
@@ -71,7 +71,7 @@ pub struct BudgetSettings {
     /// The limit, in millionths of the operator's currency.
     #[n(0)]
     pub limit_micros: u64,
-    /// The part of the limit at which a warning is raised, from 1 to 100.
+    /// The percentage of the limit at which a warning is raised, from 1 to 100.
     #[n(1)]
     pub warn_percent: u32,
     /// Whether running jobs are stopped and requeued at the limit. Otherwise they continue.
@@ -88,7 +88,7 @@ pub struct Budget {
     /// The operator's settings.
     #[n(0)]
     pub settings: BudgetSettings,
-    /// How much of it was spent at the last review.
+    /// How much of the budget was spent at the last review.
     #[n(1)]
     pub level: BudgetLevel,
     /// Why its last alert was not delivered.
@@ -106,12 +106,12 @@ pub enum BudgetLevel {
     /// At least the warning threshold.
     #[n(1)]
     Warning,
-    /// The whole limit: no VM is ordered, and no job starts on a paid one.
+    /// The whole limit: no VM is ordered, and no job starts on a machine that costs money.
     #[n(2)]
     Exhausted,
 }
 
-/// A budget has reached another level.
+/// A change of a budget's level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct BudgetChange {
     /// The budget.
@@ -120,15 +120,15 @@ pub struct BudgetChange {
     /// Its new level.
     #[n(1)]
     pub level: BudgetLevel,
-    /// What was spent in the period, in millionths.
+    /// The spending in the period, in millionths of the operator's currency.
     #[n(2)]
     pub spent_micros: u64,
-    /// Its limit.
+    /// The budget's limit, in the same unit.
     #[n(3)]
     pub limit_micros: u64,
 }
 
-/// A change that awaits delivery to a webhook.
+/// A level change that awaits delivery to a webhook.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct BudgetAlert {
     /// The change.
@@ -143,7 +143,7 @@ pub struct BudgetAlert {
 }
 
 impl BudgetScope {
-    /// The pool or the workspace.
+    /// The pool or the workspace, as the object of an event or an audit record.
     #[must_use]
     pub fn object(self) -> Object {
         match self {
@@ -166,7 +166,7 @@ impl BudgetPeriod {
         }
     }
 
-    /// The end of the period that contains a time, in milliseconds since 1970.
+    /// The end of the period that contains `wall_ms`, in milliseconds since 1970.
     #[must_use]
     pub fn end_wall_ms(self, wall_ms: u64) -> u64 {
         u64::from(self.days(day_of(wall_ms)).end) * DAY_MS
@@ -177,10 +177,10 @@ impl BudgetSettings {
     /// The budget's level after spending `spent_micros`.
     #[must_use]
     pub fn level_at(&self, spent_micros: u64) -> BudgetLevel {
-        let threshold = u128::from(self.limit_micros) * u128::from(self.warn_percent);
+        let threshold_times_100 = u128::from(self.limit_micros) * u128::from(self.warn_percent);
         if spent_micros >= self.limit_micros {
             BudgetLevel::Exhausted
-        } else if u128::from(spent_micros) * 100 >= threshold {
+        } else if u128::from(spent_micros) * 100 >= threshold_times_100 {
             BudgetLevel::Warning
         } else {
             BudgetLevel::Ok

@@ -13,7 +13,7 @@ pub enum ProvisionCommand {
     /// An administrator adds a service and its principal. A login token gives it a certificate.
     #[n(0)]
     AddService {
-        /// Unique among users and services.
+        /// The service's name, unique among users and services.
         #[n(0)]
         name: String,
         /// The kind of service.
@@ -23,43 +23,45 @@ pub enum ProvisionCommand {
     /// An administrator removes a service that no pool and no live machine uses.
     #[n(1)]
     RemoveService(#[n(0)] PrincipalId),
-    /// The leader records the active instance of a service.
+    /// The leader records the active instance of a service; `None` if no instance is connected.
     #[n(2)]
     SetInstance(#[n(0)] PrincipalId, #[n(1)] Option<Instance>),
-    /// An operator makes a pool managed, or changes its settings. This also ends its back-offs and
-    /// closes its circuit breaker.
+    /// An operator makes a pool managed, or changes its settings. This also clears the pool's
+    /// backoffs and closes its circuit breaker.
     #[n(3)]
     Configure {
-        /// The pool. With `create`, it is created in the same step.
+        /// The name of the pool.
         #[n(0)]
         pool: String,
-        /// The other settings of a new pool; none: the pool exists.
+        /// If present, the pool is created in the same step, with these general settings. Otherwise
+        /// it must exist.
         #[n(1)]
         create: Option<Box<crate::command::PoolChange>>,
-        /// The settings.
+        /// How the pool gets its machines.
         #[n(2)]
         settings: Box<Provisioning>,
-        /// Machines to order now, even without jobs.
+        /// The number of machines to order now, even without jobs.
         #[n(3)]
         initial: u32,
-        /// Whether the measurements of its shapes are discarded; `None` means no.
+        /// Whether the measured resources of the pool's shapes are discarded; `None` means no.
         #[n(4)]
         remeasure: Option<bool>,
     },
     /// The leader orders machines: all of them, or none.
     #[n(4)]
     Order(#[n(0)] Box<Order>),
-    /// The leader or an operator starts to drain a machine that has joined. With `Reason::Idle`, it
-    /// is rejected if the node is busy. Repeating it changes what happens to running jobs.
+    /// The leader or an operator starts to drain a machine that has joined. With
+    /// `MachineReason::Idle`, the command is rejected if the node is busy. Repeating the command
+    /// changes the drain policy.
     #[n(5)]
     Drain {
         /// The machine.
         #[n(0)]
         machine: MachineId,
-        /// The reason for the command.
+        /// Why the machine is drained.
         #[n(1)]
         reason: Reason,
-        /// What happens to its jobs.
+        /// What happens to the jobs that run on the machine.
         #[n(2)]
         running: RunningJobs,
     },
@@ -73,10 +75,10 @@ pub enum ProvisionCommand {
         /// The machine.
         #[n(0)]
         machine: MachineId,
-        /// The reason for the command.
+        /// Why the machine is deleted.
         #[n(1)]
         reason: Reason,
-        /// Whether jobs and data on it may be lost.
+        /// Whether the jobs and data on the machine may be lost.
         #[n(2)]
         force: bool,
     },
@@ -97,23 +99,23 @@ pub enum ProvisionCommand {
     /// The portal removes the budget alert with this number, with the reason if it was not sent.
     #[n(12)]
     AcknowledgeAlert(#[n(0)] u64, #[n(1)] Option<String>),
-    /// An operator requests the deletion of an unknown VM of a provider service. The command is
-    /// rejected unless the service has reported the VM, and the cluster could have generated its
-    /// name.
+    /// An operator requests the deletion of an unknown VM: one that has the cluster's tag but no
+    /// machine record. The command is rejected unless this provider service has reported the VM,
+    /// and the cluster could have generated its name.
     #[n(13)]
     DeleteUnknown(#[n(0)] PrincipalId, #[n(1)] Box<str>),
 }
 
-/// Machines of one shape in one zone.
+/// An order for machines of one shape in one zone.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Order {
-    /// Their pool.
+    /// The pool of the machines.
     #[n(0)]
     pub pool: PoolId,
     /// Their shape and zone.
     #[n(1)]
     pub offering: Offering,
-    /// The job whose gang needs all of them; none: each is useful alone.
+    /// The job whose gang needs all of the machines; `None` if each is useful alone.
     #[n(2)]
     pub gang: Option<JobId>,
     /// The inputs of their first-boot data.
@@ -122,11 +124,11 @@ pub struct Order {
     /// The machines.
     #[n(4)]
     pub machines: Vec<NewMachine>,
-    /// The last machine id in the state that the order was computed from. An order from an
-    /// outdated view, or a repeated one, is rejected.
+    /// The highest machine id in the state from which the order was computed. With it, apply
+    /// rejects an order that is outdated or repeated.
     #[n(5)]
     pub after: MachineId,
-    /// The workspace whose jobs need the machines, and that pays for their boot; none: they are
+    /// The workspace whose jobs need the machines, and that pays for their boot. `None` if they are
     /// ordered for the pool's minimum or initial size.
     #[n(6)]
     pub workspace: Option<WorkspaceId>,
@@ -141,13 +143,13 @@ pub struct NewMachine {
     /// The public part of its join token.
     #[n(1)]
     pub token: TokenId,
-    /// SHA-256 of the secret part.
+    /// SHA-256 of the secret part of its join token.
     #[n(2)]
     pub secret_sha256: [u8; 32],
 }
 
-/// A fact that a provider service has established. Machines are identified by name, since ids are
-/// used again after a restore.
+/// A fact that a provider service has established. Machines are identified by name, in the first
+/// field, since ids are reused after a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Observation {
     /// The VM exists.
@@ -172,16 +174,17 @@ pub enum Observation {
     /// The end of the VM's console output.
     #[n(4)]
     BootLog(#[n(0)] Box<str>, #[n(1)] Box<str>),
-    /// The VM was deleted, and a `get` has confirmed it.
+    /// The VM was deleted, and the provider's `get` call has confirmed that.
     #[n(5)]
     Deleted(#[n(0)] Box<str>),
-    /// Calls for this machine keep failing and are retried; none: they work again.
+    /// Calls for this machine keep failing with this error, and are retried. `None` once they
+    /// succeed again.
     #[n(6)]
     Retrying(#[n(0)] Box<str>, #[n(1)] Option<ProviderError>),
-    /// The description of the shape with this name.
+    /// The provider's description of the shape with this name, or why it has none.
     #[n(7)]
     Shape(#[n(0)] Box<str>, #[n(1)] Result<Resources, ProviderError>),
-    /// All VMs that have this cluster's tag but no intent.
+    /// The names of all VMs that have this cluster's tag but no machine record.
     #[n(8)]
     Unknown(#[n(0)] Vec<Box<str>>),
 }

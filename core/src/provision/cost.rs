@@ -11,31 +11,32 @@ use yard_common::id::WorkspaceId;
 /// Milliseconds in a day.
 pub const DAY_MS: u64 = 24 * HOUR_MS;
 const HOUR_MS: u64 = 3_600_000;
-/// The day of the rows whose dates are not known any more.
+/// The value of [`CostKey::day`] in rows whose dates are no longer known.
 pub const UNDATED: u32 = 0;
 
 /// The running total of one machine's time and cost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Meter {
-    /// The time up to which the machine is accounted for in [`Costs`], in `cluster_ms`.
+    /// The time up to which the machine is accounted for in [`Costs`], in cluster time.
     #[n(0)]
     pub read_ms: u64,
-    /// Its time and cost until then.
+    /// The machine's time and cost until `read_at_ms`.
     #[n(1)]
     pub time: MachineTime,
-    /// Its activity since then.
+    /// The machine's activity since `read_at_ms`.
     #[n(2)]
     pub activity: Activity,
-    /// The workspaces that pay for that activity; empty: only the pool does.
+    /// The workspaces that pay for that activity. If it is empty, only the pool is charged.
     #[n(3)]
     pub payers: Vec<Payer>,
-    /// Whether it has passed its probation, by doing work or by serving the pool's minimum.
+    /// Whether the machine has passed its probation, by doing work or by serving the pool's
+    /// minimum.
     #[n(4)]
     pub has_worked: bool,
-    /// When it was ordered, in milliseconds since 1970.
+    /// When the machine was ordered, in milliseconds since 1970.
     #[n(5)]
     pub ordered_wall_ms: u64,
-    /// When it was first known to exist.
+    /// When its VM was first known to exist.
     #[n(6)]
     pub created_wall_ms: Option<u64>,
     /// When its node first accepted jobs.
@@ -46,7 +47,7 @@ pub struct Meter {
     pub deleted_wall_ms: Option<u64>,
 }
 
-/// What a machine's time is spent on.
+/// The categories of a machine's time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Activity {
@@ -54,13 +55,13 @@ pub enum Activity {
     #[default]
     #[n(0)]
     Absent,
-    /// It has never been ready.
+    /// The machine has never been ready.
     #[n(1)]
     Booting,
-    /// It holds jobs.
+    /// The machine holds jobs.
     #[n(2)]
     Busy,
-    /// It has been ready, and holds no job.
+    /// The machine has been ready, and holds no job.
     #[n(3)]
     Idle,
 }
@@ -71,7 +72,7 @@ pub struct Payer {
     /// The workspace.
     #[n(0)]
     pub workspace: WorkspaceId,
-    /// Its part, relative to those of the other payers; at least 1.
+    /// The workspace's part of the cost, relative to those of the other payers; at least 1.
     #[n(1)]
     pub weight: u64,
 }
@@ -80,13 +81,13 @@ pub struct Payer {
 /// and its workspace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct CostKey {
-    /// Days since 1970 in UTC, or [`UNDATED`].
+    /// Days since 1970 in UTC, or [`UNDATED_DAY`].
     #[n(0)]
     pub day: u32,
-    /// The pool.
+    /// The name of the pool.
     #[n(1)]
     pub pool: Box<str>,
-    /// The workspace; empty: no job caused this time.
+    /// The name of the workspace; empty if no job caused this cost.
     #[n(2)]
     pub workspace: Box<str>,
 }
@@ -94,10 +95,11 @@ pub struct CostKey {
 /// The cost of one workspace in one pool on one day: a row of [`Costs`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Cost {
-    /// Time and cost.
+    /// The machine time, and its price.
     #[n(0)]
     pub time: MachineTime,
-    /// The machine-milliseconds in which no coordinator ran. The VMs may have stopped earlier.
+    /// The machine-milliseconds that were charged while all coordinators were down. They are an
+    /// estimate, since the VMs may have stopped during the outage.
     #[n(1)]
     pub outage_ms: u64,
 }
@@ -111,24 +113,30 @@ pub struct Costs {
 
 impl Meter {
     /// Adds time of the current activity at an hourly price, and returns the increase.
-    pub(crate) fn advance(&mut self, price_micros: Option<u64>, for_ms: u64) -> MachineTime {
+    pub(crate) fn advance(
+        &mut self,
+        hourly_price_micros: Option<u64>,
+        duration_ms: u64,
+    ) -> MachineTime {
         if self.activity == Activity::Absent {
             return MachineTime::default();
         }
         // The cost is computed from the total time, so that rounding errors do not accumulate.
-        let cost_micros = cost_of(price_micros, self.time.total_ms.saturating_add(for_ms));
+        let cost_micros =
+            cost_of(hourly_price_micros, self.time.total_ms.saturating_add(duration_ms));
         let increase = MachineTime {
-            total_ms: for_ms,
-            busy_ms: if self.activity == Activity::Busy { for_ms } else { 0 },
-            boot_ms: if self.activity == Activity::Booting { for_ms } else { 0 },
-            unpriced_ms: if price_micros.is_none() { for_ms } else { 0 },
+            total_ms: duration_ms,
+            busy_ms: if self.activity == Activity::Busy { duration_ms } else { 0 },
+            boot_ms: if self.activity == Activity::Booting { duration_ms } else { 0 },
+            unpriced_ms: if hourly_price_micros.is_none() { duration_ms } else { 0 },
             cost_micros: cost_micros.saturating_sub(self.time.cost_micros),
         };
         self.time = self.time.plus(increase);
         increase
     }
 
-    /// Divides time among the payers. Nothing is lost to rounding.
+    /// Divides time and cost among the payers by weight. Nothing is lost to rounding. Without
+    /// payers, the only part has no workspace.
     pub(crate) fn divide(&self, time: MachineTime) -> Vec<(Option<WorkspaceId>, MachineTime)> {
         if self.payers.is_empty() {
             return vec![(None, time)];
@@ -137,18 +145,19 @@ impl Meter {
         let mut remaining_weight: u64 = self.payers.iter().map(|payer| payer.weight).sum();
         let mut parts = Vec::new();
         for payer in &self.payers {
-            let take = |amount: &mut u64| {
-                let exact = u128::from(*amount) * u128::from(payer.weight);
-                let part = u64::try_from(exact / u128::from(remaining_weight)).unwrap_or(*amount);
+            let take_part = |amount: &mut u64| {
+                let weighted_amount = u128::from(*amount) * u128::from(payer.weight);
+                let part = u64::try_from(weighted_amount / u128::from(remaining_weight))
+                    .unwrap_or(*amount);
                 *amount -= part;
                 part
             };
             let part = MachineTime {
-                total_ms: take(&mut remaining.total_ms),
-                busy_ms: take(&mut remaining.busy_ms),
-                boot_ms: take(&mut remaining.boot_ms),
-                unpriced_ms: take(&mut remaining.unpriced_ms),
-                cost_micros: take(&mut remaining.cost_micros),
+                total_ms: take_part(&mut remaining.total_ms),
+                busy_ms: take_part(&mut remaining.busy_ms),
+                boot_ms: take_part(&mut remaining.boot_ms),
+                unpriced_ms: take_part(&mut remaining.unpriced_ms),
+                cost_micros: take_part(&mut remaining.cost_micros),
             };
             parts.push((Some(payer.workspace), part));
             remaining_weight -= payer.weight;
@@ -169,11 +178,12 @@ impl Cost {
 }
 
 impl Costs {
-    /// The rows from a day on, oldest first.
+    /// The rows from `day` on, oldest first.
     pub fn since(&self, day: u32) -> impl Iterator<Item = (&CostKey, &Cost)> {
         self.rows.range(CostKey { day, pool: "".into(), workspace: "".into() }..)
     }
 
+    /// Adds a cost to the row with this key, which is created if necessary.
     pub(crate) fn add(&mut self, key: CostKey, cost: Cost) {
         match self.rows.get_mut(&key) {
             Some(row) => *row = row.plus(cost),
@@ -181,25 +191,26 @@ impl Costs {
         }
     }
 
-    /// Merges old rows into the undated ones. The current month stays, since budgets need it.
+    /// Merges old rows into the undated ones. The last 31 days always stay, since monthly budgets
+    /// need them.
     pub(crate) fn compact(&mut self, today: u32) {
         loop {
-            let Some((oldest, _)) = self.since(UNDATED + 1).next() else { return };
-            let age_days = today.saturating_sub(oldest.day);
+            let Some((oldest_key, _)) = self.since(UNDATED + 1).next() else { return };
+            let age_days = today.saturating_sub(oldest_key.day);
             if age_days <= COST_DAYS_MAX && (self.rows.len() <= COST_ROWS_MAX || age_days <= 31) {
                 return;
             }
-            let oldest = oldest.clone();
-            let cost = self.rows.remove(&oldest).unwrap_or_default();
-            self.add(CostKey { day: UNDATED, ..oldest }, cost);
+            let oldest_key = oldest_key.clone();
+            let cost = self.rows.remove(&oldest_key).unwrap_or_default();
+            self.add(CostKey { day: UNDATED, ..oldest_key }, cost);
         }
     }
 }
 
 /// The cost of a duration at an hourly price, in millionths of the operator's currency.
-pub(crate) fn cost_of(price_micros: Option<u64>, for_ms: u64) -> u64 {
-    let exact = u128::from(price_micros.unwrap_or(0)) * u128::from(for_ms);
-    u64::try_from(exact / u128::from(HOUR_MS)).unwrap_or(u64::MAX)
+pub(crate) fn cost_of(hourly_price_micros: Option<u64>, duration_ms: u64) -> u64 {
+    let price_times_ms = u128::from(hourly_price_micros.unwrap_or(0)) * u128::from(duration_ms);
+    u64::try_from(price_times_ms / u128::from(HOUR_MS)).unwrap_or(u64::MAX)
 }
 
 /// Days since 1970 in UTC.
@@ -208,18 +219,18 @@ pub fn day_of(wall_ms: u64) -> u32 {
     u32::try_from(wall_ms / DAY_MS).unwrap_or(u32::MAX)
 }
 
-/// Splits the `for_ms` milliseconds that end at `end_wall_ms` at midnight UTC, into days and
-/// their milliseconds. Time before 1970 is undated.
-pub(crate) fn split_by_day(for_ms: u64, end_wall_ms: u64) -> Vec<(u32, u64)> {
-    let mut start_ms = end_wall_ms.saturating_sub(for_ms);
+/// Splits the period of `duration_ms` that ends at `end_wall_ms` at each midnight UTC. Returns each
+/// day with its milliseconds. Time before 1970 is undated.
+pub(crate) fn split_by_day(duration_ms: u64, end_wall_ms: u64) -> Vec<(u32, u64)> {
+    let mut start_wall_ms = end_wall_ms.saturating_sub(duration_ms);
     let mut parts = Vec::new();
-    if for_ms > end_wall_ms {
-        parts.push((UNDATED, for_ms - end_wall_ms));
+    if duration_ms > end_wall_ms {
+        parts.push((UNDATED, duration_ms - end_wall_ms));
     }
-    while start_ms < end_wall_ms {
-        let part_ms = (DAY_MS - start_ms % DAY_MS).min(end_wall_ms - start_ms);
-        parts.push((day_of(start_ms), part_ms));
-        start_ms += part_ms;
+    while start_wall_ms < end_wall_ms {
+        let part_ms = (DAY_MS - start_wall_ms % DAY_MS).min(end_wall_ms - start_wall_ms);
+        parts.push((day_of(start_wall_ms), part_ms));
+        start_wall_ms += part_ms;
     }
     parts
 }

@@ -7,11 +7,11 @@ use crate::mutant;
 use minicbor::{Decode, Encode};
 use yard_common::id::{JobId, MachineId, NodeId, PoolId, PrincipalId, TaskRange, TokenId};
 
-/// A VM that the cluster has ordered. Times are in `cluster_ms`.
+/// A VM that the cluster has ordered. Instants are in cluster time.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Machine {
-    /// The name of the VM and of its node, and the idempotency key of all calls. It has a random
-    /// part, so no other order has it, even after a restore.
+    /// The name of the VM and of its node, and the idempotency key of all provider calls. It has a
+    /// random part, so no other machine has it, even after a restore.
     #[n(0)]
     pub name: Box<str>,
     /// Its pool. The record of a deleted machine can outlive the pool.
@@ -23,7 +23,7 @@ pub struct Machine {
     /// The order that it belongs to.
     #[n(3)]
     pub order: OrderId,
-    /// The job whose gang needs all machines of the order; none: each is useful alone.
+    /// The job whose gang needs all machines of the order; `None` if each is useful alone.
     #[n(4)]
     pub gang: Option<JobId>,
     /// Its shape and zone.
@@ -50,7 +50,8 @@ pub struct Machine {
     /// Why it is draining, being deleted or was last rebooted.
     #[n(12)]
     pub reason: Option<Reason>,
-    /// Its node, from its join until it is deleted and the gangs that ran there have stopped.
+    /// Its node, from the agent's join until the VM is deleted and the gangs that ran there have
+    /// stopped.
     #[n(13)]
     pub node: Option<NodeId>,
     /// When it was ordered.
@@ -62,17 +63,17 @@ pub struct Machine {
     /// When its node first accepted jobs with its agent connected.
     #[n(16)]
     pub ready_ms: Option<u64>,
-    /// Since when its node has been idle; none: it is busy, or has never been ready.
+    /// Since when its node has been idle; `None` if the node is busy, or has never been ready.
     #[n(17)]
     pub idle_since_ms: Option<u64>,
     /// Since when its node has been busy.
     #[n(18)]
     pub busy_since_ms: Option<u64>,
-    /// The length of its earlier busy periods, in milliseconds.
+    /// The total duration of its completed busy periods.
     #[n(19)]
     pub busy_ms: u64,
-    /// Since when its node, once ready, has been unreachable, cordoned or unhealthy, or has lacked
-    /// its setup or a GPU.
+    /// Since when its node has been unusable after it was first ready: unreachable, cordoned,
+    /// unhealthy, or lacking its setup or a GPU.
     #[n(20)]
     pub unhealthy_since_ms: Option<u64>,
     /// The number of reboots that were requested.
@@ -84,32 +85,35 @@ pub struct Machine {
     /// When the last reboot was requested.
     #[n(23)]
     pub rebooted_ms: Option<u64>,
-    /// Rises with each drain and each restore; identifies the request for an [`Evacuation`].
+    /// Identifies the latest request for an [`Evacuation`]. It increases with each drain of the
+    /// machine and each restore of the cluster.
     #[n(24)]
     pub drains: u32,
-    /// Why its last drain was cancelled: it holds the only copy of this data.
+    /// The data of which it holds the only copy, if that cancelled its last drain.
     #[n(25)]
     pub unsaved: Option<Unsaved>,
-    /// The last error of a call that is still being retried.
+    /// The last error of a provider call that is still being retried.
     #[n(26)]
     pub retrying: Option<ProviderError>,
     /// SHA-256 of the secret part of its join token.
     #[n(27)]
     pub secret_sha256: [u8; 32],
-    /// What happened to its jobs in its last drain; none: it never drained.
+    /// What happened to its jobs in its last drain; `None` if it was never drained.
     #[n(28)]
     pub running: Option<RunningJobs>,
-    /// Whether it was ordered for `--initial`. If it cannot be created, another one is ordered.
+    /// Whether it was ordered for the pool's initial size (`--initial`). If it cannot be created,
+    /// another one is ordered.
     #[n(29)]
     pub is_initial: bool,
     /// Tasks that lost this spot machine without using a retry. The retry is charged if the loss
     /// turns out not to be a reclaim.
     #[n(30)]
     pub excused: Vec<(JobId, TaskRange)>,
-    /// Its cost so far, and who pays; none below feature level 18.
+    /// Its cost so far, and the workspaces that pay; `None` below feature level 18.
     #[n(31)]
     pub meter: Option<Meter>,
-    /// Since when it has been kept for its unsaved data, without running a job in between.
+    /// Since when its deletion has been postponed because of its unsaved data. Running a job resets
+    /// this.
     #[n(32)]
     pub kept_since_ms: Option<u64>,
 }
@@ -134,14 +138,14 @@ impl Machine {
             self.reason,
             Some(Reason::CreateFailed(_) | Reason::Reclaimed | Reason::Stopped)
         );
-        let is_down = is_down || mutant!("deleting_not_counted");
-        self.is_live() && !(self.phase == MachinePhase::Deleting && is_down)
+        let is_exempt = is_down || mutant!("deleting_not_counted");
+        self.is_live() && !(self.phase == MachinePhase::Deleting && is_exempt)
     }
 
-    /// Whether its provider cannot delete it, or has failed to for too long. This raises an alarm.
+    /// Whether its provider refuses to delete it, or has not done so in time. This raises an alarm.
     #[must_use]
     pub fn is_undeleted(&self, now_ms: u64) -> bool {
-        // Missing permissions and wrong settings do not go away by themselves.
+        // An `Invalid` error, such as a missing permission, persists until an operator acts.
         let is_refused =
             self.retrying.as_ref().is_some_and(|error| error.kind == ErrorKind::Invalid);
         self.phase == MachinePhase::Deleting
@@ -161,12 +165,13 @@ impl Machine {
             meter.advance(self.price_micros, now_ms.saturating_sub(meter.read_ms));
             return meter.time;
         }
-        let Some(created_ms) = self.created_ms else { return MachineTime::default() };
-        let end_ms = if self.is_live() { now_ms } else { self.phase_ms };
-        let total_ms = end_ms.saturating_sub(created_ms);
-        let running_ms = self.busy_since_ms.map_or(0, |since_ms| end_ms.saturating_sub(since_ms));
-        let busy_ms = (self.busy_ms + running_ms).min(total_ms);
-        let boot_ms = self.ready_ms.unwrap_or(end_ms).saturating_sub(created_ms);
+        let Some(created_at_ms) = self.created_ms else { return MachineTime::default() };
+        let ends_at_ms = if self.is_live() { now_ms } else { self.phase_ms };
+        let total_ms = ends_at_ms.saturating_sub(created_at_ms);
+        let current_busy_ms =
+            self.busy_since_ms.map_or(0, |since_ms| ends_at_ms.saturating_sub(since_ms));
+        let busy_ms = (self.busy_ms + current_busy_ms).min(total_ms);
+        let boot_ms = self.ready_ms.unwrap_or(ends_at_ms).saturating_sub(created_at_ms);
         MachineTime {
             total_ms,
             busy_ms,
@@ -182,7 +187,7 @@ impl Machine {
 #[cbor(transparent)]
 pub struct OrderId(#[n(0)] pub MachineId);
 
-/// The phases of a machine. They only advance, except that `Draining` can be undone.
+/// The phases of a machine. They only advance, except that `Draining` can return to `Joined`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum MachinePhase {
@@ -192,22 +197,24 @@ pub enum MachinePhase {
     /// The VM exists, and its agent has not joined yet.
     #[n(1)]
     Booting,
-    /// Its agent has joined. The node's record says whether it accepts jobs.
+    /// The agent has joined. The node's record says whether the machine accepts jobs.
     #[n(2)]
     Joined,
-    /// It accepts no new jobs. When its jobs have finished, it copies its results elsewhere.
+    /// The machine accepts no new jobs. When its jobs have finished, it evacuates its outputs and
+    /// logs.
     #[n(3)]
     Draining,
-    /// The provider is to delete it.
+    /// The provider must delete the VM.
     #[n(4)]
     Deleting,
-    /// The provider has confirmed that it is gone. The record stays for a while, so that a VM from
-    /// a delayed create call is recognized and deleted.
+    /// The provider has confirmed the deletion. The record stays for a while, so that a VM from a
+    /// delayed create call is recognized and deleted.
     #[n(5)]
     Deleted,
 }
 
-/// The inputs of a machine's first-boot data that can change while a create call is retried.
+/// The inputs of a machine's first-boot data that could change while a create call is retried. The
+/// order fixes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Bootstrap {
     /// The coordinators, as `HOST:PORT`.
@@ -216,7 +223,7 @@ pub struct Bootstrap {
     /// SHA-256 of the `yard` program that the coordinators serve.
     #[n(1)]
     pub program_sha256: [u8; 32],
-    /// The VM image; none: the provider's default.
+    /// The VM image; `None` means the provider's default.
     #[n(2)]
     pub vm_image: Option<Box<str>>,
     /// Whether the node creates the Unix accounts that its jobs need.
@@ -224,18 +231,19 @@ pub struct Bootstrap {
     pub create_accounts: bool,
 }
 
-/// What happens to the jobs of a machine that is removed.
+/// The drain policy: what happens to the jobs that run on a machine when it is drained for removal.
+/// The name is that of the enum in the gRPC API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum RunningJobs {
-    /// They get a checkpoint request, are stopped, and run again without using a retry.
+    /// The jobs get a checkpoint request, are stopped, and run again without using a retry.
     #[default]
     #[n(0)]
     Requeue,
-    /// They run until they finish.
+    /// The jobs run until they finish.
     #[n(1)]
     Wait,
-    /// They get a checkpoint request, and are cancelled.
+    /// The jobs get a checkpoint request, and are cancelled.
     #[n(2)]
     Terminate,
 }
@@ -276,13 +284,14 @@ pub enum Reason {
     /// It was stopped, deallocated or deleted from outside the cluster.
     #[n(10)]
     Stopped,
-    /// It could not save its results within the pool's limit for kept machines.
+    /// It could not evacuate its data within the pool's time limit, `--keep-at-most`.
     #[n(11)]
     KeptTooLong,
 }
 
 impl Reason {
-    /// Whether the machine or the cloud failed. Otherwise the cluster or an operator chose it.
+    /// Whether the machine or the cloud caused the removal. Otherwise the cluster or an operator
+    /// chose it.
     #[must_use]
     pub fn is_failure(&self) -> bool {
         self.is_fault() || matches!(self, Reason::Reclaimed | Reason::CreateFailed(_))
@@ -308,13 +317,13 @@ impl Reason {
     }
 }
 
-/// An agent's answer to the request to copy its outputs and logs elsewhere.
+/// An agent's answer to the request to copy its outputs and logs to the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Evacuation {
-    /// The [`Machine::drains`] that it answers.
+    /// The [`Machine::evacuation_number`] of the request.
     #[n(0)]
     pub drain: u32,
-    /// The data that could not be copied; none: no data exists only on this machine.
+    /// The data that could not be copied; `None` if everything was copied.
     #[n(1)]
     pub unsaved: Option<Unsaved>,
 }
@@ -325,10 +334,10 @@ pub struct Unsaved {
     /// Their size.
     #[n(0)]
     pub bytes: u64,
-    /// The first few of their jobs.
+    /// The first few of the jobs that they belong to.
     #[n(1)]
     pub jobs: Vec<JobId>,
-    /// The agent's explanation.
+    /// The agent's explanation of why the copy failed.
     #[n(2)]
     pub why: Box<str>,
 }

@@ -7,19 +7,21 @@ const DIGITS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 /// The number of base-32 digits that hold 64 bits.
 const RANDOM_DIGITS: usize = 13;
 
-/// A name for a new machine of a pool, such as `gpu-3f9k2m0c7tq1x`. It holds all bits of `random`,
-/// and satisfies [`is_machine_name`] whatever the pool is called.
+/// A name for a new machine of a pool, such as `gpu-3f9k2m0c7tq1x`. It holds all bits of
+/// `random_bits`, and satisfies [`is_valid_machine_name`] whatever the pool is called.
 #[must_use]
-pub fn machine_name(pool: &str, random: u64) -> Box<str> {
-    let words = pool.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-    let mut stem = words.collect::<Vec<_>>().join("-").to_ascii_lowercase();
-    if !stem.starts_with(|c: char| c.is_ascii_lowercase()) {
-        stem.insert_str(0, "vm-");
+pub fn machine_name(pool_name: &str, random_bits: u64) -> Box<str> {
+    let name_parts =
+        pool_name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|part| !part.is_empty());
+    let mut prefix = name_parts.collect::<Vec<_>>().join("-").to_ascii_lowercase();
+    if !prefix.starts_with(|c: char| c.is_ascii_lowercase()) {
+        prefix.insert_str(0, "vm-");
     }
-    stem.truncate(NAME_BYTES_MAX - RANDOM_DIGITS - 1);
-    let digit = |position: usize| char::from(DIGITS[(random >> (5 * position)) as usize % 32]);
-    let digits: String = (0..RANDOM_DIGITS).rev().map(digit).collect();
-    format!("{}-{digits}", stem.trim_end_matches('-')).into()
+    prefix.truncate(NAME_BYTES_MAX - RANDOM_DIGITS - 1);
+    let digit_at =
+        |position: usize| char::from(DIGITS[(random_bits >> (5 * position)) as usize % 32]);
+    let suffix: String = (0..RANDOM_DIGITS).rev().map(digit_at).collect();
+    format!("{}-{suffix}", prefix.trim_end_matches('-')).into()
 }
 
 /// Whether a text matches `[a-z]([-a-z0-9]*[a-z0-9])?` and has at most 63 characters. Such a name
@@ -31,13 +33,13 @@ pub fn is_machine_name(text: &str) -> bool {
         && !text.ends_with('-')
 }
 
-/// Whether [`machine_name`] could have returned this text.
+/// Whether [`generate_machine_name`] could have returned this text.
 #[must_use]
 pub fn is_generated_name(text: &str) -> bool {
-    let Some((_, digits)) = text.rsplit_once('-') else { return false };
+    let Some((_, suffix)) = text.rsplit_once('-') else { return false };
     is_machine_name(text)
-        && digits.len() == RANDOM_DIGITS
-        && digits.bytes().all(|digit| DIGITS.contains(&digit))
+        && suffix.len() == RANDOM_DIGITS
+        && suffix.bytes().all(|digit| DIGITS.contains(&digit))
 }
 
 #[cfg(test)]
@@ -46,17 +48,19 @@ mod tests {
 
     #[test]
     fn every_pool_name_gives_a_valid_machine_name() {
-        let cut_at_hyphen = format!("{}-b", "a".repeat(48));
-        for pool in ["gpu", "7b", "a_b", "a_", "a--b", "", "é", &"9".repeat(63), &cut_at_hyphen] {
-            for random in [0, u64::MAX] {
-                let name = machine_name(pool, random);
+        let truncated_at_hyphen = format!("{}-b", "a".repeat(48));
+        for pool_name in
+            ["gpu", "7b", "a_b", "a_", "a--b", "", "é", &"9".repeat(63), &truncated_at_hyphen]
+        {
+            for random_bits in [0, u64::MAX] {
+                let name = machine_name(pool_name, random_bits);
                 assert!(is_generated_name(&name) && !name.contains("--"), "{name}");
             }
         }
         assert_eq!(&*machine_name("7b_train", 33), "vm-7b-train-0000000000011");
         assert_ne!(machine_name("gpu", 0), machine_name("gpu", 1 << 63));
-        for foreign in ["head", "gpu-1", "gpu-3f9k2m0c7tq1x-copy", "my-configuration"] {
-            assert!(!is_generated_name(foreign), "{foreign}");
+        for foreign_name in ["head", "gpu-1", "gpu-3f9k2m0c7tq1x-copy", "my-configuration"] {
+            assert!(!is_generated_name(foreign_name), "{foreign_name}");
         }
     }
 }

@@ -13,22 +13,24 @@ pub struct ManagedPool {
     /// The operator's settings.
     #[n(0)]
     pub settings: Provisioning,
-    /// What is known about each shape of the settings, in their order.
+    /// The known resources of each shape, in the order of `settings.shapes`.
     #[n(1)]
     pub shapes: Vec<ShapeFacts>,
-    /// Machines that are still to be ordered for `--initial`.
+    /// The number of machines that are still to be ordered for the initial size (`--initial`).
     #[n(2)]
     pub initial: u32,
     /// Offerings that failed recently, sorted. A quota error adds one for each zone of the shape.
     #[n(3)]
     pub backoffs: Vec<Backoff>,
-    /// Machines that failed in a row, with no machine becoming ready in between.
+    /// The number of machines that failed in a row, with no machine becoming ready in between.
     #[n(4)]
     pub failures: u32,
-    /// Circuit breaker: nothing is ordered before this time, in `cluster_ms`; 0: closed.
+    /// The circuit breaker is open, and nothing is ordered, until this cluster time. 0 if it is
+    /// closed.
     #[n(5)]
     pub paused_until_ms: u64,
-    /// When machines were last rebooted or replaced, in `cluster_ms`; limits the rate of repairs.
+    /// The recent cluster times at which machines were rebooted or replaced, to limit the rate of
+    /// such repairs.
     #[n(6)]
     pub repairs_ms: Vec<u64>,
     /// The most recent errors, oldest first.
@@ -37,16 +39,17 @@ pub struct ManagedPool {
     /// The time and cost of its deleted machines.
     #[n(8)]
     pub past: MachineTime,
-    /// The pool's spending that produced no work; none below feature level 18.
+    /// The pool's spending that produced no work; `None` below feature level 18.
     #[n(9)]
     pub waste: Option<Waste>,
-    /// The last machine that was ordered before an operator discarded the measurements.
+    /// The last machine that was ordered before an operator discarded the shapes' measurements.
+    /// Only later machines are measured.
     #[n(10)]
     pub measured_after: Option<MachineId>,
 }
 
 impl ManagedPool {
-    /// The position of a shape in the settings and in [`ManagedPool::shapes`].
+    /// The index of a shape in `settings.shapes` and in [`ManagedPool::shape_infos`].
     #[must_use]
     pub fn shape_position(&self, shape: &str) -> Option<usize> {
         self.settings.shapes.iter().position(|choice| *choice.name == *shape)
@@ -62,9 +65,9 @@ impl ManagedPool {
     /// The resources of a shape as the operator, or else the provider, describes them.
     #[must_use]
     pub fn estimate(&self, shape: &str) -> Option<&Resources> {
-        let position = self.shape_position(shape)?;
-        let described = || self.shapes.get(position)?.described.as_ref()?.as_ref().ok();
-        self.settings.shapes[position].resources.as_ref().or_else(described)
+        let index = self.shape_position(shape)?;
+        let provider_estimate = || self.shapes.get(index)?.described.as_ref()?.as_ref().ok();
+        self.settings.shapes[index].resources.as_ref().or_else(provider_estimate)
     }
 
     /// The resources of each shape whose resources are known.
@@ -76,10 +79,10 @@ impl ManagedPool {
     #[must_use]
     pub fn is_representative(&self, id: MachineId, machine: &Machine) -> bool {
         machine.bootstrap.vm_image == self.settings.vm_image
-            && self.measured_after.is_none_or(|last| id > last)
+            && self.measured_after.is_none_or(|last_excluded| id > last_excluded)
     }
 
-    /// The back-off that keeps an offering from being ordered at `now_ms`.
+    /// The backoff that keeps an offering from being ordered at `now_ms`, if any.
     #[must_use]
     pub fn backoff(&self, offering: &Offering, now_ms: u64) -> Option<&Backoff> {
         self.backoffs
@@ -90,18 +93,20 @@ impl ManagedPool {
 
 impl Provisioning {
     /// Every shape in every zone, in order of preference: all zones of the first shape come first.
-    /// If the pool has a fallback capacity, the same sequence follows for that.
+    /// If the pool has a fallback capacity type, the same sequence follows for that type.
     pub fn offerings(&self) -> impl Iterator<Item = Offering> {
-        let kinds = std::iter::once(None).chain(self.fallback.map(Some));
-        let shapes = kinds.flat_map(|kind| self.shapes.iter().map(move |choice| (choice, kind)));
+        // `None` stands for the pool's primary capacity type.
+        let capacity_types = std::iter::once(None).chain(self.fallback.map(Some));
+        let shapes = capacity_types
+            .flat_map(|fallback| self.shapes.iter().map(move |choice| (choice, fallback)));
         shapes.flat_map(|(choice, fallback)| {
-            let default = self.zones.is_empty().then_some(None);
-            let zones = self.zones.iter().cloned().map(Some).chain(default);
+            let default_zone = self.zones.is_empty().then_some(None);
+            let zones = self.zones.iter().cloned().map(Some).chain(default_zone);
             zones.map(move |zone| Offering { shape: choice.name.clone(), zone, fallback })
         })
     }
 
-    /// Whether any of its machines have a price.
+    /// Whether any of the pool's shapes has a price above zero.
     #[must_use]
     pub fn is_priced(&self) -> bool {
         let mut prices =
@@ -125,7 +130,7 @@ pub struct Provisioning {
     /// Shapes in order of preference; at least one.
     #[n(1)]
     pub shapes: Vec<ShapeChoice>,
-    /// Zones in order of preference; empty: the provider's default.
+    /// Zones in order of preference; empty means the provider's default.
     #[n(2)]
     pub zones: Vec<Box<str>>,
     /// How its machines are bought.
@@ -134,28 +139,29 @@ pub struct Provisioning {
     /// The minimum number of machines, which are kept even if they are idle.
     #[n(4)]
     pub min: u32,
-    /// The maximum number of machines. A pool of fixed size has `min == max`.
+    /// The maximum number of machines. In a pool of fixed size, it equals the minimum.
     #[n(5)]
     pub max: u32,
-    /// What happens to running jobs while the pool has more than `max` machines.
+    /// What happens to running jobs while the pool has more machines than its maximum.
     #[n(6)]
     pub running: RunningJobs,
-    /// How long a machine is idle before it is removed, in milliseconds.
+    /// How long a machine is idle before it is removed.
     #[n(7)]
     pub idle_ms: u64,
-    /// How long a machine may take from its order or reboot until it is ready, in milliseconds.
+    /// How long a machine may take from its order or reboot until it is ready.
     #[n(8)]
     pub boot_timeout_ms: u64,
-    /// The VM image, in the provider's terms; none: the provider's default.
+    /// The VM image, as the provider names it; `None` means the provider's default.
     #[n(9)]
     pub vm_image: Option<Box<str>>,
     /// Whether nodes create the Unix accounts that their jobs need.
     #[n(10)]
     pub create_accounts: bool,
-    /// How machines are bought while every offering of `capacity` is in back-off.
+    /// How machines are bought while every offering of `capacity_type` is in backoff.
     #[n(11)]
     pub fallback: Option<Capacity>,
-    /// How long a machine is kept for data that exists only there, in milliseconds; none: for ever.
+    /// How long a machine is kept because it holds the only copy of some data; `None` means
+    /// forever.
     #[n(12)]
     pub keep_ms_max: Option<u64>,
 }
@@ -166,36 +172,37 @@ pub struct ShapeChoice {
     /// The provider's name for it, such as `p5.48xlarge`.
     #[n(0)]
     pub name: Box<str>,
-    /// Its resources according to the operator; none: ask the provider.
+    /// Its resources according to the operator. If `None`, the provider describes them.
     #[n(1)]
     pub resources: Option<Resources>,
     /// The price of a machine-hour, in millionths of the operator's currency.
     #[n(2)]
     pub price_micros: Option<u64>,
-    /// The price with the pool's fallback capacity.
+    /// The hourly price with the pool's fallback capacity type.
     #[n(3)]
     pub fallback_price_micros: Option<u64>,
 }
 
-/// What the provider and the first machine reported about a shape.
+/// The resources of a shape, as the provider describes them and as they were measured on a machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ShapeFacts {
-    /// The provider's description; none: it has not answered yet.
+    /// The provider's description; `None` if it has not answered yet.
     #[n(0)]
     pub described: Option<Result<Resources, ProviderError>>,
-    /// What the latest healthy machine of this shape offered to jobs. It overrides all estimates.
+    /// The resources that the latest healthy machine of this shape offered to jobs. They override
+    /// all estimates.
     #[n(1)]
     pub measured: Option<Resources>,
-    /// Set while a measurement with fewer GPUs than expected is not confirmed by another machine:
-    /// the measured machine, and when the measurement is discarded, in `cluster_ms`.
+    /// Present while `measured` has fewer GPUs than expected, and no second machine has confirmed
+    /// it. Holds the measured machine, and the cluster time at which the measurement is discarded.
     #[n(2)]
     pub unconfirmed: Option<(MachineId, u64)>,
-    /// Where `measured` comes from; none below feature level 18.
+    /// The machine from which `measured` comes; `None` below feature level 18.
     #[n(3)]
     pub source: Option<Measurement>,
 }
 
-/// The machine that a shape was measured on. It outlives the machine's record.
+/// The machine on which a shape was measured. This record outlives that of the machine.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Measurement {
     /// The machine.
@@ -207,7 +214,7 @@ pub struct Measurement {
     /// When it was measured, in milliseconds since 1970.
     #[n(2)]
     pub wall_ms: u64,
-    /// Its GPUs and MIG instances.
+    /// The number of its GPUs and MIG instances.
     #[n(3)]
     pub devices: u16,
     /// The capabilities that it lacked, each with its agent's advice.
@@ -220,31 +227,31 @@ pub struct Measurement {
 pub struct MissingGpus {
     /// The name of the machine; empty if it is not on record.
     pub machine: Box<str>,
-    /// The GPUs that the provider or the operator describes.
+    /// The number of GPUs that the provider or the operator describes.
     pub expected: u16,
-    /// The GPUs that the machine has.
+    /// The number of GPUs that the machine has.
     pub found: u16,
 }
 
 /// The resources of one machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Resources {
-    /// CPU, memory and disk. In an estimate, a disk of 0 is unknown and fits every job.
+    /// CPU, memory and disk. In an estimate, a disk size of 0 means unknown, and fits every job.
     #[n(0)]
     pub amounts: Amounts,
     /// The number of GPUs.
     #[n(1)]
     pub gpus: u16,
-    /// Their model, as jobs request it; empty without GPUs.
+    /// The GPU model, as jobs request it; empty without GPUs.
     #[n(2)]
     pub gpu_model: Box<str>,
-    /// The memory of each; 0: unknown, and fits every job.
+    /// The memory of each GPU. 0 means unknown, and fits every job.
     #[n(3)]
     pub gpu_memory: Bytes,
     /// The node's labels, sorted by key.
     #[n(4)]
     pub labels: Vec<(String, String)>,
-    /// Sorted names of the agent's capabilities; none: unknown, and fits every job.
+    /// The sorted names of the agent's capabilities. `None` means unknown, and fits every job.
     #[n(5)]
     pub capabilities: Option<Vec<Box<str>>>,
 }
@@ -252,28 +259,29 @@ pub struct Resources {
 impl Resources {
     /// The resources that a node offers to jobs. MIG instances are left out.
     #[must_use]
-    pub fn of(facts: &Inventory) -> Resources {
-        let gpus = || facts.devices.iter().filter(|device| device.mig.is_none());
-        let capabilities = facts.capabilities.as_ref().map(|capabilities| {
+    pub fn of(inventory: &Inventory) -> Resources {
+        let gpus = || inventory.devices.iter().filter(|device| device.mig.is_none());
+        let capabilities = inventory.capabilities.as_ref().map(|capabilities| {
             let available = capabilities.iter().filter(|capability| capability.lacks.is_none());
             available.map(|capability| capability.name.clone()).collect()
         });
         Resources {
-            amounts: facts.amounts,
+            amounts: inventory.amounts,
             gpus: gpus().count() as u16,
             gpu_model: gpus().next().map_or("", |gpu| &gpu.model).into(),
             gpu_memory: gpus().map(|gpu| gpu.memory).min().unwrap_or_default(),
-            labels: facts.labels.clone(),
+            labels: inventory.labels.clone(),
             capabilities,
         }
     }
 
-    /// Its GPUs as a node would report them. Unknown memory is large enough for every job.
+    /// The GPUs as a node would report them. An unknown memory size becomes the largest possible
+    /// one, so that it fits every job.
     #[must_use]
     pub fn devices(&self) -> Vec<GpuDevice> {
         let memory = if self.gpu_memory.0 == 0 { Bytes(u64::MAX) } else { self.gpu_memory };
-        let device = |position: u16| GpuDevice {
-            uuid: position.to_string(),
+        let device = |index: u16| GpuDevice {
+            uuid: index.to_string(),
             model: self.gpu_model.to_string(),
             memory,
             mig: None,
@@ -283,7 +291,8 @@ impl Resources {
     }
 }
 
-/// How machines are bought.
+/// The capacity type, or purchase option: how machines are bought. The name is that of the enum in
+/// the gRPC API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Capacity {
@@ -299,7 +308,7 @@ pub enum Capacity {
     Spot,
 }
 
-/// Which pools a queue uses first.
+/// The order in which a queue uses pools of different capacity types.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum CapacityOrder {
@@ -318,15 +327,15 @@ pub struct Offering {
     /// The name of the shape.
     #[n(0)]
     pub shape: Box<str>,
-    /// The zone; none: the provider's default.
+    /// The zone; `None` means the provider's default.
     #[n(1)]
     pub zone: Option<Box<str>>,
-    /// The capacity type, if it is the pool's fallback.
+    /// The pool's fallback capacity type, if the offering uses it; `None` for the primary type.
     #[n(2)]
     pub fallback: Option<Capacity>,
 }
 
-/// An offering that is avoided after an error.
+/// An offering that is not ordered for a while after an error.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Backoff {
     /// The offering.
@@ -335,13 +344,14 @@ pub struct Backoff {
     /// The last error.
     #[n(1)]
     pub error: ProviderError,
-    /// Orders that failed in a row.
+    /// The number of orders that failed in a row.
     #[n(2)]
     pub failures: u32,
-    /// When it may be ordered again, in `cluster_ms`.
+    /// When the offering may be ordered again, in cluster time.
     #[n(3)]
     pub until_ms: u64,
-    /// Orders up to this one were placed before the back-off began, and do not lengthen it.
+    /// The last order that was placed before the backoff began. Failures of orders up to this one
+    /// do not lengthen the backoff.
     #[n(4)]
     pub order: OrderId,
 }
@@ -349,7 +359,7 @@ pub struct Backoff {
 /// A failed call to a provider.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ProviderError {
-    /// Its class.
+    /// The class of the error.
     #[n(0)]
     pub kind: ErrorKind,
     /// The provider's message.
@@ -364,7 +374,7 @@ pub enum ErrorKind {
     /// The zone has no such machine now: try the next zone or shape.
     #[n(0)]
     Capacity,
-    /// The account may have no more of this shape, in any zone: try the next shape.
+    /// The cloud account's quota for this shape is used up, in all zones: try the next shape.
     #[n(1)]
     Quota,
     /// Wrong settings or missing permissions: an operator must act.
@@ -381,7 +391,7 @@ pub enum ErrorKind {
 /// An entry of a pool's list of recent errors.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PoolError {
-    /// When it last happened, in milliseconds since 1970.
+    /// When the error last occurred, in milliseconds since 1970.
     #[n(0)]
     pub wall_ms: u64,
     /// The name of the machine.
@@ -390,13 +400,13 @@ pub struct PoolError {
     /// Its shape and zone.
     #[n(2)]
     pub offering: Offering,
-    /// What went wrong.
+    /// Why the machine failed.
     #[n(3)]
     pub reason: Reason,
-    /// The end of the machine's console output, without its token.
+    /// The end of the machine's console output, with its join token removed.
     #[n(4)]
     pub boot_log: Option<Box<str>>,
-    /// How often it happened. The other fields describe the last time.
+    /// How many times the error occurred. The other fields describe the last time.
     #[n(5)]
     pub count: u32,
 }
@@ -407,13 +417,13 @@ pub struct MachineTime {
     /// The total, in machine-milliseconds.
     #[n(0)]
     pub total_ms: u64,
-    /// The part in which they ran jobs.
+    /// The part of the total in which the machines ran jobs.
     #[n(1)]
     pub busy_ms: u64,
-    /// The part before they were first ready.
+    /// The part of the total before the machines were first ready.
     #[n(2)]
     pub boot_ms: u64,
-    /// The part that had no price.
+    /// The part of the total for which no price was set.
     #[n(3)]
     pub unpriced_ms: u64,
     /// The cost of the priced part, in millionths of the operator's currency.
@@ -434,7 +444,7 @@ impl MachineTime {
         }
     }
 
-    /// The part in which they were ready and ran no job, in milliseconds.
+    /// The part of the total in which the machines were ready and ran no job.
     #[must_use]
     pub fn idle_ms(&self) -> u64 {
         self.total_ms.saturating_sub(self.busy_ms).saturating_sub(self.boot_ms)

@@ -21,19 +21,19 @@ pub struct ProviderWork {
     /// The cluster, whose id is the tag of its VMs.
     #[n(0)]
     pub cluster: ClusterId,
-    /// Its machines that are not deleted, by name.
+    /// The service's machines that are not deleted, sorted by name.
     #[n(1)]
     pub intents: Vec<Intent>,
     /// Sorted names of recently deleted machines. A VM with such a name is deleted again.
     #[n(2)]
     pub deleted: Vec<Box<str>>,
-    /// The shapes that the service must describe.
+    /// The names of the shapes that the service must describe.
     #[n(3)]
     pub shapes: Vec<Box<str>>,
-    /// The unknown machines that the cluster has on record.
+    /// The unknown VMs that the cluster has on record: those with its tag but no intent.
     #[n(4)]
     pub unknown: Vec<Box<str>>,
-    /// The unknown machines that an operator wants deleted.
+    /// The unknown VMs whose deletion an operator has requested.
     #[n(5)]
     pub discarded: Option<Vec<Box<str>>>,
 }
@@ -54,16 +54,16 @@ pub struct PoolCheck {
     /// The cluster.
     #[n(0)]
     pub cluster: ClusterId,
-    /// The pool.
+    /// The name of the pool.
     #[n(1)]
     pub name: Box<str>,
     /// Its settings.
     #[n(2)]
     pub settings: Provisioning,
-    /// The number of its machines that have joined.
+    /// The number of the pool's machines that have joined.
     #[n(3)]
     pub machines: u32,
-    /// All pools of the provider.
+    /// The names of all pools of the provider.
     #[n(4)]
     pub pools: Vec<String>,
 }
@@ -104,7 +104,7 @@ pub enum Wanted {
     /// Report when the VM no longer runs.
     #[n(1)]
     Watch {
-        /// Whether its agent is reachable. Otherwise the VM is polled often.
+        /// Whether the VM's agent is reachable. If it is not, the provider polls the VM more often.
         #[n(0)]
         reachable: bool,
     },
@@ -114,20 +114,24 @@ pub enum Wanted {
     /// Delete the VM.
     #[n(3)]
     Delete {
-        /// Whether to save its boot log first.
+        /// Whether to save the VM's boot log first.
         #[n(0)]
         boot_log: bool,
     },
 }
 
 impl std::fmt::Debug for Wanted {
-    /// Leaves out the token.
+    /// Omits the join token, which is a secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Wanted::Create { .. } => f.write_str("Create"),
-            Wanted::Watch { reachable } => write!(f, "Watch(reachable: {reachable})"),
+            Wanted::Watch { reachable: is_reachable } => {
+                write!(f, "Watch(reachable: {is_reachable})")
+            }
             Wanted::Reboot(number) => write!(f, "Reboot({number})"),
-            Wanted::Delete { boot_log } => write!(f, "Delete(boot_log: {boot_log})"),
+            Wanted::Delete { boot_log: should_save_boot_log } => {
+                write!(f, "Delete(boot_log: {should_save_boot_log})")
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use minicbor::{Decode, Encode};
 
-/// What a service does, and so which calls it may make.
+/// The role of a service, which determines the calls that it may make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum ServiceKind {
@@ -20,39 +20,41 @@ pub struct Service {
     /// The kind of service.
     #[n(0)]
     pub kind: ServiceKind,
-    /// The instance that the leader sends work to; none: no instance is connected.
+    /// The instance to which the leader sends work; `None` if no instance is connected.
     #[n(1)]
     pub active: Option<Instance>,
-    /// When `active` last changed, in milliseconds since 1970. For display.
+    /// When `active_instance` last changed, in milliseconds since 1970. For display.
     #[n(2)]
     pub changed_wall_ms: u64,
-    /// The [`Instance::account`] of the last active instance. While the service has machines, an
-    /// instance with another account is refused: it would create them all again.
+    /// The [`ServiceInstance::account`] of the last active instance. While the service has
+    /// machines, an instance with another account is refused: it would create them all again.
     #[n(3)]
     pub account: Option<Box<str>>,
-    /// Sorted names of machines that have this cluster's tag but no intent.
+    /// The sorted names of the VMs that have this cluster's tag but no machine record.
     #[n(4)]
     pub unknown_machines: Vec<Box<str>>,
-    /// When `active` last changed, in `cluster_ms`.
+    /// When `active_instance` last changed, in cluster time.
     #[n(5)]
     pub changed_ms: u64,
-    /// Those of `unknown_machines` that an operator wants deleted, sorted; never an empty list.
+    /// The unknown VMs whose deletion an operator has requested, sorted; `None` instead of an empty
+    /// list.
     #[n(6)]
     pub discarded: Option<Vec<Box<str>>>,
 }
 
 impl Service {
-    /// Whether an operator wants the unknown VM with this name deleted.
+    /// Whether an operator has requested the deletion of the unknown VM with this name.
     #[must_use]
     pub fn is_discarded(&self, name: &str) -> bool {
-        self.discarded.iter().flatten().any(|discarded| **discarded == *name)
+        self.discarded.iter().flatten().any(|vm_name| **vm_name == *name)
     }
 
-    /// Replaces the unknown VMs. The request to delete one ends when the VM is gone.
+    /// Replaces the list of unknown VMs, and drops the deletion requests for VMs that are no longer
+    /// in it.
     pub(crate) fn set_unknown(&mut self, names: Vec<Box<str>>) {
-        let mut discarded = self.discarded.take().unwrap_or_default();
-        discarded.retain(|name| names.contains(name));
-        self.discarded = (!discarded.is_empty()).then_some(discarded);
+        let mut vms_to_delete = self.discarded.take().unwrap_or_default();
+        vms_to_delete.retain(|name| names.contains(name));
+        self.discarded = (!vms_to_delete.is_empty()).then_some(vms_to_delete);
         self.unknown_machines = names;
     }
 }
@@ -66,11 +68,12 @@ pub struct Instance {
     /// The version of its program.
     #[n(1)]
     pub version: Box<str>,
-    /// Its driver, such as `qemu`. For a portal, the issuer of its identity provider, if any.
+    /// For a provider, its driver, such as `qemu`. For a portal, the issuer of its identity
+    /// provider, if any.
     #[n(2)]
     pub driver: Box<str>,
-    /// Identifies the set of machines that it can see: a cloud account, or a host's directory.
-    /// For a portal, its URL.
+    /// For a provider, the scope of the VMs that it manages: a cloud account, or a directory on a
+    /// host. For a portal, its URL.
     #[n(3)]
     pub account: Box<str>,
 }

@@ -2,14 +2,15 @@
 
 use super::ProviderError;
 
-/// The answer of a provider's `get` call.
+/// The result of a provider's `get` call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VmState {
-    /// No such VM is known: it is gone, or so new that the provider does not show it yet.
+    /// The provider knows no such VM: it is deleted, or so new that it is not visible yet.
     NotFound,
     /// The VM is being created, booting or running.
     Running,
-    /// The VM's creation failed after the call had succeeded. Parts of the VM may still exist.
+    /// The VM's creation failed after the create call had succeeded. Parts of the VM may still
+    /// exist.
     Failed(ProviderError),
     /// The VM is stopped or deallocated, and may still cost money.
     Stopped {
@@ -27,12 +28,12 @@ pub enum VmState {
     },
 }
 
-/// An entry of a provider's `list` call.
+/// An entry in the result of a provider's `list` call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedVm {
     /// Its name.
     pub name: Box<str>,
-    /// Its zone; none: the default zone.
+    /// Its zone; `None` means the default zone.
     pub zone: Option<Box<str>>,
     /// Its state when the list was made.
     pub state: VmState,

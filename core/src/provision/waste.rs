@@ -1,9 +1,10 @@
 //! A pool's spending that produced no work, and the circuit breaker that limits it (docs/adr/0081).
 //!
 //! **Invariant:** whatever the cloud does, the machine time that a pool spends without running a
-//! job is bounded. Failed boots, early losses and time without a job each open the pool's circuit
-//! breaker, which raises an alarm. Only a machine that does work closes it for good, and after
-//! [`BREAKER_PAUSES_MAX`] pauses the pool orders nothing until an operator resets it.
+//! job is limited. Failed boots, early losses and time without a job each open the pool's circuit
+//! breaker, which pauses orders and raises an alarm. Only a machine that does work closes the
+//! breaker fully. After [`BREAKER_PAUSES_MAX`] pauses, the pool orders nothing until an operator
+//! resets it.
 
 use super::{ManagedPool, Offering, OrderId, Provisioning, Reason};
 use crate::limits::{
@@ -13,32 +14,34 @@ use crate::mutant;
 use minicbor::{Decode, Encode};
 use yard_common::id::JobId;
 
-/// A pool's failures and wasted spending since one of its new machines last did work. Times are in
-/// `cluster_ms`.
+/// A pool's failures and wasted spending since one of its new machines last did work. Instants are
+/// in cluster time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Waste {
-    /// The VMs that were deleted without having done work.
+    /// The number of VMs that were deleted without having done work.
     #[n(0)]
     pub machines: u32,
-    /// Their cost, in millionths.
+    /// Their cost, in millionths of the operator's currency.
     #[n(1)]
     pub cost_micros: u64,
-    /// How often machines were lost early. Machines that existed at the same time count once.
+    /// The number of early losses. Machines that existed at the same time count as one loss.
     #[n(2)]
     pub early_losses: u32,
-    /// The newest order at the last of those losses.
+    /// The newest order at the time of the last early loss. Further losses of machines up to this
+    /// order are not counted.
     #[n(3)]
     pub counted: Option<OrderId>,
-    /// How long the pool has paid for machines while it ran no job, in milliseconds.
+    /// How long the pool has paid for machines while it ran no job.
     #[n(4)]
     pub jobless_ms: u64,
-    /// How often the circuit breaker has opened after machines were paid for.
+    /// How many times the circuit breaker has opened after the pool had paid for machines.
     #[n(5)]
     pub pauses: u32,
-    /// Why the circuit breaker is open or half-open; none: it is closed.
+    /// Why the circuit breaker is open or half-open; `None` if it is closed.
     #[n(6)]
     pub alarm: Option<WasteCause>,
-    /// Offerings whose machines were lost early. They are ordered only if no other one can be.
+    /// Offerings whose machines were lost early. They are ordered only if no other offering is
+    /// available.
     #[n(7)]
     pub avoided: Vec<Offering>,
     /// Until when they are avoided.
@@ -66,7 +69,7 @@ pub enum WasteCause {
     NoJobs,
 }
 
-/// The failed orders of one gang. They pause the orders for jobs like it, not the whole pool.
+/// The failed orders of one gang. They pause only the orders for similar jobs, not the whole pool.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GangFailures {
     /// The job.
@@ -75,22 +78,23 @@ pub struct GangFailures {
     /// Why its last machine failed.
     #[n(1)]
     pub reason: Reason,
-    /// Its VMs that were created, and failed before the gang started.
+    /// The number of its VMs that were created, but failed before the gang started.
     #[n(2)]
     pub failed_machines: u32,
-    /// How often its healthy machines were released.
+    /// How many times its healthy machines were released because the others did not arrive.
     #[n(3)]
     pub releases: u32,
-    /// The newest order at the last release.
+    /// The newest order at the time of the last release. Further releases of machines up to this
+    /// order are not counted.
     #[n(4)]
     pub counted: Option<OrderId>,
-    /// The cost of its failed and released machines, in millionths.
+    /// The cost of its failed and released machines, in millionths of the operator's currency.
     #[n(5)]
     pub cost_micros: u64,
-    /// How often its orders were paused.
+    /// How many times its orders were paused.
     #[n(6)]
     pub pauses: u32,
-    /// When the last pause ends, in `cluster_ms`.
+    /// When the last pause ends, in cluster time.
     #[n(7)]
     pub paused_until_ms: u64,
 }
@@ -108,7 +112,7 @@ impl Waste {
 }
 
 impl GangFailures {
-    /// Whether nothing is ordered for the gang until an operator resets the pool.
+    /// Whether ordering for the gang has stopped until an operator resets the pool.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.pauses >= BREAKER_PAUSES_MAX && !mutant!("pool_never_stops")
@@ -122,12 +126,12 @@ impl GangFailures {
 }
 
 impl ManagedPool {
-    /// Whether the pool orders nothing until an operator resets it.
+    /// Whether ordering has stopped until an operator resets the pool.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        let is_stopped =
+        let has_reached_pause_limit =
             |waste: &Waste| waste.alarm.is_some() && waste.pauses >= BREAKER_PAUSES_MAX;
-        self.waste.as_ref().is_some_and(is_stopped) && !mutant!("pool_never_stops")
+        self.waste.as_ref().is_some_and(has_reached_pause_limit) && !mutant!("pool_never_stops")
     }
 
     /// Whether the circuit breaker is open at `now_ms`: the pool orders nothing.
@@ -166,14 +170,16 @@ impl ManagedPool {
 }
 
 impl Provisioning {
-    /// The early losses that open the circuit breaker: enough to try every offering first.
+    /// The number of early losses that opens the circuit breaker: enough to try every offering
+    /// first.
     #[must_use]
     pub fn early_losses_max(&self) -> u32 {
-        let offerings = u32::try_from(self.offerings().count()).unwrap_or(u32::MAX);
-        offerings.saturating_add(BREAKER_FAILURES - 1).min(EARLY_LOSSES_MAX)
+        let offering_count = u32::try_from(self.offerings().count()).unwrap_or(u32::MAX);
+        offering_count.saturating_add(BREAKER_FAILURES - 1).min(EARLY_LOSSES_MAX)
     }
 
-    /// How long the healthy machines of a gang wait for replacements, from their own order.
+    /// How long the healthy machines of a gang wait for replacements, counted from when they were
+    /// ordered.
     #[must_use]
     pub fn gang_wait_ms_max(&self) -> u64 {
         GANG_BOOT_TIMEOUTS_MAX * self.boot_timeout_ms

@@ -5,56 +5,67 @@ use crate::state::State;
 use yard_common::id::{ClusterId, PrincipalId};
 use yard_common::state::NodeState;
 
-/// Everything that a provider service is responsible for. `token_text` gives the join token of a
-/// machine that is still to be created.
+/// Everything that a provider service is responsible for. `join_token_of` returns the join token of
+/// a machine that is still to be created.
 #[must_use]
 pub fn work_for(
     state: &State,
     service: PrincipalId,
-    token_text: impl Fn(&Machine) -> Box<str>,
+    join_token_of: impl Fn(&Machine) -> Box<str>,
 ) -> ProviderWork {
     let mut intents = Vec::new();
-    let mut deleted = Vec::new();
-    let by_name = state.machine_index.names.iter().filter_map(|(_, id)| state.machines.get(id));
-    for machine in by_name.filter(|machine| machine.provider == service) {
-        match wanted_action(state, machine, &token_text) {
-            None => deleted.push(machine.name.clone()),
-            Some(wanted) => intents.push(Intent {
+    let mut deleted_machines = Vec::new();
+    let machines_by_name =
+        state.machine_index.names.iter().filter_map(|(_, id)| state.machines.get(id));
+    for machine in machines_by_name.filter(|machine| machine.provider == service) {
+        match wanted_action(state, machine, &join_token_of) {
+            None => deleted_machines.push(machine.name.clone()),
+            Some(action) => intents.push(Intent {
                 name: machine.name.clone(),
                 pool: state.pools[machine.pool].name.clone(),
                 offering: machine.offering.clone(),
                 capacity: machine.capacity,
-                wanted,
+                wanted: action,
             }),
         }
     }
     let pools = state.managed_pools.iter().filter(|(_, pool)| pool.settings.provider == service);
-    let mut shapes: Vec<Box<str>> = pools
+    let mut shapes_to_describe: Vec<Box<str>> = pools
         .flat_map(|(_, pool)| pool.settings.shapes.iter().zip(&pool.shapes))
-        .filter(|(choice, facts)| {
-            choice.resources.is_none() && !matches!(facts.described, Some(Ok(_)))
+        .filter(|(choice, shape_info)| {
+            choice.resources.is_none() && !matches!(shape_info.described, Some(Ok(_)))
         })
         .map(|(choice, _)| choice.name.clone())
         .collect();
-    shapes.sort_unstable();
-    shapes.dedup();
-    let record = state.services.get(&service);
-    let unknown = record.map(|record| record.unknown_machines.clone()).unwrap_or_default();
-    let discarded = record.and_then(|record| record.discarded.clone());
+    shapes_to_describe.sort_unstable();
+    shapes_to_describe.dedup();
+    let service_record = state.services.get(&service);
+    let unknown_vms = service_record
+        .map(|service_record| service_record.unknown_machines.clone())
+        .unwrap_or_default();
+    let unknown_vms_to_delete =
+        service_record.and_then(|service_record| service_record.discarded.clone());
     // A state without a cluster has no machines either.
     let cluster = state.cluster.unwrap_or(ClusterId::from_u128(0));
-    ProviderWork { cluster, intents, deleted, shapes, unknown, discarded }
+    ProviderWork {
+        cluster,
+        intents,
+        deleted: deleted_machines,
+        shapes: shapes_to_describe,
+        unknown: unknown_vms,
+        discarded: unknown_vms_to_delete,
+    }
 }
 
 /// The action that the provider must take for a machine; `None` if the machine is already deleted.
 fn wanted_action(
     state: &State,
     machine: &Machine,
-    token_text: impl Fn(&Machine) -> Box<str>,
+    join_token_of: impl Fn(&Machine) -> Box<str>,
 ) -> Option<Wanted> {
     Some(match machine.phase {
         MachinePhase::Requested => {
-            Wanted::Create { bootstrap: machine.bootstrap.clone(), token: token_text(machine) }
+            Wanted::Create { bootstrap: machine.bootstrap.clone(), token: join_token_of(machine) }
         }
         MachinePhase::Booting | MachinePhase::Joined | MachinePhase::Draining => {
             let is_up = |node| state.nodes[node].state == NodeState::Up;
