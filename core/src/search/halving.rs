@@ -1,10 +1,10 @@
 //! Asynchronous successive halving (Li et al., "A System for Massively Parallel Hyperparameter
 //! Tuning", 2020).
 //!
-//! Of the `n` trials that have reached a rung, the best `max(1, n / factor)` are promoted. Trials
-//! that tie for the last of these places are promoted only while fewer than that many have been.
-//! So a metric that is flat at a rung neither stops all trials nor promotes all.
-//! A trial that can no longer win ranks last at every rung, which frees its places.
+//! A rung at which `n` trials have reported has `max(1, n / factor)` promotion *slots*, for its
+//! best trials. Trials that tie for the last slot are promoted only while a slot is still free. So
+//! a metric that is flat at a rung neither stops all trials nor promotes all. A trial that can no
+//! longer win is *disqualified*: it ranks last at every rung, which frees its slots.
 
 use super::{Objective, Search, Trial, TrialReport, TrialStatus};
 use crate::limits::SEARCH_RUNGS_MAX;
@@ -15,10 +15,10 @@ use yard_common::id::TaskIndex;
 /// The settings of successive halving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Halving {
-    /// The step of the first rung.
+    /// The training step of the first rung.
     #[n(0)]
     pub min_steps: u32,
-    /// The ratio between the steps of two rungs, and between their numbers of trials.
+    /// The ratio between the steps of two consecutive rungs, and between their numbers of trials.
     #[n(1)]
     pub factor: u32,
     /// Whether a trial that is not promoted is paused rather than stopped.
@@ -29,14 +29,14 @@ pub struct Halving {
 impl Halving {
     /// The number of rungs at or below a step.
     pub(super) fn rungs_at(self, step: u64) -> usize {
-        let next = |step: &u64| step.checked_mul(self.factor.into());
-        let steps = std::iter::successors(Some(u64::from(self.min_steps)), next);
-        steps.take(SEARCH_RUNGS_MAX).take_while(|rung| *rung <= step).count()
+        let next_rung_step = |step: &u64| step.checked_mul(self.factor.into());
+        let rung_steps = std::iter::successors(Some(u64::from(self.min_steps)), next_rung_step);
+        rung_steps.take(SEARCH_RUNGS_MAX).take_while(|rung_step| *rung_step <= step).count()
     }
 }
 
 impl Trial {
-    /// Whether it has failed, diverged or been canceled.
+    /// Whether the trial has failed, was canceled, or has diverged to a score that is not finite.
     fn is_disqualified(&self) -> bool {
         match self.status {
             TrialStatus::Failed | TrialStatus::Cancelled => true,
@@ -48,8 +48,8 @@ impl Trial {
 }
 
 impl Search {
-    /// Records a trial's report. Returns the trials for which the report led to a decision; each
-    /// one's status is that decision.
+    /// Records a trial's report. Returns the trials that the report has promoted, paused or
+    /// stopped; the new status of each is the decision.
     pub fn report(
         &mut self,
         objective: &Objective,
@@ -62,69 +62,76 @@ impl Search {
             trial.rungs.clear();
         }
         let new_rungs = trial.rungs.len()..report.rungs.len().min(SEARCH_RUNGS_MAX);
-        let is_due = trial.status == TrialStatus::Active && !new_rungs.is_empty();
-        let Some(halving) = objective.halving.filter(|_| is_due) else { return Vec::new() };
+        let needs_decision = trial.status == TrialStatus::Active && !new_rungs.is_empty();
+        let Some(halving) = objective.halving.filter(|_| needs_decision) else { return Vec::new() };
         trial.rungs.extend(&report.rungs[new_rungs.clone()]);
-        // The work up to the highest new rung is already done, so only that one can stop it.
+        // The work up to the highest new rung is already done, so the trial passes all lower rungs.
+        // A finished trial also passes the highest.
         trial.passed = new_rungs.end as u8 - u8::from(!report.is_finished);
         if !report.is_finished {
             trial.status = TrialStatus::Paused;
         }
-        let may_wait = halving.pauses && report.rungs[new_rungs.end - 1].is_finite();
-        let mut decided: Vec<_> =
+        let may_stay_paused = halving.pauses && report.rungs[new_rungs.end - 1].is_finite();
+        let mut decided_trials: Vec<_> =
             new_rungs.flat_map(|rung| self.promote(objective, halving, rung)).collect();
-        let loser = self.trials.get_mut(&task).filter(|trial| trial.status == TrialStatus::Paused);
-        if let Some(loser) = loser.filter(|_| !may_wait) {
-            loser.status = TrialStatus::Stopped;
+        let unpromoted_trial =
+            self.trials.get_mut(&task).filter(|trial| trial.status == TrialStatus::Paused);
+        if let Some(unpromoted_trial) = unpromoted_trial.filter(|_| !may_stay_paused) {
+            unpromoted_trial.status = TrialStatus::Stopped;
         }
-        decided.retain(|other| *other != task);
-        decided.push(task);
-        decided
+        decided_trials.retain(|other_task| *other_task != task);
+        decided_trials.push(task);
+        decided_trials
     }
 
-    /// Promotes paused trials to the places of disqualified ones, and returns them.
+    /// Promotes paused trials into the slots that disqualified trials have freed, and returns them.
     pub fn fill_places(&mut self, objective: &Objective) -> Vec<TaskIndex> {
         let Some(halving) = objective.halving.filter(|halving| halving.pauses) else {
             return Vec::new();
         };
         let disqualified = self.trials.iter().filter(|(_, trial)| trial.is_disqualified());
-        let rungs = disqualified.map(|(_, trial)| trial.rungs.len()).max().unwrap_or(0);
-        (0..rungs).flat_map(|rung| self.promote(objective, halving, rung)).collect()
+        let rung_count = disqualified.map(|(_, trial)| trial.rungs.len()).max().unwrap_or(0);
+        (0..rung_count).flat_map(|rung| self.promote(objective, halving, rung)).collect()
     }
 
-    /// Promotes the trials that wait at a rung and are among its best.
+    /// Promotes the trials that are paused at a rung and are among its best, and returns them.
     fn promote(&mut self, objective: &Objective, halving: Halving, rung: usize) -> Vec<TaskIndex> {
-        let cost = |trial: &Trial| {
+        let loss_at_rung = |trial: &Trial| {
             let score = *trial.rungs.get(rung)?;
             Some(if trial.is_disqualified() { u64::MAX } else { objective.cost(score) })
         };
-        let mut ranked: Vec<_> = self
+        let mut ranked_trials: Vec<_> = self
             .trials
             .iter()
-            .filter_map(|(task, trial)| Some((cost(trial)?, *task, trial)))
+            .filter_map(|(task, trial)| Some((loss_at_rung(trial)?, *task, trial)))
             .collect();
-        ranked.sort_by_key(|(cost, ..)| *cost);
-        let places = (ranked.len() / halving.factor.max(2) as usize).max(1);
-        let already_promoted = ranked
+        ranked_trials.sort_by_key(|(loss, ..)| *loss);
+        let slot_count = (ranked_trials.len() / halving.factor.max(2) as usize).max(1);
+        let used_slots = ranked_trials
             .iter()
             .filter(|(.., trial)| usize::from(trial.passed) > rung && !trial.is_disqualified())
             .count();
-        let cutoff = ranked[places - 1].0;
-        let mut promoted = Vec::new();
-        for (cost, task, trial) in ranked.iter().take_while(|(cost, ..)| *cost <= cutoff) {
-            let waits = trial.status == TrialStatus::Paused && usize::from(trial.passed) == rung;
-            let is_tied = ranked.get(places).is_some_and(|(next, ..)| next == cost);
-            let has_place = !is_tied || already_promoted + promoted.len() < places;
-            if waits && has_place && trial.rungs[rung].is_finite() {
-                promoted.push(*task);
+        let (cutoff_loss, ..) = ranked_trials[slot_count - 1];
+        let mut promoted_trials = Vec::new();
+        for (loss, task, trial) in
+            ranked_trials.iter().take_while(|(loss, ..)| *loss <= cutoff_loss)
+        {
+            let is_waiting =
+                trial.status == TrialStatus::Paused && usize::from(trial.passed) == rung;
+            // Whether the best trial without a slot is just as good.
+            let is_tied =
+                ranked_trials.get(slot_count).is_some_and(|(next_loss, ..)| next_loss == loss);
+            let has_slot = !is_tied || used_slots + promoted_trials.len() < slot_count;
+            if is_waiting && has_slot && trial.rungs[rung].is_finite() {
+                promoted_trials.push(*task);
             }
         }
-        for task in &promoted {
+        for task in &promoted_trials {
             if let Some(trial) = self.trials.get_mut(task) {
                 trial.status = TrialStatus::Active;
                 trial.passed += 1;
             }
         }
-        promoted
+        promoted_trials
     }
 }

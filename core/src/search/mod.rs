@@ -1,7 +1,8 @@
 //! Hyperparameter searches: their trials and their ranking (docs/adr/0073).
 //!
 //! A search is an array whose tasks stay blocked until the leader has committed their parameters.
-//! `halving` decides which trials continue, and `objective` finds a trial's results on its node.
+//! `halving` decides which trials continue, and `objective` derives a trial's results from its
+//! metric values.
 
 mod halving;
 mod objective;
@@ -20,10 +21,10 @@ use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::search::{self, Goal};
 
-/// One GPU-hour, in parts of a GPU times milliseconds.
+/// One GPU-hour in the unit of GPU time: milliseconds times parts of a GPU ([`GPU_PARTS`]).
 pub const GPU_HOUR: u64 = GPU_PARTS as u64 * 3_600_000;
 
-/// The settings of a search that decisions need.
+/// The settings of a search, compiled from the job file for use in decisions.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SearchPolicy {
     /// The names of the parameters.
@@ -32,13 +33,13 @@ pub struct SearchPolicy {
     /// The metric that ranks the trials, and the early-stopping rule.
     #[n(1)]
     pub objective: Objective,
-    /// The limit on GPU time, in the unit of [`GPU_HOUR`].
+    /// The limit on GPU time; see [`GPU_HOUR`] for the unit.
     #[n(2)]
     pub gpu_time_max: Option<u64>,
-    /// The finished search whose trials it starts with.
+    /// The finished search that this one extends: it starts with that search's trials.
     #[n(3)]
     pub extends: Option<JobId>,
-    /// The coordinator memory that its trials are charged for, in bytes.
+    /// The coordinator memory of its trials, which counts toward the owner's quota.
     #[n(4)]
     pub bytes: u64,
 }
@@ -49,10 +50,10 @@ pub struct Search {
     /// The trials that have parameters, including those of the searches that it extends.
     #[n(0)]
     pub trials: Ordered<TaskIndex, Trial>,
-    /// The GPU time of its finished attempts.
+    /// The GPU time of its finished attempts; see [`GPU_HOUR`] for the unit.
     #[n(1)]
     pub gpu_time: u64,
-    /// Why it canceled its unfinished trials.
+    /// Why its unfinished trials were canceled, if they were.
     #[n(2)]
     pub abort: Option<Abort>,
 }
@@ -75,7 +76,7 @@ pub struct Trial {
     /// The job that runs it.
     #[n(0)]
     pub job: JobId,
-    /// A value per parameter.
+    /// The value of each parameter, in the order of [`SearchPolicy::parameter_names`].
     #[n(1)]
     pub values: Vec<Box<str>>,
     /// Its status.
@@ -87,7 +88,7 @@ pub struct Trial {
     /// The number of rungs from which it was promoted.
     #[n(4)]
     pub passed: u8,
-    /// Its value at its last rung, or at the end of its last attempt.
+    /// Its latest metric value: at its last rung, or at the end of its last attempt.
     #[n(5)]
     pub last: Option<Observation>,
     /// Whether it was paused and had no checkpoint to resume from.
@@ -122,10 +123,10 @@ pub enum TrialStatus {
 /// The parameters that the leader has sampled for a trial.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Draw {
-    /// The trial.
+    /// The task of the trial.
     #[n(0)]
     pub task: TaskIndex,
-    /// A value per parameter.
+    /// The value of each parameter, in the order of [`SearchPolicy::parameter_names`].
     #[n(1)]
     pub values: Vec<Box<str>>,
 }
@@ -152,36 +153,50 @@ impl From<&search::Search> for SearchPolicy {
 impl Trial {
     /// A trial that has not run yet.
     #[must_use]
-    pub fn new(job: JobId, values: Vec<Box<str>>) -> Trial {
+    pub fn new(job: JobId, parameter_values: Vec<Box<str>>) -> Trial {
         let status = TrialStatus::Active;
-        let rungs = Vec::new();
-        Trial { job, values, status, rungs, passed: 0, last: None, lacks_checkpoint: false }
+        let rung_scores = Vec::new();
+        Trial {
+            job,
+            values: parameter_values,
+            status,
+            rungs: rung_scores,
+            passed: 0,
+            last: None,
+            lacks_checkpoint: false,
+        }
     }
 
-    /// Whether it has completed with a finite value.
+    /// Whether the trial has completed with a finite score.
     #[must_use]
     pub fn has_result(&self) -> bool {
         self.status == TrialStatus::Completed
-            && self.last.is_some_and(|last| last.score.is_finite())
+            && self.last.is_some_and(|observation| observation.score.is_finite())
     }
 
-    /// A key that sorts the best trial first: those with a result, then those that reached the most
-    /// rungs.
+    /// A key that sorts the best trial first: trials with a result, then those that reached the
+    /// most rungs, each by score. Trials that failed or have no finite score come last.
     fn sort_key(&self, objective: &Objective) -> impl Ord + use<> {
-        let last =
-            self.last.filter(|last| last.score.is_finite() && self.status != TrialStatus::Failed);
-        let reached = if self.has_result() { usize::MAX } else { self.rungs.len() };
-        Reverse(last.map(|last| (reached, Reverse(objective.cost(last.score)))))
+        let is_usable = |observation: &Observation| {
+            observation.score.is_finite() && self.status != TrialStatus::Failed
+        };
+        let last_observation = self.last.filter(is_usable);
+        let rungs_reached = if self.has_result() { usize::MAX } else { self.rungs.len() };
+        Reverse(
+            last_observation
+                .map(|observation| (rungs_reached, Reverse(objective.cost(observation.score)))),
+        )
     }
 }
 
 impl Search {
-    /// All trials, best first. Of equal ones, the earlier comes first.
+    /// All trials, best first. Ties are ordered by task index.
     #[must_use]
     pub fn ranking(&self, objective: &Objective) -> Vec<(TaskIndex, &Trial)> {
-        let mut ranked: Vec<_> = self.trials.iter().map(|(task, trial)| (*task, trial)).collect();
-        ranked.sort_by_key(|(_, trial)| trial.sort_key(objective));
-        ranked
+        let mut ranked_trials: Vec<_> =
+            self.trials.iter().map(|(task, trial)| (*task, trial)).collect();
+        ranked_trials.sort_by_key(|(_, trial)| trial.sort_key(objective));
+        ranked_trials
     }
 
     /// The number of trials with a status.
@@ -192,7 +207,7 @@ impl Search {
 }
 
 impl Job {
-    /// Its settings and trials, if it is a search.
+    /// The settings and the trials of the job, if it is a search.
     #[must_use]
     pub fn as_search(&self) -> Option<(&SearchPolicy, &Search)> {
         self.plan.search.as_deref().zip(self.search.as_deref())
@@ -211,7 +226,7 @@ impl Job {
         search.ranking(&policy.objective).into_iter().next().filter(|(_, trial)| trial.has_result())
     }
 
-    /// Whether a task waits for its parameters, or for a promotion.
+    /// Whether the search blocks a task, until it has parameters or is promoted.
     #[must_use]
     pub fn awaits_search(&self, task: TaskIndex) -> bool {
         self.search.is_some()
@@ -225,12 +240,13 @@ impl Job {
         let Some(search) = self.search.as_ref().filter(|_| !self.waits.any()) else {
             return Vec::new();
         };
-        let limit = self.plan.array.as_ref().and_then(|array| array.running_max);
-        let slots = limit.unwrap_or(u32::MAX).saturating_sub(search.count(TrialStatus::Active));
-        let blocked = self.tasks.iter().filter(|(_, status)| status.phase == Phase::Blocked);
-        let tasks = blocked.flat_map(|(run, _)| run.indices());
-        let undrawn = tasks.filter(|task| !search.trials.contains(task));
-        undrawn.take(SEARCH_DRAWS_MAX.min(slots as usize)).collect()
+        let running_max = self.plan.array.as_ref().and_then(|array| array.running_max);
+        let free_slots =
+            running_max.unwrap_or(u32::MAX).saturating_sub(search.count(TrialStatus::Active));
+        let blocked_ranges = self.tasks.iter().filter(|(_, status)| status.phase == Phase::Blocked);
+        let blocked_tasks = blocked_ranges.flat_map(|(range, _)| range.indices());
+        let unsampled_tasks = blocked_tasks.filter(|task| !search.trials.contains(task));
+        unsampled_tasks.take(SEARCH_DRAWS_MAX.min(free_slots as usize)).collect()
     }
 }
 
@@ -238,26 +254,28 @@ impl State {
     /// The GPU time of a search, including that of its running attempts.
     #[must_use]
     pub fn gpu_time(&self, job: &Job, now_ms: u64) -> u64 {
-        let held = job
+        let allocations = job
             .tasks
             .iter()
             .filter_map(|(_, status)| self.allocations.get(status.phase.allocation()?));
-        let running = held.map(|allocation| {
-            allocation
-                .holding()
-                .gpu_parts
-                .saturating_mul(now_ms.saturating_sub(allocation.granted_ms))
+        let running_gpu_times = allocations.map(|allocation| {
+            let elapsed_ms = now_ms.saturating_sub(allocation.granted_ms);
+            allocation.holding().gpu_parts.saturating_mul(elapsed_ms)
         });
-        running.fold(job.search.as_ref().map_or(0, |search| search.gpu_time), u64::saturating_add)
+        let finished_gpu_time = job.search.as_ref().map_or(0, |search| search.gpu_time);
+        running_gpu_times.fold(finished_gpu_time, u64::saturating_add)
     }
 
-    /// Why a search must cancel its unfinished trials now.
+    /// Why a search must cancel its unfinished trials now; `None` if it continues.
     #[must_use]
     pub fn abort_due(&self, job: &Job, now_ms: u64) -> Option<Abort> {
         let is_unfinished = job.tasks.counts().ended() < job.tasks.range().len;
         let (policy, search) =
             job.as_search().filter(|(_, search)| is_unfinished && search.abort.is_none())?;
-        if policy.gpu_time_max.is_some_and(|max| self.gpu_time(job, now_ms) >= max) {
+        if policy
+            .gpu_time_max
+            .is_some_and(|gpu_time_max| self.gpu_time(job, now_ms) >= gpu_time_max)
+        {
             return Some(Abort::Budget);
         }
         let lacks_metric = search.trials.iter().all(|(_, trial)| trial.last.is_none())

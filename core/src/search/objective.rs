@@ -1,4 +1,5 @@
-//! The metric of a search, and the few of its values that a node reports to the cluster.
+//! The metric of a search, and the reports of its values. A node reports only the values that
+//! decisions need.
 
 use super::Halving;
 use minicbor::{Decode, Encode};
@@ -12,17 +13,18 @@ pub struct Objective {
     /// Whether higher values are better.
     #[n(1)]
     pub maximizes: bool,
-    /// The early-stopping rule; none: every trial runs to completion.
+    /// The early-stopping rule; if `None`, every trial runs to completion.
     #[n(2)]
     pub halving: Option<Halving>,
 }
 
-/// The bits of a metric's value. Scores are only compared, so all coordinators agree.
+/// A metric value, stored as the bits of an `f64`. Scores are only compared, never computed with,
+/// so all coordinators get the same results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Score(#[n(0)] u64);
 
-/// A value of the metric.
+/// A value of the metric at one training step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Observation {
     /// The training step.
@@ -39,7 +41,7 @@ pub struct TrialReport {
     /// For each rung that the attempt has reached, its first score at or after the rung's step.
     #[n(0)]
     pub rungs: Vec<Score>,
-    /// Its latest value.
+    /// The attempt's latest metric value.
     #[n(1)]
     pub last: Option<Observation>,
     /// Whether the training is over, so that stopping it would save nothing.
@@ -51,10 +53,11 @@ impl Score {
     /// The score of a value. Positive and negative zero have the same score.
     #[must_use]
     pub fn new(value: f64) -> Score {
+        // Adding zero turns -0.0 into 0.0.
         Score((value + 0.0).to_bits())
     }
 
-    /// The value.
+    /// The metric value.
     #[must_use]
     pub fn get(self) -> f64 {
         f64::from_bits(self.0)
@@ -68,27 +71,30 @@ impl Score {
 }
 
 impl Objective {
-    /// Maps a better score to a lower number. NaN and both infinities are the worst.
+    /// Maps a score to an integer that is lower for a better score. NaN and both infinities are the
+    /// worst.
     pub(super) fn cost(&self, score: Score) -> u64 {
-        const SIGN: u64 = 1 << 63;
-        let ascending = if score.0 & SIGN == 0 { score.0 | SIGN } else { !score.0 };
-        match (score.is_finite(), self.maximizes) {
-            (false, _) => u64::MAX,
-            (true, false) => ascending,
-            (true, true) => !ascending,
+        const SIGN_BIT: u64 = 1 << 63;
+        if !score.is_finite() {
+            return u64::MAX;
         }
+        // Transform the bits so that their order as integers is the order of the floats.
+        let Score(bits) = score;
+        let ascending_key = if bits & SIGN_BIT == 0 { bits | SIGN_BIT } else { !bits };
+        if self.maximizes { !ascending_key } else { ascending_key }
     }
 }
 
 impl TrialReport {
-    /// Records a value. Returns whether the cluster needs the report now, because the value is the
-    /// first or reaches a rung.
-    pub fn observe(&mut self, objective: &Objective, value: Observation) -> bool {
-        let reached = objective.halving.map_or(0, |halving| halving.rungs_at(value.step));
-        let is_new_rung = reached > self.rungs.len();
+    /// Records a metric value. Returns whether the report must be sent now, because the value is
+    /// the first one or reaches a new rung.
+    pub fn observe(&mut self, objective: &Objective, observation: Observation) -> bool {
+        let rungs_reached =
+            objective.halving.map_or(0, |halving| halving.rungs_at(observation.step));
+        let is_new_rung = rungs_reached > self.rungs.len();
         if is_new_rung {
-            self.rungs.resize(reached, value.score);
+            self.rungs.resize(rungs_reached, observation.score);
         }
-        self.last.replace(value).is_none() || is_new_rung
+        self.last.replace(observation).is_none() || is_new_rung
     }
 }

@@ -4,14 +4,32 @@ use super::TrialStatus::{Active, Completed, Failed, Paused, Stopped};
 use super::*;
 use proptest::prelude::*;
 
+/// The state of a trial in the oracle.
+#[derive(Clone)]
+struct ModelTrial {
+    /// The loss at each rung. Infinity stands for every value that is not finite.
+    losses: Vec<f64>,
+    status: TrialStatus,
+    rungs_passed: usize,
+}
+
 fn objective(factor: u32, pauses: bool, maximizes: bool) -> Objective {
     let halving = Some(Halving { min_steps: 1, factor, pauses });
     Objective { metric: "loss".into(), maximizes, halving }
 }
 
-fn search(count: u32) -> Search {
+/// Minimizes the metric with a factor of 3, and stops the trials that are not promoted.
+fn default_objective() -> Objective {
+    let pauses = false;
+    let maximizes = false;
+    objective(3, pauses, maximizes)
+}
+
+fn search(trial_count: u32) -> Search {
     let mut search = Search::default();
-    (0..count).for_each(|task| _ = search.trials.insert(task, Trial::new(JobId(0), Vec::new())));
+    for task in 0..trial_count {
+        search.trials.insert(task, Trial::new(JobId(0), Vec::new()));
+    }
     search
 }
 
@@ -22,41 +40,43 @@ fn report(objective: &Objective, step: u64, value: f64) -> TrialReport {
     report
 }
 
-/// The documented rule, implemented by counting. Each trial is a tuple of its losses, its status
-/// and its number of promotions. The trial at index `reporter` reports `loss`.
-fn oracle(
-    trials: &mut [(Vec<f64>, TrialStatus, usize)],
-    reporter: usize,
-    loss: f64,
-    halving: Halving,
-) {
-    let rung = trials[reporter].0.len();
-    trials[reporter].0.push(if loss.is_finite() { loss } else { f64::INFINITY });
-    trials[reporter].1 = Paused;
-    let diverged = |losses: &[f64]| losses.contains(&f64::INFINITY);
-    let at_rung = |history: &[f64]| {
-        history.get(rung).map(|value| if diverged(history) { f64::INFINITY } else { *value })
+/// The documented rule, implemented by counting. The trial at `reporter_index` reports `loss`.
+fn oracle(trials: &mut [ModelTrial], reporter_index: usize, loss: f64, halving: Halving) {
+    let reporter = &mut trials[reporter_index];
+    let rung = reporter.losses.len();
+    reporter.losses.push(if loss.is_finite() { loss } else { f64::INFINITY });
+    reporter.status = Paused;
+    let has_diverged = |trial: &ModelTrial| trial.losses.contains(&f64::INFINITY);
+    let loss_at_rung = |trial: &ModelTrial| {
+        trial.losses.get(rung).map(|value| if has_diverged(trial) { f64::INFINITY } else { *value })
     };
-    let losses: Vec<f64> = trials.iter().filter_map(|trial| at_rung(&trial.0)).collect();
-    let places = 1.max(losses.len() / halving.factor as usize);
-    for takes_ties in [false, true] {
+    let rung_losses: Vec<f64> = trials.iter().filter_map(loss_at_rung).collect();
+    let slot_count = 1.max(rung_losses.len() / halving.factor as usize);
+    for promotes_ties in [false, true] {
         for task in 0..trials.len() {
-            let (own, Paused, passed) = &trials[task] else { continue };
-            let Some(own) = own.get(rung).filter(|value| value.is_finite() && *passed == rung)
+            let ModelTrial { losses, status: Paused, rungs_passed } = &trials[task] else {
+                continue;
+            };
+            let Some(trial_loss) =
+                losses.get(rung).filter(|value| value.is_finite() && *rungs_passed == rung)
             else {
                 continue;
             };
-            let better = losses.iter().filter(|other| *other < own).count();
-            let equal = losses.iter().filter(|other| *other == own).count();
-            let promoted =
-                trials.iter().filter(|trial| trial.2 > rung && !diverged(&trial.0)).count();
-            if better + equal <= places || takes_ties && better < places && promoted < places {
-                (trials[task].1, trials[task].2) = (Active, rung + 1);
+            let better_count = rung_losses.iter().filter(|other| *other < trial_loss).count();
+            let equal_count = rung_losses.iter().filter(|other| *other == trial_loss).count();
+            let used_slots = trials
+                .iter()
+                .filter(|trial| trial.rungs_passed > rung && !has_diverged(trial))
+                .count();
+            let wins_tie = promotes_ties && better_count < slot_count && used_slots < slot_count;
+            if better_count + equal_count <= slot_count || wins_tie {
+                trials[task].status = Active;
+                trials[task].rungs_passed = rung + 1;
             }
         }
     }
-    if trials[reporter].1 == Paused && !(halving.pauses && loss.is_finite()) {
-        trials[reporter].1 = Stopped;
+    if trials[reporter_index].status == Paused && !(halving.pauses && loss.is_finite()) {
+        trials[reporter_index].status = Stopped;
     }
 }
 
@@ -72,18 +92,21 @@ proptest! {
     ) {
         let objective = objective(factor, pauses, maximizes);
         let mut search = search(24);
-        let mut expected = vec![(Vec::new(), Active, 0); 24];
+        let new_trial = ModelTrial { losses: Vec::new(), status: Active, rungs_passed: 0 };
+        let mut model = vec![new_trial; 24];
         for (task, value) in reports {
-            let (_, status, passed) = expected[task as usize];
-            let report = report(&objective, u64::from(factor).pow(passed as u32), value);
+            let ModelTrial { status, rungs_passed, .. } = model[task as usize];
+            let report = report(&objective, u64::from(factor).pow(rungs_passed as u32), value);
             search.report(&objective, task, &report);
-            prop_assert!(search.report(&objective, task, &report).is_empty(), "a repetition");
+            let decided_trials = search.report(&objective, task, &report);
+            prop_assert!(decided_trials.is_empty(), "a repeated report decides nothing");
             if status == Active {
                 let loss = if maximizes { -value } else { value };
-                oracle(&mut expected, task as usize, loss, objective.halving.unwrap());
+                oracle(&mut model, task as usize, loss, objective.halving.unwrap());
             }
-            for ((_, trial), (_, status, passed)) in search.trials.iter().zip(&expected) {
-                prop_assert_eq!((trial.status, usize::from(trial.passed)), (*status, *passed));
+            for ((_, trial), expected) in search.trials.iter().zip(&model) {
+                prop_assert_eq!(trial.status, expected.status);
+                prop_assert_eq!(usize::from(trial.passed), expected.rungs_passed);
             }
         }
     }
@@ -91,15 +114,17 @@ proptest! {
 
 #[test]
 fn a_flat_metric_promotes_the_usual_share() {
-    let objective = objective(3, false, false);
+    let objective = default_objective();
     let mut search = search(30);
-    (0..30).for_each(|task| _ = search.report(&objective, task, &report(&objective, 1, 0.1)));
+    for task in 0..30 {
+        search.report(&objective, task, &report(&objective, 1, 0.1));
+    }
     assert_eq!(search.count(Active), 10);
 }
 
 #[test]
 fn only_the_highest_rung_of_an_unfinished_trial_decides() {
-    let objective = objective(3, false, false);
+    let objective = default_objective();
     let mut search = search(3);
     search.report(&objective, 0, &report(&objective, 1, 0.1));
     search.report(&objective, 1, &report(&objective, 500, 0.2));
@@ -110,7 +135,7 @@ fn only_the_highest_rung_of_an_unfinished_trial_decides() {
 
 #[test]
 fn results_rank_before_stopped_trials_and_those_before_failures() {
-    let objective = objective(3, false, false);
+    let objective = default_objective();
     let mut search = search(7);
     let outcomes = [
         (Failed, 9, 0.0),
@@ -124,6 +149,6 @@ fn results_rank_before_stopped_trials_and_those_before_failures() {
         search.report(&objective, task, &report(&objective, step, value));
         search.trials.get_mut(&task).unwrap().status = status;
     }
-    let order: Vec<_> = search.ranking(&objective).iter().map(|(task, _)| *task).collect();
-    assert_eq!(order, [5, 4, 3, 2, 0, 1, 6]);
+    let ranked_tasks: Vec<_> = search.ranking(&objective).iter().map(|(task, _)| *task).collect();
+    assert_eq!(ranked_tasks, [5, 4, 3, 2, 0, 1, 6]);
 }

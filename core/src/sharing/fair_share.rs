@@ -1,4 +1,4 @@
-//! Fair share: each account's usage as an exponential moving average, in integers.
+//! Fair share: the usage of each workspace and user as an exponential moving average, in integers.
 
 use super::Sharing;
 use crate::state::{Holding, Payers};
@@ -6,43 +6,44 @@ use minicbor::{Decode, Encode};
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{PrincipalId, WorkspaceId};
 
-/// The [`cost`] of one GPU, or of 16 CPUs.
+/// The [`fair_share_cost`] of one GPU, or of 16 CPUs.
 pub const GPU_COST: u64 = 80_000;
 /// Fractional bits of an average, so that an update after a millisecond is not lost to rounding.
 const AVERAGE_BITS: u32 = 26;
 /// Fractional bits of a decay factor.
 const FACTOR_BITS: u32 = 60;
-/// The natural logarithm of 2, with `FACTOR_BITS` fractional bits.
+/// The natural logarithm of 2, with `FACTOR_FRACTION_BITS` fractional bits.
 const LN_2: u128 = 799_144_290_325_165_979;
 
-/// A workspace, or one user in it.
+/// Identifies the account of a whole workspace, or of one user in it.
 pub type AccountKey = (WorkspaceId, Option<PrincipalId>);
 
 /// The fair-share cost of a set of resources.
 #[must_use]
-pub fn cost(holding: &Holding) -> u64 {
-    let gpus = holding.gpu_parts.saturating_mul(GPU_COST / u64::from(GPU_PARTS));
-    gpus.saturating_add(holding.amounts.cpu_milli.saturating_mul(GPU_COST / 16_000))
+pub fn cost(usage: &Holding) -> u64 {
+    let gpu_cost = usage.gpu_parts.saturating_mul(GPU_COST / u64::from(GPU_PARTS));
+    let cpu_cost = usage.amounts.cpu_milli.saturating_mul(GPU_COST / 16_000);
+    gpu_cost.saturating_add(cpu_cost)
 }
 
 /// The usage of a workspace or user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Account {
-    /// The cost of its running attempts.
+    /// The fair-share cost of its running attempts.
     #[n(0)]
     pub running: u64,
-    /// The moving average of `running` at `updated_ms`.
+    /// The moving average of `running_cost` at `updated_at_ms`, in fixed point.
     #[n(1)]
     average: u64,
     #[n(2)]
     updated_ms: u64,
-    /// When a job of this user last started through aging, in `cluster_ms`.
+    /// When aging last promoted a job of this user and that job started, in cluster time.
     #[n(3)]
     pub promoted_ms: u64,
 }
 
 impl Account {
-    /// The moving average of its cost.
+    /// The moving average of the account's running cost.
     #[must_use]
     pub fn average(&self, now_ms: u64, half_life_ms: u64) -> u64 {
         self.advanced(now_ms, half_life_ms).average >> AVERAGE_BITS
@@ -51,24 +52,24 @@ impl Account {
     /// The account with its moving average updated to `now_ms`.
     pub(crate) fn advanced(&self, now_ms: u64, half_life_ms: u64) -> Account {
         let decay_factor = decay(now_ms.saturating_sub(self.updated_ms), half_life_ms);
-        let target = u128::from(self.running.saturating_mul(1 << AVERAGE_BITS));
-        let sum =
-            u128::from(self.average) * decay_factor + target * ((1 << FACTOR_BITS) - decay_factor);
-        let average = ((sum + (1 << (FACTOR_BITS - 1))) >> FACTOR_BITS) as u64;
-        Account { average, updated_ms: now_ms, ..*self }
+        let running_fixed_point = u128::from(self.running.saturating_mul(1 << AVERAGE_BITS));
+        let weighted_sum = u128::from(self.average) * decay_factor
+            + running_fixed_point * ((1 << FACTOR_BITS) - decay_factor);
+        let rounded_average = ((weighted_sum + (1 << (FACTOR_BITS - 1))) >> FACTOR_BITS) as u64;
+        Account { average: rounded_average, updated_ms: now_ms, ..*self }
     }
 }
 
-/// A workspace's claim on the cluster.
+/// A workspace's fair-share weight and guaranteed quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Entitlement {
-    /// Its share relative to other workspaces.
+    /// Its weight relative to other workspaces.
     #[n(0)]
     pub weight: u32,
-    /// Guaranteed GPUs, in ten-thousandths; 0: no guarantee.
+    /// Guaranteed GPUs, in ten-thousandths; 0 means no guarantee.
     #[n(1)]
     pub gpu_parts: u64,
-    /// Guaranteed CPUs, in thousandths; 0: no guarantee.
+    /// Guaranteed CPUs, in thousandths; 0 means no guarantee.
     #[n(2)]
     pub cpu_milli: u64,
 }
@@ -80,14 +81,14 @@ impl Default for Entitlement {
 }
 
 impl Entitlement {
-    /// Whether a total is within the guarantee. A GPU guarantee decides for jobs with GPUs, and the
-    /// CPU guarantee for all others.
+    /// Whether a workspace's total usage is within the guarantee. The GPU guarantee, if there is
+    /// one, applies to jobs with GPUs. The CPU guarantee applies to all others.
     #[must_use]
-    pub fn covers(&self, total: &Holding, uses_gpus: bool) -> bool {
+    pub fn covers(&self, total_usage: &Holding, uses_gpus: bool) -> bool {
         if uses_gpus && self.gpu_parts > 0 {
-            total.gpu_parts <= self.gpu_parts
+            total_usage.gpu_parts <= self.gpu_parts
         } else {
-            self.cpu_milli > 0 && total.amounts.cpu_milli <= self.cpu_milli
+            self.cpu_milli > 0 && total_usage.amounts.cpu_milli <= self.cpu_milli
         }
     }
 }
@@ -99,38 +100,40 @@ impl Sharing {
         self.entitlements.get(&workspace).copied().unwrap_or_default()
     }
 
-    /// An account; empty if it has never run a job.
+    /// The account with this key, or an empty one if no job has been charged to it.
     #[must_use]
     pub fn account(&self, key: AccountKey) -> Account {
         self.accounts.get(&key).copied().unwrap_or_default()
     }
 
-    /// Past and running usage together. Fair share serves the lowest first.
+    /// The sum of an account's average and running cost. Fair share schedules the lowest first.
     #[must_use]
     pub fn usage(&self, key: AccountKey, now_ms: u64) -> u64 {
         let account = self.account(key);
         account.average(now_ms, self.settings.half_life_ms).saturating_add(account.running)
     }
 
-    /// Changes the running cost of a job's two accounts.
-    pub(crate) fn charge(&mut self, payers: &Payers, now_ms: u64, change: impl Fn(u64) -> u64) {
+    /// Updates the running cost of a job's two accounts: that of its workspace and that of its
+    /// owner.
+    pub(crate) fn charge(&mut self, payers: &Payers, now_ms: u64, update: impl Fn(u64) -> u64) {
         for key in [(payers.workspace, None), (payers.workspace, Some(payers.owner))] {
             let account = self.account(key).advanced(now_ms, self.settings.half_life_ms);
-            self.accounts.insert(key, Account { running: change(account.running), ..account });
+            self.accounts.insert(key, Account { running: update(account.running), ..account });
         }
     }
 }
 
-/// 2 to the power of `-elapsed_ms / half_life_ms`, by the Taylor series of the exponential.
+/// 2 to the power of `-elapsed_ms / half_life_ms`, in fixed point. Whole half-lives are a shift,
+/// and the remainder uses the Taylor series of the exponential.
 fn decay(elapsed_ms: u64, half_life_ms: u64) -> u128 {
     let exponent = LN_2 * u128::from(elapsed_ms % half_life_ms) / u128::from(half_life_ms);
     let mut sum = 0;
     let mut term = 1u128 << FACTOR_BITS;
-    let mut nth = 0;
+    let mut term_index = 0;
     while term > 0 {
-        sum = if nth % 2 == 0 { sum + term } else { sum - term };
-        nth += 1;
-        term = ((term * exponent) >> FACTOR_BITS) / nth;
+        sum = if term_index % 2 == 0 { sum + term } else { sum - term };
+        term_index += 1;
+        term = ((term * exponent) >> FACTOR_BITS) / term_index;
     }
     sum >> (elapsed_ms / half_life_ms).min(127)
 }
@@ -143,17 +146,21 @@ mod tests {
 
     #[test]
     fn usage_approaches_the_running_cost_and_then_halves() {
-        let busy = Account { running: 1_000_000, ..Account::default() };
-        assert_eq!(busy.average(WEEK_MS / 2, WEEK_MS), 292_893);
-        assert_eq!(busy.average(u64::MAX, WEEK_MS), 1_000_000);
-        let idle = Account { running: 0, ..busy.advanced(WEEK_MS, WEEK_MS) };
-        assert_eq!(idle.average(3 * WEEK_MS, WEEK_MS), 125_000);
+        let busy_account = Account { running: 1_000_000, ..Account::default() };
+        assert_eq!(busy_account.average(WEEK_MS / 2, WEEK_MS), 292_893);
+        assert_eq!(busy_account.average(u64::MAX, WEEK_MS), 1_000_000);
+        let idle_account = Account { running: 0, ..busy_account.advanced(WEEK_MS, WEEK_MS) };
+        assert_eq!(idle_account.average(3 * WEEK_MS, WEEK_MS), 125_000);
     }
 
     #[test]
     fn frequent_updates_lose_nothing() {
-        let busy = Account { running: 8 * GPU_COST, ..Account::default() };
-        let updated = (0..100_000).fold(busy, |account, ms| account.advanced(ms, WEEK_MS));
-        assert_eq!([busy, updated].map(|account| account.average(100_000, WEEK_MS)), [73, 73]);
+        let busy_account = Account { running: 8 * GPU_COST, ..Account::default() };
+        let updated_account =
+            (0..100_000).fold(busy_account, |account, now_ms| account.advanced(now_ms, WEEK_MS));
+        assert_eq!(
+            [busy_account, updated_account].map(|account| account.average(100_000, WEEK_MS)),
+            [73, 73]
+        );
     }
 }

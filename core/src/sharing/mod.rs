@@ -2,7 +2,7 @@
 //!
 //! - `policy`: a queue's scheduling settings
 //! - `fair_share`: decayed usage, weights and guaranteed quotas
-//! - `preemption`: which attempts may be stopped for a job, and what is then held for it
+//! - `preemption`: which attempts may be stopped for a job, and the resources then held for it
 //! - `reservation`: nodes that belong to one workspace for a period
 
 mod fair_share;
@@ -28,13 +28,13 @@ pub struct Sharing {
     /// The usage of workspaces, and of the users in each.
     #[n(1)]
     pub accounts: Ordered<AccountKey, Account>,
-    /// The workspaces that differ from the default.
+    /// The weights and guarantees of the workspaces that do not have the default ones.
     #[n(2)]
     pub entitlements: Ordered<WorkspaceId, Entitlement>,
     /// Current and future reservations, by name.
     #[n(3)]
     pub reservations: Ordered<Box<str>, Reservation>,
-    /// Resources that are being freed, by job and first victim.
+    /// The preemptions in progress, by the preempting job and its first victim.
     #[n(4)]
     pub preemptions: Ordered<(JobId, AllocationId), Preemption>,
 }
@@ -42,25 +42,25 @@ pub struct Sharing {
 /// Scheduling settings for the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SchedulerSettings {
-    /// The time after which past usage counts half, in milliseconds.
+    /// The time after which past usage counts half.
     #[n(0)]
     pub half_life_ms: u64,
-    /// The node labels that are topology levels, tightest first.
+    /// The node labels that are topology levels, from the smallest domain to the largest.
     #[n(1)]
     pub topology: Vec<Box<str>>,
 }
 
 impl Default for SchedulerSettings {
     fn default() -> Self {
-        let topology = ["nvlink", "rack", "block"].map(Box::from).into();
-        SchedulerSettings { half_life_ms: 7 * 24 * 3_600_000, topology }
+        let topology_labels = ["nvlink", "rack", "block"].map(Box::from).into();
+        SchedulerSettings { half_life_ms: 7 * 24 * 3_600_000, topology: topology_labels }
     }
 }
 
-/// Changes to how the cluster is shared.
+/// Commands that change how the cluster is shared.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum SharingCommand {
-    /// Replaces the settings.
+    /// Replaces the scheduler settings.
     #[n(0)]
     Configure(#[n(0)] SchedulerSettings),
     /// Sets a workspace's weight and guaranteed quota.
@@ -72,21 +72,23 @@ pub enum SharingCommand {
     /// Removes the reservation with this name.
     #[n(3)]
     Unreserve(#[n(0)] Box<str>),
-    /// Warns that an attempt's GPUs have been idle since a time in `cluster_ms`; none: no longer.
+    /// Records the cluster time since which an attempt's GPUs have been idle, which shows a
+    /// warning. `None` clears the mark.
     #[n(4)]
     MarkIdle(#[n(0)] AllocationId, #[n(1)] Option<u64>),
-    /// Stops an attempt that is marked idle, and holds its job.
+    /// Stops an attempt that is marked idle, and puts its job on hold.
     #[n(5)]
     StopIdle(#[n(0)] AllocationId),
 }
 
-/// The part of a plan that needs [`crate::feature::SHARING`].
+/// The part of a plan that requires the feature level [`crate::feature::SHARING`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PolicyDecisions {
-    /// Jobs that switch to another shape, with its position in their order of preference.
+    /// Jobs that switch to another of their alternative resource requests, each with the index of
+    /// that request in the job's order of preference.
     #[n(0)]
     pub alternatives: Vec<(JobId, u8)>,
-    /// Attempts to stop, and what to hold for the jobs that they are stopped for.
+    /// The attempts to stop, and the resources to hold for the preempting jobs.
     #[n(1)]
     pub preemptions: Vec<Preemption>,
     /// Jobs that start because aging promoted them.

@@ -6,22 +6,23 @@ use minicbor::{Decode, Encode};
 /// How a queue orders, backfills and preempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct QueuePolicy {
-    /// Which jobs may overtake a waiting one.
+    /// Which jobs may overtake a waiting job.
     #[n(0)]
     pub backfill: Backfill,
     /// How many waiting tasks get a hold in each pool and GPU model; 1 is classic EASY backfill.
     #[n(1)]
     pub backfill_depth: u32,
-    /// Whether jobs of equal priority are ordered by usage instead of by submission.
+    /// Whether jobs of equal priority are ordered by usage instead of by submission time.
     #[n(2)]
     pub fair_share: bool,
-    /// The wait after which a job is promoted, in milliseconds; 0: never; none: the default.
+    /// Aging: how long a job waits before it is promoted ahead of others. 0 means never, and `None`
+    /// the default of [`QueuePolicy::promotes_after_ms`].
     #[n(3)]
     pub aging_ms: Option<u64>,
-    /// Whether its jobs may preempt others.
+    /// Whether the queue's jobs may preempt others.
     #[n(4)]
     pub preempts: bool,
-    /// How long its attempts run before they may be preempted, in milliseconds.
+    /// How long the queue's attempts run before they may be preempted.
     #[n(5)]
     pub min_run_ms: u64,
     /// What happens to jobs that leave their GPUs idle.
@@ -29,40 +30,41 @@ pub struct QueuePolicy {
     pub idle_gpus: IdleGpus,
 }
 
-/// Which jobs may overtake a waiting one.
+/// Which jobs may overtake a waiting job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Backfill {
-    /// Those that do not delay it, in queue order.
+    /// Jobs that do not delay the waiting job, in queue order (EASY backfill).
     #[n(0)]
     Easy,
-    /// The same, shortest time limit first.
+    /// Like `Easy`, but jobs with the shortest time limit go first.
     #[n(1)]
     ShortestFirst,
-    /// None, on any node that it could use.
+    /// No job may overtake on any node that the waiting job could use.
     #[n(2)]
     Off,
 }
 
-/// When idle GPUs are reported and reclaimed. Times are in milliseconds; 0: never.
+/// When a job with idle GPUs gets a warning, and when it is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct IdleGpus {
-    /// An attempt is idle while the mean utilization of its GPUs is below this on each node.
+    /// An attempt is idle while the mean utilization of its GPUs is below this value on each node.
     #[n(0)]
     pub below_percent: u32,
-    /// The idle time until the warning.
+    /// The idle time until the warning; 0 if it is not set.
     #[n(1)]
     pub warn_ms: u64,
-    /// The idle time until the attempt is stopped.
+    /// The idle time until the attempt is stopped; 0 means never.
     #[n(2)]
     pub stop_ms: u64,
 }
 
 impl IdleGpus {
-    /// The idle time until the warning. A queue that only sets a stop time warns at half of it.
+    /// The effective idle time until the warning; `None` means never. A queue that sets only a stop
+    /// timeout warns after half of it.
     #[must_use]
     pub fn warn_after_ms(&self) -> Option<u64> {
-        [self.warn_ms, self.stop_ms.div_ceil(2)].into_iter().find(|ms| *ms > 0)
+        [self.warn_ms, self.stop_ms.div_ceil(2)].into_iter().find(|timeout_ms| *timeout_ms > 0)
     }
 }
 
@@ -78,15 +80,17 @@ impl QueuePolicy {
         idle_gpus: IdleGpus { below_percent: 5, warn_ms: 0, stop_ms: 0 },
     };
 
-    /// The wait after which a job is promoted: by default a day with fair share, and else never.
+    /// The wait after which aging promotes a job; `None` means never. The default is a day with
+    /// fair share, and otherwise never.
     #[must_use]
     pub fn promotes_after_ms(&self) -> Option<u64> {
-        self.aging_ms.or(self.fair_share.then_some(24 * 3_600_000)).filter(|ms| *ms > 0)
+        const DAY_MS: u64 = 24 * 3_600_000;
+        self.aging_ms.or(self.fair_share.then_some(DAY_MS)).filter(|wait_ms| *wait_ms > 0)
     }
 }
 
 impl QueueChange {
-    /// The policy in force.
+    /// The queue's policy, or the default if it sets none.
     #[must_use]
     pub fn policy(&self) -> &QueuePolicy {
         self.policy.as_ref().unwrap_or(&QueuePolicy::DEFAULT)

@@ -9,27 +9,28 @@ use yard_common::id::{AllocationId, JobId, QueueId, TaskIndex, WorkspaceId};
 /// Resources that are being freed for one task of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Preemption {
-    /// The job.
+    /// The preempting job.
     #[n(0)]
     pub job: JobId,
-    /// The revision of the job that the shares were chosen for.
+    /// The revision of the job for which the assignments were chosen.
     #[n(1)]
     pub revision: u32,
-    /// Where the task will run.
+    /// The nodes and resources on which the task will run.
     #[n(2)]
     pub shares: Vec<ShareChoice>,
     /// The attempts that are stopped; at least one.
     #[n(3)]
     pub victims: Vec<AllocationId>,
-    /// When the hold expires, in `cluster_ms`; none while a victim is still stopping.
+    /// When the hold on the freed resources expires, in cluster time; `None` while a victim is
+    /// still stopping.
     #[n(4)]
     pub until_ms: Option<u64>,
 }
 
-/// The last time that a policy stopped an attempt of a job.
+/// The record of the latest attempt of a job that was stopped for another job or a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Eviction {
-    /// The task.
+    /// The task of that attempt.
     #[n(0)]
     pub task: TaskIndex,
     /// The job or reservation that the attempt was stopped for.
@@ -55,7 +56,7 @@ pub struct Standing {
     pub queue: QueueId,
     /// Its workspace.
     pub workspace: WorkspaceId,
-    /// Its own priority.
+    /// Its priority within its queue.
     pub priority: i32,
     /// Whether it requests GPUs.
     pub uses_gpus: bool,
@@ -72,13 +73,14 @@ impl Job {
 }
 
 impl Allocation {
-    /// When its current task started, or else when it was granted, in `cluster_ms`.
+    /// When the current task started, or else when the allocation was granted, in cluster time.
     #[must_use]
     pub fn started_ms(&self) -> u64 {
         self.limit_from_ms.unwrap_or(self.granted_ms)
     }
 
-    /// Since when its work is unsaved, and would be lost by a stop, in `cluster_ms`.
+    /// The cluster time since which a stop would lose the task's work: that of its last checkpoint,
+    /// or else of its start.
     #[must_use]
     pub fn unsaved_since_ms(&self) -> u64 {
         self.checkpoint_ms.unwrap_or(self.started_ms())
@@ -86,14 +88,14 @@ impl Allocation {
 }
 
 impl State {
-    /// Whether a job accepts preemption, itself or by its queue's default.
+    /// Whether a job may be preempted, by its own setting or else by its queue's default.
     #[must_use]
     pub fn is_preemptible(&self, job: &Job) -> bool {
         job.plan.preemptible.unwrap_or(self.queues[job.queue].set.preemptible)
             || mutant!("anything_preemptible")
     }
 
-    /// From when an attempt may be preempted, in `cluster_ms`; none: never.
+    /// The cluster time from which an attempt may be preempted; `None` means never.
     #[must_use]
     pub fn preemptible_from_ms(&self, allocation: &Allocation) -> Option<u64> {
         let job = &self.jobs[allocation.job];
@@ -104,26 +106,28 @@ impl State {
     }
 
     /// Whether `job` may take the resources of the preemptible job `victim`. `is_guaranteed` says
-    /// whether `job` fits its workspace's guarantee. `victims_total` is the total that the victim's
-    /// workspace is running.
+    /// whether `job` fits within its workspace's guarantee. `victim_workspace_usage` is the total
+    /// of all running jobs of the victim's workspace.
     #[must_use]
     pub fn may_preempt(
         &self,
         job: Standing,
         is_guaranteed: bool,
         victim: Standing,
-        victims_total: &Holding,
+        victim_workspace_usage: &Holding,
     ) -> bool {
-        let precedence = |job: Standing| (self.queues[job.queue].set.priority, job.priority);
+        let precedence =
+            |profile: Standing| (self.queues[profile.queue].set.priority, profile.priority);
         let outranks = precedence(job) > precedence(victim) || mutant!("preempts_any_priority");
         let entitlement = self.sharing.entitlement(victim.workspace);
-        let is_borrowed =
-            !entitlement.covers(victims_total, victim.uses_gpus) || mutant!("guarantee_preempted");
+        let is_victim_over_guarantee = !entitlement
+            .covers(victim_workspace_usage, victim.uses_gpus)
+            || mutant!("guarantee_preempted");
         self.queues[job.queue].set.policy().preempts
             && if job.workspace == victim.workspace {
                 outranks
             } else {
-                is_borrowed && (outranks || is_guaranteed)
+                is_victim_over_guarantee && (outranks || is_guaranteed)
             }
     }
 }

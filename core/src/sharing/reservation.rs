@@ -1,4 +1,4 @@
-//! Reservations: nodes on which only one workspace runs for a period.
+//! Reservations: nodes on which only the jobs of one workspace run for a period.
 
 use crate::limits::UNLIMITED_JOB_MS;
 use crate::mutant;
@@ -24,10 +24,10 @@ pub struct NewReservation {
     /// The number of nodes.
     #[n(4)]
     pub nodes: u32,
-    /// Its start in milliseconds since 1970 UTC; 0: now.
+    /// Its start, in milliseconds since 1970 UTC; 0 means now.
     #[n(5)]
     pub from_wall_ms: u64,
-    /// Its length in milliseconds.
+    /// Its duration.
     #[n(6)]
     pub for_ms: u64,
 }
@@ -46,10 +46,10 @@ pub struct Reservation {
     pub nodes: Vec<NodeId>,
 }
 
-/// A period in `cluster_ms` that belongs to a workspace.
+/// The period of a reservation, in cluster time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Window {
-    /// The workspace.
+    /// The workspace that has the reservation.
     #[n(0)]
     pub workspace: WorkspaceId,
     /// The start.
@@ -61,14 +61,14 @@ pub struct Window {
 }
 
 impl Window {
-    /// Whether it overlaps a period.
+    /// Whether the window overlaps a period. Neither includes its end.
     #[must_use]
-    pub fn overlaps(&self, from_ms: u64, until_ms: u64) -> bool {
-        self.from_ms < until_ms && from_ms < self.until_ms
+    pub fn overlaps(&self, starts_at_ms: u64, ends_at_ms: u64) -> bool {
+        self.from_ms < ends_at_ms && starts_at_ms < self.until_ms
     }
 
-    /// Whether the window excludes an attempt of `workspace` that would start now; see
-    /// [`State::clearance_ms`].
+    /// Whether the window keeps a job of `workspace` from starting now: it belongs to another
+    /// workspace, and is active now or begins within the job's [`State::clearance_ms`].
     #[must_use]
     pub fn excludes(&self, workspace: WorkspaceId, now_ms: u64, clearance_ms: u64) -> bool {
         self.workspace != workspace
@@ -78,15 +78,15 @@ impl Window {
 }
 
 impl State {
-    /// The time that must remain until another workspace's reservation for a job to start on the
-    /// reserved nodes.
+    /// A job may start on a node only if no other workspace's reservation begins there within this
+    /// time. It is the job's longest duration, or less if the job can be preempted sooner.
     #[must_use]
     pub fn clearance_ms(&self, job: &Job) -> u64 {
-        let span_ms = job.plan.span_ms().unwrap_or(UNLIMITED_JOB_MS);
+        let duration_ms_max = job.plan.span_ms().unwrap_or(UNLIMITED_JOB_MS);
         if self.is_preemptible(job) {
-            span_ms.min(self.queues[job.queue].set.policy().min_run_ms)
+            duration_ms_max.min(self.queues[job.queue].set.policy().min_run_ms)
         } else {
-            span_ms
+            duration_ms_max
         }
     }
 
