@@ -5,27 +5,26 @@
 //!
 //! The replicated state machine:
 //!
-//! - `command`: commands, the envelope around them, replies and rejections, one file per family;
-//!   which feature level each needs (docs/adr/0014)
+//! - `command`: commands, their envelope, replies and rejections, one file per family, and the
+//!   feature level that each command requires (docs/adr/0014)
 //! - `feature`: the table of feature levels
 //! - `state`: the replicated state, one file per table; `state::check` audits all of it
-//! - `apply`: `State::apply`, the only way to change it, one file per family of commands
+//! - `apply`: `State::apply`, the only way to change the state, one file per family of commands
 //! - `detail`: text that apply produces, as stable keys and rewordable messages (docs/adr/0058)
 //! - `event`: facts that apply produces, and audit records
 //! - `table`: the copy-on-write containers of the state, cloned in constant time (docs/adr/0003)
-//! - `clock`: cluster time, as each coordinator advances it between entries (docs/adr/0006)
+//! - `clock`: cluster time, which each coordinator advances between log entries (docs/adr/0006)
 //! - `encoding`: CBOR encoding of values, and hashes of that encoding
 //!
 //! The decisions of leaders and agents:
 //!
 //! - `job`: compiles a job file into the data that decisions need (docs/adr/0005)
-//! - `fit`: whether a node can take its part of a gang, for the scheduler, apply and `explain`
-//! - `launch`: launchers, one file each; from a job to the launch spec that an agent carries out
-//!   (docs/adr/0034)
+//! - `fit`: whether a node can run its part of a gang, for the scheduler, apply and `yard why`
+//! - `launch`: the launchers, one file each, and the compiler from a job to the launch spec that an
+//!   agent executes (docs/adr/0034)
 //! - `locality`: which nodes have cached a job's data (docs/adr/0044)
 //! - `agent`: desired sets, reports, and the agent's automaton
-//! - `lease`: leases of nodes, judged by a majority of the coordinators, and the argument for their
-//!   safety
+//! - `lease`: node leases, which a majority of the coordinators grants, and their safety argument
 //! - `retry`: whether a task gets another attempt, and when
 //! - `notice`: the response to a cloud's maintenance and eviction notices (docs/adr/0049)
 //! - `search`: the trials of a hyperparameter search, and early stopping (docs/adr/0073)
@@ -35,8 +34,8 @@
 //! - `portal`: single sign-on, and the outbox of notifications (docs/adr/0076)
 //! - `sharing`: queue policies, fair share, preemption rules and reservations (docs/adr/0079)
 //! - `voters`: the next step of a change of Raft membership
-//! - `mutant`: deliberate bugs, in a build of their own, that the simulator must catch
-//! - `limits`: the limits that this crate enforces.
+//! - `mutant`: deliberate bugs that the simulator must catch; only a special build has them
+//! - `limits`: the limits that this crate enforces
 //!
 //! `core/scheduler/`, `core/autoscaler/`, `core/lease/` and `core/health/` are separate crates.
 //!

@@ -2,9 +2,9 @@
 //!
 //! Copies of inputs, package environments, images and code stay on a node for later jobs. Each such
 //! cache entry has a *locality key*, which is derived from the job alone. The key is compiled with
-//! the job and sent to the agents that run it, and they report it for as long as they keep the
-//! entry. The leader holds these reports in memory, as a [`Locality`], and the scheduler prefers
-//! nodes by it (docs/adr/0044).
+//! the job and sent to the agents that run the job. They report the key for as long as they keep
+//! the entry. The leader holds these reports in memory, as a [`Locality`], and the scheduler
+//! prefers the nodes that have a job's keys (docs/adr/0044).
 //!
 //! **Invariant:** locality is a hint. A wrong or missing hint only costs time: cache contents are
 //! not part of the replicated state, and apply does not read them.
@@ -39,8 +39,8 @@ impl LocalityKey {
 
     /// The key of a code bundle: the first 16 hexadecimal digits of the hash of its manifest.
     #[must_use]
-    pub fn of_code(digits: &str) -> Option<LocalityKey> {
-        u64::from_str_radix(digits.get(..16)?, 16).ok().map(LocalityKey)
+    pub fn of_code(manifest_hash_hex: &str) -> Option<LocalityKey> {
+        u64::from_str_radix(manifest_hash_hex.get(..16)?, 16).ok().map(LocalityKey)
     }
 }
 
@@ -50,10 +50,10 @@ pub struct LocalityKeys {
     /// The keys of its cached inputs, in order.
     #[n(0)]
     pub inputs: Vec<LocalityKey>,
-    /// The environment of its packages.
+    /// The key of its Python environment.
     #[n(1)]
     pub packages: Option<LocalityKey>,
-    /// Its image.
+    /// The key of its image.
     #[n(2)]
     pub image: Option<LocalityKey>,
 }
@@ -62,11 +62,13 @@ impl JobPlan {
     /// The keys of all cache entries that the job can use, including its code.
     #[must_use]
     pub fn locality_keys(&self) -> BTreeSet<LocalityKey> {
-        let keys = self.locality.iter();
-        let keys = keys
+        let cache_keys = self
+            .locality
+            .iter()
             .flat_map(|keys| keys.inputs.iter().chain(&keys.packages).chain(&keys.image).copied());
-        let code_key = |code: &CodeRef| code.tree.first_chunk().copied().map(u64::from_be_bytes);
-        keys.chain(self.code.as_deref().and_then(code_key).map(LocalityKey)).collect()
+        let hash_prefix = |code: &CodeRef| code.tree.first_chunk().copied().map(u64::from_be_bytes);
+        let code_key = self.code.as_deref().and_then(hash_prefix).map(LocalityKey);
+        cache_keys.chain(code_key).collect()
     }
 }
 
@@ -98,44 +100,44 @@ impl Locality {
 
     /// Replaces all entries of a node. An empty list means that it has none, or that they are
     /// unknown.
-    pub fn tell(&mut self, node: NodeId, kept: Vec<Kept>) {
-        for old_entry in self.by_node.remove(&node).iter().flat_map(|kept| kept.iter()) {
+    pub fn tell(&mut self, node: NodeId, entries: Vec<Kept>) {
+        for old_entry in self.by_node.remove(&node).iter().flat_map(|entries| entries.iter()) {
             self.bytes_by_key.remove(&(old_entry.key, node));
         }
-        for Kept { key, bytes } in &kept {
+        for Kept { key, bytes } in &entries {
             self.bytes_by_key.insert((*key, node), *bytes);
         }
-        if !kept.is_empty() {
-            self.by_node.insert(node, kept.into());
+        if !entries.is_empty() {
+            self.by_node.insert(node, entries.into());
         }
     }
 
     /// The total size of a node's cache entries.
     #[must_use]
     pub fn bytes_on(&self, node: NodeId) -> u64 {
-        let kept = self.by_node.get(&node).into_iter().flat_map(|kept| kept.iter());
-        kept.fold(0, |sum: u64, kept| sum.saturating_add(kept.bytes))
+        let entries = self.by_node.get(&node).into_iter().flat_map(|entries| entries.iter());
+        entries.fold(0, |total_bytes: u64, entry| total_bytes.saturating_add(entry.bytes))
     }
 
-    /// Whether a node has an entry.
+    /// Whether a node has the entry with this key.
     #[must_use]
     pub fn has(&self, key: LocalityKey, node: NodeId) -> bool {
         self.bytes_by_key.contains(&(key, node))
     }
 
-    /// The nodes that have an entry, with its size on each. Starts at the id `from`, and wraps
-    /// around.
+    /// The nodes that have the entry with this key, with its size on each. The order is by node id,
+    /// starting at `first_node` and wrapping around.
     pub fn nodes_with(
         &self,
         key: LocalityKey,
-        from: NodeId,
+        first_node: NodeId,
     ) -> impl Iterator<Item = (NodeId, u64)> {
-        let range = |ids: RangeInclusive<u32>| {
+        let nodes_in_range = |ids: RangeInclusive<u32>| {
             let bounds = (key, NodeId(*ids.start()))..=(key, NodeId(*ids.end()));
             self.bytes_by_key.range(bounds).map(|((_, node), bytes)| (*node, *bytes))
         };
-        let wrapped = from.0.checked_sub(1).map(|last| range(0..=last));
-        range(from.0..=u32::MAX).chain(wrapped.into_iter().flatten())
+        let lower_nodes = first_node.0.checked_sub(1).map(|last_id| nodes_in_range(0..=last_id));
+        nodes_in_range(first_node.0..=u32::MAX).chain(lower_nodes.into_iter().flatten())
     }
 }
 
@@ -143,19 +145,24 @@ impl Locality {
 mod tests {
     use super::*;
 
+    /// Entries whose size is 100 times their key.
     fn kept(keys: &[u64]) -> Vec<Kept> {
         keys.iter().map(|key| Kept { key: LocalityKey(*key), bytes: key * 100 }).collect()
     }
 
     #[test]
     fn coordinators_and_agents_derive_the_same_code_key() {
-        let tree = std::array::from_fn(|index| index as u8 + 0xa0);
-        let code = CodeRef { tree, bytes: 9, files: 1, revision: None };
+        let manifest_hash = std::array::from_fn(|index| index as u8 + 0xa0);
+        let code = CodeRef { tree: manifest_hash, bytes: 9, files: 1, revision: None };
         let spec = yard_common::spec::JobSpec::from_yaml("command: a").unwrap();
-        let plan = crate::job::compile(&spec, &crate::job::Context::NONE);
-        let plan = JobPlan { code: Some(Box::new(code)), ..plan };
-        let digits: String = tree.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(plan.locality_keys(), [LocalityKey::of_code(&digits).unwrap()].into());
+        let compiled = crate::job::compile(&spec, &crate::job::Context::NONE);
+        let compiled = JobPlan { code: Some(Box::new(code)), ..compiled };
+        let manifest_hash_hex: String =
+            manifest_hash.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(
+            compiled.locality_keys(),
+            [LocalityKey::of_code(&manifest_hash_hex).unwrap()].into()
+        );
     }
 
     #[test]
@@ -163,8 +170,8 @@ mod tests {
         let mut locality = Locality::default();
         locality.tell(NodeId(3), kept(&[1, 2]));
         locality.tell(NodeId(7), kept(&[2]));
-        let nodes_with = |locality: &Locality, key, from| {
-            locality.nodes_with(LocalityKey(key), NodeId(from)).collect::<Vec<_>>()
+        let nodes_with = |locality: &Locality, key, first_node| {
+            locality.nodes_with(LocalityKey(key), NodeId(first_node)).collect::<Vec<_>>()
         };
         assert_eq!(nodes_with(&locality, 2, 0), [(NodeId(3), 200), (NodeId(7), 200)]);
         assert_eq!(nodes_with(&locality, 2, 4), [(NodeId(7), 200), (NodeId(3), 200)]);

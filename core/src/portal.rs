@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use yard_common::id::{JobId, LogIndex, PrincipalId, TokenId};
 use yard_common::spec::policy::{Notify, NotifyOn};
 
-/// A command of the portal service, or about it.
+/// A command about single sign-on or notifications, from the portal service or an admin.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum PortalCommand {
     /// Finds, links or creates the user whom the identity provider has authenticated.
@@ -22,7 +22,8 @@ pub enum PortalCommand {
     /// Removes a notification from the outbox, with the reason if it was not delivered.
     #[n(3)]
     Acknowledge(#[n(0)] NotificationId, #[n(1)] Option<String>),
-    /// Links a user to an issuer and subject, in place of any earlier link.
+    /// Links a user to an issuer and subject (see [`SignIn::subject`]), in place of any earlier
+    /// link.
     #[n(4)]
     LinkSubject(#[n(0)] PrincipalId, #[n(1)] String, #[n(2)] RoleSource),
 }
@@ -30,19 +31,21 @@ pub enum PortalCommand {
 /// A user as the identity provider describes them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SignIn {
-    /// The issuer and the subject. Unlike a name, it never passes to another person.
+    /// The OIDC issuer and subject, separated by a space. Unlike a name, this pair is never
+    /// reassigned to another person.
     #[n(0)]
     pub subject: String,
-    /// The name of a new user. From feature level 18, it never selects an existing one.
+    /// The name for the user, if a new one is created. From feature level 18, the name never
+    /// selects an existing user.
     #[n(1)]
     pub name: String,
-    /// The Unix account, for a user who has none.
+    /// The Unix login, which is set only if the user has none.
     #[n(2)]
     pub unix: Option<String>,
-    /// The roles of the user's groups.
+    /// The roles that follow from the user's groups at the identity provider.
     #[n(3)]
     pub grants: Vec<Grant>,
-    /// Links the subject to the user for whom an admin created this token.
+    /// If present, the subject is linked to the user for whom an admin created this token.
     #[n(4)]
     pub link: Option<LinkToken>,
 }
@@ -50,7 +53,7 @@ pub struct SignIn {
 /// The token of a single-use link from `yard user sso`.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct LinkToken {
-    /// Its public part.
+    /// The public part of the token.
     #[n(0)]
     pub id: TokenId,
     /// SHA-256 of the secret that was presented.
@@ -64,8 +67,8 @@ impl std::fmt::Debug for LinkToken {
     }
 }
 
-/// Splits [`SignIn::subject`] into the issuer and the subject. The issuer loses any final slash,
-/// which some providers send and people omit.
+/// Splits [`SignIn::subject`] into the issuer and the subject. A trailing slash is removed from the
+/// issuer, since some providers send one and people omit it.
 #[must_use]
 pub fn split_subject(text: &str) -> (&str, &str) {
     let (issuer, subject) = text.split_once(' ').unwrap_or(("", text));
@@ -75,8 +78,8 @@ pub fn split_subject(text: &str) -> (&str, &str) {
 /// A user's link to the identity provider.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Sso {
-    /// The issuer and the subject. None: a version before 0.11.0 left the user to be claimed by
-    /// name, and the user cannot sign in until an admin links them.
+    /// The issuer and the subject. `None` if a version before 0.11.0 created the user for a later
+    /// match by name. Such a user cannot sign in until an admin links them.
     #[n(0)]
     pub subject: Option<Box<str>>,
     /// Where the user's roles come from.
@@ -88,10 +91,10 @@ pub struct Sso {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum RoleSource {
-    /// Each sign-in replaces them.
+    /// Each sign-in replaces the roles with those of the user's groups at the identity provider.
     #[n(0)]
     Groups,
-    /// An admin sets them.
+    /// An admin of the cluster sets the roles.
     #[n(1)]
     Local,
 }
@@ -111,7 +114,7 @@ pub struct Webhook {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Trigger {
-    /// A command of the job ran for the first time.
+    /// The job's command started for the first time.
     #[n(0)]
     Started,
     /// An attempt ended, and its task waits for the next one.
@@ -132,7 +135,7 @@ pub enum Trigger {
 }
 
 impl Trigger {
-    /// Its name in job files.
+    /// The corresponding value of `notify.on` in a job file.
     #[must_use]
     pub fn event(self) -> NotifyOn {
         match self {
@@ -157,23 +160,26 @@ pub struct Subscription {
     pub trigger: Trigger,
 }
 
-/// The distinct subscriptions of a job's `notify` field.
+/// The distinct subscriptions of a job's `notify` field; `None` if there are none.
 #[must_use]
 pub fn subscriptions(notify: &[Notify]) -> Option<Vec<Subscription>> {
     use Trigger::{Cancelled, Failed, Retried, Stalled, Started, Succeeded};
-    let mut distinct = Vec::new();
+    let mut distinct_subscriptions = Vec::new();
     for entry in notify {
         for trigger in [Started, Retried, Stalled, Succeeded, Failed, Cancelled] {
-            let is_end = [Succeeded, Failed, Cancelled].contains(&trigger);
-            let is_named =
-                |on: &NotifyOn| *on == trigger.event() || is_end && *on == NotifyOn::Ended;
+            let is_final = [Succeeded, Failed, Cancelled].contains(&trigger);
+            let selects_trigger = |notify_on: &NotifyOn| {
+                *notify_on == trigger.event() || is_final && *notify_on == NotifyOn::Ended
+            };
             let subscription = Subscription { webhook: entry.webhook.as_str().into(), trigger };
-            if entry.on.iter().any(is_named) && !distinct.contains(&subscription) {
-                distinct.push(subscription);
+            if entry.on.iter().any(selects_trigger)
+                && !distinct_subscriptions.contains(&subscription)
+            {
+                distinct_subscriptions.push(subscription);
             }
         }
     }
-    (!distinct.is_empty()).then_some(distinct)
+    (!distinct_subscriptions.is_empty()).then_some(distinct_subscriptions)
 }
 
 /// Identifies a notification, and orders those of a job by time.
@@ -185,16 +191,20 @@ pub struct NotificationId {
     /// The log entry that caused it.
     #[n(1)]
     pub index: LogIndex,
-    /// The position of its subscription in the job.
+    /// The index of its subscription among those of the job.
     #[n(2)]
     pub position: u32,
 }
 
 impl NotificationId {
-    /// All ids of a job.
+    /// The range of all notification ids of a job.
     #[must_use]
     pub fn of_job(job: JobId) -> RangeInclusive<NotificationId> {
-        let id = |index, position| NotificationId { job, index: LogIndex(index), position };
+        let id = |log_index, subscription_index| NotificationId {
+            job,
+            index: LogIndex(log_index),
+            position: subscription_index,
+        };
         id(0, 0)..=id(u64::MAX, u32::MAX)
     }
 }
@@ -210,7 +220,8 @@ pub struct Notification {
     pub wall_ms: u64,
 }
 
-/// Notifications, from their event until the portal acknowledges them or their job is removed.
+/// The notifications that await delivery. Each stays until the portal acknowledges it, or its job
+/// is removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Outbox {
     /// The webhooks, as the portal last reported them.
@@ -220,10 +231,10 @@ pub struct Outbox {
     /// limits their number.
     #[n(1)]
     pub pending: Ordered<NotificationId, Notification>,
-    /// Why the last undelivered notification of a job failed.
+    /// For each job, why its last failed notification was not delivered.
     #[n(2)]
     pub failures: Ordered<JobId, Box<str>>,
-    /// The jobs whose start has been announced.
+    /// The jobs whose `Started` notification has been queued, so that it is sent only once.
     #[n(3)]
     pub started: Ordered<JobId, ()>,
 }

@@ -1,11 +1,11 @@
-//! Retry policy: whether a task that ended gets another attempt, and when.
+//! Retry policy: whether a task gets another attempt after one has ended, and when.
 //!
-//! [`decide`] is a pure function of the exit cause, the job's policy and the retries used so far.
-//! Invariants:
-//! - an infrastructure fault never spends the user's budget, nor the reverse (P9);
-//! - a counter never exceeds the limit that it is checked against;
-//! - a success, a cancel and a failed dependency end the task whatever the policy says;
-//! - the back-off grows with the retries spent from one budget, from the policy's minimum to its
+//! [`decide`] is a pure function of the exit cause, the job's policy and the retries used so far. A
+//! *budget* is a number of retries for one class of faults, or for one rule. Invariants:
+//! - an infrastructure fault never spends the user's budget, nor the reverse;
+//! - [`decide`] never raises a counter above its limit;
+//! - a success, a cancel and a failed dependency finish the task, regardless of the policy;
+//! - the backoff grows with the retries spent from one budget, from the policy's minimum to its
 //!   maximum; after a lost node there is none. There is no jitter, since every coordinator must
 //!   decide the same. Tasks that fail together wait in queue order, which spreads them out.
 
@@ -26,10 +26,10 @@ mod tests;
 /// The exit cause of an attempt that needs renewed registry credentials.
 pub(crate) const CREDENTIALS_EXPIRED: ExitCause =
     ExitCause::PrepareFailed(PrepareStep::ImageCredentials);
-/// The exit cause of an attempt that needs a secret whose encryption key is lost.
+/// The exit cause of an attempt that needs a secret whose sealing key is lost.
 pub(crate) const SECRET_KEY_LOST: ExitCause = ExitCause::PrepareFailed(PrepareStep::SecretKey);
 
-/// How often a task may be retried, by class of fault: the job field `retry`.
+/// How many times a task may be retried, by class of fault: the job field `retry`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RetryPolicy {
     /// Retries after faults of machines, disks, networks or Trainyard itself.
@@ -38,20 +38,20 @@ pub struct RetryPolicy {
     /// Retries after faults of the user's code or limits.
     #[n(1)]
     pub user: u16,
-    /// Retries after the cluster took the resources back. `None`: unlimited.
+    /// Retries after the cluster has taken the resources back; `None` means unlimited.
     #[n(2)]
     pub preempted: Option<u16>,
-    /// Wait before the first retry of a budget, in milliseconds; doubles with each further one.
+    /// The backoff before the first retry of a budget. It doubles with each further retry.
     #[n(3)]
     pub backoff_min_ms: u64,
-    /// Longest wait, in milliseconds.
+    /// The longest backoff.
     #[n(4)]
     pub backoff_max_ms: u64,
     /// Limits for specific causes, at most `RETRY_RULES_MAX`. Each replaces the class budget.
     #[n(5)]
     pub rules: Vec<RetryRule>,
-    /// How long an attempt must run to reset the `infra` budget, in milliseconds; `None` means
-    /// `RETRY_HEALTHY_MS`.
+    /// How long an attempt must run to reset the `infra` budget; `None` means
+    /// [`RETRY_RESET_RUNTIME_MS`].
     #[n(6)]
     pub healthy_ms: Option<u64>,
 }
@@ -76,18 +76,19 @@ pub struct RetryRule {
     /// The causes that the rule applies to.
     #[n(0)]
     pub on: CausePattern,
-    /// Retries after them; 0 forbids any, whatever the class budget says.
+    /// The number of retries after these causes. 0 forbids any, regardless of the class budget.
     #[n(1)]
     pub limit: u16,
 }
 
-/// Which exit causes a rule is about.
+/// The exit causes that a rule applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum CausePattern {
-    /// Exactly this cause: `exited: {75: 5}`. Takes precedence over `Kind`.
+    /// Exactly this cause, as in `exited: {75: 5}`. Takes precedence over `Kind`.
     #[n(0)]
     Exactly(#[n(0)] ExitCause),
-    /// Every cause of this one's kind, whatever its code, signal or detail: `out_of_memory: 1`.
+    /// Every cause of the same variant, with any code, signal or detail, as in `out_of_memory: 1`.
+    /// The payload of this cause is ignored.
     #[n(1)]
     Kind(#[n(0)] ExitCause),
 }
@@ -97,9 +98,9 @@ impl CausePattern {
     #[must_use]
     pub fn matches(self, cause: ExitCause) -> bool {
         match self {
-            CausePattern::Exactly(exact) => exact == cause,
-            CausePattern::Kind(kind) => {
-                std::mem::discriminant(&kind) == std::mem::discriminant(&cause)
+            CausePattern::Exactly(exact_cause) => exact_cause == cause,
+            CausePattern::Kind(example_cause) => {
+                std::mem::discriminant(&example_cause) == std::mem::discriminant(&cause)
             }
         }
     }
@@ -108,8 +109,8 @@ impl CausePattern {
 impl From<RetryCause> for CausePattern {
     /// A cause with a number matches only that number; without one, it matches its whole kind.
     fn from(cause: RetryCause) -> CausePattern {
-        let exactly = |number: u32, make: fn(i32) -> ExitCause| {
-            CausePattern::Exactly(make(i32::try_from(number).unwrap_or(i32::MAX)))
+        let exactly = |number: u32, to_cause: fn(i32) -> ExitCause| {
+            CausePattern::Exactly(to_cause(i32::try_from(number).unwrap_or(i32::MAX)))
         };
         match cause {
             RetryCause::Exited(Some(code)) => exactly(code, ExitCause::Exited),
@@ -132,41 +133,43 @@ impl From<RetryCause> for CausePattern {
     }
 }
 
-/// The retries that one task has spent, per budget. Every run of tasks in an array holds one.
+/// The retries that one task has spent, per budget. An array stores one value for each range of
+/// tasks with the same status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Tries {
-    /// Spent of `RetryPolicy::infra`. It exceeds that limit by one if the loss of a spot machine
-    /// was first counted as a reclaim, and was charged here later, when no retry remained.
+    /// The retries spent of [`RetryPolicy::infra`]. The count can exceed that limit by one, if the
+    /// loss of a spot machine was first counted as a reclaim, and was charged here later, when no
+    /// retry remained.
     #[n(0)]
     pub infra: u16,
-    /// Spent of `RetryPolicy::user`.
+    /// The retries spent of [`RetryPolicy::user`].
     #[n(1)]
     pub user: u16,
-    /// Spent of `RetryPolicy::preempted`. Stays at its maximum when the budget is unlimited.
+    /// The retries spent of [`RetryPolicy::preempted`]. The count saturates if that is unlimited.
     #[n(2)]
     pub reclaimed: u16,
-    /// Spent of each rule, by its position.
+    /// The retries spent of each rule, in the order of [`RetryPolicy::rules`].
     #[n(3)]
     pub rules: [u16; RETRY_RULES_MAX],
-    /// How often the task moved because its node lacked a path that others have. This is not a
-    /// retry.
+    /// How many times the task has moved because its node lacked a path that other nodes have;
+    /// `None` instead of 0. These moves are not retries.
     #[n(4)]
     pub elsewhere: Option<NonZeroU16>,
 }
 
-/// What becomes of a task whose attempt ended.
+/// The decision for a task whose attempt has ended.
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// A new attempt, after a delay. A suspended or requeued task also gets this verdict; the
-    /// request that stopped it decides what holds it back.
+    /// The task gets a new attempt, after a delay. A suspended or requeued task also gets this
+    /// verdict; the request that stopped it determines when it may start again.
     Retry {
-        /// The wait, in milliseconds.
+        /// The backoff before the new attempt.
         after_ms: u64,
-        /// What the task has spent now.
+        /// The task's retry counts, including this retry.
         tries: Tries,
     },
-    /// No further attempt.
+    /// The task gets no further attempt.
     End(TaskEnd),
 }
 
@@ -175,7 +178,7 @@ pub enum Verdict {
 pub enum TaskEnd {
     /// Its last attempt succeeded.
     Succeeded,
-    /// Its budget is spent, or it must not be tried again.
+    /// Its retry budget is spent, or its exit cause rules out a retry.
     Failed,
     /// Its owner or an operator canceled it.
     Cancelled,
@@ -194,7 +197,7 @@ impl TaskEnd {
 }
 
 /// Decides whether to retry after an attempt that ended with `cause`, at the cluster's feature
-/// level. For a gang, pass the first cause.
+/// level. For a gang, pass the cause of the first failure.
 ///
 /// # Panics
 /// If the policy holds more rules than a task has counters for.
@@ -202,7 +205,7 @@ pub fn decide(
     level: FeatureLevel,
     cause: ExitCause,
     policy: &RetryPolicy,
-    tries: Tries,
+    counts: Tries,
 ) -> Verdict {
     assert!(
         policy.rules.len() <= RETRY_RULES_MAX,
@@ -220,85 +223,91 @@ pub fn decide(
         }
         // A resize benefits the task, and costs no retry.
         (ExitCause::Resized, _) if level >= feature::RECOVERY => {
-            return Verdict::Retry { after_ms: 0, tries };
+            return Verdict::Retry { after_ms: 0, tries: counts };
         }
-        (_, Fault::Request) => return Verdict::Retry { after_ms: 0, tries },
-        // `StoppedWithGang` should not get here. If it does, it spends the `infra` budget: the user
-        // is not to blame, and a retry that spends nothing could repeat forever.
+        (_, Fault::Request) => return Verdict::Retry { after_ms: 0, tries: counts },
+        // `StoppedWithGang` is never a gang's first cause. If it is passed anyway, it spends the
+        // `infra` budget: the user is not to blame, and a free retry could repeat forever.
         (_, fault @ (Fault::User | Fault::Infra | Fault::Reclaim)) => fault,
     };
-    let mut updated = tries;
-    let (spent, limit) = match (rule_for(cause, policy), fault) {
-        (Some(rule), _) => (&mut updated.rules[rule], Some(policy.rules[rule].limit)),
-        (None, Fault::User) => (&mut updated.user, Some(policy.user)),
-        (None, Fault::Reclaim) => (&mut updated.reclaimed, policy.preempted),
-        // It waits for a person, which may take longer than `infra` lasts (docs/adr/0071).
+    let mut new_counts = counts;
+    let (spent_count, limit) = match (rule_for(cause, policy), fault) {
+        (Some(rule_index), _) => {
+            (&mut new_counts.rules[rule_index], Some(policy.rules[rule_index].limit))
+        }
+        (None, Fault::User) => (&mut new_counts.user, Some(policy.user)),
+        (None, Fault::Reclaim) => (&mut new_counts.reclaimed, policy.preempted),
+        // The task waits for a person to act, which may take longer than the `infra` budget lasts
+        // (docs/adr/0071).
         (None, Fault::Infra) if cause == CREDENTIALS_EXPIRED || cause == SECRET_KEY_LOST => {
-            (&mut updated.reclaimed, policy.preempted)
+            (&mut new_counts.reclaimed, policy.preempted)
         }
         (None, Fault::Infra) if mutant!("infra_pays_user") => {
-            (&mut updated.user, Some(policy.user))
+            (&mut new_counts.user, Some(policy.user))
         }
         (None, Fault::Infra | Fault::None | Fault::Request) => {
-            (&mut updated.infra, Some(policy.infra))
+            (&mut new_counts.infra, Some(policy.infra))
         }
     };
-    if limit.is_some_and(|limit| *spent >= limit) {
+    if limit.is_some_and(|limit| *spent_count >= limit) {
         return Verdict::End(TaskEnd::Failed);
     }
     // A preempted task did nothing wrong, and already waits in the queue. After a lost node, a
     // delay does not help: the node does not return, and other nodes are as good now as later.
     let is_node_lost = cause == ExitCause::NodeLost && level >= feature::NODE_FAULTS;
-    let after_ms =
-        if fault == Fault::Reclaim || is_node_lost { 0 } else { backoff_ms(policy, *spent) };
-    *spent = spent.saturating_add(1);
-    Verdict::Retry { after_ms, tries: updated }
+    let delay_ms =
+        if fault == Fault::Reclaim || is_node_lost { 0 } else { backoff_ms(policy, *spent_count) };
+    *spent_count = spent_count.saturating_add(1);
+    Verdict::Retry { after_ms: delay_ms, tries: new_counts }
 }
 
-/// When to retry a task on another node, after it missed a path on its own.
+/// When to restart a task on another node, after its own node lacked a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Elsewhere {
     /// Immediately, on a node that has the path.
     Now,
-    /// Once a node with the path is known, or after this many milliseconds.
+    /// Once a node with the path is known, or at the latest after this many milliseconds.
     After(u64),
 }
 
-/// The verdict for a task that missed a path that other nodes may have. The move costs no retry.
-/// `None` if the task has already moved `ELSEWHERE_MAX` times.
-pub(crate) fn go_elsewhere(elsewhere: Elsewhere, tries: Tries) -> Option<Verdict> {
-    let count = tries.elsewhere.map_or(0, NonZeroU16::get).saturating_add(1);
-    let after_ms = match elsewhere {
+/// The verdict for a task whose node lacked a path that other nodes may have. The move costs no
+/// retry. `None` if the task has already moved [`RELOCATIONS_MAX`] times.
+pub(crate) fn go_elsewhere(relocation: Elsewhere, counts: Tries) -> Option<Verdict> {
+    let relocation_count = counts.elsewhere.map_or(0, NonZeroU16::get).saturating_add(1);
+    let delay_ms = match relocation {
         Elsewhere::Now => 0,
-        Elsewhere::After(ms) => ms,
+        Elsewhere::After(timeout_ms) => timeout_ms,
     };
-    let tries = Tries { elsewhere: NonZeroU16::new(count), ..tries };
-    (count <= ELSEWHERE_MAX).then_some(Verdict::Retry { after_ms, tries })
+    let counts = Tries { elsewhere: NonZeroU16::new(relocation_count), ..counts };
+    (relocation_count <= ELSEWHERE_MAX)
+        .then_some(Verdict::Retry { after_ms: delay_ms, tries: counts })
 }
 
-/// Resets the `infra` budget and its back-off if the attempt ran for the policy's healthy time, an
-/// hour by default. Losing a node every few weeks must not fail a training run of months. The other
-/// budgets are not reset: a program that fails every two hours is broken.
+/// Returns the counts with the `infra` budget and its backoff reset, if the attempt ran long
+/// enough: an hour by default. Losing a node every few weeks must not fail a training run of
+/// months. The other budgets are not reset: a program that fails every two hours is broken.
 #[must_use]
-pub fn renewed(level: FeatureLevel, policy: &RetryPolicy, tries: Tries, ran_ms: u64) -> Tries {
-    let healthy_ms = policy.healthy_ms.unwrap_or(RETRY_HEALTHY_MS);
-    let healthy = level >= feature::NODE_FAULTS && ran_ms > 0 && ran_ms >= healthy_ms;
-    if healthy { Tries { infra: 0, ..tries } } else { tries }
+pub fn renewed(level: FeatureLevel, policy: &RetryPolicy, counts: Tries, runtime_ms: u64) -> Tries {
+    let reset_runtime_ms = policy.healthy_ms.unwrap_or(RETRY_HEALTHY_MS);
+    let should_reset =
+        level >= feature::NODE_FAULTS && runtime_ms > 0 && runtime_ms >= reset_runtime_ms;
+    if should_reset { Tries { infra: 0, ..counts } } else { counts }
 }
 
 /// The index of the rule for a cause: an exact match if there is one, else the first of its kind.
 fn rule_for(cause: ExitCause, policy: &RetryPolicy) -> Option<usize> {
-    let matching = || {
+    let matching_rules = || {
         let rules = policy.rules.iter().enumerate();
         rules.filter(|(_, rule)| rule.on.matches(cause))
     };
-    let exact = matching().find(|(_, rule)| matches!(rule.on, CausePattern::Exactly(_)));
-    exact.or_else(|| matching().next()).map(|(index, _)| index)
+    let exact_match =
+        matching_rules().find(|(_, rule)| matches!(rule.on, CausePattern::Exactly(_)));
+    exact_match.or_else(|| matching_rules().next()).map(|(index, _)| index)
 }
 
-/// The wait before the next retry of a budget that has spent `spent`: `min * 2^spent`, at most
-/// the maximum.
-fn backoff_ms(policy: &RetryPolicy, spent: u16) -> u64 {
-    let doublings = u32::from(spent).min(u64::BITS - 1);
+/// The backoff before the next retry of a budget: `backoff_min_ms * 2^spent_count`, at most
+/// `backoff_max_ms`.
+fn backoff_ms(policy: &RetryPolicy, spent_count: u16) -> u64 {
+    let doublings = u32::from(spent_count).min(u64::BITS - 1);
     policy.backoff_min_ms.saturating_mul(1 << doublings).min(policy.backoff_max_ms)
 }

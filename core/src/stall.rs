@@ -1,12 +1,14 @@
 //! Stall detection: whether ranks are active, judged by their logs, computation and I/O.
 //!
-//! A rank is *silent* while it shows none of these: log output, CPU time, file I/O, network traffic
-//! and GPU work. CPU, I/O and traffic are noisy, since even a hung program sends heartbeats and
-//! polls. So each of them fills a leaky bucket that drains at the rate of the noise, and counts as
-//! activity only when the bucket overflows.
+//! A rank is *idle* while it shows none of these: log output, CPU time, file I/O, network traffic
+//! and GPU work. It is *stalled* once it has been idle for the stall threshold. CPU, I/O and
+//! traffic are noisy, since even a hung program sends heartbeats and polls. So each of them fills a
+//! leaky bucket that drains at the rate of the noise, and counts as activity only when the bucket
+//! overflows.
 //!
-//! Of the time between two samples, at most `STALL_GAP_MS_MAX` counts as silence. No samples are
-//! taken while the node is suspended or its agent is down, and unobserved time is not silence.
+//! Of the time between two samples, at most `STALL_SAMPLE_GAP_MS_MAX` counts as idle. No samples
+//! are taken while the node is suspended or its agent is down, and unobserved time is not idle
+//! time.
 
 use crate::limits::{
     STALL_AGAIN_MS, STALL_BYTES_PER_S, STALL_CPU_MILLI, STALL_GAP_MS_MAX, STALL_ODD_MAX,
@@ -16,7 +18,7 @@ use crate::limits::{
 const CPU_BURST_US: u64 = 500_000;
 /// The largest burst of bytes that counts as noise.
 const BYTES_BURST: u64 = 64 * 1_024;
-/// A rank counts as the first to stall if it went silent this long before all others.
+/// A rank counts as the first to stall if it became idle at least this long before all others.
 const LEAD_MS: u64 = 2 * STALL_GAP_MS_MAX;
 
 /// Activity counters of a rank or an assignment. They increase from sample to sample. A counter
@@ -31,11 +33,11 @@ pub struct Activity {
     pub io_bytes: u64,
     /// Bytes of network traffic since the connections were first sampled.
     pub net_bytes: u64,
-    /// Whether one of its GPUs worked.
+    /// Whether one of its GPUs was busy at this sample.
     pub gpu_busy: bool,
 }
 
-/// Measures how long one rank or one assignment has been silent.
+/// Measures how long one rank or one assignment has been idle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdleTimer {
     at_ms: u64,
@@ -50,19 +52,19 @@ pub struct IdleTimer {
 /// The parameters that scale the noise allowance of an [`IdleTimer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StallThreshold {
-    /// Ranks whose counters were added up.
+    /// The number of ranks whose counters were added up.
     pub ranks: u32,
-    /// How long a silence must last to count as a stall, in milliseconds.
+    /// The idle time that counts as a stall.
     pub silence_ms: u64,
 }
 
 impl IdleTimer {
     /// Starts from a first sample. Activity before it is unknown.
     #[must_use]
-    pub fn new(at_ms: u64, activity: Activity) -> IdleTimer {
+    pub fn new(now_ms: u64, counters: Activity) -> IdleTimer {
         IdleTimer {
-            at_ms,
-            last: activity,
+            at_ms: now_ms,
+            last: counters,
             silent_ms: 0,
             moved: false,
             cpu: Bucket::default(),
@@ -72,39 +74,44 @@ impl IdleTimer {
     }
 
     /// Records the next sample.
-    pub fn look(&mut self, at_ms: u64, activity: Activity, threshold: StallThreshold) {
-        let elapsed_ms = at_ms.saturating_sub(self.at_ms);
-        let ranks = u64::from(threshold.ranks.max(1));
-        let last = self.last;
-        let noise = |per_s: u64, for_ms: u64| per_s.saturating_mul(for_ms) / 1_000;
-        let overflows = |bucket: &mut Bucket, before: u64, now: u64, per_s: u64, burst: u64| {
-            let amount = now.saturating_sub(before);
-            // With a short threshold, limit the burst to the noise of one threshold period.
-            let burst = burst.min(noise(per_s, threshold.silence_ms));
-            bucket.fill(amount, noise(per_s.saturating_mul(ranks), elapsed_ms), burst)
+    pub fn look(&mut self, now_ms: u64, counters: Activity, scale: StallThreshold) {
+        let elapsed_ms = now_ms.saturating_sub(self.at_ms);
+        let rank_count = u64::from(scale.ranks.max(1));
+        let previous = self.last;
+        let noise_over =
+            |noise_per_s: u64, duration_ms: u64| noise_per_s.saturating_mul(duration_ms) / 1_000;
+        // Adds a counter's increase to its bucket, and returns whether the bucket has overflowed.
+        let fill_bucket = |bucket: &mut Bucket, increase: u64, noise_per_s: u64, burst: u64| {
+            // With a short stall threshold, limit the burst to the noise of that period.
+            let burst = burst.min(noise_over(noise_per_s, scale.silence_ms));
+            bucket.fill(
+                increase,
+                noise_over(noise_per_s.saturating_mul(rank_count), elapsed_ms),
+                burst,
+            )
         };
-        let cpu_us_per_s = STALL_CPU_MILLI * 1_000;
-        let cpu =
-            overflows(&mut self.cpu, last.cpu_us, activity.cpu_us, cpu_us_per_s, CPU_BURST_US);
-        let bytes_per_s = STALL_BYTES_PER_S;
-        let io =
-            overflows(&mut self.io, last.io_bytes, activity.io_bytes, bytes_per_s, BYTES_BURST);
-        let net =
-            overflows(&mut self.net, last.net_bytes, activity.net_bytes, bytes_per_s, BYTES_BURST);
-        self.moved = activity.log_bytes != last.log_bytes || activity.gpu_busy || cpu || io || net;
-        let extended_ms = self.silent_ms.saturating_add(elapsed_ms.min(STALL_GAP_MS_MAX));
-        self.silent_ms = if self.moved { 0 } else { extended_ms };
-        self.at_ms = at_ms.max(self.at_ms);
-        self.last = activity;
+        let cpu_us = counters.cpu_us.saturating_sub(previous.cpu_us);
+        let io_bytes = counters.io_bytes.saturating_sub(previous.io_bytes);
+        let net_bytes = counters.net_bytes.saturating_sub(previous.net_bytes);
+        let cpu_noise_us_per_s = STALL_CPU_MILLI * 1_000;
+        let used_cpu = fill_bucket(&mut self.cpu, cpu_us, cpu_noise_us_per_s, CPU_BURST_US);
+        let used_io = fill_bucket(&mut self.io, io_bytes, STALL_BYTES_PER_S, BYTES_BURST);
+        let used_net = fill_bucket(&mut self.net, net_bytes, STALL_BYTES_PER_S, BYTES_BURST);
+        let wrote_logs = counters.log_bytes != previous.log_bytes;
+        self.moved = wrote_logs || counters.gpu_busy || used_cpu || used_io || used_net;
+        let extended_idle_ms = self.silent_ms.saturating_add(elapsed_ms.min(STALL_GAP_MS_MAX));
+        self.silent_ms = if self.moved { 0 } else { extended_idle_ms };
+        self.at_ms = now_ms.max(self.at_ms);
+        self.last = counters;
     }
 
-    /// Resets the timer, because a rank that it covers was active.
+    /// Resets the timer of an assignment, because one of its ranks was active.
     pub fn wake(&mut self) {
         self.silent_ms = 0;
         self.moved = true;
     }
 
-    /// How long no activity was seen, in milliseconds, as of the last sample.
+    /// The idle time as of the last sample.
     #[must_use]
     pub fn silent_ms(&self) -> u64 {
         self.silent_ms
@@ -119,27 +126,29 @@ impl IdleTimer {
 
 /// A leaky bucket that accumulates activity in excess of the noise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Bucket(u64);
+struct Bucket {
+    level: u64,
+}
 
 impl Bucket {
     /// Adds `amount` and leaks `noise`. Returns whether the level now exceeds `burst`, and if so
     /// empties the bucket.
     fn fill(&mut self, amount: u64, noise: u64, burst: u64) -> bool {
-        self.0 = self.0.saturating_add(amount).saturating_sub(noise);
-        let is_full = self.0 > burst;
-        if is_full {
-            self.0 = 0;
+        self.level = self.level.saturating_add(amount).saturating_sub(noise);
+        let has_overflowed = self.level > burst;
+        if has_overflowed {
+            self.level = 0;
         }
-        is_full
+        has_overflowed
     }
 }
 
 /// A change in an assignment's activity, to be reported to the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StallReport {
-    /// It has been silent for this many milliseconds.
+    /// The assignment has been idle for this many milliseconds.
     Silent(u64),
-    /// It is active again.
+    /// The assignment is active again.
     Active,
 }
 
@@ -151,30 +160,32 @@ pub struct StallReporter {
 }
 
 impl StallReporter {
-    /// Returns the report that is due, if any. `silence_ms` is the threshold for a stall; `None`
-    /// disables stall reports. `is_reported_silent` is whether the last report was `Silent`.
+    /// Returns the report that is due, if any, and records it as sent. A `stall_threshold_ms` of
+    /// `None` disables stall reports. `is_reported_stalled` is whether the last report was
+    /// `Stalled`.
     pub fn news(
         &mut self,
         timer: &IdleTimer,
-        at_ms: u64,
-        silence_ms: Option<u64>,
-        is_reported_silent: bool,
+        now_ms: u64,
+        stall_threshold_ms: Option<u64>,
+        is_reported_stalled: bool,
     ) -> Option<StallReport> {
-        if is_reported_silent {
-            // Require observed activity: the timer of a restarted agent has seen nothing yet.
+        if is_reported_stalled {
+            // Require observed activity: the new timer of a restarted agent has no idle time yet,
+            // even if the stall continues.
             return timer.moved().then_some(StallReport::Active);
         }
-        let silent_ms = timer.silent_ms();
-        let is_due = silence_ms.is_some_and(|threshold_ms| silent_ms >= threshold_ms);
+        let idle_ms = timer.silent_ms();
+        let is_stalled = stall_threshold_ms.is_some_and(|threshold_ms| idle_ms >= threshold_ms);
         // Rate-limit the reports of an assignment that flaps.
         let is_interval_over = self
             .reported_ms
-            .is_none_or(|reported_ms| at_ms.saturating_sub(reported_ms) >= STALL_AGAIN_MS);
-        if !is_due || !is_interval_over {
+            .is_none_or(|reported_at_ms| now_ms.saturating_sub(reported_at_ms) >= STALL_AGAIN_MS);
+        if !is_stalled || !is_interval_over {
             return None;
         }
-        self.reported_ms = Some(at_ms);
-        Some(StallReport::Silent(silent_ms))
+        self.reported_ms = Some(now_ms);
+        Some(StallReport::Silent(idle_ms))
     }
 }
 
@@ -183,42 +194,47 @@ impl StallReporter {
 pub enum Outliers {
     /// There is no significant difference.
     Nobody,
-    /// All ranks are silent, and one went silent well before the others.
+    /// All ranks are stalled, and one became idle well before the others.
     First {
         /// The rank.
         rank: u32,
-        /// How long before the next rank it went silent, in milliseconds.
+        /// How long before the next rank it became idle.
         lead_ms: u64,
     },
-    /// These ranks are silent, and at least half are active. Lists the few that are silent longest.
+    /// These ranks are stalled, while at least half are active. Lists only the few that have been
+    /// idle longest.
     Silent(Vec<u32>),
-    /// These ranks are active, and most are silent. Lists only the first few.
+    /// These ranks are active, while most are stalled. Lists only the first few.
     Active(Vec<u32>),
 }
 
-/// Finds the outliers among `ranks`, which pairs each rank with how long it has been silent.
+/// Finds the outliers in `idle_times`, which pairs each rank with how long it has been idle.
 #[must_use]
-pub fn outliers(ranks: &[(u32, u64)], silence_ms: u64) -> Outliers {
-    let mut ranks = ranks.to_vec();
-    ranks.sort_by_key(|(rank, silent_ms)| (std::cmp::Reverse(*silent_ms), *rank));
-    let is_silent = |(_, silent_ms): &&(u32, u64)| *silent_ms >= silence_ms;
-    let silent_count = ranks.iter().take_while(is_silent).count();
+pub fn outliers(idle_times: &[(u32, u64)], stall_threshold_ms: u64) -> Outliers {
+    let mut longest_first = idle_times.to_vec();
+    longest_first.sort_by_key(|(rank, idle_ms)| (std::cmp::Reverse(*idle_ms), *rank));
+    let is_stalled = |(_, idle_ms): &&(u32, u64)| *idle_ms >= stall_threshold_ms;
+    let stalled_count = longest_first.iter().take_while(is_stalled).count();
     let first_ranks = |entries: &[(u32, u64)]| {
         entries.iter().map(|(rank, _)| *rank).take(STALL_ODD_MAX).collect()
     };
-    match ranks.as_slice() {
+    match longest_first.as_slice() {
         [] | [_] => Outliers::Nobody,
-        [(rank, longest_ms), (_, next_ms), ..] if silent_count == ranks.len() => {
-            match longest_ms.saturating_sub(*next_ms) {
-                lead_ms if lead_ms >= LEAD_MS => Outliers::First { rank: *rank, lead_ms },
-                _ => Outliers::Nobody,
+        [(rank, longest_ms), (_, second_longest_ms), ..]
+            if stalled_count == longest_first.len() =>
+        {
+            let lead_ms = longest_ms.saturating_sub(*second_longest_ms);
+            if lead_ms >= LEAD_MS {
+                Outliers::First { rank: *rank, lead_ms }
+            } else {
+                Outliers::Nobody
             }
         }
-        _ if silent_count == 0 => Outliers::Nobody,
-        ranks if 2 * silent_count <= ranks.len() => {
-            Outliers::Silent(first_ranks(&ranks[..silent_count]))
+        _ if stalled_count == 0 => Outliers::Nobody,
+        entries if 2 * stalled_count <= entries.len() => {
+            Outliers::Silent(first_ranks(&entries[..stalled_count]))
         }
-        ranks => Outliers::Active(first_ranks(&ranks[silent_count..])),
+        entries => Outliers::Active(first_ranks(&entries[stalled_count..])),
     }
 }
 

@@ -7,10 +7,17 @@ const LEAD_MS: u64 = 900_000;
 const NOW_MS: u64 = 10_000_000;
 const DAY_MS: u64 = 86_400_000;
 
-fn event(kind: NoticeKind, name: &str, in_ms: u64) -> PlannedEvent {
+fn event(kind: NoticeKind, name: &str, starts_in_ms: u64) -> PlannedEvent {
     let name = name.to_string();
-    let approval = Some(name.clone());
-    PlannedEvent { kind, name, at_ms: NOW_MS + in_ms, lasts_ms: None, approval, is_shared: false }
+    let approval_id = Some(name.clone());
+    PlannedEvent {
+        kind,
+        name,
+        at_ms: NOW_MS + starts_in_ms,
+        lasts_ms: None,
+        approval: approval_id,
+        is_shared: false,
+    }
 }
 
 fn respond_now(events: &[PlannedEvent]) -> Response {
@@ -24,31 +31,43 @@ fn reported_name(events: &[PlannedEvent]) -> String {
 #[test]
 fn the_most_urgent_event_is_reported() {
     assert_eq!(respond_now(&[]), Response::default());
-    let far = event(Down, "far", DAY_MS);
-    let risk = event(AtRisk, "risk", 0);
-    let near = event(Down, "near", 0);
-    let gone = event(Gone, "gone", 30_000);
+    let distant_reboot = event(Down, "far", DAY_MS);
+    let at_risk = event(AtRisk, "risk", 0);
+    let imminent_reboot = event(Down, "near", 0);
+    let deletion = event(Gone, "gone", 30_000);
     let freeze = event(Freeze, "freeze", 0);
-    assert_eq!(reported_name(&[freeze.clone(), far.clone()]), "far");
-    assert_eq!(reported_name(&[far.clone(), risk.clone()]), "risk");
-    assert_eq!(reported_name(&[risk.clone(), near.clone()]), "near");
-    assert_eq!(reported_name(&[far.clone(), risk, near, gone, freeze]), "gone");
-    assert_eq!(respond_now(&[far]).notice.unwrap().drains_in_ms(), Some(DAY_MS - LEAD_MS));
+    assert_eq!(reported_name(&[freeze.clone(), distant_reboot.clone()]), "far");
+    assert_eq!(reported_name(&[distant_reboot.clone(), at_risk.clone()]), "risk");
+    assert_eq!(reported_name(&[at_risk.clone(), imminent_reboot.clone()]), "near");
+    assert_eq!(
+        reported_name(&[distant_reboot.clone(), at_risk, imminent_reboot, deletion, freeze]),
+        "gone"
+    );
+    assert_eq!(
+        respond_now(&[distant_reboot]).notice.unwrap().drains_in_ms(),
+        Some(DAY_MS - LEAD_MS)
+    );
 }
 
 #[test]
 fn a_short_freeze_is_tolerated_and_a_long_one_drains_the_node() {
-    let freeze = |in_ms, lasts_ms| PlannedEvent { lasts_ms, ..event(Freeze, "f", in_ms) };
+    let freeze = |starts_in_ms, duration_ms| PlannedEvent {
+        lasts_ms: duration_ms,
+        ..event(Freeze, "f", starts_in_ms)
+    };
     assert_eq!(respond_now(&[freeze(FREEZE_AHEAD_MS + 1, Some(9_000))]).freeze_ms, None);
     assert_eq!(respond_now(&[freeze(FREEZE_AHEAD_MS, Some(9_000))]).freeze_ms, Some(9_000));
     assert_eq!(
         respond_now(&[freeze(0, Some(9)), freeze(0, None)]).freeze_ms,
         Some(FREEZE_UNKNOWN_MS)
     );
-    let short = respond_now(&[freeze(0, Some(FREEZE_MS_MAX))]);
-    assert_eq!((short.notice.unwrap().drains_in_ms(), short.approvals.len()), (None, 0));
-    let long = respond_now(&[freeze(0, Some(FREEZE_MS_MAX + 1))]);
-    assert_eq!((long.notice.unwrap().stops_now(), long.freeze_ms), (true, None));
+    let short_response = respond_now(&[freeze(0, Some(FREEZE_MS_MAX))]);
+    assert_eq!(
+        (short_response.notice.unwrap().drains_in_ms(), short_response.approvals.len()),
+        (None, 0)
+    );
+    let long_response = respond_now(&[freeze(0, Some(FREEZE_MS_MAX + 1))]);
+    assert_eq!((long_response.notice.unwrap().stops_now(), long_response.freeze_ms), (true, None));
     // A freeze is also handled together with another event, unless that event stops the ranks.
     assert!(respond_now(&[freeze(0, None), event(Down, "far", DAY_MS)]).freeze_ms.is_some());
     assert!(respond_now(&[freeze(0, None), event(Gone, "gone", 0)]).freeze_ms.is_none());
@@ -56,8 +75,8 @@ fn a_short_freeze_is_tolerated_and_a_long_one_drains_the_node() {
 
 #[test]
 fn only_due_events_that_affect_no_other_machine_are_approved() {
-    let shared = PlannedEvent { is_shared: true, ..event(Down, "shared", 0) };
-    let events = [shared, event(Down, "own", LEAD_MS), event(Down, "far", LEAD_MS + 1)];
+    let shared_event = PlannedEvent { is_shared: true, ..event(Down, "shared", 0) };
+    let events = [shared_event, event(Down, "own", LEAD_MS), event(Down, "far", LEAD_MS + 1)];
     assert_eq!(respond_now(&events).approvals, ["own"]);
     assert!(respond_now(&events[2..]).approvals.is_empty());
 }
@@ -65,12 +84,12 @@ fn only_due_events_that_affect_no_other_machine_are_approved() {
 #[test]
 fn an_event_that_is_long_past_and_not_confirmed_is_forgotten() {
     let events = [event(Down, "soon", 0), event(Down, "far", DAY_MS)];
-    let reported = |confirmed_ms, after_ms| {
-        respond(&events, confirmed_ms, LEAD_MS, NOW_MS + after_ms).notice.unwrap().name
+    let reported_name_after = |polled_at_ms, elapsed_ms| {
+        respond(&events, polled_at_ms, LEAD_MS, NOW_MS + elapsed_ms).notice.unwrap().name
     };
-    assert_eq!(reported(NOW_MS, UNCONFIRMED_MS), "soon");
-    assert_eq!(reported(NOW_MS, UNCONFIRMED_MS + 1), "far");
-    assert_eq!(reported(NOW_MS + 1, UNCONFIRMED_MS + 1), "soon");
+    assert_eq!(reported_name_after(NOW_MS, UNCONFIRMED_MS), "soon");
+    assert_eq!(reported_name_after(NOW_MS, UNCONFIRMED_MS + 1), "far");
+    assert_eq!(reported_name_after(NOW_MS + 1, UNCONFIRMED_MS + 1), "soon");
 }
 
 #[test]
@@ -84,16 +103,22 @@ fn provider_input_is_sanitized_and_limited() {
 
 #[test]
 fn changes_are_reported_and_an_unchanged_notice_is_repeated_periodically() {
-    let plan = |name: &str, in_ms| NoticePlan { kind: Down, name: name.into(), in_ms, lead_ms: 50 };
-    let reported = plan("a", DAY_MS);
-    let needs_report =
-        |ago_ms, current: NoticePlan| is_news(Some(&reported), ago_ms, Some(&current));
+    let notice = |name: &str, starts_in_ms| NoticePlan {
+        kind: Down,
+        name: name.into(),
+        in_ms: starts_in_ms,
+        lead_ms: 50,
+    };
+    let last_report = notice("a", DAY_MS);
+    let is_report_due = |report_age_ms, current: NoticePlan| {
+        is_news(Some(&last_report), report_age_ms, Some(&current))
+    };
     assert!(!is_news(None, DAY_MS, None));
-    assert!(is_news(None, 0, Some(&reported)) && is_news(Some(&reported), 0, None));
-    assert!(!needs_report(60_000, plan("a", DAY_MS - 61_000)));
-    assert!(needs_report(60_000, plan("a", DAY_MS)), "it was put off");
-    assert!(needs_report(0, plan("b", DAY_MS)));
-    assert!(needs_report(REPEAT_MS, plan("a", DAY_MS - REPEAT_MS)));
-    assert!(is_news(Some(&plan("a", 51)), 1, Some(&plan("a", 50))), "it is due");
-    assert!(!is_news(Some(&plan("a", 0)), 60_000, Some(&plan("a", 0))));
+    assert!(is_news(None, 0, Some(&last_report)) && is_news(Some(&last_report), 0, None));
+    assert!(!is_report_due(60_000, notice("a", DAY_MS - 61_000)));
+    assert!(is_report_due(60_000, notice("a", DAY_MS)), "the event was postponed");
+    assert!(is_report_due(0, notice("b", DAY_MS)));
+    assert!(is_report_due(REPEAT_MS, notice("a", DAY_MS - REPEAT_MS)));
+    assert!(is_news(Some(&notice("a", 51)), 1, Some(&notice("a", 50))), "the jobs must stop now");
+    assert!(!is_news(Some(&notice("a", 0)), 60_000, Some(&notice("a", 0))));
 }
