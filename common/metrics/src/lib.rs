@@ -1,11 +1,11 @@
-//! Training metrics, without any I/O of their own (docs/adr/0072).
+//! Parsing, downsampling and merging of training metrics. The crate does no I/O (docs/adr/0072).
 //!
 //! | module | contents |
 //! |---|---|
 //! | [`series`] | the points of one metric; downsampling; joining the attempts of a task |
 //! | [`recording`] | all series of one attempt on one node, as they are sent and stored |
 //! | [`report`] | one line of the socket protocol, or of a JSON Lines file |
-//! | [`logs`] | reports from log lines |
+//! | [`logs`] | extracts reports from log lines |
 //! | [`tfevents`] | TensorBoard event files |
 //! | [`limits`] | the limits that this crate enforces |
 #![forbid(unsafe_code)]
@@ -17,5 +17,5 @@ pub mod report;
 pub mod series;
 pub mod tfevents;
 
-/// The prefix of the series that agents record, such as `system/memory_bytes`.
+/// The name prefix of the series that agents record, such as `system/memory_bytes`.
 pub const SYSTEM_PREFIX: &str = "system/";

@@ -1,6 +1,6 @@
 //! The limits of reports and series.
 
-/// Bytes of one report. A longer one is rejected.
+/// Size of one report. A longer report is rejected.
 pub const REPORT_BYTES_MAX: usize = 16 * 1024;
 /// Bytes of a metric's name. A value with a longer name is rejected.
 pub const METRIC_NAME_BYTES_MAX: usize = 128;
@@ -8,21 +8,24 @@ pub const METRIC_NAME_BYTES_MAX: usize = 128;
 pub const SERIES_MAX: usize = 1_000;
 /// Points of one series. A longer series is downsampled.
 pub const SERIES_POINTS_MAX: usize = 4_096;
-/// The smallest size to downsample to: first, last, minimum, maximum, and a non-finite value.
+/// The smallest size to downsample to: the first point, the last, the minimum, the maximum, and one
+/// non-finite value.
 pub const SERIES_POINTS_MIN: usize = 5;
 /// Points of one attempt on one node. Above it, the longest series are downsampled further.
 pub const RECORDING_POINTS_MAX: usize = 65_536;
-/// Warnings of one attempt on one node. Further ones are not stored.
+/// Warnings of one attempt on one node. Further warnings are dropped.
 pub const WARNINGS_MAX: usize = 8;
-/// Bytes of a warning. The rest is cut off.
+/// Length of a warning. A longer warning is truncated.
 pub const WARNING_BYTES_MAX: usize = 400;
-/// Ranges of batch numbers of a recording. Above it, the oldest gap is treated as filled.
+/// Ranges of batch numbers in a recording. Above this limit, the oldest missing batches count as
+/// received.
 pub const BATCH_RANGES_MAX: usize = 1_024;
-/// Python packages that are recorded of a job. Further ones are not compared by `yard diff`.
+/// Python packages that are recorded per job. Further packages are not compared by `yard diff`.
 pub const PACKAGE_NAMES_MAX: usize = 1_000;
-/// Bytes of a TensorBoard event. A larger one is an image or a graph, and is skipped.
+/// Size of a TensorBoard event. A larger event is an image or a graph, and is skipped.
 pub const EVENT_BYTES_MAX: u64 = 4 << 20;
-/// Log lines of the Hugging Face Trainer that wait for their step. Older ones get none.
+/// Log lines of the Hugging Face Trainer that wait to be paired with a progress bar update. Above
+/// this limit, the oldest lines are reported unpaired.
 pub const UNPAIRED_LINES_MAX: usize = 65_536;
 
 const _: () = assert!(RECORDING_POINTS_MAX / SERIES_MAX >= SERIES_POINTS_MIN);

@@ -5,12 +5,14 @@ use crate::report::Report;
 use regex_lite::Regex;
 use std::collections::VecDeque;
 
-/// Regular expressions whose named groups are metrics, `step` or `total_steps`.
+/// Parses log lines with regular expressions. A named group captures a metric, `step` or
+/// `total_steps`.
 #[derive(Debug)]
 pub struct Patterns {
     patterns: Vec<Regex>,
-    /// The last values of these groups. They also apply to later lines.
+    /// The most recently captured `step`, which also applies to later lines.
     step: Option<u64>,
+    /// The most recently captured `total_steps`, which also applies to later lines.
     total_steps: Option<u64>,
 }
 
@@ -22,17 +24,19 @@ impl Patterns {
         Patterns { patterns, step: None, total_steps: None }
     }
 
-    /// The groups of all patterns that match a line, as one report.
+    /// Combines the named groups of all patterns that match `line` into one report. Returns `None`
+    /// if no named group matches.
     #[must_use]
     pub fn parse(&mut self, line: &str) -> Option<Report> {
         let line = anstream::adapter::strip_str(line).to_string();
         let mut fields = serde_json::Map::new();
         for pattern in &self.patterns {
-            let Some(found) = pattern.captures(&line) else { continue };
-            let names = pattern.capture_names().flatten();
-            fields.extend(
-                names.filter_map(|name| Some((name.into(), found.name(name)?.as_str().into()))),
-            );
+            let Some(captures) = pattern.captures(&line) else { continue };
+            for name in pattern.capture_names().flatten() {
+                if let Some(group) = captures.name(name) {
+                    fields.insert(name.into(), group.as_str().into());
+                }
+            }
         }
         let report = (!fields.is_empty()).then(|| Report::from_fields(fields))?;
         self.step = report.step.or(self.step);
@@ -41,7 +45,7 @@ impl Patterns {
     }
 }
 
-/// The output of the Hugging Face Trainer.
+/// Parses the logs of the Hugging Face Trainer.
 ///
 /// The Trainer prints its metrics to stdout without their step. For each such line, tqdm blanks
 /// the progress bar on stderr and draws it again. So the nth redrawn bar has the step of the nth
@@ -54,14 +58,18 @@ pub struct HuggingFace {
     initial: Vec<Report>,
     /// The last step, once the summary of the training has been printed.
     finished: Option<Progress>,
+    /// Metrics lines that wait for the step of their redrawn bar, oldest first.
     unpaired: VecDeque<Report>,
+    /// Redrawn bars that wait for their metrics line, oldest first.
     redrawn: VecDeque<Progress>,
     latest: Option<Progress>,
+    /// Whether the bar has been blanked, so that the next bar is a redraw.
     is_blanked: bool,
-    /// How many of `unpaired` were already waiting in the previous round.
+    /// How many of `unpaired_reports` were already waiting at the end of the previous read round.
     overdue: usize,
 }
 
+/// The position that a progress bar shows.
 #[derive(Clone, Copy, Debug)]
 struct Progress {
     step: u64,
@@ -69,9 +77,10 @@ struct Progress {
 }
 
 impl HuggingFace {
-    /// Takes a line. Each round must read stderr before stdout.
+    /// Parses one log line. Each read round must pass the lines of stderr before those of stdout.
     pub fn line(&mut self, line: &str) {
-        if line.len() >= 10 && line.bytes().all(|byte| byte == b' ') {
+        // tqdm blanks the bar by overwriting it with spaces.
+        if line.len() >= BLANKED_BAR_BYTES_MIN && line.bytes().all(|byte| byte == b' ') {
             self.is_blanked = true;
         } else if let Some(start) = line.find("{'").filter(|_| line.contains("'epoch': ")) {
             let report = Report::parse(&line[start..]);
@@ -85,7 +94,8 @@ impl HuggingFace {
         }
     }
 
-    /// Takes a line that may be the progress bar. The bar's line stays unfinished for a whole step.
+    /// Parses a line that may be the progress bar. The line may be unterminated, as the bar is for
+    /// a whole step.
     pub fn progress_bar(&mut self, line: &str) {
         let Some(progress) = training_progress(line) else { return };
         self.latest = Some(progress);
@@ -97,36 +107,39 @@ impl HuggingFace {
         }
     }
 
-    /// The reports whose step is known, or will never be. `is_round_over`: both streams were read
-    /// to their end.
+    /// Removes and returns the reports whose step is known, or will never be known. `is_round_over`
+    /// means that the current read round has reached the end of both streams.
     pub fn reports(&mut self, is_round_over: bool) -> Vec<Report> {
-        let given_up = if is_round_over {
+        let expired_count = if is_round_over {
             self.overdue
         } else {
             self.unpaired.len().saturating_sub(UNPAIRED_LINES_MAX)
         };
-        let count = self.redrawn.len().max(given_up).min(self.unpaired.len());
+        let ready_count = self.redrawn.len().max(expired_count).min(self.unpaired.len());
         let with_step = |mut report: Report| {
-            let redrawn = self.redrawn.pop_front();
-            if redrawn.is_some() {
+            let paired_bar = self.redrawn.pop_front();
+            if paired_bar.is_some() {
                 let is_summary = report.values.iter().any(|(name, _)| name == "train_runtime");
-                self.finished = redrawn.filter(|_| is_summary);
+                self.finished = paired_bar.filter(|_| is_summary);
             }
-            let redrawn = redrawn.or(self.finished);
-            if redrawn.is_none() && report.step.is_none() {
+            let exact_progress = paired_bar.or(self.finished);
+            if exact_progress.is_none() && report.step.is_none() {
                 report.problems.push(if self.latest.is_some() { UNPAIRED } else { NO_BAR }.into());
             }
-            if let Some(at) = redrawn.or(self.latest) {
-                report.step = report.step.or(Some(at.step));
-                report.total_steps = Some(at.total);
+            if let Some(progress) = exact_progress.or(self.latest) {
+                report.step = report.step.or(Some(progress.step));
+                report.total_steps = Some(progress.total);
             }
             report
         };
-        let reports =
-            self.initial.drain(..).chain(self.unpaired.drain(..count).map(with_step)).collect();
-        self.overdue = self.overdue.saturating_sub(count);
+        let reports = self
+            .initial
+            .drain(..)
+            .chain(self.unpaired.drain(..ready_count).map(with_step))
+            .collect();
+        self.overdue = self.overdue.saturating_sub(ready_count);
         if is_round_over {
-            // These bars were redrawn for other messages.
+            // The remaining bars were redrawn for messages that are not metrics lines.
             self.redrawn.clear();
             self.overdue = self.unpaired.len();
         }
@@ -134,17 +147,22 @@ impl HuggingFace {
     }
 }
 
+/// The shortest run of spaces that counts as a blanked progress bar.
+const BLANKED_BAR_BYTES_MIN: usize = 10;
+
 const UNPAIRED: &str = "a line of metrics matches no update of the Trainer's progress bar, so \
                         steps may be wrong; use metrics.tensorboard";
 const NO_BAR: &str = "the Trainer shows no progress bar, so its log lines are numbered instead of \
                       its steps; set disable_tqdm=False, or use metrics.tensorboard";
 
-/// Parses ` 10%|#   | 10/100 [00:01<00:09, 9.9it/s]`. Other bars have a description in front, or
-/// are nested and end with a cursor movement.
+/// Parses the training bar, such as ` 10%|#   | 10/100 [00:01<00:09, 9.9it/s]`. Returns `None` for
+/// other bars, which start with a description, or are nested and end with a cursor movement.
 fn training_progress(line: &str) -> Option<Progress> {
     let (percent, rest) = line.trim().strip_suffix(']')?.split_once("%|")?;
     percent.parse::<u8>().ok()?;
-    let (step, total) = rest.split_once("| ")?.1.split_once(" [")?.0.split_once('/')?;
+    let (_bar, after_bar) = rest.split_once("| ")?;
+    let (counter, _timing) = after_bar.split_once(" [")?;
+    let (step, total) = counter.split_once('/')?;
     Some(Progress { step: step.parse().ok()?, total: total.parse().ok()? })
 }
 
@@ -169,25 +187,30 @@ mod tests {
     fn printed_evaluations_get_the_first_and_the_last_step() {
         let mut trainer = HuggingFace::default();
         let blank = " ".repeat(20);
-        let [half, end, evaluation] =
-            ["15/30", "30/30", "8/8"].map(|it| format!("9%|#| {it} [00:01]"));
-        let stderr = [&evaluation, &blank, &half, &blank, &end, &evaluation];
+        let [halfway_bar, final_bar, evaluation_bar] =
+            ["15/30", "30/30", "8/8"].map(|counter| format!("9%|#| {counter} [00:01]"));
+        let stderr = [&evaluation_bar, &blank, &halfway_bar, &blank, &final_bar, &evaluation_bar];
         stderr.iter().for_each(|line| trainer.line(line));
         for (name, epoch) in [("eval_loss", 0), ("loss", 1), ("train_runtime", 2), ("eval_loss", 2)]
         {
             trainer.line(&format!("{{'{name}': 1, 'epoch': {epoch}}}"));
         }
-        let reports = [trainer.reports(true), trainer.reports(true)].concat();
-        assert!(reports.iter().map(|it| it.step.unwrap()).eq([0, 15, 30, 30]), "{reports:?}");
-        assert!(reports.iter().all(|it| it.problems.is_empty()));
+        let is_round_over = true;
+        let reports = [trainer.reports(is_round_over), trainer.reports(is_round_over)].concat();
+        assert!(
+            reports.iter().map(|report| report.step.unwrap()).eq([0, 15, 30, 30]),
+            "{reports:?}"
+        );
+        assert!(reports.iter().all(|report| report.problems.is_empty()));
     }
 
     #[test]
     fn trainer_lines_get_the_steps_of_the_redrawn_bars() {
         let bar = |step: u32| format!("\r {step}%|#   | {step}/100 [00:01<00:09, 9.9it/s]");
         let blank = "\r              \r";
-        let nested = "\n\r100%|####| 2/2 [00:00<00:00]\x1b[A";
-        let stderr = [&bar(7), blank, &bar(10), &bar(15), blank, nested, &bar(20), &bar(25), "\n"];
+        let nested_bar = "\n\r100%|####| 2/2 [00:00<00:00]\x1b[A";
+        let stderr =
+            [&bar(7), blank, &bar(10), &bar(15), blank, nested_bar, &bar(20), &bar(25), "\n"];
         let stdout = "{'loss': '0.5', 'epoch': '0.1'}\n{'lr': 3}\n\
                       {'eval_loss': 0.4, 'epoch': 0.2}\n\
                       {'loss': 0.3, 'epoch': 0.3}\n";
@@ -196,8 +219,12 @@ mod tests {
             .push((stderr.concat() + stdout).as_bytes())
             .iter()
             .for_each(|line| trainer.line(line));
-        let step_and_warnings = |it: &Report| (it.step.unwrap(), it.problems.len());
-        let mut round = || trainer.reports(true).iter().map(step_and_warnings).collect::<Vec<_>>();
-        assert_eq!([round(), round()], [vec![(10, 0), (20, 0)], vec![(25, 1)]]);
+        let step_and_problem_count =
+            |report: &Report| (report.step.unwrap(), report.problems.len());
+        let is_round_over = true;
+        let mut finish_round = || {
+            trainer.reports(is_round_over).iter().map(step_and_problem_count).collect::<Vec<_>>()
+        };
+        assert_eq!([finish_round(), finish_round()], [vec![(10, 0), (20, 0)], vec![(25, 1)]]);
     }
 }

@@ -17,21 +17,21 @@ use std::ops::Range;
 /// Identifies a series within an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct SeriesKey {
-    /// The metric.
+    /// The metric's name.
     #[n(0)]
     pub name: String,
-    /// The rank that reports it.
+    /// The rank that reports the metric.
     #[n(1)]
     pub rank: u32,
 }
 
-/// The content of some batches.
+/// The merged content of one or more batches.
 #[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
 pub struct Recording {
-    /// Their numbers, as sorted ranges that do not touch.
+    /// The numbers of the included batches, as sorted ranges that neither touch nor overlap.
     #[n(0)]
     pub batches: Vec<Range<u64>>,
-    /// Their points.
+    /// The points of each metric and rank.
     #[n(1)]
     pub series: BTreeMap<SeriesKey, Series>,
     /// The step at which the training will finish.
@@ -46,33 +46,36 @@ pub struct Recording {
 }
 
 impl Recording {
-    /// Decodes one, and applies the limits to it. None: the bytes are invalid.
+    /// Decodes a recording, and applies the limits to it. Returns `None` if the bytes are invalid.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Recording> {
-        let mut checked = Recording::default();
-        checked.merge(minicbor::decode(bytes).ok()?);
-        Some(checked)
+        let mut recording = Recording::default();
+        recording.merge(minicbor::decode(bytes).ok()?);
+        Some(recording)
     }
 
-    /// Its stored form.
+    /// Encodes the recording as CBOR.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         minicbor::to_vec(self).expect("writing to memory does not fail")
     }
 
-    /// Whether it includes all batches of another one.
+    /// Whether this recording includes all batches of `other`.
     #[must_use]
     pub fn covers(&self, other: &Recording) -> bool {
-        let has = |one: &Range<u64>| {
-            self.batches.iter().any(|own| own.start <= one.start && one.end <= own.end)
+        let is_included = |other_range: &Range<u64>| {
+            self.batches
+                .iter()
+                .any(|range| range.start <= other_range.start && other_range.end <= range.end)
         };
-        other.batches.iter().all(has)
+        other.batches.iter().all(is_included)
     }
 
-    /// Adds the batches of another one.
+    /// Adds the batches of `other`.
     pub fn merge(&mut self, other: Recording) {
-        let end = |of: &Recording| of.batches.last().map(|range| range.end);
-        self.total_steps = if end(&other) >= end(self) {
+        let batches_end = |recording: &Recording| recording.batches.last().map(|range| range.end);
+        // The recording with the later batch has the newer `total_steps`.
+        self.total_steps = if batches_end(&other) >= batches_end(self) {
             other.total_steps.or(self.total_steps)
         } else {
             self.total_steps.or(other.total_steps)
@@ -95,25 +98,28 @@ impl Recording {
     pub fn add_batches(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
         self.batches.extend(ranges);
         self.batches.sort_by_key(|range| range.start);
-        let mut excess = self.batches.len().saturating_sub(BATCH_RANGES_MAX);
-        self.batches.dedup_by(|next, kept| {
-            let joins = next.start <= kept.end || excess > 0;
-            if joins {
-                (kept.end, excess) = (kept.end.max(next.end), excess.saturating_sub(1));
+        let mut excess_ranges = self.batches.len().saturating_sub(BATCH_RANGES_MAX);
+        self.batches.dedup_by(|range, previous| {
+            let should_join = range.start <= previous.end || excess_ranges > 0;
+            if should_join {
+                previous.end = previous.end.max(range.end);
+                excess_ranges = excess_ranges.saturating_sub(1);
             }
-            joins
+            should_join
         });
     }
 
-    /// Downsamples each series to `points_max` points, and further if all together have too many.
+    /// Downsamples each series to `points_max` points, and further if the total would exceed
+    /// `RECORDING_POINTS_MAX`.
     pub fn downsample(&mut self, points_max: usize) {
-        let mut by_size: Vec<&mut Series> = self.series.values_mut().collect();
-        by_size.sort_by_key(|series| series.points.len());
-        let mut budget = RECORDING_POINTS_MAX;
-        for (remaining, series) in (1..=by_size.len()).rev().zip(by_size) {
-            let share = points_max.min(budget / remaining).min(series.points.len());
-            series.downsample(share);
-            budget -= share;
+        let mut shortest_first: Vec<&mut Series> = self.series.values_mut().collect();
+        shortest_first.sort_by_key(|series| series.points.len());
+        let mut points_budget = RECORDING_POINTS_MAX;
+        for (remaining_series, series) in (1..=shortest_first.len()).rev().zip(shortest_first) {
+            let allowed_points =
+                points_max.min(points_budget / remaining_series).min(series.points.len());
+            series.downsample(allowed_points);
+            points_budget -= allowed_points;
         }
     }
 
@@ -124,12 +130,13 @@ impl Recording {
         }
     }
 
-    /// Adds a warning. Returns whether it is new, and within the limit.
+    /// Adds a warning, unless it is a duplicate or the limit is reached. Returns whether it was
+    /// added.
     fn warn(&mut self, text: &str) -> bool {
         let text = text[..text.floor_char_boundary(WARNING_BYTES_MAX)].to_string();
-        let is_new = self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&text);
-        self.warnings.extend(is_new.then_some(text));
-        is_new
+        let should_add = self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&text);
+        self.warnings.extend(should_add.then_some(text));
+        should_add
     }
 }
 
@@ -139,16 +146,17 @@ pub struct Recorder {
     default_rank: u32,
     first_step: u64,
     last: BTreeMap<SeriesKey, Point>,
-    /// The next batch. It repeats all warnings.
+    /// The batch that is being filled. Every batch repeats all earlier warnings.
     batch: Recording,
     batch_number: u64,
+    /// Points added to `batch` since it was started or last downsampled.
     batch_points: usize,
     has_changes: bool,
 }
 
 impl Recorder {
-    /// Reports without a rank belong to `default_rank`. Without a step, they count from
-    /// `first_step`.
+    /// Creates a recorder. Reports without a rank belong to `default_rank`. A series whose reports
+    /// have no step is numbered from `first_step`.
     #[must_use]
     pub fn new(default_rank: u32, first_step: u64, packages: Vec<String>) -> Recorder {
         let has_changes = !packages.is_empty();
@@ -156,22 +164,26 @@ impl Recorder {
         Recorder { default_rank, first_step, batch, has_changes, ..Recorder::default() }
     }
 
-    /// Records the valid values of a report. Returns the problems of the others.
-    pub fn record(&mut self, report: Report, wall_ms: u64) -> Vec<String> {
+    /// Records the valid values of a report, at `now_wall_ms` unless the report has a time. Returns
+    /// a problem for each value that was not recorded.
+    pub fn record(&mut self, report: Report, now_wall_ms: u64) -> Vec<String> {
         let mut problems = report.problems;
         let rank = report.rank.unwrap_or(self.default_rank);
-        let wall_ms = report.wall_ms.unwrap_or(wall_ms);
+        let wall_ms = report.wall_ms.unwrap_or(now_wall_ms);
         self.batch.total_steps = report.total_steps.or(self.batch.total_steps);
         self.has_changes |= !report.values.is_empty() || report.total_steps.is_some();
         for (name, value) in report.values {
             let key = SeriesKey { name, rank };
-            let last = self.last.get(&key);
-            if let Some(problem) = last.is_none().then(|| self.check_new(&key.name)).flatten() {
+            let last_point = self.last.get(&key);
+            if last_point.is_none()
+                && let Some(problem) = self.check_new(&key.name)
+            {
                 problems.push(problem);
                 continue;
             }
-            let next_step = last.map_or(self.first_step, |last| last.step.saturating_add(1));
-            let index = last.map_or(0, |last| last.index + 1);
+            let next_step =
+                last_point.map_or(self.first_step, |last_point| last_point.step.saturating_add(1));
+            let index = last_point.map_or(0, |last_point| last_point.index + 1);
             let point = Point { index, step: report.step.unwrap_or(next_step), wall_ms, value };
             self.last.insert(key.clone(), point);
             self.batch.series.entry(key).or_default().points.push(point);
@@ -184,38 +196,41 @@ impl Recorder {
         problems
     }
 
-    /// Records a warning. Returns whether it is new, and within the limit.
+    /// Records a warning, unless it is a duplicate or the limit is reached. Returns whether it was
+    /// added.
     pub fn warn(&mut self, text: &str) -> bool {
-        let is_new = self.batch.warn(text);
-        self.has_changes |= is_new;
-        is_new
+        let was_added = self.batch.warn(text);
+        self.has_changes |= was_added;
+        was_added
     }
 
-    /// The last value of a metric from a rank.
+    /// The last point that `rank` has reported for the metric `name`.
     #[must_use]
     pub fn latest(&self, name: &str, rank: u32) -> Option<Point> {
         self.last.get(&SeriesKey { name: name.into(), rank }).copied()
     }
 
-    /// Whether there is a batch to take.
+    /// Whether anything has been recorded since the last [`Recorder::take_batch`].
     #[must_use]
     pub fn has_changes(&self) -> bool {
         self.has_changes
     }
 
-    /// Everything since the previous batch.
+    /// Returns everything that was recorded since the previous batch, and starts the next batch.
     pub fn take_batch(&mut self) -> Recording {
         let mut batch = std::mem::take(&mut self.batch);
         self.batch.warnings.clone_from(&batch.warnings);
         batch.downsample(SERIES_POINTS_MAX);
         batch.batches.push(self.batch_number..self.batch_number + 1);
-        (self.batch_number, self.batch_points, self.has_changes) =
-            (self.batch_number + 1, 0, false);
+        self.batch_number += 1;
+        self.batch_points = 0;
+        self.has_changes = false;
         batch
     }
 
+    /// Why a new series with this name cannot be added; `None` if it can.
     fn check_new(&self, name: &str) -> Option<String> {
-        let rule = if name.is_empty() || name.len() > METRIC_NAME_BYTES_MAX {
+        let fix = if name.is_empty() || name.len() > METRIC_NAME_BYTES_MAX {
             format!("use a name of 1 to {METRIC_NAME_BYTES_MAX} bytes")
         } else if name.contains(char::is_control)
             || name.trim_start().starts_with(['=', '+', '-', '@'])
@@ -231,7 +246,7 @@ impl Recorder {
         } else {
             return None;
         };
-        Some(format!("cannot record {}: {rule}", crate::report::excerpt(name)))
+        Some(format!("cannot record {}: {fix}", crate::report::excerpt(name)))
     }
 }
 
@@ -245,34 +260,45 @@ mod tests {
 
     #[test]
     fn batches_may_arrive_twice_and_in_any_order() {
-        let mut recorder = Recorder::new(0, 50, Vec::new());
+        let default_rank = 0;
+        let first_step = 50;
+        let mut recorder = Recorder::new(default_rank, first_step, Vec::new());
         let batches = [None, Some(70), None].map(|step| {
             recorder.record(report("loss", step), 0);
             recorder.take_batch()
         });
-        let mut all = Recording::default();
-        for (at, is_known) in [(2, false), (0, false), (2, true), (1, false), (0, true)] {
-            assert_eq!(all.covers(&batches[at]), is_known);
-            all.merge(Recording::from_bytes(&batches[at].to_bytes()).unwrap());
+        let mut merged = Recording::default();
+        for (batch_index, is_duplicate) in
+            [(2, false), (0, false), (2, true), (1, false), (0, true)]
+        {
+            assert_eq!(merged.covers(&batches[batch_index]), is_duplicate);
+            merged.merge(Recording::from_bytes(&batches[batch_index].to_bytes()).unwrap());
         }
-        let steps: Vec<u64> =
-            all.series.values().flat_map(|it| &it.points).map(|it| it.step).collect();
-        assert_eq!((steps, all.batches.len()), (vec![50, 70, 71], 1));
+        let points = merged.series.values().flat_map(|series| &series.points);
+        let steps: Vec<u64> = points.map(|point| point.step).collect();
+        assert_eq!(steps, [50, 70, 71]);
+        assert_eq!(merged.batches.len(), 1, "the batch numbers form one range");
     }
 
     #[test]
     fn names_series_and_points_are_limited() {
         let mut recorder = Recorder::default();
-        for bad in ["", "=1+1", "a\nb", "system/cpus", &"x".repeat(METRIC_NAME_BYTES_MAX + 1)] {
-            assert_eq!(recorder.record(report(bad, None), 0).len(), 1, "{bad}");
+        for invalid_name in
+            ["", "=1+1", "a\nb", "system/cpus", &"x".repeat(METRIC_NAME_BYTES_MAX + 1)]
+        {
+            assert_eq!(recorder.record(report(invalid_name, None), 0).len(), 1, "{invalid_name}");
         }
-        for at in 0..70 * SERIES_MAX {
-            assert!(recorder.record(report(&format!("m{}", at % SERIES_MAX), None), 0).is_empty());
+        // 70 points in each series exceed `RECORDING_POINTS_MAX`.
+        for index in 0..70 * SERIES_MAX {
+            assert!(
+                recorder.record(report(&format!("m{}", index % SERIES_MAX), None), 0).is_empty()
+            );
         }
         assert!(recorder.record(report("more", None), 0)[0].contains("already has 1000 series"));
         let batch = recorder.take_batch();
         assert!(
-            batch.series.values().map(|it| it.points.len()).sum::<usize>() <= RECORDING_POINTS_MAX
+            batch.series.values().map(|series| series.points.len()).sum::<usize>()
+                <= RECORDING_POINTS_MAX
         );
     }
 }

@@ -1,4 +1,4 @@
-//! One report: a JSON object on one line, as programs really print it.
+//! One report: a JSON object on one line, parsed leniently.
 //!
 //! Python prints `NaN` and `Infinity`, which JSON lacks, and dictionaries with single quotes. The
 //! Hugging Face Trainer prints numbers as strings. All of these are accepted.
@@ -13,22 +13,22 @@ const EXAMPLE: &str = r#"write one JSON object per line, such as {"step": 400, "
 /// The values that a job reports for one step.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Report {
-    /// Names and values.
+    /// The name and value of each metric.
     pub values: Vec<(String, f64)>,
-    /// None: one more than the previous step of each metric.
+    /// The training step. `None` means one more than the previous step of each metric.
     pub step: Option<u64>,
     /// The step at which the training will finish.
     pub total_steps: Option<u64>,
-    /// None: the first rank of the node.
+    /// The reporting rank. `None` means the first rank of the node.
     pub rank: Option<u32>,
-    /// None: now.
+    /// The time of the report. `None` means the time at which it is recorded.
     pub wall_ms: Option<u64>,
-    /// Explanations of values that are missing from it.
+    /// Explanations of values that could not be parsed.
     pub problems: Vec<String>,
 }
 
 impl Report {
-    /// One without values.
+    /// A report with one problem and no values.
     pub fn problem(text: impl Into<String>) -> Report {
         Report { problems: vec![text.into()], ..Report::default() }
     }
@@ -57,18 +57,19 @@ impl Report {
     fn try_from_fields(mut fields: Map<String, Value>) -> Result<Report, String> {
         fields.retain(|_, value| !is_null(value));
         // Python's `time.time() * 1000` has a fraction.
-        if let Some(Value::String(time)) = fields.get_mut("_time_ms")
-            && let Ok(ms) = time.parse::<f64>()
+        if let Some(Value::String(time_text)) = fields.get_mut("_time_ms")
+            && let Ok(wall_ms) = time_text.parse::<f64>()
         {
-            *time = ms.trunc().to_string();
+            *time_text = wall_ms.trunc().to_string();
         }
         let step_key = STEP_KEYS.into_iter().find(|key| fields.contains_key(*key));
-        let mut take = |key: &str| fields.remove(key).map(|value| integer(key, &value)).transpose();
+        let mut take_integer =
+            |key: &str| fields.remove(key).map(|value| integer(key, &value)).transpose();
         let mut report = Report {
-            step: take(step_key.unwrap_or("step"))?,
-            total_steps: take("total_steps")?,
-            rank: take("_rank")?.map(|rank| u32::try_from(rank).unwrap_or(u32::MAX)),
-            wall_ms: take("_time_ms")?,
+            step: take_integer(step_key.unwrap_or("step"))?,
+            total_steps: take_integer("total_steps")?,
+            rank: take_integer("_rank")?.map(|rank| u32::try_from(rank).unwrap_or(u32::MAX)),
+            wall_ms: take_integer("_time_ms")?,
             ..Report::default()
         };
         if let Some(Value::String(text)) = fields.remove("_warning") {
@@ -81,11 +82,13 @@ impl Report {
     fn add_values(&mut self, prefix: &str, fields: Map<String, Value>) {
         for (key, value) in fields {
             let name = format!("{prefix}{key}");
-            match (value.as_str().and_then(|text| text.trim().parse().ok()), value) {
+            let number = value.as_str().and_then(|text| text.trim().parse().ok());
+            match (number, value) {
                 (Some(number), _) => self.values.push((name, number)),
                 (None, Value::Object(inner)) => self.add_values(&format!("{name}/"), inner),
                 (None, value) if is_null(&value) => {}
-                // Without the value, a field that is text in every line causes one warning.
+                // The message omits the value, so a field that is text in every line causes only
+                // one warning.
                 (None, _) => self
                     .problems
                     .push(format!("{} is not a number, and is not recorded", excerpt(&name))),
@@ -102,49 +105,53 @@ impl Report {
             ("_rank", self.rank.map(u64::from)),
             ("_time_ms", self.wall_ms),
         ];
-        let common: String = fields
+        let common_fields: String = fields
             .iter()
             .filter_map(|(key, value)| Some(format!(",\"{key}\":{}", (*value)?)))
             .collect();
-        let values = self
-            .values
-            .iter()
-            .map(|(name, value)| format!("{{{}:{value:?}{common}}}\n", Value::from(&**name)));
-        let problems =
+        let value_lines = self.values.iter().map(|(name, value)| {
+            format!("{{{}:{value:?}{common_fields}}}\n", Value::from(&**name))
+        });
+        let problem_lines =
             self.problems.iter().map(|text| format!("{{\"_warning\":{}}}\n", Value::from(&**text)));
-        values.chain(problems).collect()
+        value_lines.chain(problem_lines).collect()
     }
 }
 
-/// Splits a byte stream into lines. A line that is too long for a report is returned once, cut off
-/// after the limit.
+/// Splits a byte stream into lines. A line that is too long for a report is truncated to one byte
+/// more than the limit, so that [`Report::parse`] rejects it.
 #[derive(Debug, Default)]
-pub struct Lines(Vec<u8>);
+pub struct Lines {
+    unfinished: Vec<u8>,
+}
 
 impl Lines {
-    /// The lines that these bytes complete. Progress bars end theirs with a carriage return.
+    /// Appends `bytes`, and returns the non-empty lines that they complete. A carriage return also
+    /// ends a line, because progress bars use it.
     pub fn push(&mut self, bytes: &[u8]) -> Vec<String> {
         let mut lines = Vec::new();
-        for (at, part) in bytes.split(|byte| matches!(byte, b'\n' | b'\r')).enumerate() {
-            if at > 0 && !self.0.is_empty() {
-                lines.push(String::from_utf8_lossy(&self.0).into_owned());
-                self.0.clear();
+        for (part_index, part) in bytes.split(|byte| matches!(byte, b'\n' | b'\r')).enumerate() {
+            if part_index > 0 && !self.unfinished.is_empty() {
+                lines.push(String::from_utf8_lossy(&self.unfinished).into_owned());
+                self.unfinished.clear();
             }
-            self.0.extend_from_slice(&part[..part.len().min(REPORT_BYTES_MAX + 1 - self.0.len())]);
+            let free_bytes = REPORT_BYTES_MAX + 1 - self.unfinished.len();
+            self.unfinished.extend_from_slice(&part[..part.len().min(free_bytes)]);
         }
         lines
     }
 
-    /// The line that has no end yet.
+    /// The bytes after the last line terminator.
     #[must_use]
     pub fn unfinished(&self) -> &[u8] {
-        &self.0
+        &self.unfinished
     }
 }
 
 /// The beginning of a text, quoted for a message.
 pub(crate) fn excerpt(text: &str) -> String {
-    let end = text.floor_char_boundary(60);
+    const EXCERPT_BYTES_MAX: usize = 60;
+    let end = text.floor_char_boundary(EXCERPT_BYTES_MAX);
     format!("{:?}{}", &text[..end], if end < text.len() { "..." } else { "" })
 }
 
@@ -158,19 +165,19 @@ fn integer(key: &str, value: &Value) -> Result<u64, String> {
     number.map_err(|_| format!("{key} is {}; use a non-negative integer", excerpt(&text)))
 }
 
-/// Rewrites every scalar as a JSON string, so that a strict parser reads the rest.
+/// Rewrites every scalar as a JSON string, so that a strict JSON parser accepts the line.
 fn quote_scalars(line: &str) -> String {
-    let is_bare = |c: &char| !c.is_whitespace() && !"{}[],:\"'".contains(*c);
+    let is_unquoted_char = |c: &char| !c.is_whitespace() && !"{}[],:\"'".contains(*c);
     let mut json = String::with_capacity(line.len() + 16);
     let mut chars = line.chars().peekable();
-    while let Some(first) = chars.next() {
-        if is_bare(&first) {
-            json.extend(['"', first]);
-            json.extend(std::iter::from_fn(|| chars.next_if(is_bare)));
+    while let Some(token_start) = chars.next() {
+        if is_unquoted_char(&token_start) {
+            json.extend(['"', token_start]);
+            json.extend(std::iter::from_fn(|| chars.next_if(is_unquoted_char)));
             json.push('"');
-        } else if matches!(first, '"' | '\'') {
+        } else if matches!(token_start, '"' | '\'') {
             json.push('"');
-            while let Some(c) = chars.next().filter(|c| *c != first) {
+            while let Some(c) = chars.next().filter(|c| *c != token_start) {
                 match c {
                     '\\' if chars.next_if_eq(&'\'').is_some() => json.push('\''),
                     '\\' => json.extend(std::iter::once(c).chain(chars.next())),
@@ -180,7 +187,7 @@ fn quote_scalars(line: &str) -> String {
             }
             json.push('"');
         } else {
-            json.push(first);
+            json.push(token_start);
         }
     }
     json
@@ -205,14 +212,14 @@ mod tests {
             let report = Report::parse(line);
             assert_eq!((report.step, &*format!("{:?}", report.values)), (step, values));
             assert!(report.problems.is_empty(), "{report:?}");
-            let again = Report::parse(report.to_lines().lines().last().unwrap());
-            assert_eq!((again.step, again.values.last()), (step, report.values.last()));
+            let reparsed = Report::parse(report.to_lines().lines().last().unwrap());
+            assert_eq!((reparsed.step, reparsed.values.last()), (step, report.values.last()));
         }
     }
 
     #[test]
     fn a_bad_report_names_its_problem() {
-        for (line, problem, kept) in [
+        for (line, problem, value_count) in [
             ("loss=1", "cannot parse \"loss=1\"", 0),
             ("{\"a\": \"1", "cannot parse", 0),
             (&"{a:".repeat(2_000), "cannot parse", 0),
@@ -222,7 +229,7 @@ mod tests {
         ] {
             let report = Report::parse(line);
             assert!(
-                report.problems[0].contains(problem) && report.values.len() == kept,
+                report.problems[0].contains(problem) && report.values.len() == value_count,
                 "{report:?}"
             );
         }
@@ -232,8 +239,10 @@ mod tests {
     fn an_oversized_line_does_not_affect_the_next() {
         let mut lines = Lines::default();
         (0..3).for_each(|_| assert!(lines.push(&[b'x'; REPORT_BYTES_MAX]).is_empty()));
-        let [long, next] = &lines.push(b"\r\n{\"a\":1}\n{")[..] else { panic!("two lines") };
-        assert!(Report::parse(long).problems[0].contains("exceeds"));
-        assert_eq!((&**next, lines.unfinished()), ("{\"a\":1}", &b"{"[..]));
+        let [oversized_line, next_line] = &lines.push(b"\r\n{\"a\":1}\n{")[..] else {
+            panic!("two lines")
+        };
+        assert!(Report::parse(oversized_line).problems[0].contains("exceeds"));
+        assert_eq!((&**next_line, lines.unfinished()), ("{\"a\":1}", &b"{"[..]));
     }
 }

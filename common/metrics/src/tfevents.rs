@@ -1,16 +1,18 @@
 //! Reads and writes the scalars of TensorBoard event files.
 //!
 //! A file is a sequence of TFRecords: a length, its checksum, an `Event`, and its checksum. The
-//! messages below have only the needed fields of TensorFlow's `event.proto`, `summary.proto` and
-//! `tensor.proto`.
+//! messages below have only the fields of TensorFlow's `event.proto`, `summary.proto` and
+//! `tensor.proto` that this module needs.
 
 use crate::limits::{EVENT_BYTES_MAX, SERIES_MAX};
 use crate::report::Report;
 use prost::Message;
 use std::collections::BTreeSet;
 
+/// A record's 8-byte length and the checksum of that length.
 const HEADER_BYTES: usize = 12;
 const CHECKSUM_BYTES: usize = 4;
+// Values of TensorFlow's `DataType` enum.
 const DT_FLOAT: i32 = 1;
 const DT_DOUBLE: i32 = 2;
 
@@ -84,39 +86,44 @@ impl Tensor {
 #[derive(Debug, Default)]
 pub struct EventReader {
     buffer: Vec<u8>,
-    /// The rest of an event that is too large.
+    /// Bytes at the start of the unread input that belong to a record that was already parsed, or
+    /// is too large to parse.
     skip_bytes: u64,
-    /// A writer may name the plugin only with the first value of a tag.
+    /// The tags that are known to be scalars. A writer may name the plugin only with the first
+    /// value of a tag.
     scalar_tags: BTreeSet<String>,
     is_damaged: bool,
 }
 
 impl EventReader {
-    /// The reports that these bytes complete.
+    /// Appends `bytes`, and returns the reports of the events that they complete.
     pub fn push(&mut self, bytes: &[u8]) -> Vec<Report> {
         let mut buffer = std::mem::take(&mut self.buffer);
         let mut reports = Vec::new();
         buffer.extend_from_slice(bytes);
         let mut rest = &buffer[..];
         while !self.is_damaged {
-            let skipped = self.skip_bytes.min(rest.len() as u64);
-            (rest, self.skip_bytes) = (&rest[skipped as usize..], self.skip_bytes - skipped);
+            let skipped_bytes = self.skip_bytes.min(rest.len() as u64);
+            rest = &rest[skipped_bytes as usize..];
+            self.skip_bytes -= skipped_bytes;
             let Some((header, body)) = rest.split_at_checked(HEADER_BYTES) else { break };
-            let Some(len) = verified(header).and_then(|len| len.try_into().ok()) else {
+            let Some(len_field) = verified(header).and_then(|len_field| len_field.try_into().ok())
+            else {
                 self.is_damaged = true;
                 reports.push(Report::problem("the rest of the file is damaged, and is not read"));
                 break;
             };
-            let len = u64::from_le_bytes(len).saturating_add(CHECKSUM_BYTES as u64);
-            if len <= EVENT_BYTES_MAX {
-                let Some(record) = body.get(..len as usize) else { break };
+            let body_bytes = u64::from_le_bytes(len_field).saturating_add(CHECKSUM_BYTES as u64);
+            if body_bytes <= EVENT_BYTES_MAX {
+                let Some(record) = body.get(..body_bytes as usize) else { break };
                 let event = verified(record).and_then(|data| Event::decode(data).ok());
                 reports.push(event.map_or_else(
                     || Report::problem("skipped a damaged event"),
-                    |it| self.report(it),
+                    |event| self.report(event),
                 ));
             }
-            (rest, self.skip_bytes) = (body, len);
+            rest = body;
+            self.skip_bytes = body_bytes;
         }
         if !self.is_damaged {
             self.buffer = rest.to_vec();
@@ -131,12 +138,12 @@ impl EventReader {
         for Value { tag, simple_value, tensor, metadata } in
             event.summary.unwrap_or_default().values
         {
-            let is_declared =
-                metadata.and_then(|it| it.plugin).is_some_and(|it| it.name == "scalars");
-            if is_declared && self.scalar_tags.len() < SERIES_MAX {
+            let plugin = metadata.and_then(|metadata| metadata.plugin);
+            let is_declared_scalar = plugin.is_some_and(|plugin| plugin.name == "scalars");
+            if is_declared_scalar && self.scalar_tags.len() < SERIES_MAX {
                 self.scalar_tags.insert(tag.clone());
             }
-            if simple_value.is_some() || is_declared || self.scalar_tags.contains(&tag) {
+            if simple_value.is_some() || is_declared_scalar || self.scalar_tags.contains(&tag) {
                 match simple_value.map(f64::from).or_else(|| tensor?.scalar()) {
                     Some(value) => report.values.push((tag, value)),
                     None => report.problems.push(format!("{tag} is not a 32- or 64-bit float")),
@@ -147,8 +154,8 @@ impl EventReader {
     }
 }
 
-/// The prefix of the metrics in a directory below the log directory, such as `validation/`. Names
-/// that differ in every run are left out, so that all attempts continue one series.
+/// The name prefix for the metrics in a subdirectory of the log directory, such as `validation/`.
+/// Directory names that differ in every run are omitted, so that all attempts continue one series.
 #[must_use]
 pub fn name_prefix(directory: &str) -> String {
     let is_generated = |name: &str| name.starts_with("version_") || has_time(name);
@@ -158,8 +165,11 @@ pub fn name_prefix(directory: &str) -> String {
 
 /// Whether a name has a date or a time, such as `Dec27_11-34-41_host` or `20261227-113441`.
 fn has_time(name: &str) -> bool {
-    let shape: String = name.chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
-    ["00-00-00", "00:00:00", "00_00_00", "00000000"].iter().any(|time| shape.contains(time))
+    let digit_pattern: String =
+        name.chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
+    ["00-00-00", "00:00:00", "00_00_00", "00000000"]
+        .iter()
+        .any(|timestamp| digit_pattern.contains(timestamp))
 }
 
 /// The first record of an event file.
@@ -168,7 +178,7 @@ pub fn file_header() -> Vec<u8> {
     record(&Event { file_version: Some("brain.Event:2".into()), ..Event::default() })
 }
 
-/// The record of one value. TensorBoard shows 32-bit floats.
+/// Encodes one value as a record. The value is rounded to the 32-bit float that TensorBoard shows.
 #[must_use]
 pub fn scalar_record(name: &str, step: u64, wall_ms: u64, value: f64) -> Vec<u8> {
     let value = Value { tag: name.into(), simple_value: Some(value as f32), ..Value::default() };
@@ -186,24 +196,28 @@ fn record(event: &Event) -> Vec<u8> {
     [&len[..], &checksum(&len), &data, &checksum(&data)].concat()
 }
 
+/// The masked CRC-32C of the TFRecord format.
 fn checksum(data: &[u8]) -> [u8; CHECKSUM_BYTES] {
     crc32c::crc32c(data).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
 }
 
+/// Returns `bytes` without their trailing checksum; `None` if the checksum does not match.
 fn verified(bytes: &[u8]) -> Option<&[u8]> {
-    let (data, sum) = bytes.split_last_chunk()?;
-    (checksum(data) == *sum).then_some(data)
+    let (data, stored_checksum) = bytes.split_last_chunk()?;
+    (checksum(data) == *stored_checksum).then_some(data)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(file: &[u8], piece: usize) -> (Vec<f64>, usize) {
+    /// Parses `file` in chunks. Returns the values, and the number of problems.
+    fn read(file: &[u8], chunk_bytes: usize) -> (Vec<f64>, usize) {
         let mut reader = EventReader::default();
-        let reports: Vec<Report> = file.chunks(piece).flat_map(|it| reader.push(it)).collect();
-        let values = reports.iter().flat_map(|it| &it.values).map(|(_, value)| *value);
-        (values.collect(), reports.iter().map(|it| it.problems.len()).sum())
+        let reports: Vec<Report> =
+            file.chunks(chunk_bytes).flat_map(|chunk| reader.push(chunk)).collect();
+        let values = reports.iter().flat_map(|report| &report.values).map(|(_, value)| *value);
+        (values.collect(), reports.iter().map(|report| report.problems.len()).sum())
     }
 
     #[test]
@@ -211,11 +225,14 @@ mod tests {
         let file =
             [file_header(), scalar_record("a", 1, 0, 0.0), scalar_record("a", 2, 0, 2.0)].concat();
         assert_eq!(read(&file, 1), (vec![0.0, 2.0], 0));
-        for at in 0..file.len() {
+        for offset in 0..file.len() {
             let mut damaged = file.clone();
-            damaged[at] ^= 4;
-            let (values, problems) = read(&damaged, 7);
-            assert!(problems == 1 && values.iter().all(|it| [0.0, 2.0].contains(it)), "{at}");
+            damaged[offset] ^= 4;
+            let (values, problem_count) = read(&damaged, 7);
+            assert!(
+                problem_count == 1 && values.iter().all(|value| [0.0, 2.0].contains(value)),
+                "{offset}"
+            );
         }
     }
 
