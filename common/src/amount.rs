@@ -1,7 +1,7 @@
 //! Exact resource amounts: integers with a unit, never floats.
 //!
-//! CPUs are counted in thousandths, memory and disk in bytes. Sums are checked: an overflow is
-//! an error of the caller, not a wrap.
+//! CPUs are counted in thousandths, memory and disk in bytes. Arithmetic is checked or saturating,
+//! and never wraps.
 
 use minicbor::{Decode, Encode};
 use std::fmt;
@@ -17,28 +17,28 @@ pub struct Cpus(#[n(0)] pub u32);
 #[cbor(transparent)]
 pub struct Bytes(#[n(0)] pub u64);
 
-/// Why a text is not an amount.
+/// Why a text cannot be parsed as an amount.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AmountError {
-    /// No digits, or characters that are neither digits, one point, nor a unit.
+    /// The text is not a decimal number: it has no digits, several points, or other characters.
     #[error("not a number")]
     NotANumber,
-    /// Bytes without a unit.
+    /// A non-zero size has no unit.
     #[error("the unit is missing")]
     UnitMissing,
-    /// A unit that is not known.
+    /// The unit is not known.
     #[error("unknown unit {0}; valid units are B, KiB, MiB, GiB, TiB, PiB, KB, MB, GB, TB, PB")]
     UnitUnknown(String),
-    /// More digits after the point than the smallest step.
+    /// The fraction is not a multiple of the smallest step, which the text names.
     #[error("smaller than the smallest step of {0}")]
     TooFine(&'static str),
-    /// Larger than the type can hold.
+    /// The amount is larger than the type can hold.
     #[error("too large")]
     TooLarge,
 }
 
 impl Cpus {
-    /// Whole cores.
+    /// The amount for `count` whole cores.
     ///
     /// # Errors
     /// [`AmountError::TooLarge`] above 4,294,967 cores.
@@ -47,38 +47,44 @@ impl Cpus {
     }
 }
 
-/// Parses `digits[.digits]` or `.digits` as a count of `steps` per unit.
-fn parse_decimal(text: &str, steps: u64, step_name: &'static str) -> Result<u64, AmountError> {
+/// Parses `digits[.digits]` or `.digits` units, and returns the amount in steps, the smallest
+/// representable amount. `step_name` describes one step in errors.
+fn parse_decimal(
+    text: &str,
+    steps_per_unit: u64,
+    step_name: &'static str,
+) -> Result<u64, AmountError> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let digits = |s: &str| s.bytes().all(|b| b.is_ascii_digit());
-    if text.is_empty() || !digits(whole) || !digits(fraction) || text.ends_with('.') {
+    let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
+    if text.is_empty() || !is_digits(whole) || !is_digits(fraction) || text.ends_with('.') {
         return Err(AmountError::NotANumber);
     }
     let whole = if whole.is_empty() { "0" } else { whole };
     let whole: u64 = whole.parse().map_err(|_| AmountError::TooLarge)?;
-    let mut total = whole.checked_mul(steps).ok_or(AmountError::TooLarge)?;
-    let mut step = u128::from(steps);
+    let mut total_steps = whole.checked_mul(steps_per_unit).ok_or(AmountError::TooLarge)?;
     let fraction = fraction.trim_end_matches('0');
+    // With more digits, the product below could overflow.
     if fraction.len() > 18 {
         return Err(AmountError::TooFine(step_name));
     }
     if !fraction.is_empty() {
         let numerator: u128 = fraction.parse().map_err(|_| AmountError::NotANumber)?;
-        step *= numerator;
+        let scaled_numerator = u128::from(steps_per_unit) * numerator;
         let denominator = 10u128.pow(fraction.len() as u32);
-        if step % denominator != 0 {
+        if scaled_numerator % denominator != 0 {
             return Err(AmountError::TooFine(step_name));
         }
-        let part = u64::try_from(step / denominator).map_err(|_| AmountError::TooLarge)?;
-        total = total.checked_add(part).ok_or(AmountError::TooLarge)?;
+        let fraction_steps =
+            u64::try_from(scaled_numerator / denominator).map_err(|_| AmountError::TooLarge)?;
+        total_steps = total_steps.checked_add(fraction_steps).ok_or(AmountError::TooLarge)?;
     }
-    Ok(total)
+    Ok(total_steps)
 }
 
 impl FromStr for Cpus {
     type Err = AmountError;
 
-    /// Reads `4`, `0.5` or `1.250`; the smallest step is 0.001.
+    /// Parses `4`, `0.5` or `1.250`; the smallest step is 0.001.
     fn from_str(text: &str) -> Result<Cpus, AmountError> {
         let milli = parse_decimal(text, 1000, "0.001 CPUs")?;
         u32::try_from(milli).map(Cpus).map_err(|_| AmountError::TooLarge)
@@ -97,7 +103,8 @@ impl fmt::Display for Cpus {
     }
 }
 
-/// Units of bytes, largest first, so that display finds the largest that divides.
+/// Units of bytes: first the binary ones, then the decimal ones, each from the largest down.
+/// `Display` uses the first unit that divides the amount.
 const UNITS: [(&str, u64); 11] = [
     ("PiB", 1 << 50),
     ("TiB", 1 << 40),
@@ -111,16 +118,18 @@ const UNITS: [(&str, u64); 11] = [
     ("KB", 1_000),
     ("B", 1),
 ];
+/// How many entries at the start of [`UNITS`] are binary.
+const BINARY_UNIT_COUNT: usize = 5;
 
 impl FromStr for Bytes {
     type Err = AmountError;
 
-    /// Reads `64GiB`, `1.5TB`, `512 MiB`; a unit is required unless the amount is 0. `64G` and
-    /// `64Gi` are `64GiB`, as for Docker, Slurm and Kubernetes.
+    /// Parses `64GiB`, `1.5TB` or `512 MiB`; a unit is required unless the amount is 0. `64G` and
+    /// `64Gi` mean `64GiB`, as in Docker, Slurm and Kubernetes.
     fn from_str(text: &str) -> Result<Bytes, AmountError> {
-        let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-        let number = &text[..split];
-        let unit = text[split..].trim_start();
+        let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+        let number = &text[..unit_start];
+        let unit = text[unit_start..].trim_start();
         if number.is_empty() {
             return Err(AmountError::NotANumber);
         }
@@ -128,26 +137,29 @@ impl FromStr for Bytes {
             let value = parse_decimal(number, 1, "1 byte")?;
             return if value == 0 { Ok(Bytes(0)) } else { Err(AmountError::UnitMissing) };
         }
-        let is_short = |name: &str| {
-            let binary = name.strip_suffix("iB").filter(|_| unit.len() < 3);
-            binary.is_some_and(|letter| {
+        let is_abbreviation_of = |name: &str| {
+            let binary_letter = name.strip_suffix("iB").filter(|_| unit.len() < 3);
+            binary_letter.is_some_and(|letter| {
                 unit.get(..1).is_some_and(|first| first.eq_ignore_ascii_case(letter))
                     && matches!(unit.get(1..), Some("" | "i" | "I"))
             })
         };
-        let (_, steps) = UNITS
+        let (_, unit_bytes) = UNITS
             .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(unit) || is_short(name))
+            .find(|(name, _)| name.eq_ignore_ascii_case(unit) || is_abbreviation_of(name))
             .ok_or_else(|| AmountError::UnitUnknown(unit.to_string()))?;
-        parse_decimal(number, *steps, "1 byte").map(Bytes)
+        parse_decimal(number, *unit_bytes, "1 byte").map(Bytes)
     }
 }
 
 impl fmt::Display for Bytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let binary =
-            UNITS.iter().take(5).find(|(_, size)| self.0 >= *size && self.0.is_multiple_of(*size));
-        let unit = binary.or_else(|| UNITS.iter().find(|(_, size)| self.0.is_multiple_of(*size)));
+        let binary_unit = UNITS
+            .iter()
+            .take(BINARY_UNIT_COUNT)
+            .find(|(_, size)| self.0 >= *size && self.0.is_multiple_of(*size));
+        let unit =
+            binary_unit.or_else(|| UNITS.iter().find(|(_, size)| self.0.is_multiple_of(*size)));
         match unit {
             Some((name, size)) if self.0 != 0 => write!(f, "{}{name}", self.0 / size),
             _ => write!(f, "0B"),
@@ -155,8 +167,8 @@ impl fmt::Display for Bytes {
     }
 }
 
-/// CPU, memory and disk of one node, of one assignment, or a sum of those. GPUs are named
-/// one by one and live in [`crate::gpu`].
+/// CPU, memory and disk of one node, of one assignment, or a sum of those. GPUs are tracked
+/// individually, in [`crate::gpu`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Amounts {
     /// Thousandths of a core.
@@ -171,10 +183,10 @@ pub struct Amounts {
 }
 
 impl Amounts {
-    /// Nothing.
+    /// No resources.
     pub const ZERO: Amounts = Amounts { cpu_milli: 0, memory_bytes: 0, disk_bytes: 0 };
 
-    /// Whether every part fits into `available`.
+    /// Whether CPU, memory and disk each fit into `available`.
     #[must_use]
     pub fn fits(&self, available: &Amounts) -> bool {
         self.cpu_milli <= available.cpu_milli
@@ -182,7 +194,7 @@ impl Amounts {
             && self.disk_bytes <= available.disk_bytes
     }
 
-    /// The sum, or `None` on overflow of any part.
+    /// The sum, or `None` if any component overflows.
     #[must_use]
     pub fn checked_add(&self, other: &Amounts) -> Option<Amounts> {
         Some(Amounts {
@@ -192,7 +204,7 @@ impl Amounts {
         })
     }
 
-    /// The difference, or `None` if any part would be negative.
+    /// The difference, or `None` if any component would be negative.
     #[must_use]
     pub fn checked_sub(&self, other: &Amounts) -> Option<Amounts> {
         Some(Amounts {
@@ -202,7 +214,7 @@ impl Amounts {
         })
     }
 
-    /// The difference with every part at least 0.
+    /// The difference, with each component saturating at 0.
     #[must_use]
     pub fn saturating_sub(&self, other: &Amounts) -> Amounts {
         Amounts {
@@ -212,7 +224,7 @@ impl Amounts {
         }
     }
 
-    /// The sum, saturating.
+    /// The sum, with each component saturating at `u64::MAX`.
     #[must_use]
     pub fn saturating_add(&self, other: &Amounts) -> Amounts {
         Amounts {
@@ -222,7 +234,7 @@ impl Amounts {
         }
     }
 
-    /// The smaller of each part.
+    /// The component-wise minimum.
     #[must_use]
     pub fn min(&self, other: &Amounts) -> Amounts {
         Amounts {
@@ -240,11 +252,11 @@ mod tests {
 
     #[test]
     fn cpus_read_and_display() {
-        for (text, milli, shown) in
+        for (text, milli, displayed) in
             [("4", 4000, "4"), ("0.5", 500, "0.5"), ("1.250", 1250, "1.25"), ("0.001", 1, "0.001")]
         {
             let cpus: Cpus = text.parse().unwrap();
-            assert_eq!((cpus.0, cpus.to_string().as_str()), (milli, shown), "{text}");
+            assert_eq!((cpus.0, cpus.to_string().as_str()), (milli, displayed), "{text}");
         }
     }
 
@@ -272,7 +284,7 @@ mod tests {
 
     #[test]
     fn bytes_read_and_display() {
-        for (text, bytes, shown) in [
+        for (text, bytes, displayed) in [
             ("64GiB", 64 << 30, "64GiB"),
             ("1.5 GiB", 3 << 29, "1536MiB"),
             ("64G", 64 << 30, "64GiB"),
@@ -288,35 +300,36 @@ mod tests {
             let parsed: Bytes = text.parse().unwrap();
             assert_eq!(parsed.0, bytes, "{text}");
             assert_eq!(parsed.to_string().parse::<Bytes>().unwrap(), parsed);
+            // 10 GB is a whole number of KiB, and `Display` prefers binary units.
             if text != "10GB" {
-                assert_eq!(parsed.to_string(), shown);
+                assert_eq!(parsed.to_string(), displayed);
             }
         }
     }
 
     proptest! {
-            #[test]
-            fn display_reads_back(milli in any::<u32>(), bytes in any::<u64>()) {
-                prop_assert_eq!(Cpus(milli).to_string().parse::<Cpus>().unwrap(), Cpus(milli));
-                prop_assert_eq!(Bytes(bytes).to_string().parse::<Bytes>().unwrap(), Bytes(bytes));
-            }
-
-            #[test]
-            fn any_text_is_refused_or_read(text in ".{0,24}") {
-                let _ = text.parse::<Cpus>();
-                let _ = text.parse::<Bytes>();
-            }
-
-            #[test]
-            fn sums_undo(a in any::<[u32; 3]>(), b in any::<[u32; 3]>()) {
-                let amounts = |p: [u32; 3]| Amounts {
-                    cpu_milli: p[0].into(), memory_bytes: p[1].into(), disk_bytes: p[2].into(),
-                };
-                let a = amounts(a);
-    let b = amounts(b);
-                let sum = a.checked_add(&b).unwrap();
-                prop_assert!(a.fits(&sum) && b.fits(&sum));
-                prop_assert_eq!(sum.checked_sub(&b), Some(a));
-            }
+        #[test]
+        fn displayed_amounts_parse_back(milli in any::<u32>(), bytes in any::<u64>()) {
+            prop_assert_eq!(Cpus(milli).to_string().parse::<Cpus>().unwrap(), Cpus(milli));
+            prop_assert_eq!(Bytes(bytes).to_string().parse::<Bytes>().unwrap(), Bytes(bytes));
         }
+
+        #[test]
+        fn parsing_never_panics(text in ".{0,24}") {
+            let _ = text.parse::<Cpus>();
+            let _ = text.parse::<Bytes>();
+        }
+
+        #[test]
+        fn subtraction_undoes_addition(a in any::<[u32; 3]>(), b in any::<[u32; 3]>()) {
+            let to_amounts = |[cpu, memory, disk]: [u32; 3]| Amounts {
+                cpu_milli: cpu.into(), memory_bytes: memory.into(), disk_bytes: disk.into(),
+            };
+            let a = to_amounts(a);
+            let b = to_amounts(b);
+            let sum = a.checked_add(&b).unwrap();
+            prop_assert!(a.fits(&sum) && b.fits(&sum));
+            prop_assert_eq!(sum.checked_sub(&b), Some(a));
+        }
+    }
 }

@@ -1,28 +1,28 @@
 //! The capabilities of agents: what each allows, and the version that introduced it.
 //!
-//! Agents report capabilities by name, and a job runs only on nodes that report those that it
-//! needs. `yard doctor` uses this table to say what an old agent cannot do.
+//! Agents report capabilities by name, and a job runs only on nodes that report all the
+//! capabilities that it needs. `yard doctor` uses this table to list what an old agent cannot do.
 
-/// One row of [`AGENT_FEATURES`].
+/// The description of one capability: a row of [`AGENT_FEATURES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AgentFeature {
     /// The name of the capability.
     pub name: &'static str,
-    /// The first version whose agents all know it. A job that needs a capability of 0.3.0 or later
-    /// also needs the feature level of that version.
+    /// The first version in which all agents know the capability. A job that needs a capability of
+    /// 0.3.0 or later also needs the feature level of that version.
     pub since: &'static str,
-    /// Whether a node may lack it although its agent knows it.
+    /// Whether a node may lack the capability even though its agent knows it.
     pub support: Support,
-    /// What it allows, as it continues "this agent does not support".
+    /// What the capability allows, worded to complete "this agent does not support ...".
     pub allows: &'static str,
 }
 
 /// How an agent decides whether to report a capability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
-    /// Every agent that knows it reports it.
+    /// Every agent that knows the capability reports it.
     Always,
-    /// It depends on the node, so the code that probes the node reports it.
+    /// Support depends on the node, so the code that probes the node reports the capability.
     Probed,
 }
 
@@ -34,7 +34,7 @@ macro_rules! capabilities {
         $(#[$doc])*
         pub const $constant: &str = $name;)*
 
-        /// All capabilities with a fixed name, the oldest first.
+        /// All capabilities with a fixed name, oldest first.
         pub const AGENT_FEATURES: &[AgentFeature] = &[$(AgentFeature {
             name: $constant,
             since: $since,
@@ -45,22 +45,22 @@ macro_rules! capabilities {
 }
 
 capabilities! {
-    /// The agent executes launch specs. Earlier ones read the text of the job.
+    /// The agent executes launch specs. Earlier agents parse the job's text.
     LAUNCH "launch" "0.2.0" Always "launchers and job fields added after 0.1.0",
     /// The agent puts wrappers first on the `PATH`, and numbers the ranks of each role.
     FRAMEWORKS "launch.frameworks" "0.2.0" Always "Accelerate, DeepSpeed and TensorFlow",
     /// The agent starts MPI ranks, and connects those of several nodes.
     PMI "launch.pmi" "0.2.0" Always "multi-node MPI and MPICH",
-    /// `found` is the port on which the agent listens for other agents, if it does.
+    /// The reported value is the port on which the agent listens for other agents, if it listens.
     GANG "gang" "0.2.0" Probed "preflight checks",
-    /// `found` is the directory.
+    /// The reported value is the directory's path.
     SHARED "shared" "0.2.0" Probed "a shared directory",
     CODE "code" "0.2.0" Always "uploaded code",
     PACKAGES "packages" "0.2.0" Probed "Python packages",
     PACKAGES_LOCKED "packages.locked" "0.2.0" Probed "uv.lock",
     SECRETS "secrets" "0.2.0" Probed "secrets",
     INPUTS "inputs" "0.2.0" Always "inputs",
-    /// The agent saves a job's files before it reports the job's end.
+    /// The agent saves a job's files before it reports that the job has finished.
     SAVE "save" "0.2.0" Always "outputs and volumes",
     FILES "files" "0.2.0" Always "file downloads",
     /// The agent also requests a checkpoint before it stops a job.
@@ -68,9 +68,9 @@ capabilities! {
     IMAGE "images" "0.2.0" Probed "images",
     IMAGE_ROOT "images.root" "0.2.0" Probed "image.root",
     IMAGE_SQUASHFS "images.squashfs" "0.2.0" Probed "squashfs images",
-    /// The agent is an arbiter, and stops ranks before its fence kills them.
+    /// The agent acts as an arbiter, and stops ranks before the fence time expires and kills them.
     FENCING "fencing" "0.2.0" Always "isolation.lease",
-    /// `found` is the server's port, unless all nodes are on one host.
+    /// The reported value is the server's port, unless all nodes are on one host.
     SERVE "serve" "0.2.0" Probed "file servers",
 
     JOB_INPUTS "inputs.jobs" "0.3.0" Always "inputs from other jobs",
@@ -80,19 +80,20 @@ capabilities! {
     MASK_SECRETS "secrets.mask" "0.3.0" Always "logs.mask_secrets",
     /// The agent also checks that the nodes of a gang share `checkpoint.dir`.
     CHECKPOINT_RESUME "checkpoint.resume" "0.3.0" Always "checkpoint.format and resume_flag",
-    /// A job has these only if its plan needs this, so one that was submitted below feature level
-    /// 10 keeps its directory.
+    /// A job gets per-task directories only if its compiled form requires this capability. So a job
+    /// that was submitted below feature level 10 keeps its single directory.
     CHECKPOINT_TASKS "checkpoint.tasks" "0.3.0" Always "per-task checkpoint directories",
 
-    /// No job requires it.
+    /// No job requires this capability.
     CHECKPOINT_RESTORE "checkpoint.restore" "0.5.0" Always
         "resuming from the newest checkpoint after a restore",
     BUCKET_OPTIONS "buckets.options" "0.5.0" Always
         "the volume options cache_time, client and part_size",
-    /// A job in an image requires it only while old agents remain, and enough nodes report it.
+    /// A job with an image requires this capability only while old agents remain, and only if the
+    /// nodes that report it could run the job.
     IMAGE_USER "images.user" "0.5.0" Always "access to the files of an image's USER",
 
-    /// Only jobs with `metrics` or `tracker` require it.
+    /// Only jobs with `metrics` or `tracker` require this capability.
     METRICS "metrics" "0.6.0" Always "training metrics and trackers",
     SEARCH "search" "0.7.0" Always "hyperparameter searches",
     BATCH "batch" "0.7.0" Always "batch scoring",
@@ -113,9 +114,13 @@ mod tests {
 
     #[test]
     fn names_are_unique_and_versions_ascend() {
-        let names: BTreeSet<&str> = AGENT_FEATURES.iter().map(|one| one.name).collect();
+        let names: BTreeSet<&str> =
+            AGENT_FEATURES.iter().map(|capability| capability.name).collect();
         assert_eq!(names.len(), AGENT_FEATURES.len());
-        assert!(AGENT_FEATURES.is_sorted_by_key(|one| version_numbers(one.since).unwrap()));
+        assert!(
+            AGENT_FEATURES
+                .is_sorted_by_key(|capability| version_numbers(capability.since).unwrap())
+        );
     }
 
     #[test]

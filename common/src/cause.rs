@@ -1,4 +1,4 @@
-//! Exit causes: why an attempt ended. A closed set that users read.
+//! Exit causes: why an attempt ended. The set is closed, and users see the variant names.
 
 use minicbor::{Decode, Encode};
 use std::fmt;
@@ -6,81 +6,83 @@ use std::fmt;
 /// Why an attempt (or one rank of it) ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum ExitCause {
-    /// The process returned this code; 0 is success.
+    /// The process exited with this code; 0 is success.
     #[n(0)]
     Exited(#[n(0)] i32),
-    /// A signal ended the process, and it was none of ours.
+    /// The process was killed by this signal, which Trainyard did not send.
     #[n(1)]
     Signaled(#[n(0)] i32),
-    /// The kernel killed it at its memory limit; told apart from a user's own 137.
+    /// The kernel killed the process at its memory limit. This differs from an exit with code 137.
     #[n(2)]
     OutOfMemory,
-    /// The time limit of the attempt passed.
+    /// The attempt's time limit expired.
     #[n(3)]
     TimedOut,
-    /// Its resources went to a task of higher priority.
+    /// The attempt's resources were given to a task of higher priority.
     #[n(4)]
     Preempted,
-    /// An operator drained its node.
+    /// An operator drained one of the attempt's nodes.
     #[n(5)]
     Drained,
-    /// Its user suspended the job.
+    /// A user suspended the job.
     #[n(6)]
     Suspended,
-    /// Its machine was shut down, or is about to be.
+    /// A node was shut down, or is about to be.
     #[n(7)]
     PlannedEvent,
     /// An elastic gang changed its size.
     #[n(8)]
     Resized,
-    /// Its user asked for a new attempt.
+    /// A user requested a new attempt.
     #[n(9)]
     Requeued,
-    /// Its user cancelled the job.
+    /// A user cancelled the job.
     #[n(10)]
     Cancelled,
-    /// A job that it waited for ended in a way that it did not ask for.
+    /// A job that this job depends on finished without the required outcome.
     #[n(11)]
     DependencyFailed,
-    /// A machine of the gang fell silent or died.
+    /// A node of the gang became unreachable or died.
     #[n(12)]
     NodeLost,
-    /// A GPU failed; the driver's XID number.
+    /// A GPU failed, with this XID (the driver's error number).
     #[n(13)]
     GpuFault(#[n(0)] u32),
-    /// It used more of a node's disk than the job asks for.
+    /// The attempt used more of a node's disk than the job requests.
     #[n(14)]
     DiskFull,
-    /// No progress for longer than the job allows.
+    /// The attempt made no progress for longer than the job allows.
     #[n(15)]
     Stalled,
-    /// Another rank of the gang ended first; never blamed.
+    /// The rank was stopped because another rank of the gang ended first. This cause is never
+    /// blamed for a failure.
     #[n(16)]
     StoppedWithGang,
-    /// The process could not be started; the system's error number.
+    /// The process could not be started, with this `errno`.
     #[n(17)]
     StartFailed(#[n(0)] i32),
-    /// A step before the start failed.
+    /// A prepare step failed.
     #[n(18)]
     PrepareFailed(#[n(0)] PrepareStep),
-    /// The exit status cannot be known; never shown as success, never invented.
+    /// The exit status is unknown. It is never guessed, and never shown as success.
     #[n(19)]
     Lost(#[n(0)] LostReason),
-    /// The machine had no memory left, and the kernel killed a process of it that was within its
-    /// own limit.
+    /// The node ran out of memory, and the kernel killed a process of the attempt even though the
+    /// attempt was within its own limit.
     #[n(20)]
     NodeOutOfMemory,
-    /// An input of the job was not on the node: its position among the inputs, which are sorted by
-    /// their ids.
+    /// An input of the job was missing on the node. The number is its position among the inputs,
+    /// sorted by id.
     #[n(21)]
     InputMissing(#[n(0)] u16),
 }
 
-/// A step that an agent takes before the ranks of an attempt start.
+/// A step that an agent takes before the ranks of an attempt start. Each variant's comment
+/// describes how the step fails. Users see the variant names, as in `PrepareFailed(Mount)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PrepareStep {
-    /// The unix account of the owner does not exist on the node, or may not run jobs.
+    /// The owner's Unix account does not exist on the node, or may not run jobs.
     #[n(0)]
     Account,
     /// The working directory does not exist on the node.
@@ -98,31 +100,32 @@ pub enum PrepareStep {
     /// A secret could not be read or delivered.
     #[n(5)]
     Secret,
-    /// The job's own `prepare` command failed.
+    /// The job's own `prepare` command failed. This is unrelated to a pool's setup script.
     #[n(6)]
     Setup,
-    /// A GPU of the assignment did not answer, or was not clean.
+    /// A GPU of the assignment did not respond, or was not idle.
     #[n(7)]
     GpuCheck,
-    /// Limits or a cgroup could not be set up.
+    /// Resource limits or a cgroup could not be set up.
     #[n(8)]
     Limits,
-    /// The gang was not ready within its time.
+    /// The gang did not become ready to start: it timed out, a port was unavailable, or a network
+    /// check between its nodes failed.
     #[n(9)]
     Barrier,
     /// The node's disk is nearly full.
     #[n(10)]
     Disk,
-    /// The check that the machine's owner configured failed.
+    /// The custom health check that the node's operator configured failed.
     #[n(11)]
     NodeCheck,
-    /// The directory that the job's output is delivered to cannot be made.
+    /// The directory for the log export (`logs.dir`) cannot be created.
     #[n(12)]
     LogDir,
-    /// The owner has no unix login, so that no node knows as whom to run it.
+    /// The owner has no Unix login, so nodes have no account to run the job as.
     #[n(13)]
     Login,
-    /// The image that the job names does not exist, is not for its login, or cannot run.
+    /// The job's image does not exist, is not accessible with the job's credentials, or cannot run.
     #[n(14)]
     ImageRefused,
     /// The registry rejects the credentials of a job that had access to its image before.
@@ -136,50 +139,50 @@ pub enum PrepareStep {
     SecretKey,
 }
 
-/// Why an exit status cannot be known.
+/// Why an exit status is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum LostReason {
     /// The shim that watched the process died.
     #[n(0)]
     Shim,
-    /// The machine went down and came back without a record.
+    /// The node rebooted before the exit was recorded.
     #[n(1)]
     Reboot,
     /// The record of the exit was damaged on the node's disk.
     #[n(2)]
     Record,
-    /// The agent knows nothing of the assignment.
+    /// The agent has no record of the assignment.
     #[n(3)]
     Unknown,
-    /// The attempt lost its lease and killed itself.
+    /// The node's lease expired, so its shim killed the ranks.
     #[n(4)]
     LeaseExpired,
 }
 
-/// Who pays for an attempt that ended: decides the retry budget.
+/// Who is responsible for the end of an attempt. This selects the retry budget that is charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// It did what was asked.
+    /// The attempt succeeded.
     None,
     /// The user's code or limits.
     User,
-    /// A machine, a disk, a network, or Trainyard itself.
+    /// A node, a disk, a network, or Trainyard itself.
     Infra,
     /// The cluster took the resources back: preemption, drain, planned event, resize.
     Reclaim,
-    /// Its owner or an operator asked for the end.
+    /// The job's owner or an operator requested the stop.
     Request,
 }
 
 impl ExitCause {
-    /// Success is exit code 0 and nothing else.
+    /// Whether the cause is exit code 0, the only success.
     #[must_use]
     pub fn is_success(self) -> bool {
         self == ExitCause::Exited(0)
     }
 
-    /// Whose fault the end was; the table is part of the contract with users.
+    /// Who is responsible for this cause. Users rely on this mapping.
     #[must_use]
     pub fn fault(self) -> Fault {
         match self {
@@ -207,9 +210,10 @@ impl ExitCause {
         }
     }
 
-    /// Whether the end is blamed on the machine that it came about on: people are told so, and it
-    /// counts against the node. What a job asks for says nothing about a machine, nor does what
-    /// somebody may have wanted to stop: an agent, its machine, or the coordinators.
+    /// Whether the cause is blamed on the node where it occurred: users are shown that, and it
+    /// counts as a failure of the node. A node is not blamed for problems with the job's own
+    /// requests, nor for events that may be intentional, such as the stop of an agent, its node, or
+    /// the coordinators.
     #[must_use]
     pub fn blames_machine(self) -> bool {
         match self {
@@ -245,7 +249,7 @@ impl ExitCause {
     }
 }
 
-/// What the system said of a program that it did not start, where people have a word for it. The
+/// A short description of the common `errno` values with which a program fails to start. The
 /// numbers are those of Linux.
 #[must_use]
 pub fn start_words(errno: i32) -> Option<&'static str> {
@@ -288,8 +292,8 @@ impl PrepareStep {
         }
     }
 
-    /// Whether a failure is blamed on the machine, and not on something that the job names, which
-    /// would fail in the same way on every machine.
+    /// Whether a failure is blamed on the node, rather than on something that the job names and
+    /// that would fail in the same way on every node.
     fn blames_machine(self) -> bool {
         match self {
             PrepareStep::GpuCheck
@@ -335,12 +339,12 @@ impl fmt::Display for ExitCause {
             },
             ExitCause::GpuFault(xid) => write!(f, "GpuFault(xid {xid})"),
             ExitCause::StartFailed(errno) => match start_words(*errno) {
-                Some(words) => write!(f, "StartFailed({words})"),
+                Some(description) => write!(f, "StartFailed({description})"),
                 None => write!(f, "StartFailed(errno {errno})"),
             },
             ExitCause::PrepareFailed(step) => write!(f, "PrepareFailed({step:?})"),
             ExitCause::Lost(reason) => write!(f, "Lost({reason:?})"),
-            // Which one is told in words.
+            // The failure report names the input; its position would mean nothing to users.
             ExitCause::InputMissing(_) => write!(f, "InputMissing"),
             other => write!(f, "{other:?}"),
         }
@@ -375,7 +379,7 @@ mod tests {
         for cause in [ExitCause::GpuFault(79), lost(LostReason::Record)] {
             assert!(cause.blames_machine() && cause.fault() == Fault::Infra, "{cause}");
         }
-        let step = ExitCause::PrepareFailed;
+        let prepare_failed = ExitCause::PrepareFailed;
         for cause in [
             ExitCause::StartFailed(2),
             ExitCause::DiskFull,
@@ -383,8 +387,8 @@ mod tests {
             lost(LostReason::Shim),
             lost(LostReason::Reboot),
             lost(LostReason::LeaseExpired),
-            step(PrepareStep::Account),
-            step(PrepareStep::Barrier),
+            prepare_failed(PrepareStep::Account),
+            prepare_failed(PrepareStep::Barrier),
         ] {
             assert!(!cause.blames_machine(), "{cause}");
         }
@@ -399,7 +403,7 @@ mod tests {
 
     #[test]
     fn a_cause_takes_few_bytes() {
-        // Every run of every array holds one.
+        // The state stores a cause for every range of tasks of every array.
         assert!(std::mem::size_of::<ExitCause>() <= 8);
         assert!(minicbor::to_vec(ExitCause::Exited(137)).unwrap().len() <= 8);
     }

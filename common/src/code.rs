@@ -1,13 +1,12 @@
-//! Error codes: stable names of what can go wrong. Each has a page `docs/errors/<CODE>.md` with
-//! cause and remedy.
+//! Stable error codes. Each has a page `docs/errors/<CODE>.md` with its cause and fix.
 
 use std::fmt;
 
 /// Declares the codes with number and title.
 macro_rules! codes {
     ($($(#[$doc:meta])* $variant:ident = $number:literal, $title:literal;)+) => {
-        /// A stable error code. `Y1...`: a job file; `Y2...`: refused by the cluster's state;
-        /// `Y3...`: coordinators and services.
+        /// A stable error code. `Y1...`: problems in a job file; `Y2...`: requests that the state
+        /// machine rejects; `Y3...`: problems of coordinators and services.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum ErrorCode {
             $($(#[$doc])* $variant,)+
@@ -23,7 +22,7 @@ macro_rules! codes {
                 match self { $(ErrorCode::$variant => $number,)+ }
             }
 
-            /// One line for people; the first line of the code's page.
+            /// A one-line summary, which is also the first line of the code's page.
             #[must_use]
             pub fn title(self) -> &'static str {
                 match self { $(ErrorCode::$variant => $title,)+ }
@@ -33,48 +32,48 @@ macro_rules! codes {
 }
 
 codes! {
-    /// YAML or JSON that cannot be read.
+    /// The YAML or JSON cannot be parsed.
     Syntax = 1001, "Invalid YAML or JSON";
-    /// A key that the format does not have.
+    /// The format has no such key.
     UnknownField = 1002, "Unknown field";
-    /// A value of the wrong kind.
+    /// A value has the wrong type.
     WrongType = 1003, "Wrong value type";
-    /// A word outside a closed list.
+    /// A value is not one of the allowed choices.
     UnknownValue = 1004, "Unknown value";
-    /// A number, length or count outside its range.
+    /// A number, length or count is outside its range.
     OutOfRange = 1005, "Value out of range";
-    /// A quantity without its unit, or with an unknown one.
+    /// A quantity has no unit, or an unknown unit.
     BadUnit = 1006, "Missing or unknown unit";
-    /// A required field is not there.
+    /// A required field is missing.
     FieldMissing = 1007, "Missing required field";
-    /// Fields that exclude each other.
+    /// Two fields exclude each other.
     Conflict = 1008, "Conflicting fields";
-    /// The same key twice.
+    /// A mapping has the same key twice.
     DuplicateKey = 1009, "Duplicate key";
-    /// A plain scalar that YAML readers take for something else.
+    /// YAML parsers disagree about the type of an unquoted scalar.
     AmbiguousScalar = 1010, "Ambiguous unquoted value";
-    /// A name with illegal characters.
+    /// A name has invalid characters.
     BadName = 1011, "Invalid name";
-    /// A variable name that belongs to Trainyard.
+    /// A variable name is reserved for Trainyard.
     ReservedName = 1012, "Reserved name";
-    /// Too many bytes, levels or nodes.
+    /// A job file has too many bytes, nesting levels or values.
     FileTooLarge = 1013, "Job file too large or too deeply nested";
-    /// A field whose feature is not built yet.
+    /// A field's feature is not implemented yet.
     NotInThisVersion = 1014, "Feature not supported in this version";
-    /// A path that is not absolute, or leaves its root.
+    /// A path is not absolute, or escapes from its root.
     BadPath = 1015, "Invalid path";
-    /// A placeholder outside the closed list.
+    /// A placeholder is not known.
     BadPlaceholder = 1016, "Unknown placeholder";
 
-    /// The object does not exist, or not for this principal.
+    /// The object does not exist, or the principal may not see it.
     NotFound = 2001, "Object not found";
     /// The name is taken, or the request id was used with another body.
     AlreadyExists = 2002, "Object already exists";
-    /// The principal may not do this.
+    /// The principal lacks the permission.
     NotAllowed = 2003, "Permission denied";
-    /// The object is in a state in which this cannot be done.
+    /// The object's state does not allow the operation.
     WrongState = 2004, "Operation not valid in the current state";
-    /// A limit would be passed.
+    /// A limit would be exceeded.
     LimitReached = 2005, "Limit or quota exceeded";
     /// An argument is outside what the state machine accepts.
     InvalidArgument = 2006, "Invalid argument";
@@ -82,40 +81,40 @@ codes! {
     Changed = 2007, "Concurrent modification";
     /// The command comes from a leader that was replaced.
     StaleLeader = 2008, "Leader changed";
-    /// The report is of an attempt, lease or generation that was replaced.
+    /// The report belongs to an attempt, lease or generation that was replaced.
     Stale = 2009, "Superseded by a newer version";
-    /// The placement does not fit the state as it is now.
+    /// The placement no longer fits the state.
     DoesNotFit = 2010, "Placement no longer fits";
     /// The object is still in use.
     InUse = 2011, "Object still in use";
-    /// The token is unknown, used, expired, or for something else.
+    /// The token is unknown, already used, expired, or meant for another purpose.
     BadToken = 2012, "Invalid or expired token";
-    /// The feature level of the cluster does not allow it yet.
+    /// The cluster's feature level does not allow the operation yet.
     FeatureLevelTooLow = 2013, "Cluster feature level too low";
-    /// The queue takes no jobs at present.
+    /// The queue currently accepts no jobs.
     QueueClosed = 2014, "Queue closed";
     /// The principal is disabled or revoked.
     Revoked = 2015, "Identity disabled or revoked";
-    /// Files of a job that were not uploaded, or are gone since.
+    /// The job's code was not uploaded, or has been deleted since.
     CodeMissing = 2016, "Job code not uploaded or expired";
 
-    /// The disks of too many coordinators have no room for new work.
+    /// Too many coordinators lack the disk space for new work.
     DiskFull = 3001, "Coordinator disk full";
-    /// What the disk of a coordinator holds is not what was written.
+    /// The data on a coordinator's disk differs from what was written.
     FolderDamaged = 3002, "Data directory corrupt";
-    /// The folder is of another member, cluster, life or version.
+    /// The data directory belongs to another coordinator, cluster, incarnation or version.
     FolderForeign = 3003, "Data directory belongs to another coordinator or version";
-    /// The folder lacks what its member is known to have had.
+    /// The data directory lacks data that its coordinator is known to have had.
     FolderOutdated = 3004, "Data directory out of date";
-    /// A member has come to another state than the others.
+    /// A coordinator's state has diverged from that of the others.
     MembersDiffer = 3005, "Coordinator state diverged";
-    /// A backup is damaged, not whole, or of a version that is not understood.
+    /// A backup is damaged, truncated, or of an unsupported version.
     BadBackup = 3006, "Invalid backup";
-    /// A member's program does not understand what the cluster may write, or is to write.
+    /// A coordinator's version does not support the cluster's current or requested feature level.
     VersionTooOld = 3007, "Coordinator version too old";
-    /// A member was removed, or is of a life of the cluster that ended with a restore.
+    /// A coordinator was removed, or belongs to an incarnation that a restore has replaced.
     NotAMember = 3008, "Coordinator no longer in the cluster";
-    /// To apply an entry of the log would break a rule of the state.
+    /// Applying a log entry would break an invariant of the state.
     RuleBroken = 3009, "Internal error: request rejected";
     /// A provider service that pools need has no instance.
     ProviderDown = 3010, "Provider not running";

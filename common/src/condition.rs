@@ -1,83 +1,84 @@
-//! What can be wrong with a machine or one of its GPUs, and what that keeps from running.
+//! Health conditions: the problems that a node or one of its GPUs can have, and the work that each
+//! problem blocks.
 //!
-//! An agent tells conditions as they come and go, never how things stand from minute to minute.
+//! An agent reports a condition when it appears or clears, never periodically.
 
 use minicbor::{Decode, Encode};
 use std::fmt;
 
-/// What is wrong. A closed set that users read.
+/// The kind of a health condition. The set is closed, and users see the variant names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum ConditionKind {
-    /// A GPU that was there since the machine booted is no longer found.
+    /// A GPU that was present after boot is no longer listed.
     #[n(0)]
     GpuGone,
-    /// The driver does not answer for a GPU.
+    /// The driver does not respond for a GPU.
     #[n(1)]
     GpuUnresponsive,
-    /// The driver reported an error (XID) after which the GPU is not to be used.
+    /// The driver reported an error (XID) after which the GPU must not be used.
     #[n(2)]
     GpuFault,
-    /// Memory of a GPU had errors that could not be corrected. The driver's own reports (XIDs) say
-    /// whether it may still be used.
+    /// A GPU has uncorrectable memory errors. The driver's XIDs determine whether it may still be
+    /// used.
     #[n(3)]
     GpuMemory,
-    /// Memory of a GPU was repaired in part; the repair takes effect with its next reset.
+    /// A repair of a GPU's memory is pending until the GPU's next reset.
     #[n(4)]
     GpuResetDue,
     /// A process that belongs to no job uses a GPU.
     #[n(5)]
     GpuForeign,
-    /// Memory of a GPU is in use, and nobody uses it.
+    /// A GPU's memory is in use, but no process owns it.
     #[n(6)]
     GpuDirty,
-    /// A GPU is slower than it is built to be: heat, power, or too narrow a link.
+    /// A GPU is throttled by heat or power, or has too few PCIe lanes.
     #[n(7)]
     GpuSlow,
-    /// The driver does not work, or does not answer at all.
+    /// The GPU driver is broken or unresponsive.
     #[n(8)]
     Driver,
-    /// Too little room is left on the disk of jobs.
+    /// The job disk is nearly full.
     #[n(9)]
     DiskPressure,
-    /// The check that the machine's owner configured fails.
+    /// The custom health check that the node's operator configured fails.
     #[n(10)]
     CheckFailed,
-    /// The machine's clock differs from the coordinator's.
+    /// The node's clock differs from the coordinator's.
     #[n(11)]
     ClockOff,
-    /// The setup of its pool runs there, or failed, or is not allowed.
+    /// The pool's setup script is running on the node, has failed, or is not allowed.
     #[n(12)]
     Setup,
-    /// Something is not mounted that its pool needs.
+    /// A mount that the node's pool requires is missing.
     #[n(13)]
     NotMounted,
-    /// It lacks what a job did not find there and others have.
+    /// A path that a job needed is missing on this node, but exists on others.
     #[n(14)]
     Missing,
-    /// What a job left there cannot be removed. Told with what nothing depends on: no command
-    /// carries it.
+    /// Leftover job files cannot be deleted. This condition is informational: the agent sends it
+    /// with the node's unreplicated details, never in a command.
     #[n(15)]
     Litter,
-    /// A volume of jobs does not answer there, or not as it should. Told with what nothing depends
-    /// on; what keeps jobs away that need it is a capability.
+    /// A volume is unresponsive or denies access on this node. This condition is informational,
+    /// like `Litter`; a capability keeps jobs that need the volume off the node.
     #[n(16)]
     Volume,
 }
 
-/// What a condition keeps from running.
+/// The new work that a condition blocks. The public API calls it `Bars`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bars {
-    /// Nothing: it is for people.
+    /// No work: the condition only informs operators.
     Nothing,
-    /// New work on this GPU; others of the machine are not concerned.
+    /// New work on the affected GPU. The node's other GPUs remain usable.
     Gpu,
-    /// New work on this machine.
+    /// All new work on the node.
     Node,
 }
 
 impl ConditionKind {
-    /// All of them, in the order of their numbers.
+    /// All kinds, in the order of their CBOR indexes.
     pub const ALL: [ConditionKind; 17] = [
         ConditionKind::GpuGone,
         ConditionKind::GpuUnresponsive,
@@ -98,7 +99,7 @@ impl ConditionKind {
         ConditionKind::Volume,
     ];
 
-    /// Its name, as users read it.
+    /// The name that users see.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -122,7 +123,7 @@ impl ConditionKind {
         }
     }
 
-    /// What it keeps from running. What runs already goes on.
+    /// The new work that the condition blocks. Running work continues.
     #[must_use]
     pub fn bars(self) -> Bars {
         match self {
@@ -131,14 +132,14 @@ impl ConditionKind {
             | ConditionKind::GpuFault
             | ConditionKind::GpuForeign
             | ConditionKind::GpuDirty => Bars::Gpu,
-            // Without the driver there is no GPU to grant, and jobs without GPUs need none.
             ConditionKind::GpuMemory
             | ConditionKind::GpuResetDue
             | ConditionKind::GpuSlow
+            // Without the driver, the node has no GPU to allocate, and other jobs are unaffected.
             | ConditionKind::Driver
             | ConditionKind::ClockOff
             | ConditionKind::Litter
-            // But for what needs it.
+            // Path checks and capabilities keep away only the jobs that need the path or volume.
             | ConditionKind::Missing
             | ConditionKind::Volume => Bars::Nothing,
             ConditionKind::DiskPressure
@@ -161,11 +162,14 @@ mod tests {
 
     #[test]
     fn the_list_is_whole_and_in_order() {
-        for (number, kind) in ConditionKind::ALL.into_iter().enumerate() {
-            assert_eq!(kind as usize, number, "{kind}");
+        for (index, kind) in ConditionKind::ALL.into_iter().enumerate() {
+            assert_eq!(kind as usize, index, "{kind}");
         }
-        let next = minicbor::to_vec(ConditionKind::ALL.len() as u32).unwrap();
-        assert!(minicbor::decode::<ConditionKind>(&next).is_err(), "a kind is not in the list");
+        let encoded_next_index = minicbor::to_vec(ConditionKind::ALL.len() as u32).unwrap();
+        assert!(
+            minicbor::decode::<ConditionKind>(&encoded_next_index).is_err(),
+            "a kind is not in the list"
+        );
     }
 
     #[test]

@@ -1,17 +1,17 @@
-//! Text of files as editors, spreadsheets and shells save them: UTF-8, or the UTF-16 that Windows
-//! calls Unicode, with or without a byte-order mark.
+//! Decodes text files as editors, spreadsheets and shells save them: UTF-8 or UTF-16 ("Unicode" on
+//! Windows), with or without a byte-order mark.
 //!
-//! Other code pages are refused at the first byte that shows one: a guess would turn `größe` into
-//! another word without anybody seeing it.
+//! Other encodings are rejected at the first invalid byte, because a wrong guess would silently
+//! turn `größe` into another word.
 
 use std::borrow::Cow;
 
-/// Bytes that are no text, and where that shows.
+/// The error for bytes that cannot be decoded as text, with the position of the problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoText {
-    /// From 1; 0: the file as a whole.
+    /// The line number, from 1. 0 refers to the whole file.
     pub line: u32,
-    /// In characters from 1; 0: the file as a whole.
+    /// The column in characters, from 1. 0 refers to the whole file.
     pub column: u32,
     /// What is wrong.
     pub message: String,
@@ -19,7 +19,7 @@ pub struct NoText {
     pub fix: &'static str,
 }
 
-/// What people take for a text file, by how it begins.
+/// Formats that users mistake for a text file: the leading bytes, the message and the fix.
 const OTHERS: [(&[u8], &str, &str); 8] = [
     (b"\xd0\xcf\x11\xe0", "this is a workbook (.xls), not a text file", AS_CSV),
     (b"PAR1", "this is a Parquet file, not a text file", "write the table as CSV"),
@@ -34,15 +34,15 @@ const A_PAGE: &str = "this is a web page, not the file";
 const NOT_THE_PAGE: &str = "download the file itself, for example from its \"raw\" link";
 const AS_CSV: &str = "save the sheet as CSV (in Excel: CSV UTF-8)";
 
-/// The text, without a byte-order mark.
+/// Decodes a file's bytes, and strips the byte-order mark.
 ///
 /// # Errors
-/// If the bytes are no text, or in a code page that nothing names.
+/// If the bytes are a known non-text format, or neither UTF-8 nor UTF-16.
 pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     match bytes {
-        // Without a mark, the zero beside the first letter tells: no text has one.
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        // UTF-8 text has no zero bytes, so a zero in the first character indicates UTF-16.
         [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
         [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
@@ -51,18 +51,18 @@ pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
 }
 
 fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
-    let whole =
+    let file_error =
         |message: &str, fix| Err(NoText { line: 0, column: 0, message: message.into(), fix });
-    if let Some((_, message, fix)) = OTHERS.iter().find(|(head, ..)| bytes.starts_with(head)) {
-        return whole(message, fix);
+    if let Some((_, message, fix)) = OTHERS.iter().find(|(magic, ..)| bytes.starts_with(magic)) {
+        return file_error(message, fix);
     }
     if bytes.starts_with(b"PK\x03\x04") {
-        let has = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
-        return if has(b"xl/") || has(b"opendocument.spreadsheet") {
-            whole("this is a workbook (.xlsx or .ods), not a text file", AS_CSV)
+        let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+        return if contains(b"xl/") || contains(b"opendocument.spreadsheet") {
+            file_error("this is a workbook (.xlsx or .ods), not a text file", AS_CSV)
         } else {
-            // Their names are at the end, which may be missing.
-            whole(
+            // The entry names are at the end of an archive, which may have been truncated.
+            file_error(
                 "this is a ZIP archive or a workbook, not a text file",
                 "unpack it, or save the sheet as CSV",
             )
@@ -72,43 +72,44 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
         Ok(text) => return Ok(text.into()),
         Err(error) => error,
     };
-    let (before, after) = bytes.split_at(error.valid_up_to());
-    let line = before.rsplit(|byte| *byte == b'\n').next().unwrap_or(before);
-    let ends = |byte: &u8| byte.is_ascii_whitespace() || b",;\"'=:".contains(byte);
-    let head = line.rsplit(ends).next().unwrap_or(line);
-    let tail = after.split(ends).next().unwrap_or(after);
-    let message = format!("the file is not UTF-8 here: {}", escaped(&[head, tail].concat()));
+    let (valid_prefix, invalid_rest) = bytes.split_at(error.valid_up_to());
+    let line_start = valid_prefix.rsplit(|byte| *byte == b'\n').next().unwrap_or(valid_prefix);
+    let is_delimiter = |byte: &u8| byte.is_ascii_whitespace() || b",;\"'=:".contains(byte);
+    let word_start = line_start.rsplit(is_delimiter).next().unwrap_or(line_start);
+    let word_end = invalid_rest.split(is_delimiter).next().unwrap_or(invalid_rest);
+    let message =
+        format!("the file is not UTF-8 here: {}", escaped(&[word_start, word_end].concat()));
     Err(NoText {
-        line: number(before.iter().filter(|byte| **byte == b'\n').count()),
-        column: number(String::from_utf8_lossy(line).chars().count()),
+        line: number(valid_prefix.iter().filter(|byte| **byte == b'\n').count()),
+        column: number(String::from_utf8_lossy(line_start).chars().count()),
         message,
         fix: "save the file as UTF-8",
     })
 }
 
-/// A count as a number of a line or column.
-fn number(count: usize) -> u32 {
-    u32::try_from(count + 1).unwrap_or(u32::MAX)
+/// Converts a zero-based index to a line or column number.
+fn number(index: usize) -> u32 {
+    u32::try_from(index + 1).unwrap_or(u32::MAX)
 }
 
-/// A word with the bytes that are no text as `\xf6`.
+/// Formats a word with its invalid bytes escaped, as in `\xf6`.
 fn escaped(word: &[u8]) -> String {
-    /// A line may be long, and is no word then.
+    /// Without delimiters, a "word" can be a whole long line.
     const BYTES_MAX: usize = 60;
-    let mut out = String::new();
+    let mut escaped_word = String::new();
     for chunk in word[..word.len().min(BYTES_MAX)].utf8_chunks() {
-        out.push_str(chunk.valid());
-        chunk.invalid().iter().for_each(|byte| out.push_str(&format!("\\x{byte:02x}")));
+        escaped_word.push_str(chunk.valid());
+        chunk.invalid().iter().for_each(|byte| escaped_word.push_str(&format!("\\x{byte:02x}")));
     }
-    out
+    escaped_word
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, NoText> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let decoded = char::decode_utf16(pairs.iter().map(|pair| unit(*pair)));
+fn utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, NoText> {
+    let (pairs, odd_byte) = bytes.as_chunks::<2>();
+    let decoded = char::decode_utf16(pairs.iter().map(|pair| to_code_unit(*pair)));
     let text: Result<String, _> = decoded.collect();
     match text {
-        Ok(text) if rest.is_empty() => {
+        Ok(text) if odd_byte.is_empty() => {
             Ok(text.strip_prefix('\u{feff}').unwrap_or(&text).to_string().into())
         }
         _ => Err(NoText {
@@ -120,30 +121,31 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, NoText>
     }
 }
 
-/// A character that looks like a plain one, as chats, mails and web pages put it there.
+/// A character that resembles an ASCII character, as inserted by chat programs, email and web
+/// pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LookAlike {
-    /// In characters from 1.
+    /// The column in characters, from 1.
     pub column: u32,
-    /// What it is.
+    /// A description of the character, such as "a typographic dash".
     pub name: &'static str,
-    /// What was meant.
+    /// The replacement that the user probably meant.
     pub plain: &'static str,
 }
 
-/// The first look-alike of a line of settings, outside of quotes and remarks: there it is a part of
-/// the syntax to its writer, and of a word to the program.
+/// Finds the first look-alike character in a line of configuration, outside quotes and comments.
+/// There, the author means it as syntax, but the parser treats it as part of a word.
 #[must_use]
 pub fn look_alike(line: &str) -> Option<LookAlike> {
-    let mut quote = None;
-    for (at, c) in line.chars().enumerate() {
-        let (name, plain) = match (quote, c) {
-            (Some(open), _) => {
-                quote = Some(open).filter(|open| *open != c);
+    let mut open_quote = None;
+    for (index, c) in line.chars().enumerate() {
+        let (name, plain) = match (open_quote, c) {
+            (Some(quote), _) => {
+                open_quote = Some(quote).filter(|quote| *quote != c);
                 continue;
             }
             (None, '"' | '\'') => {
-                quote = Some(c);
+                open_quote = Some(c);
                 continue;
             }
             (None, '#') => return None,
@@ -155,7 +157,7 @@ pub fn look_alike(line: &str) -> Option<LookAlike> {
             (None, '\u{2010}'..='\u{2015}' | '\u{2212}') => ("a typographic dash", "-"),
             _ => continue,
         };
-        return Some(LookAlike { column: number(at), name, plain });
+        return Some(LookAlike { column: number(index), name, plain });
     }
     None
 }
@@ -164,23 +166,23 @@ pub fn look_alike(line: &str) -> Option<LookAlike> {
 mod tests {
     use super::*;
 
-    fn utf16_of(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
-        text.encode_utf16().flat_map(bytes).collect()
+    fn utf16_of(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(to_bytes).collect()
     }
 
     #[test]
     fn one_text_comes_out_however_it_was_saved() {
-        let wanted = "größe: 😀\r\n";
-        let marked = format!("\u{feff}{wanted}");
+        let expected = "größe: 😀\r\n";
+        let with_bom = format!("\u{feff}{expected}");
         for bytes in [
-            wanted.as_bytes().to_vec(),
-            marked.as_bytes().to_vec(),
-            utf16_of(&marked, u16::to_le_bytes),
-            utf16_of(&marked, u16::to_be_bytes),
-            utf16_of(wanted, u16::to_le_bytes),
-            utf16_of(wanted, u16::to_be_bytes),
+            expected.as_bytes().to_vec(),
+            with_bom.as_bytes().to_vec(),
+            utf16_of(&with_bom, u16::to_le_bytes),
+            utf16_of(&with_bom, u16::to_be_bytes),
+            utf16_of(expected, u16::to_le_bytes),
+            utf16_of(expected, u16::to_be_bytes),
         ] {
-            assert_eq!(text(&bytes).unwrap(), wanted, "{bytes:?}");
+            assert_eq!(text(&bytes).unwrap(), expected, "{bytes:?}");
         }
         assert_eq!(text(b"").unwrap(), "");
         assert_eq!(text(b"\xff\xfe").unwrap(), "");
@@ -188,37 +190,38 @@ mod tests {
 
     #[test]
     fn another_code_page_is_named_by_its_word() {
-        let found = text(b"a: 1\nb: \"x\", gr\xf6\xdfe=2\n").unwrap_err();
-        assert_eq!((found.line, found.column), (2, 11));
-        assert_eq!(found.message, "the file is not UTF-8 here: gr\\xf6\\xdfe");
-        assert!(text(b"\xff\xfea").is_err(), "half a character");
-        assert!(text(b"\xff\xfe\x00\xd8").is_err(), "half a pair");
+        let error = text(b"a: 1\nb: \"x\", gr\xf6\xdfe=2\n").unwrap_err();
+        assert_eq!((error.line, error.column), (2, 11));
+        assert_eq!(error.message, "the file is not UTF-8 here: gr\\xf6\\xdfe");
+        assert!(text(b"\xff\xfea").is_err(), "half a code unit");
+        assert!(text(b"\xff\xfe\x00\xd8").is_err(), "half a surrogate pair");
     }
 
     #[test]
     fn what_is_no_text_is_called_what_it_is() {
-        for (bytes, what) in [
+        for (bytes, format_name) in [
             (&b"PK\x03\x04..[Content_Types].xml..xl/workbook.xml"[..], "workbook"),
             (b"PK\x03\x04..mimetypeapplication/vnd.oasis.opendocument.spreadsheet", "workbook"),
             (b"PK\x03\x04..train.py", "ZIP"),
-            // Not all of it arrived.
+            // A truncated archive.
             (b"PK\x03\x04\x14\0\0\0\x08", "workbook"),
             (b"\xd0\xcf\x11\xe0\xa1", "workbook"),
             (b"\x1f\x8b\x08", "gzip"),
             (b"{\\rtf1\\ansi command: x}", "RTF"),
             (b"<!DOCTYPE html>\n<html>", "web page"),
         ] {
-            let found = text(bytes).unwrap_err();
-            assert!(found.message.contains(what), "{}", found.message);
-            assert_eq!(found.line, 0);
+            let error = text(bytes).unwrap_err();
+            assert!(error.message.contains(format_name), "{}", error.message);
+            assert_eq!(error.line, 0);
         }
     }
 
     #[test]
     fn what_only_looks_plain_is_found_outside_of_quotes_and_remarks() {
-        let found = |line| look_alike(line).map(|found| (found.column, found.plain));
-        assert_eq!(found("address\u{a0} = 1"), Some((8, "a plain space")));
-        assert_eq!(found("a = “x”"), Some((5, "\"")));
-        assert_eq!(found("a = \"it’s – x\" # “\u{a0}”"), None);
+        let column_and_replacement =
+            |line| look_alike(line).map(|character| (character.column, character.plain));
+        assert_eq!(column_and_replacement("address\u{a0} = 1"), Some((8, "a plain space")));
+        assert_eq!(column_and_replacement("a = “x”"), Some((5, "\"")));
+        assert_eq!(column_and_replacement("a = \"it’s – x\" # “\u{a0}”"), None);
     }
 }

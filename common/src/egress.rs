@@ -6,15 +6,15 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// Entries of each list of a policy; a longer list is refused.
+/// Entries in each list of a policy; a longer list is rejected.
 pub const NETWORKS_MAX: usize = 256;
 
 /// A network. IPv4 networks are stored as IPv4-mapped IPv6 networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cidr {
-    /// Its first address.
+    /// The network's first address.
     pub address: Ipv6Addr,
-    /// The length of its prefix, out of 128 bits.
+    /// The prefix length, out of 128 bits.
     pub prefix: u8,
 }
 
@@ -33,12 +33,16 @@ impl FromStr for Cidr {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Cidr, String> {
-        let (address, prefix) = text.split_once('/').map_or((text, None), |it| (it.0, Some(it.1)));
-        let expected = "write an IP address or a network such as 10.1.0.0/16";
-        let address: IpAddr = address.parse().map_err(|_| expected)?;
-        let bits: u8 = if address.is_ipv4() { 32 } else { 128 };
-        let host_bits = prefix.map_or(Some(0), |it| bits.checked_sub(it.parse().ok()?));
-        let network = Cidr::new(address, host_bits.ok_or(expected)?);
+        let (address, prefix_len) = match text.split_once('/') {
+            Some((address, prefix_len)) => (address, Some(prefix_len)),
+            None => (text, None),
+        };
+        let syntax_hint = "write an IP address or a network such as 10.1.0.0/16";
+        let address: IpAddr = address.parse().map_err(|_| syntax_hint)?;
+        let address_bits: u8 = if address.is_ipv4() { 32 } else { 128 };
+        let host_bits =
+            prefix_len.map_or(Some(0), |digits| address_bits.checked_sub(digits.parse().ok()?));
+        let network = Cidr::new(address, host_bits.ok_or(syntax_hint)?);
         if network.address == Cidr::new(address, 0).address {
             Ok(network)
         } else {
@@ -56,48 +60,53 @@ impl fmt::Display for Cidr {
     }
 }
 
-/// Lists of networks. The most specific entry decides. An address that matches none is allowed only
-/// if `allow` is empty.
+/// The networks that a pool's jobs may and may not reach. The most specific matching entry decides.
+/// An address that matches no entry is allowed only if `allow` is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Policy {
     /// Networks that jobs may reach.
     #[n(0)]
     pub allow: Vec<String>,
-    /// Networks that they may not reach.
+    /// Networks that jobs may not reach.
     #[n(1)]
     pub deny: Vec<String>,
 }
 
 impl Policy {
-    /// Whether it restricts nothing.
+    /// Whether the policy restricts nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.allow.is_empty() && self.deny.is_empty()
     }
 
-    /// Whether each network is allowed, for a longest-prefix match that covers every address.
-    /// Loopback and `hosts` are always allowed.
+    /// The rules for a longest-prefix match that covers every address: each network, and whether it
+    /// is allowed. Loopback addresses and `hosts` are always allowed.
     ///
     /// # Errors
-    /// The first entry that is no network.
+    /// The first entry that is not a valid network.
     pub fn rules(
         &self,
         hosts: impl IntoIterator<Item = IpAddr>,
     ) -> Result<BTreeMap<Cidr, bool>, &str> {
         let any_v4 = Ipv4Addr::UNSPECIFIED;
         let any_v6 = Ipv6Addr::UNSPECIFIED;
-        let defaults = [Cidr::new(any_v4, 32), Cidr::new(any_v6, 128)];
-        let mut rules = BTreeMap::from(defaults.map(|all| (all, self.allow.is_empty())));
+        let catch_all_networks = [Cidr::new(any_v4, 32), Cidr::new(any_v6, 128)];
+        let mut rules =
+            BTreeMap::from(catch_all_networks.map(|network| (network, self.allow.is_empty())));
         for (list, is_allowed) in [(&self.allow, true), (&self.deny, false)] {
             for text in list {
                 rules.insert(text.parse().map_err(|_| text.as_str())?, is_allowed);
             }
         }
         rules.retain(|network, _| !network.address.to_canonical().is_loopback());
-        rules.insert(Cidr::new(Ipv4Addr::LOCALHOST, 24), true);
+        let loopback_host_bits = 24;
+        rules.insert(Cidr::new(Ipv4Addr::LOCALHOST, loopback_host_bits), true);
         // A connection to the unspecified address goes to this host.
-        let local: [IpAddr; 3] = [any_v4.into(), any_v6.into(), Ipv6Addr::LOCALHOST.into()];
-        rules.extend(hosts.into_iter().chain(local).map(|host| (Cidr::new(host, 0), true)));
+        let local_addresses: [IpAddr; 3] =
+            [any_v4.into(), any_v6.into(), Ipv6Addr::LOCALHOST.into()];
+        rules.extend(
+            hosts.into_iter().chain(local_addresses).map(|host| (Cidr::new(host, 0), true)),
+        );
         Ok(rules)
     }
 }
@@ -124,7 +133,7 @@ mod tests {
 
     #[test]
     fn networks_are_normalized_or_refused() {
-        let parse = |text: &str| text.parse::<Cidr>().map(|it| it.to_string());
+        let parse = |text: &str| text.parse::<Cidr>().map(|network| network.to_string());
         for (text, expected) in [
             ("10.0.0.1", "10.0.0.1/32"),
             ("0.0.0.0/0", "0.0.0.0/0"),
@@ -135,6 +144,8 @@ mod tests {
             assert_eq!(parse(text).unwrap(), expected);
         }
         assert!(parse("10.1.2.3/16").unwrap_err().contains("write 10.1.0.0/16"));
-        assert!(["10.0.0.0/33", "pypi.org", "10.0.0.0/", ""].iter().all(|it| parse(it).is_err()));
+        assert!(
+            ["10.0.0.0/33", "pypi.org", "10.0.0.0/", ""].iter().all(|text| parse(text).is_err())
+        );
     }
 }

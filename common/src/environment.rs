@@ -1,7 +1,7 @@
 //! The environment variables that Trainyard sets or reads.
 //!
-//! These tables generate `docs/reference/environment.md`. A test fails if the source code names a
-//! `YARD_` variable that they lack.
+//! These tables generate `docs/reference/environment.md`. A test fails if the source code uses a
+//! `YARD_` variable that the tables lack.
 
 use crate::spec::placeholder::ENVIRONMENT_ONLY;
 
@@ -10,12 +10,13 @@ use crate::spec::placeholder::ENVIRONMENT_ONLY;
 pub struct Group {
     title: &'static str,
     introduction: &'static str,
-    /// Space-separated names, and their description in Markdown.
+    /// Each row has space-separated variable names, and their description in Markdown.
     rows: &'static [(&'static str, &'static str)],
 }
 
 impl Group {
-    /// The names of its variables. A suffix in angle brackets, such as `<ID>`, varies.
+    /// The names of the group's variables. A suffix in angle brackets, such as `<ID>`, is a
+    /// placeholder.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         self.rows.iter().flat_map(|(names, _)| names.split(' '))
     }
@@ -34,17 +35,18 @@ impl Group {
 #[must_use]
 pub fn reference_page() -> String {
     let sections: String = JOB.iter().chain(TOOLS).map(Group::section).collect();
-    let excluded = code_list(ENVIRONMENT_ONLY.iter().copied());
+    let non_placeholders = code_list(ENVIRONMENT_ONLY.iter().copied());
     format!(
         "# Environment variables\n\n\
          <!-- Generated from common/src/environment.rs. To update: \
          UPDATE=1 cargo test -p yard-common reference -->\n\n\
          To see the variables that a job gets, run `yard run -- env`.\n\n\
          A [command that is a list](../job-file.md#commands) can use a job's `YARD_` variables as \
-         `${{NAME}}`, except for\n{excluded}.\n{sections}"
+         `${{NAME}}`, except for\n{non_placeholders}.\n{sections}"
     )
 }
 
+/// Formats names as a comma-separated list of Markdown code spans.
 fn code_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     names.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
 }

@@ -1,8 +1,8 @@
-//! GPUs: what a node has, what a task asks for, and what an assignment holds.
+//! GPUs: the devices of a node, the request of a task, and the grant of an assignment.
 //!
-//! A node lists its devices in a fixed order; an assignment names devices by their position in
-//! that list, as a bit set. MIG instances are devices of their own. A share of one GPU is counted
-//! in ten-thousandths, exactly.
+//! A node lists its devices in a fixed order; an assignment names devices by their position in that
+//! list, as a bit set. Each MIG instance is a separate device. Fractions of a GPU are counted
+//! exactly, in *parts*: ten-thousandths of a GPU.
 
 use crate::Bytes;
 use crate::limits::LABEL_BYTES_MAX;
@@ -10,7 +10,7 @@ use minicbor::{Decode, Encode};
 use std::fmt;
 use std::str::FromStr;
 
-/// Parts of one GPU that a fractional request is counted in.
+/// The number of parts in one whole GPU.
 pub const GPU_PARTS: u16 = 10_000;
 
 /// A GPU, or one MIG instance of one, as NVML reports it.
@@ -19,21 +19,22 @@ pub struct GpuDevice {
     /// NVML's UUID, or the MIG instance's.
     #[n(0)]
     pub uuid: String,
-    /// Model in lower case without vendor, as users ask for it: `h100`, `a100`.
+    /// The model in lower case and without the vendor, as users request it: `h100`, `a100`.
     #[n(1)]
     pub model: String,
     /// Memory of the device.
     #[n(2)]
     pub memory: Bytes,
-    /// The profile, when this is a MIG instance.
+    /// The profile, if this is a MIG instance.
     #[n(3)]
     pub mig: Option<MigProfile>,
-    /// Whether the device may be used. A bad device stays in the list, so that positions hold.
+    /// Whether the device may be used. An unhealthy device stays in the list, so that positions do
+    /// not change.
     #[n(4)]
     pub healthy: bool,
 }
 
-/// The words of a device's name without those of its vendor.
+/// Splits a device name into words, and drops vendor and brand words.
 pub(crate) fn model_words(name: &str) -> Vec<&str> {
     const VENDOR: [&str; 4] = ["nvidia", "tesla", "geforce", "quadro"];
     let words = name.split(|c: char| c.is_whitespace() || c == '-');
@@ -41,14 +42,15 @@ pub(crate) fn model_words(name: &str) -> Vec<&str> {
     words.filter(|word| !word.is_empty() && !is_vendor(word)).collect()
 }
 
-/// The model as users ask for it: `NVIDIA H100 80GB HBM3` is `h100`.
+/// The model name that users request: `NVIDIA H100 80GB HBM3` becomes `h100`.
 #[must_use]
 pub fn model_name(name: &str) -> String {
     let words = model_words(name);
-    // `RTX 4090` and `RTX A6000` need their number; `H100`, `A100`, `V100` and `T4` are whole.
-    let has_number = |word: &&str| ["rtx", "gtx"].iter().any(|it| it.eq_ignore_ascii_case(word));
-    let count = if words.first().is_some_and(has_number) { 2 } else { 1 };
-    let model: String = words.iter().take(count).flat_map(|word| word.chars()).collect();
+    // `RTX 4090` and `RTX A6000` need two words; `H100`, `A100`, `V100` and `T4` need one.
+    let is_series_prefix =
+        |word: &&str| ["rtx", "gtx"].iter().any(|prefix| prefix.eq_ignore_ascii_case(word));
+    let word_count = if words.first().is_some_and(is_series_prefix) { 2 } else { 1 };
+    let model: String = words.iter().take(word_count).flat_map(|word| word.chars()).collect();
     model.to_ascii_lowercase().chars().take(LABEL_BYTES_MAX).collect()
 }
 
@@ -69,8 +71,9 @@ impl FromStr for MigProfile {
     fn from_str(text: &str) -> Result<MigProfile, ()> {
         let (slices, memory) = text.split_once("g.").ok_or(())?;
         let memory = memory.strip_suffix("gb").ok_or(())?;
-        let canonical = |s: &str| !s.is_empty() && s.bytes().all(|b| b.is_ascii_digit());
-        if !canonical(slices) || !canonical(memory) {
+        let is_number =
+            |digits: &str| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+        if !is_number(slices) || !is_number(memory) {
             return Err(());
         }
         let profile = MigProfile {
@@ -91,17 +94,17 @@ impl fmt::Display for MigProfile {
     }
 }
 
-/// How much GPU one node of a group needs.
+/// The number of GPUs that one node of a gang needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum GpuCount {
-    /// None.
+    /// No GPUs.
     #[default]
     #[n(0)]
     None,
     /// Whole devices, at least 1.
     #[n(1)]
     Whole(#[n(0)] u16),
-    /// A part of one device in ten-thousandths, 1 to 9,999.
+    /// A fraction of one device, in parts: 1 to 9,999.
     #[n(2)]
     Part(#[n(0)] u16),
     /// MIG instances of one profile, at least 1.
@@ -109,17 +112,17 @@ pub enum GpuCount {
     Mig(#[n(0)] MigProfile, #[n(1)] u16),
 }
 
-/// What one node of a group needs of GPUs.
+/// The GPUs that one node of a gang needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct GpuRequest {
-    /// How many.
+    /// The number of devices, or the fraction of one.
     #[n(0)]
     pub count: GpuCount,
-    /// Models that will do, in order of preference; empty: any. All devices of a gang are of one
-    /// model.
+    /// The acceptable models, in order of preference; empty means any. All devices of a gang have
+    /// the same model.
     #[n(1)]
     pub models: Vec<String>,
-    /// Memory that each device has at least.
+    /// The minimum memory of each device.
     #[n(2)]
     pub memory_min: Bytes,
 }
@@ -142,7 +145,7 @@ impl GpuRequest {
             && (self.models.is_empty() || self.models.contains(&device.model))
     }
 
-    /// Parts of a GPU on one node, in ten-thousandths; a MIG instance counts as a whole one.
+    /// The parts that the request needs on one node. A MIG instance counts as a whole GPU.
     #[must_use]
     pub fn parts(&self) -> u64 {
         match self.count {
@@ -155,7 +158,8 @@ impl GpuRequest {
     }
 }
 
-/// A set of devices of one node, by position in its list; at most 128.
+/// A set of one node's devices, by their positions in its device list. The first word has the bits
+/// of positions 0 to 63, and the second those of 64 to 127.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct DeviceSet(#[n(0)] u64, #[n(1)] u64);
 
@@ -166,7 +170,8 @@ impl DeviceSet {
     /// The set that holds one device.
     ///
     /// # Panics
-    /// If `position` is 128 or more: inventories are checked against the limit when they come in.
+    /// If `position` is 128 or more. Inventories are checked against this limit when they are
+    /// received.
     #[must_use]
     pub fn one(position: usize) -> DeviceSet {
         assert!(position < 128, "device position {position} out of range");
@@ -209,12 +214,13 @@ impl DeviceSet {
         self == DeviceSet::EMPTY
     }
 
-    /// Positions in rising order.
+    /// The positions in ascending order.
     pub fn positions(self) -> impl Iterator<Item = usize> {
-        let mut left = u128::from(self.1) << 64 | u128::from(self.0);
+        let mut remaining_bits = u128::from(self.1) << 64 | u128::from(self.0);
         std::iter::from_fn(move || {
-            let position = (left != 0).then(|| left.trailing_zeros() as usize)?;
-            left &= left - 1;
+            let position =
+                (remaining_bits != 0).then(|| remaining_bits.trailing_zeros() as usize)?;
+            remaining_bits &= remaining_bits - 1;
             Some(position)
         })
     }
@@ -222,7 +228,9 @@ impl DeviceSet {
 
 impl FromIterator<usize> for DeviceSet {
     fn from_iter<I: IntoIterator<Item = usize>>(positions: I) -> DeviceSet {
-        positions.into_iter().fold(DeviceSet::EMPTY, |set, p| set.union(DeviceSet::one(p)))
+        positions
+            .into_iter()
+            .fold(DeviceSet::EMPTY, |set, position| set.union(DeviceSet::one(position)))
     }
 }
 
@@ -238,7 +246,8 @@ pub struct GpuGrant {
     /// The devices.
     #[n(0)]
     pub devices: DeviceSet,
-    /// Parts held of each of them in ten-thousandths: 10,000, or less when `devices` is one.
+    /// The parts held of each device: [`GPU_PARTS`], or fewer if the grant is a fraction of a
+    /// single device.
     #[n(1)]
     pub parts: u16,
 }
@@ -253,13 +262,13 @@ impl GpuGrant {
         GpuGrant { devices, parts: if devices.is_empty() { 0 } else { GPU_PARTS } }
     }
 
-    /// A part of one device.
+    /// A fraction of the device at `position`.
     #[must_use]
     pub fn part(position: usize, parts: u16) -> GpuGrant {
         GpuGrant { devices: DeviceSet::one(position), parts }
     }
 
-    /// Parts held in all, in ten-thousandths of a GPU.
+    /// The parts held, summed over all devices.
     #[must_use]
     pub fn total_parts(&self) -> u64 {
         u64::from(self.devices.len()) * u64::from(self.parts)
@@ -290,8 +299,8 @@ mod tests {
         let profile: MigProfile = "1g.10gb".parse().unwrap();
         assert_eq!(profile, MigProfile { slices: 1, memory_gb: 10 });
         assert_eq!(profile.to_string(), "1g.10gb");
-        for bad in ["", "1g10gb", "8g.10gb", "0g.5gb", "1g.gb", "+1g.5gb", "1g.0gb"] {
-            assert!(bad.parse::<MigProfile>().is_err(), "{bad}");
+        for invalid in ["", "1g10gb", "8g.10gb", "0g.5gb", "1g.gb", "+1g.5gb", "1g.0gb"] {
+            assert!(invalid.parse::<MigProfile>().is_err(), "{invalid}");
         }
     }
 

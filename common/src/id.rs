@@ -1,9 +1,9 @@
-//! Typed ids. A dense id is a small integer minted by `State::apply` and never used again.
+//! Typed ids. A dense id is a small integer that `State::apply` assigns and never reuses.
 
 use minicbor::{Decode, Encode};
 use std::fmt;
 
-/// A small integer id, minted in rising order, that can index a table.
+/// A small integer id, assigned in ascending order, that can index a table.
 pub trait Dense: Copy + Ord + fmt::Display {
     /// The id as a position in a table.
     #[must_use]
@@ -45,7 +45,7 @@ macro_rules! dense_id {
     };
 }
 
-/// A text that is no 128-bit id.
+/// The error for a text that is not a 128-bit id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not 32 lowercase hexadecimal digits")]
 pub struct NotAnId;
@@ -80,10 +80,10 @@ macro_rules! wide_id {
         impl std::str::FromStr for $name {
             type Err = NotAnId;
 
-            /// Reads the 32 digits as they are displayed, and nothing else: one id, one text.
+            /// Parses exactly the displayed form, so that each id has only one text.
             fn from_str(text: &str) -> Result<Self, NotAnId> {
-                let digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
-                if text.len() != 32 || !text.bytes().all(digit) {
+                let is_hex_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+                if text.len() != 32 || !text.bytes().all(is_hex_digit) {
                     return Err(NotAnId);
                 }
                 u128::from_str_radix(text, 16).map($name::from_u128).map_err(|_| NotAnId)
@@ -100,15 +100,15 @@ macro_rules! wide_id {
 
 dense_id!(/// A job, as users see it: `812`.
     JobId(u64));
-dense_id!(/// A machine with an agent. A machine that joins anew gets a new id.
+dense_id!(/// A machine with an agent. A machine that joins again gets a new id.
     NodeId(u32));
 dense_id!(/// A VM that a managed pool has ordered.
     MachineId(u64));
-dense_id!(/// A named set of nodes of one shape and provider.
+dense_id!(/// A pool: a named set of nodes.
     PoolId(u32));
-dense_id!(/// An ordered holder of pending tasks.
+dense_id!(/// A queue of pending jobs.
     QueueId(u32));
-dense_id!(/// A tenancy boundary.
+dense_id!(/// A workspace: the tenant that owns jobs.
     WorkspaceId(u32));
 dense_id!(/// A named group of jobs in a workspace.
     ExperimentId(u32));
@@ -116,71 +116,74 @@ dense_id!(/// An authenticated user.
     PrincipalId(u32));
 dense_id!(/// Resources held by one attempt, or by the attempts of one chain in turn.
     AllocationId(u64));
-dense_id!(/// A member of the coordinator. Never used again after it left.
+dense_id!(/// A coordinator. The id is never reused after its removal.
     MemberId(u64));
-dense_id!(/// A distinct shape of task, interned by content.
+dense_id!(/// The interned resource request of a task; not a provider's machine shape.
     ShapeId(u32));
 dense_id!(/// A volume definition of a workspace.
     MountId(u32));
-dense_id!(/// Number of a cluster's life; a restore from backup mints a new one.
+dense_id!(/// A cluster's incarnation. Each restore from a backup starts a higher one.
     Incarnation(u32));
-dense_id!(/// Version of a node's desired set, minted in apply; rises only.
+dense_id!(/// The version of a node's desired set. It is assigned in apply, and only increases.
     Generation(u64));
-dense_id!(/// Order of a node's reports; rises only within the life of a node id.
+dense_id!(/// The sequence number of a node's report. For one node id, it only increases.
     Sequence(u64));
-dense_id!(/// Which lease of a node: raised by a committed command after a promise was lifted.
+dense_id!(/// Identifies a node's lease. A committed command increments it to release the
+    /// coordinators from their promises not to renew the previous lease.
     LeaseId(u64));
-dense_id!(/// One execution of a task: 1, 2, 3 and so on. 0: not tried yet.
+dense_id!(/// One execution of a task: 1, 2, 3 and so on. 0 means that there was no attempt yet.
     AttemptNumber(u32));
-dense_id!(/// Replicated feature level: what every member of the cluster understands.
+dense_id!(/// The replicated feature level, which all coordinators support.
     #[derive(Default)]
     FeatureLevel(u32));
 dense_id!(/// Position in the replicated log.
     LogIndex(u64));
 
 impl BootId {
-    /// Another name for the same boot, of a machine whose agent begins anew.
+    /// Another id for the same kernel boot, with `alias` as its upper 64 bits. An agent reports
+    /// such an id after it has reset its state.
     #[must_use]
-    pub fn renamed(self, name: u64) -> BootId {
-        BootId::from_u128(u128::from(name) << 64 | u128::from(self.number()))
+    pub fn renamed(self, alias: u64) -> BootId {
+        BootId::from_u128(u128::from(alias) << 64 | u128::from(self.number()))
     }
 
-    /// Whether both are names of one boot.
+    /// Whether both ids belong to the same kernel boot, ignoring aliases.
     #[must_use]
     pub fn is_same_boot(self, other: BootId) -> bool {
         self.number() == other.number()
     }
 
-    /// What names have in common. 62 bits of it are random, as the kernel makes them.
+    /// The lower 64 bits, which all aliases of a boot share. The kernel generates 62 of them
+    /// randomly.
     fn number(self) -> u64 {
         self.to_u128() as u64
     }
 }
 
 impl Incarnation {
-    /// Log positions, leases and allocations of a life that began by a restore are numbered from
-    /// here on. A restore makes the life the second in which it happens; so a number of an earlier
-    /// life is below, as long as fewer than a million are given out in a second.
+    /// The first log index, lease id and allocation id of this incarnation. A restore uses the
+    /// current Unix time in seconds as the new incarnation. So all numbers of earlier incarnations
+    /// are lower, as long as fewer than a million are assigned per second.
     #[must_use]
     pub fn first_number(self) -> u64 {
-        // The first life begins where it always has.
+        // The first incarnation starts at 0, as it did in all earlier versions.
         if self.0 <= 1 { 0 } else { u64::from(self.0) << 20 }
     }
 }
 
-wide_id!(/// A cluster, minted once when it is initialised.
+wide_id!(/// A cluster, generated once when it is initialized.
     ClusterId);
-wide_id!(/// Made by a client, so that a retry of the same request is recognised.
+wide_id!(/// Generated by a client, so that a retry of the same request is recognized.
     RequestId);
-wide_id!(/// A join or login token. The secret that goes with it is stored hashed.
+wide_id!(/// A join or login token. Its secret is stored only as a hash.
     TokenId);
 wide_id!(/// One boot of a machine's kernel.
     BootId);
 
-/// Index of a task within its job; a job that is no array has the single task 0.
+/// Index of a task within its job; a job that is not an array has the single task 0.
 pub type TaskIndex = u32;
 
-/// A task: the unit of scheduling and retry. Displays as `812` or `812[3]`.
+/// A task: the unit of scheduling and retry. Displays as `812[3]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct TaskId {
     /// The job.
@@ -215,7 +218,7 @@ impl TaskRange {
         TaskRange { first: index, len: 1 }
     }
 
-    /// The range `first .. end`; empty ranges do not exist.
+    /// The range `first .. end`, which must not be empty.
     ///
     /// # Panics
     /// If `end <= first`.
@@ -231,7 +234,7 @@ impl TaskRange {
         self.first.saturating_add(self.len)
     }
 
-    /// Whether the index lies in the range.
+    /// Whether the index is in the range.
     #[must_use]
     pub fn contains(self, index: TaskIndex) -> bool {
         self.first <= index && index < self.end()
@@ -252,14 +255,14 @@ impl fmt::Display for TaskRange {
     }
 }
 
-/// Who leads, as committed. Raft may elect two leaders in one term (leader ids are ordered by
-/// term, then member), so the term alone fences nothing.
+/// Identifies a Raft leader. Raft may elect two leaders in one term (leader ids are ordered by
+/// term, then member), so the term alone is not enough to fence off an old leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct LeaderId {
     /// The Raft term.
     #[n(0)]
     pub term: u64,
-    /// The member that leads.
+    /// The coordinator that is the leader.
     #[n(1)]
     pub member: MemberId,
 }
@@ -290,9 +293,9 @@ mod tests {
 
     #[test]
     fn leaders_of_one_term_are_ordered_by_member() {
-        let a = LeaderId { term: 4, member: MemberId(1) };
-        let b = LeaderId { term: 4, member: MemberId(2) };
-        assert!(a < b && a != b);
+        let lower = LeaderId { term: 4, member: MemberId(1) };
+        let higher = LeaderId { term: 4, member: MemberId(2) };
+        assert!(lower < higher && lower != higher);
     }
 
     #[test]
@@ -303,8 +306,10 @@ mod tests {
         assert_eq!(minicbor::decode::<RequestId>(&bytes).unwrap(), id);
         assert_eq!(id.to_string().parse(), Ok(id));
         let text = id.to_string();
-        for bad in ["", "0", "+123456789abcdef0011223344556677", &text.to_uppercase(), &text[1..]] {
-            assert_eq!(bad.parse::<RequestId>(), Err(NotAnId), "{bad}");
+        for invalid in
+            ["", "0", "+123456789abcdef0011223344556677", &text.to_uppercase(), &text[1..]]
+        {
+            assert_eq!(invalid.parse::<RequestId>(), Err(NotAnId), "{invalid}");
         }
     }
 }

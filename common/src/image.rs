@@ -1,4 +1,4 @@
-//! Container images: references as people write them, and digests.
+//! Container image references, in the notations of common tools, and digests.
 
 mod defect;
 
@@ -8,38 +8,39 @@ use minicbor::{Decode, Encode};
 use std::fmt;
 use std::str::FromStr;
 
-/// Where names without a host are.
+/// The registry of references that name no host.
 pub const DOCKER_HUB: &str = "docker.io";
-/// The reference of a job that wants no image, also where its pool has one.
+/// The reference with which a job runs without an image, even if its pool has a default image.
 pub const HOST: &str = "host";
 const EXAMPLE: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
-/// Bytes of a tag, as the distribution specification has it.
+/// Length of a tag, according to the OCI distribution specification.
 const TAG_BYTES_MAX: usize = 128;
 
-/// Names bytes by their SHA-256.
+/// A SHA-256 digest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Digest(#[cbor(n(0), with = "minicbor::bytes")] pub [u8; 32]);
 
 impl Digest {
-    /// That of 64 hexadecimal digits.
+    /// Parses 64 lowercase hexadecimal digits.
     #[must_use]
     pub fn of_hex(digits: &str) -> Option<Digest> {
-        let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-        if digits.len() != 64 || !digits.bytes().all(is_digit) {
+        let is_hex_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+        if digits.len() != 64 || !digits.bytes().all(is_hex_digit) {
             return None;
         }
-        let byte = |at: usize| u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap_or(0);
-        Some(Digest(std::array::from_fn(byte)))
+        let byte_at =
+            |index: usize| u8::from_str_radix(&digits[2 * index..2 * index + 2], 16).unwrap_or(0);
+        Some(Digest(std::array::from_fn(byte_at)))
     }
 
-    /// That of `sha256:` and its digits.
+    /// Parses `sha256:` followed by 64 lowercase hexadecimal digits.
     #[must_use]
     pub fn parse(text: &str) -> Option<Digest> {
         Digest::of_hex(text.strip_prefix("sha256:")?)
     }
 
-    /// Its digits.
+    /// The hexadecimal digits, without the `sha256:` prefix.
     #[must_use]
     pub fn hex(&self) -> String {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -58,51 +59,51 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// Where an image is.
+/// The location of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reference {
     /// In a registry.
     Registry(Remote),
-    /// In a file or directory that the nodes see.
+    /// In a file or directory that the nodes can access.
     File(Local),
 }
 
-/// An image of a registry.
+/// An image in a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remote {
-    /// The registry, with its port if it names one.
+    /// The registry's host, with its port if the reference has one.
     pub host: String,
-    /// The path there.
+    /// The repository's path in the registry.
     pub repository: String,
-    /// `latest` unless another one is named; it counts for nothing beside a digest.
+    /// The tag; `latest` by default. It is ignored if there is a digest.
     pub tag: String,
-    /// The very bytes.
+    /// The digest that pins the exact image, if the reference has one.
     pub digest: Option<Digest>,
 }
 
 /// An image in a file or directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Local {
-    /// What kind of file it is.
+    /// The file format.
     pub format: Format,
-    /// Where it is. The client makes it absolute.
+    /// The path of the file or directory. The client makes it absolute.
     pub path: String,
-    /// Which of the images in it; none: there is one.
+    /// Selects one of several images in the file; `None` if the file has only one.
     pub name: Option<String>,
 }
 
-/// What holds an image.
+/// The format of an image file or directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// What `docker save` writes.
+    /// An archive from `docker save`.
     DockerArchive,
     /// An OCI image layout: a directory, or an archive of one.
     Oci,
-    /// One file system, as enroot makes it.
+    /// A SquashFS file system, as enroot creates it.
     Squashfs,
 }
 
-/// Why a text names no image.
+/// Why a text is not a valid image reference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadReference {
     /// What is wrong.
@@ -142,13 +143,13 @@ impl FromStr for Reference {
             );
         }
         match local(text)? {
-            Some(local) => Ok(Reference::File(local)),
+            Some(file_image) => Ok(Reference::File(file_image)),
             None => remote(text).map(Reference::Registry),
         }
     }
 }
 
-/// The file that a text names; none: it names none.
+/// Parses a reference to a file or directory. Returns `None` if the text is not such a reference.
 fn local(text: &str) -> Result<Option<Local>, BadReference> {
     let transports = [
         ("docker-archive:", Format::DockerArchive),
@@ -157,7 +158,7 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
     ];
     for (transport, format) in transports {
         let Some(rest) = text.strip_prefix(transport) else { continue };
-        // KServe and Helm mean a registry by this.
+        // In KServe and Helm, `oci://` refers to a registry.
         let url = rest.strip_prefix("//").filter(|_| transport == "oci:");
         if let Some(url) = url.filter(|url| url.split('/').next().is_some_and(is_domain)) {
             return bad(
@@ -166,9 +167,12 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
                 format!("for a registry, write {url}"),
             );
         }
-        // Apptainer has two slashes there, as in a URL.
+        // Apptainer writes two slashes after the transport, as in a URL.
         let rest = rest.strip_prefix("//").unwrap_or(rest);
-        let (path, name) = rest.split_once(':').map_or((rest, None), |(p, n)| (p, Some(n.into())));
+        let (path, name) = match rest.split_once(':') {
+            Some((path, name)) => (path, Some(name.into())),
+            None => (rest, None),
+        };
         if path.is_empty() {
             return bad(
                 Defect::NoPath(transport),
@@ -178,34 +182,31 @@ fn local(text: &str) -> Result<Option<Local>, BadReference> {
         }
         return Ok(Some(Local { format, path: path.into(), name }));
     }
-    let ends = |ends: &[&str]| ends.iter().any(|end| text.ends_with(end));
-    let format = match () {
-        () if ends(&[".sqsh", ".squashfs", ".sqfs"]) => Format::Squashfs,
-        () if ends(&[".tar", ".tar.gz", ".tgz", ".tar.zst"]) => Format::DockerArchive,
-        () if ends(&[".sif"]) => {
-            let fix = "extract its file system: apptainer sif dump 4 FILE >image.sqsh";
-            return bad(Defect::Apptainer, "Apptainer images are not supported", fix);
-        }
-        () if text.starts_with(['/', '.', '~']) => {
-            let fix = "write docker-archive:FILE or oci:DIR, or name a file that ends in .sqsh";
-            return bad(
-                Defect::UnknownFormat,
-                "cannot determine the image format from this path",
-                fix,
-            );
-        }
-        () => return Ok(None),
+    let has_suffix = |suffixes: &[&str]| suffixes.iter().any(|suffix| text.ends_with(suffix));
+    let format = if has_suffix(&[".sqsh", ".squashfs", ".sqfs"]) {
+        Format::Squashfs
+    } else if has_suffix(&[".tar", ".tar.gz", ".tgz", ".tar.zst"]) {
+        Format::DockerArchive
+    } else if has_suffix(&[".sif"]) {
+        let fix = "extract its file system: apptainer sif dump 4 FILE >image.sqsh";
+        return bad(Defect::Apptainer, "Apptainer images are not supported", fix);
+    } else if text.starts_with(['/', '.', '~']) {
+        let fix = "write docker-archive:FILE or oci:DIR, or name a file that ends in .sqsh";
+        return bad(Defect::UnknownFormat, "cannot determine the image format from this path", fix);
+    } else {
+        return Ok(None);
     };
     Ok(Some(Local { format, path: text.into(), name: None }))
 }
 
-/// Whether a word is the name of a well-known kind of host, rather than of an image or a folder.
+/// Whether a word ends in a common top-level domain, and so names a host rather than an image or a
+/// directory.
 fn is_domain(word: &str) -> bool {
     let name = word.split(':').next().unwrap_or_default();
-    [".io", ".com", ".org", ".net", ".dev", ".aws"].iter().any(|end| name.ends_with(end))
+    [".io", ".com", ".org", ".net", ".dev", ".aws"].iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Refuses what people paste in place of a reference: URLs, commands and local image ids.
+/// Rejects texts that users paste instead of a reference: URLs, commands and local image ids.
 fn check_is_reference(text: &str) -> Result<(), BadReference> {
     if let Some((_, rest)) = text.split_once("://") {
         return bad(
@@ -263,31 +264,34 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
             }
         },
     };
-    // As Docker tells a host from the first part of a path; enroot has a sign for it.
-    let is_host = |first: &&str| first.contains(['.', ':']) || *first == "localhost";
-    let named = name.split_once('#').or(name.split_once('/').filter(|(first, _)| is_host(first)));
-    if named.is_none() && is_domain(name) {
+    // Like Docker, treat the first component as a host only if it looks like one. In enroot's
+    // notation, `#` ends the host.
+    let is_host = |component: &&str| component.contains(['.', ':']) || *component == "localhost";
+    let host_and_path =
+        name.split_once('#').or(name.split_once('/').filter(|(component, _)| is_host(component)));
+    if host_and_path.is_none() && is_domain(name) {
         return bad(
             Defect::RegistryOnly(name),
             "this is a registry, not an image",
             format!("write {name}/TEAM/IMAGE"),
         );
     }
-    let (host, path) = named.unwrap_or((DOCKER_HUB, name));
+    let (host, path) = host_and_path.unwrap_or((DOCKER_HUB, name));
     let host = registry_host(host)?;
     let (path, tag) = path.split_once(':').unwrap_or((path, "latest"));
-    let is_of_tag = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    if tag.is_empty() || tag.len() > TAG_BYTES_MAX || !tag.bytes().all(is_of_tag) {
+    let is_tag_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    if tag.is_empty() || tag.len() > TAG_BYTES_MAX || !tag.bytes().all(is_tag_byte) {
         return bad(
             Defect::Tag,
             "this is not a valid tag",
             "write letters, digits, _, . and - after one colon",
         );
     }
-    let is_part = |part: &str| {
-        part.starts_with(|c: char| c.is_ascii_alphanumeric()) && part.bytes().all(is_of_tag)
+    let is_valid_component = |component: &str| {
+        component.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && component.bytes().all(is_tag_byte)
     };
-    if !path.split('/').all(is_part) {
+    if !path.split('/').all(is_valid_component) {
         return bad(Defect::Malformed, "this is not an image reference", EXAMPLE);
     }
     if path.contains(|c: char| c.is_ascii_uppercase()) {
@@ -295,38 +299,43 @@ fn remote(text: &str) -> Result<Remote, BadReference> {
         let fix = format!("write {lowercase}");
         return bad(Defect::Uppercase(&lowercase), "image names must be lowercase", fix);
     }
-    let library = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
-    Ok(Remote { host, repository: format!("{library}{path}"), tag: tag.into(), digest })
+    let namespace = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
+    Ok(Remote { host, repository: format!("{namespace}{path}"), tag: tag.into(), digest })
 }
 
-/// The one name of a registry, of all that people and `docker login` write for it.
+/// Normalizes a registry's host name, in any form that users and `docker login` write.
 ///
 /// # Errors
-/// If this is no host, with or without a port.
+/// If the text is not a host name with an optional port.
 pub fn registry_host(text: &str) -> Result<String, BadReference> {
     let text = text.split_once("://").map_or(text, |(_, rest)| rest);
     let text = text.split('/').next().unwrap_or_default().to_ascii_lowercase();
     let (name, port) = text.split_once(':').unwrap_or((&text, "443"));
-    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-    let is_name = name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.len() < 254;
-    if !is_name || !name.bytes().all(is_legal) || port.parse::<u16>().is_err() {
+    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    let has_valid_start_and_length =
+        name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.len() < 254;
+    if !has_valid_start_and_length
+        || !name.bytes().all(is_host_byte)
+        || port.parse::<u16>().is_err()
+    {
         return bad(
             Defect::Host,
             "this is not a valid registry host",
             "write for example registry.example:5000",
         );
     }
-    let is_hub = ["index.docker.io", "registry-1.docker.io", "registry.hub.docker.com"];
-    Ok(if is_hub.contains(&&*text) { DOCKER_HUB.into() } else { text })
+    let docker_hub_aliases = ["index.docker.io", "registry-1.docker.io", "registry.hub.docker.com"];
+    Ok(if docker_hub_aliases.contains(&&*text) { DOCKER_HUB.into() } else { text })
 }
 
 impl fmt::Display for Reference {
-    /// In full: two that name the same read the same.
+    /// Writes the canonical form, so that references to the same image display identically.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Reference::Registry(Remote { host, repository, tag, digest }) => {
-                let sign = if host.contains(['.', ':']) || host == "localhost" { '/' } else { '#' };
-                write!(f, "{host}{sign}{repository}")?;
+                let separator =
+                    if host.contains(['.', ':']) || host == "localhost" { '/' } else { '#' };
+                write!(f, "{host}{separator}{repository}")?;
                 match digest {
                     Some(digest) => write!(f, "@{digest}"),
                     None => write!(f, ":{tag}"),
@@ -352,9 +361,9 @@ mod tests {
     #[test]
     fn references_are_read_as_docker_enroot_and_skopeo_users_write_them() {
         let digest = format!("sha256:{}", "ab".repeat(32));
-        let pinned = format!("a/b:1@{digest}");
-        let whole = format!("docker.io/a/b@{digest}");
-        for (written, meant) in [
+        let tag_and_digest = format!("a/b:1@{digest}");
+        let canonical_digest = format!("docker.io/a/b@{digest}");
+        for (written, canonical) in [
             ("ubuntu", "docker.io/library/ubuntu:latest"),
             ("python:3.12-slim", "docker.io/library/python:3.12-slim"),
             ("docker://pytorch/pytorch:2.5", "docker.io/pytorch/pytorch:2.5"),
@@ -364,7 +373,7 @@ mod tests {
             ("registry#team/a", "registry#team/a:latest"),
             ("localhost:5000/a/b/c:RC1", "localhost:5000/a/b/c:RC1"),
             ("localhost/a", "localhost/a:latest"),
-            (&pinned, &whole),
+            (&tag_and_digest, &canonical_digest),
             ("docker-archive:/x/my image.tar:app:1", "docker-archive:/x/my image.tar:app:1"),
             ("docker-archive:///x/a", "docker-archive:/x/a"),
             ("/x/a.tar.gz", "docker-archive:/x/a.tar.gz"),
@@ -374,8 +383,8 @@ mod tests {
             ("nvidia+pytorch+25.01.sqsh", "nvidia+pytorch+25.01.sqsh"),
         ] {
             let reference: Reference = written.parse().unwrap();
-            assert_eq!(reference.to_string(), meant);
-            assert_eq!(meant.parse::<Reference>().unwrap().to_string(), meant);
+            assert_eq!(reference.to_string(), canonical);
+            assert_eq!(canonical.parse::<Reference>().unwrap().to_string(), canonical);
         }
     }
 
@@ -398,8 +407,8 @@ mod tests {
             ("none", "write host"),
             ("docker-daemon:app:1", "docker save"),
         ] {
-            let bad = written.parse::<Reference>().unwrap_err();
-            assert!(bad.fix.contains(fix), "{written}: {bad}");
+            let error = written.parse::<Reference>().unwrap_err();
+            assert!(error.fix.contains(fix), "{written}: {error}");
         }
     }
 }

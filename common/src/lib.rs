@@ -1,26 +1,26 @@
-//! The vocabulary of Trainyard: one word per idea, shared by every part. No I/O and no clock.
+//! The types that all parts of Trainyard share. This crate does no I/O and reads no clock.
 //!
-//! The glossary stands in `ARCHITECTURE.md`. Read `state` and `limits` first.
+//! The glossary is in `ARCHITECTURE.md`. Read `state` and `limits` first.
 //!
-//! - `id`: typed ids; dense ones are minted by the replicated state and never used again
-//! - `name`: names that users give: two different ones never look the same
-//! - `amount`, `gpu`: exact CPUs, bytes, GPUs, shares of a GPU, MIG profiles; no floats
-//! - `image`: references to container images as people write them, and digests
-//! - `spec`: the job file, with validation that reports every problem at once, with its line
-//! - `state`: states of job, task, attempt, assignment and node, with the tables of legal
+//! - `id`: typed ids; the replicated state assigns the integer ones, and never reuses them
+//! - `name`: validation of user-chosen names, so that two different names never look the same
+//! - `amount`, `gpu`: exact CPUs, bytes, GPUs, GPU fractions and MIG profiles; no floats
+//! - `image`: container image references and digests
+//! - `spec`: the job file, with validation that reports all problems together, each with its line
+//! - `state`: the states of jobs, tasks, attempts, assignments and nodes, with their valid
 //!   transitions
-//! - `capability`: what agents can do for jobs, and since which version
-//! - `condition`: what can be wrong with a machine or a GPU, and what that keeps from running
-//! - `reason`, `cause`: why a task waits; how an attempt ended. Closed sets that users rely on
-//! - `decode`: text of files as editors and spreadsheets save them
+//! - `capability`: the capabilities of agents, and the version that introduced each
+//! - `condition`: health conditions of nodes and GPUs, and the work that they block
+//! - `reason`, `cause`: why a task waits, and why an attempt ended; closed sets that users rely on
+//! - `decode`: decoding of text files as editors and spreadsheets save them
 //! - `egress`: the networks that a pool's jobs may reach
 //! - `environment`: the table of environment variables, which generates their reference page
 //! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
-//! - `limits`: every bound of the system, with relations between them checked by the compiler
+//! - `limits`: the limits that several crates share, with compile-time checks of their relations
 //! - `code`: error codes; each has a page in `docs/errors`
 //!
-//! Types that are stored (in the log, in snapshots, by an agent) carry numbered fields
-//! (`#[n(..)]`); a number is never used again for something else.
+//! Types that are stored (in the log, in snapshots, by an agent) have numbered fields (`#[n(..)]`).
+//! A number is never reused for another field.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 

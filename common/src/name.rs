@@ -1,34 +1,35 @@
-//! Names that users give, compared byte for byte.
+//! Validation of user-chosen names, which are compared byte for byte.
 //!
-//! Upper case, Unicode look-alikes, control characters and leading dashes are refused, and so are
-//! several `_` in a row, which run together on the screen: two different names never look the same.
+//! Two different names must never look the same. So upper case, Unicode look-alikes, control
+//! characters and leading dashes are rejected, as are consecutive underscores, which run together
+//! on the screen.
 
 use crate::limits::NAME_BYTES_MAX;
 
-/// Whether a text is a legal name: `[a-z0-9][a-z0-9_-]{0,62}`, without `__`.
+/// Whether a text is a valid name: `[a-z0-9][a-z0-9_-]{0,62}`, without `__`.
 #[must_use]
 pub fn is_name(text: &str) -> bool {
-    is_made_of(text, |b| matches!(b, b'-' | b'_'))
+    is_made_of(text, |byte| matches!(byte, b'-' | b'_'))
 }
 
-/// Whether a text is a legal name of a user, who may be called as the account: `ann.smith`,
-/// `ann@corp`.
+/// Whether a text is a valid user name. It may also contain `.` and `@`, so that it can match an
+/// account such as `ann.smith` or `ann@corp`.
 #[must_use]
 pub fn is_user_name(text: &str) -> bool {
-    is_made_of(text, |b| matches!(b, b'-' | b'_' | b'.' | b'@'))
+    is_made_of(text, |byte| matches!(byte, b'-' | b'_' | b'.' | b'@'))
 }
 
-/// Whether a text is a name without `_`, the only ones that there were at first.
+/// Whether a text is a valid name without `_`. Early versions accept only such names.
 #[must_use]
 pub fn is_plain_name(text: &str) -> bool {
-    is_made_of(text, |b| b == b'-')
+    is_made_of(text, |byte| byte == b'-')
 }
 
-fn is_made_of(text: &str, joins: impl Fn(u8) -> bool) -> bool {
-    let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+fn is_made_of(text: &str, is_separator: impl Fn(u8) -> bool) -> bool {
+    let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     text.len() <= NAME_BYTES_MAX
-        && text.bytes().next().is_some_and(legal)
-        && text.bytes().all(|b| legal(b) || joins(b))
+        && text.bytes().next().is_some_and(is_alphanumeric)
+        && text.bytes().all(|byte| is_alphanumeric(byte) || is_separator(byte))
         && !text.contains("__")
 }
 
@@ -38,12 +39,15 @@ mod tests {
 
     #[test]
     fn names_are_plain() {
-        for good in ["a", "llama-ft", "7b", "a--b", "train_v2", "a_", &"x".repeat(63)] {
-            assert!(is_name(good) && is_user_name(good), "{good}");
-            assert_eq!(is_plain_name(good), !good.contains('_'), "{good}");
+        for valid in ["a", "llama-ft", "7b", "a--b", "train_v2", "a_", &"x".repeat(63)] {
+            assert!(is_name(valid) && is_user_name(valid), "{valid}");
+            assert_eq!(is_plain_name(valid), !valid.contains('_'), "{valid}");
         }
-        for bad in ["", "-a", "_a", "A", "a__b", "a b", "а", "a\n", &"x".repeat(64)] {
-            assert!(!is_name(bad) && !is_user_name(bad) && !is_plain_name(bad), "{bad}");
+        for invalid in ["", "-a", "_a", "A", "a__b", "a b", "а", "a\n", &"x".repeat(64)] {
+            assert!(
+                !is_name(invalid) && !is_user_name(invalid) && !is_plain_name(invalid),
+                "{invalid}"
+            );
         }
     }
 
@@ -52,8 +56,8 @@ mod tests {
         for name in ["ann.smith", "ann@corp", "ann@corp.example.com"] {
             assert!(is_user_name(name) && !is_name(name), "{name}");
         }
-        for bad in [".ann", "@corp", "ann/smith", "Ann"] {
-            assert!(!is_user_name(bad), "{bad}");
+        for invalid in [".ann", "@corp", "ann/smith", "Ann"] {
+            assert!(!is_user_name(invalid), "{invalid}");
         }
     }
 }

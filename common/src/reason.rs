@@ -1,56 +1,57 @@
-//! Pending reasons: why a task waits. A closed set that users live by.
+//! Pending reasons: why a task waits. The set is closed, and users see the variant names.
 
 use minicbor::{Decode, Encode};
 use std::fmt;
 
-/// Why a task is not running yet. The first reason that applies, in this order of checks:
-/// the job itself, its limits, then the machines.
+/// Why a task is not running yet. The first reason that applies is reported; the job itself is
+/// checked first, then its limits, then the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PendingReason {
-    /// No fitting set of nodes is free, and nothing ahead of it waits for them.
+    /// No suitable set of nodes is free, and no task with higher precedence waits for those nodes.
     #[n(0)]
     Resources,
-    /// The nodes that it could use are kept for a task ahead of it.
+    /// The nodes that the task could use are held for a task with higher precedence.
     #[n(1)]
     Priority,
-    /// A limit of its queue is reached.
+    /// A limit of the job's queue is reached.
     #[n(2)]
     QueueLimit,
-    /// A limit of its owner is reached.
+    /// A limit of the job's owner is reached.
     #[n(3)]
     OwnerLimit,
-    /// A limit of its workspace is reached.
+    /// A limit of the job's workspace is reached.
     #[n(4)]
     WorkspaceLimit,
-    /// The queue starts nothing at present.
+    /// The queue currently starts no jobs.
     #[n(5)]
     QueueClosed,
-    /// Held by its owner or an operator.
+    /// The job's owner or an operator has held the job.
     #[n(6)]
     Held,
-    /// Suspended by its owner or an operator.
+    /// The job's owner or an operator has suspended the job.
     #[n(7)]
     Suspended,
-    /// Waits for another job to end.
+    /// The job waits for another job to finish.
     #[n(8)]
     Dependency,
-    /// Its `not_before` lies in the future.
+    /// The job's `not_before` is in the future.
     #[n(9)]
     NotBefore,
-    /// Waits before the next attempt.
+    /// The task waits for the delay before its next attempt.
     #[n(10)]
     Backoff,
-    /// As many tasks of the array run as it allows.
+    /// The array already runs its maximum number of concurrent tasks.
     #[n(11)]
     ArrayThrottle,
-    /// Enough resources exist, but some are in doubt: held by a silent or unreaped attempt.
+    /// Enough resources exist, but some are held by attempts that may still run: their node is
+    /// unreachable, or their processes have not been reaped.
     #[n(12)]
     NodesInDoubt,
-    /// The nodes that it could use are about to be drained before it would end.
+    /// The nodes that the task could use will be drained before it would finish.
     #[n(13)]
     PlannedDrain,
-    /// No set of nodes of the cluster as it is could ever run it.
+    /// No set of the cluster's current nodes could ever run the task.
     #[n(14)]
     Unsatisfiable,
 }

@@ -1,7 +1,8 @@
 //! Stable keys for invalid image references. Coordinators hash the key when they reject a pool's
 //! image, so never change one; reword the messages in the parent module instead (docs/adr/0058).
 
-/// What is wrong with a reference, with the part of it that the key repeats.
+/// What is wrong with a reference. A variant's text is the part of the reference that its key
+/// quotes.
 #[derive(Clone, Copy)]
 pub(super) enum Defect<'a> {
     Malformed,
@@ -23,7 +24,7 @@ pub(super) enum Defect<'a> {
 }
 
 impl Defect<'_> {
-    /// The message of version 0.2.0.
+    /// The frozen key, which is the message of version 0.2.0.
     pub(super) fn key(self) -> String {
         match self {
             Defect::Malformed => "this is no reference to an image; \
