@@ -1,4 +1,5 @@
-//! Jobs of many tasks: arrays by index, sweeps by the product of parameters.
+//! Jobs with many tasks: an array has a task per index, and a sweep has a task per combination of
+//! parameters.
 
 use super::declare::record;
 use super::each::{Each, check_names, read_params};
@@ -12,21 +13,21 @@ use crate::ErrorCode;
 use crate::id::{TaskIndex, TaskRange};
 use crate::limits::{ARRAY_TASKS_MAX, SPEC_ENTRIES_MAX};
 
-/// Indices of tasks: rising ranges that neither touch nor overlap. Never empty.
+/// Task indices, as ascending ranges that neither touch nor overlap. Never empty.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Indices(Vec<TaskRange>);
 
 impl Indices {
-    /// The ranges in rising order.
+    /// The ranges in ascending order.
     #[must_use]
     pub fn ranges(&self) -> &[TaskRange] {
         &self.0
     }
 
-    /// How many tasks.
+    /// The number of tasks.
     #[must_use]
     pub fn count(&self) -> u32 {
-        // Every index is below the limit, and none is counted twice.
+        // The sum cannot overflow: every index is below the limit, and none is counted twice.
         self.0.iter().map(|range| range.len).sum()
     }
 }
@@ -35,7 +36,7 @@ impl Scalar for Indices {
     const WHAT: &'static str = "indices such as 0-199";
     const IS_LIST: bool = true;
 
-    /// `0-199`, `3`, `0-9,20-29`, `0-90:10`; `0..199` as in a sweep.
+    /// Parses `0-199`, `3`, `0-9,20-29` or `0-90:10`, and also a sweep's notation `0..199`.
     fn parse(text: &str) -> Result<Indices, Issue> {
         let mut ranges: Vec<TaskRange> = Vec::new();
         for part in text.split(',') {
@@ -61,9 +62,9 @@ impl Scalar for Indices {
     }
 }
 
-/// Adds the ranges of `first[-last][:step]`.
+/// Parses one comma-separated part, `first[-last][:step]`, and appends its ranges.
 fn add_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
-    let index = |text: &str| match parse_integer(text, 0, i64::from(ARRAY_TASKS_MAX) - 1) {
+    let parse_index = |text: &str| match parse_integer(text, 0, i64::from(ARRAY_TASKS_MAX) - 1) {
         Ok(index) => Ok(index as TaskIndex),
         Err(issue) if issue.code == ErrorCode::WrongType => {
             let fix = "write for example 0-9, 1,5,7 or 0-99:10";
@@ -75,19 +76,20 @@ fn add_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
         Some((range, step)) => (range, parse_integer(step, 1, ARRAY_TASKS_MAX.into())? as usize),
         None => (part, 1),
     };
-    let ends = range.split_once("..").or_else(|| range.split_once('-'));
-    if ends.is_none() && part != range {
-        // To some 1:10 are ten numbers, to Python nine, and here a step of one index.
-        let first = index(range)?;
+    let bounds = range.split_once("..").or_else(|| range.split_once('-'));
+    if bounds.is_none() && part != range {
+        // `1:10` is ambiguous: ten numbers in some languages, nine in Python, and here a single
+        // index with a step.
+        let first = parse_index(range)?;
         let step = step as TaskIndex;
-        let range = format!("{}-{}", first.min(step), first.max(step));
+        let suggestion = format!("{}-{}", first.min(step), first.max(step));
         let message = "a step is only allowed after a range";
-        let issue = Issue::new(ErrorCode::OutOfRange, message, format!("write {range}"));
-        return Err(issue.nearest(Some(range)));
+        let issue = Issue::new(ErrorCode::OutOfRange, message, format!("write {suggestion}"));
+        return Err(issue.nearest(Some(suggestion)));
     }
-    let (first, last) = match ends {
-        Some((first, last)) => (index(first)?, index(last)?),
-        None => index(range).map(|index| (index, index))?,
+    let (first, last) = match bounds {
+        Some((first, last)) => (parse_index(first)?, parse_index(last)?),
+        None => parse_index(range).map(|index| (index, index))?,
     };
     if first > last {
         let swapped = format!("{last}-{first}");
@@ -112,7 +114,7 @@ fn add_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue> {
 type TaskCount = Count<1, ARRAY_TASKS_MAX>;
 
 record! {
-    /// A task for each index. Short form: `0-199%16`, at most 16 of them at a time.
+    /// An array: one task per index. The short form `0-199%16` runs at most 16 tasks at a time.
     pub struct Array manual check check_array {
         /// Task indices, such as `0-199` or `0-90:10`. Required without `each`; with `each`, the
         /// rows to run, from 0.
@@ -127,24 +129,25 @@ record! {
     }
 }
 
-fn check_array(value: &Array, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    if value.indices.is_none() && value.each.is_none() && !map.has("indices") && !map.has("each") {
+fn check_array(array: &Array, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    if array.indices.is_none() && array.each.is_none() && !map.has("indices") && !map.has("each") {
         let fix = "add indices: 0-199, or each: params.jsonl";
         let issue = Issue::new(ErrorCode::FieldMissing, "the array has no tasks", fix);
         walk.report(map.at, String::new(), issue);
     }
-    let last = value.indices.as_ref().and_then(|indices| indices.ranges().last());
-    if let (Some(rows), Some(range), Some(node)) = (value.rows(), last, map.get("indices"))
-        && range.end() > rows
+    let last_range = array.indices.as_ref().and_then(|indices| indices.ranges().last());
+    if let (Some(row_count), Some(range), Some(node)) =
+        (array.rows(), last_range, map.get("indices"))
+        && range.end() > row_count
     {
-        let message = format!("each has {rows} rows, which are 0 to {}", rows - 1);
+        let message = format!("each has {row_count} rows, which are 0 to {}", row_count - 1);
         let issue = Issue::new(ErrorCode::OutOfRange, message, "use indices of existing rows");
         walk.within("indices", |walk| walk.refuse(node, issue));
     }
 }
 
 impl Array {
-    /// Rows of parameters, if they are here.
+    /// The number of rows in `each`; `None` if there is no `each`, or if it still names a file.
     #[must_use]
     pub fn rows(&self) -> Option<u32> {
         self.each.as_ref().and_then(Each::count)
@@ -158,13 +161,13 @@ impl Part for Array {
             Value::List(_) => node.joined().unwrap_or_default().into(),
             Value::Scalar(..) => walk.text(node, "an array such as 0-199%16", Reading::Form)?,
         };
-        let (indices, running) = match text.split_once('%') {
-            Some((indices, running)) => (indices, Some(running)),
+        let (indices_text, max_running_text) = match text.split_once('%') {
+            Some((indices, max_running)) => (indices, Some(max_running)),
             None => (&*text, None),
         };
-        let running = running.map(|text| walk.settle(node, TaskCount::parse(text)));
-        let indices = walk.settle(node, Indices::parse(indices))?;
-        let max_running = running.flatten();
+        let max_running =
+            max_running_text.and_then(|text| walk.settle(node, TaskCount::parse(text)));
+        let indices = walk.settle(node, Indices::parse(indices_text))?;
         Some(Array { indices: Some(indices), max_running, max_failures: None, each: None })
     }
 
@@ -184,14 +187,14 @@ impl Part for Array {
 /// The values of one parameter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParamValues {
-    /// These texts, in order.
+    /// The listed values, in order.
     List(Vec<Text>),
-    /// Whole numbers, both ends included: `0..9`.
+    /// An inclusive range of integers: `0..9`.
     Range(i64, i64),
 }
 
 impl ParamValues {
-    /// How many.
+    /// The number of values.
     #[must_use]
     pub fn count(&self) -> u64 {
         match self {
@@ -200,7 +203,7 @@ impl ParamValues {
         }
     }
 
-    /// The value at a position below the count.
+    /// The value at `position`, which must be less than [`ParamValues::count`].
     #[must_use]
     pub fn value(&self, position: u64) -> String {
         match self {
@@ -212,40 +215,45 @@ impl ParamValues {
     }
 }
 
-/// The ends of what looks like a range of whole numbers, in any notation: `0-9`, `0:9`, `0...9`.
+/// The bounds of a text that looks like an ascending integer range in any notation: `0-9`, `0:9`,
+/// `0...9`.
 fn range_like(text: &str) -> Option<(&str, &str)> {
-    let is_number = |text: &&str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-    let ends = ["...", "..", "-", ":"].iter().find_map(|sign| text.split_once(sign));
-    let ends = ends.filter(|(first, last)| is_number(first) && is_number(last))?;
-    (ends.0.parse::<u64>().ok()? <= ends.1.parse::<u64>().ok()?).then_some(ends)
+    let is_number =
+        |text: &&str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let (first, last) = ["...", "..", "-", ":"]
+        .iter()
+        .find_map(|separator| text.split_once(separator))
+        .filter(|(first, last)| is_number(first) && is_number(last))?;
+    (first.parse::<u64>().ok()? <= last.parse::<u64>().ok()?).then_some((first, last))
 }
 
 impl ParamValues {
-    /// A single value. What could also be several is not guessed.
+    /// Reads a single value. A text that could also mean several values is rejected with a fix.
     fn read_single(node: &Node, text: &str, walk: &mut Walk<'_>) -> Option<ParamValues> {
-        let range = range_like(text).map(|(first, last)| format!("write {first}..{last}"));
-        // `range(10)` of Python ends before its end.
-        let call = text.strip_prefix("range(").and_then(|rest| rest.strip_suffix(')'));
-        let numbers = call.map(|inner| inner.split(',').map(|n| n.trim().parse::<u32>().ok()));
-        let count =
-            match numbers.and_then(|numbers| numbers.collect::<Option<Vec<u32>>>()).as_deref() {
-                Some([end]) if *end > 0 => Some(format!("write 0..{}", end - 1)),
-                Some([first, end]) if first < end => Some(format!("write {first}..{}", end - 1)),
-                _ => None,
-            };
+        let range_fix = range_like(text).map(|(first, last)| format!("write {first}..{last}"));
+        // Python's `range(10)` excludes its upper bound.
+        let python_arguments = text.strip_prefix("range(").and_then(|rest| rest.strip_suffix(')'));
+        let python_bounds: Option<Vec<u32>> = python_arguments.and_then(|arguments| {
+            arguments.split(',').map(|argument| argument.trim().parse().ok()).collect()
+        });
+        let python_range_fix = match python_bounds.as_deref() {
+            Some([end]) if *end > 0 => Some(format!("write 0..{}", end - 1)),
+            Some([first, end]) if first < end => Some(format!("write {first}..{}", end - 1)),
+            _ => None,
+        };
         let parts: Vec<&str> =
             text.split([',', ' ']).map(str::trim).filter(|part| !part.is_empty()).collect();
         let are_values = text.contains(',') || parts.iter().all(|part| part.parse::<f64>().is_ok());
         let is_list = parts.len() > 1 && are_values;
-        let list = is_list.then(|| format!("write [{}]", parts.join(", ")));
-        // One seed that is 5, or five of them?
-        let number = text.parse::<u32>().ok().map(|number| {
-            let many = number.saturating_sub(1);
-            format!("write [{text}] for this value alone, or 0..{many} for so many values")
+        let list_fix = is_list.then(|| format!("write [{}]", parts.join(", ")));
+        // `seed: 5` could mean the seed 5, or five seeds.
+        let number_fix = text.parse::<u32>().ok().map(|number| {
+            let last = number.saturating_sub(1);
+            format!("write [{text}] for this value alone, or 0..{last} for so many values")
         });
-        let Some(fix) = range.or(count).or(list).or(number) else {
-            let texts = Text::read(node, walk)?;
-            return Some(ParamValues::List(vec![texts]));
+        let Some(fix) = range_fix.or(python_range_fix).or(list_fix).or(number_fix) else {
+            let value = Text::read(node, walk)?;
+            return Some(ParamValues::List(vec![value]));
         };
         walk.refuse(node, wrong_type(node, "a list or a range", &fix));
         None
@@ -278,10 +286,10 @@ impl Part for ParamValues {
         else {
             return ParamValues::read_single(node, &text, walk);
         };
-        // Far from the ends of an i64, so that no position can overflow.
-        let bound = i64::MAX / 4;
-        let first = walk.settle(node, parse_integer(first, -bound, bound))?;
-        let last = walk.settle(node, parse_integer(last, -bound, bound))?;
+        // The limit is far inside the range of `i64`, so that counts and values cannot overflow.
+        let magnitude_max = i64::MAX / 4;
+        let first = walk.settle(node, parse_integer(first, -magnitude_max, magnitude_max))?;
+        let last = walk.settle(node, parse_integer(last, -magnitude_max, magnitude_max))?;
         if first > last {
             let swapped = format!("{last}..{first}");
             let fix = format!("write {swapped}");
@@ -300,7 +308,7 @@ impl Part for ParamValues {
     }
 }
 
-/// A task for each combination of parameters; the last parameter changes fastest.
+/// A sweep: one task per combination of parameter values. The last parameter changes fastest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sweep(Vec<(Ident, ParamValues)>);
 
@@ -311,24 +319,25 @@ impl Sweep {
         &self.0
     }
 
-    /// How many tasks.
+    /// The number of tasks.
     #[must_use]
     pub fn count(&self) -> u32 {
-        // Checked when it was read: at most ARRAY_TASKS_MAX.
+        // The product cannot overflow: reading has checked that it is at most `ARRAY_TASKS_MAX`.
         self.0.iter().map(|(_, values)| values.count() as u32).product()
     }
 
-    /// The parameters of one task, by position from 0 to the count.
+    /// The name and value of each parameter of the task `index`, which must be less than
+    /// [`Sweep::count`].
     #[must_use]
     pub fn task(&self, index: TaskIndex) -> Vec<(&Ident, String)> {
-        let mut rest = u64::from(index);
-        let mut task: Vec<(&Ident, String)> = Vec::with_capacity(self.0.len());
+        let mut remaining_index = u64::from(index);
+        let mut params: Vec<(&Ident, String)> = Vec::with_capacity(self.0.len());
         for (name, values) in self.0.iter().rev() {
-            task.push((name, values.value(rest % values.count())));
-            rest /= values.count();
+            params.push((name, values.value(remaining_index % values.count())));
+            remaining_index /= values.count();
         }
-        task.reverse();
-        task
+        params.reverse();
+        params
     }
 }
 
@@ -350,10 +359,10 @@ impl Part for Sweep {
     }
 
     fn write(&self, detail: Detail) -> Json {
-        let entry = |(name, values): &(Ident, ParamValues)| {
+        let to_entry = |(name, values): &(Ident, ParamValues)| {
             (UserKey::as_str(name).to_string(), values.write(detail))
         };
-        Json::Map(self.0.iter().map(entry).collect())
+        Json::Map(self.0.iter().map(to_entry).collect())
     }
 }
 
@@ -388,23 +397,25 @@ mod tests {
             ("1,,2", ErrorCode::WrongType),
             ("a-b", ErrorCode::WrongType),
         ] {
-            assert_eq!(Indices::parse(text).map_err(|e| e.code), Err(code), "{text}");
+            assert_eq!(Indices::parse(text).map_err(|issue| issue.code), Err(code), "{text}");
         }
         assert!(Indices::parse("1 2 3").unwrap_err().fix.contains("0-9, 1,5,7"));
     }
 
     proptest! {
         #[test]
-        fn indices_hold_what_was_named(named in proptest::collection::vec(0u32..40, 1..20)) {
-            let text = named.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+        fn parsed_indices_equal_the_listed_indices(
+            listed in proptest::collection::vec(0u32..40, 1..20),
+        ) {
+            let text = listed.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
             let indices = Indices::parse(&text).unwrap();
-            let held = indices.ranges().iter().flat_map(|range| range.indices());
-            let held: Vec<u32> = held.collect();
-            let mut expected = named;
+            let parsed: Vec<u32> =
+                indices.ranges().iter().flat_map(|range| range.indices()).collect();
+            let mut expected = listed;
             expected.sort_unstable();
             expected.dedup();
             prop_assert_eq!(indices.count() as usize, expected.len());
-            prop_assert_eq!(held, expected);
+            prop_assert_eq!(parsed, expected);
         }
     }
 }

@@ -11,7 +11,7 @@ use super::walk::{Detail, MapView, Part, Walk};
 use crate::limits::{BATCH_SIZE_MAX, BATCH_WORKERS_MAX};
 
 record! {
-    /// The items of a batch scoring job, and where their results go.
+    /// The items of a batch scoring job, its workers, and the directory for its results.
     pub struct Batch check check_batch {
         /// Directory, glob pattern, or manifest file with one item per line. A relative path
         /// starts at the working directory.

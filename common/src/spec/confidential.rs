@@ -1,37 +1,38 @@
-//! Values of the environment that look like secrets, by their names. A job file is no place for
-//! them: whoever may see the job reads it, and it lies in logs and backups. Where they stand there
-//! all the same, they are not shown.
+//! Recognizes `env` variables whose names suggest a secret. Secrets do not belong in a job file:
+//! every user who may see the job can read it, and it is stored in logs and backups. If a job has
+//! such values anyway, they are masked when the job is shown.
 
 use super::JobSpec;
 use super::text::Text;
 
-/// What stands in the place of such a value.
+/// The text that replaces a masked value.
 pub const HIDDEN: &str = "***";
 
-/// How their names end, and what is in them anywhere.
+/// Suffixes of the names of secrets.
 const ENDS: [&str; 8] =
     ["TOKEN", "_KEY", "APIKEY", "_PAT", "_PASS", "_PASSPHRASE", "_AUTH", "_CREDENTIALS"];
+/// Substrings that mark a secret anywhere in a name.
 const PARTS: [&str; 4] = ["PASSWORD", "PASSWD", "SECRET", "PRIVATE_KEY"];
-/// What ends so tells where something is, and not what.
+/// Suffixes of variables that hold the location of a secret, not its value.
 const PLACES: [&str; 4] = ["_PATH", "_FILE", "_DIR", "_URL"];
 
-/// Whether a variable of this name holds a secret, as a rule.
+/// Whether a variable with this name usually holds a secret.
 #[must_use]
 pub fn is_confidential(name: &str) -> bool {
     let name = name.to_ascii_uppercase();
-    let tells_place = PLACES.iter().any(|end| name.ends_with(end));
-    let ends = ENDS.iter().any(|end| name.ends_with(end));
-    !tells_place && (ends || PARTS.iter().any(|part| name.contains(part)))
+    let is_location = PLACES.iter().any(|suffix| name.ends_with(suffix));
+    let has_secret_suffix = ENDS.iter().any(|suffix| name.ends_with(suffix));
+    !is_location && (has_secret_suffix || PARTS.iter().any(|substring| name.contains(substring)))
 }
 
 impl JobSpec {
-    /// Names of variables whose values should be secrets.
+    /// The names of the non-empty `env` variables that look like secrets.
     pub fn confidential(&self) -> impl Iterator<Item = &str> {
         let variables = self.env.iter().filter(|(_, value)| !value.as_str().is_empty());
         variables.map(|(name, _)| name.as_str()).filter(|name| is_confidential(name))
     }
 
-    /// Hides their values.
+    /// Replaces the values of the `env` variables that look like secrets with [`HIDDEN`].
     pub fn hide_confidential(&mut self) {
         let Ok(hidden) = HIDDEN.parse::<Text>() else { return };
         let variables = self.fields.env.iter_mut();

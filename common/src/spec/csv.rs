@@ -1,38 +1,40 @@
-//! CSV: the records of a table as text (RFC 4180), with any separator.
+//! A strict CSV parser (RFC 4180) with a configurable separator.
 //!
-//! Readers of CSV forgive what is wrong: a quote that nothing closes takes the rest of the file
-//! into one value. Each value is a task's parameter here, so that is refused with its line.
+//! Most CSV parsers tolerate errors: an unclosed quote turns the rest of the file into one value.
+//! Here each value is a task's parameter, so such errors are reported with their line.
 
-/// A value of a record.
+/// One field of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Field {
     pub(super) text: String,
-    /// In characters from 1; in a record over several lines they count on from its first.
+    /// The column in characters, from 1. In a multi-line record, it is counted from the start of
+    /// the record's first line.
     pub(super) column: u32,
-    /// A text in quotes is as it was meant, spaces and all.
+    /// Whether the field was in quotes, which preserve its surrounding spaces.
     pub(super) quoted: bool,
 }
 
 impl Field {
-    /// Whether nothing was written: what spreadsheets fill their rows with.
+    /// Whether the field is empty and unquoted, like those with which spreadsheets pad their rows.
     pub(super) fn is_blank(&self) -> bool {
         self.text.is_empty() && !self.quoted
     }
 }
 
-/// A line of a table, with its fields.
+/// A record: the number of its first line, and its fields.
 pub(super) type Record = (u32, Vec<Field>);
 
-/// Reads record by record. Those without any value are none.
+/// Iterates over the records of a text, and skips those whose fields are all blank.
 pub(super) struct Records<'a> {
+    /// The input that has not been parsed yet.
     pub(super) text: &'a str,
-    /// The line that is next, from 1.
+    /// The number of the line at which `remaining` starts, from 1.
     pub(super) line: u32,
     pub(super) separator: char,
 }
 
 impl Iterator for Records<'_> {
-    /// What is wrong in which line: then nothing can be said of the rest.
+    /// An error is a line number and a message. It ends the iteration.
     type Item = Result<Record, (u32, &'static str)>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -51,7 +53,7 @@ impl Iterator for Records<'_> {
 }
 
 impl<'a> Records<'a> {
-    /// What stands between here and the end of the line.
+    /// The remaining input up to the end of the current line.
     pub(super) fn rest_of_line(&self) -> &'a str {
         self.text.split(['\r', '\n']).next().unwrap_or_default()
     }
@@ -62,8 +64,10 @@ impl<'a> Records<'a> {
     }
 
     fn end_line(&mut self) {
-        let ends = ["\r\n", "\n", "\r"];
-        if let Some(rest) = ends.iter().find_map(|end| self.text.strip_prefix(end)) {
+        let line_breaks = ["\r\n", "\n", "\r"];
+        if let Some(rest) =
+            line_breaks.iter().find_map(|line_break| self.text.strip_prefix(line_break))
+        {
             self.text = rest;
             self.line += 1;
         }
@@ -71,15 +75,15 @@ impl<'a> Records<'a> {
 
     fn record(&mut self) -> Result<Record, &'static str> {
         let line = self.line;
-        let whole = self.text;
+        let record_start = self.text;
         let mut fields = Vec::new();
         loop {
             self.skip_spaces();
-            let before = &whole[..whole.len() - self.text.len()];
-            let column = before.chars().count() as u32 + 1;
-            let quoted = self.text.starts_with('"');
-            let text = if quoted { self.quoted()? } else { self.plain()? };
-            fields.push(Field { text, column, quoted });
+            let consumed = &record_start[..record_start.len() - self.text.len()];
+            let column = consumed.chars().count() as u32 + 1;
+            let is_quoted = self.text.starts_with('"');
+            let text = if is_quoted { self.quoted()? } else { self.plain()? };
+            fields.push(Field { text, column, quoted: is_quoted });
             if let Some(rest) = self.text.strip_prefix(self.separator) {
                 self.text = rest;
                 continue;
@@ -89,7 +93,7 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// Spaces round a value are typing. A separator may be one.
+    /// Skips the insignificant spaces around a value, but not a separator that is whitespace.
     fn skip_spaces(&mut self) {
         let separator = self.separator;
         let is_space = |c: char| c.is_whitespace() && c != separator && !matches!(c, '\r' | '\n');
@@ -107,27 +111,28 @@ impl<'a> Records<'a> {
     }
 
     fn quoted(&mut self) -> Result<String, &'static str> {
-        let mut out = String::new();
+        let mut value = String::new();
         let mut rest = &self.text[1..];
         loop {
-            let (part, after) = rest.split_once('"').ok_or("the quote is not closed")?;
-            out.push_str(part);
-            let Some(after) = after.strip_prefix('"') else {
-                self.text = after;
+            let (part, after_quote) = rest.split_once('"').ok_or("the quote is not closed")?;
+            value.push_str(part);
+            // A doubled quote is a literal quote; a single one closes the field.
+            let Some(after_quote) = after_quote.strip_prefix('"') else {
+                self.text = after_quote;
                 break;
             };
-            out.push('"');
-            rest = after;
+            value.push('"');
+            rest = after_quote;
         }
-        // A line break is one whichever system wrote it.
-        let out = out.replace("\r\n", "\n").replace('\r', "\n");
-        let line = self.line;
-        self.line += out.matches('\n').count() as u32;
+        // Normalize the line breaks of all operating systems to `\n`.
+        let value = value.replace("\r\n", "\n").replace('\r', "\n");
+        let start_line = self.line;
+        self.line += value.matches('\n').count() as u32;
         self.skip_spaces();
         if self.text.is_empty() || self.text.starts_with([self.separator, '\n', '\r']) {
-            Ok(out)
+            Ok(value)
         } else {
-            self.line = line;
+            self.line = start_line;
             Err("unexpected text after the closing quote")
         }
     }

@@ -1,15 +1,19 @@
-//! Macros that declare the types of a job file: `record!` a mapping, `words!` a closed list.
+//! Macros that declare the types of a job file: `record!` for a mapping, and `words!` for an enum
+//! of keywords.
 //!
-//! What a field is called, what it holds and what it is by default stands in one line; reading,
-//! writing, unknown keys and the printed whole follow from it. The doc comment of a field is its
-//! description in `yard schema` and in `docs/reference/job-file.md`, so write it for users.
+//! One line gives a field's name, type and default. Reading, writing, the check for unknown keys
+//! and the output of `Draft::print_resolved` are all derived from it. The doc comment of a field is
+//! its description in `yard schema` and in `docs/reference/job-file.md`, so write it for users.
 
-/// Declares a mapping of a job file: its fields with name, type and default, in the order in
-/// which they are written. A field without a default is required. `short "x"`: a single value is
-/// read as the field `x`, and written so; `reads "x"`: it is only read so, since older versions
-/// do not know the short form. `check f`: `f(&value, &map, walk)` reports what is wrong between
-/// the fields. `manual`: the type implements `Part` itself, with `read_record` and
-/// `write_record`.
+/// Declares a mapping of a job file. Its fields have a name, a type and a default, and are written
+/// in the order of their declaration. A field without a default is required.
+///
+/// These options may follow the struct's name:
+///
+/// - `short "x"`: a single value is read as the field `x`, and written in that short form.
+/// - `reads "x"`: the short form is read but never written, because older versions do not know it.
+/// - `manual`: the type implements `Part` itself, using `read_record` and `write_record`.
+/// - `check f`: `f(&value, &map, walk)` reports problems that involve several fields.
 macro_rules! record {
     ($(#[$doc:meta])* pub struct $name:ident manual $($rest:tt)*) => {
         record! { @items $(#[$doc])* pub struct $name $($rest)* }
@@ -28,10 +32,11 @@ macro_rules! record {
 
             fn write(&self, detail: Detail) -> Json {
                 match self.write_record(detail) {
-                    Json::Map(mut fields) if fields.len() == 1 && fields[0].0 == $short => {
-                        fields.remove(0).1
+                    Json::Map(mut fields) if matches!(&fields[..], [(key, _)] if key == $short) => {
+                        let (_key, value) = fields.remove(0);
+                        value
                     }
-                    whole => whole,
+                    mapping => mapping,
                 }
             }
 
@@ -73,7 +78,7 @@ macro_rules! record {
         @items $(#[$doc:meta])*
         pub struct $name:ident $(check $check:path)? {
             $(
-                $(#[doc = $about:literal])*
+                $(#[doc = $description:literal])*
                 $field:ident $(as $key:literal)? : $type:ty $(= $default:expr)?,
             )*
         }
@@ -81,7 +86,7 @@ macro_rules! record {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct $name {
-            $($(#[doc = $about])* pub $field: $type,)*
+            $($(#[doc = $description])* pub $field: $type,)*
         }
 
         impl $name {
@@ -108,7 +113,7 @@ macro_rules! record {
                     key: record!(@key [$field $($key)?]),
                     type_name: <$type as Part>::type_name(),
                     default: record!(@default $type $(, $default)?),
-                    about: concat!($($about),*).trim().to_string(),
+                    about: concat!($($description),*).trim().to_string(),
                     inner: <$type as Part>::outline(),
                 }),*]
             }
@@ -155,11 +160,12 @@ macro_rules! record {
     };
 }
 
-/// Declares a closed list of words.
+/// Declares an enum whose variants are keywords in a job file. The text in parentheses describes
+/// the type in error messages.
 macro_rules! words {
     (
         $(#[$doc:meta])*
-        pub enum $name:ident ($what:literal) {
+        pub enum $name:ident ($description:literal) {
             $($(#[$word_doc:meta])* $variant:ident = $word:literal,)*
         }
     ) => {
@@ -170,10 +176,10 @@ macro_rules! words {
         }
 
         impl $name {
-            /// Every word, in order.
+            /// All variants, in the order of their declaration.
             pub const ALL: &[$name] = &[$($name::$variant),*];
 
-            /// The word as it stands in a job file.
+            /// The keyword as it is written in a job file.
             #[must_use]
             pub fn as_str(self) -> &'static str {
                 match self { $($name::$variant => $word,)* }
@@ -187,7 +193,7 @@ macro_rules! words {
         }
 
         impl $crate::spec::walk::Scalar for $name {
-            const WHAT: &'static str = $what;
+            const WHAT: &'static str = $description;
 
             fn parse(text: &str) -> Result<$name, $crate::spec::problem::Issue> {
                 $crate::spec::scalar::parse_word(text, $name::ALL, |word| word.as_str())

@@ -1,4 +1,4 @@
-//! `#YARD` lines: the fields that a script sets in the comments at its head.
+//! `#YARD` directives: comment lines at the top of a script that set job fields.
 
 use super::problem::{Issue, shown};
 use super::typography::plain;
@@ -6,25 +6,26 @@ use super::walk::INNER_FIELDS;
 use crate::ErrorCode;
 use std::borrow::Cow;
 
-/// What a line of a script says.
+/// The meaning of one line of a script.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Line<'a> {
-    /// A field and its value.
+    /// A directive, with the path of its field and the value.
     Set(String, Cow<'a, str>),
-    /// A line that begins as a directive and is none.
+    /// A line that starts with `#YARD`, but is not a valid directive.
     Bad(Issue),
-    /// A comment that may be meant as a directive: what to write then.
+    /// A comment that may be meant as a directive, with the suggested fix.
     Comment(String),
-    /// A directive of another system, which begins so.
+    /// A directive of another scheduler, with its prefix, such as `#SBATCH`.
     Foreign(&'static str),
     /// Anything else.
     Other,
 }
 
-/// How other systems begin theirs. `#$` is one with an option behind it: `#$HOME` is a comment.
+/// The directive prefixes of other schedulers. `#$` counts only if an option follows, because
+/// `#$HOME` is a comment.
 const FOREIGN: [&str; 6] = ["#SBATCH", "#PBS", "#BSUB", "#$ -", "#COBALT", "#FLUX:"];
 
-/// Fields whose values are the user's own texts.
+/// Whether the field's value is free text, which is never parsed as YAML.
 pub(super) fn is_text(path: &str) -> bool {
     path.starts_with("env.") || path.starts_with("labels.")
 }
@@ -36,61 +37,64 @@ pub(super) fn read(line: &str) -> Line<'_> {
             Err(issue) => Line::Bad(issue),
         };
     }
-    if let Some(system) = FOREIGN.iter().find(|head| line.starts_with(**head)) {
-        return Line::Foreign(system.trim_end_matches([' ', '-', ':']));
+    if let Some(foreign_prefix) = FOREIGN.iter().find(|prefix| line.starts_with(**prefix)) {
+        return Line::Foreign(foreign_prefix.trim_end_matches([' ', '-', ':']));
     }
-    let inner = line.trim_start().strip_prefix('#').map(str::trim_start).unwrap_or_default();
-    let is_ours = inner.get(..4).is_some_and(|word| word.eq_ignore_ascii_case("yard"));
-    match is_ours.then(|| assignment(&inner[4..])) {
+    let comment = line.trim_start().strip_prefix('#').map(str::trim_start).unwrap_or_default();
+    let keyword = "yard";
+    let starts_with_yard =
+        comment.get(..keyword.len()).is_some_and(|word| word.eq_ignore_ascii_case(keyword));
+    match starts_with_yard.then(|| assignment(&comment[keyword.len()..])) {
         Some(Ok((path, value))) => Line::Comment(format!("write #YARD {path}={}", shown(&value))),
         Some(Err(_)) | None => Line::Other,
     }
 }
 
-/// Reads ` nodes=2`, ` nodes: 2`, ` --nodes 2` and ` --nodes=2`, each with a remark behind it.
+/// Parses the text after `#YARD` into a field path and a value. Accepts ` nodes=2`, ` nodes: 2`, `
+/// --nodes 2` and ` --nodes=2`, each with an optional trailing comment.
 fn assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
-    let bad = || {
+    let invalid_directive = || {
         let fix = "write #YARD key=value, such as #YARD nodes=2";
         Issue::new(ErrorCode::Syntax, "this line is not a valid directive", fix)
     };
-    let separated = rest.strip_prefix(':').unwrap_or(rest);
-    if separated.len() == rest.len() && !rest.starts_with(char::is_whitespace) {
-        return Err(bad());
+    let after_colon = rest.strip_prefix(':').unwrap_or(rest);
+    if after_colon.len() == rest.len() && !rest.starts_with(char::is_whitespace) {
+        return Err(invalid_directive());
     }
-    let text = without_remark(separated).trim();
-    let is_key = |c: char| c.is_ascii_alphanumeric() || "_-.[]".contains(c);
-    let end = text.find(|c: char| !is_key(c)).unwrap_or(text.len());
-    let (key, tail) = text.split_at(end);
+    let text = without_remark(after_colon).trim();
+    let is_key_char = |c: char| c.is_ascii_alphanumeric() || "_-.[]".contains(c);
+    let key_end = text.find(|c: char| !is_key_char(c)).unwrap_or(text.len());
+    let (key, tail) = text.split_at(key_end);
     let flag = key.strip_prefix("--");
     let tail = tail.trim_start();
-    let signed = tail.strip_prefix('=').or_else(|| tail.strip_prefix(':'));
-    let value = match (signed, flag) {
+    let explicit_value = tail.strip_prefix('=').or_else(|| tail.strip_prefix(':'));
+    let value = match (explicit_value, flag) {
         (Some(value), _) => value.trim(),
         (None, Some(_)) if tail.is_empty() => "true",
         (None, Some(_)) => tail,
-        (None, None) => return Err(bad()),
+        (None, None) => return Err(invalid_directive()),
     };
     let path = match flag {
-        // `--env LR=3` and `--set nodes=2` name the field behind them.
-        Some("env") => return named("env.", value).ok_or_else(bad),
-        Some("set") => return named("", value).ok_or_else(bad),
+        // In `--env LR=3` and `--set nodes=2`, the flag's value names the field.
+        Some("env") => return named("env.", value).ok_or_else(invalid_directive),
+        Some("set") => return named("", value).ok_or_else(invalid_directive),
         Some(flag) => {
             let field = flag.replace('-', "_");
-            let inner = INNER_FIELDS.iter().find(|(name, _)| *name == field);
-            inner.map_or(field, |(_, path)| (*path).to_string())
+            let nested_field = INNER_FIELDS.iter().find(|(name, _)| *name == field);
+            nested_field.map_or(field, |(_, path)| (*path).to_string())
         }
         None => key.to_string(),
     };
     if path.is_empty() {
-        return Err(bad());
+        return Err(invalid_directive());
     }
-    let is_second = |word: &str| {
+    let is_another_assignment = |word: &str| {
         let name = word.split(['=', ':']).next().unwrap_or_default();
         word.starts_with("--")
-            || (word.contains('=') && !name.is_empty() && name.chars().all(is_key))
+            || (word.contains('=') && !name.is_empty() && name.chars().all(is_key_char))
     };
-    let is_free = is_text(&path) || value.starts_with(['"', '\'', '[', '{']);
-    if !is_free && value.split_whitespace().skip(1).any(is_second) {
+    let may_contain_spaces = is_text(&path) || value.starts_with(['"', '\'', '[', '{']);
+    if !may_contain_spaces && value.split_whitespace().skip(1).any(is_another_assignment) {
         let fix = "write a #YARD line for each field";
         return Err(Issue::new(ErrorCode::Syntax, "this line sets two fields", fix));
     }
@@ -98,38 +102,39 @@ fn assignment(rest: &str) -> Result<(String, Cow<'_, str>), Issue> {
     Ok((path, value))
 }
 
+/// Parses `NAME=VALUE` into the field path `{prefix}NAME` and the unquoted value.
 fn named<'a>(prefix: &str, assignment: &'a str) -> Option<(String, Cow<'a, str>)> {
     let (name, value) = assignment.split_once('=')?;
     Some((format!("{prefix}{}", plain(name)), without_quotes(value.trim())))
 }
 
-/// The text up to a `#` behind white space, as shells and YAML have it, unless it is in quotes.
+/// Strips a trailing comment. As in shells and YAML, it starts at an unquoted `#` after whitespace.
 fn without_remark(text: &str) -> &str {
-    let mut before = ' ';
-    let mut quote = None;
-    for (at, c) in text.char_indices() {
-        match quote {
-            Some(open) if c == open => quote = None,
+    let mut previous_char = ' ';
+    let mut open_quote = None;
+    for (offset, c) in text.char_indices() {
+        match open_quote {
+            Some(open) if c == open => open_quote = None,
             Some(_) => {}
-            None if c == '#' && before.is_whitespace() => return &text[..at],
-            // A quote in a word is an apostrophe; one that nothing closes is none either.
-            None if matches!(c, '"' | '\'') && !before.is_alphanumeric() => {
-                quote = Some(c).filter(|c| text[at + 1..].contains(*c));
+            None if c == '#' && previous_char.is_whitespace() => return &text[..offset],
+            // A quote inside a word is an apostrophe, and an unclosed quote is literal too.
+            None if matches!(c, '"' | '\'') && !previous_char.is_alphanumeric() => {
+                open_quote = Some(c).filter(|c| text[offset + 1..].contains(*c));
             }
             None => {}
         }
-        before = c;
+        previous_char = c;
     }
     text
 }
 
-/// The text without quotes around the whole of it.
+/// Strips the quotes that enclose the whole text, if there are any.
 fn without_quotes(text: &str) -> Cow<'_, str> {
-    let within = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
-    if let Some(inner) = within('\'').filter(|inner| !inner.contains('\'')) {
+    let inside_quotes = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
+    if let Some(inner) = inside_quotes('\'').filter(|inner| !inner.contains('\'')) {
         return inner.into();
     }
-    match within('"') {
+    match inside_quotes('"') {
         Some(inner) if !inner.contains('"') => inner.into(),
         Some(inner) if !inner.replace("\\\"", "").contains('"') => {
             inner.replace("\\\"", "\"").into()
@@ -142,6 +147,7 @@ fn without_quotes(text: &str) -> Cow<'_, str> {
 mod tests {
     use super::*;
 
+    /// The path and value that a line sets, separated by a space.
     fn set(line: &str) -> Option<String> {
         match read(line) {
             Line::Set(path, value) => Some(format!("{path} {value}")),
@@ -186,10 +192,10 @@ mod tests {
         for line in ["# YARD nodes=2", "#yard nodes=2", "  #YARD nodes=2", "# yard: nodes=2"] {
             assert_eq!(read(line), Line::Comment("write #YARD nodes=2".into()), "{line}");
         }
-        for (line, system) in
+        for (line, prefix) in
             [("#PBS -l x", "#PBS"), ("#$ -l gpu=1", "#$"), ("#BSUB -n 4", "#BSUB")]
         {
-            assert_eq!(read(line), Line::Foreign(system));
+            assert_eq!(read(line), Line::Foreign(prefix));
         }
         for line in ["", "# a yard is long", "##YARD nodes=2", "#$HOME", "echo #YARD", "# yards=3"]
         {

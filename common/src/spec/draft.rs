@@ -1,7 +1,7 @@
-//! A draft: what the user gave, in a file, in a script, or by flags, before it is a job.
+//! A draft: the user's input from a job file, a script or flags, before it is validated as a job.
 //!
-//! Flags go over the file, field by field, before anything is checked: so a problem of a flag
-//! names the flag, and a field that a flag replaces can do no harm.
+//! Flags override the file field by field, before validation. So a problem in a flag's value names
+//! the flag, and an invalid field that a flag replaces causes no problem.
 
 mod flags;
 
@@ -19,28 +19,29 @@ use super::{Features, JobSpec, lints, print, syntax};
 use crate::ErrorCode;
 use crate::limits::{JOB_FILE_DEPTH_MAX, SPEC_BYTES_MAX};
 
-/// A job that is being put together.
+/// An unvalidated job that is being assembled from a file and flags.
 #[derive(Clone, Debug)]
 pub struct Draft {
     root: Node,
     problems: Problems,
-    /// What was told of the lines of a script.
+    /// Warnings about the directives of a script.
     warnings: Vec<Warning>,
-    /// How a file of parameters was read, where that could have been meant otherwise.
+    /// Notes on how ambiguous content of the parameter file was interpreted.
     notes: Vec<String>,
     file: Option<String>,
-    /// Whether the content of the file is known. Else only the problems of reading count.
+    /// Whether the file could be parsed. If not, validation reports only the problems found so far.
     readable: bool,
-    /// Whether it is the canonical form of a job, as it was stored.
+    /// Whether the draft was read from the stored canonical form of a job.
     is_stored: bool,
 }
 
-/// Mappings whose keys users choose: what follows in a path is one key, dots and all.
+/// Mappings with user-chosen keys. In a path, everything after such a mapping is one key, even if
+/// it contains dots.
 const USER_KEYED: [&str; 8] =
     ["search.params", "env", "labels", "secrets", "inputs", "outputs", "sweep", "place.labels"];
 
 impl Draft {
-    /// Nothing yet.
+    /// A draft without any fields.
     #[must_use]
     pub fn empty() -> Draft {
         Draft {
@@ -54,8 +55,8 @@ impl Draft {
         }
     }
 
-    /// Reads a job file, YAML or JSON. The file's name is for messages, and for the name of a
-    /// job that has none. Never fails: problems come out with [`Draft::validate`].
+    /// Reads a YAML or JSON job file. `file` is its name, for messages and as the default job name.
+    /// Never fails: [`Draft::validate`] reports the problems.
     #[must_use]
     pub fn read(bytes: &[u8], file: Option<&str>) -> Draft {
         let mut problems = Problems::default();
@@ -71,7 +72,7 @@ impl Draft {
         }
     }
 
-    /// Reads the canonical form: JSON and nothing else.
+    /// Reads the canonical form, which must be strict JSON.
     pub(crate) fn read_json(text: &str) -> Draft {
         let mut problems = Problems::default();
         let root = decode(text.as_bytes(), &mut problems)
@@ -87,8 +88,8 @@ impl Draft {
         }
     }
 
-    /// Reads the `#YARD key=value` lines of a script: those in the comments at its head, before
-    /// the first command.
+    /// Reads the `#YARD key=value` lines in the comments at the top of a script, before its first
+    /// command.
     #[must_use]
     pub fn read_script(bytes: &[u8], file: Option<&str>) -> Draft {
         let mut draft = Draft { file: file.map(str::to_string), ..Draft::empty() };
@@ -96,13 +97,14 @@ impl Draft {
             draft.readable = false;
             return draft;
         };
-        let mut at_head = true;
-        let mut foreign: Vec<(&str, At, usize)> = Vec::new();
+        let mut is_in_header = true;
+        // For each other scheduler: its prefix, its first directive, and its number of directives.
+        let mut foreign_directives: Vec<(&str, At, usize)> = Vec::new();
         for (index, line) in text.lines().enumerate() {
-            at_head &= line.trim().is_empty() || line.trim_start().starts_with('#');
+            is_in_header &= line.trim().is_empty() || line.trim_start().starts_with('#');
             let at = At { line: index as u32 + 1, column: 1, origin: Origin::Directive };
             let issue = match directive::read(line) {
-                Line::Set(path, value) if at_head => {
+                Line::Set(path, value) if is_in_header => {
                     draft.set_at(&path, &value, at);
                     continue;
                 }
@@ -118,10 +120,13 @@ impl Draft {
                     draft.warnings.push(Warning { at, field, message: message.into(), fix });
                     continue;
                 }
-                Line::Foreign(system) => {
-                    match foreign.iter_mut().find(|(known, ..)| *known == system) {
+                Line::Foreign(prefix) => {
+                    match foreign_directives
+                        .iter_mut()
+                        .find(|(known_prefix, ..)| *known_prefix == prefix)
+                    {
                         Some((.., count)) => *count += 1,
-                        None => foreign.push((system, at, 1)),
+                        None => foreign_directives.push((prefix, at, 1)),
                     }
                     continue;
                 }
@@ -129,23 +134,24 @@ impl Draft {
             };
             draft.problems.push(place(issue, at, String::new(), shown(line)));
         }
-        for (system, at, count) in foreign {
-            let lines = if count == 1 { "line is" } else { "lines are" };
-            let message = format!("{count} {system} {lines} ignored");
+        for (prefix, at, count) in foreign_directives {
+            let subject = if count == 1 { "line is" } else { "lines are" };
+            let message = format!("{count} {prefix} {subject} ignored");
             let fix = "write #YARD key=value lines".to_string();
             draft.warnings.push(Warning { at, field: String::new(), message, fix });
         }
         draft
     }
 
-    /// What is legal and may not be meant so, in the order of its lines. Of a job that is valid.
+    /// Warnings about valid input that is probably a mistake, in line order. Call this only for a
+    /// valid job.
     #[must_use]
     pub fn warnings(&self) -> Vec<Warning> {
         self.warnings_with(&|_| None)
     }
 
-    /// The same, and warnings about the shell scripts that its commands run. `read_script` gives
-    /// the text of one by its path in the command.
+    /// Like [`Draft::warnings`], and also checks the shell scripts that the job's commands run.
+    /// `read_script` returns the text of a script, given its path in the command.
     #[must_use]
     pub fn warnings_with(&self, read_script: &dyn Fn(&str) -> Option<String>) -> Vec<Warning> {
         let features = Features::all();
@@ -153,41 +159,41 @@ impl Draft {
         if let Some(job) = JobFields::read_record(&self.root, &mut walk) {
             lints::commands::check(&job, &self.root, read_script, &mut walk);
         }
-        let mut list = self.warnings.clone();
-        list.append(&mut walk.warnings);
-        list.sort_by_key(|warning| warning.at.order());
-        list
+        let mut warnings = self.warnings.clone();
+        warnings.append(&mut walk.warnings);
+        warnings.sort_by_key(|warning| warning.at.order());
+        warnings
     }
 
-    /// Sets a field by its path (`resources.gpus`, `env.LR`, `roles[0].nodes`) over what is
-    /// there. The value is one text, or YAML when it starts with a bracket, a brace or a quote;
-    /// variables and labels are always texts.
-    /// `flag` is the name for messages: `--nodes`.
+    /// Sets a field by its path (`resources.gpus`, `env.LR`, `roles[0].nodes`), replacing any
+    /// earlier value. The value is parsed as YAML if it starts with a bracket, a brace or a quote,
+    /// and is a single text otherwise. Variables and labels are always texts. `flag` names the
+    /// source in messages, such as `--nodes`.
     pub fn set(&mut self, path: &str, value: &str, flag: &str) {
-        // Whoever writes `nodes = 2` has space on both sides of the sign.
+        // In `nodes = 2`, the space after the `=` is not part of the value.
         let value = if path.ends_with(char::is_whitespace) { value.trim() } else { value };
         self.set_at(path.trim(), value, flag_at(flag));
     }
 
-    /// Sets a field to a text that is taken as it is, such as a whole script.
+    /// Sets a field to a literal text, such as a whole script.
     pub fn set_text(&mut self, path: &str, text: &str, flag: &str) {
         let value = Value::Scalar(text.to_string(), Style::Quoted);
         self.put(path, Node { value, at: flag_at(flag) });
     }
 
-    /// Sets a field to a list of words, each taken as it is.
+    /// Sets a field to a list of literal texts, such as a command's arguments.
     pub fn set_words(&mut self, path: &str, words: &[&str], flag: &str) {
         let at = flag_at(flag);
-        let item = |word: &&str| Node {
+        let to_node = |word: &&str| Node {
             value: Value::Scalar((*word).to_string(), Style::Bare),
             at: at.clone(),
         };
-        let node = Node { value: Value::List(words.iter().map(item).collect()), at: at.clone() };
+        let node = Node { value: Value::List(words.iter().map(to_node).collect()), at: at.clone() };
         self.put(path, node);
     }
 
-    /// How `after` names the jobs that must end first. A spec has their ids; whoever submits the
-    /// job may look up others and write them here.
+    /// The references in `after` to the jobs that must finish first. A valid spec needs job ids, so
+    /// the submitting client can resolve other references and overwrite them here.
     pub fn jobs_before(&mut self) -> Vec<&mut String> {
         self.lengthen("after", "ok");
         let Value::Map(fields) = &mut self.root.value else { return Vec::new() };
@@ -208,18 +214,18 @@ impl Draft {
         names
     }
 
-    /// The file of parameters that `array.each` names.
+    /// The path of the parameter file that `array.each` names.
     #[must_use]
     pub fn each_file(&self) -> Option<&str> {
         self.text("array.each")
     }
 
-    /// The text of a field by its path, if it has a single value.
+    /// The text of the field at `path`, if the field is a non-null scalar.
     #[must_use]
     pub fn text(&self, path: &str) -> Option<&str> {
         let mut node = &self.root;
-        for step in steps(path) {
-            node = node.get(&step)?;
+        for segment in steps(path) {
+            node = node.get(&segment)?;
         }
         match &node.value {
             Value::Scalar(text, _) if !node.is_null() => Some(text),
@@ -227,54 +233,58 @@ impl Draft {
         }
     }
 
-    /// Whether it names a class of isolation, also the default one: else its pool does.
+    /// Whether the draft sets an isolation class explicitly, even the default class. Otherwise the
+    /// pool's class applies.
     #[must_use]
     pub fn names_isolation(&self) -> bool {
         self.text("isolation").or(self.text("isolation.class")).is_some()
     }
 
-    /// Puts the rows of a file of parameters (a table, a list in JSON, or JSON lines) in place of
-    /// its name: a task for each row. An array that is there already picks rows by their index, and
-    /// says how many tasks run at a time; `%16` is the short form for that alone.
+    /// Replaces `array.each` with the rows of a parameter file (a table, a JSON list or JSON
+    /// Lines), for one task per row. Existing `array` settings remain: the indices select rows, and
+    /// `max_running` (`%16` in the short form) limits the concurrent tasks.
     pub fn set_rows(&mut self, bytes: &[u8], file: &str) {
-        let Rows { list, notes, names_one, .. } = rows::read(bytes, file, &mut self.problems);
+        let Rows { list: row_nodes, notes, names_one: single_column_note, .. } =
+            rows::read(bytes, file, &mut self.problems);
         self.notes = notes;
         let at = At { line: 0, column: 0, origin: Origin::Rows(shown(file).into()) };
-        let value = if list.is_empty() {
-            // Nothing is said of what the rows lack: the problems of the file are told instead.
+        let value = if row_nodes.is_empty() {
+            // A placeholder avoids a second error about missing rows; the file's own problems have
+            // been reported.
             Value::Scalar("rows".into(), Style::Quoted)
         } else {
-            Value::List(list)
+            Value::List(row_nodes)
         };
         self.put("array.each", Node { value, at });
-        // Indices say which of the rows are tasks.
-        let picks = self.root.get("array").is_some_and(|array| array.get("indices").is_some());
-        self.notes.extend(names_one.filter(|_| !picks));
+        // The note for a single-column file applies only if every row becomes a task.
+        let has_indices =
+            self.root.get("array").is_some_and(|array| array.get("indices").is_some());
+        self.notes.extend(single_column_note.filter(|_| !has_indices));
     }
 
-    /// What the user should know of how the job was read.
+    /// Notes for the user on how ambiguous input was interpreted.
     #[must_use]
     pub fn notes(&self) -> &[String] {
         &self.notes
     }
 
-    /// Sets which tasks of the array there are, and how many run at a time, in its short form.
-    /// What else the file says of the array stays.
+    /// Sets the array's indices and concurrency limit from the short form, such as `0-99%16`. The
+    /// other `array` fields of the file remain.
     pub fn set_array(&mut self, text: &str, flag: &str) {
         let is_mapping = |node: &Node| matches!(node.value, Value::Map(_));
         if !self.root.get("array").is_some_and(is_mapping) {
             return self.set("array", text, flag);
         }
-        let (indices, running) = short_form(text);
+        let (indices, max_running) = short_form(text);
         if let Some(indices) = indices {
             self.set("array.indices", indices, flag);
         }
-        if let Some(running) = running {
-            self.set("array.max_running", running, flag);
+        if let Some(max_running) = max_running {
+            self.set("array.max_running", max_running, flag);
         }
     }
 
-    /// Writes out the short form of an array.
+    /// Rewrites the short form of `array` as a mapping.
     fn lengthen_array(&mut self) {
         let Value::Map(entries) = &mut self.root.value else { return };
         let array = entries.iter_mut().find(|(key, _)| key.text == "array");
@@ -283,28 +293,29 @@ impl Draft {
             *node = long_form(node, "indices");
         }
         let Value::Scalar(text, style) = &node.value else { return };
-        let (indices, running) = short_form(text);
-        let part = |name: &str, text: &str| {
+        let (indices, max_running) = short_form(text);
+        let to_entry = |name: &str, text: &str| {
             let value = Node { value: Value::Scalar(text.into(), *style), at: node.at.clone() };
             (Key { text: name.into(), at: node.at.clone() }, value)
         };
-        let indices = indices.map(|indices| part("indices", indices));
-        let running = running.map(|running| part("max_running", running));
-        node.value = Value::Map(indices.into_iter().chain(running).collect());
+        let indices = indices.map(|indices| to_entry("indices", indices));
+        let max_running = max_running.map(|max_running| to_entry("max_running", max_running));
+        node.value = Value::Map(indices.into_iter().chain(max_running).collect());
     }
 
-    /// Writes out a short form such as `after: 812`, which stands for this part of the field.
-    fn lengthen(&mut self, field: &str, part: &str) {
+    /// Rewrites a short form as a mapping with the single key `subfield`: `after: 812` becomes
+    /// `after: {ok: 812}`.
+    fn lengthen(&mut self, field: &str, subfield: &str) {
         let Value::Map(entries) = &mut self.root.value else { return };
-        let found = entries.iter_mut().find(|(key, _)| key.text == field);
-        if let Some((_, node)) = found.filter(|(_, node)| !node.is_null())
+        let entry = entries.iter_mut().find(|(key, _)| key.text == field);
+        if let Some((_, node)) = entry.filter(|(_, node)| !node.is_null())
             && !matches!(node.value, Value::Map(_))
         {
-            *node = long_form(node, part);
+            *node = long_form(node, subfield);
         }
     }
 
-    /// Whether a field of the top is written, be it with its default.
+    /// Whether the draft has this top-level field, even if its value is the default.
     #[must_use]
     pub fn has(&self, key: &str) -> bool {
         self.root.get(key).is_some()
@@ -313,18 +324,20 @@ impl Draft {
     fn set_at(&mut self, path: &str, value: &str, at: At) {
         let is_yaml = value.starts_with(['[', '{', '"', '\'']);
         match path {
-            // `#YARD --secret` and `#YARD --outputs` mean what the flags mean.
+            // `#YARD --secret` and `#YARD --outputs` behave like the command-line flags.
             "secret" if at.origin == Origin::Directive => return self.add_secret_at(value, at),
             "outputs" if at.origin == Origin::Directive && !is_yaml && !value.is_empty() => {
-                return value.split(',').for_each(|it| self.add_output_at(it.trim(), at.clone()));
+                return value
+                    .split(',')
+                    .for_each(|output| self.add_output_at(output.trim(), at.clone()));
             }
             _ => {}
         }
-        let is_text = directive::is_text(path);
-        let node = if !is_text && is_yaml {
+        let is_free_text = directive::is_text(path);
+        let node = if !is_free_text && is_yaml {
             parse_yaml(value, &at.origin, &mut self.problems).map(|node| Node { at, ..node })
         } else {
-            let style = if is_text { Style::Quoted } else { Style::Bare };
+            let style = if is_free_text { Style::Quoted } else { Style::Bare };
             Some(Node { value: Value::Scalar(value.to_string(), style), at })
         };
         if let Some(node) = node {
@@ -332,6 +345,7 @@ impl Draft {
         }
     }
 
+    /// Stores `node` at `path`. A parent field in its short form is first rewritten as a mapping.
     fn put(&mut self, path: &str, node: Node) {
         if path.starts_with("array.") {
             self.lengthen_array();
@@ -355,10 +369,10 @@ impl Draft {
         }
     }
 
-    /// Checks everything, and makes the job.
+    /// Validates the draft, and returns the job.
     ///
     /// # Errors
-    /// All problems at once, in the order of their lines.
+    /// All problems of the draft, in line order.
     pub fn validate(&self, features: &Features) -> Result<JobSpec, Problems> {
         let mut walk = Walk::new(features, self.problems.clone());
         walk.was_taken = self.is_stored;
@@ -369,101 +383,108 @@ impl Draft {
             let mut fields = fields.expect("a walk reports a problem when it makes no value");
             fields.name = fields.name.take().or_else(|| Some(self.default_name(&fields)));
             let spec = JobSpec { fields };
-            let size = spec.to_json().len();
-            if size <= SPEC_BYTES_MAX {
+            let size_bytes = spec.to_json().len();
+            if size_bytes <= SPEC_BYTES_MAX {
                 return Ok(spec);
             }
-            problems.push(too_large(&spec, size));
+            problems.push(too_large(&spec, size_bytes));
         }
         Err(problems.finish(self.file.as_deref()))
     }
 
-    /// The whole job as YAML, each field with a comment that says where it came from. Reading
-    /// the text gives the same job.
+    /// The job as YAML with all its fields, each with a comment that names its source. Reading the
+    /// text gives the same job.
     #[must_use]
     pub fn print_resolved(&self, spec: &JobSpec) -> String {
         print::whole(spec, &self.root)
     }
 
-    /// The name of a job that says none: its file's, else its program's.
+    /// The name of a job that sets none: the name of its file, or else of its program.
     fn default_name(&self, fields: &JobFields) -> Name {
-        let stem = |path: &str| {
+        let name_from_path = |path: &str| {
             let file = path.rsplit('/').next().unwrap_or(path);
             let stem = file.rsplit_once('.').map_or(file, |(stem, _)| stem);
             Name::from_any(if stem.is_empty() { file } else { stem })
         };
-        let of_command = || match fields.command.as_ref()? {
-            Command::Shell(line) => stem(program(&mut line.as_str().split_whitespace())?),
-            // `bash -c 'LINE'`: the line is words of its own.
+        let name_from_command = || match fields.command.as_ref()? {
+            Command::Shell(line) => name_from_path(program(&mut line.as_str().split_whitespace())?),
+            // Split each argument too, because in `bash -c 'LINE'` the program is inside one.
             Command::Exec(words) => {
                 let mut words = words.iter().flat_map(|word| word.as_str().split_whitespace());
-                stem(program(&mut words)?)
+                name_from_path(program(&mut words)?)
             }
         };
-        let name = self.file.as_deref().and_then(stem).or_else(of_command);
+        let name = self.file.as_deref().and_then(name_from_path).or_else(name_from_command);
         name.unwrap_or_else(Name::fallback)
     }
 }
 
-/// The parts of the short form of an array, `0-99%16`: its indices, and how many run at a time.
+/// Splits the short form of an array, `0-99%16`, into its indices and its concurrency limit.
 fn short_form(text: &str) -> (Option<&str>, Option<&str>) {
-    let (indices, running) = text.split_once('%').map_or((text, None), |(i, r)| (i, Some(r)));
-    (Some(indices).filter(|indices| !indices.is_empty()), running)
+    let (indices, max_running) = match text.split_once('%') {
+        Some((indices, max_running)) => (indices, Some(max_running)),
+        None => (text, None),
+    };
+    (Some(indices).filter(|indices| !indices.is_empty()), max_running)
 }
 
-fn too_large(spec: &JobSpec, size: usize) -> Problem {
-    let mut message = format!("the job takes {size} bytes, and the limit is {SPEC_BYTES_MAX}");
-    let rows = spec.array.as_ref().and_then(|array| array.each.as_ref()).map(|each| {
+fn too_large(spec: &JobSpec, size_bytes: usize) -> Problem {
+    let mut message =
+        format!("the job takes {size_bytes} bytes, and the limit is {SPEC_BYTES_MAX}");
+    let rows_bytes = spec.array.as_ref().and_then(|array| array.each.as_ref()).map(|each| {
         let bytes = each.write(Detail::Changed).to_string().len();
         message.push_str(&format!("; {bytes} of them are the rows of each"));
         bytes
     });
-    let of_rows = rows.is_some_and(|bytes| bytes > size / 2);
-    let fix = if of_rows { each::TOO_LARGE } else { "move the data into separate files" };
-    let field = if of_rows { "array.each" } else { "" };
+    let is_mostly_rows = rows_bytes.is_some_and(|bytes| bytes > size_bytes / 2);
+    let fix = if is_mostly_rows { each::TOO_LARGE } else { "move the data into separate files" };
+    let field = if is_mostly_rows { "array.each" } else { "" };
     let issue = Issue::new(ErrorCode::FileTooLarge, message, fix);
     place(issue, At::NOWHERE, field.into(), String::new())
 }
 
+/// The location of a value that a flag has set.
 fn flag_at(flag: &str) -> At {
     At { line: 0, column: 0, origin: Origin::Flag(flag.into()) }
 }
 
-/// JSON when it is JSON, else YAML. A JSON file with a mistake gets JSON's message.
+/// Parses a job file as JSON if possible, and otherwise as YAML. A file that looks like JSON but is
+/// invalid gets the JSON parser's error.
 fn parse(text: &str, problems: &mut Problems) -> Option<Node> {
     let text = &*syntax::without_fence(text);
-    if let Some(inner) = without_comments(text).strip_prefix('{') {
-        let mut of_json = problems.clone();
-        let root = parse_job_json(text, &mut of_json);
-        let looks_like_json = without_comments(inner).starts_with('"');
+    if let Some(after_brace) = without_comments(text).strip_prefix('{') {
+        let mut json_problems = problems.clone();
+        let root = parse_job_json(text, &mut json_problems);
+        let looks_like_json = without_comments(after_brace).starts_with('"');
         if root.is_some() || looks_like_json {
-            *problems = of_json;
+            *problems = json_problems;
             return root;
         }
     }
     let root = parse_yaml(text, &Origin::File, problems)?;
-    if let Some(slip) = syntax::of_root(&root, text) {
-        problems.push(slip);
+    if let Some(problem) = syntax::of_root(&root, text) {
+        problems.push(problem);
         return None;
     }
     Some(root)
 }
 
-/// The word of a command that tells most: the script of an interpreter, else the program.
+/// The most descriptive word of a command: the script if the program is an interpreter, and
+/// otherwise the program.
 fn program<'a>(words: &mut dyn Iterator<Item = &'a str>) -> Option<&'a str> {
     let is_assignment = |word: &str| word.contains('=') && !word.starts_with('/');
     let mut words = words.skip_while(|word| is_assignment(word));
-    let first = words.next()?;
-    let interpreter = first.rsplit('/').next().unwrap_or(first);
+    let program = words.next()?;
+    let program_name = program.rsplit('/').next().unwrap_or(program);
     let interpreters = ["python", "bash", "sh", "perl", "ruby", "julia", "Rscript", "torchrun"];
-    if interpreters.iter().any(|name| interpreter.starts_with(name)) {
-        let tells = |word: &&str| !word.starts_with('-') && !is_assignment(word);
-        return words.find(tells).or(Some(first));
+    if interpreters.iter().any(|name| program_name.starts_with(name)) {
+        let is_script = |word: &&str| !word.starts_with('-') && !is_assignment(word);
+        return words.find(is_script).or(Some(program));
     }
-    Some(first)
+    Some(program)
 }
 
-/// The steps of a path; `roles[0].nodes` is `roles`, `0`, `nodes`.
+/// Splits a field path into its segments: `roles[0].nodes` becomes `roles`, `0`, `nodes`.
 fn steps(path: &str) -> Vec<String> {
     for prefix in USER_KEYED {
         if let Some(key) = path.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('.')) {
@@ -471,39 +492,40 @@ fn steps(path: &str) -> Vec<String> {
             return keys.chain([key.to_string()]).collect();
         }
     }
-    let plain = path.replace('[', ".").replace(']', "");
-    plain.split('.').map(str::to_string).collect()
+    let dotted_path = path.replace('[', ".").replace(']', "");
+    dotted_path.split('.').map(str::to_string).collect()
 }
 
-/// Puts a node at the place that the steps name, with mappings made on the way.
-fn put(root: &mut Node, steps: &[String], node: Node) -> Result<(), Issue> {
-    let bad = |message: &str| {
+/// Stores `node` at the path `segments` below `root`, and creates missing mappings on the way.
+fn put(root: &mut Node, segments: &[String], node: Node) -> Result<(), Issue> {
+    let invalid_path = |message: &str| {
         let fix = "write the path of a field, such as resources.gpus";
         Issue::new(ErrorCode::UnknownField, message, fix)
     };
-    if steps.len() > JOB_FILE_DEPTH_MAX || steps.iter().any(String::is_empty) {
-        return Err(bad("this is not a valid field path"));
+    if segments.len() > JOB_FILE_DEPTH_MAX || segments.iter().any(String::is_empty) {
+        return Err(invalid_path("this is not a valid field path"));
     }
-    let mut here = root;
-    for step in steps {
-        if here.is_null() {
-            here.value = Value::Map(Vec::new());
+    let mut current = root;
+    for segment in segments {
+        if current.is_null() {
+            current.value = Value::Map(Vec::new());
         }
-        here = match &mut here.value {
+        current = match &mut current.value {
             Value::Map(entries) => {
-                let found = entries.iter().position(|(key, _)| key.text == *step);
-                let index = found.unwrap_or_else(|| {
-                    let key = Key { text: step.clone(), at: node.at.clone() };
-                    let empty = Value::Scalar(String::new(), Style::Plain);
-                    entries.push((key, Node { value: empty, at: node.at.clone() }));
+                let existing_index = entries.iter().position(|(key, _)| key.text == *segment);
+                let index = existing_index.unwrap_or_else(|| {
+                    let key = Key { text: segment.clone(), at: node.at.clone() };
+                    let null = Value::Scalar(String::new(), Style::Plain);
+                    entries.push((key, Node { value: null, at: node.at.clone() }));
                     entries.len() - 1
                 });
-                &mut entries[index].1
+                let (_, child) = &mut entries[index];
+                child
             }
             Value::List(items) => {
-                let index = step.parse::<usize>().ok();
+                let index = segment.parse::<usize>().ok();
                 let item = index.and_then(|index| items.get_mut(index));
-                item.ok_or_else(|| bad("the list in the file has no such item"))?
+                item.ok_or_else(|| invalid_path("the list in the file has no such item"))?
             }
             Value::Scalar(text, _) => {
                 let message = format!("the parent field is already {}", shown(text));
@@ -512,6 +534,6 @@ fn put(root: &mut Node, steps: &[String], node: Node) -> Result<(), Issue> {
             }
         };
     }
-    *here = node;
+    *current = node;
     Ok(())
 }

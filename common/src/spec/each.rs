@@ -1,4 +1,4 @@
-//! `array.each`: the parameters of the tasks, one row for each of them.
+//! `array.each`: the parameters of an array's tasks, with one row per task.
 
 use super::json::Json;
 use super::problem::Issue;
@@ -10,13 +10,13 @@ use crate::id::TaskIndex;
 use crate::limits::EACH_ROWS_MAX;
 use std::collections::BTreeSet;
 
-/// Where the parameters of the tasks come from.
+/// The source of the tasks' parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Each {
-    /// A file of them, which whoever submits the job reads.
+    /// A parameter file, which the submitting client reads.
     File(LocalPath),
-    /// The rows themselves: at least one, and all with the same parameters. The row of a task is
-    /// the one at its index.
+    /// The rows themselves: at least one, and all with the same parameter names. A task uses the
+    /// row at its index.
     Rows(Vec<Row>),
 }
 
@@ -24,8 +24,8 @@ pub enum Each {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row(Vec<(Ident, Text)>);
 
-/// The name of a parameter as it is written. Dots, as in Hydra's `model.lr`, become `_`, because
-/// the name is a part of a variable's.
+/// A parameter's name, parsed from a key. Dots, as in Hydra's `model.lr`, become `_`, because the
+/// name becomes part of an environment variable's name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ParamName(Ident);
 
@@ -48,14 +48,14 @@ impl UserKey for ParamName {
     }
 }
 
-/// Reads a mapping from the names of parameters to their values.
+/// Reads a mapping from parameter names to their values.
 pub(super) fn read_params<V: Part>(node: &Node, walk: &mut Walk<'_>) -> Option<Vec<(Ident, V)>> {
     let params = read_entries::<ParamName, V>(node, walk)?;
-    Some(params.into_iter().map(|(name, value)| (name.0, value)).collect())
+    Some(params.into_iter().map(|(ParamName(name), value)| (name, value)).collect())
 }
 
 impl Each {
-    /// How many tasks it makes; none: only the file would tell.
+    /// The number of rows; `None` if they are still in a file.
     #[must_use]
     pub fn count(&self) -> Option<u32> {
         match self {
@@ -64,12 +64,13 @@ impl Each {
         }
     }
 
-    /// Rows that are elsewhere.
+    /// A placeholder for rows that were removed from a spec.
     pub(super) fn left_out() -> Each {
         Each::File(LocalPath::rows())
     }
 
-    /// The row of a task.
+    /// The row of the task `index`; `None` if there is no such row, or the rows are still in a
+    /// file.
     #[must_use]
     pub fn row(&self, index: TaskIndex) -> Option<&Row> {
         match self {
@@ -80,16 +81,16 @@ impl Each {
 }
 
 impl Row {
-    /// Names and values.
+    /// The name and value of each parameter.
     #[must_use]
     pub fn params(&self) -> &[(Ident, Text)] {
         &self.0
     }
 
-    /// Whether another row has the same parameters, in any order.
+    /// Whether `other` has the same parameter names, in any order.
     fn is_like(&self, other: &Row) -> bool {
-        let has = |name: &Ident| other.0.iter().any(|(known, _)| known == name);
-        self.0.len() == other.0.len() && self.0.iter().all(|(name, _)| has(name))
+        let other_has = |name: &Ident| other.0.iter().any(|(other_name, _)| other_name == name);
+        self.0.len() == other.0.len() && self.0.iter().all(|(name, _)| other_has(name))
     }
 
     fn names(&self) -> String {
@@ -101,7 +102,7 @@ impl Part for Row {
     const LIST_MAX: usize = EACH_ROWS_MAX;
 
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Row> {
-        // All rows have the same parameters, so none can be left out.
+        // All rows must have the same parameters, so null cannot be used to omit one.
         let entries = walk.entries(node)?;
         if let Some((key, value)) = entries.iter().find(|(_, value)| value.is_null()) {
             let fix = "write \"\" for an empty value";
@@ -111,34 +112,35 @@ impl Part for Row {
         }
         let params: Vec<(Ident, Text)> = read_params(node, walk)?;
         check_names(node, params.iter().map(|(name, _)| name), "lr: 1e-4", walk);
-        let complete = walk.entries(node).is_some_and(|entries| entries.len() == params.len());
-        complete.then_some(Row(params))
+        let is_complete = walk.entries(node).is_some_and(|entries| entries.len() == params.len());
+        is_complete.then_some(Row(params))
     }
 
     fn write(&self, _: Detail) -> Json {
-        let entry = |(name, value): &(Ident, Text)| {
+        let to_entry = |(name, value): &(Ident, Text)| {
             (UserKey::as_str(name).to_string(), Json::Text(value.as_str().to_string()))
         };
-        Json::Map(self.0.iter().map(entry).collect())
+        Json::Map(self.0.iter().map(to_entry).collect())
     }
 }
 
-fn unlike(row: &Row, first: &Row) -> Issue {
-    let message = format!("it has {}, and the first row has {}", row.names(), first.names());
+fn unlike(row: &Row, first_row: &Row) -> Issue {
+    let message = format!("it has {}, and the first row has {}", row.names(), first_row.names());
     let fix = "give every row the same parameters; \"\" is an empty one";
     Issue::new(ErrorCode::Conflict, message, fix)
 }
 
-/// Refuses no parameter at all, and two that would be one variable.
+/// Reports a problem if there are no parameters, or if two would set the same variable. `example`
+/// is a sample parameter for the fix.
 pub(super) fn check_names<'a>(
     node: &Node,
     names: impl Iterator<Item = &'a Ident>,
     example: &str,
     walk: &mut Walk<'_>,
 ) {
-    let mut upper: Vec<String> = names.map(Ident::upper).collect();
-    upper.sort_unstable();
-    if upper.windows(2).any(|pair| pair[0] == pair[1]) {
+    let mut uppercase_names: Vec<String> = names.map(Ident::upper).collect();
+    uppercase_names.sort_unstable();
+    if uppercase_names.windows(2).any(|pair| pair[0] == pair[1]) {
         let message = "two parameters differ only in case or in . and _, and would be one variable";
         walk.refuse(node, Issue::new(ErrorCode::Conflict, message, "rename one"));
     }
@@ -157,7 +159,7 @@ impl Part for Each {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Each> {
         let Value::List(items) = &node.value else {
             if matches!(node.value, Value::Map(_)) {
-                // The message of a list says how its items are written.
+                // Called for its error, which explains how to write a list.
                 walk.items(node, EACH_ROWS_MAX);
                 return None;
             }
@@ -173,30 +175,30 @@ impl Part for Each {
             walk.refuse(node, Issue::new(ErrorCode::OutOfRange, message, TOO_LARGE));
             return None;
         }
-        let mut told = BTreeSet::new();
+        let mut reported_problems = BTreeSet::new();
         let mut rows: Vec<Row> = Vec::with_capacity(items.len());
-        let mut complete = true;
+        let mut is_complete = true;
         for (index, item) in items.iter().enumerate() {
-            let before = std::mem::take(&mut walk.problems);
+            let earlier_problems = std::mem::take(&mut walk.problems);
             let row = walk.within_item(index, |walk| {
                 let row = Row::read(item, walk)?;
-                if let Some(first) = rows.first().filter(|first| !row.is_like(first)) {
-                    walk.refuse(item, unlike(&row, first));
+                if let Some(first_row) = rows.first().filter(|first_row| !row.is_like(first_row)) {
+                    walk.refuse(item, unlike(&row, first_row));
                 }
                 Some(row)
             });
-            // What is wrong with a column is so in each row, and is told once.
-            let of_row = std::mem::replace(&mut walk.problems, before);
-            for one in of_row.list() {
-                let column = one.field.split_once("].").map(|(_, column)| column.to_string());
-                if told.insert((one.code, one.message.clone(), column)) {
-                    walk.problems.push(one.clone());
+            // A problem with a column repeats in every row, so report it only once.
+            let row_problems = std::mem::replace(&mut walk.problems, earlier_problems);
+            for problem in row_problems.list() {
+                let column = problem.field.split_once("].").map(|(_, column)| column.to_string());
+                if reported_problems.insert((problem.code, problem.message.clone(), column)) {
+                    walk.problems.push(problem.clone());
                 }
             }
-            complete &= row.is_some();
+            is_complete &= row.is_some();
             rows.extend(row);
         }
-        complete.then_some(Each::Rows(rows))
+        is_complete.then_some(Each::Rows(rows))
     }
 
     fn write(&self, detail: Detail) -> Json {
@@ -211,7 +213,7 @@ impl Part for Each {
     }
 }
 
-/// What to do about rows that are too many, or too long.
+/// The fix for rows that are too many or too large.
 pub(crate) const TOO_LARGE: &str = "up to 20,000 rows can be uploaded as files with \
     --rows-per-task N; for more, put them into a file that every node can read, use array: 0-N, \
     and let each task pick its lines by YARD_TASK_INDEX";

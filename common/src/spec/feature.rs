@@ -1,14 +1,19 @@
-//! What this version can run. A field whose feature is not there is read, checked, and refused:
-//! never ignored.
+//! The optional job features, and the fields that need them. A field whose feature is unavailable
+//! is rejected, never ignored.
 
 use super::json::Json;
 use super::run::Launch;
 
-/// Declares the features: a name in the plural, the fields that need it, and what to do without. A
-/// field with a word (`launch=mpi`) needs it for that word only.
+/// Declares the features. Each has a plural name, the fields that need it, and a workaround for
+/// when it is unavailable. A field with a value (`launch=mpi`) needs the feature only for that
+/// value.
 macro_rules! features {
-    ($($(#[$doc:meta])* $variant:ident = $name:literal [$($field:literal),*], $do:literal;)*) => {
-        /// Something that a job can ask for beyond a plain command on fixed nodes.
+    ($(
+        $(#[$doc:meta])*
+        $variant:ident = $name:literal [$($field:literal),*], $workaround:literal;
+    )*) => {
+        /// A feature that a job can request in addition to a plain command on a fixed number of
+        /// nodes.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Feature {
             $($(#[$doc])* $variant,)*
@@ -18,32 +23,32 @@ macro_rules! features {
             /// Every feature.
             pub const ALL: &[Feature] = &[$(Feature::$variant),*];
 
-            /// What it is called in a message.
+            /// The feature's name in messages.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self { $(Feature::$variant => $name,)* }
             }
 
-            /// The feature of this name.
+            /// The feature with this name.
             #[must_use]
             pub fn find(name: &str) -> Option<Feature> {
                 Feature::ALL.iter().copied().find(|feature| feature.name() == name)
             }
 
-            /// That of a launcher; none: every version has it.
+            /// The feature that a launcher needs; `None` if every version supports the launcher.
             #[must_use]
             pub fn of_launch(launch: Launch) -> Option<Feature> {
-                let word = || Json::Text(launch.as_str().into());
-                Features::NONE.missing_for("launch", &word)
+                let value = || Json::Text(launch.as_str().into());
+                Features::NONE.missing_for("launch", &value)
             }
 
-            /// What gives the same today, or nearly.
+            /// A workaround for when the feature is unavailable.
             #[must_use]
             pub fn meanwhile(self) -> &'static str {
-                match self { $(Feature::$variant => $do,)* }
+                match self { $(Feature::$variant => $workaround,)* }
             }
 
-            /// The fields that need it.
+            /// The fields that need the feature.
             fn fields(self) -> &'static [&'static str] {
                 match self { $(Feature::$variant => &[$($field),*],)* }
             }
@@ -58,48 +63,48 @@ features! {
     /// Arrays over the product of parameters.
     Sweeps = "sweeps" ["sweep"],
         "submit a job for each combination";
-    /// Jobs that wait for others.
+    /// Jobs that wait for other jobs.
     Dependencies = "dependencies" ["after"],
         "submit it when `yard wait JOB` returns";
-    /// Jobs that wait for a time.
+    /// Jobs with an earliest start time.
     StartTimes = "start times" ["not_before"],
         "submit it with hold: true, and `yard release JOB` when it is time";
-    /// Jobs that give way to others.
+    /// Jobs that other jobs may preempt.
     Preemption = "preemptible jobs" ["preemptible"],
         "leave the field out, and give the job a low priority";
     /// Gangs whose size may change.
     Elastic = "elastic jobs" ["regrow_after"],
         "write a fixed number of nodes";
-    /// Gangs of several groups.
+    /// Gangs with several groups of nodes.
     Roles = "roles" ["roles"],
         "write nodes for all groups together, and let the command choose its part by \
             YARD_NODE_RANK";
-    /// Nodes held ready for a failure.
+    /// Nodes that are reserved to replace lost ones.
     Spares = "spare nodes" ["spares"],
         "leave the field out: after a node failure, the job is retried on other nodes";
-    /// Alternatives of shape.
+    /// Alternative node counts and resources.
     Alternatives = "alternatives" ["any_of"],
         "leave the field out, and ask for the shape that you want most";
-    /// Shares of one GPU.
+    /// Fractions of one GPU.
     GpuShares = "fractional GPUs" [],
         "write a whole GPU: 1";
     /// MIG instances.
     Mig = "MIG instances" ["resources.mig"],
         "leave the field out, and ask for a whole GPU: resources.gpus: 1";
-    /// Rank-wise visibility and indices of GPUs.
+    /// Per-rank GPU visibility, and GPU indices instead of UUIDs.
     GpuViews = "GPU visibility options" ["resources.gpus.visible", "resources.gpus.ids"],
         "leave the field out: ranks see all GPUs of the node, and select one by \
          YARD_LOCAL_RANK";
     /// Constraints by topology.
     Topology = "topology constraints" ["place.within", "place.prefer"],
         "leave the field out, and name nodes by place.labels or place.only_nodes";
-    /// Checks of the nodes before the start.
+    /// Network checks between the nodes before the start.
     Preflight = "preflight checks" ["preflight"],
         "leave the field out, and check what you need in prepare";
-    /// A command before the ranks.
+    /// A command that runs before the ranks.
     Prepare = "prepare commands" ["prepare"],
         "put it at the beginning of the command";
-    /// PyTorch's variables for ranks of ours.
+    /// PyTorch's variables for ranks that Trainyard starts.
     LaunchTorch = "PyTorch launchers" ["launch=torch"],
         "write launch: plain, and set MASTER_ADDR from YARD_MASTER_ADDR";
     /// PyTorch's own launcher.
@@ -108,11 +113,11 @@ features! {
     /// MPI.
     LaunchMpi = "MPI launchers" ["launch=mpi"],
         "write launch: plain";
-    /// What runs on MPI, and has settings of its own.
+    /// Frameworks that run on MPI, and have settings of their own.
     LaunchOverMpi = "Horovod, Chainer and CNTK launchers"
         ["launch=horovod", "launch=chainer", "launch=cntk"],
         "write launch: mpi: they run on it";
-    /// Another MPI than Open MPI.
+    /// MPI implementations other than Open MPI.
     MpiKinds = "other MPI implementations" ["launch_options.mpi=mpich", "launch_options.mpi=intel"],
         "leave the field out: Open MPI starts the ranks";
     /// TensorFlow.
@@ -134,13 +139,13 @@ features! {
     /// Ray.
     LaunchRay = "Ray launchers" ["launch=ray"],
         "write launch: plain, and start ray on each node with the address YARD_MASTER_ADDR";
-    /// One process that starts the rest itself.
+    /// One process that starts the other processes itself.
     LaunchCustom = "custom launchers" ["launch=custom"],
         "write launch: plain with ranks_per_node: 1, and continue only where YARD_RANK is 0";
-    /// The submitter's directory on the nodes.
+    /// Uploading the submitter's directory to the nodes.
     Code = "code uploads" ["code"],
         "leave the field out, and write a workdir that all nodes share";
-    /// A virtual environment of the job's packages.
+    /// A virtual environment with the job's packages.
     Packages = "Python packages" ["python"],
         "leave the field out, and install the packages in prepare";
     /// Variables of the submitter's shell.
@@ -161,24 +166,24 @@ features! {
     /// Named output directories.
     Outputs = "outputs" ["outputs"],
         "leave the field out, and write the path on the nodes into env or the command";
-    /// Logs in a place of the user's.
+    /// Log export to a directory of the user.
     LogDirs = "log directories" ["logs.dir"],
         "leave the field out, and read the logs with `yard logs JOB`";
-    /// How much output is kept, and for how long.
+    /// The size limit and retention of logs.
     LogLimits = "log limits" ["logs.max_per_rank", "logs.keep"],
         "leave the field out";
-    /// Checkpoints that are published, asked for again and again, or waited for at a stop.
+    /// Checkpoints that are published, requested periodically, or awaited at a stop.
     Checkpoints = "published and periodic checkpoints"
         ["checkpoint.mode=published", "checkpoint.every", "checkpoint.max_grace"],
         "leave the field out: a checkpoint is requested before the time limit, and by `yard \
          checkpoint JOB`";
-    /// Isolation beyond the default.
+    /// Strict isolation, and per-job leases.
     StrictIsolation = "strict leases" ["isolation.class=strict", "isolation.lease"],
         "leave the field out: an attempt on a lost node stops itself shortly afterwards";
-    /// Jobs that are neither moved nor killed.
+    /// Jobs that are neither rescheduled nor killed while their node is unreachable.
     TolerantIsolation = "tolerant leases" ["isolation.class=tolerant"],
         "leave the field out: an attempt on a lost node stops itself shortly afterwards";
-    /// Watching for silence.
+    /// Detection of stalled jobs.
     Stalls = "stall limits" ["stall.warn", "stall.kill"],
         "leave the field out, and set a time_limit";
     /// Metrics from logs and files, and external trackers.
@@ -197,27 +202,27 @@ features! {
 
 const _: () = assert!(Feature::ALL.len() <= 64, "a set of features is one word");
 
-/// A set of features.
+/// A set of features, as one bit per feature.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Features(u64);
 
 impl Features {
-    /// None: what a plain job needs is always there.
+    /// The empty set, which suffices for a plain job.
     pub const NONE: Features = Features(0);
 
-    /// All of them.
+    /// The set of all features.
     #[must_use]
     pub fn all() -> Features {
         Feature::ALL.iter().fold(Features::NONE, |set, feature| set.with(*feature))
     }
 
-    /// The set and one more.
+    /// This set with `feature` added.
     #[must_use]
     pub fn with(self, feature: Feature) -> Features {
         Features(self.0 | 1 << feature as u32)
     }
 
-    /// The set without one.
+    /// This set with `feature` removed.
     #[must_use]
     pub fn without(self, feature: Feature) -> Features {
         Features(self.0 & !(1 << feature as u32))
@@ -229,22 +234,29 @@ impl Features {
         self.0 & (1 << feature as u32) != 0
     }
 
-    /// Those that are in the set.
+    /// The features in the set.
     pub fn list(self) -> impl Iterator<Item = Feature> {
         Feature::ALL.iter().copied().filter(move |feature| self.has(*feature))
     }
 
-    /// The first feature that a field with this value needs, and that is not in the set. `path` is
-    /// without positions.
+    /// The first feature that the field at `path` needs with this value, and that the set lacks.
+    /// `path` contains no list indices.
     pub(crate) fn missing_for(self, path: &str, value: &dyn Fn() -> Json) -> Option<Feature> {
-        let path = ["roles.", "any_of."].iter().find_map(|p| path.strip_prefix(p)).unwrap_or(path);
-        let needs = |entry: &str| match entry.split_once('=') {
-            // Whoever wants nothing of it needs no feature.
-            None => entry == path && value() != Json::Null,
-            Some((field, word)) => field == path && value() == Json::Text(word.into()),
+        let path = ["roles.", "any_of."]
+            .iter()
+            .find_map(|prefix| path.strip_prefix(prefix))
+            .unwrap_or(path);
+        let matches_field = |requirement: &str| match requirement.split_once('=') {
+            // A null value turns the field off, so it needs no feature.
+            None => requirement == path && value() != Json::Null,
+            Some((field, required_value)) => {
+                field == path && value() == Json::Text(required_value.into())
+            }
         };
-        let needs_any = |feature: &Feature| feature.fields().iter().any(|entry| needs(entry));
-        Feature::ALL.iter().copied().filter(|feature| !self.has(*feature)).find(needs_any)
+        let is_needed = |feature: &Feature| {
+            feature.fields().iter().any(|requirement| matches_field(requirement))
+        };
+        Feature::ALL.iter().copied().filter(|feature| !self.has(*feature)).find(is_needed)
     }
 }
 
@@ -259,18 +271,19 @@ mod tests {
         assert_eq!(set.without(Feature::Mig), Features::NONE);
         assert!(Feature::ALL.iter().all(|feature| Features::all().has(*feature)));
         assert_eq!(set.list().collect::<Vec<_>>(), [Feature::Mig]);
-        let named = |feature: &Feature| Feature::find(feature.name()) == Some(*feature);
-        assert!(Feature::ALL.iter().all(named), "no name is there twice");
+        let is_found_by_name = |feature: &Feature| Feature::find(feature.name()) == Some(*feature);
+        assert!(Feature::ALL.iter().all(is_found_by_name), "names are unique");
         assert_eq!(Feature::find("time travel"), None);
     }
 
     #[test]
     fn fields_need_features_by_path_and_word() {
-        let word = |word: &str| Json::Text(word.into());
-        let of = |path: &str, value: &str| Features::NONE.missing_for(path, &|| word(value));
-        assert_eq!(of("launch", "mpi"), Some(Feature::LaunchMpi));
-        assert_eq!(of("launch", "plain"), None);
+        let needed_feature = |path: &str, value: &str| {
+            Features::NONE.missing_for(path, &|| Json::Text(value.into()))
+        };
+        assert_eq!(needed_feature("launch", "mpi"), Some(Feature::LaunchMpi));
+        assert_eq!(needed_feature("launch", "plain"), None);
         assert_eq!(Feature::of_launch(Launch::Horovod), Some(Feature::LaunchOverMpi));
-        assert_eq!(of("roles.resources.mig", "1g.10gb:1"), Some(Feature::Mig));
+        assert_eq!(needed_feature("roles.resources.mig", "1g.10gb:1"), Some(Feature::Mig));
     }
 }

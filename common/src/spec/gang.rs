@@ -1,4 +1,5 @@
-//! What a job asks for: nodes, ranks, the resources of each node, and where.
+//! The fields that describe a job's gang: nodes, ranks, per-node resources, the node selector, and
+//! roles.
 
 use super::declare::record;
 use super::feature::Feature;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 
 pub use super::gpus::{GpuIds, GpuMemory, Gpus, Visible};
 
-/// How many different machines: a number, or a range for an elastic gang.
+/// The number of distinct nodes: a fixed number, or a range for an elastic gang.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Nodes {
     min: u32,
@@ -24,22 +25,22 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// One machine.
+    /// One node.
     pub const ONE: Nodes = Nodes { min: 1, max: 1 };
 
-    /// The range, if it is legal.
+    /// The range `min..=max`; `None` if it is empty, includes 0, or exceeds the limit for a gang.
     #[must_use]
     pub fn between(min: u32, max: u32) -> Option<Nodes> {
         (1 <= min && min <= max && max <= GANG_NODES_MAX).then_some(Nodes { min, max })
     }
 
-    /// The least that the gang runs with.
+    /// The minimum number of nodes that the gang runs with.
     #[must_use]
     pub fn min(self) -> u32 {
         self.min
     }
 
-    /// The most that the gang uses.
+    /// The maximum number of nodes that the gang uses.
     #[must_use]
     pub fn max(self) -> u32 {
         self.max
@@ -56,12 +57,12 @@ impl Scalar for Nodes {
     const WHAT: &'static str = "a number of nodes such as 4, or 4..16";
 
     fn parse(text: &str) -> Result<Nodes, Issue> {
-        let one = |text: &str| parse_integer(text.trim(), 1, GANG_NODES_MAX.into());
-        // `4-16` as for Slurm; a number alone may have a sign.
-        let dash = || text.split_once('-').filter(|(min, _)| !min.is_empty());
-        let (min, max) = match text.split_once("..").or_else(dash) {
-            Some((min, max)) => (one(min)?, one(max)?),
-            None => one(text).map(|n| (n, n))?,
+        let parse_count = |text: &str| parse_integer(text.trim(), 1, GANG_NODES_MAX.into());
+        // Accept `4-16`, as Slurm does. A leading dash is a minus sign, not a range.
+        let split_at_dash = || text.split_once('-').filter(|(min, _)| !min.is_empty());
+        let (min, max) = match text.split_once("..").or_else(split_at_dash) {
+            Some((min, max)) => (parse_count(min)?, parse_count(max)?),
+            None => parse_count(text).map(|count| (count, count))?,
         };
         if min > max {
             let fix = format!("write {max}..{min}");
@@ -87,19 +88,20 @@ impl Scalar for Nodes {
 /// Ranks on each node.
 pub type RanksPerNode = Auto<Count<1, RANKS_PER_NODE_MAX>>;
 
-/// How many ranks the nodes of a group have: as many as it says, else one for each GPU where its
-/// launcher wants that.
+/// The ranks on each node of a group: the requested number, or else one per GPU if the launcher
+/// starts a rank per GPU, or else 1.
 #[must_use]
-pub fn ranks_per_node(asked: RanksPerNode, resources: &Resources, launch: Launch) -> u32 {
-    let each = match resources.gpu_request().count {
+pub fn ranks_per_node(requested: RanksPerNode, resources: &Resources, launch: Launch) -> u32 {
+    let default_ranks = match resources.gpu_request().count {
         GpuCount::Whole(count) | GpuCount::Mig(_, count) if launch.is_per_gpu() => count.into(),
         GpuCount::None | GpuCount::Whole(_) | GpuCount::Part(_) | GpuCount::Mig(..) => 1,
     };
-    asked.fixed().map_or(each, |ranks| ranks.get())
+    requested.fixed().map_or(default_ranks, |ranks| ranks.get())
 }
 
 record! {
-    /// What each node of a group gives to the attempt; its ranks there share it.
+    /// The resources that an attempt gets on each node of a group. Its ranks on that node share
+    /// them.
     pub struct Resources check check_resources {
         /// CPUs per node. `auto` is 1 per rank or, with GPUs, the same share of the smallest
         /// suitable node as the GPUs.
@@ -116,43 +118,45 @@ record! {
 }
 
 impl Resources {
-    /// What a group without a word about resources gets.
+    /// The resources of a group that specifies none.
     #[must_use]
     pub fn defaults() -> Resources {
         Resources { cpus: Auto::Auto, memory: Auto::Auto, gpus: Gpus::NONE, mig: None, disk: None }
     }
 
-    /// GPUs and MIG instances as the scheduler asks for them.
+    /// The requested GPUs or MIG instances, in the scheduler's form.
     #[must_use]
     pub fn gpu_request(&self) -> GpuRequest {
+        let GpuMemory(memory_min) = self.gpus.memory;
         GpuRequest {
             count: self.mig.map_or(self.gpus.count, |mig| GpuCount::Mig(mig.profile, mig.count)),
             models: self.gpus.model.iter().map(|model| model.as_str().to_string()).collect(),
-            memory_min: self.gpus.memory.0,
+            memory_min,
         }
     }
 }
 
-fn check_resources(value: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let gpus = map.get("gpus").map_or(map.at, |node| &node.at);
-    if value.mig.is_some() && value.gpus.count != GpuCount::None {
+fn check_resources(resources: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    let gpus_location = map.get("gpus").map_or(map.at, |node| &node.at);
+    if resources.mig.is_some() && resources.gpus.count != GpuCount::None {
         let issue = Issue::new(
             ErrorCode::Conflict,
             "a job cannot request both GPUs and MIG instances on a node",
             "keep resources.gpus or resources.mig",
         );
-        walk.within("mig", |walk| walk.report(gpus, String::new(), issue));
+        walk.within("mig", |walk| walk.report(gpus_location, String::new(), issue));
     }
-    let constrained = !value.gpus.model.is_empty() || value.gpus.memory != GpuMemory::ANY;
-    if constrained && value.mig.is_none() && value.gpus.count == GpuCount::None {
+    let has_gpu_constraints =
+        !resources.gpus.model.is_empty() || resources.gpus.memory != GpuMemory::ANY;
+    if has_gpu_constraints && resources.mig.is_none() && resources.gpus.count == GpuCount::None {
         let issue = Issue::new(
             ErrorCode::FieldMissing,
             "the GPU request has a model or a memory size, but no count",
             "add the count: {count: 8, model: h100}",
         );
-        walk.within("gpus", |walk| walk.report(gpus, String::new(), issue));
+        walk.within("gpus", |walk| walk.report(gpus_location, String::new(), issue));
     }
-    if value.memory == Auto::Fixed(Bytes(0)) {
+    if resources.memory == Auto::Fixed(Bytes(0)) {
         let issue = Issue::new(
             ErrorCode::OutOfRange,
             "a rank needs memory",
@@ -167,14 +171,14 @@ fn check_resources(value: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>) {
 pub struct Mig {
     /// The profile.
     pub profile: MigProfile,
-    /// How many, at least 1.
+    /// The number of instances, at least 1.
     pub count: u16,
 }
 
 impl Scalar for Mig {
     const WHAT: &'static str = "MIG instances such as 1g.10gb:2";
 
-    /// `1g.10gb:2`; one without a count.
+    /// Parses `1g.10gb:2`. The count defaults to 1.
     fn parse(text: &str) -> Result<Mig, Issue> {
         let (profile, count) = text.split_once(':').unwrap_or((text, "1"));
         let count = parse_integer(count, 1, NODE_DEVICES_MAX as i64)? as u16;
@@ -192,7 +196,7 @@ impl Scalar for Mig {
 }
 
 record! {
-    /// Which nodes will do.
+    /// Constraints on the nodes that a job may use.
     pub struct NodeSelector check check_node_selector {
         /// Labels that a node must have.
         labels: BTreeMap<LabelKey, LabelValue> = BTreeMap::new(),
@@ -208,7 +212,7 @@ record! {
 }
 
 impl NodeSelector {
-    /// Anywhere.
+    /// A selector that allows every node.
     #[must_use]
     pub fn anywhere() -> NodeSelector {
         NodeSelector {
@@ -221,18 +225,20 @@ impl NodeSelector {
     }
 }
 
-fn check_node_selector(value: &NodeSelector, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_node_selector(selector: &NodeSelector, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let at = map.get("exclude_nodes").map_or(map.at, |node| &node.at);
-    let only: std::collections::BTreeSet<_> = value.only_nodes.iter().collect();
-    if let Some(both) = value.exclude_nodes.iter().find(|node| only.contains(node)) {
+    let only_nodes: std::collections::BTreeSet<_> = selector.only_nodes.iter().collect();
+    if let Some(conflicting_node) =
+        selector.exclude_nodes.iter().find(|node| only_nodes.contains(node))
+    {
         let message = "this node is also in place.only_nodes";
         let issue = Issue::new(ErrorCode::Conflict, message, "remove it from one of the two lists");
-        walk.within("exclude_nodes", |walk| walk.report(at, both.to_string(), issue));
+        walk.within("exclude_nodes", |walk| walk.report(at, conflicting_node.to_string(), issue));
     }
 }
 
 record! {
-    /// An alternative shape of the job.
+    /// An alternative node count and resources for a job: an entry of `any_of`.
     pub struct Alternative manual {
         /// Number of nodes of this alternative.
         nodes: Nodes = Nodes::ONE,
@@ -258,7 +264,7 @@ impl Part for Alternative {
 }
 
 record! {
-    /// One group of a gang of several.
+    /// A role: one of a gang's groups of nodes, with its own command and resources.
     pub struct Role manual {
         /// Name of the role, such as `ps`.
         name: Name,

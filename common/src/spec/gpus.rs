@@ -1,7 +1,8 @@
-//! GPUs of one node, as people write them: `8`, `h100:8`, `2xA100`, `gpu:a100:2`, `A100-80GB:4`.
+//! The GPU request for one node, in the notations that users write: `8`, `h100:8`, `2xA100`,
+//! `gpu:a100:2`, `A100-80GB:4`.
 //!
-//! Whatever the form, models come out as agents name them (`crate::gpu::model_name`): a request for
-//! another name would wait for ever.
+//! Model names are normalized to those that agents report (`crate::gpu::model_name`), because a
+//! request for any other name would wait forever.
 
 use super::declare::{record, words};
 use super::feature::Feature;
@@ -18,15 +19,16 @@ use crate::{Bytes, ErrorCode};
 words! {
     /// Which GPUs a rank sees.
     pub enum Visible("node or rank") {
-        /// All of the attempt's GPUs on the node, in one order; the local rank indexes them.
+        /// All of the attempt's GPUs on the node, in the same order for every rank, so that the
+        /// local rank indexes them.
         Node = "node",
-        /// Its own only.
+        /// Only the rank's own GPUs.
         Rank = "rank",
     }
 }
 
 words! {
-    /// How GPUs are named to a rank.
+    /// How a rank's GPUs are identified in `CUDA_VISIBLE_DEVICES`.
     pub enum GpuIds("uuid or index") {
         /// By UUID.
         Uuid = "uuid",
@@ -35,12 +37,13 @@ words! {
     }
 }
 
-/// Memory of a device. `80G` is `80GB` here, as cards are sold: none of those has 80 GiB.
+/// The memory of a GPU. Here `80G` means `80GB`, not `80GiB`: a card that is sold as 80G has less
+/// than 80 GiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GpuMemory(pub Bytes);
 
 impl GpuMemory {
-    /// Any amount will do.
+    /// No minimum.
     pub const ANY: GpuMemory = GpuMemory(Bytes(0));
 }
 
@@ -48,14 +51,15 @@ impl Scalar for GpuMemory {
     const WHAT: &'static str = "a GPU memory size such as 80GB";
 
     fn parse(text: &str) -> Result<GpuMemory, Issue> {
-        let sold = text.ends_with(['g', 'G']).then(|| format!("{text}B"));
-        Scalar::parse(sold.as_deref().unwrap_or(text)).map(GpuMemory)
+        let with_decimal_unit = text.ends_with(['g', 'G']).then(|| format!("{text}B"));
+        Scalar::parse(with_decimal_unit.as_deref().unwrap_or(text)).map(GpuMemory)
     }
 
     fn print(&self) -> Json {
         const GB: u64 = 1_000_000_000;
-        match self.0.0 / GB {
-            count @ 1.. if self.0.0.is_multiple_of(GB) => Json::Text(format!("{count}GB")),
+        let GpuMemory(Bytes(bytes)) = *self;
+        match bytes / GB {
+            gigabytes @ 1.. if bytes.is_multiple_of(GB) => Json::Text(format!("{gigabytes}GB")),
             _ => Scalar::print(&self.0),
         }
     }
@@ -66,7 +70,7 @@ impl Scalar for GpuMemory {
 pub struct Model(String);
 
 impl Model {
-    /// The text.
+    /// The model's name.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -125,7 +129,8 @@ impl Gpus {
         ids: GpuIds::Uuid,
     };
 
-    /// Reads texts of which each is a count, a model, or both: one count, and any of the models.
+    /// Reads the items of a short form. Each is a count, a model, or both. All counts must agree,
+    /// and any of the models is acceptable.
     fn read_short(items: &[(String, &Node)], walk: &mut Walk<'_>) -> Option<Gpus> {
         let mut models = Vec::new();
         let mut counts = Vec::new();
@@ -135,26 +140,28 @@ impl Gpus {
             counts.push(count);
         }
         let count: Option<GpuCount> = counts.iter().flatten().next().copied();
-        let odd = counts.iter().position(|one| *one != count);
-        if let (Some(count), Some(odd)) = (count, odd) {
-            let same: Vec<String> =
+        let mismatch_index = counts.iter().position(|item_count| *item_count != count);
+        if let (Some(count), Some(mismatch_index)) = (count, mismatch_index) {
+            let corrected_items: Vec<String> =
                 models.iter().map(|model: &Model| format!("{model}:{}", shown(count))).collect();
-            let fix = if same.is_empty() {
+            let fix = if corrected_items.is_empty() {
                 "write one number, such as 8".into()
             } else {
-                format!("write [{}]", same.join(", "))
+                format!("write [{}]", corrected_items.join(", "))
             };
+            let (_, mismatched_node) = items[mismatch_index];
             walk.refuse(
-                items[odd].1,
+                mismatched_node,
                 Issue::new(ErrorCode::Conflict, "all models must have the same count", fix),
             );
         }
-        // `a100` alone is one, as in the GRES of Slurm.
-        let one = if items.is_empty() { GpuCount::None } else { GpuCount::Whole(1) };
-        Some(Gpus { count: count.unwrap_or(one), model: models, ..Gpus::NONE })
+        // A model without a count means one GPU, as in Slurm's GRES.
+        let default_count = if items.is_empty() { GpuCount::None } else { GpuCount::Whole(1) };
+        Some(Gpus { count: count.unwrap_or(default_count), model: models, ..Gpus::NONE })
     }
 
-    /// Calls models as agents do, and asks for the memory that their names told.
+    /// Normalizes the model names. Unless `memory` is set, requires the largest memory size that a
+    /// name includes, as in `a100-80gb`.
     fn settle_names(&mut self) {
         let mut memory = None;
         let models = std::mem::take(&mut self.model);
@@ -170,7 +177,7 @@ impl Gpus {
     }
 }
 
-/// A count as it is written in a short form.
+/// Formats a count as it is written in a short form.
 fn shown(count: GpuCount) -> String {
     match count.print() {
         Json::Text(text) => text,
@@ -178,8 +185,8 @@ fn shown(count: GpuCount) -> String {
     }
 }
 
-/// The texts of a short form, each with its node, also of `{a100: 2}`; none: it is the mapping of
-/// the fields.
+/// The items of a scalar short form or of a mapping such as `{a100: 2}`, each with its syntax node.
+/// Returns `None` for a list, and for the long form.
 fn short_items(node: &Node) -> Option<Vec<(String, &Node)>> {
     match &node.value {
         Value::Scalar(text, _) => {
@@ -187,15 +194,15 @@ fn short_items(node: &Node) -> Option<Vec<(String, &Node)>> {
         }
         Value::List(_) => None,
         Value::Map(entries) => {
-            // A misspelled field is no model.
+            // Do not mistake a misspelled field for a model.
             let is_model = |key: &str| Model::parse(key).is_ok_and(|model| is_certain(&model));
-            let item = |(key, count): &(Key, Node)| match &count.value {
+            let to_item = |(key, count): &(Key, Node)| match &count.value {
                 Value::Scalar(count, _) if is_model(&key.text) => {
                     Some((format!("{}:{count}", key.text), node))
                 }
                 Value::Scalar(..) | Value::List(_) | Value::Map(_) => None,
             };
-            let items: Option<Vec<(String, &Node)>> = entries.iter().map(item).collect();
+            let items: Option<Vec<(String, &Node)>> = entries.iter().map(to_item).collect();
             items.filter(|items| !items.is_empty())
         }
     }
@@ -217,8 +224,8 @@ impl Part for Gpus {
                 let text =
                     walk.text(node, "a number of GPUs such as 8 or h100:8", Reading::Form)?;
                 let text = without_exponent(&text).into_owned();
-                let plain = Node { value: Value::Scalar(text, *style), ..node.clone() };
-                Gpus::read_short(&short_items(&plain)?, walk)
+                let normalized_node = Node { value: Value::Scalar(text, *style), ..node.clone() };
+                Gpus::read_short(&short_items(&normalized_node)?, walk)
             }
             (_, Some(items)) => Gpus::read_short(&items, walk),
             (_, None) => Gpus::read_record(node, walk),
@@ -231,8 +238,8 @@ impl Part for Gpus {
     }
 
     fn write(&self, detail: Detail) -> Json {
-        let short = *self == Gpus { count: self.count, ..Gpus::NONE };
-        if short { self.count.print() } else { self.write_record(detail) }
+        let has_only_count = *self == Gpus { count: self.count, ..Gpus::NONE };
+        if has_only_count { self.count.print() } else { self.write_record(detail) }
     }
 
     fn outline() -> Vec<Outline> {
@@ -244,38 +251,40 @@ impl Part for Gpus {
     }
 }
 
-/// Reads a model, a count, or both, in the orders and with the signs that people use.
+/// Parses a model, a count, or both, in either order and with any common separator.
 fn parse_short(text: &str) -> Result<(Option<Model>, Option<GpuCount>), Issue> {
-    let lower = text.to_ascii_lowercase();
-    if lower == "none" {
+    let lowercase = text.to_ascii_lowercase();
+    if lowercase == "none" {
         return Ok((None, Some(GpuCount::None)));
     }
-    let last = lower.rsplit(':').next().unwrap_or_default();
-    if is_all(last) || last == "auto" {
+    let last_part = lowercase.rsplit(':').next().unwrap_or_default();
+    if is_all(last_part) || last_part == "auto" {
         let fix = "write a count, such as 8; for all GPUs of a node, write gpus: 1 and exclusive: \
              true";
         return Err(Issue::new(ErrorCode::WrongType, "this is not a number of GPUs", fix));
     }
-    let profile = lower.split(':').next().unwrap_or_default();
-    if profile.parse::<MigProfile>().is_ok() {
-        let fix = format!("write it into resources.mig: {lower}");
+    let first_part = lowercase.split(':').next().unwrap_or_default();
+    if first_part.parse::<MigProfile>().is_ok() {
+        let fix = format!("write it into resources.mig: {lowercase}");
         return Err(Issue::new(ErrorCode::WrongType, "this is a MIG profile", fix));
     }
     let is_count = |text: &str| {
         text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '.' | '-'))
-            && text.bytes().all(|b| b.is_ascii_digit() || matches!(b, b'.' | b'-'))
+            && text.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'.' | b'-'))
     };
-    let (model, count) = match lower.rsplit_once(':') {
+    let (model, count) = match lowercase.rsplit_once(':') {
         Some((model, count)) if is_count(count.trim()) => (model, Some(count.trim())),
-        _ if is_count(&lower) => ("", Some(lower.as_str())),
-        _ => times(&lower),
+        _ if is_count(&lowercase) => ("", Some(lowercase.as_str())),
+        _ => times(&lowercase),
     };
-    // `gpu:a100` is how the GRES of Slurm begin, `nvidia.com/gpu` the resources of Kubernetes.
+    // Slurm's GRES start like `gpu:a100`, and Kubernetes resources like `nvidia.com/gpu`.
     let model = model.rsplit('/').next().unwrap_or(model).replace(':', "-");
     let model = if model.is_empty() { None } else { Some(Model::parse(&model)?) };
     match (&model, count) {
-        // `4090` is a model, whatever its digits say.
-        (None, Some(number)) if number.len() == 4 && number.bytes().all(|b| b.is_ascii_digit()) => {
+        // A four-digit number such as `4090` is a model, not a count.
+        (None, Some(number))
+            if number.len() == 4 && number.bytes().all(|byte| byte.is_ascii_digit()) =>
+        {
             let nearest = format!("{}:1", name_of_number(number));
             let fix = format!("write {nearest}");
             let issue = Issue::new(ErrorCode::OutOfRange, "no node has that many GPUs", fix);
@@ -290,26 +299,28 @@ fn parse_short(text: &str) -> Result<(Option<Model>, Option<GpuCount>), Issue> {
     }
 }
 
-/// Whether a word alone can only be a model: no other word may ask for a GPU.
+/// Whether a word without a count is certainly a GPU model or a generic word such as `gpu`. Other
+/// words must not request a GPU by accident.
 fn is_certain(model: &Model) -> bool {
-    as_agents_say(model.clone()).is_none_or(|(named, _)| {
-        !named.0.contains('-') && named.0.bytes().any(|b| b.is_ascii_digit())
+    as_agents_say(model.clone()).is_none_or(|(Model(name), _memory)| {
+        !name.contains('-') && name.bytes().any(|byte| byte.is_ascii_digit())
     })
 }
 
-/// `2xa100`, `2 a100`, `2*a100`, `a100x2`, `a100 x 2`: the model, and the count if there is one.
+/// Splits `2xa100`, `2 a100`, `2*a100`, `a100x2` or `a100 x 2` into the model and the count, if
+/// there is a count.
 fn times(text: &str) -> (&str, Option<&str>) {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (count, rest) = text.split_at(digits);
-    let signed = rest.trim_start().strip_prefix(['x', '*']);
-    if digits > 0 && (signed.is_some() || rest.starts_with(' ')) {
-        return (signed.unwrap_or(rest).trim(), Some(count));
+    let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
+    let (count, rest) = text.split_at(digit_count);
+    let after_operator = rest.trim_start().strip_prefix(['x', '*']);
+    if digit_count > 0 && (after_operator.is_some() || rest.starts_with(' ')) {
+        return (after_operator.unwrap_or(rest).trim(), Some(count));
     }
     match text.rsplit_once(['x', '*']) {
-        // The x of rtx4090 is none: a machine has no 4090 GPUs, and rt is no model.
+        // The `x` in `rtx4090` is not a multiplier: no node has 4090 GPUs, and `rt` is not a model.
         Some((model, count))
             if count.trim().parse::<usize>().is_ok_and(|count| count <= NODE_DEVICES_MAX)
-                && (model.is_empty() || model.bytes().any(|b| b.is_ascii_digit())) =>
+                && (model.is_empty() || model.bytes().any(|byte| byte.is_ascii_digit())) =>
         {
             (model.trim(), Some(count.trim()))
         }
@@ -317,15 +328,16 @@ fn times(text: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// What people call by its number alone.
+/// The full name of a model that users call by its number alone: `4090` is `rtx4090`.
 fn name_of_number(number: &str) -> String {
     let family = if number.starts_with('1') { "gtx" } else { "rtx" };
     format!("{family}{number}")
 }
 
-/// A model as agents name it, with the memory that its name tells; none: it names no model.
+/// The name under which agents report a model, and the memory size that the given name includes.
+/// Returns `None` for a name without a model, such as `gpu`.
 fn as_agents_say(model: Model) -> Option<(Model, Option<Bytes>)> {
-    /// Parts of names that tell variants apart which are one model to agents.
+    /// Generic words, and words for variants that agents report as the same model.
     const VARIANTS: [&str; 20] = [
         "any",
         "gpu",
@@ -348,14 +360,14 @@ fn as_agents_say(model: Model) -> Option<(Model, Option<Bytes>)> {
         "super",
         "laptop",
     ];
-    /// More is no memory of a GPU: that of a GH200 480GB belongs to its CPU.
+    /// A larger size is not GPU memory: that of a GH200 480GB belongs to its CPU.
     const GB_MAX: u64 = 400;
     let mut memory = None;
     let mut words = Vec::new();
     for word in model.0.split('-').filter(|word| !VARIANTS.contains(word)) {
-        let size = word.strip_suffix("gb").or_else(|| word.strip_suffix('g'));
-        match size.and_then(|size| size.parse::<u64>().ok()) {
-            Some(size) => memory = (size <= GB_MAX).then_some(Bytes(size * 1_000_000_000)),
+        let size_gb = word.strip_suffix("gb").or_else(|| word.strip_suffix('g'));
+        match size_gb.and_then(|size_gb| size_gb.parse::<u64>().ok()) {
+            Some(size_gb) => memory = (size_gb <= GB_MAX).then_some(Bytes(size_gb * 1_000_000_000)),
             None => words.push(word),
         }
     }
@@ -365,15 +377,17 @@ fn as_agents_say(model: Model) -> Option<(Model, Option<Bytes>)> {
         return None;
     }
     if name != "titan" && model_words(&words).concat() != name {
-        // Somebody chose a name with more in it than agents tell.
+        // The name has more words than agents would report, so keep it as a custom name.
         return Some((model, None));
     }
-    let is_number = |text: &str| text.len() == 4 && text.bytes().all(|b| b.is_ascii_digit());
+    let is_number = |text: &str| text.len() == 4 && text.bytes().all(|byte| byte.is_ascii_digit());
     let name = match (name.strip_prefix("rtx").or_else(|| name.strip_prefix("gtx")), &name) {
-        // `rtx3080ti` and `rtx6000ada`.
-        (Some(rest), name) if rest.get(..4).is_some_and(is_number) => name[..7].to_string(),
+        // Drop the suffix of `rtx3080ti` or `rtx6000ada`.
+        (Some(rest), name) if rest.get(..4).is_some_and(is_number) => {
+            name[.."rtx0000".len()].to_string()
+        }
         (None, name) if is_number(name) => name_of_number(name),
-        // A6000: the RTX of workstations.
+        // `a6000` is the workstation card RTX A6000.
         (None, name) if name.strip_prefix('a').is_some_and(is_number) => format!("rtx{name}"),
         (_, name) => name.clone(),
     };
@@ -383,10 +397,10 @@ fn as_agents_say(model: Model) -> Option<(Model, Option<Bytes>)> {
 impl Scalar for GpuCount {
     const WHAT: &'static str = "a number of GPUs such as 8 or 0.5";
 
-    /// Whole devices, or a share of one below 1.
+    /// Parses a number of whole devices, or a fraction below 1.
     fn parse(text: &str) -> Result<GpuCount, Issue> {
         let text = &*without_exponent(text);
-        // Programs write 2.0 for 2.
+        // Generated job files may write 2 as `2.0`.
         let text = text.strip_suffix(".0").filter(|whole| *whole != "0").unwrap_or(text);
         let Some(fraction) = text.strip_prefix("0.").or_else(|| text.strip_prefix('.')) else {
             if text.contains('.') {
@@ -398,9 +412,10 @@ impl Scalar for GpuCount {
             return Ok(if count == 0 { GpuCount::None } else { GpuCount::Whole(count) });
         };
         let digits = fraction.trim_end_matches('0');
-        let legal = (1..=4).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_digit());
+        let is_valid =
+            (1..=4).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_digit());
         let parts = format!("{digits:0<4}").parse::<u16>().ok();
-        match parts.filter(|parts| legal && (1..GPU_PARTS).contains(parts)) {
+        match parts.filter(|parts| is_valid && (1..GPU_PARTS).contains(parts)) {
             Some(parts) => Ok(GpuCount::Part(parts)),
             None => {
                 let message = "a fractional GPU must be from 0.0001 to 0.9999";
@@ -431,7 +446,7 @@ mod tests {
     use super::*;
     use crate::spec::JobSpec;
 
-    /// What `resources.gpus` becomes, as it is stored.
+    /// The stored form of `resources.gpus`, without quotes; or the fix of the first problem.
     fn stored(yaml: &str) -> Result<String, String> {
         let job = JobSpec::from_yaml(&format!("command: a\nresources: {{ gpus: {yaml} }}"));
         let job = job.map_err(|problems| problems.list()[0].fix.clone())?;
@@ -448,7 +463,7 @@ mod tests {
     #[test]
     fn gpus_are_read_as_people_write_them() {
         let a100 = |count| format!("{{count:{count},model:[a100]}}");
-        for (typed, expected) in [
+        for (input, expected) in [
             ("2", "2".to_string()),
             ("none", "0".into()),
             ("gpu:2", "2".into()),
@@ -491,13 +506,13 @@ mod tests {
             ("8xMI300X", "{count:8,model:[mi300x]}".into()),
             ("my-own:2", "{count:2,model:[my-own]}".into()),
         ] {
-            assert_eq!(stored(typed), Ok(expected), "{typed}");
+            assert_eq!(stored(input), Ok(expected), "{input}");
         }
     }
 
     #[test]
     fn what_is_no_request_for_gpus_says_what_to_write() {
-        for (typed, fix) in [
+        for (input, expected_fix) in [
             ("all", "exclusive: true"),
             ("h100:all", "exclusive: true"),
             ("4090", "rtx4090:1"),
@@ -509,8 +524,8 @@ mod tests {
             ("'h100:8,a100:4'", "[h100:8, a100:8]"),
             ("1.5", "less than 1"),
         ] {
-            let found = stored(typed).unwrap_err();
-            assert!(found.contains(fix), "{typed}: {found}");
+            let actual_fix = stored(input).unwrap_err();
+            assert!(actual_fix.contains(expected_fix), "{input}: {actual_fix}");
         }
     }
 }

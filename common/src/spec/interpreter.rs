@@ -1,59 +1,69 @@
-//! Programs that run text: which words of a command are such text, and how a file is run instead.
+//! Interpreters, such as shells and Python: finds the arguments of a command that are inline code,
+//! and builds the command that runs a script file instead.
 //!
-//! `bash -c 'echo "${YARD_PARAM_NAME}"'` is a program in a word. A value put into it would be read
-//! as a part of that program, whatever its quotes: so nothing is replaced there, and the program
-//! takes the value from its environment.
+//! In `bash -c 'echo "${YARD_PARAM_NAME}"'`, the last argument is a program. A value that is
+//! substituted into it would be parsed as code, regardless of quoting. So placeholders are not
+//! replaced in inline code, which reads the value from its environment instead.
 
 use std::borrow::Cow;
 
-/// A program that runs text from its command line.
+/// A program that runs inline code from its command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interpreter {
-    /// Its name, without a version.
+    /// The program's name, without a version.
     name: &'static str,
-    /// Where the text stands.
+    /// Where the inline code is among the arguments.
     text: TextAt,
-    /// Letters of the options that announce it.
+    /// The letters of the short options that introduce inline code, such as `c` for `-c`.
     code: &'static str,
-    /// Letters of options that have a value: the rest of the word, or else the next one.
+    /// The letters of the options with a value: the rest of the argument, or else the next
+    /// argument.
     value: &'static str,
-    /// Letters of options whose value, if any, is the rest of the word.
+    /// The letters of the options whose value, if any, is the rest of the argument.
     rest: &'static str,
-    /// How names of its scripts end; empty: it runs no files as scripts.
+    /// The file extension of its scripts; empty if it runs no script files.
     extension: &'static str,
 }
 
-/// Where an interpreter expects the text.
+/// Where an interpreter expects inline code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TextAt {
-    /// The first word that is no option, once an option has announced it: shells.
+    /// In the first non-option argument, if a code option precedes it. Shells work this way.
     Operand,
-    /// Behind the option; all that follows is for the text.
+    /// In the value of a code option; all further arguments are passed to the code.
     LastOption,
-    /// Behind the option, which may come again.
+    /// In the value of a code option, which may be repeated.
     Option,
-    /// As before, and among other words too: `su ann -c TEXT`.
+    /// In the value of a code option, which may also follow non-option arguments: `su ann -c CODE`.
     Anywhere,
-    /// The first word that is no option, unless an option names a file.
+    /// In the first non-option argument, unless an option names a program file. `awk` works this
+    /// way.
     First,
-    /// Every word behind the first that is no option: they are joined for a shell of another
-    /// machine.
+    /// In all arguments after the host name, which are joined for a shell on that host.
     Remote,
 }
 
-use TextAt::{Anywhere, First, LastOption, Operand, Option as AnOption, Remote};
+use TextAt::{Anywhere, First, LastOption, Operand, Option as RepeatableOption, Remote};
 
 macro_rules! interpreters {
-    ($($name:literal: $at:expr, $code:literal, $value:literal, $rest:literal, $ext:literal;)*) => {
+    ($(
+        $name:literal: $position:expr, $code_options:literal, $value_options:literal,
+        $attached_value_options:literal, $extension:literal;
+    )*) => {
         &[$(Interpreter {
-            name: $name, text: $at, code: $code, value: $value, rest: $rest, extension: $ext,
+            name: $name,
+            text: $position,
+            code: $code_options,
+            value: $value_options,
+            rest: $attached_value_options,
+            extension: $extension,
         }),*]
     };
 }
 
-/// By their manuals.
+/// The known interpreters, with the options that their manuals describe.
 const KNOWN: &[Interpreter] = interpreters! {
-    // name: where, options of text, options with a value, with a value attached, extension
+    // name: code position, code options, options with a value, with an attached value, extension
     "bash": Operand, "c", "oO", "", "sh";
     "sh": Operand, "c", "o", "", "sh";
     "dash": Operand, "c", "o", "", "sh";
@@ -68,21 +78,21 @@ const KNOWN: &[Interpreter] = interpreters! {
     "python": LastOption, "c", "WX", "", "py";
     "pypy": LastOption, "c", "WX", "", "py";
     "ipython": LastOption, "c", "", "", "py";
-    "perl": AnOption, "eE", "I", "MmFxCiDdV0", "pl";
-    "ruby": AnOption, "e", "rICEF", "ixKWT0", "rb";
-    "node": AnOption, "ep", "r", "", "js";
-    "nodejs": AnOption, "ep", "r", "", "js";
-    "julia": AnOption, "eE", "LJptCH", "Og", "jl";
-    "Rscript": AnOption, "e", "", "", "R";
-    "R": AnOption, "e", "fgd", "", "R";
-    "php": AnOption, "rBRE", "dcfz", "", "php";
-    "lua": AnOption, "e", "l", "", "lua";
-    "luajit": AnOption, "e", "lj", "", "lua";
+    "perl": RepeatableOption, "eE", "I", "MmFxCiDdV0", "pl";
+    "ruby": RepeatableOption, "e", "rICEF", "ixKWT0", "rb";
+    "node": RepeatableOption, "ep", "r", "", "js";
+    "nodejs": RepeatableOption, "ep", "r", "", "js";
+    "julia": RepeatableOption, "eE", "LJptCH", "Og", "jl";
+    "Rscript": RepeatableOption, "e", "", "", "R";
+    "R": RepeatableOption, "e", "fgd", "", "R";
+    "php": RepeatableOption, "rBRE", "dcfz", "", "php";
+    "lua": RepeatableOption, "e", "l", "", "lua";
+    "luajit": RepeatableOption, "e", "lj", "", "lua";
     "awk": First, "e", "vF", "", "";
     "gawk": First, "e", "vFil", "", "";
     "mawk": First, "e", "vFW", "", "";
     "nawk": First, "e", "vF", "", "";
-    "env": AnOption, "S", "uC", "", "";
+    "env": RepeatableOption, "S", "uC", "", "";
     "su": Anywhere, "c", "sgGw", "", "";
     "runuser": Anywhere, "c", "sgGwu", "", "";
     "script": Anywhere, "c", "OIBTEom", "", "";
@@ -93,134 +103,150 @@ const KNOWN: &[Interpreter] = interpreters! {
     "rsh": Remote, "", "l", "", "";
 };
 
-/// Long options that announce text, whatever the program.
+/// Long options that introduce inline code, for any interpreter.
 const LONG_CODE: [&str; 6] =
     ["command", "eval", "print", "source", "split-string", "session-command"];
-/// Long options of shells whose value is the next word.
+/// Long options of shells whose value is the next argument.
 const LONG_VALUE: [&str; 3] = ["rcfile", "init-file", "init-command"];
 
-/// A word of a command that some program runs as text.
+/// An argument of a command that an interpreter runs as inline code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Code {
-    /// Its position.
+    /// The argument's index in the command.
     pub at: usize,
-    /// Who runs it.
+    /// The interpreter that runs the code.
     pub by: &'static Interpreter,
 }
 
-/// Every word that is run as text. Programs in front of the interpreter, such as `env` or
-/// `timeout`, are passed over.
+/// Finds all arguments that are run as inline code. Programs before the interpreter, such as `env`
+/// or `timeout`, are skipped.
 #[must_use]
 pub fn code(words: &[&str]) -> Vec<Code> {
-    let mut found: Vec<Code> = Vec::new();
-    let mut in_script = false;
-    for (at, word) in words.iter().enumerate() {
-        let is_text = found.iter().any(|code| code.at == at);
-        let Some(by) = Interpreter::of(word).filter(|_| !is_text) else { continue };
-        // What stands behind a script is for that script: `train.py --kind node -e 3`. A shell with
-        // `-c` is taken for one all the same.
-        if !in_script || by.is_shell() {
-            in_script |= by.find(words, at + 1, &mut found);
+    let mut code_arguments: Vec<Code> = Vec::new();
+    let mut is_after_script = false;
+    for (index, word) in words.iter().enumerate() {
+        let is_code = code_arguments.iter().any(|code| code.at == index);
+        let Some(interpreter) = Interpreter::of(word).filter(|_| !is_code) else { continue };
+        // The arguments after a script belong to that script: `train.py --kind node -e 3`. A shell
+        // is recognized even there.
+        if !is_after_script || interpreter.is_shell() {
+            is_after_script |= interpreter.find(words, index + 1, &mut code_arguments);
         }
     }
-    found.retain(|code| code.at < words.len());
-    found
+    code_arguments.retain(|code| code.at < words.len());
+    code_arguments
 }
 
 impl Interpreter {
-    /// The interpreter that a word names, by its path or name: `/usr/bin/python3.11`.
+    /// The interpreter that a path or program name refers to, such as `/usr/bin/python3.11`.
     #[must_use]
     pub fn of(word: &str) -> Option<&'static Interpreter> {
         let name = word.rsplit('/').next().unwrap_or(word);
-        let plain = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.' || c == '-');
-        KNOWN.iter().find(|known| known.name == plain)
+        let unversioned_name =
+            name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.' || c == '-');
+        KNOWN.iter().find(|interpreter| interpreter.name == unversioned_name)
     }
 
-    /// Whether it is a shell as POSIX has it, or near to one.
+    /// Whether this is a shell: a POSIX shell, or a similar one such as `csh` or `fish`.
     #[must_use]
     pub fn is_shell(&self) -> bool {
         self.text == Operand
     }
 
-    /// Whether it runs Python.
+    /// Whether this interpreter runs Python.
     #[must_use]
     pub fn is_python(&self) -> bool {
         self.extension == "py"
     }
 
-    /// Its name, without a version.
+    /// The program's name, without a version.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// How names of its scripts end.
+    /// The file extension of its scripts; empty if it runs no script files.
     #[must_use]
     pub fn extension(&self) -> &'static str {
         self.extension
     }
 
-    /// Whether the text finds the variables of the process in its environment.
+    /// Whether the inline code inherits the process's environment, which code on a remote host does
+    /// not.
     #[must_use]
     pub fn has_environment(&self) -> bool {
         self.text != Remote
     }
 
-    /// Finds its text, from its first word on. Returns whether a script follows instead, to which
-    /// all further words belong.
-    fn find(&'static self, words: &[&str], from: usize, found: &mut Vec<Code>) -> bool {
-        let mut add = |at| found.push(Code { at, by: self });
-        let mut is_announced = self.text == First;
-        let mut has_host = false;
-        let mut at = from;
-        while let Some(word) = words.get(at) {
-            at += 1;
+    /// Scans this interpreter's arguments, which start at `first_index`, and appends those that are
+    /// inline code to `code_arguments`. Returns whether it runs a script instead, to which all
+    /// further arguments belong.
+    fn find(
+        &'static self,
+        words: &[&str],
+        first_index: usize,
+        code_arguments: &mut Vec<Code>,
+    ) -> bool {
+        let mut mark_as_code = |index| code_arguments.push(Code { at: index, by: self });
+        let mut operand_is_code = self.text == First;
+        let mut has_seen_operand = false;
+        let mut next_index = first_index;
+        while let Some(word) = words.get(next_index) {
+            next_index += 1;
             let option = word.strip_prefix(['-', '+']).filter(|letters| !letters.is_empty());
             let Some(letters) = option else {
                 match self.text {
-                    Operand | First if is_announced => add(at - 1),
-                    Remote if has_host => (at - 1..words.len()).for_each(&mut add),
+                    Operand | First if operand_is_code => mark_as_code(next_index - 1),
+                    Remote if has_seen_operand => {
+                        (next_index - 1..words.len()).for_each(&mut mark_as_code)
+                    }
                     Remote | Anywhere => {
-                        has_host = true;
+                        has_seen_operand = true;
                         continue;
                     }
                     _ => return !self.extension.is_empty(),
                 }
                 return false;
             };
-            if let Some(long) = letters.strip_prefix('-') {
-                let (name, value) =
-                    long.split_once('=').map_or((long, None), |(n, v)| (n, Some(v)));
-                // The program of awk is not also its first word then.
-                is_announced &= self.text != First || !LONG_CODE.contains(&name);
+            if let Some(long_option) = letters.strip_prefix('-') {
+                let (name, value) = match long_option.split_once('=') {
+                    Some((name, value)) => (name, Some(value)),
+                    None => (long_option, None),
+                };
+                // If awk gets its program from an option, its first operand is data.
+                operand_is_code &= self.text != First || !LONG_CODE.contains(&name);
                 match (LONG_CODE.contains(&name), value) {
-                    (true, Some(_)) => add(at - 1),
+                    (true, Some(_)) => mark_as_code(next_index - 1),
                     (true, None) => {
-                        add(at);
-                        at += 1;
+                        mark_as_code(next_index);
+                        next_index += 1;
                     }
-                    (false, None) if LONG_VALUE.contains(&name) => at += 1,
+                    (false, None) if LONG_VALUE.contains(&name) => next_index += 1,
                     (false, _) => {}
                 }
                 continue;
             }
             match self.look(letters) {
-                Letters::Text if self.text == Operand => is_announced = true,
-                Letters::TextThenValue => (is_announced, at) = (true, at + 1),
+                Letters::Text if self.text == Operand => operand_is_code = true,
+                Letters::TextThenValue => {
+                    operand_is_code = true;
+                    next_index += 1;
+                }
                 Letters::Text => {
-                    add(at);
-                    (is_announced, at) = (false, at + 1);
+                    mark_as_code(next_index);
+                    operand_is_code = false;
+                    next_index += 1;
                     if self.text == LastOption {
                         return false;
                     }
                 }
                 Letters::Attached => {
-                    add(at - 1);
+                    mark_as_code(next_index - 1);
                     if self.text == LastOption {
                         return false;
                     }
                 }
-                Letters::Value => at += 1,
+                Letters::Value => next_index += 1,
                 Letters::File => return true,
                 Letters::Plain => {}
             }
@@ -228,22 +254,22 @@ impl Interpreter {
         false
     }
 
-    /// What the letters behind one `-` say of the words that follow.
+    /// Classifies a group of short options: the letters after one `-`.
     fn look(&self, letters: &str) -> Letters {
-        let mut is_announced = false;
-        for (at, letter) in letters.char_indices() {
-            let rest = &letters[at + letter.len_utf8()..];
+        let mut has_code_option = false;
+        for (offset, letter) in letters.char_indices() {
+            let rest = &letters[offset + letter.len_utf8()..];
             let is_last = rest.is_empty();
             if self.code.contains(letter) {
                 match self.text {
-                    Operand => is_announced = true,
+                    Operand => has_code_option = true,
                     _ if is_last => return Letters::Text,
-                    // `node -pe TEXT`.
+                    // Several code options in one group: `node -pe CODE`.
                     _ if rest.chars().all(|c| self.code.contains(c)) => return Letters::Text,
                     _ => return Letters::Attached,
                 }
             } else if self.value.contains(letter) {
-                return match (is_last, is_announced) {
+                return match (is_last, has_code_option) {
                     (true, true) => Letters::TextThenValue,
                     (true, false) => Letters::Value,
                     (false, true) => Letters::Text,
@@ -254,34 +280,33 @@ impl Interpreter {
             } else if letter == 'm' && self.text == LastOption
                 || letter == 'f' && self.text == First
             {
-                // A module of Python, a program file of awk.
+                // `python -m MODULE` or `awk -f FILE`.
                 return Letters::File;
             }
         }
-        if is_announced { Letters::Text } else { Letters::Plain }
+        if has_code_option { Letters::Text } else { Letters::Plain }
     }
 }
 
-/// What a word of options says.
+/// What a group of short options implies about the following arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Letters {
-    /// Nothing of interest.
+    /// The options do not affect where code is.
     Plain,
-    /// The next word is the value of an option.
+    /// The next argument is an option's value.
     Value,
-    /// Text follows.
+    /// Inline code follows.
     Text,
-    /// The value of an option, and then text.
+    /// An option's value follows, and then inline code.
     TextThenValue,
-    /// The text is in the word itself.
+    /// The inline code is the rest of this argument.
     Attached,
-    /// What runs is in a file.
+    /// The program is in a file or module.
     File,
 }
 
-/// A text as interpreters on Linux read it: without a byte-order mark, and with `\n` behind each
-/// line. Editors on Windows write both otherwise, and a shell takes what they add for a part of
-/// words.
+/// Normalizes a script for interpreters on Linux: strips a byte-order mark, and converts `\r\n` to
+/// `\n`. Windows editors add both, and a shell would treat them as parts of words.
 #[must_use]
 pub fn plain_text(text: &str) -> Cow<'_, str> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
@@ -292,48 +317,51 @@ pub fn plain_text(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// The words that run a file, made of those that would run the word behind them as text:
-/// `[/usr/bin/env, python3, -uc]` becomes `[/usr/bin/env, python3, -u]`. None: it is not known that
-/// a file would do.
+/// Converts a command prefix that runs inline code into one that runs a script file:
+/// `[/usr/bin/env, python3, -uc]` becomes `[/usr/bin/env, python3, -u]`. Also returns the
+/// interpreter. Returns `None` if the prefix is not known to have such an equivalent.
 #[must_use]
 pub fn with_file(shell: &[&str]) -> Option<(&'static Interpreter, Vec<String>)> {
-    let (last, before) = shell.split_last()?;
+    let (last_word, leading_words) = shell.split_last()?;
     let is_env = |word: &&str| word.rsplit('/').next() == Some("env");
-    let skipped = match before.first() {
-        // Its options, and variables.
+    let program_index = match leading_words.first() {
+        // Skip `env` with its options and variable assignments.
         Some(first) if is_env(first) => {
-            let plain = |word: &&&str| word.starts_with('-') || word.contains('=');
-            1 + before[1..].iter().take_while(plain).count()
+            let is_env_argument = |word: &&&str| word.starts_with('-') || word.contains('=');
+            1 + leading_words[1..].iter().take_while(is_env_argument).count()
         }
         _ => 0,
     };
-    let by = Interpreter::of(before.get(skipped)?).filter(|by| !by.extension.is_empty())?;
-    let letters = last.strip_prefix('-').filter(|letters| !letters.starts_with('-'))?;
-    let is_text = by.look(letters) == Letters::Text;
-    let marks = letters.chars().filter(|letter| by.code.contains(*letter)).count();
-    if !is_text || marks != 1 {
+    let interpreter = Interpreter::of(leading_words.get(program_index)?)
+        .filter(|interpreter| !interpreter.extension.is_empty())?;
+    let letters = last_word.strip_prefix('-').filter(|letters| !letters.starts_with('-'))?;
+    let code_follows = interpreter.look(letters) == Letters::Text;
+    let code_option_count =
+        letters.chars().filter(|letter| interpreter.code.contains(*letter)).count();
+    if !code_follows || code_option_count != 1 {
         return None;
     }
-    let mut words: Vec<String> = before.iter().map(|word| (*word).to_string()).collect();
-    let left: String = letters.chars().filter(|letter| !by.code.contains(*letter)).collect();
-    words.extend((!left.is_empty()).then(|| format!("-{left}")));
-    Some((by, words))
+    let mut words: Vec<String> = leading_words.iter().map(|word| (*word).to_string()).collect();
+    let other_options: String =
+        letters.chars().filter(|letter| !interpreter.code.contains(*letter)).collect();
+    words.extend((!other_options.is_empty()).then(|| format!("-{other_options}")));
+    Some((interpreter, words))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The words that are text, separated by a bar. Words of the line are separated by spaces.
+    /// The inline code of a space-separated command line, joined by `|`.
     fn texts(line: &str) -> String {
         let words: Vec<&str> = line.split(' ').collect();
-        let found = code(&words);
-        found.iter().map(|code| words[code.at]).collect::<Vec<_>>().join("|")
+        let code_arguments = code(&words);
+        code_arguments.iter().map(|code| words[code.at]).collect::<Vec<_>>().join("|")
     }
 
     #[test]
     fn text_is_found_wherever_an_interpreter_expects_it() {
-        for (line, text) in [
+        for (line, expected_code) in [
             ("bash -c X a b", "X"),
             ("/bin/sh -ec X", "X"),
             ("bash -lc X", "X"),
@@ -367,7 +395,7 @@ mod tests {
             ("docker run image bash -c X", "X"),
             ("bash wrap.sh sh -c X", "X"),
         ] {
-            assert_eq!(texts(line), text, "{line}");
+            assert_eq!(texts(line), expected_code, "{line}");
         }
     }
 
@@ -402,7 +430,7 @@ mod tests {
 
     #[test]
     fn a_file_is_run_with_the_same_options() {
-        for (shell, file) in [
+        for (inline_prefix, expected_prefix) in [
             ("/bin/bash -c", Some("/bin/bash")),
             ("/bin/bash -lc", Some("/bin/bash -l")),
             ("/bin/bash -eo pipefail -c", Some("/bin/bash -eo pipefail")),
@@ -415,9 +443,9 @@ mod tests {
             ("/usr/bin/awk -e", None),
             ("/opt/run -c", None),
         ] {
-            let words: Vec<&str> = shell.split(' ').collect();
-            let found = with_file(&words).map(|(_, words)| words.join(" "));
-            assert_eq!(found.as_deref(), file, "{shell}");
+            let words: Vec<&str> = inline_prefix.split(' ').collect();
+            let file_prefix = with_file(&words).map(|(_, words)| words.join(" "));
+            assert_eq!(file_prefix.as_deref(), expected_prefix, "{inline_prefix}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The job spec: every field, with its name and default, in the order in which it is written.
+//! The top-level fields of a job, with their types and defaults, in the order in which they are
+//! written.
 
 use super::array::{Array, Sweep};
 use super::batch::Batch;
@@ -170,7 +171,7 @@ record! {
 }
 
 impl JobFields {
-    /// Whether its tasks have indices.
+    /// Whether the job has indexed tasks: it is an array, a sweep, a search or a batch scoring job.
     #[must_use]
     pub fn is_array(&self) -> bool {
         self.array.is_some()

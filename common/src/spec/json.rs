@@ -1,8 +1,8 @@
-//! JSON: a strict reader into the spanned tree, and the values that the canonical form is
-//! written from.
+//! JSON: a parser that produces the syntax tree of [`super::tree`], and the value type from which
+//! the canonical form is written.
 //!
-//! YAML readers get most of JSON right, but not its surrogate escapes nor its tabs; the stored
-//! form of a job must not depend on that.
+//! YAML parsers handle most of JSON, but not its surrogate escapes or its tabs. The stored form of
+//! a job must not depend on that, so JSON has its own parser.
 
 use super::problem::{Issue, Problems};
 use super::tree::{At, Key, Node, Origin, Style, Value, duplicate_key, place};
@@ -11,7 +11,7 @@ use crate::limits::{JOB_FILE_DEPTH_MAX, JOB_FILE_NODES_MAX};
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// A value to be written. Keys keep their order.
+/// A JSON value for output. Keys keep their order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Json {
     Null,
@@ -51,7 +51,7 @@ impl fmt::Display for Json {
     }
 }
 
-/// A JSON string; also a YAML one in double quotes.
+/// Writes a JSON string, which is also a valid double-quoted YAML string.
 fn write_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
     f.write_str("\"")?;
     for c in text.chars() {
@@ -61,7 +61,7 @@ fn write_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
             '\n' => f.write_str("\\n")?,
             '\t' => f.write_str("\\t")?,
             '\r' => f.write_str("\\r")?,
-            // Control characters, and what YAML takes for line breaks or a byte-order mark.
+            // Also escape the characters that YAML treats as line breaks or as a byte-order mark.
             c if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}') => {
                 write!(f, "\\u{:04x}", c as u32)?;
             }
@@ -71,13 +71,13 @@ fn write_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
     f.write_str("\"")
 }
 
-/// Reads JSON. On failure the one problem is pushed: after it, nothing can be said about the
-/// content.
+/// Parses strict JSON. Parsing stops at the first syntax error, which is added to `problems`.
 pub(crate) fn parse_json(text: &str, problems: &mut Problems) -> Option<Node> {
-    parse(text, false, problems)
+    let is_lenient = false;
+    parse(text, is_lenient, problems)
 }
 
-/// The text from its first value on.
+/// Skips the leading whitespace and comments.
 pub(crate) fn without_comments(text: &str) -> &str {
     let mut rest = text.trim_start();
     while let Some(length) = comment_length(rest).filter(|length| *length > 0) {
@@ -86,28 +86,32 @@ pub(crate) fn without_comments(text: &str) -> &str {
     rest
 }
 
-/// How long the comment is with which a text begins: `// up to the line break`, or `/* up to its
-/// sign */`.
+/// The length in bytes of the `//` or `/* */` comment at the start of `text`, if there is one.
 fn comment_length(text: &str) -> Option<usize> {
     if text.starts_with("//") {
         return Some(text.find('\n').unwrap_or(text.len()));
     }
-    text.starts_with("/*").then(|| text.find("*/").map(|end| end + 2)).flatten()
+    text.starts_with("/*").then(|| text.find("*/").map(|end| end + "*/".len())).flatten()
 }
 
-/// Reads JSON as people write it in files that programs for JSON only accept at times: with
-/// comments, and with a comma behind the last value.
+/// Parses hand-written JSON, which may have comments and trailing commas.
 pub(crate) fn parse_job_json(text: &str, problems: &mut Problems) -> Option<Node> {
-    parse(text, true, problems)
+    let is_lenient = true;
+    parse(text, is_lenient, problems)
 }
 
-fn parse(text: &str, by_hand: bool, problems: &mut Problems) -> Option<Node> {
-    let position = 0;
-    let line = 1;
-    let counted = (0, 0);
-    let nodes = 0;
-    let mut reader = Reader { text, by_hand, position, line, counted, nodes, problems };
-    let result = reader.value(0).and_then(|node| {
+fn parse(text: &str, is_lenient: bool, problems: &mut Problems) -> Option<Node> {
+    let mut reader = Reader {
+        text,
+        by_hand: is_lenient,
+        position: 0,
+        line: 1,
+        counted: (0, 0),
+        nodes: 0,
+        problems,
+    };
+    let root_depth = 0;
+    let result = reader.value(root_depth).and_then(|node| {
         reader.skip_space();
         if reader.position == text.len() {
             Ok(node)
@@ -139,24 +143,26 @@ impl From<&str> for Failure {
 
 struct Reader<'a> {
     text: &'a str,
-    /// See [`parse_job_json`].
+    /// Whether comments and trailing commas are allowed.
     by_hand: bool,
+    /// The byte offset of the next input.
     position: usize,
     line: u32,
-    /// A position on the line, and the characters of the line before it.
+    /// A byte offset on the current line, and the number of characters before it on that line.
     counted: (usize, u32),
     nodes: usize,
     problems: &'a mut Problems,
 }
 
 impl Reader<'_> {
-    /// The place of the next byte. Counts on from the last place, so that a file of one long
-    /// line takes linear time.
+    /// The location of the next byte. The column is counted from the last cached location, so that
+    /// a file with one long line takes linear time.
     fn at(&mut self) -> At {
-        let (position, before) = self.counted;
-        let before = before + self.text[position..self.position].chars().count() as u32;
-        self.counted = (self.position, before);
-        At { line: self.line, column: before + 1, origin: Origin::File }
+        let (cached_position, cached_chars) = self.counted;
+        let preceding_chars =
+            cached_chars + self.text[cached_position..self.position].chars().count() as u32;
+        self.counted = (self.position, preceding_chars);
+        At { line: self.line, column: preceding_chars + 1, origin: Origin::File }
     }
 
     fn peek(&self) -> Option<u8> {
@@ -183,22 +189,24 @@ impl Reader<'_> {
         }
     }
 
-    /// Where the comment that begins here ends.
+    /// The end of the comment at the current position; the current position if there is none.
     fn comment_end(&self) -> usize {
         let rest = &self.text[self.position..];
-        // YAML, of which JSON is a part, has such ones.
-        let of_yaml = || rest.starts_with('#').then(|| rest.find('\n').unwrap_or(rest.len()));
-        self.position + comment_length(rest).or_else(of_yaml).unwrap_or(0)
+        // Also accept `#` comments, because a job file may be YAML, a superset of JSON.
+        let yaml_comment_length =
+            || rest.starts_with('#').then(|| rest.find('\n').unwrap_or(rest.len()));
+        self.position + comment_length(rest).or_else(yaml_comment_length).unwrap_or(0)
     }
 
+    /// Skips whitespace, and consumes the next byte if it is `byte`. Returns whether it did.
     fn take(&mut self, byte: u8) -> bool {
         self.skip_space();
-        let found = self.peek() == Some(byte);
-        self.position += usize::from(found);
-        found
+        let is_match = self.peek() == Some(byte);
+        self.position += usize::from(is_match);
+        is_match
     }
 
-    /// Recursive, at most [`JOB_FILE_DEPTH_MAX`] deep.
+    /// Parses a value recursively, at most [`JOB_FILE_DEPTH_MAX`] levels deep.
     fn value(&mut self, depth: usize) -> Result<Node, Failure> {
         self.skip_space();
         let at = self.at();
@@ -243,7 +251,7 @@ impl Reader<'_> {
     fn map(&mut self, depth: usize) -> Result<Value, Failure> {
         self.position += 1;
         let mut entries = Vec::new();
-        let mut seen = BTreeSet::new();
+        let mut seen_keys = BTreeSet::new();
         if self.take(b'}') {
             return Ok(Value::Map(entries));
         }
@@ -261,7 +269,7 @@ impl Reader<'_> {
                 return Err("a colon is expected here".into());
             }
             let node = self.value(depth + 1)?;
-            if seen.insert(key.text.clone()) {
+            if seen_keys.insert(key.text.clone()) {
                 entries.push((key, node));
             } else {
                 let field = super::problem::shown(&key.text);
@@ -276,14 +284,14 @@ impl Reader<'_> {
         }
     }
 
-    /// A number, `true`, `false` or `null`.
+    /// Parses a number, `true`, `false` or `null`.
     fn word(&mut self) -> Result<String, Failure> {
         let rest = &self.text[self.position..];
         let end = rest
             .find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '+' | '.'))
             .unwrap_or(rest.len());
         let word = &rest[..end];
-        // Python writes them.
+        // Python's `json` module writes these words.
         if matches!(word, "NaN" | "Infinity" | "-Infinity") {
             let text = word.to_lowercase().replace("infinity", "inf");
             let message = format!("{word} is not valid JSON; write \"{text}\"");
@@ -298,72 +306,73 @@ impl Reader<'_> {
 
     fn string(&mut self) -> Result<String, Failure> {
         self.position += 1;
-        let mut out = String::new();
+        let mut string = String::new();
         loop {
             let rest = &self.text[self.position..];
             let end = rest.find(['"', '\\', '\n']).ok_or("the string has no closing quote")?;
-            out.push_str(&rest[..end]);
+            string.push_str(&rest[..end]);
             self.position += end;
             match rest.as_bytes()[end] {
                 b'"' => {
                     self.position += 1;
-                    return Ok(out);
+                    return Ok(string);
                 }
-                b'\\' => out.push(self.escape()?),
+                b'\\' => string.push(self.escape()?),
                 _ => return Err("the string has no closing quote on its line".into()),
             }
         }
     }
 
     fn escape(&mut self) -> Result<char, Failure> {
-        let code = self.text.as_bytes().get(self.position + 1).copied();
-        let plain = match code {
+        let escape_letter = self.text.as_bytes().get(self.position + 1).copied();
+        let unescaped = match escape_letter {
             Some(b'n') => '\n',
             Some(b't') => '\t',
             Some(b'r') => '\r',
             Some(b'b') => '\u{8}',
             Some(b'f') => '\u{c}',
-            Some(b @ (b'"' | b'\\' | b'/')) => b.into(),
+            Some(byte @ (b'"' | b'\\' | b'/')) => byte.into(),
             Some(b'u') => return self.unicode_escape(),
             _ => return Err("invalid escape sequence".into()),
         };
         self.position += 2;
-        Ok(plain)
+        Ok(unescaped)
     }
 
-    /// `\uXXXX`, or two of them that make one character.
+    /// Parses `\uXXXX`, or a surrogate pair of two such escapes.
     fn unicode_escape(&mut self) -> Result<char, Failure> {
-        let mut unit = || -> Result<u32, Failure> {
+        let mut parse_code_unit = || -> Result<u32, Failure> {
             let digits = self.text.get(self.position + 2..self.position + 6);
-            let legal = |s: &&str| s.bytes().all(|b| b.is_ascii_hexdigit());
+            let is_hex = |text: &&str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
             let is_escape = self.text[self.position..].starts_with("\\u");
-            let digits = digits.filter(|s| is_escape && legal(s)).ok_or("invalid \\u escape")?;
+            let digits =
+                digits.filter(|digits| is_escape && is_hex(digits)).ok_or("invalid \\u escape")?;
             self.position += 6;
             u32::from_str_radix(digits, 16).map_err(|_| "invalid \\u escape".into())
         };
-        let mut code = unit()?;
-        if (0xd800..0xdc00).contains(&code) {
-            let low = unit()?;
-            if !(0xdc00..0xe000).contains(&low) {
+        let mut code_point = parse_code_unit()?;
+        if (0xd800..0xdc00).contains(&code_point) {
+            let low_surrogate = parse_code_unit()?;
+            if !(0xdc00..0xe000).contains(&low_surrogate) {
                 return Err("half of a surrogate pair".into());
             }
-            code = 0x10000 + ((code - 0xd800) << 10) + (low - 0xdc00);
+            code_point = 0x10000 + ((code_point - 0xd800) << 10) + (low_surrogate - 0xdc00);
         }
-        char::from_u32(code).ok_or_else(|| "half of a surrogate pair".into())
+        char::from_u32(code_point).ok_or_else(|| "half of a surrogate pair".into())
     }
 }
 
-/// Whether this is a number of JSON's grammar.
+/// Whether `text` is a number in JSON's grammar.
 fn is_number(text: &str) -> bool {
-    let digits = |s: &str| !s.is_empty() && s.bytes().all(|b| b.is_ascii_digit());
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let text = text.strip_prefix('-').unwrap_or(text);
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
     let exponent = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
-    digits(whole)
+    is_digits(whole)
         && (whole == "0" || !whole.starts_with('0'))
-        && digits(fraction)
-        && digits(exponent)
+        && is_digits(fraction)
+        && is_digits(exponent)
 }
 
 #[cfg(test)]
@@ -411,18 +420,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_text_comes_back(text in any::<String>()) {
+        fn every_string_round_trips(text in any::<String>()) {
             let written = Json::Text(text.clone()).to_string();
             let node = json(&written).unwrap();
             prop_assert_eq!(&node.value, &Value::Scalar(text.clone(), Style::Quoted));
-            // What is JSON to us is the same text in YAML.
+            // The written string must mean the same in YAML.
             let mut problems = Problems::default();
             let yaml = super::super::tree::parse_yaml(&written, &Origin::File, &mut problems);
             prop_assert_eq!(yaml.unwrap().value, Value::Scalar(text, Style::Quoted));
         }
 
         #[test]
-        fn any_text_is_refused_or_read(text in "[\\[\\]{}\",:\\\\u0-9a-f \n.e-]{0,40}") {
+        fn parsing_never_panics(text in "[\\[\\]{}\",:\\\\u0-9a-f \n.e-]{0,40}") {
             let _ = json(&text);
         }
     }

@@ -1,5 +1,5 @@
-//! Lints: what a valid job does that its author may not expect. It is told, and never refused: the
-//! texts of users are their own.
+//! Lints: warnings about a valid job that may not do what its author expects. They never reject a
+//! job, because commands and values are the user's own free text.
 
 pub(super) mod commands;
 mod launchers;
@@ -13,6 +13,7 @@ use super::tree::{Node, Style, Value};
 use super::typography::is_typographic_quote;
 use super::walk::{MapView, Walk};
 
+/// Warns about likely mistakes in `env`, `command`, `prepare`, `args` and `shell`.
 pub(super) fn tell(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if let Some(env) = map.get("env") {
         walk.within("env", |walk| variables(env, walk));
@@ -36,35 +37,38 @@ pub(super) fn tell(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
     }
 }
 
-/// Values that a shell would have changed.
+/// Warns about `env` values that rely on shell expansion, or that start with a typographic quote.
 fn variables(env: &Node, walk: &mut Walk<'_>) {
     let Value::Map(entries) = &env.value else { return };
-    let text = |node: &Node| match &node.value {
+    let text_of = |node: &Node| match &node.value {
         Value::Scalar(text, _) => text.clone(),
         Value::List(_) | Value::Map(_) => String::new(),
     };
-    let expected: Vec<_> = entries.iter().filter(|(_, node)| expects_shell(&text(node))).collect();
-    if let Some((_, first)) = expected.first() {
-        let names: Vec<&str> = expected.iter().take(3).map(|(key, _)| key.text.as_str()).collect();
-        let name = names[0];
-        let value = text(first);
+    let unexpanded: Vec<_> =
+        entries.iter().filter(|(_, node)| expects_shell(&text_of(node))).collect();
+    if let Some((_, first_node)) = unexpanded.first() {
+        // The message names only the first few.
+        let names: Vec<&str> =
+            unexpanded.iter().take(3).map(|(key, _)| key.text.as_str()).collect();
+        let first_name = names[0];
+        let value = text_of(first_node);
         let message = format!("~ and variables are not replaced in env: {}", names.join(", "));
         let fix = if value.contains(['"', '`', '\\', '\n']) {
             "set it in the command, where a shell replaces them".into()
         } else {
-            format!("set it in the command: export {name}={}", for_shell(&value))
+            format!("set it in the command: export {first_name}={}", for_shell(&value))
         };
-        walk.warn(&first.at, message, fix);
+        walk.warn(&first_node.at, message, fix);
     }
     if let Some((key, node)) =
-        entries.iter().find(|(_, n)| text(n).starts_with(is_typographic_quote))
+        entries.iter().find(|(_, node)| text_of(node).starts_with(is_typographic_quote))
     {
         let message = format!("typographic quotes become part of the value of {}", key.text);
         walk.warn(&node.at, message, "write plain quotes: \"");
     }
 }
 
-/// `~/data` loses its meaning in quotes.
+/// Quotes a value for a shell. A leading `~/` stays outside the quotes, where it is expanded.
 fn for_shell(value: &str) -> String {
     match value.strip_prefix("~/") {
         Some(rest) => format!("~/\"{rest}\""),
@@ -72,43 +76,47 @@ fn for_shell(value: &str) -> String {
     }
 }
 
-/// Whether a value begins with `~/`, or names a variable as shells do: `$PATH`, `${HOME}`.
+/// Whether a value starts with `~/`, or refers to a shell variable such as `$PATH` or `${HOME}`.
 fn expects_shell(value: &str) -> bool {
-    let is_variable = |rest: &str| {
-        let name = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next();
+    let is_variable = |after_dollar: &str| {
+        let name = after_dollar.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next();
         let name = name.unwrap_or_default();
-        let is_capital = name.starts_with(|c: char| c.is_ascii_uppercase() || c == '_');
-        let is_whole = !name.bytes().any(|b| b.is_ascii_lowercase());
-        is_capital && is_whole || rest.starts_with('{') && rest.contains('}')
+        let has_uppercase_start = name.starts_with(|c: char| c.is_ascii_uppercase() || c == '_');
+        let has_no_lowercase = !name.bytes().any(|byte| byte.is_ascii_lowercase());
+        has_uppercase_start && has_no_lowercase
+            || after_dollar.starts_with('{') && after_dollar.contains('}')
     };
     value == "~" || value.starts_with("~/") || value.split('$').skip(1).any(is_variable)
 }
 
-/// A character that no shell and no program takes for what it looks like.
+/// The message and the fix for the first unquoted character in a shell line that only looks like a
+/// space, a quote or a dash.
 fn look_alike(line: &str) -> Option<(&'static str, &'static str)> {
-    let mut before = ' ';
-    let mut quote = None;
-    let mut rest = line.chars().peekable();
-    while let Some(c) = rest.next() {
-        let begins = before.is_whitespace() || before == '=';
-        let next = rest.peek().copied().unwrap_or(' ');
-        match (quote, c) {
-            (Some(open), _) => quote = Some(open).filter(|open| *open != c),
-            (None, '"' | '\'') => quote = Some(c),
-            (None, '#') if begins => return None,
+    let mut previous_char = ' ';
+    let mut open_quote = None;
+    let mut chars = line.chars().peekable();
+    while let Some(c) = chars.next() {
+        let is_word_start = previous_char.is_whitespace() || previous_char == '=';
+        let next_char = chars.peek().copied().unwrap_or(' ');
+        match (open_quote, c) {
+            (Some(open), _) => open_quote = Some(open).filter(|open| *open != c),
+            (None, '"' | '\'') => open_quote = Some(c),
+            (None, '#') if is_word_start => return None,
             (None, '\u{a0}' | '\u{202f}' | '\u{2007}' | '\u{3000}') => {
                 return Some((
                     "a no-break space does not separate arguments",
                     "write a plain space",
                 ));
             }
-            (None, c) if begins && is_typographic_quote(c) => {
+            (None, c) if is_word_start && is_typographic_quote(c) => {
                 return Some((
                     "a shell does not treat typographic quotes as quotes",
                     "write plain quotes: \"",
                 ));
             }
-            (None, '\u{2010}'..='\u{2015}' | '\u{2212}') if begins && next.is_alphabetic() => {
+            (None, '\u{2010}'..='\u{2015}' | '\u{2212}')
+                if is_word_start && next_char.is_alphabetic() =>
+            {
                 return Some((
                     "a typographic dash does not start an option",
                     "write plain dashes: --",
@@ -116,7 +124,7 @@ fn look_alike(line: &str) -> Option<(&'static str, &'static str)> {
             }
             _ => {}
         }
-        before = c;
+        previous_char = c;
     }
     None
 }
@@ -125,7 +133,7 @@ fn of_line(node: &Node, text: &str, walk: &mut Walk<'_>) {
     if let Some((message, fix)) = text.lines().find_map(look_alike) {
         walk.warn(&node.at, message, fix);
     }
-    // Lines that YAML has folded into one keep the backslashes of their ends.
+    // When YAML folds lines into one, their continuation backslashes remain.
     if !text.trim_end().contains('\n') && text.contains(" \\ ") {
         let message =
             "YAML joins these lines, so the backslash turns the next space into an argument";
@@ -137,7 +145,7 @@ fn of_line(node: &Node, text: &str, walk: &mut Walk<'_>) {
     }
 }
 
-/// The items of a list that are single values.
+/// The scalar items of a list, each with its text and style.
 fn texts(node: &Node) -> impl Iterator<Item = (&Node, &str, Style)> {
     let items = match &node.value {
         Value::List(items) => items.as_slice(),
@@ -149,38 +157,42 @@ fn texts(node: &Node) -> impl Iterator<Item = (&Node, &str, Style)> {
     })
 }
 
-/// A program whose name has its arguments in it.
+/// Warns if the first item of an argument list seems to contain arguments as well as the program.
 fn program(node: &Node, walk: &mut Walk<'_>) {
-    let Some((first, text, _)) = texts(node).next() else { return };
+    let Some((first_item, text, _)) = texts(node).next() else { return };
     let Some((name, rest)) = text.trim().split_once(char::is_whitespace) else { return };
     // A path may have spaces.
     if name.contains('/') && !rest.trim_start().starts_with('-') {
         return;
     }
-    let are_lines = texts(node).count() > 1 && texts(node).all(|(_, text, _)| text.contains(' '));
-    let fix = if are_lines {
+    let items_look_like_lines =
+        texts(node).count() > 1 && texts(node).all(|(_, text, _)| text.contains(' '));
+    let fix = if items_look_like_lines {
         "write the lines below command: |, each on its own".to_string()
     } else {
         format!("write each argument as its own item: [{name}, ...], or the command as one line")
     };
     let message =
         format!("the first item is the program, so \"{text}\" is treated as one program name");
-    walk.warn(&first.at, message, fix);
+    walk.warn(&first_item.at, message, fix);
 }
 
-/// Words that look like several, or like others.
+/// Warns about the first argument that looks like two arguments, or starts with a typographic quote
+/// or dash.
 fn words(node: &Node, walk: &mut Walk<'_>) {
     for (item, text, style) in texts(node) {
-        let pair = text.split_once(' ').filter(|(option, _)| !option.contains('='));
+        let option_and_value = text.split_once(' ').filter(|(option, _)| !option.contains('='));
         if let Some((option, value)) =
-            pair.filter(|_| text.starts_with('-') && style == Style::Plain)
+            option_and_value.filter(|_| text.starts_with('-') && style == Style::Plain)
         {
             let message = format!("\"{text}\" is passed as one argument");
             let fix = format!("write two: {option}, \"{}\"", value.trim());
             return walk.warn(&item.at, message, fix);
         }
-        let first = text.chars().next().unwrap_or(' ');
-        if is_typographic_quote(first) || matches!(first, '\u{2010}'..='\u{2015}' | '\u{2212}') {
+        let first_char = text.chars().next().unwrap_or(' ');
+        if is_typographic_quote(first_char)
+            || matches!(first_char, '\u{2010}'..='\u{2015}' | '\u{2212}')
+        {
             let message = "this argument starts with a typographic quote or dash";
             return walk.warn(&item.at, message, "write a plain quote or dash");
         }
@@ -191,7 +203,7 @@ fn words(node: &Node, walk: &mut Walk<'_>) {
 mod tests {
     use crate::spec::{Draft, Features};
 
-    /// What is told of a job that is taken.
+    /// The warnings of a job, which must be valid.
     fn told(yaml: &str) -> Vec<String> {
         let draft = Draft::read(yaml.as_bytes(), None);
         draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{yaml}\n{problems}"));
@@ -200,7 +212,7 @@ mod tests {
 
     #[test]
     fn what_may_be_meant_otherwise_is_told_with_its_place_and_fix() {
-        for (yaml, place, fix) in [
+        for (yaml, location, fix) in [
             ("command: a\nenv: { DATA: ~/data }", "line 2: env: ", "export DATA=~/\"data\""),
             ("command: a\nenv: { PATH: '/x:$PATH' }", "line 2: env: ", "export PATH=\"/x:$PATH\""),
             ("command: a\nenv: { A: '${HOME}/x' }", "line 2: env: ", "export A=\"${HOME}/x\""),
@@ -216,9 +228,13 @@ mod tests {
             ("command: a\nshell: [/bin/zsh]", "line 2: shell: ", "[/bin/zsh, -c]"),
             ("command: a\nsweep: { seed: [0-9] }", "line 2: sweep.seed: ", "write 0..9"),
         ] {
-            let found = told(yaml);
-            assert_eq!(found.len(), 1, "{yaml}: {found:?}");
-            assert!(found[0].starts_with(place) && found[0].contains(fix), "{yaml}: {}", found[0]);
+            let warnings = told(yaml);
+            assert_eq!(warnings.len(), 1, "{yaml}: {warnings:?}");
+            assert!(
+                warnings[0].starts_with(location) && warnings[0].contains(fix),
+                "{yaml}: {}",
+                warnings[0]
+            );
         }
     }
 
@@ -231,9 +247,10 @@ mod tests {
             "command: a\nenv: { A: 'pa$word', B: 'a$', C: '$1', D: a~b }",
             "command: a\nsweep: { seed: 0..9, opt: [adam, sgd], day: [2024-05] }",
         ] {
-            let found = told(yaml);
-            let expected = usize::from(yaml.contains("“done”"));
-            assert_eq!(found.len(), expected, "{yaml}: {found:?}");
+            let warnings = told(yaml);
+            // Only the job with typographic quotes at the start of a word deserves a warning.
+            let expected_count = usize::from(yaml.contains("“done”"));
+            assert_eq!(warnings.len(), expected_count, "{yaml}: {warnings:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The `metrics` and `tracker` fields: where a job's training metrics come from, and go to.
+//! The `metrics` and `tracker` fields: the sources and the destination of a job's training metrics.
 
 use super::declare::{record, words};
 use super::json::Json;
@@ -10,7 +10,8 @@ use super::walk::{Detail, Part, Scalar, Walk, long_form};
 use crate::ErrorCode;
 use regex_lite::RegexBuilder;
 
-/// The size of a compiled pattern. It limits the time to validate a job, and to match a line.
+/// The maximum size of a compiled pattern. This limits the time to validate a job, and to match a
+/// line.
 const COMPILED_BYTES_MAX: usize = 32 * 1024;
 
 record! {

@@ -1,24 +1,26 @@
-//! The job spec: what a user asks for, checked.
+//! The job spec: the parsed and validated form of a job file.
 //!
 //! ```text
-//! YAML, JSON ──parse──▶ tree of nodes with places ──┐
-//! #YARD lines, flags ──────────────────── set over ─┴─▶ Draft ──validate──▶ JobSpec
+//! YAML, JSON ──parse──▶ tree of nodes (with lines) ─┐
+//! #YARD lines, flags ──────────────────── override ─┴─▶ Draft ──validate──▶ JobSpec
 //!                                                                             │
 //!                                           Problems, all at once   to_json ◀─┘
 //! ```
 //!
-//! - [`tree`] reads text into nodes, [`problem`] says what is wrong with them; `syntax` says why a
-//!   text is none of YAML, `directive` reads `#YARD` lines, `typography` undoes typography.
-//! - `walk` reads typed values out of nodes; `scalar`, [`time`] and [`text`] know the formats.
-//! - The fields are declared in [`job`] and in the themes [`gang`], [`gpus`], [`run`],
-//!   [`storage`], [`policy`], [`retry`], [`mod@array`] and [`each`]; rules between fields are in
-//!   `rules`, and what may not be meant as it is written in `lints`.
-//! - [`producer`] reads inputs that name the output of another job.
-//! - A field is declared in one place, with name, type and default (`declare`). Reading, writing,
-//!   unknown keys and the printed whole follow from it.
+//! - [`tree`] parses text into syntax nodes, and [`problem`] describes errors. `syntax` explains
+//!   YAML syntax errors, `directive` parses `#YARD` lines, and `typography` replaces typographic
+//!   characters with ASCII.
+//! - `walk` reads typed values from the nodes; [`scalar`], [`time`] and [`text`] define the formats
+//!   of single values.
+//! - The fields are declared in [`job`] and, by topic, in [`gang`], [`gpus`], [`run`], [`storage`],
+//!   [`policy`], [`retry`], [`mod@array`] and [`each`]. `rules` has the checks that involve several
+//!   fields, and `lints` the warnings about likely mistakes.
+//! - [`producer`] parses inputs that name the output of another job.
+//! - A field is declared in one place, with its name, type and default (`declare`). Reading,
+//!   writing, the check for unknown keys and the printed form are all derived from that.
 //!
-//! Invariants: a [`JobSpec`] only comes out of validation; `from_json(to_json(spec)) == spec`;
-//! no input panics, and the work is bounded by the limits of a job file.
+//! Invariants: only validation creates a [`JobSpec`]; `from_json(to_json(spec)) == spec`; no input
+//! causes a panic; and the limits of a job file also limit the work.
 
 mod csv;
 mod declare;
@@ -77,7 +79,7 @@ use each::Each;
 use json::Json;
 use walk::Detail;
 
-/// A valid job. Only validation makes one; its fields are read through `Deref`.
+/// A valid job. Only validation creates one; its fields are read through `Deref`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobSpec {
     fields: JobFields,
@@ -92,26 +94,26 @@ impl std::ops::Deref for JobSpec {
 }
 
 impl JobSpec {
-    /// Reads a job file in which any feature is allowed: for tests and tools.
+    /// Reads a job file with all features allowed. For tests and tools.
     ///
     /// # Errors
-    /// All problems, when the file is no valid job.
+    /// All problems, if the file is not a valid job.
     pub fn from_yaml(text: &str) -> Result<JobSpec, Problems> {
         Draft::read(text.as_bytes(), None).validate(&Features::all())
     }
 
-    /// Reads the canonical form, as it was stored: any feature is taken as there.
+    /// Reads the stored canonical form, with all features allowed.
     ///
     /// # Errors
-    /// All problems, when the text is no valid job.
+    /// All problems, if the text is not a valid job.
     pub fn from_json(text: &str) -> Result<JobSpec, Problems> {
         Draft::read_json(text).validate(&Features::all())
     }
 
-    /// Makes a job of fields, through the same validation as a file.
+    /// Creates a job from `fields`, with the same validation as for a file.
     ///
     /// # Errors
-    /// All problems; they have no lines.
+    /// All problems. They refer to no line of a job file.
     pub fn from_fields(fields: &JobFields) -> Result<JobSpec, Problems> {
         JobSpec::from_json(&fields.write_record(Detail::Changed).to_string())
     }
@@ -123,8 +125,8 @@ impl JobSpec {
         self.fields.write_record(Detail::Changed).to_string()
     }
 
-    /// The same with its class of isolation also where that is the default, which a pool would
-    /// replace by its own.
+    /// Like [`JobSpec::to_json`], but includes the isolation class even if it is the default, so
+    /// that the pool's class does not replace it.
     #[must_use]
     pub fn to_json_with_class(&self) -> String {
         let mut json = self.fields.write_record(Detail::Changed);
@@ -141,8 +143,8 @@ impl JobSpec {
         self.fields.name.as_ref().map_or("", |name| name.as_str())
     }
 
-    /// How many tasks it has; `None`: one for each row of the file `array.each`, which only the
-    /// submitter can count.
+    /// The number of tasks. `None` if there is one per row of the file that `array.each` names,
+    /// which only the submitting client can read.
     #[must_use]
     pub fn task_count(&self) -> Option<u32> {
         match (&self.array, &self.sweep) {
@@ -158,12 +160,13 @@ impl JobSpec {
         }
     }
 
-    /// The parameters of the task of an index, as people count: of the sweep, or of `array.each`.
+    /// The name and value of each parameter of the task `index`, from the sweep or from
+    /// `array.each`. `index` is the task index that users see.
     #[must_use]
     pub fn parameters(&self, index: TaskIndex) -> Vec<(&str, String)> {
         if let Some(sweep) = self.sweep.as_ref().filter(|sweep| index < sweep.count()) {
-            let task = sweep.task(index).into_iter();
-            return task.map(|(name, value)| (name.as_str(), value)).collect();
+            let params = sweep.task(index).into_iter();
+            return params.map(|(name, value)| (name.as_str(), value)).collect();
         }
         let each = self.array.as_ref().and_then(|array| array.each.as_ref());
         let row = each.and_then(|each| each.row(index));
@@ -171,9 +174,9 @@ impl JobSpec {
         params.iter().map(|(name, value)| (name.as_str(), value.as_str().to_string())).collect()
     }
 
-    /// The canonical form for agents that read the job's text. It has a name in place of the rows
-    /// of `array.each`, and lacks the fields that only coordinators use: an old agent would reject
-    /// the job for a field or a name there that it does not know.
+    /// The canonical form for agents that parse the job's text. It has a placeholder instead of the
+    /// rows of `array.each`, and omits the fields that only coordinators use, because an old agent
+    /// would reject the job if these had a key or a name that it does not know.
     #[must_use]
     pub fn to_json_for_agents(&self) -> String {
         const SCHEDULING: [&str; 9] = [
@@ -204,17 +207,20 @@ impl JobSpec {
         json.to_string()
     }
 
-    /// The same job with the nodes and resources of an entry of `any_of`, counted from 1.
+    /// This job with the nodes and resources of the `any_of` entry at `position`, counted from 1.
+    /// The job is unchanged if there is no such entry.
     #[must_use]
     pub fn with_alternative(mut self, position: u8) -> JobSpec {
-        let chosen = usize::from(position).checked_sub(1).and_then(|at| self.any_of.get(at));
-        if let Some(chosen) = chosen.cloned() {
-            (self.fields.nodes, self.fields.resources) = (chosen.nodes, chosen.resources);
+        let alternative =
+            usize::from(position).checked_sub(1).and_then(|index| self.any_of.get(index));
+        if let Some(alternative) = alternative.cloned() {
+            self.fields.nodes = alternative.nodes;
+            self.fields.resources = alternative.resources;
         }
         self
     }
 
-    /// Whether tasks have parameters of their own.
+    /// Whether each task has its own parameters.
     #[must_use]
     pub fn has_parameters(&self) -> bool {
         let each = self.array.as_ref().and_then(|array| array.each.as_ref());

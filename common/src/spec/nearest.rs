@@ -1,9 +1,9 @@
-//! Did you mean: the known word that is nearest to a mistaken one.
+//! "Did you mean" suggestions: finds the known word that is nearest to a misspelled one.
 
-/// Words longer than this are never matched, so that the work stays bounded.
+/// Longer words get no suggestion, which limits the work.
 const WORD_BYTES_MAX: usize = 64;
 
-/// Words of other systems, and what they are called here.
+/// Terms of other systems, each with Trainyard's term.
 const ALIASES: [(&str, &str); 38] = [
     ("oom", "out_of_memory"),
     ("timeout", "timed_out"),
@@ -45,55 +45,58 @@ const ALIASES: [(&str, &str); 38] = [
     ("spot_policy", "spot"),
 ];
 
-/// The nearest of the known words, when one is near enough to have been meant.
+/// The known word that is nearest to `word`, if one is near enough to be a likely match.
 #[must_use]
 pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if word.is_empty() || word.len() > WORD_BYTES_MAX {
         return None;
     }
     let word = plain(word);
-    let is_alias =
-        |candidate: &str| ALIASES.iter().any(|(t, ours)| *ours == candidate && plain(t) == word);
-    let allowed = (word.len() / 3).clamp(1, 3);
+    let is_alias = |candidate: &str| {
+        ALIASES.iter().any(|(alias, term)| *term == candidate && plain(alias) == word)
+    };
+    let distance_max = (word.len() / 3).clamp(1, 3);
     let mut best: Option<(usize, &str)> = None;
     for candidate in known {
         if is_alias(candidate) {
             return Some(candidate);
         }
-        let target = plain(candidate);
-        let prefix = word.len() >= 3 && target.starts_with(&word);
-        let distance = if prefix { 1 } else { distance(&word, &target) };
-        let near = distance <= allowed && distance < target.len();
-        if near && best.is_none_or(|(least, _)| distance < least) {
+        let normalized_candidate = plain(candidate);
+        let is_prefix = word.len() >= 3 && normalized_candidate.starts_with(&word);
+        let distance = if is_prefix { 1 } else { distance(&word, &normalized_candidate) };
+        let is_near = distance <= distance_max && distance < normalized_candidate.len();
+        if is_near && best.is_none_or(|(best_distance, _)| distance < best_distance) {
             best = Some((distance, candidate));
         }
     }
     best.map(|(_, candidate)| candidate)
 }
 
-/// Lower case without separators, so that `timeLimit` and `time-limit` are `time_limit`.
+/// Lowercases a word and removes its separators, so that `timeLimit`, `time-limit` and `time_limit`
+/// compare equal.
 fn plain(word: &str) -> String {
     word.chars().filter(|c| !matches!(c, '_' | '-' | ' ')).flat_map(char::to_lowercase).collect()
 }
 
-/// The least number of insertions, deletions, substitutions and swaps of neighbours that turn
-/// one word into the other (optimal string alignment; Damerau 1964).
+/// The minimum number of insertions, deletions, substitutions and swaps of adjacent characters that
+/// turn one word into the other (optimal string alignment; Damerau 1964).
 fn distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    let mut before = vec![0; b.len() + 1];
-    let mut last: Vec<usize> = (0..=b.len()).collect();
+    let a: Vec<char> = a.chars().collect();
+    let b: Vec<char> = b.chars().collect();
+    let mut second_previous_row = vec![0; b.len() + 1];
+    let mut previous_row: Vec<usize> = (0..=b.len()).collect();
     for i in 1..=a.len() {
         let mut row = vec![i; b.len() + 1];
         for j in 1..=b.len() {
-            let substitute = last[j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            row[j] = substitute.min(last[j] + 1).min(row[j - 1] + 1);
+            let substitution_cost = previous_row[j - 1] + usize::from(a[i - 1] != b[j - 1]);
+            row[j] = substitution_cost.min(previous_row[j] + 1).min(row[j - 1] + 1);
             if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                row[j] = row[j].min(before[j - 2] + 1);
+                row[j] = row[j].min(second_previous_row[j - 2] + 1);
             }
         }
-        before = std::mem::replace(&mut last, row);
+        second_previous_row = std::mem::replace(&mut previous_row, row);
     }
-    last[b.len()]
+    previous_row[b.len()]
 }
 
 #[cfg(test)]
@@ -105,7 +108,7 @@ mod tests {
 
     #[test]
     fn slips_are_recognised() {
-        for (word, meant) in [
+        for (word, expected) in [
             ("ndoes", Some("nodes")),
             ("node", Some("nodes")),
             ("timeLimit", Some("time_limit")),
@@ -116,15 +119,15 @@ mod tests {
             ("xyz", None),
             ("", None),
         ] {
-            assert_eq!(nearest(word, KNOWN.into_iter()), meant, "{word}");
+            assert_eq!(nearest(word, KNOWN.into_iter()), expected, "{word}");
         }
     }
 
     proptest! {
         #[test]
         fn only_known_words_are_suggested(word in "\\PC{0,80}") {
-            if let Some(found) = nearest(&word, KNOWN.into_iter()) {
-                prop_assert!(KNOWN.contains(&found));
+            if let Some(suggestion) = nearest(&word, KNOWN.into_iter()) {
+                prop_assert!(KNOWN.contains(&suggestion));
             }
         }
 

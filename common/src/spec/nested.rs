@@ -1,9 +1,9 @@
-//! Launchers within launchers: commands such as `torchrun train.py`, which start ranks by
-//! themselves, where `launch` does so too; and ranks on several nodes that nobody tells of each
-//! other.
+//! Detects nested launchers: a command such as `torchrun train.py` starts ranks itself, which
+//! conflicts with a `launch` setting that does so too. Also detects multi-node jobs whose ranks
+//! have no way to find each other.
 //!
-//! What could never have worked is refused, unless the job was taken before there was this rule.
-//! The rest is told.
+//! A combination that can never work is rejected, except in a stored job, which may predate this
+//! rule. Other combinations get a warning.
 
 use super::feature::Feature;
 use super::gang::ranks_per_node;
@@ -15,32 +15,41 @@ use super::tree::Node;
 use super::walk::{MapView, Walk};
 use crate::ErrorCode;
 
-/// A program that starts ranks by itself.
+/// A program that starts ranks itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Starter {
-    /// As people call it: its name, and perhaps the word that must follow.
+    /// The program's name, followed by its subcommand if it needs one.
     name: &'static str,
-    /// The launcher that is there for it; none: any will do in its place.
+    /// The `launch` value that is meant for this program; `None` if any launcher can replace it.
     launch: Option<Launch>,
-    /// Whether that launcher starts it. Else it starts the ranks in its place.
+    /// Whether that launcher runs the program. Otherwise the launcher replaces the program, and
+    /// starts the ranks itself.
     stays: bool,
 }
 
-const fn starter(name: &'static str, launch: Launch, stays: bool) -> Starter {
-    Starter { name, launch: Some(launch), stays }
+impl Starter {
+    /// A program that the launcher `launch` runs once on each node.
+    const fn run_by(name: &'static str, launch: Launch) -> Starter {
+        Starter { name, launch: Some(launch), stays: true }
+    }
+
+    /// A program that the launcher `launch` replaces.
+    const fn replaced_by(name: &'static str, launch: Launch) -> Starter {
+        Starter { name, launch: Some(launch), stays: false }
+    }
 }
 
 const STARTERS: &[Starter] = &[
-    starter("torchrun", Launch::Torchrun, true),
-    starter("accelerate launch", Launch::Accelerate, true),
-    starter("deepspeed", Launch::Deepspeed, true),
-    starter("horovodrun", Launch::Horovod, false),
-    starter("mpirun", Launch::Mpi, false),
-    starter("mpiexec", Launch::Mpi, false),
+    Starter::run_by("torchrun", Launch::Torchrun),
+    Starter::run_by("accelerate launch", Launch::Accelerate),
+    Starter::run_by("deepspeed", Launch::Deepspeed),
+    Starter::replaced_by("horovodrun", Launch::Horovod),
+    Starter::replaced_by("mpirun", Launch::Mpi),
+    Starter::replaced_by("mpiexec", Launch::Mpi),
     Starter { name: "srun", launch: None, stays: false },
 ];
 
-/// Other names of them.
+/// Other names and Python modules of the launcher programs, each with the program's usual name.
 const ALIASES: &[(&str, &str)] = &[
     ("torch.distributed.run", "torchrun"),
     ("torch.distributed.launch", "torchrun"),
@@ -54,42 +63,41 @@ const ALIASES: &[(&str, &str)] = &[
     ("prterun", "mpirun"),
 ];
 
-/// Words in front of a program that run it as it is.
+/// Commands that run the rest of their command line unchanged.
 pub(super) const FRONT: [&str; 5] = ["exec", "env", "nohup", "time", "command"];
-/// Commands that only set the stage for the one behind them.
+/// Commands that only set up the environment for later commands.
 pub(super) const STAGE: [&str; 13] = [
     "cd", "source", ".", "export", "set", "module", "ml", "conda", "ulimit", "umask", "unset",
     "mkdir", "exit",
 ];
 
-/// What to write where nodes do not know of each other.
+/// The fix for a job whose nodes run independent copies of its command.
 const KNOWN_TO_EACH_OTHER: &str = "write the launcher of your framework, such as launch: torch or \
     mpi; or let the command select its work by YARD_RANK";
 
-/// A command of the job, and how often it is started.
+/// A command of the job, and how many copies of it are started.
 #[derive(Clone, Copy, Debug)]
 struct Started<'a> {
     command: &'a Command,
-    /// On each node.
     times: u32,
     nodes: u32,
 }
 
 pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    // That launcher is there for commands which start the rest.
+    // The `custom` launcher exists for commands that start the other processes themselves.
     if job.launch == Launch::Custom {
         return;
     }
     if let (Some(command), Some(node)) = (&job.command, map.get("command")) {
-        let times = ranks_per_node(job.ranks_per_node, &job.resources, job.launch);
-        let started = Started { command, times, nodes: job.nodes.max() };
+        let copies_per_node = ranks_per_node(job.ranks_per_node, &job.resources, job.launch);
+        let copies = Started { command, times: copies_per_node, nodes: job.nodes.max() };
         walk.within("command", |walk| {
-            let starter = judge(job, started, node, walk);
-            let is_alone = started.nodes == 1 || job.launch != Launch::Plain;
-            if starter.is_none() && !is_alone && !names_variables(job, command) {
-                let nodes = started.nodes;
+            let launcher_program = judge(job, copies, node, walk);
+            let needs_no_launcher = copies.nodes == 1 || job.launch != Launch::Plain;
+            if launcher_program.is_none() && !needs_no_launcher && !names_variables(job, command) {
+                let node_count = copies.nodes;
                 let message =
-                    format!("each of {nodes} nodes runs an independent copy of this command");
+                    format!("each of {node_count} nodes runs an independent copy of this command");
                 walk.warn(&node.at, message, KNOWN_TO_EACH_OTHER);
             }
         });
@@ -97,50 +105,55 @@ pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
     for (index, role) in job.roles.iter().enumerate() {
         let node = map.get("roles").and_then(|roles| roles.item(index));
         let Some(node) = node.and_then(|role| role.get("command")) else { continue };
-        let times = ranks_per_node(role.ranks_per_node, &role.resources, job.launch);
-        let started = Started { command: &role.command, times, nodes: role.nodes.max() };
+        let copies_per_node = ranks_per_node(role.ranks_per_node, &role.resources, job.launch);
+        let copies =
+            Started { command: &role.command, times: copies_per_node, nodes: role.nodes.max() };
         let field = format!("roles[{index}].command");
-        walk.within(&field, |walk| judge(job, started, node, walk));
+        walk.within(&field, |walk| judge(job, copies, node, walk));
     }
 }
 
-/// Refuses or tells of a command that starts ranks by itself. Returns what it is.
+/// Reports a problem or a warning if the command's launcher program conflicts with the job's
+/// `launch`. Returns that program, if the command has one.
 fn judge(
     job: &JobFields,
-    Started { command, times, nodes }: Started<'_>,
+    Started { command, times: copies_per_node, nodes: node_count }: Started<'_>,
     node: &Node,
     walk: &mut Walk<'_>,
 ) -> Option<&'static Starter> {
-    let starter = find(command)?;
+    let program = find(command)?;
     let launch = job.launch;
-    let name = starter.name;
-    let is_right = starter.stays && starter.launch == Some(launch);
+    let name = program.name;
+    let has_matching_launch = program.stays && program.launch == Some(launch);
     let message = match launch {
-        // On one node it is the whole launcher that such a program needs.
-        Launch::Plain if times == 1 && (nodes == 1 || names_variables(job, command)) => {
-            return Some(starter);
+        // Such a program needs no `launch` on one node, or if it is passed the job's variables.
+        Launch::Plain
+            if copies_per_node == 1 && (node_count == 1 || names_variables(job, command)) =>
+        {
+            return Some(program);
         }
-        Launch::Plain if times == 1 => {
-            format!("each of {nodes} nodes starts an independent copy of {name}")
+        Launch::Plain if copies_per_node == 1 => {
+            format!("each of {node_count} nodes starts an independent copy of {name}")
         }
-        _ if times > 1 => format!(
-            "{name} starts its own ranks, and launch: {launch} starts it {times} times on a \
-             node"
+        _ if copies_per_node > 1 => format!(
+            "{name} starts its own ranks, and launch: {launch} starts it {copies_per_node} times \
+             on a node"
         ),
-        _ if is_right => return Some(starter),
+        _ if has_matching_launch => return Some(program),
         _ => format!("{name} starts its own ranks, and so does launch: {launch}"),
     };
-    let fix = starter.fix(launch, walk);
-    // Ranks of `plain` have nothing to do with each other: so many launchers may well be meant.
-    if times > 1 && launch != Launch::Plain && !walk.was_taken {
+    let fix = program.fix(launch, walk);
+    // The ranks of `plain` are independent, so several copies of the program may be intended.
+    if copies_per_node > 1 && launch != Launch::Plain && !walk.was_taken {
         walk.refuse(node, Issue::new(ErrorCode::Conflict, message, fix));
     } else {
         walk.warn(&node.at, message, fix);
     }
-    Some(starter)
+    Some(program)
 }
 
-/// Whether the job hands on what ranks are told of each other.
+/// Whether the command, `args` or `env` mention a `YARD_` variable, from which ranks could find
+/// each other.
 fn names_variables(job: &JobFields, command: &Command) -> bool {
     let words = match command {
         Command::Exec(words) => words.as_slice(),
@@ -152,22 +165,22 @@ fn names_variables(job: &JobFields, command: &Command) -> bool {
 }
 
 impl Starter {
-    /// What to write instead, of what this version has.
+    /// The suggested fix, which names only launchers that are available.
     fn fix(&self, launch: Launch, walk: &Walk<'_>) -> String {
-        let is_there = |launch: &Launch| {
+        let is_available = |launch: &Launch| {
             Feature::of_launch(*launch).is_none_or(|feature| walk.lack(feature).is_none())
         };
         let name = self.name;
-        match self.launch.filter(is_there) {
-            Some(right) if self.stays && right == launch => {
+        match self.launch.filter(is_available) {
+            Some(matching_launch) if self.stays && matching_launch == launch => {
                 format!("leave ranks_per_node out: launch: {launch} starts it once on each node")
             }
-            Some(right) if self.stays => {
-                format!("write launch: {right}, which starts it once on each node")
+            Some(matching_launch) if self.stays => {
+                format!("write launch: {matching_launch}, which starts it once on each node")
             }
             None if self.stays => "write ranks_per_node: 1".into(),
-            Some(right) if !launch.is_over_mpi() => {
-                format!("write launch: {right}, and the command without {name}")
+            Some(matching_launch) if !launch.is_over_mpi() => {
+                format!("write launch: {matching_launch}, and the command without {name}")
             }
             Some(_) | None if launch == Launch::Plain => {
                 format!("write the launcher of your framework, and the command without {name}")
@@ -177,7 +190,7 @@ impl Starter {
     }
 }
 
-/// The program that a command begins with, if it is one of these.
+/// The launcher program that a command starts with, ignoring setup commands.
 fn find(command: &Command) -> Option<&'static Starter> {
     match command {
         Command::Exec(words) => of_words(words.iter().map(|word| word.as_str())),
@@ -185,25 +198,26 @@ fn find(command: &Command) -> Option<&'static Starter> {
             let text = plain_text(text.as_str()).replace("\\\n", " ");
             let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
             let mut parts = lines.flat_map(|line| line.split([';', '&', '|']));
-            let first = parts.find(|part| {
-                let is_whole = part.matches(['"', '\'']).count() % 2 == 0;
+            let main_command = parts.find(|part| {
+                let has_balanced_quotes = part.matches(['"', '\'']).count() % 2 == 0;
                 let mut words = part.split_whitespace();
-                let is_stage = words.next().is_none_or(|word| {
+                let is_setup = words.next().is_none_or(|word| {
                     STAGE.contains(&word) || is_assignment(word) && words.all(is_assignment)
                 });
-                // Within a text in quotes nothing is a command.
-                !is_stage || !is_whole
+                // Stop at unbalanced quotes: the following parts are quoted text, not commands.
+                !is_setup || !has_balanced_quotes
             });
-            of_words(first?.split_whitespace())
+            of_words(main_command?.split_whitespace())
         }
     }
 }
 
+/// The launcher program that a simple command runs, directly or with `python -m`.
 fn of_words<'a>(words: impl Iterator<Item = &'a str>) -> Option<&'static Starter> {
     let mut words = words.skip_while(|word| FRONT.contains(word) || is_assignment(word));
     let program = words.next()?;
     let program = match Interpreter::of(program) {
-        Some(by) if by.is_python() => {
+        Some(interpreter) if interpreter.is_python() => {
             let mut words =
                 words.by_ref().skip_while(|word| word.starts_with('-') && *word != "-m");
             words.next().filter(|word| *word == "-m")?;
@@ -213,16 +227,16 @@ fn of_words<'a>(words: impl Iterator<Item = &'a str>) -> Option<&'static Starter
         None => program.rsplit('/').next().unwrap_or(program),
     };
     let alias = ALIASES.iter().find(|(alias, _)| *alias == program);
-    let verb = words.next().unwrap_or_default();
-    let is = |starter: &&Starter| match starter.name.split_once(' ') {
-        _ if alias.is_some_and(|(_, name)| *name == starter.name) => true,
-        Some((name, then)) => name == program && then == verb,
-        None => starter.name == program,
+    let subcommand = words.next().unwrap_or_default();
+    let is_match = |candidate: &&Starter| match candidate.name.split_once(' ') {
+        _ if alias.is_some_and(|(_, name)| *name == candidate.name) => true,
+        Some((name, required_subcommand)) => name == program && required_subcommand == subcommand,
+        None => candidate.name == program,
     };
-    STARTERS.iter().find(is)
+    STARTERS.iter().find(is_match)
 }
 
-/// `NAME=value` in front of a command.
+/// Whether a word is a variable assignment, `NAME=value`.
 pub(super) fn is_assignment(word: &str) -> bool {
     let is_name = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
@@ -235,7 +249,7 @@ mod tests {
     use super::*;
     use crate::spec::{Draft, Features, JobSpec};
 
-    /// The problems of a job, or else what is told of it.
+    /// The warnings of a valid job, or else its problems.
     fn told(yaml: &str, features: &Features) -> Result<Vec<String>, String> {
         let draft = Draft::read(yaml.as_bytes(), None);
         draft.validate(features).map_err(|problems| problems.to_string())?;
@@ -263,8 +277,8 @@ mod tests {
             ("mpi", "horovodrun -np 8 python3 a.py", "leave horovodrun out"),
         ] {
             let yaml = format!("command: {command}\nlaunch: {launch}\n{GPUS}");
-            let refused = told(&yaml, &Features::all()).expect_err(&yaml);
-            assert!(refused.contains("command") && refused.contains(fix), "{yaml}\n{refused}");
+            let problems = told(&yaml, &Features::all()).expect_err(&yaml);
+            assert!(problems.contains("command") && problems.contains(fix), "{yaml}\n{problems}");
         }
     }
 
@@ -291,9 +305,12 @@ mod tests {
             ("command: srun ./a\nnodes: 2", "the launcher of your framework"),
             ("command: python3 a.py\nnodes: 2", "by YARD_RANK"),
         ] {
-            let found = told(yaml, &Features::all()).unwrap();
-            assert_eq!(found.len(), 1, "{yaml}: {found:?}");
-            assert!(found[0].contains("command: ") && found[0].contains(fix), "{yaml}\n{found:?}");
+            let warnings = told(yaml, &Features::all()).unwrap();
+            assert_eq!(warnings.len(), 1, "{yaml}: {warnings:?}");
+            assert!(
+                warnings[0].contains("command: ") && warnings[0].contains(fix),
+                "{yaml}\n{warnings:?}"
+            );
         }
     }
 

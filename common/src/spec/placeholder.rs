@@ -1,13 +1,13 @@
-//! Placeholders: `${NAME}` in the words of a command that is a list.
+//! Placeholders: `${NAME}` in the arguments of a command that is a list.
 //!
-//! They are replaced once, from a closed list, by the agent; what a value holds is never read
-//! again, and no shell sees it.
+//! The agent replaces them in a single pass, and only names from a fixed list are allowed. A
+//! substituted value is never expanded again, and no shell parses it.
 
 use super::nearest::nearest;
 use super::problem::Issue;
 use crate::ErrorCode;
 
-/// The variables that a word may name.
+/// The built-in variables that may be used as placeholders.
 pub const PLACEHOLDERS: &[&str] = &[
     "YARD_JOB_ID",
     "YARD_JOB_NAME",
@@ -49,7 +49,7 @@ pub const PLACEHOLDERS: &[&str] = &[
     "YARD_SOCKET",
 ];
 
-/// Further variables of a rank, which only its environment has.
+/// Variables that a rank has in its environment, but that cannot be used as placeholders.
 pub const ENVIRONMENT_ONLY: &[&str] = &[
     "YARD_ASSIGNMENT",
     "YARD_IMAGE_DIGEST",
@@ -61,23 +61,23 @@ pub const ENVIRONMENT_ONLY: &[&str] = &[
     "YARD_SEARCH_METRIC",
 ];
 
-/// Prefixes of variables that a job declares itself: parameters, inputs, outputs.
+/// The prefix of the variables for a job's parameters.
 pub const PARAM_PREFIX: &str = "YARD_PARAM_";
-/// See [`PARAM_PREFIX`].
+/// The prefix of the variables for a job's inputs.
 pub const INPUT_PREFIX: &str = "YARD_INPUT_";
-/// See [`PARAM_PREFIX`].
+/// The prefix of the variables for a job's outputs.
 pub const OUTPUT_PREFIX: &str = "YARD_OUTPUT_";
 
-/// A piece of a word.
+/// A piece of an argument: literal text or a placeholder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Piece<'a> {
-    /// Taken as it is.
+    /// Literal text.
     Text(&'a str),
     /// The name between `${` and `}`.
     Placeholder(&'a str),
 }
 
-/// The pieces of a word, in order. A `${` without its `}` is text.
+/// Splits an argument into its pieces. A `${` without a `}` is literal text.
 pub fn pieces(word: &str) -> impl Iterator<Item = Piece<'_>> {
     let mut rest = word;
     std::iter::from_fn(move || {
@@ -86,32 +86,33 @@ pub fn pieces(word: &str) -> impl Iterator<Item = Piece<'_>> {
         }
         let name_end = if rest.starts_with("${") { rest.find('}') } else { None };
         if let Some(end) = name_end {
-            let name = &rest[2..end];
+            let name = &rest["${".len()..end];
             rest = &rest[end + 1..];
             return Some(Piece::Placeholder(name));
         }
-        let skip = usize::from(rest.starts_with("${"));
-        let end = rest[skip..].find("${").map_or(rest.len(), |end| end + skip);
+        // Search past an unclosed `${` at the start, so that the piece is not empty.
+        let search_start = usize::from(rest.starts_with("${"));
+        let end = rest[search_start..].find("${").map_or(rest.len(), |end| end + search_start);
         let (text, tail) = rest.split_at(end);
         rest = tail;
         Some(Piece::Text(text))
     })
 }
 
-/// Replaces every placeholder once; a value that is not there becomes nothing.
-pub fn expand<'v>(word: &str, value: impl Fn(&str) -> Option<&'v str>) -> String {
-    let mut out = String::new();
+/// Replaces each placeholder with the result of `lookup`, or with nothing if that is `None`.
+pub fn expand<'v>(word: &str, lookup: impl Fn(&str) -> Option<&'v str>) -> String {
+    let mut expanded = String::new();
     for piece in pieces(word) {
         match piece {
-            Piece::Text(text) => out.push_str(text),
-            Piece::Placeholder(name) => out.push_str(value(name).unwrap_or_default()),
+            Piece::Text(text) => expanded.push_str(text),
+            Piece::Placeholder(name) => expanded.push_str(lookup(name).unwrap_or_default()),
         }
     }
-    out
+    expanded
 }
 
-/// Checks the placeholders of a word against the closed list and what the job declares.
-pub(crate) fn check(word: &str, declared: &dyn Fn(&str) -> bool) -> Result<(), Issue> {
+/// Checks that each placeholder in an argument is closed, and is built in or declared by the job.
+pub(crate) fn check(word: &str, is_declared: &dyn Fn(&str) -> bool) -> Result<(), Issue> {
     for piece in pieces(word) {
         match piece {
             Piece::Text(text) if text.contains("${") => {
@@ -119,7 +120,7 @@ pub(crate) fn check(word: &str, declared: &dyn Fn(&str) -> bool) -> Result<(), I
                 let message = "a placeholder ${ is not closed";
                 return Err(Issue::new(ErrorCode::BadPlaceholder, message, fix));
             }
-            Piece::Placeholder(name) if !PLACEHOLDERS.contains(&name) && !declared(name) => {
+            Piece::Placeholder(name) if !PLACEHOLDERS.contains(&name) && !is_declared(name) => {
                 return Err(unknown(name));
             }
             Piece::Text(_) | Piece::Placeholder(_) => {}
@@ -129,25 +130,27 @@ pub(crate) fn check(word: &str, declared: &dyn Fn(&str) -> bool) -> Result<(), I
 }
 
 fn unknown(name: &str) -> Issue {
-    let of_job = [PARAM_PREFIX, INPUT_PREFIX, OUTPUT_PREFIX].iter().any(|p| name.starts_with(p));
-    let shown = super::problem::shown(name);
-    let message = if of_job {
-        format!("the job declares nothing that sets {shown}")
+    let has_job_prefix =
+        [PARAM_PREFIX, INPUT_PREFIX, OUTPUT_PREFIX].iter().any(|prefix| name.starts_with(prefix));
+    let shown_name = super::problem::shown(name);
+    let message = if has_job_prefix {
+        format!("the job declares nothing that sets {shown_name}")
     } else {
-        format!("{shown} is not in the list of placeholders")
+        format!("{shown_name} is not in the list of placeholders")
     };
-    let found = if of_job { None } else { nearest(name, PLACEHOLDERS.iter().copied()) };
-    let fix = match found {
-        Some(found) => format!("write ${{{found}}}"),
+    let suggestion =
+        if has_job_prefix { None } else { nearest(name, PLACEHOLDERS.iter().copied()) };
+    let fix = match suggestion {
+        Some(suggestion) => format!("write ${{{suggestion}}}"),
         // Hydra's `${now:%H}` and `${model.name}` are meant for the program.
         None if !name.starts_with("YARD_") && name.contains(|c: char| c.is_lowercase()) => format!(
             "to pass it unchanged, write the command as one shell line and escape the $ with a \
-             backslash: -- 'python3 train.py name=\\${{{shown}}}'"
+             backslash: -- 'python3 train.py name=\\${{{shown_name}}}'"
         ),
         None => "use the string form of command, where a shell replaces variables".into(),
     };
     let issue = Issue::new(ErrorCode::BadPlaceholder, message, fix);
-    issue.nearest(found.map(|name| format!("${{{name}}}")))
+    issue.nearest(suggestion.map(|name| format!("${{{name}}}")))
 }
 
 #[cfg(test)]
@@ -157,20 +160,24 @@ mod tests {
 
     #[test]
     fn values_are_replaced_once() {
-        let value = |name: &str| (name == "YARD_RANK").then_some("${YARD_RANK}");
-        assert_eq!(expand("a${YARD_RANK}b$c${", value), "a${YARD_RANK}b$c${");
-        assert_eq!(expand("${X}", value), "");
+        let lookup = |name: &str| (name == "YARD_RANK").then_some("${YARD_RANK}");
+        assert_eq!(expand("a${YARD_RANK}b$c${", lookup), "a${YARD_RANK}b$c${");
+        assert_eq!(expand("${X}", lookup), "");
     }
 
     #[test]
     fn unknown_placeholders_are_refused() {
-        let none = |_: &str| false;
-        assert_eq!(check("x${YARD_RANK}", &none), Ok(()));
-        assert_eq!(check("$HOME", &none), Ok(()));
-        let issue = check("${YARD_RNAK}", &none).unwrap_err();
+        let nothing_declared = |_: &str| false;
+        assert_eq!(check("x${YARD_RANK}", &nothing_declared), Ok(()));
+        assert_eq!(check("$HOME", &nothing_declared), Ok(()));
+        let issue = check("${YARD_RNAK}", &nothing_declared).unwrap_err();
         assert_eq!(issue.nearest.as_deref(), Some("${YARD_RANK}"));
-        for bad in ["${HOME}", "${", "${}", "${YARD_PARAM_LR}", "a${YARD_RANK"] {
-            assert_eq!(check(bad, &none).unwrap_err().code, ErrorCode::BadPlaceholder, "{bad}");
+        for invalid in ["${HOME}", "${", "${}", "${YARD_PARAM_LR}", "a${YARD_RANK"] {
+            assert_eq!(
+                check(invalid, &nothing_declared).unwrap_err().code,
+                ErrorCode::BadPlaceholder,
+                "{invalid}"
+            );
         }
         assert_eq!(check("${YARD_PARAM_LR}", &|name| name == "YARD_PARAM_LR"), Ok(()));
     }
@@ -183,15 +190,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_make_up_the_word(word in "[${}ab]{0,20}") {
-            let mut whole = String::new();
+        fn joined_pieces_equal_the_word(word in "[${}ab]{0,20}") {
+            let mut joined = String::new();
             for piece in pieces(&word) {
                 match piece {
-                    Piece::Text(text) => whole.push_str(text),
-                    Piece::Placeholder(name) => whole.push_str(&format!("${{{name}}}")),
+                    Piece::Text(text) => joined.push_str(text),
+                    Piece::Placeholder(name) => joined.push_str(&format!("${{{name}}}")),
                 }
             }
-            prop_assert_eq!(whole, word);
+            prop_assert_eq!(joined, word);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What becomes of a job over time: order, waiting, failing, stopping, telling.
+//! The fields that control a job's lifecycle: priority, dependencies, checkpoints, isolation,
+//! stopping, stall detection and notifications.
 
 mod checkpoint_format;
 
@@ -21,10 +22,10 @@ use crate::limits::{DEPENDENCIES_MAX, PRIORITY_ABS_MAX};
 pub struct Priority(i16);
 
 impl Priority {
-    /// What a job has that says nothing.
+    /// The default priority.
     pub const NORMAL: Priority = Priority(0);
 
-    /// The number.
+    /// The priority as a number.
     #[must_use]
     pub fn get(self) -> i16 {
         self.0
@@ -32,7 +33,7 @@ impl Priority {
 }
 
 impl std::str::FromStr for Priority {
-    /// What is wrong, and the fix.
+    /// The problem and its fix.
     type Err = String;
 
     fn from_str(text: &str) -> Result<Priority, String> {
@@ -48,8 +49,9 @@ impl Scalar for Priority {
             let max = i64::from(PRIORITY_ABS_MAX);
             return parse_integer(text, -max, max).map(|value| Priority(value as i16));
         }
-        let words = [("low", -500), ("normal", 0), ("high", 500)];
-        super::scalar::parse_word(text, &words, |(word, _)| word).map(|(_, value)| Priority(value))
+        let named_priorities = [("low", -500), ("normal", 0), ("high", 500)];
+        super::scalar::parse_word(text, &named_priorities, |(word, _)| word)
+            .map(|(_, value)| Priority(value))
     }
 
     fn print(&self) -> Json {
@@ -65,7 +67,7 @@ impl Scalar for JobId {
         parse_integer(text, 0, i64::MAX).map(|id| JobId(id as u64))
     }
 
-    /// `812,813`; Slurm has colons.
+    /// Splits `812,813`, and also Slurm's `812:813`.
     fn split(text: &str) -> Result<Vec<String>, String> {
         let items = text.split([',', ':', ' ']).filter(|item| !item.is_empty());
         Ok(items.map(str::to_string).collect())
@@ -77,7 +79,7 @@ impl Scalar for JobId {
 }
 
 record! {
-    /// Jobs that must end first.
+    /// The jobs that must finish before this job starts.
     pub struct After manual check check_after {
         /// Jobs that must succeed.
         ok: Vec<JobId> = Vec::new(),
@@ -92,33 +94,34 @@ record! {
 }
 
 impl After {
-    /// No job.
+    /// No dependencies.
     pub const NONE: After =
         After { ok: Vec::new(), any: Vec::new(), failed: Vec::new(), each: Vec::new() };
 
-    /// Every job that is waited for.
+    /// All jobs that this job depends on.
     pub fn jobs(&self) -> impl Iterator<Item = JobId> {
         [&self.ok, &self.any, &self.failed, &self.each].into_iter().flatten().copied()
     }
 }
 
-/// What Slurm calls them.
+/// Slurm's dependency types, each with the equivalent field of [`After`].
 const DEPENDENCIES: [(&str, &str); 4] =
     [("afterok", "ok"), ("afterany", "any"), ("afternotok", "failed"), ("aftercorr", "each")];
 
 impl Part for After {
-    /// A job or a list of jobs alone must succeed.
+    /// A single job or a list of jobs is short for `after.ok`.
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<After> {
         match &node.value {
             Value::Map(_) => After::read_record(node, walk),
             _ if node.is_null() => After::read_record(node, walk),
             Value::List(_) => After::read_record(&long_form(node, "ok"), walk),
             Value::Scalar(text, style) => {
-                let slurm = text.split_once(':').and_then(|(word, jobs)| {
-                    let known = DEPENDENCIES.iter().find(|(theirs, _)| *theirs == word);
-                    known.map(|(_, ours)| (*ours, jobs))
+                let slurm_form = text.split_once(':').and_then(|(dependency_type, jobs)| {
+                    let entry =
+                        DEPENDENCIES.iter().find(|(slurm_type, _)| *slurm_type == dependency_type);
+                    entry.map(|(_, key)| (*key, jobs))
                 });
-                let (key, jobs) = slurm.unwrap_or(("ok", text));
+                let (key, jobs) = slurm_form.unwrap_or(("ok", text));
                 let jobs = Value::Scalar(jobs.to_string(), *style);
                 let jobs = Node { value: jobs, at: node.at.clone() };
                 After::read_record(&long_form(&jobs, key), walk)
@@ -139,8 +142,8 @@ impl Part for After {
     }
 }
 
-fn check_after(value: &After, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let mut jobs: Vec<JobId> = value.jobs().collect();
+fn check_after(after: &After, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    let mut jobs: Vec<JobId> = after.jobs().collect();
     if jobs.len() > DEPENDENCIES_MAX {
         let message = format!("{} jobs, at most {DEPENDENCIES_MAX} are allowed", jobs.len());
         let issue = Issue::new(ErrorCode::OutOfRange, message, "wait for fewer jobs");
@@ -155,7 +158,7 @@ fn check_after(value: &After, map: &MapView<'_>, walk: &mut Walk<'_>) {
 }
 
 words! {
-    /// A signal that a job may ask for. `SIG` in front is understood.
+    /// A signal that a job may request. A job file may also write it with the prefix `SIG`.
     pub enum SignalName("a signal name") {
         /// Hang up.
         Hup = "HUP",
@@ -172,7 +175,7 @@ words! {
     }
 }
 
-/// A signal to the ranks.
+/// A signal for the ranks. Parsing ignores case, and accepts the prefix `SIG`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Signal(pub SignalName);
 
@@ -180,8 +183,8 @@ impl Scalar for Signal {
     const WHAT: &'static str = "a signal name such as TERM";
 
     fn parse(text: &str) -> Result<Signal, Issue> {
-        let upper = text.to_ascii_uppercase();
-        SignalName::parse(upper.strip_prefix("SIG").unwrap_or(&upper)).map(Signal)
+        let uppercase = text.to_ascii_uppercase();
+        SignalName::parse(uppercase.strip_prefix("SIG").unwrap_or(&uppercase)).map(Signal)
     }
 
     fn print(&self) -> Json {
@@ -190,17 +193,17 @@ impl Scalar for Signal {
 }
 
 words! {
-    /// How checkpoints are kept.
+    /// How a job's attempts share the checkpoint directory.
     pub enum CheckpointMode("simple or published") {
-        /// The script writes to one directory, as it likes.
+        /// All attempts write to one directory, in any layout.
         Simple = "simple",
-        /// Each attempt has its own directory, and publishes what is whole.
+        /// Each attempt has its own directory, and publishes complete checkpoints.
         Published = "published",
     }
 }
 
 record! {
-    /// Where checkpoints are, and how they are asked for.
+    /// Where checkpoints are stored, and how they are requested.
     pub struct Checkpoint reads "dir" check check_checkpoint {
         /// Checkpoint directory, on storage that all nodes share.
         dir: AbsPath,
@@ -233,8 +236,8 @@ impl Checkpoint {
     const MAX_GRACE: DurationMs = DurationMs::minutes(10);
     const NOTICE: DurationMs = DurationMs::seconds(120);
 
-    /// How long a stop waits for a checkpoint, in milliseconds. A program with a format saves on
-    /// its own schedule, so by default a stop does not wait for it.
+    /// How long a stop waits for a checkpoint, in milliseconds. An unmodified program with a
+    /// `format` saves on its own schedule, so by default a stop does not wait for it.
     #[must_use]
     pub fn notice_ms(&self) -> u64 {
         let ignores_requests =
@@ -242,13 +245,13 @@ impl Checkpoint {
         if ignores_requests && self.notice == Checkpoint::NOTICE { 0 } else { self.notice.ms() }
     }
 
-    /// Whether it has a field that nodes and coordinators below feature level 10 do not know.
+    /// Whether a field is set that agents and coordinators below feature level 10 do not know.
     #[must_use]
     pub fn needs_resume_support(&self) -> bool {
         self.format.is_some() || self.resume_flag.is_some() || self.per_task.is_some()
     }
 
-    /// Whether it asks for something that nodes which take no reports would leave undone.
+    /// Whether a setting works only on agents that accept checkpoint reports.
     #[must_use]
     pub fn needs_reports(&self) -> bool {
         self.mode == CheckpointMode::Published
@@ -257,29 +260,30 @@ impl Checkpoint {
     }
 }
 
-fn check_checkpoint(value: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    not_zero("every", value.every, map, walk);
+fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    not_zero("every", checkpoint.every, map, walk);
     let conflicts = [
-        ("format", value.format.is_some(), "the program would not find its checkpoints"),
-        ("per_task", value.per_task == Some(false), "tasks cannot share one"),
+        ("format", checkpoint.format.is_some(), "the program would not find its checkpoints"),
+        ("per_task", checkpoint.per_task == Some(false), "tasks cannot share one"),
     ];
-    for (key, is_set, why) in conflicts {
-        let is_conflict = is_set && value.mode == CheckpointMode::Published;
+    for (key, is_set, consequence) in conflicts {
+        let is_conflict = is_set && checkpoint.mode == CheckpointMode::Published;
         let Some(node) = map.get(key).filter(|_| is_conflict) else { continue };
-        let message = format!("mode: published gives each attempt its own directory, so {why}");
+        let message =
+            format!("mode: published gives each attempt its own directory, so {consequence}");
         let issue = Issue::new(ErrorCode::Conflict, message, "remove checkpoint.mode");
         walk.within(key, |walk| walk.refuse(node, issue));
     }
 }
 
-/// Reports a duration of zero where that has no meaning.
+/// Reports a problem if the duration in the field `key` is zero.
 pub(crate) fn not_zero(
     key: &'static str,
-    value: Option<DurationMs>,
+    duration: Option<DurationMs>,
     map: &MapView<'_>,
     walk: &mut Walk<'_>,
 ) {
-    if value.is_some_and(|value| value.ms() == 0) {
+    if duration.is_some_and(|duration| duration.ms() == 0) {
         let at = map.get(key).map_or(map.at, |node| &node.at);
         let fix = "write a longer time, or leave the field out";
         let issue = Issue::new(ErrorCode::OutOfRange, "this duration cannot be zero", fix);
@@ -288,19 +292,21 @@ pub(crate) fn not_zero(
 }
 
 words! {
-    /// What happens to ranks whose machine cannot be reached.
+    /// What happens to ranks whose node is unreachable.
     pub enum IsolationClass("fenced, strict or tolerant") {
-        /// The task starts elsewhere after the lease; old ranks kill themselves later.
+        /// The task restarts elsewhere once the lease expires; the old ranks are killed later,
+        /// after the fence time.
         Fenced = "fenced",
-        /// No instruction of the old attempt runs after the first of the new one.
+        /// The old attempt is dead before the new one starts: none of its instructions runs after
+        /// the new attempt's first.
         Strict = "strict",
-        /// Neither moved nor killed for hours.
+        /// For hours, the task is not rescheduled and its ranks are not killed.
         Tolerant = "tolerant",
     }
 }
 
 record! {
-    /// How attempts are kept apart.
+    /// How an attempt on an unreachable node is isolated from the next attempt.
     pub struct Isolation short "class" check check_isolation {
         /// Isolation class. If you omit it, the pool's class applies, or else `fenced`.
         class: IsolationClass = IsolationClass::Fenced,
@@ -311,16 +317,16 @@ record! {
 }
 
 impl Isolation {
-    /// Fenced, with the cluster's lease.
+    /// `fenced`, with the default lease.
     pub const DEFAULT: Isolation = Isolation { class: IsolationClass::Fenced, lease: None };
 }
 
-fn check_isolation(value: &Isolation, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    not_zero("lease", value.lease, map, walk);
+fn check_isolation(isolation: &Isolation, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    not_zero("lease", isolation.lease, map, walk);
 }
 
 words! {
-    /// Who gets the stop signal.
+    /// The processes that receive the stop signal.
     pub enum StopTo("main or all") {
         /// Each rank's main process.
         Main = "main",
@@ -342,13 +348,13 @@ record! {
 }
 
 impl Stop {
-    /// TERM to the main processes, and 30 s.
+    /// `TERM` to the main processes, with a grace period of 30 seconds.
     pub const DEFAULT: Stop =
         Stop { signal: Signal(SignalName::Term), grace: DurationMs::seconds(30), to: StopTo::Main };
 }
 
 record! {
-    /// What happens when ranks write nothing.
+    /// What happens when the ranks show no activity.
     pub struct Stall check check_stall {
         /// Time without activity of any rank after which `yard ls` and `yard why` show a warning.
         /// `none` disables the warning.
@@ -364,10 +370,10 @@ impl Stall {
     pub const DEFAULT: Stall = Stall { warn: Some(DurationMs::minutes(10)), kill: None };
 }
 
-fn check_stall(value: &Stall, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    not_zero("warn", value.warn, map, walk);
-    not_zero("kill", value.kill, map, walk);
-    if let (Some(warn), Some(kill)) = (value.warn, value.kill)
+fn check_stall(stall: &Stall, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    not_zero("warn", stall.warn, map, walk);
+    not_zero("kill", stall.kill, map, walk);
+    if let (Some(warn), Some(kill)) = (stall.warn, stall.kill)
         && kill < warn
     {
         let at: &At = map.get("kill").map_or(map.at, |node| &node.at);
@@ -384,11 +390,11 @@ fn check_stall(value: &Stall, map: &MapView<'_>, walk: &mut Walk<'_>) {
 words! {
     /// An event that is sent to a webhook.
     pub enum NotifyOn("a job event") {
-        /// An attempt runs.
+        /// An attempt started.
         Started = "started",
-        /// An attempt failed and is tried again.
+        /// An attempt failed, and the task is retried.
         Retried = "retried",
-        /// No progress.
+        /// The job stalled.
         Stalled = "stalled",
         /// The job succeeded.
         Succeeded = "succeeded",
@@ -396,7 +402,7 @@ words! {
         Failed = "failed",
         /// The job was cancelled.
         Cancelled = "cancelled",
-        /// The job ended in any way.
+        /// The job finished, with any result.
         Ended = "ended",
     }
 }

@@ -9,7 +9,8 @@ use crate::spec::tree::{At, Key, Node, Style, Value, place};
 use crate::spec::walk::{Part, Walk, long_form};
 
 impl Draft {
-    /// Adds an output to those of the file: `NAME`, `NAME=PATH`, or a path that gives the name.
+    /// Adds an output to those of the job file. `output` is `NAME`, `NAME=PATH`, or a path from
+    /// which the name is derived.
     pub fn add_output(&mut self, output: &str, flag: &str) {
         self.add_output_at(output, flag_at(flag));
     }
@@ -22,15 +23,21 @@ impl Draft {
         };
         let node = match path {
             Some(path) => {
-                let short = path.trim_start_matches("./").trim_end_matches('/');
-                long_form(&text(if short.is_empty() { path } else { short }, &at), "path")
+                let trimmed_path = path.trim_start_matches("./").trim_end_matches('/');
+                long_form(
+                    &text(if trimmed_path.is_empty() { path } else { trimmed_path }, &at),
+                    "path",
+                )
             }
             None => Node { at: at.clone(), ..Node::empty_map() },
         };
         self.lengthen_outputs();
-        let earlier = self.root.get("outputs").and_then(|outputs| outputs.get(&name));
-        // The flag replaces an output of the file, but must not drop another flag's silently.
-        if earlier.is_some_and(|it| it.at.origin == at.origin && it.get("path").is_some()) {
+        let existing_output = self.root.get("outputs").and_then(|outputs| outputs.get(&name));
+        // The flag may replace an output of the file, but must not silently drop the output of an
+        // earlier flag.
+        if existing_output.is_some_and(|existing| {
+            existing.at.origin == at.origin && existing.get("path").is_some()
+        }) {
             let message = format!("two outputs are named {}", shown(&name));
             let issue = Issue::new(ErrorCode::Conflict, message, "name them: NAME=PATH");
             return self.problems.push(place(issue, at, "outputs".into(), shown(output)));
@@ -41,22 +48,23 @@ impl Draft {
     /// Rewrites `outputs: a` and `outputs: [a, b]` as a mapping.
     pub(super) fn lengthen_outputs(&mut self) {
         let Value::Map(fields) = &mut self.root.value else { return };
-        let found = fields.iter_mut().find(|(key, node)| key.text == "outputs" && !node.is_null());
-        let Some((_, node)) = found else { return };
-        let entry = |name: &str, at: &At| {
+        let outputs_entry =
+            fields.iter_mut().find(|(key, node)| key.text == "outputs" && !node.is_null());
+        let Some((_, node)) = outputs_entry else { return };
+        let to_entry = |name: &str, at: &At| {
             let key = Key { text: name.trim().into(), at: at.clone() };
             (key, Node { at: at.clone(), ..Node::empty_map() })
         };
         let entries: Option<Vec<(Key, Node)>> = match &node.value {
             Value::Scalar(names, _) => {
-                names.split(',').map(|it| Some(entry(it, &node.at))).collect()
+                names.split(',').map(|name| Some(to_entry(name, &node.at))).collect()
             }
             Value::List(items) => {
-                let named = |item: &Node| match &item.value {
-                    Value::Scalar(name, _) => Some(entry(name, &item.at)),
+                let item_to_entry = |item: &Node| match &item.value {
+                    Value::Scalar(name, _) => Some(to_entry(name, &item.at)),
                     Value::List(_) | Value::Map(_) => None,
                 };
-                items.iter().map(named).collect()
+                items.iter().map(item_to_entry).collect()
             }
             Value::Map(_) => None,
         };
@@ -65,7 +73,8 @@ impl Draft {
         }
     }
 
-    /// Gives the job the value of a secret in a variable: `VARIABLE=SECRET`.
+    /// Passes a secret's value to the job in an environment variable. `assignment` is
+    /// `VARIABLE=SECRET`.
     pub fn add_secret(&mut self, assignment: &str, flag: &str) {
         self.add_secret_at(assignment, flag_at(flag));
     }
@@ -76,18 +85,18 @@ impl Draft {
                        have stored the value with `yard secret set hub`";
             let message = "the flag needs a variable and the name of a secret";
             let issue = Issue::new(ErrorCode::Syntax, message, fix);
-            // The text may be the secret itself.
+            // The problem does not quote the text, which may be the secret's value.
             return self.problems.push(place(issue, at, "secrets".into(), String::new()));
         };
-        let field = |(key, value): (&str, &str)| {
+        let to_entry = |(key, value): (&str, &str)| {
             (Key { text: key.into(), at: at.clone() }, text(value, &at))
         };
-        let value = Value::Map([("secret", secret), ("as", "env")].map(field).into());
+        let value = Value::Map([("secret", secret), ("as", "env")].map(to_entry).into());
         self.put(&format!("secrets.{variable}"), Node { value, at });
     }
 
-    /// Removes the rows of `array.each` from the job and returns them. If they are not valid,
-    /// there are none, and validation reports why.
+    /// Removes the rows of `array.each` from the draft, and returns them. Invalid rows stay in the
+    /// draft, so that validation reports their problems, and the result is then empty.
     pub fn take_rows(&mut self) -> Vec<Row> {
         let Some(node) = self.root.get("array").and_then(|array| array.get("each")) else {
             return Vec::new();
@@ -99,17 +108,17 @@ impl Draft {
             return Vec::new();
         };
         for (_, array) in fields.iter_mut().filter(|(key, _)| key.text == "array") {
-            if let Value::Map(parts) = &mut array.value {
-                parts.retain(|(key, _)| key.text != "each");
+            if let Value::Map(array_fields) = &mut array.value {
+                array_fields.retain(|(key, _)| key.text != "each");
             }
         }
         rows
     }
 
-    /// Whether a field is written, by its path.
+    /// Whether the draft has a field at `path`.
     #[must_use]
     pub fn has_path(&self, path: &str) -> bool {
-        super::steps(path).iter().try_fold(&self.root, |node, step| node.get(step)).is_some()
+        super::steps(path).iter().try_fold(&self.root, |node, segment| node.get(segment)).is_some()
     }
 }
 
@@ -117,10 +126,12 @@ fn text(text: &str, at: &At) -> Node {
     Node { value: Value::Scalar(text.into(), Style::Quoted), at: at.clone() }
 }
 
-/// The last component of a path as an id: `runs/best-model.pt` gives `best_model_pt`.
+/// Derives an output's name from the last component of its path: `runs/best-model.pt` gives
+/// `best_model_pt`.
 fn name_of_path(path: &str) -> String {
-    let last = path.rsplit('/').find(|part| !matches!(*part, "" | ".")).unwrap_or("workdir");
-    let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
-    let name: String = last.trim_start_matches('.').chars().map(plain).collect();
+    let last_component =
+        path.rsplit('/').find(|part| !matches!(*part, "" | ".")).unwrap_or("workdir");
+    let to_name_char = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
+    let name: String = last_component.trim_start_matches('.').chars().map(to_name_char).collect();
     if name.starts_with(|c: char| c.is_ascii_digit()) { format!("_{name}") } else { name }
 }

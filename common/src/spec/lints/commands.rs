@@ -10,15 +10,16 @@ use crate::spec::text::Text;
 use crate::spec::tree::{Node, Origin};
 use crate::spec::walk::Walk;
 
-/// Further endings of variables that programs read as values.
+/// Suffixes of variables that programs read as values, in addition to those that
+/// [`is_confidential`] recognizes.
 const VALUE_ENDINGS: [&str; 6] = ["_KEY_ID", "_URL", "_URI", "_DSN", "_USERNAME", "_WEBHOOK"];
-/// Variables that look like secrets, and that programs read as paths.
+/// Variables that look like secrets, but that programs read as paths.
 const PATH_VARIABLES: [&str; 3] = ["GOOGLE_APPLICATION_CREDENTIALS", "SSH_KEY", "PGSSLKEY"];
 
 pub(in crate::spec) fn check(
     job: &JobFields,
     root: &Node,
-    read: ReadScript<'_>,
+    read_script: ReadScript<'_>,
     walk: &mut Walk<'_>,
 ) {
     let mut commands = vec![
@@ -31,56 +32,69 @@ pub(in crate::spec) fn check(
     }
     for (field, node, command, args) in commands {
         let (Some(node), Some(command)) = (node, command) else { continue };
-        for (message, fix) in of_command(job, command, args, read) {
+        for (message, fix) in of_command(job, command, args, read_script) {
             walk.within(&field, |walk| walk.warn(&node.at, message, fix));
         }
     }
-    let typed = match &job.command {
+    let command_words = match &job.command {
         Some(Command::Exec(words)) => &words[..],
         Some(Command::Shell(_)) | None => &[],
     };
-    for (field, words) in [("command", typed), ("args", &job.args)] {
-        let is_typed = |node: &&Node| node.at.origin == Origin::Flag("--".into());
-        let found = words.iter().find_map(|word| variables::of_typed_argument(word.as_str()));
-        if let (Some(node), Some((message, fix))) = (root.get(field).filter(is_typed), found) {
+    for (field, words) in [("command", command_words), ("args", &job.args)] {
+        // The words after `--` on the command line have passed through the user's own shell.
+        let is_from_command_line = |node: &&Node| node.at.origin == Origin::Flag("--".into());
+        let finding = words.iter().find_map(|word| variables::of_typed_argument(word.as_str()));
+        if let (Some(node), Some((message, fix))) =
+            (root.get(field).filter(is_from_command_line), finding)
+        {
             walk.within(field, |walk| walk.warn(&node.at, message, fix));
         }
     }
     secrets(job, root, walk);
-    super::launchers::check(job, root, read, walk);
+    super::launchers::check(job, root, read_script, walk);
 }
 
 fn of_command(
     job: &JobFields,
     command: &Command,
     args: &[Text],
-    read: ReadScript<'_>,
+    read_script: ReadScript<'_>,
 ) -> Vec<Finding> {
     let args = args.iter().map(Text::as_str);
-    let (hidden, findings) = match command {
+    let (hidden_failure, findings) = match command {
         Command::Shell(text) => {
             let shell: Vec<&str> = job.shell.iter().map(|word| word.as_str()).collect();
             let text = plain_text(text.as_str());
             let is_shell = !steps::effective_shell(&shell, &text).is_empty();
-            let unset = is_shell.then(|| variables::of_script(job, &text)).flatten();
-            let literal = args.filter_map(|word| variables::of_argument(word, false)).next();
-            (steps::of_text(&shell, &text, read), [unset, literal, None])
+            let unset_variable = is_shell.then(|| variables::of_script(job, &text)).flatten();
+            let replaces_placeholders = false;
+            let literal_variable =
+                args.filter_map(|word| variables::of_argument(word, replaces_placeholders)).next();
+            (steps::of_text(&shell, &text, read_script), [unset_variable, literal_variable, None])
         }
         Command::Exec(words) => {
             let words: Vec<&str> = words.iter().map(Text::as_str).chain(args).collect();
-            let code = interpreter::code(&words);
-            let mut scripts = code.iter().filter(|code| steps::is_posix(code.by.name()));
-            let unset = scripts.find_map(|code| variables::of_script(job, words[code.at]));
-            let mut data = (0..words.len()).filter(|at| code.iter().all(|code| code.at != *at));
-            let literal = data.find_map(|at| variables::of_argument(words[at], true));
-            let assignment = words.first().and_then(|word| assignment_as_program(word));
-            (steps::of_words(&words, read), [unset, literal, assignment])
+            let code_arguments = interpreter::code(&words);
+            let mut scripts = code_arguments.iter().filter(|code| steps::is_posix(code.by.name()));
+            let unset_variable = scripts.find_map(|code| variables::of_script(job, words[code.at]));
+            let mut data_indexes = (0..words.len())
+                .filter(|index| code_arguments.iter().all(|code| code.at != *index));
+            let replaces_placeholders = true;
+            let literal_variable = data_indexes
+                .find_map(|index| variables::of_argument(words[index], replaces_placeholders));
+            let leading_assignment = words.first().and_then(|word| assignment_as_program(word));
+            (
+                steps::of_words(&words, read_script),
+                [unset_variable, literal_variable, leading_assignment],
+            )
         }
     };
-    let hidden = hidden.map(|hidden| (hidden.message(), hidden.fix()));
-    findings.into_iter().chain([hidden]).flatten().collect()
+    let hidden_failure =
+        hidden_failure.map(|hidden_failure| (hidden_failure.message(), hidden_failure.fix()));
+    findings.into_iter().chain([hidden_failure]).flatten().collect()
 }
 
+/// Warns if the first item of an argument list is `NAME=value`, which only a shell would interpret.
 fn assignment_as_program(program: &str) -> Option<Finding> {
     let (name, _) = program.split_once('=').filter(|_| !program.contains(' '))?;
     name.parse::<crate::spec::text::EnvName>().ok()?;
@@ -92,13 +106,15 @@ fn assignment_as_program(program: &str) -> Option<Finding> {
 fn secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
     for (variable, secret) in &job.secrets {
         let name = variable.as_str();
-        let upper = variable.as_str().to_ascii_uppercase();
-        let Some(node) = root.get("secrets").and_then(|all| all.get(name)) else { continue };
-        let is_value = is_confidential(name)
-            || upper == "KEY"
-            || VALUE_ENDINGS.iter().any(|ending| upper.ends_with(ending));
-        let is_default = secret.delivery == SecretAs::File && node.get("as").is_none();
-        if is_value && is_default && !PATH_VARIABLES.contains(&name) {
+        let uppercase_name = variable.as_str().to_ascii_uppercase();
+        let Some(node) = root.get("secrets").and_then(|secrets_node| secrets_node.get(name)) else {
+            continue;
+        };
+        let expects_value = is_confidential(name)
+            || uppercase_name == "KEY"
+            || VALUE_ENDINGS.iter().any(|suffix| uppercase_name.ends_with(suffix));
+        let is_file_by_default = secret.delivery == SecretAs::File && node.get("as").is_none();
+        if expects_value && is_file_by_default && !PATH_VARIABLES.contains(&name) {
             let message = format!("{name} will hold the path of a file, not the secret's value");
             let fix = format!(
                 "for the value, use --secret {name}={0} or {{secret: {0}, as: env}}; for the \
@@ -124,10 +140,11 @@ mod tests {
         warnings(&Draft::read(yaml.as_bytes(), None))
     }
 
-    fn assert_one(yaml: &str, parts: &[&str]) {
-        let found = of(yaml);
-        let is_right = found.len() == 1 && parts.iter().all(|part| found[0].contains(part));
-        assert!(is_right, "{yaml}: {found:?}");
+    fn assert_one(yaml: &str, expected_parts: &[&str]) {
+        let actual = of(yaml);
+        let is_expected =
+            actual.len() == 1 && expected_parts.iter().all(|part| actual[0].contains(part));
+        assert!(is_expected, "{yaml}: {actual:?}");
     }
 
     #[test]
@@ -147,7 +164,7 @@ mod tests {
 
     #[test]
     fn variables_that_stay_empty_or_literal_get_a_warning() {
-        for (yaml, part) in [
+        for (yaml, expected_part) in [
             ("command: train > $YARD_OUTPUT_MODLE/w", "write $YARD_OUTPUT_MODEL"),
             ("command: train \"${YARD_OUTPUT_LOGS}\"", "add --outputs logs"),
             ("command: train $YARD_OUTPUT_model", "write $YARD_OUTPUT_MODEL"),
@@ -159,7 +176,7 @@ mod tests {
             ("command: train\nargs: ['${YARD_OUTPUT_MODEL}']", "passed literally"),
             ("command: [LR=3, python3, t.py]", "--env LR="),
         ] {
-            assert_one(&format!("{yaml}\noutputs: [model]"), &[part]);
+            assert_one(&format!("{yaml}\noutputs: [model]"), &[expected_part]);
         }
         for yaml in [
             "command: train $YARD_OUTPUT_MODEL ${YARD_RANK}_a $YARD_MASTER_PORT # $YARD_NONE",
@@ -174,10 +191,12 @@ mod tests {
 
     #[test]
     fn an_argument_that_the_local_shell_emptied_gets_a_warning() {
-        for (word, count) in [("", 1), ("--out=", 1), ("run.dir=", 1), ("A=", 0), ("YQ==", 0)] {
+        for (word, warning_count) in
+            [("", 1), ("--out=", 1), ("run.dir=", 1), ("A=", 0), ("YQ==", 0)]
+        {
             let mut draft = Draft::empty();
             draft.set_words("command", &["train", word], "--");
-            assert_eq!(warnings(&draft).len(), count, "{word:?}");
+            assert_eq!(warnings(&draft).len(), warning_count, "{word:?}");
         }
     }
 
@@ -185,8 +204,8 @@ mod tests {
     fn every_documented_variable_is_known() {
         let names = environment::JOB.iter().flat_map(|group| group.names());
         for name in names.filter(|name| name.starts_with("YARD_") && !name.contains('<')) {
-            let found = of(&format!("command: train ${name}")).concat();
-            assert!(!found.contains("no such variable"), "add {name} to placeholder.rs");
+            let warning_text = of(&format!("command: train ${name}")).concat();
+            assert!(!warning_text.contains("no such variable"), "add {name} to placeholder.rs");
         }
     }
 

@@ -1,8 +1,9 @@
 //! Warns when the command of a multi-node job does not use its launcher. Each node would then train
 //! alone, or wait forever for the others.
 //!
-//! Only what the text of the command and of its shell scripts shows is reported. Any other program
-//! may start the launcher, so the nodes check at run time whether the ranks connect.
+//! Only problems that are visible in the text of the command and of its shell scripts are reported.
+//! Any other program may start the launcher, so the nodes check at run time whether the ranks
+//! connect.
 
 use super::shell;
 use super::steps::ReadScript;
@@ -18,13 +19,14 @@ use crate::spec::walk::Walk;
 /// A launcher that the user's command must call.
 struct Launcher {
     launch: Launch,
-    /// The words of the usual call.
+    /// The usual invocation: the program, and its subcommand if it has one.
     call: &'static str,
     /// Other names of its program, and its Python modules.
     aliases: &'static [&'static str],
-    /// Whether it gets its flags from a wrapper on `PATH`, and not from variables.
+    /// Whether the launcher gets its flags from Trainyard's wrapper on `PATH`, rather than from
+    /// variables.
     is_wrapped: bool,
-    /// Flags, as `name` or `name=value`, that confine it to one node.
+    /// Flags, as `--name` or `--name=value`, that confine the launcher to one node.
     single_node: &'static [&'static str],
 }
 
@@ -56,26 +58,34 @@ const LAUNCHERS: [Launcher; 3] = [
     },
 ];
 
-/// Programs that never start a launcher, in addition to [`STAGE`].
+/// Programs that never start a launcher, in addition to [`SETUP_COMMANDS`].
 const UTILITIES: [&str; 10] =
     ["echo", "printf", "pip", "pip3", "ls", "cat", "tee", "cp", "date", "nvidia-smi"];
 
-/// Words with which a script starts processes on other nodes.
+/// Words that suggest that a script starts processes on other nodes.
 const REMOTE_STARTS: [&str; 8] =
     ["mpirun", "mpiexec", "orterun", "horovodrun", "ssh", "pdsh", "YARD_RSH", "YARD_HOST"];
 
-pub(super) fn check(job: &JobFields, root: &Node, read: ReadScript<'_>, walk: &mut Walk<'_>) {
-    let nodes = job.nodes.max();
-    if let (Some(node), true) = (root.get("command"), nodes > 1) {
+pub(super) fn check(
+    job: &JobFields,
+    root: &Node,
+    read_script: ReadScript<'_>,
+    walk: &mut Walk<'_>,
+) {
+    let node_count = job.nodes.max();
+    if let Some(node) = root.get("command")
+        && node_count > 1
+    {
         // The client sets `custom` for a script that names no launcher.
         let is_implied = |node: &Node| node.at.origin == Origin::Flag("script".into());
-        let commands = job_commands(job, read);
-        let found = if job.launch == Launch::Custom && root.get("launch").is_some_and(is_implied) {
-            of_script(nodes, &commands.concat())
+        let commands = job_commands(job, read_script);
+        let finding = if job.launch == Launch::Custom && root.get("launch").is_some_and(is_implied)
+        {
+            of_script(node_count, &commands.concat())
         } else {
-            of_commands(job.launch, nodes, &commands)
+            of_commands(job.launch, node_count, &commands)
         };
-        if let Some((message, fix)) = found {
+        if let Some((message, fix)) = finding {
             walk.within("command", |walk| walk.warn(&node.at, message, fix));
         }
     }
@@ -86,12 +96,14 @@ pub(super) fn check(job: &JobFields, root: &Node, read: ReadScript<'_>, walk: &m
     }
 }
 
-/// For a script that runs on the first node only.
-fn of_script(nodes: u32, words: &[String]) -> Option<Finding> {
-    let uses_nodes = words.iter().any(|word| REMOTE_STARTS.iter().any(|name| word.contains(name)));
-    (!uses_nodes).then(|| {
+/// Warns if a script that runs only on the first node seems to start nothing on the other nodes.
+fn of_script(node_count: u32, words: &[String]) -> Option<Finding> {
+    let uses_other_nodes =
+        words.iter().any(|word| REMOTE_STARTS.iter().any(|marker| word.contains(marker)));
+    (!uses_other_nodes).then(|| {
         let message = format!(
-            "the script runs once, on the first of {nodes} nodes, and starts nothing on the others"
+            "the script runs once, on the first of {node_count} nodes, and starts nothing on the \
+             others"
         );
         let fix = "set the launcher of your framework, such as --launch torch or --launch \
                    torchrun; if the script does start the other nodes, set --launch custom";
@@ -99,26 +111,31 @@ fn of_script(nodes: u32, words: &[String]) -> Option<Finding> {
     })
 }
 
+/// Warns if the commands call the launcher of `launch` incorrectly, or clearly do not call it.
 fn of_commands(launch: Launch, nodes: u32, commands: &[Vec<String>]) -> Option<Finding> {
-    let launcher = LAUNCHERS.iter().find(|one| one.launch == launch)?;
-    let call = launcher.call;
+    let launcher = LAUNCHERS.iter().find(|launcher| launcher.launch == launch)?;
+    let invocation = launcher.call;
     let mut is_called = false;
-    let mut is_activated = false;
+    let mut is_env_activated = false;
     for words in commands {
-        if let Some(at) = launcher.position(words) {
+        if let Some(launcher_index) = launcher.position(words) {
             is_called = true;
-            if let Some(found) = launcher.check_call(words, at, is_activated, nodes) {
-                return Some(found);
+            if let Some(finding) =
+                launcher.check_call(words, launcher_index, is_env_activated, nodes)
+            {
+                return Some(finding);
             }
         }
-        is_activated |= words.iter().any(|word| word.ends_with("activate"));
+        is_env_activated |= words.iter().any(|word| word.ends_with("activate"));
     }
     (!is_called && runs_only_python(commands)).then(|| {
         let message = format!(
-            "launch: {launch} expects the command to call {call}; without it, each of {nodes} \
-             nodes runs an independent copy"
+            "launch: {launch} expects the command to call {invocation}; without it, each of \
+             {nodes} nodes runs an independent copy"
         );
-        (message, format!("write `{call} SCRIPT` instead of `python SCRIPT`, or use launch: torch"))
+        let fix =
+            format!("write `{invocation} SCRIPT` instead of `python SCRIPT`, or use launch: torch");
+        (message, fix)
     })
 }
 
@@ -127,50 +144,57 @@ impl Launcher {
         self.call.split(' ').next().unwrap_or_default()
     }
 
-    /// Which word of a command starts this launcher.
+    /// The index of the word that starts this launcher, if a command has one.
     fn position(&self, words: &[String]) -> Option<usize> {
-        (0..words.len()).find(|at| {
-            let before = &words[..*at];
-            let name = base_name(&words[*at]);
-            let next = words.get(at + 1).map_or("", String::as_str);
-            let is_call = name == self.call || format!("{name} {next}") == self.call;
-            let is_program = before.iter().all(|word| is_prefix(word)) || has_runner(before);
-            let is_module = before.last().is_some_and(|word| word == "-m");
-            is_call && is_program || self.aliases.contains(&name) && (is_program || is_module)
+        (0..words.len()).find(|index| {
+            let preceding_words = &words[..*index];
+            let name = base_name(&words[*index]);
+            let next_word = words.get(index + 1).map_or("", String::as_str);
+            let is_invocation = name == self.call || format!("{name} {next_word}") == self.call;
+            let is_in_program_position =
+                preceding_words.iter().all(|word| is_prefix(word)) || has_runner(preceding_words);
+            let is_module = preceding_words.last().is_some_and(|word| word == "-m");
+            is_invocation && is_in_program_position
+                || self.aliases.contains(&name) && (is_in_program_position || is_module)
         })
     }
 
+    /// Warns if the launcher at `launcher_index` is confined to one node, or bypasses its wrapper.
+    /// `is_env_activated` means that an earlier command activated a Python environment.
     fn check_call(
         &self,
         words: &[String],
-        at: usize,
-        is_activated: bool,
+        launcher_index: usize,
+        is_env_activated: bool,
         nodes: u32,
     ) -> Option<Finding> {
-        let call = self.call;
-        let flags = flags(&words[at + 1..]);
-        let is_set = |flag: &&&str| flags.iter().any(|set| set == **flag);
+        let invocation = self.call;
+        let flags = flags(&words[launcher_index + 1..]);
+        let is_set = |flag: &&&str| flags.iter().any(|given_flag| given_flag == **flag);
         if let Some(flag) = self.single_node.iter().find(is_set) {
             let message = format!(
-                "{call} {flag} is for one node: the {nodes} nodes of this job would hang or train \
-                 separately"
+                "{invocation} {flag} is for one node: the {nodes} nodes of this job would hang or \
+                 train separately"
             );
             return Some((message, format!("remove {flag}")));
         }
         let sets_rank = flags.iter().any(|flag| flag == "--machine_rank" || flag == "--node_rank");
-        // After an activation only bash finds the wrapper, as a function.
-        let skips_function = words[..at].iter().any(|word| word != "time" && !is_assignment(word));
-        let bypasses = words[at] != self.program()
-            || has_runner(&words[..at])
-            || is_activated && skips_function;
-        (self.is_wrapped && bypasses && !sets_rank).then(|| {
+        // An activated environment comes first on `PATH`. The wrapper is then found only as a bash
+        // function, and prefixes such as `exec` or `env` do not call functions.
+        let skips_shell_function =
+            words[..launcher_index].iter().any(|word| word != "time" && !is_assignment(word));
+        let bypasses_wrapper = words[launcher_index] != self.program()
+            || has_runner(&words[..launcher_index])
+            || is_env_activated && skips_shell_function;
+        (self.is_wrapped && bypasses_wrapper && !sets_rank).then(|| {
             let message = format!(
-                "`{}` bypasses the wrapper that passes the job's nodes to {call}, so each of \
+                "`{}` bypasses the wrapper that passes the job's nodes to {invocation}, so each of \
                  {nodes} nodes would train alone",
-                words[..=at].join(" ")
+                words[..=launcher_index].join(" ")
             );
             let fix = format!(
-                "call it as plain `{call}`, after activating its environment or adding it to PATH"
+                "call it as plain `{invocation}`, after activating its environment or adding it to \
+                 PATH"
             );
             (message, fix)
         })
@@ -181,17 +205,17 @@ impl Launcher {
 fn flags(words: &[String]) -> Vec<String> {
     let words: Vec<&String> = words.iter().take_while(|word| !word.ends_with(".py")).collect();
     let mut flags = Vec::new();
-    for (at, word) in words.iter().enumerate() {
+    for (index, word) in words.iter().enumerate() {
         let Some(flag) = word.strip_prefix("--") else { continue };
-        let next = words.get(at + 1).map_or("", |word| word.as_str());
-        let (name, value) = flag.split_once('=').unwrap_or((flag, next));
+        let next_word = words.get(index + 1).map_or("", |word| word.as_str());
+        let (name, value) = flag.split_once('=').unwrap_or((flag, next_word));
         let name = name.replace('-', "_");
         flags.extend([format!("--{name}"), format!("--{name}={value}")]);
     }
     flags
 }
 
-/// Whether the commands run a Python script, and nothing that could be a script of its own.
+/// Whether the commands run a Python script, and no other program that could start a launcher.
 fn runs_only_python(commands: &[Vec<String>]) -> bool {
     let mut has_script = false;
     for words in commands {
@@ -207,26 +231,28 @@ fn runs_only_python(commands: &[Vec<String>]) -> bool {
     has_script
 }
 
-/// The words of each simple command of the job. A shell script that can be read is expanded.
-fn job_commands(job: &JobFields, read: ReadScript<'_>) -> Vec<Vec<String>> {
+/// The words of each simple command of the job. A call of a readable shell script is replaced by
+/// the script's commands.
+fn job_commands(job: &JobFields, read_script: ReadScript<'_>) -> Vec<Vec<String>> {
     let mut commands = match &job.command {
         Some(Command::Exec(words)) => vec![words.iter().map(|word| word.as_str().into()).collect()],
         Some(Command::Shell(text)) => simple_commands(text.as_str()),
         None => Vec::new(),
     };
-    if let [only] = commands.as_mut_slice() {
-        only.extend(job.args.iter().map(|word| word.as_str().to_string()));
+    if let [only_command] = commands.as_mut_slice() {
+        only_command.extend(job.args.iter().map(|word| word.as_str().to_string()));
     }
-    let expand = |words: Vec<String>| {
+    let expand_script = |words: Vec<String>| {
         let is_shell = |word: &str| Interpreter::of(word).is_some_and(Interpreter::is_shell);
         let script = words.iter().find(|word| !is_prefix(word) && !is_shell(word));
-        let text = script.filter(|path| path.ends_with(".sh")).and_then(|path| read(path));
+        let text = script.filter(|path| path.ends_with(".sh")).and_then(|path| read_script(path));
         text.map_or_else(|| vec![words], |text| simple_commands(&text))
     };
-    commands.into_iter().flat_map(expand).collect()
+    commands.into_iter().flat_map(expand_script).collect()
 }
 
-/// Redirections stay among the words. A text that no shell can parse is one command.
+/// Splits a shell text into the words of its simple commands. Redirections stay among the words. A
+/// text that cannot be tokenized counts as one command.
 fn simple_commands(text: &str) -> Vec<Vec<String>> {
     let Some(tokens) = shell::tokens(&plain_text(text)) else { return vec![vec![text.into()]] };
     let commands = tokens.split(|token| token.is_operator && !token.raw.contains(['<', '>']));
@@ -234,11 +260,13 @@ fn simple_commands(text: &str) -> Vec<Vec<String>> {
     commands.map(|tokens| tokens.iter().map(|token| token.text.clone()).collect()).collect()
 }
 
+/// Whether a word may precede the program: a wrapper such as `exec`, or a variable assignment.
 fn is_prefix(word: &str) -> bool {
     FRONT.contains(&word) || is_assignment(word)
 }
 
-/// `uv run`, `conda run` and the like put their environment first on `PATH`.
+/// Whether the words contain `uv run`, `conda run` or a similar runner, which puts its environment
+/// first on `PATH`.
 fn has_runner(words: &[String]) -> bool {
     let runners = ["uv", "conda", "mamba", "micromamba", "poetry", "pixi", "pdm", "pipenv"];
     words.windows(2).any(|pair| runners.contains(&base_name(&pair[0])) && pair[1] == "run")
@@ -256,8 +284,9 @@ mod tests {
         let yaml = format!("launch: {launch}\nnodes: {nodes}\ncommand: {command}");
         let draft = Draft::read(yaml.as_bytes(), None);
         draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{yaml}\n{problems}"));
-        let read = |path: &str| (path == "alone.sh").then(|| "torchrun --standalone w.py".into());
-        draft.warnings_with(&read).iter().map(ToString::to_string).collect()
+        let read_script =
+            |path: &str| (path == "alone.sh").then(|| "torchrun --standalone w.py".into());
+        draft.warnings_with(&read_script).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -277,18 +306,18 @@ mod tests {
             ("torchrun", "torchrun --standalone --nproc_per_node 1 w.py", "remove --standalone"),
             ("torchrun", "python -m torch.distributed.run --nnodes 1 w.py", "remove --nnodes=1"),
         ] {
-            let found = warnings(launch, 2, command);
-            assert!(found.len() == 1 && found[0].contains(expected), "{command}: {found:?}");
+            let actual = warnings(launch, 2, command);
+            assert!(actual.len() == 1 && actual[0].contains(expected), "{command}: {actual:?}");
             assert_eq!(warnings(launch, 1, command), [""; 0], "{command}");
         }
     }
 
     #[test]
     fn int_as_the_checkpoint_signal_gets_a_warning() {
-        let of =
+        let warnings_for_signal =
             |name| warnings("plain", 1, &format!("a\ncheckpoint: {{dir: /c, signal: {name}}}"));
-        assert!(of("INT").concat().contains("use USR1"));
-        assert!(!of("USR1").concat().contains("checkpoint.signal"));
+        assert!(warnings_for_signal("INT").concat().contains("use USR1"));
+        assert!(!warnings_for_signal("USR1").concat().contains("checkpoint.signal"));
     }
 
     #[test]

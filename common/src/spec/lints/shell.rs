@@ -1,10 +1,10 @@
-//! A parser for as much of the POSIX shell and bash as the lints need.
+//! A parser for the subset of POSIX shell and bash syntax that the lints need.
 //!
 //! Nothing is expanded or executed. Text that the parser does not understand gets no warning.
 
-/// Nesting of compound commands beyond which parsing stops.
+/// The maximum nesting depth of compound commands. Deeper scripts are not parsed.
 const DEPTH_MAX: usize = 32;
-/// Longer ones come first.
+/// The shell's operators, longest first, so that the first match is the longest.
 const OPERATORS: [&str; 24] = [
     "&>>", "<<<", "<<-", ";;&", "&&", "||", "|&", ";;", ";&", "<<", ">>", ">&", "<&", ">|", "<>",
     "&>", ";", "&", "|", "(", ")", "<", ">", "\n",
@@ -16,15 +16,15 @@ const LIST_ENDS: [&str; 12] =
 /// A word or an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Token {
-    /// As it is written.
+    /// The token as it is written.
     pub(super) raw: String,
-    /// Without quotes and escapes.
+    /// The token without quotes and escapes.
     pub(super) text: String,
     pub(super) is_operator: bool,
 }
 
 impl Token {
-    /// A word of a command that no shell reads.
+    /// A word that is taken literally, as in an argument list.
     pub(super) fn literal(text: &str) -> Token {
         Token { raw: text.into(), text: text.into(), is_operator: false }
     }
@@ -34,7 +34,7 @@ impl Token {
     }
 }
 
-/// Commands that run one after the other.
+/// Commands that run in sequence.
 pub(super) type List = Vec<Chain>;
 
 /// Pipelines that are joined by `&&` and `||`.
@@ -47,36 +47,40 @@ pub(super) struct Chain {
 #[derive(Clone, Debug)]
 pub(super) struct Pipeline {
     pub(super) commands: Vec<Statement>,
-    /// Whether `||` precedes it.
+    /// Whether `||` precedes the pipeline.
     pub(super) is_fallback: bool,
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum Statement {
-    /// Without its redirections.
+    /// The words of a simple command, without its redirections.
     Simple(Vec<Token>),
     Group(List),
     Subshell(List),
-    /// `if` and `case`, with the tokens of the first condition.
+    /// `if` or `case`: the tokens of the first condition or of the subject, and the body of each
+    /// branch.
     Branches(Vec<Token>, Vec<List>),
     /// The body of `for`, `while` and `until`.
     Loop(List),
     Function(String, List),
 }
 
-/// The tokens of a script, without comments and here-documents; none: a quote is not closed.
+/// Splits a script into tokens, without comments and here-documents. Returns `None` if a quote or
+/// bracket is not closed.
 pub(super) fn tokens(script: &str) -> Option<Vec<Token>> {
     let mut rest = script;
     let mut tokens = Vec::<Token>::new();
-    let mut delimiters: Vec<String> = Vec::new();
+    let mut here_document_delimiters: Vec<String> = Vec::new();
     loop {
         rest = rest.trim_start_matches([' ', '\t', '\r']);
+        // Drop the file descriptor number of a redirection, such as the 2 in `2>&1`.
         let after_digits = rest.trim_start_matches(|c: char| c.is_ascii_digit());
         if after_digits.starts_with(['<', '>']) {
             rest = after_digits;
         }
-        let is_word = ["((", "<(", ">("].iter().any(|start| rest.starts_with(start));
-        let operator = OPERATORS.iter().find(|operator| !is_word && rest.starts_with(**operator));
+        let starts_word = ["((", "<(", ">("].iter().any(|start| rest.starts_with(start));
+        let operator =
+            OPERATORS.iter().find(|operator| !starts_word && rest.starts_with(**operator));
         if rest.is_empty() {
             return Some(tokens);
         } else if let Some(next_line) = rest.strip_prefix("\\\n") {
@@ -87,19 +91,22 @@ pub(super) fn tokens(script: &str) -> Option<Vec<Token>> {
             rest = &rest[operator.len()..];
             tokens.push(Token { is_operator: true, ..Token::literal(operator) });
             if *operator == "\n" {
-                rest = delimiters.drain(..).fold(rest, |rest, end| after_here_document(rest, &end));
+                rest = here_document_delimiters
+                    .drain(..)
+                    .fold(rest, |rest, delimiter| after_here_document(rest, &delimiter));
             }
         } else {
             let word = word(rest)?;
             rest = &rest[word.raw.len()..];
             if tokens.last().is_some_and(|last| matches!(last.raw.as_str(), "<<" | "<<-")) {
-                delimiters.push(word.text.clone());
+                here_document_delimiters.push(word.text.clone());
             }
             tokens.push(word);
         }
     }
 }
 
+/// The text after the line that ends a here-document.
 fn after_here_document<'a>(text: &'a str, delimiter: &str) -> &'a str {
     let mut end = 0;
     for line in text.split_inclusive('\n') {
@@ -111,62 +118,64 @@ fn after_here_document<'a>(text: &'a str, delimiter: &str) -> &'a str {
     &text[end..]
 }
 
-/// The word at the start of a text. It is never empty.
+/// Scans the word at the start of `source`, which is never empty. Returns `None` if a quote or
+/// bracket is not closed.
 fn word(source: &str) -> Option<Token> {
-    let mut at = 0;
+    let mut offset = 0;
     let mut text = String::new();
-    let mut in_quotes = false;
-    while let Some(c) = source[at..].chars().next() {
-        let rest = &source[at + c.len_utf8()..];
+    let mut in_double_quotes = false;
+    while let Some(c) = source[offset..].chars().next() {
+        let rest = &source[offset + c.len_utf8()..];
         let takes_parenthesis = match c {
             '$' => true,
-            '<' | '>' | '(' => at == 0,
-            _ => !in_quotes && "=@!+*?".contains(c),
+            '<' | '>' | '(' => offset == 0,
+            _ => !in_double_quotes && "=@!+*?".contains(c),
         };
-        let len = match c {
+        let literal_len = match c {
             '\\' => {
-                let next = rest.chars().next()?;
-                text.extend((in_quotes && !"$`\"\\\n".contains(next)).then_some('\\'));
-                text.extend((next != '\n').then_some(next));
-                at += 1 + next.len_utf8();
+                let escaped = rest.chars().next()?;
+                text.extend((in_double_quotes && !"$`\"\\\n".contains(escaped)).then_some('\\'));
+                text.extend((escaped != '\n').then_some(escaped));
+                offset += 1 + escaped.len_utf8();
                 continue;
             }
             '"' => {
-                (in_quotes, at) = (!in_quotes, at + 1);
+                in_double_quotes = !in_double_quotes;
+                offset += 1;
                 continue;
             }
-            '\'' if !in_quotes => {
+            '\'' if !in_double_quotes => {
                 let end = rest.find('\'')?;
                 text.push_str(&rest[..end]);
-                at += end + 2;
+                offset += end + 2;
                 continue;
             }
             '`' => rest.find('`')? + 2,
             '$' if rest.starts_with('{') => 1 + enclosed(rest, '{', '}')?,
-            '(' if at == 0 => enclosed(source, '(', ')')?,
+            '(' if offset == 0 => enclosed(source, '(', ')')?,
             _ if takes_parenthesis && rest.starts_with('(') => 1 + enclosed(rest, '(', ')')?,
-            _ if at > 0 && !in_quotes && " \t\r\n;&|()<>".contains(c) => break,
+            _ if offset > 0 && !in_double_quotes && " \t\r\n;&|()<>".contains(c) => break,
             _ => c.len_utf8(),
         };
-        text.push_str(&source[at..at + len]);
-        at += len;
+        text.push_str(&source[offset..offset + literal_len]);
+        offset += literal_len;
     }
-    (!in_quotes).then(|| Token { raw: source[..at].into(), text, is_operator: false })
+    (!in_double_quotes).then(|| Token { raw: source[..offset].into(), text, is_operator: false })
 }
 
-/// The length of a text up to and including the bracket that closes its first one.
+/// The length of `text` up to and including the bracket that matches its first one.
 fn enclosed(text: &str, open: char, close: char) -> Option<usize> {
     let mut depth = 0_usize;
-    let mut quote = None;
+    let mut open_quote = None;
     let mut is_escaped = false;
-    for (at, c) in text.char_indices() {
-        match quote {
+    for (offset, c) in text.char_indices() {
+        match open_quote {
             _ if std::mem::take(&mut is_escaped) => {}
             None | Some('"') if c == '\\' => is_escaped = true,
-            Some(opening) => quote = Some(opening).filter(|opening| *opening != c),
-            None if c == '"' || c == '\'' => quote = Some(c),
+            Some(opening) => open_quote = Some(opening).filter(|opening| *opening != c),
+            None if c == '"' || c == '\'' => open_quote = Some(c),
             None if c == open => depth += 1,
-            None if c == close && depth <= 1 => return Some(at + 1),
+            None if c == close && depth <= 1 => return Some(offset + 1),
             None if c == close => depth -= 1,
             None => {}
         }
@@ -174,7 +183,7 @@ fn enclosed(text: &str, open: char, close: char) -> Option<usize> {
     None
 }
 
-/// The commands of a script; none: its syntax is wrong or not supported.
+/// Parses a script. Returns `None` if its syntax is invalid or not supported.
 pub(super) fn parse(script: &str) -> Option<List> {
     let tokens = tokens(script)?;
     let mut parser = Parser { rest: &tokens, depth: 0 };
@@ -187,13 +196,13 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    fn is_at(&self, any: &[&str]) -> bool {
-        self.rest.first().is_some_and(|token| any.contains(&token.raw.as_str()))
+    fn is_at(&self, candidates: &[&str]) -> bool {
+        self.rest.first().is_some_and(|token| candidates.contains(&token.raw.as_str()))
     }
 
-    /// Consumes the next token if it is one of these.
-    fn eat(&mut self, any: &[&str]) -> bool {
-        let found = self.is_at(any);
+    /// Consumes the next token if it is one of `candidates`. Returns whether it did.
+    fn eat(&mut self, candidates: &[&str]) -> bool {
+        let is_match = self.is_at(candidates);
         self.rest = &self.rest[usize::from(found)..];
         found
     }
@@ -208,12 +217,12 @@ impl<'a> Parser<'a> {
         while self.eat(&["\n"]) {}
     }
 
-    /// Consumes tokens up to and including `end`.
+    /// Consumes and returns the tokens up to and including `end`.
     fn through(&mut self, end: &str) -> Option<Vec<Token>> {
-        let at = self.rest.iter().position(|token| token.raw == end)?;
-        let (taken, rest) = self.rest.split_at(at + 1);
+        let end_index = self.rest.iter().position(|token| token.raw == end)?;
+        let (consumed, rest) = self.rest.split_at(end_index + 1);
         self.rest = rest;
-        Some(taken.to_vec())
+        Some(consumed.to_vec())
     }
 
     fn list(&mut self) -> Option<List> {
@@ -223,7 +232,8 @@ impl<'a> Parser<'a> {
             if self.rest.is_empty() || self.is_at(&LIST_ENDS) {
                 return Some(list);
             }
-            let mut pipelines = vec![self.pipeline(false)?];
+            let is_fallback = false;
+            let mut pipelines = vec![self.pipeline(is_fallback)?];
             while self.is_at(&["&&", "||"]) {
                 let is_fallback = self.next()?.raw == "||";
                 pipelines.push(self.pipeline(is_fallback)?);
@@ -252,24 +262,28 @@ impl<'a> Parser<'a> {
         }
         self.depth += 1;
         let is_function = self.rest.get(1).is_some_and(|second| second.raw == "(");
-        let statement = match () {
-            () if self.eat(&["("]) => Statement::Subshell(self.list_until(")")?),
-            () if self.eat(&["{"]) => Statement::Group(self.list_until("}")?),
-            () if self.is_at(&["[["]) => Statement::Simple(self.through("]]")?),
-            () if self.eat(&["if"]) => self.conditional()?,
-            () if self.eat(&["case"]) => self.case()?,
-            () if self.eat(&["for", "select", "while", "until"]) => {
-                self.through("do")?;
-                Statement::Loop(self.list_until("done")?)
-            }
-            () if self.eat(&["function"]) || is_function => {
-                let name = self.next()?.text.clone();
-                self.through("{")?;
-                Statement::Function(name, self.list_until("}")?)
-            }
-            () => self.simple()?,
+        let statement = if self.eat(&["("]) {
+            Statement::Subshell(self.list_until(")")?)
+        } else if self.eat(&["{"]) {
+            Statement::Group(self.list_until("}")?)
+        } else if self.is_at(&["[["]) {
+            Statement::Simple(self.through("]]")?)
+        } else if self.eat(&["if"]) {
+            self.conditional()?
+        } else if self.eat(&["case"]) {
+            self.case()?
+        } else if self.eat(&["for", "select", "while", "until"]) {
+            self.through("do")?;
+            Statement::Loop(self.list_until("done")?)
+        } else if self.eat(&["function"]) || is_function {
+            let name = self.next()?.text.clone();
+            self.through("{")?;
+            Statement::Function(name, self.list_until("}")?)
+        } else {
+            self.simple()?
         };
         while self.rest.first().is_some_and(Token::is_redirection) {
+            // Skip the operator and its target.
             self.rest = self.rest.get(2..)?;
         }
         self.depth -= 1;
@@ -277,16 +291,19 @@ impl<'a> Parser<'a> {
     }
 
     fn simple(&mut self) -> Option<Statement> {
-        let before = self.rest.len();
+        let initial_token_count = self.rest.len();
         let mut words = Vec::new();
         while let Some(token) = self.rest.first() {
-            match token.is_operator {
-                true if token.is_redirection() => self.rest = self.rest.get(2..)?,
-                true => break,
-                false => words.push(self.next()?.clone()),
+            if token.is_redirection() {
+                // Skip the operator and its target.
+                self.rest = self.rest.get(2..)?;
+            } else if token.is_operator {
+                break;
+            } else {
+                words.push(self.next()?.clone());
             }
         }
-        (self.rest.len() < before).then_some(Statement::Simple(words))
+        (self.rest.len() < initial_token_count).then_some(Statement::Simple(words))
     }
 
     fn conditional(&mut self) -> Option<Statement> {
@@ -321,7 +338,8 @@ mod tests {
     #[test]
     fn quotes_substitutions_and_here_documents_hide_operators() {
         let script = "a 'b;c' \"d|$(e \"f;\")\" g\\;h 2>&1 <<END # i; j\nk; l\nEND\nm=(n o)";
-        let texts: Vec<String> = tokens(script).unwrap().into_iter().map(|it| it.text).collect();
+        let texts: Vec<String> =
+            tokens(script).unwrap().into_iter().map(|token| token.text).collect();
         let expected =
             ["a", "b;c", "d|$(e \"f;\")", "g;h", ">&", "1", "<<", "END", "\n", "m=(n o)"];
         assert_eq!(texts, expected);

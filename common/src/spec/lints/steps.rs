@@ -1,20 +1,21 @@
 //! Finds a step of a shell command whose failure would not fail the job.
 //!
-//! A shell exits with the status of its last command. So a crashed training is hidden by any
-//! command after it, by a pipe, or by `wait`. Commands that only print or configure are not steps,
-//! and an explicit `set +e` or `set +o pipefail` shows that the author knows.
+//! A shell exits with the status of its last command. So the crash of a training script is hidden
+//! by any later command, by a pipe, or by `wait`. A *step* is a command that does work, rather than
+//! only printing or configuring. An explicit `set +e` or `set +o pipefail` shows that the author
+//! intends this behavior, and suppresses the warning.
 
 use super::shell::{self, Chain, List, Pipeline, Statement, Token};
 use crate::spec::interpreter::{self, Interpreter, plain_text};
 use crate::spec::problem::shown;
 use std::collections::BTreeMap;
 
-/// Scripts and `bash -c` texts that are followed from one command.
+/// Scripts and `bash -c` texts that are analyzed for one command.
 const NESTED_MAX: usize = 8;
-/// Nesting of function calls that is followed.
+/// Depth of the function calls that are analyzed.
 const CALLS_MAX: usize = 4;
 
-/// Programs whose failure does not mean that the work is undone.
+/// Programs that only print or configure, so that their failure does not mean that the job failed.
 const HARMLESS: &str = ": ! [ [[ alias awk basename break cat cd chmod column continue cut date \
     declare df dirname disown du echo egrep exit export false file find free getopts grep hash \
     head hostname ibstat id ifconfig ip jobs kill let ln local locale logger ls lsblk lscpu \
@@ -22,8 +23,9 @@ const HARMLESS: &str = ": ! [ [[ alias awk basename break cat cd chmod column co
     read readlink readonly realpath return rm rmdir rocm-smi sed seq set sha256sum shift shopt \
     sleep sort stat sync tail tee test top touch tr trap tree true tty type typeset ulimit umask \
     uname uniq unset uptime wc whereis which whoami yes";
-/// Subcommands and options that only print information.
+/// Options with which any program only prints information.
 const QUERIES: &str = "--version -V --help -h";
+/// Tools that only print information when they run one of [`QUERY_SUBCOMMANDS`].
 const QUERYING_TOOLS: &str = "pip pip3 conda mamba micromamba module ml git uv";
 const QUERY_VERBS: &str = "list freeze show info avail status log diff describe rev-parse branch";
 /// Programs that run the rest of their command line.
@@ -37,11 +39,12 @@ pub(in crate::spec) type ReadScript<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub(super) struct Hidden {
     step: String,
     by: Cause,
-    /// The script that it is in, unless that is the command itself.
+    /// The script that contains the step; `None` if the step is in the job's command itself.
     file: Option<String>,
     has_pipefail: bool,
 }
 
+/// The construct that hides a step's failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
     NextCommand,
@@ -53,48 +56,50 @@ enum Cause {
 
 impl Hidden {
     pub(super) fn message(&self) -> String {
-        let place = self.file.as_ref().map_or(String::new(), |file| format!(" in {file}"));
-        let why = match self.by {
+        let location = self.file.as_ref().map_or(String::new(), |file| format!(" in {file}"));
+        let reason = match self.by {
             Cause::NextCommand => "the shell continues with the next command",
             Cause::AndList => "set -e does not apply to a command before &&",
             Cause::Pipe => "a pipeline has the exit code of its last command",
             Cause::Wait => "`wait` without arguments exits with 0",
         };
-        format!("the job can succeed even if `{}`{place} fails: {why}", self.step)
+        format!("the job can succeed even if `{}`{location} fails: {reason}", self.step)
     }
 
     pub(super) fn fix(&self) -> String {
-        let what = self.file.as_deref().unwrap_or("the command");
+        let script = self.file.as_deref().unwrap_or("the command");
         match (self.by, self.has_pipefail) {
             (Cause::NextCommand | Cause::Pipe, true) => format!(
-                "begin {what} with `set -euo pipefail`; add `|| true` to a step that may fail"
+                "begin {script} with `set -euo pipefail`; add `|| true` to a step that may fail"
             ),
             (Cause::NextCommand, false) => {
-                format!("begin {what} with `set -eu`; add `|| true` to a step that may fail")
+                format!("begin {script} with `set -eu`; add `|| true` to a step that may fail")
             }
-            (Cause::Pipe, false) => format!("run {what} with bash and `set -euo pipefail`"),
+            (Cause::Pipe, false) => format!("run {script} with bash and `set -euo pipefail`"),
             (Cause::AndList, _) => "replace the && with ; or a line break".into(),
             (Cause::Wait, _) => "save each `pid=$!`, and run `wait $pid` for each".into(),
         }
     }
 }
 
-/// The first hidden step of a program with these arguments.
-pub(super) fn of_words(words: &[&str], read: ReadScript<'_>) -> Option<Hidden> {
+/// The first hidden failure in a command that is an argument list.
+pub(super) fn of_words(words: &[&str], read_script: ReadScript<'_>) -> Option<Hidden> {
     let words: Vec<Token> = words.iter().map(|word| Token::literal(word)).collect();
-    let mut search = Search { read, nested_left: NESTED_MAX, found: None };
+    let mut search = Search { read: read_script, nested_left: NESTED_MAX, found: None };
     search.nested(&words, None);
     search.found
 }
 
-/// The first hidden step of a text that `shell` runs, unless its `#!` line names another program.
-pub(super) fn of_text(shell: &[&str], text: &str, read: ReadScript<'_>) -> Option<Hidden> {
-    let mut search = Search { read, nested_left: NESTED_MAX, found: None };
+/// The first hidden failure in a shell text. The text is run by `shell`, or by the program of its
+/// `#!` line.
+pub(super) fn of_text(shell: &[&str], text: &str, read_script: ReadScript<'_>) -> Option<Hidden> {
+    let mut search = Search { read: read_script, nested_left: NESTED_MAX, found: None };
     search.script(&effective_shell(shell, &plain_text(text)), text, None);
     search.found
 }
 
-/// The interpreter of a text with its options, if it is a POSIX shell.
+/// The shell that runs `text`, with its options; empty if it is not a POSIX shell. A `#!` line
+/// overrides only the default `shell`.
 pub(super) fn effective_shell(shell: &[&str], text: &str) -> Vec<String> {
     let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));
     let words: Vec<&str> = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
@@ -105,8 +110,9 @@ pub(super) fn effective_shell(shell: &[&str], text: &str) -> Vec<String> {
 }
 
 pub(super) fn is_posix(program: &str) -> bool {
-    Interpreter::of(program).is_some_and(|by| by.is_shell() && by.extension().ends_with("sh"))
-        && !["csh", "fish"].iter().any(|other| program.ends_with(other))
+    Interpreter::of(program).is_some_and(|interpreter| {
+        interpreter.is_shell() && interpreter.extension().ends_with("sh")
+    }) && !["csh", "fish"].iter().any(|other| program.ends_with(other))
 }
 
 /// Whether a program only prints or configures.
@@ -114,17 +120,20 @@ pub(super) fn is_harmless(program: &str) -> bool {
     is_in(HARMLESS, program) || program.starts_with("((")
 }
 
+/// Whether a space-separated list contains `word`.
 fn is_in(list: &str, word: &str) -> bool {
-    list.split(' ').any(|one| one == word)
+    list.split(' ').any(|item| item == word)
 }
 
+/// The search for the first hidden failure, across the scripts that a command runs.
 struct Search<'a> {
     read: ReadScript<'a>,
     nested_left: usize,
     found: Option<Hidden>,
 }
 
-/// The options of a shell. None: the script has not set the option either way.
+/// The options of a shell. `None` means that the script has neither enabled nor disabled the
+/// option.
 #[derive(Clone, Copy, Debug, Default)]
 struct Options {
     errexit: Option<bool>,
@@ -135,52 +144,63 @@ impl Options {
     /// Applies the arguments of `set`, or of a shell.
     fn apply<'w>(&mut self, mut words: impl Iterator<Item = &'w str>) {
         while let Some(word) = words.next().filter(|word| word.starts_with(['-', '+'])) {
-            let on = Some(word.starts_with('-'));
+            let setting = Some(word.starts_with('-'));
             let letters = if word.starts_with("--") { "" } else { word };
-            let named = if letters.contains('o') { words.next() } else { None };
-            if letters.contains('e') || named == Some("errexit") {
-                self.errexit = on;
+            let long_option = if letters.contains('o') { words.next() } else { None };
+            if letters.contains('e') || long_option == Some("errexit") {
+                self.errexit = setting;
             }
-            if named == Some("pipefail") {
-                self.pipefail = on;
+            if long_option == Some("pipefail") {
+                self.pipefail = setting;
             }
         }
     }
 }
 
-/// A step whose status is the shell's current one.
+/// A step whose exit status is the shell's current status, `$?`.
 #[derive(Clone, Debug)]
 struct Step {
     text: String,
+    /// The shell's `errexit` option when the step ran.
     errexit: Option<bool>,
+    /// Whether `&&` follows the step, so that `errexit` does not apply to it.
     is_before_and: bool,
 }
 
 impl Search<'_> {
+    /// Analyzes a script that `shell`, a program and its options, runs.
     fn script(&mut self, shell: &[String], text: &str, file: Option<&str>) {
-        let (Some((program, arguments)), 1..) = (shell.split_first(), self.nested_left) else {
+        let Some((program, arguments)) = shell.split_first() else { return };
+        if self.nested_left == 0 {
             return;
-        };
+        }
         self.nested_left -= 1;
         let Some(list) = shell::parse(&plain_text(text)) else { return };
         let mut options = Options::default();
         options.apply(arguments.iter().map(String::as_str));
+        // A script that reads `PIPESTATUS` handles failures in pipelines itself.
         if text.contains("PIPESTATUS") {
             options.pipefail.get_or_insert(false);
         }
-        let has_pipefail = !matches!(program.rsplit('/').next(), Some("sh" | "dash"));
-        let functions = BTreeMap::new();
-        let background = None;
-        let calls = 0;
-        Shell { search: self, file, has_pipefail, options, functions, background, calls }
-            .list(&list);
+        let supports_pipefail = !matches!(program.rsplit('/').next(), Some("sh" | "dash"));
+        let mut state = Shell {
+            search: self,
+            file,
+            has_pipefail: supports_pipefail,
+            options,
+            functions: BTreeMap::new(),
+            background: None,
+            calls: 0,
+        };
+        state.list(&list);
     }
 
-    /// Follows `bash -c TEXT`, `bash FILE` and `./FILE.sh`.
+    /// Analyzes the script that a command runs, if it is `bash -c TEXT`, `bash FILE` or
+    /// `./FILE.sh`.
     fn nested(&mut self, words: &[Token], file: Option<&str>) {
         let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
-        let from_shell = texts.iter().skip_while(|word| !is_posix(word));
-        let shell: Vec<String> = from_shell.map(|word| (*word).to_string()).collect();
+        let shell_words = texts.iter().skip_while(|word| !is_posix(word));
+        let shell: Vec<String> = shell_words.map(|word| (*word).to_string()).collect();
         let code = interpreter::code(&texts).into_iter().find(|code| is_posix(code.by.name()));
         if let Some(code) = code {
             return self.script(&shell, texts[code.at], file);
@@ -207,27 +227,33 @@ fn is_script_name(word: &&str) -> bool {
     word.ends_with(".sh") || word.ends_with(".bash")
 }
 
-/// The state of one shell while its commands are followed.
+/// The state of one shell while its commands are analyzed. Each `visit_` method returns the step
+/// that determines the exit status of its construct, if there is one.
 struct Shell<'a, 'r> {
     search: &'a mut Search<'r>,
     file: Option<&'a str>,
     has_pipefail: bool,
     options: Options,
-    /// Functions that were not called yet.
+    /// The body of each function. It is emptied by the function's first call.
     functions: BTreeMap<String, List>,
-    /// A step that runs in the background.
+    /// The last step that was started in the background.
     background: Option<Step>,
     calls: usize,
 }
 
 impl Shell<'_, '_> {
-    fn report(&mut self, step: Step, by: Cause) {
+    fn report(&mut self, step: Step, cause: Cause) {
         let file = self.file.map(String::from);
-        let has_pipefail = self.has_pipefail;
-        self.search.found.get_or_insert(Hidden { step: step.text, by, file, has_pipefail });
+        let supports_pipefail = self.has_pipefail;
+        self.search.found.get_or_insert(Hidden {
+            step: step.text,
+            by: cause,
+            file,
+            has_pipefail: supports_pipefail,
+        });
     }
 
-    /// Another command runs after a step.
+    /// Handles a step whose exit status the next command overwrites.
     fn overwrite(&mut self, step: Step) {
         match step.errexit {
             None => self.report(step, Cause::NextCommand),
@@ -236,44 +262,43 @@ impl Shell<'_, '_> {
         }
     }
 
-    /// Each of these returns the step that decides its status, if there is one.
     fn list(&mut self, list: &List) -> Option<Step> {
-        let mut last = None;
-        for chain in list {
-            if let Some(step) = last.filter(|_| !checks_status(chain)) {
+        let mut last_step = None;
+        for and_or_list in list {
+            if let Some(step) = last_step.filter(|_| !checks_status(and_or_list)) {
                 self.overwrite(step);
             }
-            last = self.chain(chain);
-            if chain.in_background {
-                self.background = last.take().or(self.background.take());
+            last_step = self.chain(and_or_list);
+            if and_or_list.in_background {
+                self.background = last_step.take().or(self.background.take());
             }
         }
-        last
+        last_step
     }
 
-    fn chain(&mut self, chain: &Chain) -> Option<Step> {
-        let mut first: Option<Step> = None;
-        for pipeline in &chain.pipelines {
+    fn chain(&mut self, and_or_list: &Chain) -> Option<Step> {
+        let mut first_step: Option<Step> = None;
+        for pipeline in &and_or_list.pipelines {
             // `a || b` handles the failure of `a`, and `a && break` is a retry.
-            let leaves =
-                program(pipeline).is_some_and(|it| is_in("break continue exit return", it));
-            let before = first.filter(|_| !pipeline.is_fallback && !leaves);
+            let is_control_flow =
+                program(pipeline).is_some_and(|name| is_in("break continue exit return", name));
+            let unhandled_step = first_step.filter(|_| !pipeline.is_fallback && !is_control_flow);
             let step = self.pipeline(pipeline);
-            first = before.map(|step| Step { is_before_and: true, ..step }).or(step);
+            first_step = unhandled_step.map(|step| Step { is_before_and: true, ..step }).or(step);
         }
-        first
+        first_step
     }
 
     fn pipeline(&mut self, pipeline: &Pipeline) -> Option<Step> {
         let mut steps: Vec<Option<Step>> =
             pipeline.commands.iter().map(|command| self.statement(command)).collect();
-        let last = steps.pop().flatten();
+        let last_step = steps.pop().flatten();
         match (steps.into_iter().flatten().next(), self.options.pipefail) {
             (Some(step), None) => self.report(step, Cause::Pipe),
             (Some(step), Some(true)) => return Some(step),
             (Some(_), Some(false)) | (None, _) => {}
         }
-        last
+        last_step
     }
 
     fn statement(&mut self, statement: &Statement) -> Option<Step> {
@@ -281,17 +306,23 @@ impl Shell<'_, '_> {
             Statement::Simple(words) => return self.simple(command_of(words)),
             Statement::Group(list) => return self.list(list),
             Statement::Subshell(list) => {
-                let outer = self.options;
+                let outer_options = self.options;
                 let step = self.list(list);
-                self.options = outer;
+                self.options = outer_options;
                 let is_before_and = false;
-                return step.map(|step| Step { errexit: outer.errexit, is_before_and, ..step });
+                return step.map(|step| Step {
+                    errexit: outer_options.errexit,
+                    is_before_and,
+                    ..step
+                });
             }
             Statement::Branches(_, bodies) => {
                 let steps: Vec<Step> = bodies.iter().filter_map(|body| self.list(body)).collect();
                 return steps.into_iter().next();
             }
-            Statement::Loop(body) => self.list(body).into_iter().for_each(|it| self.overwrite(it)),
+            Statement::Loop(body) => {
+                self.list(body).into_iter().for_each(|step| self.overwrite(step))
+            }
             Statement::Function(name, body) => {
                 self.functions.insert(name.clone(), body.clone());
             }
@@ -302,10 +333,12 @@ impl Shell<'_, '_> {
     fn simple(&mut self, words: &[Token]) -> Option<Step> {
         let (program, arguments) = words.split_first()?;
         let name = program.text.rsplit('/').next().unwrap_or_default();
-        let has = |list: &str| arguments.iter().any(|word| is_in(list, &word.text));
+        let has_argument_in = |list: &str| arguments.iter().any(|word| is_in(list, &word.text));
         match name {
             "set" => self.options.apply(arguments.iter().map(|word| word.text.as_str())),
-            "trap" if has("ERR") => self.options.errexit = self.options.errexit.or(Some(false)),
+            "trap" if has_argument_in("ERR") => {
+                self.options.errexit = self.options.errexit.or(Some(false))
+            }
             "wait" if arguments.is_empty() => {
                 let step = self.background.take().filter(|step| step.errexit != Some(false));
                 step.into_iter().for_each(|step| self.report(step, Cause::Wait));
@@ -314,54 +347,59 @@ impl Shell<'_, '_> {
             _ => {}
         }
         if let Some(body) = self.functions.get_mut(name).filter(|_| self.calls < CALLS_MAX) {
-            // Each body is followed once, which bounds the work.
+            // Each body is analyzed only once, which limits the work.
             let body = std::mem::take(body);
             self.calls += 1;
             let step = self.list(&body);
             self.calls -= 1;
             return step.map(|step| Step { is_before_and: false, ..step });
         }
-        let mut verbs = arguments.iter().take(2);
-        let is_query = arguments.len() == 1 && has(QUERIES)
-            || is_in(QUERYING_TOOLS, name) && verbs.any(|verb| is_in(QUERY_VERBS, &verb.text));
-        // `command -v NAME` has lost its first word.
+        let mut leading_arguments = arguments.iter().take(2);
+        let is_query = arguments.len() == 1 && has_argument_in(QUERIES)
+            || is_in(QUERYING_TOOLS, name)
+                && leading_arguments.any(|argument| is_in(QUERY_VERBS, &argument.text));
+        // The name starts with a dash if `strip_command_prefixes` has turned `command -v NAME` into
+        // `-v NAME`.
         if is_harmless(name) || is_query || name.starts_with('-') {
             return None;
         }
         self.search.nested(words, self.file);
-        let raw: Vec<&str> = words.iter().map(|word| word.raw.as_str()).collect();
+        let raw_words: Vec<&str> = words.iter().map(|word| word.raw.as_str()).collect();
         let errexit = self.options.errexit;
-        Some(Step { text: shown(&raw.join(" ")), errexit, is_before_and: false })
+        Some(Step { text: shown(&raw_words.join(" ")), errexit, is_before_and: false })
     }
 }
 
 /// A simple command without the assignments and wrappers before its program.
 pub(super) fn command_of(words: &[Token]) -> &[Token] {
     let is_assignment = |word: &Token| {
-        let is_name = |c: char| c.is_ascii_alphanumeric() || "_+[]".contains(c);
-        word.raw.split_once('=').is_some_and(|(name, _)| name.chars().all(is_name))
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_+[]".contains(c);
+        word.raw.split_once('=').is_some_and(|(name, _)| name.chars().all(is_name_char))
     };
-    let skipped = words.iter().take_while(|it| is_assignment(it) || is_in(WRAPPERS, &it.raw));
-    &words[skipped.count()..]
+    let prefixes =
+        words.iter().take_while(|word| is_assignment(word) || is_in(WRAPPERS, &word.raw));
+    &words[prefixes.count()..]
 }
 
+/// The program of a pipeline's first command, if that is a simple command.
 fn program(pipeline: &Pipeline) -> Option<&str> {
     let Some(Statement::Simple(words)) = pipeline.commands.first() else { return None };
     Some(&command_of(words).first()?.text)
 }
 
-/// Whether a command acts on the status of the one before it, or fails anyway.
-fn checks_status(chain: &Chain) -> bool {
-    let Some(pipeline) = chain.pipelines.first() else { return false };
+/// Whether a command acts on the exit status of the previous command, or fails anyway.
+fn checks_status(and_or_list: &Chain) -> bool {
+    let Some(pipeline) = and_or_list.pipelines.first() else { return false };
     let Some(Statement::Simple(words) | Statement::Branches(words, _)) = pipeline.commands.first()
     else {
         return false;
     };
-    let reads = |word: &Token| ["$?", "${?", "PIPESTATUS"].iter().any(|it| word.raw.contains(it));
+    let reads_status =
+        |word: &Token| ["$?", "${?", "PIPESTATUS"].iter().any(|marker| word.raw.contains(marker));
     match program(pipeline) {
         Some("echo" | "printf") => false,
         Some("exit" | "return") => words.get(1).is_none_or(|code| code.text != "0"),
-        _ => words.iter().any(reads),
+        _ => words.iter().any(reads_status),
     }
 }
 
@@ -370,19 +408,19 @@ mod tests {
     use super::*;
 
     fn hidden(text: &str) -> Option<(String, Cause)> {
-        let read = |path: &str| match path {
+        let read_script = |path: &str| match path {
             "./run.sh" => Some("#!/bin/bash\r\ntrain\r\necho done\r\n".to_string()),
             "./strict.sh" => Some("#!/bin/bash -e\ntrain\necho done\n".to_string()),
             "./again.sh" => Some("./again.sh".to_string()),
             _ => None,
         };
-        of_text(&["/bin/bash", "-c"], text, &read).map(|found| (found.step, found.by))
+        of_text(&["/bin/bash", "-c"], text, &read_script).map(|failure| (failure.step, failure.by))
     }
 
     #[test]
     fn steps_whose_failure_is_hidden_are_found() {
         use Cause::{AndList, NextCommand, Pipe, Wait};
-        for (text, step, by) in [
+        for (text, step, cause) in [
             (
                 "python3 -c \"raise SystemExit(3)\"\necho a",
                 "python3 -c \"raise SystemExit(3)\"",
@@ -405,7 +443,7 @@ mod tests {
             ("set -euo pipefail\nprepare && train\ndate", "prepare", AndList),
             ("set -e; train 0 & train 1 & wait", "train 1", Wait),
         ] {
-            assert_eq!(hidden(text), Some((step.to_string(), by)), "{text}");
+            assert_eq!(hidden(text), Some((step.to_string(), cause)), "{text}");
         }
     }
 
