@@ -1,13 +1,15 @@
-//! States and their legal transitions, one table per thing. `State::apply` asserts each step.
+//! The states of jobs, tasks, attempts, assignments and nodes, with their valid transitions.
+//! `State::apply` asserts that each transition is valid.
 
 use minicbor::{Decode, Encode};
 use std::fmt;
 
-/// Declares an enum of states and the table of its legal transitions.
+/// Declares an enum of states. Each entry has the state's stored number, its name, and the states
+/// that may follow it.
 macro_rules! states {
     (
         $(#[$doc:meta])* $name:ident {
-            $($(#[$vdoc:meta])* $number:literal $variant:ident => [$($next:ident),*],)+
+            $($(#[$variant_doc:meta])* $number:literal $variant:ident => [$($next:ident),*],)+
         }
     ) => {
         $(#[$doc])*
@@ -16,11 +18,11 @@ macro_rules! states {
         )]
         #[cbor(index_only)]
         pub enum $name {
-            $($(#[$vdoc])* #[n($number)] $variant,)+
+            $($(#[$variant_doc])* #[n($number)] $variant,)+
         }
 
         impl $name {
-            /// Every state, in the order of a usual life.
+            /// Every state, in the order of a typical lifecycle.
             pub const ALL: &[$name] = &[$($name::$variant),+];
 
             /// The states that may follow this one.
@@ -31,13 +33,13 @@ macro_rules! states {
                 }
             }
 
-            /// Whether the step is legal. Staying where one is, is no step.
+            /// Whether the transition to `next` is valid. A state cannot transition to itself.
             #[must_use]
             pub fn may_become(self, next: $name) -> bool {
                 self.successors().contains(&next)
             }
 
-            /// Whether this state is never left.
+            /// Whether this state has no successors.
             #[must_use]
             pub fn is_terminal(self) -> bool {
                 self.successors().is_empty()
@@ -53,94 +55,95 @@ macro_rules! states {
 }
 
 states! {
-    /// State of a job. An array's state follows from the counts of its tasks. Held, suspended and
-    /// backing-off jobs rest in `Queued` with a pending reason.
+    /// The state of a job. An array's state is derived from the states of its tasks. A job that is
+    /// held, suspended or in backoff stays in `Queued`, with a pending reason.
     JobState {
-        /// Waits, with a pending reason.
+        /// Waiting to start, with a pending reason.
         0 Queued => [Preparing, Running, Stopping, Succeeded, Failed, Cancelled],
-        /// Holds resources; no rank has started yet.
+        /// Holds resources, but no rank has started yet.
         1 Preparing => [Queued, Running, Stopping, Succeeded, Failed, Cancelled],
-        /// At least one rank of it has started.
+        /// At least one of its ranks has started.
         2 Running => [Queued, Preparing, Stopping, Succeeded, Failed, Cancelled],
-        /// Its end was asked for; ranks are being stopped.
+        /// A stop was requested, and its ranks are being stopped.
         3 Stopping => [Queued, Preparing, Running, Succeeded, Failed, Cancelled],
         /// Every task succeeded.
         4 Succeeded => [],
-        /// A task failed for good.
+        /// A task failed and will not be retried.
         5 Failed => [],
-        /// Its owner or an operator ended it.
+        /// Its owner or an operator canceled it.
         6 Cancelled => [],
     }
 }
 
 states! {
-    /// State of one task.
+    /// The state of a task.
     TaskState {
-        /// Waits until it may be placed, and is not in the order of its queue: a dependency,
-        /// a time, a hold or a suspension keeps it.
+        /// Not yet eligible for scheduling, because of a dependency, a start time, a user's hold or
+        /// a suspension.
         0 Blocked => [Queued, Backoff, Failed, Cancelled],
-        /// In the order of its queue.
+        /// Eligible for scheduling, and waiting in its queue.
         1 Queued => [Blocked, Preparing, Failed, Cancelled],
-        /// Waits before its next attempt.
+        /// Waiting for the retry delay to pass.
         2 Backoff => [Blocked, Queued, Failed, Cancelled],
-        /// An attempt holds resources.
+        /// An attempt holds resources, but no rank has started yet.
         3 Preparing => [Queued, Blocked, Backoff, Running, Stopping, Succeeded, Failed, Cancelled],
         /// Ranks of the attempt have started.
         4 Running => [Queued, Blocked, Backoff, Stopping, Succeeded, Failed, Cancelled],
         /// The attempt is being stopped.
         5 Stopping => [Queued, Blocked, Backoff, Succeeded, Failed, Cancelled],
-        /// Every rank exited 0.
+        /// Every rank exited with code 0.
         6 Succeeded => [],
-        /// No further attempt.
+        /// Failed, and will not be retried.
         7 Failed => [],
-        /// Ended by request.
+        /// Canceled on request.
         8 Cancelled => [],
     }
 }
 
 states! {
-    /// State of an attempt.
+    /// The state of an attempt.
     AttemptState {
-        /// Agents prepare; or it is the unstarted tail of a chain.
+        /// Agents are preparing the nodes, or the attempt is waiting for its turn in a chain.
         0 Preparing => [Running, Stopping, Ended],
-        /// The start was given.
+        /// The gang was allowed to start its ranks.
         1 Running => [Stopping, Ended],
-        /// A rank ended or the end was asked for; the rest is being stopped.
+        /// A rank exited or a stop was requested, and the remaining ranks are being stopped.
         2 Stopping => [Ended],
-        /// All ranks are accounted for. Its resources are free, or left behind on a node until
-        /// they are seen reaped.
+        /// All ranks have exited or are lost. The resources are free, except on a node that has not
+        /// yet reported its processes as reaped.
         3 Ended => [],
     }
 }
 
 states! {
-    /// State of an assignment: the share of an attempt on one node, as the node reported it.
+    /// The state of an assignment, which is the part of an attempt on one node.
     AssignmentState {
         /// Sent to the agent.
         0 Preparing => [Ready, Running, Exited, Gone, Reaped],
-        /// Prepared; waits for the gang.
+        /// Prepared, and waiting for the rest of the gang.
         1 Ready => [Running, Exited, Gone, Reaped],
         /// Ranks have started.
         2 Running => [Exited, Gone, Reaped],
-        /// All ranks on the node have ended.
+        /// All ranks on the node have exited.
         3 Exited => [Gone, Reaped],
-        /// The node is lost; its share is in doubt.
+        /// The node is lost, so it is unknown whether the ranks still run.
         4 Gone => [Reaped],
-        /// No process is left; the share is free.
+        /// No process remains, and the assignment's resources are free.
         5 Reaped => [],
     }
 }
 
 states! {
-    /// Whether a node is in touch. Cordons and drains are flags beside it.
+    /// Whether a node is reachable. Cordons and drains are separate flags.
     NodeState {
-        /// Its lease is good.
+        /// The node's lease is valid.
         0 Up => [Suspect, Lost, Removed],
-        /// Silent for longer than usual; nothing is concluded yet, nothing new is placed there.
+        /// The node's heartbeats are overdue. It is not yet considered lost, but gets no new
+        /// placements.
         1 Suspect => [Up, Lost, Removed],
-        /// A majority of members promised not to renew its lease.
+        /// A majority of the coordinators promised not to renew the node's lease.
         2 Lost => [Up, Removed],
-        /// Taken out for good. A machine that comes back joins as a new node.
+        /// Permanently removed. If the machine returns, it joins as a new node.
         3 Removed => [],
     }
 }
@@ -152,7 +155,7 @@ impl TaskState {
         matches!(self, TaskState::Preparing | TaskState::Running | TaskState::Stopping)
     }
 
-    /// Whether the task waits.
+    /// Whether the task is waiting for an attempt.
     #[must_use]
     pub fn is_pending(self) -> bool {
         matches!(self, TaskState::Blocked | TaskState::Queued | TaskState::Backoff)
@@ -163,19 +166,19 @@ impl TaskState {
 mod tests {
     use super::*;
 
-    /// Asserts that no state but terminal ones is a dead end, and that all can be reached.
+    /// Asserts that every state is reachable from the first, and that none transitions to itself.
     macro_rules! check_table {
         ($name:ident) => {
             let mut reached = vec![$name::ALL[0]];
-            let mut next = 0;
-            while next < reached.len() {
-                for state in reached[next].successors() {
-                    assert_ne!(*state, reached[next], "staying is no step");
+            let mut next_index = 0;
+            while next_index < reached.len() {
+                for state in reached[next_index].successors() {
+                    assert_ne!(*state, reached[next_index], "a state follows itself");
                     if !reached.contains(state) {
                         reached.push(*state);
                     }
                 }
-                next += 1;
+                next_index += 1;
             }
             assert_eq!(reached.len(), $name::ALL.len(), "unreachable {}", stringify!($name));
             for state in $name::ALL {

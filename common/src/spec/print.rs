@@ -1,4 +1,5 @@
-//! The whole job as YAML, with a comment after each field that says where its value came from.
+//! Prints annotated YAML: a resolved job with the origin of each value, or the schema with the
+//! description of each field.
 
 use super::JobSpec;
 use super::feature::Features;
@@ -9,13 +10,15 @@ use super::tree::{Node, Origin, Value};
 use super::walk::{Detail, Outline};
 use std::fmt::Write;
 
-/// The column in which comments start, when the value leaves room.
+/// The width to which a line is padded before its comment.
 const COMMENT_COLUMN: usize = 44;
-/// A line of the schema with its comment.
+/// The width at which the schema's comments are wrapped.
 const LINE_CHARS_MAX: usize = 100;
-/// A list longer than this gets a line for each item.
+/// A list whose one-line form is longer than this is printed with one line per item.
 const FLOW_CHARS_MAX: usize = 70;
 
+/// Prints every field of `spec`, each with a comment that says where its value came from. `source`
+/// is the tree from which `spec` was read.
 pub(crate) fn whole(spec: &JobSpec, source: &Node) -> String {
     let mut out = String::new();
     if let Json::Map(fields) = spec.fields.write_record(Detail::Whole) {
@@ -26,97 +29,104 @@ pub(crate) fn whole(spec: &JobSpec, source: &Node) -> String {
 
 fn print_fields(fields: &[(String, Json)], source: Option<&Node>, indent: usize, out: &mut String) {
     for (key, value) in fields {
-        let given = source.and_then(|source| source.get(key));
-        let head = format!("{:indent$}{}:", "", scalar(key));
-        match (value, given.map(|node| &node.value)) {
-            // A mapping that is partly given: every field says where it came from.
-            (Json::Map(inner), Some(Value::Map(_))) if !inner.is_empty() => {
-                out.push_str(&head);
+        let source_node = source.and_then(|source| source.get(key));
+        let key_prefix = format!("{:indent$}{}:", "", scalar(key));
+        match (value, source_node.map(|node| &node.value)) {
+            // The user wrote this mapping, so each of its fields gets its own origin comment.
+            (Json::Map(subfields), Some(Value::Map(_))) if !subfields.is_empty() => {
+                out.push_str(&key_prefix);
                 out.push('\n');
-                print_fields(inner, given, indent + 2, out);
+                print_fields(subfields, source_node, indent + 2, out);
             }
             (Json::List(items), Some(_)) if flow(value).len() > FLOW_CHARS_MAX => {
-                line(out, &head, &origin(given));
+                line(out, &key_prefix, &origin(source_node));
                 for item in items {
-                    // Never fails: a String takes everything.
+                    // Writing to a `String` cannot fail.
                     let _ = writeln!(out, "{:indent$}  - {}", "", flow(item));
                 }
             }
-            _ => line(out, &format!("{head} {}", flow(value)), &origin(given)),
+            _ => line(out, &format!("{key_prefix} {}", flow(value)), &origin(source_node)),
         }
     }
 }
 
-/// Every field with its default and its meaning: a job file in itself. Fields of mappings that a
-/// job does not have stand in comments.
+/// Returns the output of `yard schema`: a valid job file that lists every field with its default
+/// and description. The subfields of a mapping that is unset by default are commented out.
 #[must_use]
 pub fn schema(features: &Features) -> String {
     let mut out = String::new();
     let Ok(example) = JobSpec::from_yaml("command: python3 train.py") else { return out };
     let Json::Map(values) = example.fields.write_record(Detail::Whole) else { return out };
-    let mut schema = Schema { features, out: &mut out };
+    let mut writer = Schema { features, out: &mut out };
     for (field, (_, value)) in JobFields::fields().iter().zip(&values) {
-        schema.field(field, Some(value), "", String::new());
+        writer.field(field, Some(value), "", String::new());
     }
     out
 }
 
+/// Writes the lines of [`schema`].
 struct Schema<'a> {
     features: &'a Features,
     out: &'a mut String,
 }
 
 impl Schema<'_> {
-    /// `margin`: what stands before the key.
-    fn field(&mut self, field: &Outline, value: Option<&Json>, outer: &str, margin: String) {
-        let path =
-            if outer.is_empty() { field.key.into() } else { format!("{outer}.{}", field.key) };
-        let mut about = field.about.clone();
+    /// Writes `field` and its subfields. `value` is `None` for a required field. `margin` is the
+    /// text before the key: indentation, and possibly a `#` or the dash of a list item.
+    fn field(&mut self, field: &Outline, value: Option<&Json>, parent_path: &str, margin: String) {
+        let path = if parent_path.is_empty() {
+            field.key.into()
+        } else {
+            format!("{parent_path}.{}", field.key)
+        };
+        let mut description = field.about.clone();
         if self.features.missing_for(&path, &|| Json::Text(String::new())).is_some() {
-            about.insert_str(0, "Not in this version. ");
+            description.insert_str(0, "Not in this version. ");
             let value = value.map_or(String::new(), |value| format!(" {}", flow(value)));
-            return self.line(&format!("{margin}{}:{value}", scalar(field.key)), &about);
+            return self.line(&format!("{margin}{}:{value}", scalar(field.key)), &description);
         }
         let key = format!("{margin}{}:", scalar(field.key));
-        let inner_margin: String = margin.replace('-', " ");
-        if let (Some(Json::Map(values)), false) = (value, field.inner.is_empty())
+        let subfield_margin: String = margin.replace('-', " ");
+        if let Some(Json::Map(values)) = value
+            && !field.inner.is_empty()
             && values.len() == field.inner.len()
         {
-            self.line(&key, &about);
-            for (inner, (_, value)) in field.inner.iter().zip(values) {
-                self.field(inner, Some(value), &path, format!("{inner_margin}  "));
+            self.line(&key, &description);
+            for (subfield, (_, value)) in field.inner.iter().zip(values) {
+                self.field(subfield, Some(value), &path, format!("{subfield_margin}  "));
             }
             return;
         }
         match value {
-            Some(value) => self.line(&format!("{key} {}", flow(value)), &about),
-            None => self.line(&key, &format!("Required. {about}")),
+            Some(value) => self.line(&format!("{key} {}", flow(value)), &description),
+            None => self.line(&key, &format!("Required. {description}")),
         }
-        let comment = if margin.contains('#') { "  " } else { "#   " };
-        for (index, inner) in field.inner.iter().enumerate() {
+        let comment_prefix = if margin.contains('#') { "  " } else { "#   " };
+        for (index, subfield) in field.inner.iter().enumerate() {
             let dash = match value {
                 Some(Json::List(_)) if index == 0 => "- ",
                 Some(Json::List(_)) => "  ",
                 _ => "",
             };
-            let margin = format!("{inner_margin}{comment}{dash}");
-            self.field(inner, inner.default.as_ref(), &path, margin);
+            let margin = format!("{subfield_margin}{comment_prefix}{dash}");
+            self.field(subfield, subfield.default.as_ref(), &path, margin);
         }
     }
 
-    /// Comments that are too long go on below.
+    /// Writes `text` and its comment. A long comment continues on the following lines.
     fn line(&mut self, text: &str, comment: &str) {
         let mut text = text;
-        let mut rest = comment;
+        let mut remaining_comment = comment;
         loop {
-            let room = LINE_CHARS_MAX - COMMENT_COLUMN;
-            let end = match rest.char_indices().nth(room) {
-                Some((limit, _)) => rest[..limit].rfind(' ').unwrap_or(limit),
-                None => rest.len(),
+            let comment_chars_max = LINE_CHARS_MAX - COMMENT_COLUMN;
+            let end = match remaining_comment.char_indices().nth(comment_chars_max) {
+                Some((limit, _)) => remaining_comment[..limit].rfind(' ').unwrap_or(limit),
+                None => remaining_comment.len(),
             };
-            line(self.out, text, &rest[..end]);
-            (text, rest) = ("", rest[end..].trim_start());
-            if rest.is_empty() {
+            line(self.out, text, &remaining_comment[..end]);
+            text = "";
+            remaining_comment = remaining_comment[end..].trim_start();
+            if remaining_comment.is_empty() {
                 return;
             }
         }
@@ -127,8 +137,9 @@ fn line(out: &mut String, text: &str, comment: &str) {
     let _ = writeln!(out, "{text:<COMMENT_COLUMN$}  # {comment}");
 }
 
-fn origin(given: Option<&Node>) -> String {
-    let Some(node) = given else { return "default".into() };
+/// Describes where a value came from. A value without a source node is a default.
+fn origin(source_node: Option<&Node>) -> String {
+    let Some(node) = source_node else { return "default".into() };
     match &node.at.origin {
         Origin::File => format!("line {}", node.at.line),
         Origin::Directive => format!("#YARD, line {}", node.at.line),
@@ -137,7 +148,7 @@ fn origin(given: Option<&Node>) -> String {
     }
 }
 
-/// A value on one line.
+/// Formats a value on one line, in YAML's flow style.
 pub(super) fn flow(value: &Json) -> String {
     match value {
         Json::Text(text) => scalar(text),
@@ -147,21 +158,23 @@ pub(super) fn flow(value: &Json) -> String {
         }
         Json::Map(fields) if fields.is_empty() => "{}".into(),
         Json::Map(fields) => {
-            let field = |(key, value): &(String, Json)| format!("{}: {}", scalar(key), flow(value));
-            let fields: Vec<String> = fields.iter().map(field).collect();
+            let format_field =
+                |(key, value): &(String, Json)| format!("{}: {}", scalar(key), flow(value));
+            let fields: Vec<String> = fields.iter().map(format_field).collect();
             format!("{{{}}}", fields.join(", "))
         }
         Json::Null | Json::Bool(_) | Json::Int(_) => value.to_string(),
     }
 }
 
-/// A text without quotes when every YAML reader takes it for that text.
+/// Quotes `text`, unless every YAML parser would read the unquoted form as the same string.
 fn scalar(text: &str) -> String {
-    let inner = |b: u8| b.is_ascii_alphanumeric() || b"_-./@%+ ".contains(&b);
-    let starts = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
-    let word = matches!(text, "null" | "none" | "true" | "false");
-    let plain = starts && !word && !text.ends_with(' ') && text.bytes().all(inner);
-    if plain && check_ambiguous(text).is_ok() {
+    let is_safe_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./@%+ ".contains(&byte);
+    let has_safe_start = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
+    let is_keyword = matches!(text, "null" | "none" | "true" | "false");
+    let is_plain =
+        has_safe_start && !is_keyword && !text.ends_with(' ') && text.bytes().all(is_safe_byte);
+    if is_plain && check_ambiguous(text).is_ok() {
         text.to_string()
     } else {
         Json::Text(text.to_string()).to_string()

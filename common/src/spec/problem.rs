@@ -1,45 +1,46 @@
-//! Problems of a job file: what is wrong, where, and how to put it right.
+//! Problems in a job file: each has a message, a location and a fix.
 //!
-//! A file gets all of its problems at once, in the order of its lines. Their number is bounded;
-//! the rest is counted.
+//! All problems of a file are reported together, in line order. Beyond a limit, they are only
+//! counted.
 
 use super::tree::{At, Origin};
 use crate::ErrorCode;
 use crate::limits::JOB_FILE_PROBLEMS_MAX;
 use std::fmt;
 
-/// Characters of a bad value that are shown.
+/// The length to which [`shown`] truncates a text.
 const SHOWN_CHARS_MAX: usize = 60;
 
-/// One thing that is wrong with a job file.
+/// An error in a job file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// What kind of problem; its page has cause and remedy.
+    /// The error code. Its page in `docs/errors` explains the cause and the fix.
     pub code: ErrorCode,
     /// Where the value was given: file, directive or flag.
     pub at: At,
-    /// The field, such as `resources.gpus` or `roles[1].command`; empty: the file as a whole.
+    /// The field, such as `resources.gpus` or `roles[1].command`. Empty if the problem concerns the
+    /// whole file.
     pub field: String,
     /// The value, shortened, with control characters escaped; empty when there is none.
     pub value: String,
-    /// What is wrong, as half a sentence.
+    /// The error message, in lower case and without a final period.
     pub message: String,
-    /// The nearest thing that would have been right.
+    /// The valid value or field name that is most similar to the invalid one, for "did you mean".
     pub nearest: Option<String>,
-    /// What to do.
+    /// An instruction that fixes the problem.
     pub fix: String,
 }
 
-/// Something that is legal, and may not be what was meant.
+/// A warning about a value that is valid but probably unintended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Warning {
-    /// Where it stands.
+    /// The location of the value.
     pub at: At,
-    /// The field; empty: the file as a whole.
+    /// The field. Empty if the warning concerns the whole file.
     pub field: String,
-    /// What it does, as half a sentence.
+    /// The effect of the value as written, in lower case and without a final period.
     pub message: String,
-    /// What to write if something else is meant.
+    /// An instruction to follow if that effect is unintended.
     pub fix: String,
 }
 
@@ -59,7 +60,8 @@ impl fmt::Display for Warning {
     }
 }
 
-/// The part of a problem that a parser of single values knows.
+/// A [`Problem`] without its location, field and value, which the parser of a single value does not
+/// know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Issue {
     pub(crate) code: ErrorCode,
@@ -83,28 +85,30 @@ impl Issue {
     }
 }
 
-/// The problems of one job file, in the order of their lines; those of flags come last.
+/// The problems of one job file, in line order. Problems in flags follow those in the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Problems {
+    /// The file name, escaped for display.
     file: Option<String>,
     list: Vec<Problem>,
+    /// The number of problems that did not fit in `list`.
     left_out: usize,
 }
 
 impl Problems {
-    /// The problems that are told, at most [`JOB_FILE_PROBLEMS_MAX`].
+    /// The problems that are reported in full: at most [`JOB_FILE_PROBLEMS_MAX`].
     #[must_use]
     pub fn list(&self) -> &[Problem] {
         &self.list
     }
 
-    /// How many more there are.
+    /// The number of further problems, which were only counted.
     #[must_use]
     pub fn left_out(&self) -> usize {
         self.left_out
     }
 
-    /// Whether nothing is wrong.
+    /// Whether there are no problems.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()
@@ -118,14 +122,14 @@ impl Problems {
         }
     }
 
-    /// How far the list has come, for [`Problems::rewind`].
+    /// The numbers of listed and of left-out problems so far, to pass to [`Problems::rewind`].
     pub(crate) fn mark(&self) -> (usize, usize) {
         (self.list.len(), self.left_out)
     }
 
-    /// Forgets what was added since.
-    pub(crate) fn rewind(&mut self, (length, left_out): (usize, usize)) {
-        self.list.truncate(length);
+    /// Discards the problems that were added since the savepoint.
+    pub(crate) fn rewind(&mut self, (list_len, left_out): (usize, usize)) {
+        self.list.truncate(list_len);
         self.left_out = left_out;
     }
 
@@ -134,12 +138,12 @@ impl Problems {
         self.list.len() >= JOB_FILE_PROBLEMS_MAX
     }
 
-    /// Counts problems that nobody would see.
+    /// Counts one problem without listing it.
     pub(crate) fn count_more(&mut self) {
         self.left_out += 1;
     }
 
-    /// Sorted, and with the name of the file for display.
+    /// Sorts the problems by location, and records the file name for display.
     pub(crate) fn finish(mut self, file: Option<&str>) -> Problems {
         self.list.sort_by_key(|problem| problem.at.order());
         self.file = file.map(shown);
@@ -192,13 +196,13 @@ impl fmt::Display for Problems {
 
 impl std::error::Error for Problems {}
 
-/// A text as it is shown: shortened, and with everything escaped that could move the cursor,
-/// hide, or look like something else.
+/// Prepares user input for a message: truncates it, and escapes the characters that could move the
+/// terminal's cursor, be invisible or disguise the text.
 #[must_use]
 pub fn shown(text: &str) -> String {
     let mut out = String::new();
-    for (count, c) in text.chars().enumerate() {
-        if count == SHOWN_CHARS_MAX {
+    for (index, c) in text.chars().enumerate() {
+        if index == SHOWN_CHARS_MAX {
             out.push_str("...");
             break;
         }
@@ -255,6 +259,6 @@ mod tests {
     #[test]
     fn nothing_shown_moves_the_cursor() {
         assert_eq!(shown("a\x1b[2J\u{202e}b\n\"q\""), "a\\u{1b}[2J\\u{202e}b\\n\"q\"");
-        assert_eq!(shown(&"x".repeat(100)).len(), SHOWN_CHARS_MAX + 3);
+        assert_eq!(shown(&"x".repeat(100)).len(), SHOWN_CHARS_MAX + "...".len());
     }
 }

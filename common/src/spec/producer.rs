@@ -10,25 +10,27 @@ use crate::id::JobId;
 use crate::name::is_name;
 use std::fmt;
 
+/// The suffix that selects the best trial of a search: `tune:best`.
 const BEST: &str = ":best";
 
 /// A job, or one task of it, as the command line names it: `812`, `train`, `last`, `sweep[3]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Producer {
-    /// Which job.
+    /// The job that produces the output.
     pub job: ProducerJob,
-    /// The index of a task; `None`: all tasks.
+    /// The index of one task, or `None` for all tasks.
     pub task: Option<u32>,
-    /// Whether it is the best trial of a search, which is known once that has finished.
+    /// Whether the producer is the best trial of a search, which is known only once the search has
+    /// finished.
     pub is_best: bool,
 }
 
-/// How a job is named. The coordinator replaces the other forms by the id at submission.
+/// A reference to a job. At submission, the coordinator resolves every reference to an id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProducerJob {
     /// By id.
     Id(JobId),
-    /// The submitter's most recent job is 1: `last`, `@2`.
+    /// The submitter's Nth most recent job, counted from 1: `last` is 1, and `@2` is 2.
     Recent(u32),
     /// The newest job with this name.
     Name(String),
@@ -36,15 +38,18 @@ pub enum ProducerJob {
 
 impl Producer {
     fn read(text: &str) -> Option<Producer> {
-        let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        let number = |text: &str| text.parse::<u32>().ok().filter(|_| is_number(text));
+        let is_number =
+            |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        let parse_number = |text: &str| text.parse::<u32>().ok().filter(|_| is_number(text));
         let (text, is_best) = strip_best(text);
         let (job, task) = match text.split_once('[').filter(|_| !is_best) {
-            Some((job, rest)) => (job, Some(number(rest.strip_suffix(']')?)?)),
+            Some((job, rest)) => (job, Some(parse_number(rest.strip_suffix(']')?)?)),
             None => (text, None),
         };
         let job = match job.strip_prefix('@') {
-            Some(count) => ProducerJob::Recent(number(count).filter(|count| *count > 0)?),
+            Some(recency) => {
+                ProducerJob::Recent(parse_number(recency).filter(|recency| *recency > 0)?)
+            }
             None if job == "last" => ProducerJob::Recent(1),
             None if is_number(job) => ProducerJob::Id(JobId(job.parse().ok()?)),
             None => ProducerJob::Name(is_name(job).then(|| job.to_string())?),
@@ -67,7 +72,7 @@ impl fmt::Display for Producer {
         match &self.job {
             ProducerJob::Id(id) => write!(f, "{id}")?,
             ProducerJob::Recent(1) => f.write_str("last")?,
-            ProducerJob::Recent(count) => write!(f, "@{count}")?,
+            ProducerJob::Recent(recency) => write!(f, "@{recency}")?,
             ProducerJob::Name(name) => f.write_str(name)?,
         }
         if self.is_best {
@@ -92,8 +97,9 @@ impl Scalar for Producer {
 }
 
 impl Input {
-    /// The job and the path among its outputs, from `job` or from the short form `JOB:OUTPUT/PATH`.
-    /// The short form can also be the name of a file; the coordinator decides that at submission.
+    /// The producer and the path among its outputs, from the `job` field or from the short form
+    /// `JOB:OUTPUT/PATH`. A text in the short form may also be a file name; the coordinator decides
+    /// at submission which of the two it is.
     #[must_use]
     pub fn producer(&self) -> Option<(Producer, &str)> {
         let path = self.path.as_str();
@@ -103,24 +109,29 @@ impl Input {
                 job_and_path(path).and_then(|(job, path)| Some((Producer::read(job)?, path)))?
             }
         };
-        Ident::parse(output_and_path(path).0).is_ok().then_some((producer, path))
+        let (output_name, _) = output_and_path(path);
+        Ident::parse(output_name).is_ok().then_some((producer, path))
     }
 }
 
-/// Splits `tune:best` or `tune[best]` into the job, and whether its best trial is meant.
+/// Removes the suffix from `tune:best` or `tune[best]`. Returns the job, and whether there was such
+/// a suffix.
 #[must_use]
 pub fn strip_best(text: &str) -> (&str, bool) {
-    text.strip_suffix(BEST).or(text.strip_suffix("[best]")).map_or((text, false), |job| (job, true))
+    match text.strip_suffix(BEST).or(text.strip_suffix("[best]")) {
+        Some(job) => (job, true),
+        None => (text, false),
+    }
 }
 
 /// Splits `train:model` or `tune:best:model` at the colon before the path.
 #[must_use]
 pub fn job_and_path(text: &str) -> Option<(&str, &str)> {
     let (job, path) = text.split_once(':')?;
-    Some(
-        path.strip_prefix("best:")
-            .map_or((job, path), |path| (&text[..job.len() + BEST.len()], path)),
-    )
+    match path.strip_prefix("best:") {
+        Some(path) => Some((&text[..job.len() + BEST.len()], path)),
+        None => Some((job, path)),
+    }
 }
 
 /// Splits `model/best.pt` into the name of an output and the path below it.
@@ -129,6 +140,7 @@ pub fn output_and_path(path: &str) -> (&str, &str) {
     path.split_once('/').unwrap_or((path, ""))
 }
 
+/// Checks that the `path` of an input with a `job` starts with an output name.
 pub(super) fn check_input(input: &Input, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if input.job.is_some() && input.producer().is_none() {
         let message = "with job, the path starts with the name of an output of that job";
@@ -141,6 +153,7 @@ pub(super) fn check_input(input: &Input, map: &MapView<'_>, walk: &mut Walk<'_>)
 mod tests {
     use crate::spec::JobSpec;
 
+    /// Parses `input` as a job's input, and formats its producer and path.
     fn producer(input: &str) -> Option<String> {
         let spec = JobSpec::from_yaml(&format!("command: x\ninputs: {{m: {input}}}")).ok()?;
         assert_eq!(JobSpec::from_json(&spec.to_json()).ok().as_ref(), Some(&spec));
@@ -158,10 +171,10 @@ mod tests {
         ] {
             assert_eq!(producer(input).as_deref(), Some(expected), "{input}");
         }
-        for other in
+        for input in
             ["/data/a:b", "'s3://bucket/a'", "'8[1-2]:run'", "'train:'", "{job: 8, path: /model}"]
         {
-            assert_eq!(producer(other), None, "{other}");
+            assert_eq!(producer(input), None, "{input}");
         }
     }
 }

@@ -4,7 +4,7 @@ use super::declare::record;
 use super::json::Json;
 use super::problem::{Issue, Problems};
 use super::text::RelPath;
-use super::tree::{Node, Origin, Style, Value, parse_yaml};
+use super::tree::{Key, Node, Origin, Style, Value, parse_yaml};
 use super::walk::{Detail, MapView, Outline, Part, Reading, Scalar, Walk, long_form};
 use crate::ErrorCode;
 use crate::limits::NAME_BYTES_MAX;
@@ -40,7 +40,7 @@ pub struct PythonOptions {
     /// Requirements that are installed before the file.
     #[n(2)]
     pub preinstall: Vec<String>,
-    /// Whether packages build in the environment itself, and not in a temporary one.
+    /// Whether packages are built in the job's environment instead of a temporary one.
     #[n(3)]
     pub no_build_isolation: bool,
 }
@@ -48,7 +48,7 @@ pub struct PythonOptions {
 /// The format of a file that lists packages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PackageFile {
-    /// What `pip install -r` reads.
+    /// A requirements file, as for `pip install -r`.
     Requirements,
     /// `pyproject.toml`.
     Project,
@@ -67,7 +67,7 @@ pub struct ExtraName(String);
 pub struct Requirement(String);
 
 impl PackageFile {
-    /// The format that the name of a file implies.
+    /// Infers the format from the file name in `path`.
     #[must_use]
     pub fn of(path: &str) -> PackageFile {
         match path.rsplit('/').next().unwrap_or(path) {
@@ -84,13 +84,13 @@ impl PackageFile {
 }
 
 impl Python {
-    /// The format of its file.
+    /// The format of `file`.
     #[must_use]
     pub fn format(&self) -> PackageFile {
         PackageFile::of(self.file.as_str())
     }
 
-    /// Its options; none: only the file is set.
+    /// The install options, or `None` if only `file` is set.
     #[must_use]
     pub fn options(&self) -> Option<PythonOptions> {
         let is_isolated = self.build_isolation.unwrap_or(self.preinstall.is_empty());
@@ -112,8 +112,8 @@ pub fn parse_conda_file(text: &str) -> Result<Node, String> {
     let mut problems = Problems::default();
     let root = parse_yaml(text, &Origin::File, &mut problems);
     match (problems.list().first(), root) {
-        (Some(first), _) => {
-            Err(format!("line {}: {}; {}", first.at.line, first.message, first.fix))
+        (Some(problem), _) => {
+            Err(format!("line {}: {}; {}", problem.at.line, problem.message, problem.fix))
         }
         (None, root) => root.ok_or_else(|| "the file is not valid YAML".into()),
     }
@@ -121,15 +121,16 @@ pub fn parse_conda_file(text: &str) -> Result<Node, String> {
 
 impl Part for Python {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Python> {
-        let mut long = match &node.value {
+        let mut mapping = match &node.value {
             Value::Scalar(..) if !node.is_null() => long_form(node, "file"),
             Value::Scalar(..) | Value::List(_) | Value::Map(_) => node.clone(),
         };
-        split_extras(&mut long);
-        Python::read_record(&long, walk)
+        split_extras(&mut mapping);
+        Python::read_record(&mapping, walk)
     }
 
-    /// Without options it is the file alone, which is all that earlier versions read.
+    /// Without options, writes only the file name, because earlier versions cannot read the mapping
+    /// form.
     fn write(&self, detail: Detail) -> Json {
         if self.options().is_some() { self.write_record(detail) } else { self.file.write(detail) }
     }
@@ -143,39 +144,40 @@ impl Part for Python {
     }
 }
 
-/// Reads `file: pyproject.toml[a,b]` as that file with `extras: [a, b]`.
-fn split_extras(long: &mut Node) {
-    if long.get("extras").is_some() {
+/// Rewrites `file: pyproject.toml[a,b]` to `file: pyproject.toml` and `extras: [a, b]`.
+fn split_extras(mapping: &mut Node) {
+    if mapping.get("extras").is_some() {
         return;
     }
-    let Value::Map(entries) = &mut long.value else { return };
+    let Value::Map(entries) = &mut mapping.value else { return };
     let Some((key, node)) = entries.iter_mut().find(|(key, _)| key.text == "file") else { return };
     let Value::Scalar(text, _) = &mut node.value else { return };
     let Some((file, extras)) = with_extras(text) else { return };
     let extras = Value::Scalar(extras.to_string(), Style::Bare);
     *text = file.to_string();
-    let mut entry = (key.clone(), Node { value: extras, at: node.at.clone() });
-    entry.0.text = "extras".into();
-    entries.push(entry);
+    let extras_key = Key { text: "extras".into(), at: key.at.clone() };
+    let extras_node = Node { value: extras, at: node.at.clone() };
+    entries.push((extras_key, extras_node));
 }
 
+/// Splits `pyproject.toml[a,b]` into the file and `a,b`. Only project files can have extras.
 fn with_extras(text: &str) -> Option<(&str, &str)> {
     let (file, extras) = text.strip_suffix(']')?.rsplit_once('[')?;
     PackageFile::of(file).is_project().then_some((file, extras))
 }
 
-fn check_python(value: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    if with_extras(value.file.as_str()).is_some() {
+fn check_python(python: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    if with_extras(python.file.as_str()).is_some() {
         let issue =
             Issue::new(ErrorCode::Conflict, "extras is set too", "list all of them in extras");
-        walk.within("file", |walk| walk.report(map.at, value.file.to_string(), issue));
+        walk.within("file", |walk| walk.report(map.at, python.file.to_string(), issue));
     }
-    for (key, names) in [("extras", &value.extras), ("groups", &value.groups)] {
-        if let Some(first) = names.first().filter(|_| !value.format().is_project()) {
-            let message = format!("{} has no {key}: they belong to a project", value.file);
+    for (key, names) in [("extras", &python.extras), ("groups", &python.groups)] {
+        if let Some(first_name) = names.first().filter(|_| !python.format().is_project()) {
+            let message = format!("{} has no {key}: they belong to a project", python.file);
             let fix = "set file to pyproject.toml or uv.lock, or write -e .[EXTRA] in the file";
             let issue = Issue::new(ErrorCode::Conflict, message, fix);
-            walk.within(key, |walk| walk.report(map.at, first.0.clone(), issue));
+            walk.within(key, |walk| walk.report(map.at, first_name.0.clone(), issue));
         }
     }
 }
@@ -185,9 +187,10 @@ impl Scalar for ExtraName {
     const READING: Reading = Reading::Name;
 
     fn parse(text: &str) -> Result<ExtraName, Issue> {
-        let is_plain = |c: char| c.is_ascii_alphanumeric();
-        let is_name = text.chars().all(|c| is_plain(c) || matches!(c, '-' | '_' | '.'));
-        if is_name && text.starts_with(is_plain) && text.len() <= NAME_BYTES_MAX {
+        let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+        let has_valid_chars =
+            text.chars().all(|c| is_alphanumeric(c) || matches!(c, '-' | '_' | '.'));
+        if has_valid_chars && text.starts_with(is_alphanumeric) && text.len() <= NAME_BYTES_MAX {
             return Ok(ExtraName(text.into()));
         }
         let message = "a name has 1 to 63 letters, digits, -, _ and ., and starts with a letter or \
@@ -205,7 +208,7 @@ impl Scalar for Requirement {
     const READING: Reading = Reading::Text;
 
     fn parse(text: &str) -> Result<Requirement, Issue> {
-        // `[torch>=2,<3]` is two items in YAML.
+        // YAML splits `[torch>=2,<3]` at the comma, which leaves the fragment `<3`.
         let is_fragment = text.starts_with(['<', '>', '=', '!', '~']);
         if is_fragment || text.trim().is_empty() || text.contains(char::is_control) {
             let fix = "write one requirement per item, in quotes if it has a comma";
@@ -218,14 +221,17 @@ impl Scalar for Requirement {
         Json::Text(self.0.clone())
     }
 
-    /// A comma separates requirements, unless it is inside brackets or between two versions.
+    /// A comma separates requirements, unless it is inside brackets or between two version
+    /// constraints.
     fn split(text: &str) -> Result<Vec<String>, String> {
         let mut items: Vec<String> = Vec::new();
         for part in text.split(',').map(str::trim) {
-            let is_open = |last: &str| last.matches('[').count() > last.matches(']').count();
-            let is_version = part.starts_with(['<', '>', '=', '!', '~']);
-            match items.last_mut().filter(|last| is_version || is_open(last)) {
-                Some(last) => *last = format!("{last},{part}"),
+            let has_open_bracket =
+                |last_item: &str| last_item.matches('[').count() > last_item.matches(']').count();
+            let is_constraint = part.starts_with(['<', '>', '=', '!', '~']);
+            match items.last_mut().filter(|last_item| is_constraint || has_open_bracket(last_item))
+            {
+                Some(last_item) => *last_item = format!("{last_item},{part}"),
                 None => items.push(part.into()),
             }
         }
@@ -237,13 +243,16 @@ impl Scalar for Requirement {
 mod tests {
     use crate::spec::JobSpec;
 
+    /// Parses a job with this `python` field, and returns the field's canonical JSON without
+    /// quotes.
     fn read(python: &str) -> Result<String, String> {
         let spec = JobSpec::from_yaml(&format!("name: a\ncommand: a\ncode: .\npython: {python}"));
         let spec = spec.map_err(|problems| problems.to_string())?;
         let json = spec.to_json();
         assert_eq!(JobSpec::from_json(&json).unwrap(), spec);
-        let (_, rest) = json.split_once("\"python\":").unwrap();
-        Ok(rest.split_once(",\"code\"").unwrap().0.replace('"', ""))
+        let (_, after_key) = json.split_once("\"python\":").unwrap();
+        let (field_json, _) = after_key.split_once(",\"code\"").unwrap();
+        Ok(field_json.replace('"', ""))
     }
 
     #[test]
@@ -255,31 +264,31 @@ mod tests {
 
     #[test]
     fn extras_can_follow_the_name_of_a_project_file() {
-        let long = "{file:a/uv.lock,extras:[gpu,train]}";
-        assert_eq!(read("a/uv.lock[gpu, train]").unwrap(), long);
-        assert_eq!(read("{file: a/uv.lock, extras: [gpu, train]}").unwrap(), long);
+        let expected = "{file:a/uv.lock,extras:[gpu,train]}";
+        assert_eq!(read("a/uv.lock[gpu, train]").unwrap(), expected);
+        assert_eq!(read("{file: a/uv.lock, extras: [gpu, train]}").unwrap(), expected);
     }
 
     #[test]
     fn a_comma_inside_a_requirement_does_not_split_it() {
-        let spec = "command: a\ncode: .\npython: {file: r.txt, preinstall: 'a>=2,<3, b[x,y], c'}";
-        let spec = JobSpec::from_yaml(spec).unwrap();
+        let yaml = "command: a\ncode: .\npython: {file: r.txt, preinstall: 'a>=2,<3, b[x,y], c'}";
+        let spec = JobSpec::from_yaml(yaml).unwrap();
         let options = spec.python.as_ref().unwrap().options().unwrap();
         assert_eq!(options.preinstall, ["a>=2,<3", "b[x,y]", "c"]);
-        assert!(options.no_build_isolation, "or builds would not see them");
+        assert!(options.no_build_isolation, "isolated builds cannot import preinstalled packages");
     }
 
     #[test]
     fn options_that_cannot_apply_are_refused() {
-        for (python, why) in [
+        for (python, expected_message) in [
             ("{file: r.txt, extras: [a]}", "r.txt has no extras"),
             ("{file: environment.yml, groups: [a]}", "environment.yml has no groups"),
             ("{file: 'uv.lock[a]', extras: [b]}", "extras is set too"),
             ("{file: uv.lock, extras: [--all]}", "starts with a letter or digit"),
             ("{file: r.txt, preinstall: [torch>=2,<3]}", "in quotes if it has a comma"),
         ] {
-            let found = read(python).unwrap_err();
-            assert!(found.contains(why), "{found}");
+            let error = read(python).unwrap_err();
+            assert!(error.contains(expected_message), "{error}");
         }
     }
 }

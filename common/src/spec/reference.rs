@@ -40,9 +40,9 @@ pub fn reference_page() -> String {
 
 /// Adds a row for every field below `parent`, at any depth.
 fn nested_rows(path: &str, parent: &Outline, lines: &mut Vec<String>) {
-    let item = if matches!(parent.default, Some(Json::List(_))) { "[]" } else { "" };
+    let list_suffix = if matches!(parent.default, Some(Json::List(_))) { "[]" } else { "" };
     for field in &parent.inner {
-        let path = format!("{path}{item}.{}", field.key);
+        let path = format!("{path}{list_suffix}.{}", field.key);
         // The parent's type already describes its `NAME` entries.
         if field.key != "NAME" {
             lines.push(row(&format!("`{path}`"), field));

@@ -1,4 +1,5 @@
-//! How often a failed attempt is tried again, by whose fault it was and by cause.
+//! The `retry` field: how often a task is retried, by fault (infrastructure, user or preemption)
+//! and by exit cause.
 
 use super::declare::record;
 use super::json::Json;
@@ -11,12 +12,12 @@ use crate::ErrorCode;
 use crate::cause::ExitCause;
 use crate::limits::{RETRIES_MAX, RETRY_RULES_MAX};
 
-/// How often something is tried again.
+/// A limit on the number of retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Budget {
-    /// As often as it happens.
+    /// No limit.
     Unlimited,
-    /// At most so often.
+    /// At most this many retries.
     Times(u16),
 }
 
@@ -38,12 +39,12 @@ impl Scalar for Budget {
     }
 }
 
-/// Delay before a retry: it doubles from the least to the most.
+/// The delay before a retry, which doubles with each retry from `min` up to `max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Backoff {
-    /// Before the first retry.
+    /// The delay before the first retry.
     pub min: DurationMs,
-    /// Never longer than this.
+    /// The longest delay.
     pub max: DurationMs,
 }
 
@@ -68,37 +69,38 @@ impl Scalar for Backoff {
     }
 }
 
-/// What a retry rule is about. A number narrows it to one exit code, signal or GPU error.
+/// The exit cause to which a retry rule applies. A number narrows the cause to one exit code,
+/// signal or GPU error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RetryCause {
     /// An exit code other than 0.
     Exited(Option<u32>),
-    /// A signal.
+    /// A rank was killed by a signal.
     Signaled(Option<u32>),
     /// A GPU error, by XID.
     GpuFault(Option<u32>),
-    /// The memory limit.
+    /// The memory limit was exceeded.
     OutOfMemory,
-    /// The time limit.
+    /// The time limit was reached.
     TimedOut,
-    /// No progress.
+    /// The attempt stopped making progress.
     Stalled,
-    /// A machine of the gang.
+    /// A node of the gang was lost.
     NodeLost,
     /// A full disk on a node.
     DiskFull,
     /// The program could not be started.
     StartFailed,
-    /// A step before the start.
+    /// A prepare step failed.
     PrepareFailed,
-    /// The exit status cannot be known.
+    /// The exit status is unknown.
     Lost,
 }
 
-/// The numbers that a cause can be narrowed to, both ends included.
+/// The lowest and the highest number to which a cause can be narrowed.
 type Range = (u32, u32);
 
-/// Causes by name.
+/// Each cause with its name in a job file and, if it accepts a number, the bounds of that number.
 const RETRY_CAUSES: [(&str, RetryCause, Option<Range>); 11] = [
     ("exited", RetryCause::Exited(None), Some((1, 255))),
     ("signaled", RetryCause::Signaled(None), Some((1, 64))),
@@ -114,16 +116,22 @@ const RETRY_CAUSES: [(&str, RetryCause, Option<Range>); 11] = [
 ];
 
 impl RetryCause {
-    /// Whether an attempt that ended so falls under the rule.
+    /// Whether a rule for this cause applies to an attempt that ended with `cause`.
     #[must_use]
     pub fn matches(self, cause: ExitCause) -> bool {
-        let is = |wanted: Option<u32>, found: i64| wanted.is_none_or(|n| i64::from(n) == found);
+        let number_matches = |expected: Option<u32>, actual: i64| {
+            expected.is_none_or(|expected| i64::from(expected) == actual)
+        };
         match (self, cause) {
-            (RetryCause::Exited(code), ExitCause::Exited(found)) => {
-                found != 0 && is(code, found.into())
+            (RetryCause::Exited(code), ExitCause::Exited(actual_code)) => {
+                actual_code != 0 && number_matches(code, actual_code.into())
             }
-            (RetryCause::Signaled(signal), ExitCause::Signaled(found)) => is(signal, found.into()),
-            (RetryCause::GpuFault(xid), ExitCause::GpuFault(found)) => is(xid, found.into()),
+            (RetryCause::Signaled(signal), ExitCause::Signaled(actual_signal)) => {
+                number_matches(signal, actual_signal.into())
+            }
+            (RetryCause::GpuFault(xid), ExitCause::GpuFault(actual_xid)) => {
+                number_matches(xid, actual_xid.into())
+            }
             (RetryCause::OutOfMemory, ExitCause::OutOfMemory)
             | (RetryCause::TimedOut, ExitCause::TimedOut)
             | (RetryCause::Stalled, ExitCause::Stalled)
@@ -147,50 +155,61 @@ impl RetryCause {
 
     fn number(self) -> Option<u32> {
         match self {
-            RetryCause::Exited(n) | RetryCause::Signaled(n) | RetryCause::GpuFault(n) => n,
+            RetryCause::Exited(number)
+            | RetryCause::Signaled(number)
+            | RetryCause::GpuFault(number) => number,
             _ => None,
         }
     }
 
     fn name(self) -> &'static str {
-        let same = std::mem::discriminant(&self);
-        let mut causes = RETRY_CAUSES.iter();
-        causes.find(|(_, c, _)| std::mem::discriminant(c) == same).map_or("", |(name, _, _)| name)
+        let variant = std::mem::discriminant(&self);
+        let entry =
+            RETRY_CAUSES.iter().find(|(_, cause, _)| std::mem::discriminant(cause) == variant);
+        entry.map_or("", |(name, _, _)| name)
     }
 }
 
-/// A budget for one cause.
+/// A retry budget for one cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RetryRule {
-    /// Which ends it is about.
+    /// The cause to which the rule applies.
     pub cause: RetryCause,
-    /// How often they are tried again.
+    /// The maximum number of retries for that cause.
     pub retries: u16,
 }
 
-/// Rules by cause, the narrower before the wider: `{out_of_memory: 1, exited: {75: 5}}`.
+/// Retry rules by cause: `{out_of_memory: 1, exited: {75: 5}}`. Rules with a number are sorted
+/// before the general rule of the same cause.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RetryRules(Vec<RetryRule>);
 
 type Retries = Count<0, { RETRIES_MAX as u32 }>;
 
 impl RetryRules {
-    /// The rules; the first that matches is the one that counts.
+    /// The rules in order of precedence: the first match applies.
     #[must_use]
     pub fn rules(&self) -> &[RetryRule] {
         &self.0
     }
 
-    /// The rule for an attempt that ended so.
+    /// The rule that applies to an attempt that ended with `cause`.
     #[must_use]
     pub fn find(&self, cause: ExitCause) -> Option<&RetryRule> {
         self.0.iter().find(|rule| rule.cause.matches(cause))
     }
 
-    fn read_cause(&mut self, cause: RetryCause, range: Range, node: &Node, walk: &mut Walk<'_>) {
+    /// Adds a rule for each entry of a mapping from numbers to retries, such as `{75: 5}`.
+    fn read_cause(
+        &mut self,
+        cause: RetryCause,
+        (min, max): Range,
+        node: &Node,
+        walk: &mut Walk<'_>,
+    ) {
         for (key, node) in walk.entries(node).unwrap_or_default() {
             walk.within(&key.text, |walk| {
-                let number = parse_integer(&key.text, range.0.into(), range.1.into());
+                let number = parse_integer(&key.text, min.into(), max.into());
                 let number =
                     number.map_err(|issue| walk.report(&key.at, key.text.clone(), issue)).ok();
                 let retries = Retries::read(node, walk);
@@ -208,16 +227,19 @@ impl Part for RetryRules {
         let mut rules = RetryRules::default();
         for (key, value) in walk.entries(node)? {
             walk.within(&key.text, |walk| {
-                let names: Vec<(&'static str, usize)> =
-                    RETRY_CAUSES.iter().enumerate().map(|(i, (name, _, _))| (*name, i)).collect();
-                let found = super::scalar::parse_word(&key.text, &names, |(name, _)| name);
-                let (_, index) = match found {
-                    Ok(found) => found,
+                let indexed_names: Vec<(&'static str, usize)> = RETRY_CAUSES
+                    .iter()
+                    .enumerate()
+                    .map(|(index, (name, _, _))| (*name, index))
+                    .collect();
+                let lookup = super::scalar::parse_word(&key.text, &indexed_names, |(name, _)| name);
+                let (_, index) = match lookup {
+                    Ok(indexed_name) => indexed_name,
                     Err(issue) => return walk.report(&key.at, key.text.clone(), issue),
                 };
-                let (_, cause, range) = RETRY_CAUSES[index];
-                match (&value.value, range) {
-                    (Value::Map(_), Some(range)) => rules.read_cause(cause, range, value, walk),
+                let (_, cause, bounds) = RETRY_CAUSES[index];
+                match (&value.value, bounds) {
+                    (Value::Map(_), Some(bounds)) => rules.read_cause(cause, bounds, value, walk),
                     _ => {
                         if let Some(retries) = Retries::read(value, walk) {
                             rules.0.push(RetryRule { cause, retries: retries.get() as u16 });
@@ -230,7 +252,7 @@ impl Part for RetryRules {
             let message = format!("{} rules, at most {RETRY_RULES_MAX} are allowed", rules.0.len());
             walk.refuse(node, Issue::new(ErrorCode::OutOfRange, message, "remove some"));
         }
-        // By cause, and within a cause the numbers before the rest.
+        // Sort by cause, and within a cause put the rules with a number before the general rule.
         rules.0.sort_by_key(|rule| (rule.cause.name(), rule.cause.number().is_none(), *rule));
         Some(rules)
     }
@@ -246,7 +268,9 @@ impl Part for RetryRules {
             };
             let entry = (number.to_string(), retries);
             match fields.last_mut() {
-                Some((last, Json::Map(numbers))) if last == name => numbers.push(entry),
+                Some((last_name, Json::Map(numbered_rules))) if last_name == name => {
+                    numbered_rules.push(entry);
+                }
                 _ => fields.push((name.into(), Json::Map(vec![entry]))),
             }
         }
@@ -255,7 +279,7 @@ impl Part for RetryRules {
 }
 
 record! {
-    /// How often a failed attempt is tried again. `none` in place of the mapping: never.
+    /// The `retry` field. `none` in place of the mapping disables all retries.
     pub struct Retry manual {
         /// Retries after node and cluster failures.
         infra: Retries = Retries::constant(20),
@@ -276,7 +300,8 @@ record! {
 impl Retry {
     const BACKOFF: Backoff = Backoff { min: DurationMs::seconds(10), max: DurationMs::minutes(5) };
 
-    /// Failures of machines 20 times, those of the job never, preemption without end.
+    /// The defaults: 20 retries after infrastructure failures, none after the job's own failures,
+    /// and unlimited retries after preemption.
     #[must_use]
     pub fn defaults() -> Retry {
         Retry {
@@ -289,11 +314,11 @@ impl Retry {
         }
     }
 
-    /// Never.
+    /// The settings for `retry: none`, which disable all retries.
     #[must_use]
     pub fn never() -> Retry {
-        let none = Retries::constant(0);
-        Retry { infra: none, preempted: Budget::Times(0), ..Retry::defaults() }
+        let no_retries = Retries::constant(0);
+        Retry { infra: no_retries, preempted: Budget::Times(0), ..Retry::defaults() }
     }
 }
 
@@ -301,7 +326,7 @@ impl Part for Retry {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Retry> {
         match &node.value {
             Value::Scalar(text, _) if text == "none" => Some(Retry::never()),
-            // So many retries are those of the job's own failures, as everywhere.
+            // A bare number is the budget for the job's own failures, as in other schedulers.
             Value::Scalar(..) if !node.is_null() => {
                 Retry::read_record(&long_form(node, "user"), walk)
             }
@@ -329,22 +354,22 @@ mod tests {
 
     #[test]
     fn the_narrower_rule_counts() {
-        let job = "{command: a, retry: {on: {exited: {75: 5}, out_of_memory: 1, signaled: 2}}}";
-        let spec = JobSpec::from_yaml(job).unwrap();
-        let retries = |cause| spec.retry.on.find(cause).map(|rule| rule.retries);
-        assert_eq!(retries(ExitCause::Exited(75)), Some(5));
-        assert_eq!(retries(ExitCause::Exited(1)), None);
-        assert_eq!(retries(ExitCause::OutOfMemory), Some(1));
-        assert_eq!(retries(ExitCause::Signaled(9)), Some(2));
-        assert_eq!(retries(ExitCause::StoppedWithGang), None);
+        let yaml = "{command: a, retry: {on: {exited: {75: 5}, out_of_memory: 1, signaled: 2}}}";
+        let spec = JobSpec::from_yaml(yaml).unwrap();
+        let retries_for = |cause| spec.retry.on.find(cause).map(|rule| rule.retries);
+        assert_eq!(retries_for(ExitCause::Exited(75)), Some(5));
+        assert_eq!(retries_for(ExitCause::Exited(1)), None);
+        assert_eq!(retries_for(ExitCause::OutOfMemory), Some(1));
+        assert_eq!(retries_for(ExitCause::Signaled(9)), Some(2));
+        assert_eq!(retries_for(ExitCause::StoppedWithGang), None);
         assert!(!RetryCause::Exited(None).matches(ExitCause::Exited(0)));
     }
 
     #[test]
     fn every_cause_has_a_name_of_its_own() {
-        for (name, cause, range) in RETRY_CAUSES {
+        for (name, cause, bounds) in RETRY_CAUSES {
             assert_eq!(cause.name(), name);
-            assert_eq!(cause.with_number(7).number().is_some(), range.is_some(), "{name}");
+            assert_eq!(cause.with_number(7).number().is_some(), bounds.is_some(), "{name}");
         }
     }
 }

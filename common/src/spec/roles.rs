@@ -1,4 +1,5 @@
-//! Rules of roles: launchers that start each its own command, and whose end is that of the job.
+//! Validates `roles`: the launcher must support them, and it must be clear which roles decide when
+//! the job finishes.
 
 use super::job::JobFields;
 use super::problem::Issue;
@@ -7,13 +8,16 @@ use super::tree::Node;
 use super::walk::{MapView, Walk};
 use crate::ErrorCode;
 
-/// What TensorFlow calls its tasks.
+/// The role names that TensorFlow accepts, which it calls task types.
 const TENSORFLOW: [&str; 5] = ["chief", "master", "worker", "ps", "evaluator"];
-/// Names of roles that serve others, and do not end by themselves as a rule.
+/// Names of roles that serve other roles, and that usually never exit on their own.
 const SERVERS: [&str; 3] = ["ps", "server", "evaluator"];
 
 pub(super) fn check(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let (Some(node), false) = (map.get("roles"), job.roles.is_empty()) else { return };
+    let Some(node) = map.get("roles") else { return };
+    if job.roles.is_empty() {
+        return;
+    }
     walk.within("roles", |walk| {
         let issue = one_command(job).or_else(|| names(job)).or_else(|| end(job));
         match issue {
@@ -27,11 +31,13 @@ fn conflict(message: impl Into<String>, fix: &str) -> Option<Issue> {
     Some(Issue::new(ErrorCode::Conflict, message, fix))
 }
 
-/// Some launchers start one command, and that starts the ranks of all nodes.
+/// Rejects launchers that run a single command to start the ranks of all nodes, because each role
+/// has its own command.
 fn one_command(job: &JobFields) -> Option<Issue> {
     let launch = job.launch;
-    let is_one = launch.is_over_mpi() || matches!(launch, Launch::Custom | Launch::Ray);
-    if !is_one {
+    let runs_single_command =
+        launch.is_over_mpi() || matches!(launch, Launch::Custom | Launch::Ray);
+    if !runs_single_command {
         return None;
     }
     conflict(format!("launch {launch} does not support roles"), "write nodes instead of roles")
@@ -46,12 +52,13 @@ fn names(job: &JobFields) -> Option<Issue> {
     conflict(message, "write chief, master, worker, ps or evaluator")
 }
 
-/// Which roles decide the end. That any of several does is not there.
+/// Requires that either all roles decide when the job finishes, or only the first one, on a single
+/// node. Finishing when any one of several nodes exits is not supported.
 fn end(job: &JobFields) -> Option<Issue> {
     let (first, others) = job.roles.split_first()?;
-    let all = job.roles.iter().all(|role| role.decides);
-    let first_alone = first.decides && others.iter().all(|role| !role.decides);
-    if all || first_alone && first.nodes.max() == 1 {
+    let all_decide = job.roles.iter().all(|role| role.decides);
+    let only_first_decides = first.decides && others.iter().all(|role| !role.decides);
+    if all_decide || only_first_decides && first.nodes.max() == 1 {
         return None;
     }
     conflict(
@@ -61,7 +68,7 @@ fn end(job: &JobFields) -> Option<Issue> {
     )
 }
 
-/// Tells that the job waits for a role that may never end.
+/// Warns if the job would wait for a server role, which may never exit.
 fn servers(job: &JobFields, node: &Node, walk: &mut Walk<'_>) {
     let is_server = |name: &str| SERVERS.contains(&name);
     let server = job.roles.iter().find(|role| role.decides && is_server(role.name.as_str()));
@@ -77,7 +84,7 @@ fn servers(job: &JobFields, node: &Node, walk: &mut Walk<'_>) {
 mod tests {
     use crate::spec::{Draft, Features};
 
-    /// What is wrong with a job of these roles, or told of it; empty: nothing.
+    /// The messages of the problems, or else of the warnings, of a job with these roles.
     fn told(launch: &str, roles: &str) -> String {
         let yaml = format!("launch: {launch}\nroles: [{roles}]");
         let draft = Draft::read(yaml.as_bytes(), None);
@@ -93,21 +100,21 @@ mod tests {
     fn who_decides_the_end_is_said_and_not_guessed() {
         let chief = "{name: chief, command: a}";
         let worker = "{name: worker, nodes: 2, command: a}";
-        let quiet = "{name: ps, nodes: 2, command: a, decides: false}";
+        let non_deciding = "{name: ps, nodes: 2, command: a, decides: false}";
         for (launch, roles, expected) in [
             ("torch", format!("{chief}, {worker}"), ""),
-            ("tensorflow", format!("{chief}, {quiet}"), ""),
+            ("tensorflow", format!("{chief}, {non_deciding}"), ""),
             ("plain", format!("{chief}, {{name: ps, command: a}}"), "the job finishes only when"),
-            ("plain", format!("{worker}, {quiet}"), "either every role decides"),
-            ("plain", format!("{quiet}, {chief}"), "either every role decides"),
-            ("plain", format!("{chief}, {worker}, {quiet}"), "either every role decides"),
-            ("plain", quiet.to_string(), "either every role decides"),
+            ("plain", format!("{worker}, {non_deciding}"), "either every role decides"),
+            ("plain", format!("{non_deciding}, {chief}"), "either every role decides"),
+            ("plain", format!("{chief}, {worker}, {non_deciding}"), "either every role decides"),
+            ("plain", non_deciding.to_string(), "either every role decides"),
             ("mpi", format!("{chief}, {worker}"), "launch mpi does not support roles"),
             ("tensorflow", "{name: boss, command: a}".into(), "TensorFlow has no task"),
         ] {
-            let told = told(launch, &roles);
-            assert!(told.starts_with(expected), "{launch}, {roles}: {told}");
-            assert_eq!(told.is_empty(), expected.is_empty(), "{launch}, {roles}: {told}");
+            let messages = told(launch, &roles);
+            assert!(messages.starts_with(expected), "{launch}, {roles}: {messages}");
+            assert_eq!(messages.is_empty(), expected.is_empty(), "{launch}, {roles}: {messages}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Files of parameters as the rows of `array.each`: JSON lines, a list in JSON, or a table.
+//! Reads a parameter file into the rows of `array.each`. The file is JSON Lines, a JSON list, or a
+//! table such as CSV.
 
 use super::json::{parse_job_json, without_comments};
 use super::problem::{Issue, Problem, Problems, shown};
@@ -9,51 +10,55 @@ use crate::ErrorCode;
 use crate::limits::EACH_ROWS_MAX;
 use std::sync::Arc;
 
-/// The rows of a file, as far as they can be read. What is wrong is told with its line.
+/// Reads as many rows as possible from the parameter file named `file`. Adds each error to
+/// `problems`, with its location in that file.
 pub(crate) fn read(bytes: &[u8], file: &str, problems: &mut Problems) -> Rows {
     let mut rows =
         Rows { file: shown(file).into(), list: Vec::new(), notes: Vec::new(), names_one: None };
-    let mut found = Problems::default();
-    if let Some(text) = decode(bytes, &mut found) {
+    let mut file_problems = Problems::default();
+    if let Some(text) = decode(bytes, &mut file_problems) {
         let text = without_fence(&text);
         if is_json(file, &text) {
-            rows.json(&text, &mut found)
+            rows.json(&text, &mut file_problems)
         } else {
-            table::read(&text, &mut rows, &mut found)
+            table::read(&text, &mut rows, &mut file_problems)
         }
-        if rows.list.is_empty() && found.is_empty() {
+        if rows.list.is_empty() && file_problems.is_empty() {
             let fix = "write a row of parameters for each task";
-            found.push(problem(0, 0, "the file has no rows", fix));
+            file_problems.push(problem(0, 0, "the file has no rows", fix));
         }
     }
-    for one in found.list() {
-        let At { line, column, .. } = one.at;
-        problems.push(Problem { at: rows.at(line, column), ..one.clone() });
+    for file_problem in file_problems.list() {
+        let At { line, column, .. } = file_problem.at;
+        problems.push(Problem { at: rows.at(line, column), ..file_problem.clone() });
     }
-    (0..found.left_out()).for_each(|_| problems.count_more());
+    (0..file_problems.left_out()).for_each(|_| problems.count_more());
     rows
 }
 
-/// By how it begins, which no name of a column does, else by its name.
+/// Detects JSON by its first character, which cannot start a column name, or else by the file
+/// extension.
 fn is_json(file: &str, text: &str) -> bool {
     let extension = file.rsplit_once('.').map(|(_, extension)| extension);
     without_comments(text).starts_with(['{', '['])
         || matches!(extension, Some("jsonl" | "ndjson" | "json"))
 }
 
-/// What is wrong at a place of the file.
+/// A syntax error at a position in the parameter file. [`read_rows`] fills in the file name.
 pub(super) fn problem(line: u32, column: u32, message: &str, fix: &str) -> Problem {
     let at = At { line, column, origin: Origin::File };
     place(Issue::new(ErrorCode::Syntax, message, fix), at, String::new(), String::new())
 }
 
-/// The rows of a file.
+/// The rows of a parameter file.
 pub(crate) struct Rows {
+    /// The file name, escaped for display.
     file: Arc<str>,
     pub(crate) list: Vec<Node>,
-    /// How something was taken that could have been meant otherwise.
+    /// Notes for the user on how ambiguous input was interpreted.
     pub(crate) notes: Vec<String>,
-    /// What a table of one column makes: a list without names is one, less its first line.
+    /// A note for a table with a single column, which names its parameter. Such a file may really
+    /// be a list without a header, whose first value was read as the name.
     pub(crate) names_one: Option<String>,
 }
 
@@ -62,18 +67,19 @@ impl Rows {
         At { line, column, origin: Origin::Rows(self.file.clone()) }
     }
 
-    /// Adds a row; one too many stands for all that follow, and is refused as such later.
+    /// Adds a row, and returns whether the limit allows reading more. The first row beyond the
+    /// limit is kept, so that validation later rejects the file as too long.
     pub(super) fn add(&mut self, row: Node) -> bool {
         self.list.push(row);
         self.list.len() <= EACH_ROWS_MAX
     }
 
-    /// A mapping on each line; or one value over all of them, which is a list of mappings, or a
-    /// single one.
+    /// Reads JSON Lines with one mapping per line, or a single JSON value that is a mapping or a
+    /// list of mappings.
     fn json(&mut self, text: &str, problems: &mut Problems) {
-        let says = |line: &&str| !without_comments(line).is_empty();
-        let Some(first) = without_comments(text).lines().find(says) else { return };
-        if first.starts_with('[') || !first.trim_end().ends_with('}') {
+        let has_content = |line: &&str| !without_comments(line).is_empty();
+        let Some(first_line) = without_comments(text).lines().find(has_content) else { return };
+        if first_line.starts_with('[') || !first_line.trim_end().ends_with('}') {
             let Some(node) = parse_job_json(text, problems) else { return };
             let items = match node.value {
                 Value::List(items) => items,
@@ -87,15 +93,15 @@ impl Rows {
             }
             return self.refuse_columns(problems);
         }
-        for (above, line) in (0..).zip(text.lines()).filter(|(_, line)| says(line)) {
-            let mut found = Problems::default();
-            let node = parse_job_json(line, &mut found);
-            for one in found.list() {
-                let at = At { line: one.at.line + above, ..one.at.clone() };
-                problems.push(Problem { at, ..one.clone() });
+        for (line_offset, line) in (0..).zip(text.lines()).filter(|(_, line)| has_content(line)) {
+            let mut line_problems = Problems::default();
+            let node = parse_job_json(line, &mut line_problems);
+            for line_problem in line_problems.list() {
+                let at = At { line: line_problem.at.line + line_offset, ..line_problem.at.clone() };
+                problems.push(Problem { at, ..line_problem.clone() });
             }
             if let Some(node) = node {
-                let row = self.placed(node, above);
+                let row = self.placed(node, line_offset);
                 if !self.add(row) {
                     break;
                 }
@@ -104,7 +110,7 @@ impl Rows {
         self.refuse_columns(problems);
     }
 
-    /// Refuses a table that is written column by column, as pandas does unless asked otherwise.
+    /// Rejects a table that is stored column by column, which is the default of pandas.
     fn refuse_columns(&mut self, problems: &mut Problems) {
         let [Node { value: Value::Map(columns), at }] = self.list.as_slice() else { return };
         let is_column = |(_, node): &(Key, Node)| matches!(node.value, Value::Map(_));
@@ -116,18 +122,20 @@ impl Rows {
         }
     }
 
-    /// The node, with all of its places in this file.
-    fn placed(&self, node: Node, above: u32) -> Node {
-        let at = self.at(node.at.line + above, node.at.column);
+    /// Moves the locations of `node` and its entries into this file, `line_offset` lines further
+    /// down.
+    fn placed(&self, node: Node, line_offset: u32) -> Node {
+        let at = self.at(node.at.line + line_offset, node.at.column);
         let value = match node.value {
             Value::Map(entries) => {
-                let entry = |(key, value): (Key, Node)| {
-                    let at = self.at(key.at.line + above, key.at.column);
-                    (Key { text: key.text, at }, self.placed(value, above))
+                let relocate_entry = |(key, value): (Key, Node)| {
+                    let at = self.at(key.at.line + line_offset, key.at.column);
+                    (Key { text: key.text, at }, self.placed(value, line_offset))
                 };
-                Value::Map(entries.into_iter().map(entry).collect())
+                Value::Map(entries.into_iter().map(relocate_entry).collect())
             }
-            // Nothing that a row may hold: it is refused as a whole.
+            // A list is invalid in a row and is rejected as a whole, so its items need no
+            // locations.
             other @ (Value::List(_) | Value::Scalar(..)) => other,
         };
         Node { value, at }

@@ -12,9 +12,9 @@ use crate::image::HOST;
 use crate::{Bytes, ErrorCode};
 
 words! {
-    /// What starts the ranks and tells them of each other.
+    /// The launcher: how ranks are started and find each other.
     pub enum Launch("a launcher name") {
-        /// Nothing but the environment of every rank.
+        /// No launcher: ranks find each other through environment variables only.
         Plain = "plain",
         /// An MPI launcher.
         Mpi = "mpi",
@@ -22,9 +22,9 @@ words! {
         Torch = "torch",
         /// PyTorch's own launcher, one per node.
         Torchrun = "torchrun",
-        /// `TF_CONFIG`.
+        /// TensorFlow, configured through `TF_CONFIG`.
         Tensorflow = "tensorflow",
-        /// JAX's coordinator variables.
+        /// JAX, configured through the environment variables for its coordinator process.
         Jax = "jax",
         /// Horovod.
         Horovod = "horovod",
@@ -42,17 +42,17 @@ words! {
         Caffe2 = "caffe2",
         /// A Ray cluster.
         Ray = "ray",
-        /// Once, on the first node; the command starts the rest itself.
+        /// The command runs once, on the first node, and starts the other processes itself.
         Custom = "custom",
     }
 }
 
 words! {
-    /// A kind of MPI.
+    /// An MPI implementation.
     pub enum MpiKind("an MPI implementation") {
         /// Open MPI.
         Openmpi = "openmpi",
-        /// MPICH and its relatives.
+        /// MPICH and its derivatives.
         Mpich = "mpich",
         /// Intel MPI.
         Intel = "intel",
@@ -60,21 +60,21 @@ words! {
 }
 
 words! {
-    /// What a rank is bound to.
+    /// The CPU binding of a rank.
     pub enum Bind("a CPU binding") {
-        /// Nothing.
+        /// No binding.
         None = "unbound",
-        /// Cores.
+        /// The rank's own cores.
         Core = "core",
-        /// A socket.
+        /// A CPU socket.
         Socket = "socket",
-        /// A NUMA domain.
+        /// A NUMA node.
         Numa = "numa",
     }
 }
 
 words! {
-    /// How ranks speak to each other.
+    /// The library or protocol through which ranks communicate.
     pub enum Backend("a communication backend") {
         /// NCCL.
         Nccl = "nccl",
@@ -88,7 +88,7 @@ words! {
 }
 
 record! {
-    /// Options of launchers; each is for some launchers only.
+    /// Launcher options. [`Launch::options`] lists those that each launcher supports.
     pub struct LaunchOptions {
         /// MPI implementation, for MPI launchers. Defaults to the one that the program is linked
         /// against, or else that of `mpirun` in `PATH`.
@@ -108,25 +108,25 @@ record! {
 }
 
 impl LaunchOptions {
-    /// None.
+    /// The default, in which no option is set.
     pub const NONE: LaunchOptions =
         LaunchOptions { mpi: None, bind: None, interface: None, backend: None, port: None };
 
-    /// The options that are set, by name.
+    /// The names of the options that are set.
     pub(crate) fn set(&self) -> Vec<&'static str> {
-        let set = [
+        let options = [
             ("mpi", self.mpi.is_some()),
             ("bind", self.bind.is_some()),
             ("interface", self.interface.is_some()),
             ("backend", self.backend.is_some()),
             ("port", self.port.is_some()),
         ];
-        set.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name).collect()
+        options.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name).collect()
     }
 }
 
 impl Launch {
-    /// The options that the launcher knows.
+    /// The names of the options that the launcher supports.
     #[must_use]
     pub fn options(self) -> &'static [&'static str] {
         match self {
@@ -144,7 +144,7 @@ impl Launch {
         }
     }
 
-    /// Whether one rank per GPU is started when the job does not say how many.
+    /// Whether the launcher starts one rank per GPU by default.
     #[must_use]
     pub fn is_per_gpu(self) -> bool {
         match self {
@@ -162,7 +162,7 @@ impl Launch {
         }
     }
 
-    /// Whether its ranks speak MPI: one program starts them all.
+    /// Whether the launcher uses MPI, where a single program starts all ranks.
     #[must_use]
     pub fn is_over_mpi(self) -> bool {
         match self {
@@ -181,12 +181,12 @@ impl Launch {
     }
 }
 
-/// What is run.
+/// A command that a job runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// A line for the job's shell, untouched.
+    /// A command line, which is passed to the job's shell unchanged.
     Shell(Word),
-    /// A program and its words, without a shell. [`super::placeholder`]s are replaced.
+    /// A program and its arguments, run without a shell. [`super::placeholder`]s are replaced.
     Exec(Vec<Text>),
 }
 
@@ -212,7 +212,7 @@ impl Part for Command {
     fn write(&self, detail: Detail) -> Json {
         match self {
             Command::Shell(line) => line.write(detail),
-            Command::Exec(words) => words.write(detail),
+            Command::Exec(args) => args.write(detail),
         }
     }
 
@@ -221,33 +221,34 @@ impl Part for Command {
     }
 }
 
-/// The shell of commands that are a line.
+/// The default of `shell`, which runs every [`Command::Shell`].
 pub(crate) fn default_shell() -> Vec<Word> {
     vec![Word::constant("/bin/bash"), Word::constant("-c")]
 }
 
-/// Variables of the submitter's shell that are passed on.
+/// The environment variables that a job inherits from the submitter's shell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InheritEnv {
-    /// These.
+    /// The variables that match one of these patterns.
     Names(Vec<EnvPattern>),
-    /// Every one.
+    /// All variables.
     All,
 }
 
 impl InheritEnv {
-    /// None.
+    /// Inherits no variables.
     pub const NONE: InheritEnv = InheritEnv::Names(Vec::new());
 }
 
 impl Part for InheritEnv {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<InheritEnv> {
-        let is_all = |item: &Node| matches!(&item.value, Value::Scalar(t, _) if t == "all");
-        let alone = match &node.value {
+        let is_all = |item: &Node| matches!(&item.value, Value::Scalar(text, _) if text == "all");
+        // Both `all` and `[all]` are accepted.
+        let unwrapped = match &node.value {
             Value::List(items) if items.len() == 1 => &items[0],
             Value::Scalar(..) | Value::List(_) | Value::Map(_) => node,
         };
-        if is_all(alone) {
+        if is_all(unwrapped) {
             return Some(InheritEnv::All);
         }
         Vec::read(node, walk).map(InheritEnv::Names)
@@ -270,14 +271,15 @@ words! {
     pub enum SecretAs("env or file") {
         /// As the variable's value.
         Env = "env",
-        /// In a file in memory; the variable holds its path.
+        /// In a file on an in-memory file system. The variable holds the file's path.
         File = "file",
     }
 }
 
 record! {
-    /// A secret of the workspace, by name; its value is never part of a job. A file by itself: what
-    /// is in the environment is read by every child, and ends up in logs.
+    /// A reference to a secret of the workspace. The secret's value is never part of a job.
+    /// Delivery defaults to a file, because every child process inherits the environment, and
+    /// environments end up in logs.
     pub struct SecretRef short "secret" {
         /// Name of the secret in the workspace.
         secret: Name,
@@ -287,7 +289,7 @@ record! {
 }
 
 record! {
-    /// Limits of each rank's process.
+    /// Resource limits of each rank's process.
     pub struct Limits {
         /// Maximum number of open files. `max` is 1,048,576, or the node's limit if that is lower.
         nofile: Limit<Count<64, { u32::MAX }>> = Limit::Max,
@@ -304,7 +306,8 @@ record! {
 }
 
 impl Limits {
-    /// As high as the node allows, and no core files.
+    /// The defaults: as many open files and as much locked memory as the node allows, and no core
+    /// files.
     pub const DEFAULT: Limits = Limits {
         nofile: Limit::Max,
         memlock: Limit::Max,
@@ -315,13 +318,14 @@ impl Limits {
 }
 
 words! {
-    /// When an image is fetched.
+    /// The pull policy of an image.
     pub enum Pull("missing, always or never") {
-        /// What the node lacks of it; if the registry does not answer, the node's copy will do.
+        /// Pulls the layers that the node lacks. Uses the node's cached image if the registry is
+        /// unreachable.
         Missing = "missing",
-        /// The same, and the registry must answer.
+        /// Like `Missing`, but fails if the registry is unreachable.
         Always = "always",
-        /// Never: the node must have it.
+        /// Never pulls: the node must already have the image.
         Never = "never",
     }
 }
@@ -352,7 +356,7 @@ record! {
 }
 
 impl Image {
-    /// One of which no more is said.
+    /// An image with default settings.
     #[must_use]
     pub fn new(reference: ImageRef) -> Image {
         Image {
@@ -370,15 +374,15 @@ impl Image {
 }
 
 impl JobFields {
-    /// The image that its ranks run in; none: they run on the node itself.
+    /// The image in which the job's ranks run, or `None` if they run directly on the node.
     #[must_use]
     pub fn container(&self) -> Option<&Image> {
         self.image.as_ref().filter(|image| image.reference.as_str() != HOST)
     }
 }
 
-fn check_image(value: &Image, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    if value.shm_size == Some(Bytes(0)) {
+fn check_image(image: &Image, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    if image.shm_size == Some(Bytes(0)) {
         let issue = Issue::new(
             ErrorCode::OutOfRange,
             "the shared memory size cannot be zero",
@@ -386,7 +390,7 @@ fn check_image(value: &Image, map: &MapView<'_>, walk: &mut Walk<'_>) {
         );
         walk.within("shm_size", |walk| walk.report(map.at, "0".into(), issue));
     }
-    if value.login.is_some() && value.docker_config {
+    if image.login.is_some() && image.docker_config {
         let issue = Issue::new(ErrorCode::Conflict, "login is set too", "keep one of the two");
         walk.within("docker_config", |walk| walk.report(map.at, "true".into(), issue));
     }

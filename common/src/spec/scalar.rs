@@ -1,5 +1,5 @@
-//! Scalars of every kind but times and names: words, booleans, counts, amounts; and the check
-//! that a plain YAML scalar means one thing only.
+//! Parses keywords, booleans, counts and amounts, and rejects unquoted scalars on which YAML
+//! parsers disagree. Times are in `time.rs`, and names and paths in `text.rs`.
 
 use super::json::Json;
 use super::nearest::nearest;
@@ -12,13 +12,13 @@ use crate::{Bytes, Cpus, ErrorCode};
 use std::borrow::Cow;
 use std::str::FromStr;
 
-/// Refuses plain scalars that some YAML readers take for a boolean, for a number to another
-/// base, or for a number with separators.
+/// Rejects an unquoted scalar that some YAML parsers would read as a boolean or as a number in an
+/// unusual notation.
 pub(crate) fn check_ambiguous(text: &str) -> Result<(), Issue> {
     const BOOLEANS: [&str; 6] = ["y", "n", "yes", "no", "on", "off"];
     let lower = text.to_ascii_lowercase();
-    let capital_boolean = matches!(lower.as_str(), "true" | "false") && lower != text;
-    let taken_for = if BOOLEANS.contains(&lower.as_str()) || capital_boolean {
+    let is_capitalized_boolean = matches!(lower.as_str(), "true" | "false") && lower != text;
+    let misreading = if BOOLEANS.contains(&lower.as_str()) || is_capitalized_boolean {
         "a boolean"
     } else if is_sexagesimal(&lower) {
         "a base-60 number"
@@ -31,24 +31,24 @@ pub(crate) fn check_ambiguous(text: &str) -> Result<(), Issue> {
     } else {
         return Ok(());
     };
-    let meant = match lower.as_str() {
+    let boolean_hint = match lower.as_str() {
         "y" | "yes" | "on" | "true" => " for the text, or true",
         "n" | "no" | "off" | "false" => " for the text, or false",
         _ => "",
     };
-    let message = format!("some YAML parsers read this as {taken_for}");
-    let fix = format!("write \"{text}\"{meant}");
+    let message = format!("some YAML parsers read this as {misreading}");
+    let fix = format!("write \"{text}\"{boolean_hint}");
     Err(Issue::new(ErrorCode::AmbiguousScalar, message, fix))
 }
 
-/// Refuses a number whose value depends on who reads it: `010` is 8 to some, and 10 to others.
+/// Rejects a number whose value depends on the YAML parser: `010` is 8 for some, and 10 for others.
 pub(crate) fn check_base(text: &str) -> Result<(), Issue> {
     if !is_other_base(&text.to_ascii_lowercase()) {
         return Ok(());
     }
     let message = "some YAML parsers read this as a number in another base";
     let digits = text.trim_start_matches('0');
-    let fix = if digits.bytes().all(|b| b.is_ascii_digit()) && !digits.is_empty() {
+    let fix = if digits.bytes().all(|byte| byte.is_ascii_digit()) && !digits.is_empty() {
         format!("write {digits}")
     } else {
         "write it in decimal digits".into()
@@ -60,62 +60,66 @@ fn unsigned(text: &str) -> &str {
     text.strip_prefix(['+', '-']).unwrap_or(text)
 }
 
-/// `190:20:30`, and `22:22`.
+/// Whether `text` is a base-60 number of YAML 1.1, such as `190:20:30` or `22:22`.
 fn is_sexagesimal(text: &str) -> bool {
     let mut parts = unsigned(text).split(':');
-    let digits = |s: &str| !s.is_empty() && s.bytes().all(|b| b.is_ascii_digit() || b == b'_');
-    let first = parts.next().is_some_and(|s| digits(s) && !s.starts_with('_'));
-    let mut count = 0;
-    let rest = parts.all(|part| {
-        count += 1;
+    let is_digits = |part: &str| {
+        !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_')
+    };
+    let is_first_valid = parts.next().is_some_and(|part| is_digits(part) && !part.starts_with('_'));
+    let mut other_count = 0;
+    let are_others_valid = parts.all(|part| {
+        other_count += 1;
         let whole = part.split_once('.').map_or(part, |(whole, _)| whole);
-        digits(whole) && whole.len() <= 2 && (whole.len() == 1 || whole.as_bytes()[0] < b'6')
+        is_digits(whole) && whole.len() <= 2 && (whole.len() == 1 || whole.as_bytes()[0] < b'6')
     });
-    first && rest && count > 0
+    is_first_valid && are_others_valid && other_count > 0
 }
 
-/// `0o17`, `0x1f`, `0b101`, and `0123`, which is octal for some and decimal for others.
+/// Whether `text` is a non-decimal number, such as `0o17`, `0x1f` or `0b101`. This includes `0123`,
+/// which only some parsers read as octal.
 fn is_other_base(text: &str) -> bool {
     let text = unsigned(text);
-    let prefixed = ["0o", "0x", "0b"].iter().any(|prefix| {
+    let has_base_prefix = ["0o", "0x", "0b"].iter().any(|prefix| {
         text.strip_prefix(prefix).is_some_and(|digits| {
-            !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_hexdigit() || b == b'_')
+            !digits.is_empty()
+                && digits.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'_')
         })
     });
-    let leading_zero =
-        text.len() > 1 && text.starts_with('0') && text.bytes().all(|b| b.is_ascii_digit());
-    prefixed || leading_zero
+    let has_leading_zero =
+        text.len() > 1 && text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
+    has_base_prefix || has_leading_zero
 }
 
-/// `1_000`.
+/// Whether `text` is a number with digit separators, such as `1_000`.
 fn is_separated(text: &str) -> bool {
     let text = unsigned(text);
     text.contains('_')
         && text.starts_with(|c: char| c.is_ascii_digit())
-        && text.bytes().all(|b| b.is_ascii_digit() || matches!(b, b'_' | b'.'))
+        && text.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'_' | b'.'))
 }
 
 fn is_special_float(text: &str) -> bool {
     matches!(unsigned(text), ".inf" | ".nan")
 }
 
-/// Reads a word of a closed list, in capitals or not.
+/// Parses one of the keywords in `choices`, ignoring case.
 pub(crate) fn parse_word<T: Copy>(
     text: &str,
-    all: &[T],
+    choices: &[T],
     as_str: impl Fn(T) -> &'static str,
 ) -> Result<T, Issue> {
-    if let Some(found) = all.iter().find(|word| as_str(**word).eq_ignore_ascii_case(text)) {
-        return Ok(*found);
+    if let Some(choice) = choices.iter().find(|word| as_str(**word).eq_ignore_ascii_case(text)) {
+        return Ok(*choice);
     }
-    let words: Vec<&str> = all.iter().map(|word| as_str(*word)).collect();
-    let found = nearest(text, words.iter().copied());
+    let words: Vec<&str> = choices.iter().map(|word| as_str(*word)).collect();
+    let suggestion = nearest(text, words.iter().copied());
     let message = format!("valid values are {}", words.join(", "));
-    let fix = match found {
+    let fix = match suggestion {
         Some(word) => format!("write {word}"),
         None => "write one of the valid values".into(),
     };
-    Err(Issue::new(ErrorCode::UnknownValue, message, fix).nearest(found.map(str::to_string)))
+    Err(Issue::new(ErrorCode::UnknownValue, message, fix).nearest(suggestion.map(str::to_string)))
 }
 
 impl Scalar for bool {
@@ -126,10 +130,10 @@ impl Scalar for bool {
             "true" | "yes" | "on" | "y" => Ok(true),
             "false" | "no" | "off" | "n" => Ok(false),
             _ => {
-                let found = nearest(text, ["true", "false"].into_iter());
-                let fix = format!("write {}", found.unwrap_or("true or false"));
+                let suggestion = nearest(text, ["true", "false"].into_iter());
+                let fix = format!("write {}", suggestion.unwrap_or("true or false"));
                 let issue = Issue::new(ErrorCode::WrongType, "this is not true or false", fix);
-                Err(issue.nearest(found.map(str::to_string)))
+                Err(issue.nearest(suggestion.map(str::to_string)))
             }
         }
     }
@@ -144,13 +148,13 @@ impl Scalar for bool {
 pub struct Count<const MIN: u32, const MAX: u32>(u32);
 
 impl<const MIN: u32, const MAX: u32> Count<MIN, MAX> {
-    /// The number, if it lies in the range.
+    /// Returns `None` if `value` is out of range.
     #[must_use]
     pub const fn new(value: u32) -> Option<Self> {
         if MIN <= value && value <= MAX { Some(Count(value)) } else { None }
     }
 
-    /// The least number.
+    /// The smallest valid count, `MIN`.
     pub const LEAST: Self = Count(MIN);
 
     /// The number.
@@ -159,7 +163,8 @@ impl<const MIN: u32, const MAX: u32> Count<MIN, MAX> {
         self.0
     }
 
-    /// The constant, which the compiler checks.
+    /// A count that is known to be in range, such as a default. Panics otherwise, at compile time
+    /// in a constant.
     pub(crate) const fn constant(value: u32) -> Self {
         assert!(MIN <= value && value <= MAX, "constant outside its range");
         Count(value)
@@ -190,35 +195,37 @@ impl<const MIN: u32, const MAX: u32> Scalar for Count<MIN, MAX> {
     }
 }
 
-/// How people write that there is no limit; in lower case.
+/// Whether the lower-case `text` is a keyword for "no limit".
 pub(crate) fn is_unlimited(text: &str) -> bool {
     matches!(text, "unlimited" | "infinite" | "infinity" | "inf" | "never")
 }
 
-/// What to write for a number with a decimal comma, if it cannot be one with a comma after its
-/// thousands.
+/// Replaces a decimal comma by a point, for use in a fix: `1,5TB` becomes `1.5TB`. Returns `None`
+/// unless one or two digits follow the comma, since it may otherwise separate thousands.
 pub(crate) fn with_point(text: &str) -> Option<String> {
     let (whole, rest) = text.split_once(',')?;
-    let decimals = rest.bytes().take_while(u8::is_ascii_digit).count();
-    let is_number = whole.bytes().all(|b| b.is_ascii_digit()) && !whole.is_empty();
-    let is_decimal = is_number && (decimals == 1 || decimals == 2) && !rest.contains([',', '.']);
+    let decimal_count = rest.bytes().take_while(u8::is_ascii_digit).count();
+    let is_number = whole.bytes().all(|byte| byte.is_ascii_digit()) && !whole.is_empty();
+    let is_decimal =
+        is_number && (decimal_count == 1 || decimal_count == 2) && !rest.contains([',', '.']);
     is_decimal.then(|| format!("{whole}.{rest}"))
 }
 
-/// The same number without an exponent, which JSON encoders may write: `5E-01` is `0.5`. Any other
-/// text stays as it is.
+/// Expands the exponent of a number, which JSON encoders may write: `5E-01` becomes `0.5`. Returns
+/// any other text unchanged.
 pub(crate) fn without_exponent(text: &str) -> Cow<'_, str> {
     let expand = || {
         let (sign, rest) = text.strip_prefix('-').map_or(("", text), |rest| ("-", rest));
         let (mantissa, exponent) = rest.split_once(['e', 'E'])?;
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
-        let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
+        let is_digits =
+            |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
         let exponent = exponent.parse::<i8>().ok();
         let exponent = exponent.filter(|_| is_digits(whole) && is_digits(fraction))?;
         let zeros = "0".repeat(exponent.unsigned_abs().into());
         let digits = format!("{zeros}{whole}{fraction}{zeros}");
-        let point = (zeros.len() + whole.len()).checked_add_signed(exponent.into())?;
-        let (whole, fraction) = digits.split_at(point);
+        let point_index = (zeros.len() + whole.len()).checked_add_signed(exponent.into())?;
+        let (whole, fraction) = digits.split_at(point_index);
         let whole = whole.trim_start_matches('0');
         let fraction = fraction.trim_end_matches('0');
         let point = if fraction.is_empty() { "" } else { "." };
@@ -230,18 +237,18 @@ pub(crate) fn without_exponent(text: &str) -> Cow<'_, str> {
 /// Reads a whole number from `min` to `max`.
 pub(crate) fn parse_integer(text: &str, min: i64, max: i64) -> Result<i64, Issue> {
     let text = &*without_exponent(text);
-    // Programs write 2.0 where they keep all numbers in one way.
-    let whole = text.split_once('.').filter(|(_, rest)| !rest.is_empty());
-    let text = match whole {
-        Some((whole, rest)) if rest.bytes().all(|b| b == b'0') => whole,
+    // Accept `2.0`, which is written by programs that store all numbers as floats.
+    let decimal_parts = text.split_once('.').filter(|(_, fraction)| !fraction.is_empty());
+    let text = match decimal_parts {
+        Some((whole, fraction)) if fraction.bytes().all(|byte| byte == b'0') => whole,
         _ => text,
     };
     let digits = text.strip_prefix('-').unwrap_or(text);
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         let fix = format!("write digits, from {min} to {max}");
         return Err(Issue::new(ErrorCode::WrongType, "this is not a whole number", fix));
     }
-    // Longer than any i64: only its sign matters.
+    // If the digits overflow an `i64`, only the sign matters for the range error.
     let saturated = if text.starts_with('-') { i64::MIN } else { i64::MAX };
     let value = text.parse().unwrap_or(saturated);
     if min <= value && value <= max {
@@ -257,16 +264,16 @@ fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Res
     let text = &*without_exponent(text);
     text.parse().map_err(|error: AmountError| {
         let is_amount = |text: &String| text.parse::<T>().is_ok();
-        let write = |text: &str| format!("write {text}");
+        let fix_for = |text: &str| format!("write {text}");
         let (code, nearest) = match &error {
             AmountError::UnitMissing => {
                 let fix = format!("write {text}GiB or {text}MiB");
                 return Issue::new(ErrorCode::BadUnit, error.to_string(), fix);
             }
-            // French has octets.
+            // French units end in `o` for octet: suggest `64GB` for `64Go`.
             AmountError::UnitUnknown(unit) if unit.to_ascii_lowercase().ends_with('o') => {
-                let bytes = text.get(..text.len() - 1).map(|text| format!("{text}B"));
-                (ErrorCode::BadUnit, bytes)
+                let in_bytes = text.get(..text.len() - 1).map(|text| format!("{text}B"));
+                (ErrorCode::BadUnit, in_bytes)
             }
             AmountError::UnitUnknown(_) => (ErrorCode::BadUnit, None),
             AmountError::NotANumber => (ErrorCode::WrongType, None),
@@ -274,7 +281,7 @@ fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Res
         };
         let nearest = nearest.or_else(|| with_point(text)).filter(is_amount);
         let fix = match (&nearest, &error) {
-            (Some(nearest), _) => write(nearest),
+            (Some(nearest), _) => fix_for(nearest),
             (None, AmountError::TooFine(_)) => "round it".into(),
             (None, AmountError::TooLarge) => "write a smaller amount".into(),
             (None, _) => format!("write for example {example}"),
@@ -283,7 +290,8 @@ fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Res
     })
 }
 
-/// What stands for the whole of a machine, where a number belongs.
+/// Whether `text` is a keyword for "all that the node has", which users write in place of an
+/// amount.
 pub(crate) fn is_all(text: &str) -> bool {
     matches!(text.to_ascii_lowercase().as_str(), "all" | "max" | "full" | "*" | "unlimited")
 }
@@ -309,17 +317,18 @@ impl Scalar for Bytes {
     }
 }
 
-/// CPUs with what people write behind them: `8 cores`; `500m` are thousandths, as in Kubernetes.
+/// Parses a number of CPUs with an optional unit: `8 cores`, or `500m` for millicores, as in
+/// Kubernetes.
 fn parse_cpus(text: &str) -> Result<Cpus, Issue> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
+    let number_end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let (number, unit) = text.split_at(number_end);
     match unit.trim_start().to_ascii_lowercase().as_str() {
         "c" | "core" | "cores" | "cpu" | "cpus" | "vcpu" | "vcpus" | "threads" => {
             parse_amount(number, "8")
         }
         "m" if !number.contains('.') => {
-            let milli = parse_integer(number, 1, u32::MAX.into())?;
-            Ok(Cpus(u32::try_from(milli).unwrap_or(u32::MAX)))
+            let millicores = parse_integer(number, 1, u32::MAX.into())?;
+            Ok(Cpus(u32::try_from(millicores).unwrap_or(u32::MAX)))
         }
         _ if is_all(text) => Err(whole_machine()),
         _ => parse_amount(text, "8 or 0.5"),
@@ -341,25 +350,26 @@ impl Scalar for Cpus {
     }
 
     fn print(&self) -> Json {
-        if self.0.is_multiple_of(1000) {
-            Json::Int(i64::from(self.0 / 1000))
+        let Cpus(millicores) = *self;
+        if millicores.is_multiple_of(1000) {
+            Json::Int(i64::from(millicores / 1000))
         } else {
             Json::Text(self.to_string())
         }
     }
 }
 
-/// A value, or `auto`: chosen when the job meets a pool.
+/// A value, or `auto` to let the cluster choose one that suits the job's pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Auto<T> {
     /// Chosen by the cluster.
     Auto,
-    /// As the user says.
+    /// Set by the user.
     Fixed(T),
 }
 
 impl<T: Copy> Auto<T> {
-    /// What the user said.
+    /// The value that the user set, or `None` for `auto`.
     #[must_use]
     pub fn fixed(self) -> Option<T> {
         match self {
@@ -374,46 +384,50 @@ impl<T: Copy> Auto<T> {
 pub enum Limit<T> {
     /// As high as the node allows.
     Max,
-    /// At most this.
+    /// An explicit limit.
     At(T),
 }
 
-/// Implements [`Part`] for an enum of one word and another part.
-macro_rules! word_or {
-    ($name:ident, $word:literal, $means:path, $none:ident, $some:ident) => {
+/// Implements [`SpecValue`] for an enum with two variants: a keyword, and a value of type `T`.
+/// `$is_synonym` recognizes other spellings of the keyword.
+macro_rules! keyword_or_value {
+    (
+        $name:ident, $keyword:literal, $is_synonym:path,
+        $keyword_variant:ident, $value_variant:ident
+    ) => {
         impl<T: Part> Part for $name<T> {
             fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name<T>> {
-                let word = match &node.value {
+                let lower = match &node.value {
                     Value::Scalar(text, _) => plain(text).to_ascii_lowercase(),
                     Value::List(_) | Value::Map(_) => String::new(),
                 };
-                if word == $word || $means(&word) {
-                    Some($name::$none)
+                if lower == $keyword || $is_synonym(&lower) {
+                    Some($name::$keyword_variant)
                 } else {
-                    T::read(node, walk).map($name::$some)
+                    T::read(node, walk).map($name::$value_variant)
                 }
             }
 
             fn write(&self, detail: Detail) -> Json {
                 match self {
-                    $name::$none => Json::Text($word.into()),
-                    $name::$some(value) => value.write(detail),
+                    $name::$keyword_variant => Json::Text($keyword.into()),
+                    $name::$value_variant(value) => value.write(detail),
                 }
             }
 
             fn type_name() -> String {
-                format!("{}, or `{}`", T::type_name(), $word)
+                format!("{}, or `{}`", T::type_name(), $keyword)
             }
         }
     };
 }
 
-fn is_default(word: &str) -> bool {
-    word == "default"
+fn is_default(keyword: &str) -> bool {
+    keyword == "default"
 }
 
-word_or!(Auto, "auto", is_default, Auto, Fixed);
-word_or!(Limit, "max", is_unlimited, Max, At);
+keyword_or_value!(Auto, "auto", is_default, Auto, Fixed);
+keyword_or_value!(Limit, "max", is_unlimited, Max, At);
 
 #[cfg(test)]
 mod tests {
@@ -503,10 +517,10 @@ mod tests {
 
     #[test]
     fn cpus_may_have_their_name_behind_them() {
-        for (text, milli) in
+        for (text, millicores) in
             [("0.5", 500), ("8 cores", 8000), ("4c", 4000), ("500m", 500), ("2 vCPUs", 2000)]
         {
-            assert_eq!(<Cpus as Scalar>::parse(text), Ok(Cpus(milli)), "{text}");
+            assert_eq!(<Cpus as Scalar>::parse(text), Ok(Cpus(millicores)), "{text}");
         }
         assert_eq!(<Cpus as Scalar>::parse("4,5").unwrap_err().fix, "write 4.5");
         assert_eq!(<Cpus as Scalar>::parse("0.5").unwrap().print(), Json::Text("0.5".into()));

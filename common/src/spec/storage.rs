@@ -1,4 +1,4 @@
-//! What a job reads and writes: mounts, inputs, outputs, logs.
+//! The storage fields of a job: mounts, inputs, outputs and logs.
 
 use super::declare::{record, words};
 use super::json::Json;
@@ -13,7 +13,7 @@ use crate::{Bytes, ErrorCode};
 use std::collections::BTreeMap;
 
 record! {
-    /// A volume for this job: a named one of the workspace, or an NFS export.
+    /// A volume that the job mounts: a named volume of the workspace, or an NFS export.
     pub struct Mount check check_mount {
         /// Name of a volume in the workspace. Set either `name` or `nfs`.
         name: Option<Name> = None,
@@ -31,22 +31,23 @@ record! {
 }
 
 impl Mount {
-    /// Whether a path of the job lies on it.
+    /// Whether `path` is the mount point or is below it.
     #[must_use]
     pub fn covers(&self, path: &str) -> bool {
         is_below(&normal(path), &normal(self.path.as_str()))
     }
 }
 
-/// Directories that nothing may be mounted over.
+/// Directories at or below which a job may not mount a volume, except for the paths that
+/// [`is_data_path`] accepts.
 const SYSTEM_DIRECTORIES: [&str; 14] = [
     "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/root", "/run", "/sbin", "/sys",
     "/tmp", "/usr", "/var",
 ];
 
-fn check_mount(value: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    let at = map.get("path").map_or(map.at, |node| &node.at);
-    let issue = match (&value.name, &value.nfs) {
+fn check_mount(mount: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    let path_location = map.get("path").map_or(map.at, |node| &node.at);
+    let issue = match (&mount.name, &mount.nfs) {
         (Some(_), Some(_)) => {
             let fix = "keep name or nfs";
             Some(Issue::new(ErrorCode::Conflict, "a mount can have only one source", fix))
@@ -55,7 +56,7 @@ fn check_mount(value: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
             let fix = "add name: a volume of the workspace, or nfs: server:/export";
             Some(Issue::new(ErrorCode::FieldMissing, "the mount has no source", fix))
         }
-        (Some(_), None) if value.options != NfsOptions::NONE => {
+        (Some(_), None) if mount.options != NfsOptions::NONE => {
             let message = "a named volume has its options in its own definition";
             Some(Issue::new(ErrorCode::Conflict, message, "leave options out"))
         }
@@ -64,29 +65,32 @@ fn check_mount(value: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
     if let Some(issue) = issue {
         walk.report(map.at, String::new(), issue);
     }
-    let path = normal(value.path.as_str());
-    let hides_system =
+    let path = normal(mount.path.as_str());
+    let hides_system_directory =
         path == "/" || SYSTEM_DIRECTORIES.iter().any(|dir| is_below(&path, dir) && !is_data(&path));
-    if hides_system {
+    if hides_system_directory {
         let message = "this would hide a system directory";
         let issue = Issue::new(ErrorCode::BadPath, message, "mount below /mnt, or /data");
-        walk.within("path", |walk| walk.report(at, value.path.to_string(), issue));
+        walk.within("path", |walk| walk.report(path_location, mount.path.to_string(), issue));
     }
 }
 
-/// Directories of data below those of the system.
+/// Whether `path` is inside a system directory but in a conventional location for data.
 fn is_data(path: &str) -> bool {
-    ["/run/media/", "/tmp/", "/var/lib/", "/var/data/"].iter().any(|data| path.starts_with(data))
+    ["/run/media/", "/tmp/", "/var/lib/", "/var/data/"]
+        .iter()
+        .any(|prefix| path.starts_with(prefix))
 }
 
-/// The path without empty parts and dots.
+/// Removes empty and `.` components from a path.
 pub(crate) fn normal(path: &str) -> String {
-    let parts: Vec<&str> = path.split('/').filter(|p| !p.is_empty() && *p != ".").collect();
+    let parts: Vec<&str> =
+        path.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
     let root = if path.starts_with('/') { "/" } else { "" };
     format!("{root}{}", parts.join("/"))
 }
 
-/// Whether a path is a directory or lies below it. Both are normal.
+/// Whether `path` equals `directory` or is below it. Both must be normalized.
 pub(crate) fn is_below(path: &str, directory: &str) -> bool {
     path.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
@@ -94,7 +98,7 @@ pub(crate) fn is_below(path: &str, directory: &str) -> bool {
 /// Server and path of an NFS export: `10.0.0.4:/x`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NfsExport {
-    /// A host name or an address, IPv6 in brackets.
+    /// A host name or an IP address. An IPv6 address is in brackets.
     pub server: String,
     /// The exported path.
     pub path: AbsPath,
@@ -104,23 +108,25 @@ impl Scalar for NfsExport {
     const WHAT: &'static str = "an NFS export such as 10.0.0.4:/data";
 
     fn parse(text: &str) -> Result<NfsExport, Issue> {
-        let issue = |message: &str| {
+        const DNS_NAME_BYTES_MAX: usize = 253;
+        let bad_export = |message: &str| {
             Issue::new(ErrorCode::BadPath, message, "write server:/path, such as 10.0.0.4:/data")
         };
         let (server, path) =
-            text.split_once(":/").ok_or_else(|| issue("this is not an NFS export"))?;
-        let address = server.strip_prefix('[').and_then(|s| s.strip_suffix(']'));
-        let legal = match address {
-            Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
+            text.split_once(":/").ok_or_else(|| bad_export("this is not an NFS export"))?;
+        let ipv6_address = server.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+        let is_valid_server = match ipv6_address {
+            Some(ipv6_address) => ipv6_address.parse::<std::net::Ipv6Addr>().is_ok(),
             None => {
-                let inner = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-');
-                (1..=253).contains(&server.len())
-                    && server.bytes().all(inner)
+                let is_host_byte =
+                    |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-');
+                (1..=DNS_NAME_BYTES_MAX).contains(&server.len())
+                    && server.bytes().all(is_host_byte)
                     && !server.starts_with(['-', '.'])
             }
         };
-        if !legal {
-            return Err(issue("this is not a valid server name or address"));
+        if !is_valid_server {
+            return Err(bad_export("this is not a valid server name or address"));
         }
         Ok(NfsExport { server: server.into(), path: AbsPath::parse(&format!("/{path}"))? })
     }
@@ -145,7 +151,7 @@ words! {
 }
 
 record! {
-    /// Options of an NFS mount. A closed list: `nosuid` and `nodev` always hold.
+    /// The NFS mount options that a job may set. `nosuid` and `nodev` always apply.
     pub struct NfsOptions {
         /// NFS version. Defaults to the highest that both the client and the server support.
         version: Option<NfsVersion> = None,
@@ -155,7 +161,7 @@ record! {
 }
 
 impl NfsOptions {
-    /// None.
+    /// The default, in which no option is set.
     pub const NONE: NfsOptions = NfsOptions { version: None, nconnect: None };
 }
 
@@ -177,16 +183,16 @@ record! {
 /// A named output; its directory is in `YARD_OUTPUT_<ID>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Below the workspace's default storage.
+    /// A directory in the workspace's default storage.
     Default,
-    /// `under/<the job's segment>/suffix`, created for the job.
+    /// `<under>/<the job's own directory>/<suffix>`, which is created for the job.
     Under {
-        /// Relative: below the workspace's default storage.
+        /// The parent directory. A relative path is below the workspace's default storage.
         under: AnyPath,
-        /// Below the job's segment.
+        /// A subdirectory of the job's own directory.
         suffix: Option<RelPath>,
     },
-    /// Exactly this directory, created when it is not there.
+    /// Exactly this directory, which is created if needed.
     Path(AnyPath),
     /// A file or directory below the working directory, which the cluster keeps when the attempt
     /// ends. The path is relative.
@@ -194,7 +200,8 @@ pub enum Output {
 }
 
 impl Output {
-    /// Whether the cluster stores it, so that it can be downloaded or be another job's input.
+    /// Whether the cluster stores the output, so that it can be downloaded or be another job's
+    /// input.
     #[must_use]
     pub fn is_stored(&self) -> bool {
         !matches!(self, Output::Under { .. } | Output::Path(_))
@@ -242,21 +249,22 @@ impl Part for Output {
     }
 
     fn write(&self, detail: Detail) -> Json {
-        let form = |under: Option<&AnyPath>, suffix: &Option<RelPath>, path: Option<&AnyPath>| {
-            let under = under.cloned();
-            let path = path.cloned();
-            OutputForm { under, suffix: suffix.clone(), path }.write(Detail::Changed)
-        };
+        let write_mapping =
+            |under: Option<&AnyPath>, suffix: &Option<RelPath>, path: Option<&AnyPath>| {
+                let under = under.cloned();
+                let path = path.cloned();
+                OutputForm { under, suffix: suffix.clone(), path }.write(Detail::Changed)
+            };
         match self {
-            Output::Default => form(None, &None, None),
+            Output::Default => write_mapping(None, &None, None),
             Output::Under { under, suffix: None } => under.write(detail),
-            Output::Under { under, suffix } => form(Some(under), suffix, None),
-            Output::Path(path) | Output::Workdir(path) => form(None, &None, Some(path)),
+            Output::Under { under, suffix } => write_mapping(Some(under), suffix, None),
+            Output::Path(path) | Output::Workdir(path) => write_mapping(None, &None, Some(path)),
         }
     }
 }
 
-/// The outputs of a job by id; a list of ids gives each the default place.
+/// The outputs of a job by id. In a job file, a list of ids gives each id [`Output::Default`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outputs(pub BTreeMap<Ident, Output>);
 
@@ -283,7 +291,7 @@ impl Part for Outputs {
 }
 
 record! {
-    /// Where output of ranks is kept, and how much of it.
+    /// The `logs` field: where the ranks' logs are kept, how much of them, and for how long.
     pub struct Logs reads "dir" {
         /// Directory on the nodes that receives a complete copy of the logs.
         dir: Option<AbsPath> = None,
@@ -297,7 +305,7 @@ record! {
 }
 
 impl Logs {
-    /// 1 GiB for each rank, for 14 days.
+    /// The defaults: 1 GiB per rank, kept for 14 days.
     pub const DEFAULT: Logs = Logs {
         dir: None,
         max_per_rank: Bytes(1 << 30),

@@ -1,50 +1,53 @@
-//! Why a text is no job file, in words that help: what a reader of YAML reports is where it gave
-//! up, and not what the author did.
+//! Explains YAML syntax errors. A YAML parser reports where it stopped, which is often not where
+//! the mistake is.
 //!
-//! The text is looked at line by line, in the way in which people write it. What is not recognised
-//! gets a general message.
+//! The heuristics here scan the text line by line for common mistakes. If they find none, the user
+//! gets a generic message.
 
 use super::problem::{Issue, Problem};
 use super::tree::{At, Node, Origin, Style, Value, place};
 use crate::ErrorCode;
 use std::borrow::Cow;
 
-/// Characters of a text that is written out in a fix.
+/// The maximum length of user text that is quoted in a fix.
 const TEXT_CHARS_MAX: usize = 60;
 
-/// What an author did, and where.
+/// The likely cause of a syntax error, with its position and fix.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Slip {
-    /// From 1.
+    /// Counted from 1.
     pub(super) line: usize,
-    /// In characters from 1.
+    /// Counted in characters, from 1.
     pub(super) column: usize,
     pub(super) message: String,
     pub(super) fix: String,
 }
 
-/// The text without the lines ``` that chats and pages in Markdown put around it.
+/// Removes the Markdown code fence around a text that was pasted from a chat or a web page.
 pub(super) fn without_fence(text: &str) -> Cow<'_, str> {
     let is_fence = |line: &str| line.trim_start().starts_with("```");
     if !text.lines().find(|line| !line.trim().is_empty()).is_some_and(is_fence) {
         return text.into();
     }
-    // Empty lines in their place: the others keep their numbers.
+    // Fences become empty lines, so that the other lines keep their numbers.
     let lines = text.lines().map(|line| if is_fence(line) { "" } else { line });
     lines.collect::<Vec<&str>>().join("\n").into()
 }
 
-/// Why a reader of YAML gave up at this place.
+/// Finds the likely cause of an error that the YAML parser reported at `line` and `column`.
 pub(super) fn explain(text: &str, line: usize, column: usize) -> Slip {
+    /// How many fields, at or before the error's line, are checked for a mistake.
+    const SUSPECT_FIELDS_MAX: usize = 3;
+
     let lines: Vec<&str> = text.lines().collect();
-    let slip = |line, column, message: &str, fix: &str| Slip {
+    let diagnosis = |line, column, message: &str, fix: &str| Slip {
         line,
         column,
         message: message.into(),
         fix: fix.into(),
     };
     if let Some(line) = toml_line(&lines) {
-        return slip(line, 1, "this is TOML; a job file is YAML or JSON", "write key: value");
+        return diagnosis(line, 1, "this is TOML; a job file is YAML or JSON", "write key: value");
     }
     for (index, line) in lines.iter().enumerate().take(line) {
         if let Some((column, c)) = odd_space(line) {
@@ -52,24 +55,26 @@ pub(super) fn explain(text: &str, line: usize, column: usize) -> Slip {
                 '\t' => ("the indentation contains a tab", "indent with spaces"),
                 _ => ("this line contains a no-break space", "write a plain space"),
             };
-            return slip(index + 1, column, message, fix);
+            return diagnosis(index + 1, column, message, fix);
         }
     }
     let fields = fields(&lines);
-    let before = fields.iter().rev().filter(|field| field.line <= line).take(3);
-    for field in before {
+    let suspect_fields =
+        fields.iter().rev().filter(|field| field.line <= line).take(SUSPECT_FIELDS_MAX);
+    for field in suspect_fields {
         if let Some((message, fix)) = field.slip() {
             return Slip { line: field.line, column: field.column, message, fix };
         }
     }
     let fix =
         "align the keys of a mapping in one column, and quote strings with special characters";
-    slip(line, column, "this cannot be read as YAML", fix)
+    diagnosis(line, column, "this cannot be read as YAML", fix)
 }
 
-/// Why a file that is one text or list is no job.
+/// Explains why a file that parses as one unquoted scalar, and not as a mapping, is not a job.
+/// Returns `None` for any other `root`.
 pub(super) fn of_root(root: &Node, text: &str) -> Option<Problem> {
-    let Value::Scalar(whole, Style::Plain) = &root.value else { return None };
+    let Value::Scalar(root_text, Style::Plain) = &root.value else { return None };
     if root.is_null() {
         return None;
     }
@@ -81,10 +86,12 @@ pub(super) fn of_root(root: &Node, text: &str) -> Option<Problem> {
             "write key: value".into(),
         ),
         None => {
-            let first = whole.lines().next().unwrap_or_default();
+            let first_line = root_text.lines().next().unwrap_or_default();
             let is_key = |key: &&str| !key.is_empty() && key.chars().all(is_key_char);
-            let sign = first.split_once([':', '=']).map(|(key, value)| (key.trim(), value.trim()));
-            let (key, value) = sign.filter(|(key, _)| is_key(key)).unwrap_or(("command", first));
+            let key_and_value =
+                first_line.split_once([':', '=']).map(|(key, value)| (key.trim(), value.trim()));
+            let (key, value) =
+                key_and_value.filter(|(key, _)| is_key(key)).unwrap_or(("command", first_line));
             let fix = format!("write {key}: {}", shortened(value));
             (root.at.line as usize, "a field is a key, a colon, a space and a value".into(), fix)
         }
@@ -99,61 +106,67 @@ fn is_key_char(c: char) -> bool {
 }
 
 fn shortened(text: &str) -> String {
-    let short: String = text.chars().take(TEXT_CHARS_MAX).collect();
-    if short.len() < text.len() { format!("{short}...") } else { short }
+    let truncated: String = text.chars().take(TEXT_CHARS_MAX).collect();
+    if truncated.len() < text.len() { format!("{truncated}...") } else { truncated }
 }
 
-/// The first line that says something, if it is one of TOML: `[section]` or `key = "text"`.
+/// The number of the first line that is neither empty nor a comment, if that line looks like TOML:
+/// `[section]` or `key = "text"`.
 fn toml_line(lines: &[&str]) -> Option<usize> {
-    let says = |line: &&str| !line.is_empty() && !line.starts_with('#');
-    let (index, first) = lines.iter().map(|line| line.trim()).enumerate().find(|(_, l)| says(l))?;
-    let section = first.trim_start_matches('[').trim_end_matches(']');
+    let has_content = |line: &&str| !line.is_empty() && !line.starts_with('#');
+    let (index, first_line) =
+        lines.iter().map(|line| line.trim()).enumerate().find(|(_, line)| has_content(line))?;
+    let section = first_line.trim_start_matches('[').trim_end_matches(']');
     let is_name = |text: &str| !text.is_empty() && text.chars().all(is_key_char);
-    let is_section = first.starts_with('[') && first.ends_with(']') && is_name(section);
+    let is_section = first_line.starts_with('[') && first_line.ends_with(']') && is_name(section);
     let is_value = |value: &str| {
         value.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '"' | '\'' | '[' | '{'))
             || matches!(value, "true" | "false")
     };
-    let is_field = first
+    let is_field = first_line
         .split_once('=')
         .is_some_and(|(key, value)| is_name(key.trim()) && is_value(value.trim()));
     (is_section || is_field).then_some(index + 1)
 }
 
-/// White space that YAML does not take for any, where it would part keys and values.
+/// Finds a tab or a non-ASCII space in the indentation, or a non-ASCII space after `:` or `-`. YAML
+/// does not accept these as separators there. Returns the column and the character.
 fn odd_space(line: &str) -> Option<(usize, char)> {
-    let mut before = String::new();
+    let mut prefix = String::new();
     for (index, c) in line.chars().enumerate() {
-        let is_head = before.trim().is_empty();
-        if c == '\t' && is_head
-            || !c.is_ascii() && c.is_whitespace() && (is_head || before.ends_with([':', '-']))
+        let is_indentation = prefix.trim().is_empty();
+        if c == '\t' && is_indentation
+            || !c.is_ascii()
+                && c.is_whitespace()
+                && (is_indentation || prefix.ends_with([':', '-']))
         {
             return Some((index + 1, c)).filter(|_| !line.trim().is_empty());
         }
-        before.push(c);
+        prefix.push(c);
     }
     None
 }
 
-/// A line `key: value`, as far as it can be told without reading YAML.
+/// A line that looks like `key: value`, found without a YAML parser.
 struct Field<'a> {
     line: usize,
-    /// Where the value begins.
+    /// The column at which the value begins.
     column: usize,
     key: &'a str,
     value: &'a str,
 }
 
-/// The fields of a text but for what stands in blocks, which may look like anything.
+/// Finds the `key: value` lines of a text. Skips block scalars, which may contain anything.
 fn fields<'a>(lines: &[&'a str]) -> Vec<Field<'a>> {
     let mut fields = Vec::new();
-    let mut block = None;
+    let mut block_key_indent = None;
     for (index, line) in lines.iter().enumerate() {
         let indent = line.len() - line.trim_start_matches(' ').len();
-        if line.trim().is_empty() || block.is_some_and(|outer| indent > outer) {
+        if line.trim().is_empty() || block_key_indent.is_some_and(|key_indent| indent > key_indent)
+        {
             continue;
         }
-        block = None;
+        block_key_indent = None;
         let text = line.trim_start_matches([' ', '-']);
         let Some((key, value)) = text.split_once(": ") else { continue };
         if key.is_empty() || !key.chars().all(is_key_char) {
@@ -161,51 +174,53 @@ fn fields<'a>(lines: &[&'a str]) -> Vec<Field<'a>> {
         }
         let value = value.trim();
         if value.starts_with(['|', '>']) {
-            block = Some(indent);
+            block_key_indent = Some(indent);
             continue;
         }
-        let column = line.chars().count() - line.trim_end().chars().count();
-        let column = line.chars().count() - column - value.chars().count() + 1;
+        let column = line.trim_end().chars().count() - value.chars().count() + 1;
         fields.push(Field { line: index + 1, column, key, value });
     }
     fields
 }
 
 impl Field<'_> {
+    /// Checks the value for common quoting mistakes. Returns the message and the fix.
     fn slip(&self) -> Option<(String, String)> {
         let value = self.value;
-        let first = value.chars().next()?;
-        let slip = match first {
+        let first_char = value.chars().next()?;
+        let message = match first_char {
             '*' | '&' | '!' | '%' | '@' | '`' => {
-                format!("a string that begins with {first} needs quotes")
+                format!("a string that begins with {first_char} needs quotes")
             }
             '"' | '\'' => match end_of_quote(value) {
                 End::Escape(c) => {
-                    // A shell needs \$ in double quotes; `C:\data` has its backslashes.
-                    let inner = value.trim_matches('"');
+                    // The user meant `\$` as a shell escape, so drop its backslash. Keep a
+                    // backslash before a letter or digit, as in `C:\data`.
+                    let quoted_text = value.trim_matches('"');
                     let backslash = if c.is_alphanumeric() { "\\" } else { "" };
-                    let plain = inner.replace(&format!("\\{c}"), &format!("{backslash}{c}"));
+                    let unescaped =
+                        quoted_text.replace(&format!("\\{c}"), &format!("{backslash}{c}"));
                     let message = format!("\\{c} is not a valid escape in double quotes");
-                    return Some((message, self.in_quotes(&plain)));
+                    return Some((message, self.in_quotes(&unescaped)));
                 }
                 End::Behind => "unexpected text after the closing quote".into(),
                 End::Missing => {
                     return Some((
                         "the quote is not closed".into(),
-                        format!("close it with {first}"),
+                        format!("close it with {first_char}"),
                     ));
                 }
                 End::Whole => return None,
             },
             '[' | '{' => {
-                let last = if first == '[' { ']' } else { '}' };
-                match value.rfind(last) {
+                let closing_bracket = if first_char == '[' { ']' } else { '}' };
+                match value.rfind(closing_bracket) {
                     Some(end) if end + 1 < value.len() => {
                         "unexpected text after the bracket".into()
                     }
                     Some(_) => return None,
                     None => {
-                        let fix = format!("close it with {last}, or quote the string");
+                        let fix = format!("close it with {closing_bracket}, or quote the string");
                         return Some(("the bracket is not closed".into(), fix));
                     }
                 }
@@ -215,9 +230,10 @@ impl Field<'_> {
             }
             _ => return None,
         };
-        Some((slip, self.in_quotes(value)))
+        Some((message, self.in_quotes(value)))
     }
 
+    /// The fix that puts `text` in single quotes.
     fn in_quotes(&self, text: &str) -> String {
         if text.chars().count() > TEXT_CHARS_MAX {
             let key = self.key;
@@ -227,13 +243,14 @@ impl Field<'_> {
     }
 }
 
-/// How a text in quotes ends.
+/// The result of scanning a quoted string for its closing quote.
 enum End {
+    /// The quote is closed, and at most a comment follows.
     Whole,
     Missing,
-    /// With text behind the quote.
+    /// More text follows the closing quote.
     Behind,
-    /// Before that is something that is not a valid escape.
+    /// A backslash is followed by this character, which is not a valid escape.
     Escape(char),
 }
 
@@ -268,7 +285,7 @@ mod tests {
 
     #[test]
     fn what_is_no_yaml_is_told_at_its_place_with_what_to_write() {
-        for (text, place, message, fix) in [
+        for (text, location, message, fix) in [
             ("command: echo \"loss: 3\"", "1:10", "colon", "write command: 'echo \"loss: 3\"'"),
             ("a: 1\ncommand: *.sh\n", "2:10", "begins with *", "write command: '*.sh'"),
             ("command: @job", "1:10", "begins with @", "write command: '@job'"),
@@ -299,16 +316,16 @@ mod tests {
             ("python3 train.py", "1:1", "a space", "write command: python3 train.py"),
             ("a: 1\n  b: 2\n", "2:4", "cannot be read", "one column"),
         ] {
-            let found = JobSpec::from_yaml(text).unwrap_err();
-            let first = &found.list()[0];
-            assert_eq!(first.at.to_string(), place, "{text}\n{found}");
-            assert!(first.message.contains(message), "{text}: {}", first.message);
-            assert!(first.fix.contains(fix), "{text}: {}", first.fix);
+            let problems = JobSpec::from_yaml(text).unwrap_err();
+            let problem = &problems.list()[0];
+            assert_eq!(problem.at.to_string(), location, "{text}\n{problems}");
+            assert!(problem.message.contains(message), "{text}: {}", problem.message);
+            assert!(problem.fix.contains(fix), "{text}: {}", problem.fix);
             if let Some(line) =
-                first.fix.strip_prefix("write ").filter(|fix| fix.starts_with("command"))
+                problem.fix.strip_prefix("write ").filter(|fix| fix.starts_with("command"))
             {
-                let job =
-                    JobSpec::from_yaml(line).unwrap_or_else(|found| panic!("{line}\n{found}"));
+                let job = JobSpec::from_yaml(line)
+                    .unwrap_or_else(|problems| panic!("{line}\n{problems}"));
                 assert!(job.command.is_some());
             }
         }
@@ -316,23 +333,26 @@ mod tests {
 
     #[test]
     fn fences_of_markdown_are_left_out_and_lines_keep_their_numbers() {
-        let job = |text: &str| Draft::read(text.as_bytes(), None).validate(&Features::all());
-        assert_eq!(job("```yaml\ncommand: a\n```\n").unwrap().name(), "a");
-        let found = job("\n```\nnodes: x\ncommand: a\n```").unwrap_err();
-        assert_eq!(found.list()[0].at.line, 3);
-        let block = job("command: |\n  cat <<E\n  ```\n  E\n").unwrap();
-        assert!(block.to_json().contains("```"));
+        let parse_job = |text: &str| Draft::read(text.as_bytes(), None).validate(&Features::all());
+        assert_eq!(parse_job("```yaml\ncommand: a\n```\n").unwrap().name(), "a");
+        let problems = parse_job("\n```\nnodes: x\ncommand: a\n```").unwrap_err();
+        assert_eq!(problems.list()[0].at.line, 3);
+        let job_with_block = parse_job("command: |\n  cat <<E\n  ```\n  E\n").unwrap();
+        assert!(job_with_block.to_json().contains("```"));
     }
 
     #[test]
     fn json_may_have_comments_and_a_last_comma() {
         let text = "{\n  // how many\n  \"nodes\": 2, /* so\n many */\n  \
             \"args\": [\"//\", \"#\",],\n  # x\n  \"command\": \"a\",\n}";
-        let job = JobSpec::from_yaml(text).unwrap_or_else(|found| panic!("{found}"));
+        let job = JobSpec::from_yaml(text).unwrap_or_else(|problems| panic!("{problems}"));
         assert_eq!((job.nodes.min(), job.args.len()), (2, 2));
         assert!(JobSpec::from_yaml("// mine\n/* all */ {\"command\": \"a\"}\n").is_ok());
-        let found = JobSpec::from_yaml("{\n\"nodes\": 2 // two\n\"command\": 1}").unwrap_err();
-        assert_eq!(found.list()[0].at.to_string(), "3:1");
-        assert!(JobSpec::from_json("{\"command\": \"a\",}").is_err(), "what is stored is strict");
+        let problems = JobSpec::from_yaml("{\n\"nodes\": 2 // two\n\"command\": 1}").unwrap_err();
+        assert_eq!(problems.list()[0].at.to_string(), "3:1");
+        assert!(
+            JobSpec::from_json("{\"command\": \"a\",}").is_err(),
+            "stored JSON is parsed strictly"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Texts with rules: names, variables, labels, paths. Each is a type that only its check makes.
+//! Validated strings: names, environment variables, labels and paths. Each has its own type, which
+//! only its validation can construct.
 
 use super::json::Json;
 use super::problem::Issue;
@@ -9,18 +10,20 @@ use crate::image::Reference;
 use crate::limits::{LABELS_MAX, NAME_BYTES_MAX, NODE_LIST_MAX, SPEC_BYTES_MAX};
 use crate::name::is_name;
 
-/// Bytes of a path, as Linux has it.
+/// The longest path on Linux: `PATH_MAX` without the final NUL.
 const PATH_BYTES_MAX: usize = 4_095;
-/// Bytes of a variable's name.
+/// The longest name of an environment variable.
 const VARIABLE_BYTES_MAX: usize = 255;
-/// Bytes of a node's name: a DNS name.
+/// The longest node name, which is a DNS name.
 const NODE_NAME_BYTES_MAX: usize = 253;
 
-/// Declares a text that a check makes.
+/// Declares validated string types. Each entry has the [`Reading`], the type's name, its
+/// description for messages, and the function that validates it. `at most` sets
+/// [`Scalar::LIST_MAX`], and `split by` sets [`Scalar::split`].
 macro_rules! checked_text {
     ($(
         $(#[$doc:meta])*
-        $reading:ident $name:ident: $what:literal, $check:path
+        $reading:ident $name:ident: $description:literal, $check:path
             $(, at most $max:expr)? $(, split by $split:path)?;
     )*) => {$(
         $(#[$doc])*
@@ -42,7 +45,7 @@ macro_rules! checked_text {
         }
 
         impl std::str::FromStr for $name {
-            /// What is wrong.
+            /// The error message.
             type Err = String;
 
             fn from_str(text: &str) -> Result<$name, String> {
@@ -51,7 +54,7 @@ macro_rules! checked_text {
         }
 
         impl Scalar for $name {
-            const WHAT: &'static str = $what;
+            const WHAT: &'static str = $description;
             const READING: Reading = Reading::$reading;
             $(const LIST_MAX: usize = $max;)?
 
@@ -75,13 +78,13 @@ checked_text! {
     Name Name: "a name", check_name;
     /// Any text without a NUL.
     Text Text: "a string", check_text, split by split_line;
-    /// Any text without a NUL that is not empty.
+    /// A text that is not blank and has no NUL. Despite the name, it may contain spaces.
     Text Word: "a string", check_word, split by split_shell;
-    /// A variable that the user sets.
+    /// The name of an environment variable that the user sets.
     Name EnvName: "a variable name", check_variable;
     /// The name of a variable, in which `*` stands for any characters.
     Name EnvPattern: "a variable name, or a pattern such as HF_*", check_variable_pattern;
-    /// The id of an input, output or parameter; a part of a variable's name.
+    /// The id of an input, output or parameter. It becomes part of an environment variable's name.
     Name Ident: "an id of letters, digits and _", check_ident;
     /// The key of a label.
     Name LabelKey: "a label key", check_label_key;
@@ -94,9 +97,9 @@ checked_text! {
     Text AbsPath: "an absolute path", check_absolute;
     /// A relative path without `..`.
     Text RelPath: "a relative path", check_relative;
-    /// A path without `..`; when relative, below a root that the field names.
+    /// An absolute or relative path without `..`. Each field defines the base of a relative path.
     Text AnyPath: "a path", check_path;
-    /// A path on the submitter's machine; when relative, from the job file's directory.
+    /// A path on the submitter's machine. A relative path starts at the job file's directory.
     Text LocalPath: "a path", check_local;
     /// A reference to a container image.
     Name ImageRef: "an image reference", check_image;
@@ -105,17 +108,18 @@ checked_text! {
 }
 
 impl Name {
-    /// The name that every queue and workspace has at install: `default`.
+    /// `default`, the name of the queue and of the workspace that a new cluster has.
     pub(crate) fn of_default() -> Name {
         Name("default".into())
     }
 
-    /// The name of a job that nothing else names.
+    /// The name of a job for which no name is given and none can be derived.
     pub(crate) fn fallback() -> Name {
         Name("job".into())
     }
 
-    /// The name that is nearest to any text.
+    /// Derives a valid name from arbitrary text: `Llama_FT v2` becomes `llama-ft-v2`. Returns
+    /// `None` if the text has no ASCII letter or digit.
     pub(crate) fn from_any(text: &str) -> Option<Name> {
         let mut name = String::new();
         for c in text.chars().flat_map(char::to_lowercase) {
@@ -134,20 +138,21 @@ impl Name {
 }
 
 impl Word {
+    /// Wraps a built-in value, without validation.
     pub(crate) fn constant(text: &'static str) -> Word {
         Word(text.into())
     }
 }
 
 impl LocalPath {
-    /// What stands in a spec for rows that were left out of it.
+    /// The placeholder for `array.each` in a spec from which the rows were removed.
     pub(super) fn rows() -> LocalPath {
         LocalPath("rows".into())
     }
 }
 
 impl Ident {
-    /// The id as it stands in a variable's name.
+    /// The id in upper case, as it appears in the name of an environment variable.
     #[must_use]
     pub fn upper(&self) -> String {
         self.0.to_ascii_uppercase()
@@ -213,8 +218,8 @@ fn check_word(text: &str) -> Result<(), Issue> {
 
 fn is_identifier(text: &str) -> bool {
     let mut bytes = text.bytes();
-    bytes.next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')
-        && bytes.all(|b| b.is_ascii_alphanumeric() || b == b'_')
+    bytes.next().is_some_and(|byte| byte.is_ascii_alphabetic() || byte == b'_')
+        && bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 fn check_variable(text: &str) -> Result<(), Issue> {
@@ -222,7 +227,7 @@ fn check_variable(text: &str) -> Result<(), Issue> {
         let message = "a variable name has letters, digits and _, and does not start with a digit";
         return Err(bad_name(message, "rename it"));
     }
-    if let Some(prefix) = ["YARD_", "AZ_BATCHAI_"].iter().find(|p| text.starts_with(*p)) {
+    if let Some(prefix) = ["YARD_", "AZ_BATCHAI_"].iter().find(|prefix| text.starts_with(*prefix)) {
         let message = format!("variables that start with {prefix} are set by Trainyard");
         return Err(Issue::new(ErrorCode::ReservedName, message, "choose another name"));
     }
@@ -244,11 +249,12 @@ fn check_ident(text: &str) -> Result<(), Issue> {
 }
 
 fn check_label_key(text: &str) -> Result<(), Issue> {
-    let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let inner = |b: u8| legal(b) || matches!(b, b'-' | b'_' | b'.' | b'/');
+    let is_valid_first = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_valid_byte =
+        |byte: u8| is_valid_first(byte) || matches!(byte, b'-' | b'_' | b'.' | b'/');
     if text.len() <= NAME_BYTES_MAX
-        && text.bytes().next().is_some_and(legal)
-        && text.bytes().all(inner)
+        && text.bytes().next().is_some_and(is_valid_first)
+        && text.bytes().all(is_valid_byte)
     {
         return Ok(());
     }
@@ -265,11 +271,11 @@ fn check_label_value(text: &str) -> Result<(), Issue> {
 }
 
 fn check_node_name(text: &str) -> Result<(), Issue> {
-    let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let inner = |b: u8| legal(b) || matches!(b, b'-' | b'.');
+    let is_valid_first = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_valid_byte = |byte: u8| is_valid_first(byte) || matches!(byte, b'-' | b'.');
     if text.len() <= NODE_NAME_BYTES_MAX
-        && text.bytes().next().is_some_and(legal)
-        && text.bytes().all(inner)
+        && text.bytes().next().is_some_and(is_valid_first)
+        && text.bytes().all(is_valid_byte)
     {
         return Ok(());
     }
@@ -279,12 +285,13 @@ fn check_node_name(text: &str) -> Result<(), Issue> {
     Err(bad_name(message, "write it as `yard node ls` shows it").nearest(nearest))
 }
 
-/// The words of a line, as in `args: --epochs 10`.
+/// Splits a line into arguments, as in `args: --epochs 10`.
 fn split_line(line: &str) -> Result<Vec<String>, String> {
     words(line).ok_or_else(|| "write a list of arguments: [--epochs, \"10\"]".into())
 }
 
-/// A shell with its options. Alone it would take the command for the name of a file.
+/// Splits a shell from its options. A shell without options is rejected, because without `-c` it
+/// would treat the command as a file name.
 fn split_shell(line: &str) -> Result<Vec<String>, String> {
     match words(line) {
         Some(words) if words.len() > 1 => Ok(words),
@@ -293,38 +300,41 @@ fn split_shell(line: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// `n1,n2`, and `n[1-4,7]` as Slurm writes many names.
+/// Expands a list of node names, which may use Slurm's hostlist syntax: `n1,n2` or `n[1-4,7]`.
 fn split_nodes(text: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     let mut rest = text.trim();
     while !rest.is_empty() {
         let end = rest.find([',', '[']).unwrap_or(rest.len());
-        let (head, tail) = rest.split_at(end);
-        let Some(inner) = tail.strip_prefix('[') else {
-            names.push(head.trim().to_string());
+        let (prefix, tail) = rest.split_at(end);
+        let Some(after_open_bracket) = tail.strip_prefix('[') else {
+            names.push(prefix.trim().to_string());
             rest = tail.trim_start_matches([',', ' ']);
             continue;
         };
-        let bad = || "write the names in brackets: [n1, n2]".to_string();
-        let (numbers, after) = inner.split_once(']').ok_or_else(bad)?;
-        let (tail, after) = after.split_at(after.find(',').unwrap_or(after.len()));
+        let syntax_fix = || "write the names in brackets: [n1, n2]".to_string();
+        let (numbers, remainder) = after_open_bracket.split_once(']').ok_or_else(syntax_fix)?;
+        let (suffix, remainder) =
+            remainder.split_at(remainder.find(',').unwrap_or(remainder.len()));
         for range in numbers.split(',') {
-            let (first, last) =
+            let (first_text, last_text) =
                 range.trim().split_once('-').unwrap_or((range.trim(), range.trim()));
-            let number = |text: &str| text.parse::<usize>().map_err(|_| bad());
-            let from = number(first)?;
-            let to = number(last)?;
-            let width = first.len();
+            let parse_number = |text: &str| text.parse::<usize>().map_err(|_| syntax_fix());
+            let from = parse_number(first_text)?;
+            let to = parse_number(last_text)?;
+            let width = first_text.len();
             if width > NAME_BYTES_MAX {
-                return Err(bad());
+                return Err(syntax_fix());
             }
-            let all = (from..=to).take(NODE_LIST_MAX + 1);
-            names.extend(all.map(|number| format!("{}{number:0width$}{tail}", head.trim())));
+            let range_numbers = (from..=to).take(NODE_LIST_MAX + 1);
+            names.extend(
+                range_numbers.map(|number| format!("{}{number:0width$}{suffix}", prefix.trim())),
+            );
             if names.len() > NODE_LIST_MAX {
                 return Err(format!("name at most {NODE_LIST_MAX} nodes"));
             }
         }
-        rest = after.trim_start_matches([',', ' ']);
+        rest = remainder.trim_start_matches([',', ' ']);
     }
     Ok(names)
 }
@@ -333,7 +343,8 @@ fn bad_path(message: impl Into<String>, fix: impl Into<String>) -> Issue {
     Issue::new(ErrorCode::BadPath, message, fix)
 }
 
-/// Rules for every path: some bytes, no control characters, and no empty meaning.
+/// The checks for every path: a valid length, no control characters, and no leading `~` or `$`,
+/// which would not be expanded.
 fn check_local(text: &str) -> Result<(), Issue> {
     if text.is_empty() || text.len() > PATH_BYTES_MAX {
         let message = format!("a path has 1 to {PATH_BYTES_MAX} bytes");
@@ -378,24 +389,24 @@ fn check_relative(text: &str) -> Result<(), Issue> {
 }
 
 fn check_image(text: &str) -> Result<(), Issue> {
-    text.parse::<Reference>().map(drop).map_err(|bad| bad_name(bad.message, &bad.fix))
+    text.parse::<Reference>().map(drop).map_err(|error| bad_name(error.message, &error.fix))
 }
 
 fn check_interface(text: &str) -> Result<(), Issue> {
-    let legal = |b: u8| b.is_ascii_alphanumeric() || b"._-@:".contains(&b);
-    // Linux: IFNAMSIZ is 16 with the final NUL.
-    if (1..=15).contains(&text.len()) && text.bytes().all(legal) {
+    let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@:".contains(&byte);
+    // Linux's `IFNAMSIZ` is 16, including the final NUL.
+    if (1..=15).contains(&text.len()) && text.bytes().all(is_valid_byte) {
         return Ok(());
     }
     Err(bad_name("this is not a network interface name", "write it as `ip link` shows it"))
 }
 
-/// The mode that is taken away from new files. Always quoted in a job file: `"0022"`.
+/// The permission bits that are cleared on new files. A job file usually quotes them: `"0022"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Umask(u16);
 
 impl Umask {
-    /// Nobody else may write.
+    /// `0022`: only the owner may write.
     pub const DEFAULT: Umask = Umask(0o022);
 
     /// The mode bits.
@@ -410,9 +421,9 @@ impl Scalar for Umask {
     const READING: Reading = Reading::Octal;
 
     fn parse(text: &str) -> Result<Umask, Issue> {
-        let octal =
-            (3..=4).contains(&text.len()) && text.bytes().all(|b| (b'0'..=b'7').contains(&b));
-        let bits = u16::from_str_radix(text, 8).ok().filter(|bits| octal && *bits <= 0o777);
+        let is_octal =
+            (3..=4).contains(&text.len()) && text.bytes().all(|byte| (b'0'..=b'7').contains(&byte));
+        let bits = u16::from_str_radix(text, 8).ok().filter(|bits| is_octal && *bits <= 0o777);
         bits.map(Umask).ok_or_else(|| {
             let message = "a umask has three octal digits after an optional 0";
             Issue::new(ErrorCode::OutOfRange, message, "write for example \"0022\" or \"0077\"")
@@ -437,8 +448,8 @@ mod tests {
         assert_eq!(code::<EnvName>("LR"), None);
         assert_eq!(code::<EnvName>("YARD_RANK"), Some(ErrorCode::ReservedName));
         assert_eq!(code::<EnvName>("AZ_BATCHAI_X"), Some(ErrorCode::ReservedName));
-        for bad in ["", "1A", "A-B", "A=B", "A B", "Ä"] {
-            assert_eq!(code::<EnvName>(bad), Some(ErrorCode::BadName), "{bad}");
+        for invalid in ["", "1A", "A-B", "A=B", "A B", "Ä"] {
+            assert_eq!(code::<EnvName>(invalid), Some(ErrorCode::BadName), "{invalid}");
         }
         assert_eq!(code::<Text>("a\0b"), Some(ErrorCode::UnknownValue));
     }
@@ -448,8 +459,10 @@ mod tests {
         assert_eq!(code::<AbsPath>("/ckpt/run7"), None);
         assert_eq!(code::<RelPath>("a/b..c"), None);
         assert_eq!(code::<LocalPath>("../src"), None);
-        for bad in ["ckpt", "/a/../b", "/..", "", "~/x", "$HOME/x", "/a\nb", &"/x".repeat(3_000)] {
-            assert_eq!(code::<AbsPath>(bad), Some(ErrorCode::BadPath), "{bad}");
+        for invalid in
+            ["ckpt", "/a/../b", "/..", "", "~/x", "$HOME/x", "/a\nb", &"/x".repeat(3_000)]
+        {
+            assert_eq!(code::<AbsPath>(invalid), Some(ErrorCode::BadPath), "{invalid}");
         }
         assert_eq!(code::<RelPath>("/a"), Some(ErrorCode::BadPath));
         assert_eq!(AbsPath::parse("./ckpt").unwrap_err().nearest.as_deref(), Some("/ckpt"));
@@ -465,13 +478,13 @@ mod tests {
 
     #[test]
     fn nodes_are_listed_as_slurm_does() {
-        let list = |text| split_nodes(text).map(|names| names.join(" "));
-        assert_eq!(list("n1"), Ok("n1".into()));
-        assert_eq!(list("n1, n2"), Ok("n1 n2".into()));
-        assert_eq!(list("n[1-3,07].x,m"), Ok("n1.x n2.x n3.x n07.x m".into()));
-        assert_eq!(list("n[08-11]"), Ok("n08 n09 n10 n11".into()));
-        for bad in ["n[1-", "n[a]", "n[1-999999999]"] {
-            assert!(list(bad).is_err(), "{bad}");
+        let expand = |text| split_nodes(text).map(|names| names.join(" "));
+        assert_eq!(expand("n1"), Ok("n1".into()));
+        assert_eq!(expand("n1, n2"), Ok("n1 n2".into()));
+        assert_eq!(expand("n[1-3,07].x,m"), Ok("n1.x n2.x n3.x n07.x m".into()));
+        assert_eq!(expand("n[08-11]"), Ok("n08 n09 n10 n11".into()));
+        for invalid in ["n[1-", "n[a]", "n[1-999999999]"] {
+            assert!(expand(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -479,8 +492,8 @@ mod tests {
     fn umasks_are_octal() {
         assert_eq!(Umask::parse("0022"), Ok(Umask::DEFAULT));
         assert_eq!(Umask::parse("077").unwrap().print(), Json::Text("0077".into()));
-        for bad in ["22", "0888", "7777", "+022", "00022", ""] {
-            assert_eq!(code::<Umask>(bad), Some(ErrorCode::OutOfRange), "{bad}");
+        for invalid in ["22", "0888", "7777", "+022", "00022", ""] {
+            assert_eq!(code::<Umask>(invalid), Some(ErrorCode::OutOfRange), "{invalid}");
         }
     }
 }

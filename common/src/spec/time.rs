@@ -1,7 +1,7 @@
-//! Times: durations with units, and points in time.
+//! Parses and formats durations and timestamps.
 //!
-//! Both are whole milliseconds. The calendar is the proleptic Gregorian one, by the day counts
-//! of Howard Hinnant, "chrono-compatible low-level date algorithms" (2013).
+//! Both are whole milliseconds. Dates use the proleptic Gregorian calendar, with the algorithms of
+//! Howard Hinnant, "chrono-compatible low-level date algorithms" (2013).
 
 use super::json::Json;
 use super::problem::Issue;
@@ -21,12 +21,11 @@ const MINUTE_MS: u64 = 60 * SECOND_MS;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// Units in falling order, as they are displayed.
+/// The units that are displayed, from largest to smallest, each with its length in milliseconds.
 const UNITS: [(&str, u64); 5] =
     [("d", DAY_MS), ("h", HOUR_MS), ("m", MINUTE_MS), ("s", SECOND_MS), ("ms", 1)];
 
-/// Names of units beside those, without a plural's s. All may be in capitals but `M`, which is a
-/// month to some.
+/// Further unit names that are accepted, without the plural `s`.
 const UNIT_NAMES: [(&str, u64); 12] = [
     ("w", 7 * DAY_MS),
     ("wk", 7 * DAY_MS),
@@ -42,25 +41,26 @@ const UNIT_NAMES: [(&str, u64); 12] = [
     ("millisecond", 1),
 ];
 
-/// The size of a unit, whatever its form.
+/// The length of a unit in milliseconds. Case is ignored, except that `M` is rejected because it
+/// could mean months.
 fn unit_size(unit: &str) -> Option<u64> {
     let lower = unit.to_ascii_lowercase();
-    let short = UNITS.iter().find(|(name, _)| *name == lower && unit != "M");
-    let long = || {
+    let displayed_unit = UNITS.iter().find(|(name, _)| *name == lower && unit != "M");
+    let find_alias = || {
         let singular = lower.strip_suffix('s').filter(|rest| rest.len() > 1).unwrap_or(&lower);
         UNIT_NAMES.iter().find(|(name, _)| *name == singular)
     };
-    short.or_else(long).map(|(_, size)| *size)
+    displayed_unit.or_else(find_alias).map(|(_, unit_ms)| *unit_ms)
 }
 
 impl DurationMs {
-    /// So many milliseconds, if that is not too long.
+    /// Returns `None` if `ms` exceeds 400 days.
     #[must_use]
     pub const fn new(ms: u64) -> Option<DurationMs> {
         if ms <= DURATION_MS_MAX { Some(DurationMs(ms)) } else { None }
     }
 
-    /// Milliseconds.
+    /// The duration in milliseconds.
     #[must_use]
     pub const fn ms(self) -> u64 {
         self.0
@@ -84,22 +84,22 @@ impl fmt::Display for DurationMs {
         if self.0 == 0 {
             return f.write_str("0s");
         }
-        let mut rest = self.0;
-        for (unit, size) in UNITS {
-            if rest / size > 0 {
-                write!(f, "{}{unit}", rest / size)?;
+        let mut remaining_ms = self.0;
+        for (unit, unit_ms) in UNITS {
+            if remaining_ms / unit_ms > 0 {
+                write!(f, "{}{unit}", remaining_ms / unit_ms)?;
             }
-            rest %= size;
+            remaining_ms %= unit_ms;
         }
         Ok(())
     }
 }
 
 impl std::str::FromStr for DurationMs {
-    /// What is wrong, and the fix.
+    /// The error message and the fix.
     type Err = String;
 
-    /// Reads all that a job file may say: `90m`, `1h30m`, `1-12:00:00`, `P7D`.
+    /// Parses any form that a job file accepts: `90m`, `1h30m`, `1-12:00:00`, `P7D`.
     fn from_str(text: &str) -> Result<DurationMs, String> {
         Scalar::parse(&plain(text))
             .map_err(|issue: Issue| format!("{}; {}", issue.message, issue.fix))
@@ -112,14 +112,16 @@ impl Scalar for DurationMs {
     /// Reads `90m`, `1h30m`, `1.5h`, `2 days`, `500ms`; `1-12:00:00`, `12:00:00` and `1-12` (days,
     /// hours, minutes, seconds); `P7D`, `PT1H30M` (ISO 8601 without years and months).
     fn parse(text: &str) -> Result<DurationMs, Issue> {
-        let is_days = |(days, hours): (&str, &str)| {
-            [days, hours].iter().all(|s| !s.is_empty() && s.bytes().all(|b| b.is_ascii_digit()))
+        let is_days_and_hours = |(days, hours): (&str, &str)| {
+            [days, hours]
+                .iter()
+                .all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
         };
         let ms = if text.starts_with(['P', 'p']) {
             parse_iso(text)
         } else if text.contains(':') {
             parse_clock(text)
-        } else if text.split_once('-').is_some_and(is_days) {
+        } else if text.split_once('-').is_some_and(is_days_and_hours) {
             parse_clock(&format!("{text}:00"))
         } else {
             parse_units(text)
@@ -146,11 +148,12 @@ fn too_long() -> Issue {
         .nearest(Some("400d".into()))
 }
 
-/// `count` times `size` with up to three decimal places, exactly.
-fn scaled(count: &str, size: u64) -> Result<u64, Issue> {
+/// Multiplies the decimal number `count`, which may have up to nine decimal places, by `unit_ms`.
+/// Fails unless the product is a whole number of milliseconds.
+fn scaled(count: &str, unit_ms: u64) -> Result<u64, Issue> {
     let (whole, fraction) = count.split_once('.').unwrap_or((count, ""));
-    let digits = |s: &str| s.bytes().all(|b| b.is_ascii_digit());
-    if count.is_empty() || !digits(whole) || !digits(fraction) || count.ends_with('.') {
+    let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    if count.is_empty() || !is_digits(whole) || !is_digits(fraction) || count.ends_with('.') {
         return Err(not_a_duration());
     }
     let too_fine =
@@ -161,26 +164,26 @@ fn scaled(count: &str, size: u64) -> Result<u64, Issue> {
     let whole = if whole.is_empty() { "0" } else { whole };
     let whole: u64 = whole.parse().map_err(|_| too_long())?;
     let scale = 10u64.pow(fraction.len() as u32);
-    // At most 9 digits times a week in milliseconds: below 2^60.
-    let part = fraction.parse::<u64>().unwrap_or(0) * size;
-    if !part.is_multiple_of(scale) {
+    // No overflow: 9 digits times a week in milliseconds is below 2^60.
+    let scaled_fraction_ms = fraction.parse::<u64>().unwrap_or(0) * unit_ms;
+    if !scaled_fraction_ms.is_multiple_of(scale) {
         return Err(too_fine());
     }
     whole
-        .checked_mul(size)
-        .and_then(|ms| ms.checked_add(part / scale))
+        .checked_mul(unit_ms)
+        .and_then(|ms| ms.checked_add(scaled_fraction_ms / scale))
         .filter(|ms| *ms <= DURATION_MS_MAX)
         .ok_or_else(too_long)
 }
 
-/// A number that says nothing of its unit. What it was is not guessed: a wrong guess ends a job
-/// after two minutes instead of two hours.
-fn unit_missing(text: &str, number: &str, last_size: u64) -> Issue {
-    let before = text.strip_suffix(number).unwrap_or_default();
-    // Behind hours come minutes, and so on.
-    let next = UNITS.iter().find(|(_, size)| *size < last_size);
-    let fix = match next {
-        Some((unit, _)) if !before.is_empty() => format!("write {before}{number}{unit}"),
+/// The issue for a trailing `number` without a unit. The unit is not guessed, because a wrong guess
+/// could kill a job after two minutes instead of two hours.
+fn unit_missing(text: &str, number: &str, previous_unit_ms: u64) -> Issue {
+    let prefix = text.strip_suffix(number).unwrap_or_default();
+    // Suggest the next smaller unit: `2h30` probably means `2h30m`.
+    let next_smaller_unit = UNITS.iter().find(|(_, unit_ms)| *unit_ms < previous_unit_ms);
+    let fix = match next_smaller_unit {
+        Some((unit, _)) if !prefix.is_empty() => format!("write {prefix}{number}{unit}"),
         _ => format!("write {number}s or {number}m"),
     };
     Issue::new(ErrorCode::BadUnit, "the unit is missing", fix)
@@ -200,6 +203,7 @@ fn unit_unknown(number: &str, unit: &str) -> Issue {
     Issue::new(ErrorCode::BadUnit, message, fix)
 }
 
+/// Parses numbers with units, such as `1h30m`, into milliseconds. The units must decrease.
 fn parse_units(text: &str) -> Result<u64, Issue> {
     if text == "0" {
         return Ok(0);
@@ -208,14 +212,14 @@ fn parse_units(text: &str) -> Result<u64, Issue> {
         return Err(not_a_duration());
     }
     let mut rest = text;
-    let mut total = 0u64;
-    let mut last_size = u64::MAX;
+    let mut total_ms = 0u64;
+    let mut previous_unit_ms = u64::MAX;
     while !rest.is_empty() {
         let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.');
         let Some(number_end) = number_end else {
             let is_number = rest.starts_with(|c: char| c.is_ascii_digit());
             return Err(if is_number {
-                unit_missing(text, rest, last_size)
+                unit_missing(text, rest, previous_unit_ms)
             } else {
                 not_a_duration()
             });
@@ -231,33 +235,35 @@ fn parse_units(text: &str) -> Result<u64, Issue> {
                 None => issue,
             });
         }
-        let size = unit_size(unit).ok_or_else(|| unit_unknown(number, unit))?;
-        if size >= last_size {
+        let unit_ms = unit_size(unit).ok_or_else(|| unit_unknown(number, unit))?;
+        if unit_ms >= previous_unit_ms {
             return Err(not_a_duration());
         }
-        last_size = size;
-        total = total.checked_add(scaled(number, size)?).ok_or_else(too_long)?;
-        // `1 day, 2 hours and 3 minutes`.
+        previous_unit_ms = unit_ms;
+        total_ms = total_ms.checked_add(scaled(number, unit_ms)?).ok_or_else(too_long)?;
+        // Skip the separators in `1 day, 2 hours and 3 minutes`.
         rest = tail.trim_start_matches([' ', ',']);
         rest = rest.strip_prefix("and ").unwrap_or(rest).trim_start_matches(' ');
     }
-    Ok(total)
+    Ok(total_ms)
 }
 
-/// `D-HH:MM:SS`, `D-HH:MM` and `HH:MM:SS`. Two numbers alone are refused: they are minutes and
-/// seconds to some, hours and minutes to others.
+/// Parses `D-HH:MM:SS`, `D-HH:MM` or `HH:MM:SS` into milliseconds. Two numbers without days are
+/// rejected, because they could be minutes and seconds, or hours and minutes.
 fn parse_clock(text: &str) -> Result<u64, Issue> {
-    // `1 day, 2:00:00` is what Python prints.
-    let printed = text.split_once(", ").and_then(|(days, clock)| {
+    // Python prints a `timedelta` as `1 day, 2:00:00`.
+    let python_form = text.split_once(", ").and_then(|(days, clock)| {
         Some((days.strip_suffix(" days").or_else(|| days.strip_suffix(" day"))?, clock))
     });
-    let (days, clock) = match text.split_once('-').or(printed) {
+    let (days, clock) = match text.split_once('-').or(python_form) {
         Some((days, clock)) => (Some(days), clock),
         None => (None, text),
     };
     let parts: Vec<&str> = clock.split(':').collect();
-    let digits = |s: &&str| (1..=4).contains(&s.len()) && s.bytes().all(|b| b.is_ascii_digit());
-    if !days.iter().chain(&parts).all(digits) || parts.len() > 3 {
+    let is_valid_component = |component: &&str| {
+        (1..=4).contains(&component.len()) && component.bytes().all(|byte| byte.is_ascii_digit())
+    };
+    if !days.iter().chain(&parts).all(is_valid_component) || parts.len() > 3 {
         return Err(not_a_duration());
     }
     if days.is_none() && parts.len() == 2 {
@@ -265,11 +271,12 @@ fn parse_clock(text: &str) -> Result<u64, Issue> {
         let fix = format!("write {}h{}m or {}m{}s", parts[0], parts[1], parts[0], parts[1]);
         return Err(Issue::new(ErrorCode::BadUnit, message, fix));
     }
-    // Four digits at most each: nothing can overflow.
-    let number = |text: Option<&&str>| text.and_then(|t| t.parse().ok()).unwrap_or(0u64);
-    let hours = number(parts.first());
-    let minutes = number(parts.get(1));
-    let seconds = number(parts.get(2));
+    // Each component has at most four digits, so the sum cannot overflow.
+    let parse_or_zero =
+        |text: Option<&&str>| text.and_then(|digits| digits.parse().ok()).unwrap_or(0u64);
+    let hours = parse_or_zero(parts.first());
+    let minutes = parse_or_zero(parts.get(1));
+    let seconds = parse_or_zero(parts.get(2));
     if minutes > 59 || seconds > 59 || (days.is_some() && hours > 23) {
         let fix = "hours go up to 23 after days, minutes and seconds up to 59";
         return Err(Issue::new(
@@ -278,11 +285,12 @@ fn parse_clock(text: &str) -> Result<u64, Issue> {
             fix,
         ));
     }
-    let days = number(days.as_ref());
+    let days = parse_or_zero(days.as_ref());
     Ok(days * DAY_MS + hours * HOUR_MS + minutes * MINUTE_MS + seconds * SECOND_MS)
 }
 
-/// ISO 8601 durations, without years and months, whose length is not fixed.
+/// Parses an ISO 8601 duration into milliseconds. Years and months are rejected, because their
+/// length varies.
 fn parse_iso(text: &str) -> Result<u64, Issue> {
     let body = &text[1..];
     let (date, time) = match body.split_once(['T', 't']) {
@@ -293,46 +301,48 @@ fn parse_iso(text: &str) -> Result<u64, Issue> {
     if body.is_empty() {
         return Err(not_a_duration());
     }
-    let mut total = 0u64;
-    for (part, units) in [(date, "WD"), (time, "HMS")] {
+    let mut total_ms = 0u64;
+    for (part, allowed_units) in [(date, "WD"), (time, "HMS")] {
         let mut rest = part;
-        let mut units = units;
+        let mut allowed_units = allowed_units;
         while !rest.is_empty() {
-            let end = rest.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(not_a_duration)?;
-            let unit = rest[end..].chars().next().map_or(' ', |c| c.to_ascii_uppercase());
-            let Some(position) = units.find(unit) else {
+            let number_end =
+                rest.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(not_a_duration)?;
+            let unit = rest[number_end..].chars().next().map_or(' ', |c| c.to_ascii_uppercase());
+            let Some(unit_index) = allowed_units.find(unit) else {
                 let message = "only weeks, days, hours, minutes and seconds have a fixed length";
                 let fix = "write for example P7D or PT90M";
                 return Err(Issue::new(ErrorCode::BadUnit, message, fix));
             };
-            let size = match unit {
+            let unit_ms = match unit {
                 'W' => 7 * DAY_MS,
                 'D' => DAY_MS,
                 'H' => HOUR_MS,
                 'M' => MINUTE_MS,
                 _ => SECOND_MS,
             };
-            total = total.checked_add(scaled(&rest[..end], size)?).ok_or_else(too_long)?;
-            units = &units[position + 1..];
-            rest = &rest[end + 1..];
+            total_ms =
+                total_ms.checked_add(scaled(&rest[..number_end], unit_ms)?).ok_or_else(too_long)?;
+            allowed_units = &allowed_units[unit_index + 1..];
+            rest = &rest[number_end + 1..];
         }
     }
-    Ok(total)
+    Ok(total_ms)
 }
 
-/// When a job may start at the earliest.
+/// The earliest time at which a job may start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NotBefore {
     /// At this point in time: milliseconds since 1970-01-01T00:00:00Z.
     At(u64),
-    /// So long after the submission.
+    /// This long after submission.
     After(DurationMs),
 }
 
 impl Scalar for NotBefore {
     const WHAT: &'static str = "a time such as 2027-01-31T08:00:00Z or +2h";
 
-    /// A time with its offset, or a delay: `+2h`, `in 2 hours`, `now`.
+    /// Parses a timestamp with its UTC offset, or a delay: `+2h`, `in 2 hours`, `now`.
     fn parse(text: &str) -> Result<NotBefore, Issue> {
         let rest = text.strip_prefix("now").map_or(text, str::trim_start);
         if rest.is_empty() && !text.is_empty() {
@@ -341,10 +351,11 @@ impl Scalar for NotBefore {
         if let Some(delay) = rest.strip_prefix('+').or_else(|| rest.strip_prefix("in ")) {
             return DurationMs::parse(delay.trim_start()).map(NotBefore::After);
         }
-        // `08:30:00` is a time of day to most, and no delay.
+        // Without `+`, only a duration with units is a delay: most users mean `08:30:00` as a time
+        // of day.
         match parse_units(text) {
-            Ok(delay) if text != "0" => {
-                DurationMs::new(delay).map(NotBefore::After).ok_or_else(too_long)
+            Ok(delay_ms) if text != "0" => {
+                DurationMs::new(delay_ms).map(NotBefore::After).ok_or_else(too_long)
             }
             _ => parse_rfc3339(text).map(NotBefore::At),
         }
@@ -352,13 +363,14 @@ impl Scalar for NotBefore {
 
     fn print(&self) -> Json {
         Json::Text(match self {
-            NotBefore::At(ms) => format_rfc3339(*ms),
+            NotBefore::At(wall_ms) => format_rfc3339(*wall_ms),
             NotBefore::After(delay) => format!("+{delay}"),
         })
     }
 }
 
-/// Days from 1970-01-01 to a date of the years 0 to 9999.
+/// The number of days from 1970-01-01 to a date in the years 0 to 9999. The constants are those of
+/// Hinnant's algorithm, in which an era is 400 years and a year starts in March.
 fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);
@@ -368,7 +380,7 @@ fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + day_of_era - 719_468
 }
 
-/// Year, month and day of so many days after 1970-01-01.
+/// The inverse of [`days_from_civil`]: returns the year, month and day.
 fn civil_from_days(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468;
     let era = days.div_euclid(146_097);
@@ -386,85 +398,91 @@ fn civil_from_days(days: i64) -> (i64, i64, i64) {
 #[must_use]
 pub fn month_of_day(day: u32) -> std::ops::Range<u32> {
     let (year, month, _) = civil_from_days(day.into());
-    let first = days_from_civil(year, month, 1);
-    let next = days_from_civil(year + month / 12, month % 12 + 1, 1);
+    let month_start = days_from_civil(year, month, 1);
+    let next_month_start = days_from_civil(year + month / 12, month % 12 + 1, 1);
     let as_day = |days: i64| u32::try_from(days).unwrap_or(u32::MAX);
-    as_day(first)..as_day(next)
+    as_day(month_start)..as_day(next_month_start)
 }
 
-/// Milliseconds since 1970 of an RFC 3339 text; none: it is none.
+/// Parses an RFC 3339 timestamp into milliseconds since 1970. Returns `None` if it is invalid.
 #[must_use]
 pub fn read_rfc3339(text: &str) -> Option<u64> {
     parse_rfc3339(text).ok()
 }
 
-/// Milliseconds since 1970 of an RFC 3339 text; the seconds may be left out, and so may the colon
-/// or the minutes of the offset. Finer fractions are rounded up: nothing starts too early.
+/// Parses an RFC 3339 timestamp into milliseconds since 1970. The seconds are optional, and so are
+/// the colon and the minutes of the offset. Fractions of a millisecond are rounded up, so that no
+/// job starts too early.
 fn parse_rfc3339(text: &str) -> Result<u64, Issue> {
-    let wrong = |message: &str| {
+    let invalid = |message: &str| {
         let fix = "write for example 2027-01-31T08:00:00Z, 2027-01-31T09:00:00+01:00 or +2h";
         Issue::new(ErrorCode::WrongType, message, fix)
     };
     let bytes = text.as_bytes();
-    let number = |from: usize, len: usize| -> Option<i64> {
-        let digits = text.get(from..from + len)?;
-        digits.bytes().all(|b| b.is_ascii_digit()).then(|| digits.parse().ok()).flatten()
+    let number_at = |offset: usize, len: usize| -> Option<i64> {
+        let digits = text.get(offset..offset + len)?;
+        digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok()).flatten()
     };
-    let separator = |at: usize, allowed: &[u8]| bytes.get(at).is_some_and(|b| allowed.contains(b));
-    let is_date = separator(4, b"-") && separator(7, b"-");
-    let date = [(0, 4), (5, 2), (8, 2)].map(|(at, n)| number(at, n));
+    let has_separator_at = |offset: usize, allowed: &[u8]| {
+        bytes.get(offset).is_some_and(|byte| allowed.contains(byte))
+    };
+    // The numbers below are byte offsets and lengths in `YYYY-MM-DDTHH:MM:SS`.
+    let is_date = has_separator_at(4, b"-") && has_separator_at(7, b"-");
+    let date = [(0, 4), (5, 2), (8, 2)].map(|(offset, len)| number_at(offset, len));
     let ([Some(year), Some(month), Some(day)], true) = (date, is_date) else {
-        return Err(wrong("this is not an RFC 3339 time"));
+        return Err(invalid("this is not an RFC 3339 time"));
     };
-    if text.len() == 10 {
+    if text.len() == "YYYY-MM-DD".len() {
         let fix = format!("write {text}T08:00:00Z, or {text}T08:00:00+01:00 with your own offset");
         return Err(Issue::new(ErrorCode::WrongType, "the time of day is missing", fix));
     }
-    let is_clock = separator(10, b"Tt ") && separator(13, b":");
-    let (Some(hour), Some(minute), true) = (number(11, 2), number(14, 2), is_clock) else {
-        return Err(wrong("this is not an RFC 3339 time"));
+    let is_clock = has_separator_at(10, b"Tt ") && has_separator_at(13, b":");
+    let (Some(hour), Some(minute), true) = (number_at(11, 2), number_at(14, 2), is_clock) else {
+        return Err(invalid("this is not an RFC 3339 time"));
     };
-    let (second, end) = if separator(16, b":") { (number(17, 2), 19) } else { (Some(0), 16) };
-    let second = second.ok_or_else(|| wrong("this is not an RFC 3339 time"))?;
-    let mut rest = &text[end..];
-    let mut ms = 0;
+    let (second, time_end) =
+        if has_separator_at(16, b":") { (number_at(17, 2), 19) } else { (Some(0), 16) };
+    let second = second.ok_or_else(|| invalid("this is not an RFC 3339 time"))?;
+    let mut rest = &text[time_end..];
+    let mut fraction_ms = 0;
     if let Some(fraction) = rest.strip_prefix('.') {
-        let end = fraction.find(|c: char| !c.is_ascii_digit()).unwrap_or(fraction.len());
-        let digits = &fraction[..end];
+        let digits_end = fraction.find(|c: char| !c.is_ascii_digit()).unwrap_or(fraction.len());
+        let digits = &fraction[..digits_end];
         if digits.is_empty() || digits.len() > 9 {
-            return Err(wrong("the fraction of a second is not valid"));
+            return Err(invalid("the fraction of a second is not valid"));
         }
         let nanos: i64 = format!("{digits:0<9}").parse().unwrap_or(0);
-        ms = (nanos + 999_999) / 1_000_000;
-        rest = &fraction[end..];
+        fraction_ms = (nanos + 999_999) / 1_000_000;
+        rest = &fraction[digits_end..];
     }
     let offset_minutes = parse_offset(rest.trim_start()).ok_or_else(|| {
         let message = "the offset from UTC is missing or not valid";
-        let time = text[..16].replace(' ', "T");
+        let time = text[.."YYYY-MM-DDTHH:MM".len()].replace(' ', "T");
         let time = format!("{time}:{second:02}");
         let fix = format!("write {time}Z, or {time}+01:00 with your own offset from UTC");
         Issue::new(ErrorCode::BadUnit, message, fix)
     })?;
-    let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-    let month_days = match month {
-        2 => 28 + i64::from(leap),
+    let is_leap_year = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
+    let days_in_month = match month {
+        2 => 28 + i64::from(is_leap_year),
         4 | 6 | 9 | 11 => 30,
         _ => 31,
     };
-    let in_range = (1..=12).contains(&month) && (1..=month_days).contains(&day);
-    if !in_range || hour > 23 || minute > 59 || second > 59 {
+    let is_valid_date = (1..=12).contains(&month) && (1..=days_in_month).contains(&day);
+    if !is_valid_date || hour > 23 || minute > 59 || second > 59 {
         return Err(Issue::new(
             ErrorCode::OutOfRange,
             "there is no such date or time of day",
             "check month, day, hours, minutes and seconds",
         ));
     }
-    let minutes = days_from_civil(year, month, day) * 1_440 + hour * 60 + minute - offset_minutes;
-    u64::try_from((minutes * 60 + second) * 1_000 + ms)
+    let utc_minutes =
+        days_from_civil(year, month, day) * 1_440 + hour * 60 + minute - offset_minutes;
+    u64::try_from((utc_minutes * 60 + second) * 1_000 + fraction_ms)
         .map_err(|_| Issue::new(ErrorCode::OutOfRange, "before 1970", "write a time in the future"))
 }
 
-/// Minutes east of UTC: `Z`, `UTC`, `+01:00`, `+0100` or `+01`.
+/// Parses a UTC offset into minutes east of UTC: `Z`, `UTC`, `+01:00`, `+0100` or `+01`.
 fn parse_offset(text: &str) -> Option<i64> {
     if ["Z", "UTC", "GMT"].iter().any(|utc| utc.eq_ignore_ascii_case(text)) {
         return Some(0);
@@ -480,28 +498,30 @@ fn parse_offset(text: &str) -> Option<i64> {
         None if digits.is_ascii() && digits.len() == 4 => digits.split_at(2),
         None => (digits, "00"),
     };
-    let two = |s: &str| s.len() == 2 && s.bytes().all(|b| b.is_ascii_digit());
-    if !two(hours) || !two(minutes) {
+    let is_two_digits =
+        |part: &str| part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_two_digits(hours) || !is_two_digits(minutes) {
         return None;
     }
-    let (hours, minutes): (i64, i64) = (hours.parse().ok()?, minutes.parse().ok()?);
+    let hours: i64 = hours.parse().ok()?;
+    let minutes: i64 = minutes.parse().ok()?;
     (hours <= 23 && minutes <= 59).then_some(sign * (hours * 60 + minutes))
 }
 
-/// A point in time as RFC 3339 in UTC, with milliseconds only when there are some.
+/// Formats milliseconds since 1970 as an RFC 3339 timestamp in UTC. A zero fraction is omitted.
 #[must_use]
-pub fn format_rfc3339(ms: u64) -> String {
-    let days = ms / DAY_MS;
-    let of_day = ms % DAY_MS;
+pub fn format_rfc3339(wall_ms: u64) -> String {
+    let days = wall_ms / DAY_MS;
+    let time_of_day_ms = wall_ms % DAY_MS;
     // A u64 of milliseconds is at most 213 billion days: it fits an i64.
     let (year, month, day) = civil_from_days(days as i64);
-    let hour = of_day / HOUR_MS;
-    let minute = of_day / MINUTE_MS % 60;
-    let second = of_day / SECOND_MS % 60;
-    let date = format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
-    match ms % SECOND_MS {
-        0 => format!("{date}Z"),
-        fraction => format!("{date}.{fraction:03}Z"),
+    let hour = time_of_day_ms / HOUR_MS;
+    let minute = time_of_day_ms / MINUTE_MS % 60;
+    let second = time_of_day_ms / SECOND_MS % 60;
+    let timestamp = format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
+    match wall_ms % SECOND_MS {
+        0 => format!("{timestamp}Z"),
+        fraction_ms => format!("{timestamp}.{fraction_ms:03}Z"),
     }
 }
 

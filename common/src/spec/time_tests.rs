@@ -1,9 +1,11 @@
+//! Tests the parsing and formatting of durations and timestamps.
+
 use super::*;
 use proptest::prelude::*;
 
 #[test]
 fn durations_are_read_in_every_form() {
-    for (text, ms, shown) in [
+    for (text, ms, displayed) in [
         ("10s", 10_000, "10s"),
         ("90m", 5_400_000, "1h30m"),
         ("1h30m", 5_400_000, "1h30m"),
@@ -22,8 +24,8 @@ fn durations_are_read_in_every_form() {
         ("0s", 0, "0s"),
         ("400d", DURATION_MS_MAX, "400d"),
     ] {
-        let duration = DurationMs::parse(text).unwrap_or_else(|e| panic!("{text}: {e:?}"));
-        assert_eq!((duration.ms(), duration.to_string().as_str()), (ms, shown), "{text}");
+        let duration = DurationMs::parse(text).unwrap_or_else(|issue| panic!("{text}: {issue:?}"));
+        assert_eq!((duration.ms(), duration.to_string().as_str()), (ms, displayed), "{text}");
     }
 }
 
@@ -53,13 +55,13 @@ fn bad_durations_say_why() {
         ("1:2:3:4", ErrorCode::WrongType),
         ("Pé", ErrorCode::WrongType),
     ] {
-        assert_eq!(DurationMs::parse(text).map_err(|e| e.code), Err(code), "{text}");
+        assert_eq!(DurationMs::parse(text).map_err(|issue| issue.code), Err(code), "{text}");
     }
 }
 
 #[test]
 fn points_in_time_are_exact() {
-    for (text, ms) in [
+    for (text, wall_ms) in [
         ("1970-01-01T00:00:00Z", 0),
         ("2000-02-29T12:00:00Z", 951_825_600_000),
         ("2027-01-31T08:00:00Z", 1_801_382_400_000),
@@ -68,7 +70,7 @@ fn points_in_time_are_exact() {
         ("2027-01-31T08:00:00.0001Z", 1_801_382_400_001),
         ("9999-12-31T23:59:59Z", 253_402_300_799_000),
     ] {
-        assert_eq!(parse_rfc3339(text), Ok(ms), "{text}");
+        assert_eq!(parse_rfc3339(text), Ok(wall_ms), "{text}");
     }
     for (text, code) in [
         ("2027-01-31T08:00:00", ErrorCode::BadUnit),
@@ -82,11 +84,18 @@ fn points_in_time_are_exact() {
         ("tomorrow", ErrorCode::WrongType),
         ("2027-01-31T08:00:0é", ErrorCode::WrongType),
     ] {
-        assert_eq!(parse_rfc3339(text).map_err(|e| e.code), Err(code), "{text}");
+        assert_eq!(parse_rfc3339(text).map_err(|issue| issue.code), Err(code), "{text}");
     }
-    let delay = DurationMs::new(7_200_000).unwrap();
-    assert_eq!(NotBefore::parse("+2h"), Ok(NotBefore::After(delay)));
+    let two_hours = DurationMs::new(2 * HOUR_MS).unwrap();
+    assert_eq!(NotBefore::parse("+2h"), Ok(NotBefore::After(two_hours)));
 }
+
+/// 10000-01-01T00:00:00Z, the first time that RFC 3339 cannot express.
+const YEAR_10000_WALL_MS: u64 = 253_402_300_800_000;
+/// 0000-03-01, in days since 1970-01-01.
+const FIRST_DAY: i64 = -719_468;
+/// 9999-12-31, in days since 1970-01-01.
+const LAST_DAY: i64 = 2_932_896;
 
 proptest! {
     #[test]
@@ -96,20 +105,22 @@ proptest! {
     }
 
     #[test]
-    fn points_in_time_read_back(ms in 0u64..253_402_300_800_000) {
-        prop_assert_eq!(parse_rfc3339(&format_rfc3339(ms)), Ok(ms));
+    fn points_in_time_read_back(wall_ms in 0..YEAR_10000_WALL_MS) {
+        prop_assert_eq!(parse_rfc3339(&format_rfc3339(wall_ms)), Ok(wall_ms));
     }
 
     #[test]
-    fn days_follow_each_other(days in -719_468i64..2_932_896) {
+    fn days_follow_each_other(days in FIRST_DAY..LAST_DAY) {
         let (year, month, day) = civil_from_days(days);
         prop_assert_eq!(days_from_civil(year, month, day), days);
         prop_assert!(civil_from_days(days + 1) > (year, month, day));
     }
 
     #[test]
-    fn any_text_is_refused_or_read(text in "[-+:.0-9PTDHMSWdhmsZé ]{0,24}", any in "\\PC{0,30}") {
-        for text in [text, any] {
+    fn parsing_never_panics(
+        time_like in "[-+:.0-9PTDHMSWdhmsZé ]{0,24}", arbitrary in "\\PC{0,30}",
+    ) {
+        for text in [time_like, arbitrary] {
             let _ = DurationMs::parse(&text);
             let _ = NotBefore::parse(&text);
         }

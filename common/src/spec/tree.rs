@@ -1,9 +1,9 @@
-//! The spanned tree: a job file as scalars, lists and mappings, each with the place it came from.
+//! The syntax tree of a job file: scalars, lists and mappings, each with its source location.
 //!
-//! The tree holds texts, not numbers or booleans: what a text means is decided by the field that
-//! reads it. Bytes, depth and nodes are bounded, and the tree is built without recursion.
-//! Anchors, aliases, tags, merge keys and further documents are refused: they make a file mean
-//! something that its reader does not see.
+//! Scalars are strings, never numbers or booleans: the field that reads a scalar decides its type.
+//! The file size, the depth and the number of tree nodes are limited, and the tree is built without
+//! recursion. Anchors, aliases, tags, merge keys and further documents are rejected, because they
+//! would hide the meaning of a file from a person who reads it.
 
 use super::problem::{Issue, Problem, Problems, shown};
 use super::syntax;
@@ -25,26 +25,26 @@ pub enum Origin {
     Directive,
     /// A command-line flag, by name.
     Flag(Arc<str>),
-    /// A file of parameters, by name.
+    /// A parameter file for `array.each`, by name.
     Rows(Arc<str>),
 }
 
-/// A place in the input.
+/// A source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct At {
-    /// From 1; 0 when the place is no line of a file.
+    /// The line, counted from 1, or 0 if the location is not a line of a file.
     pub line: u32,
-    /// In characters from 1; 0 when the place is no line of a file.
+    /// The column, counted in characters from 1, or 0 if it is unknown or does not apply.
     pub column: u32,
-    /// Which input.
+    /// The input that contains the location.
     pub origin: Origin,
 }
 
 impl At {
-    /// The file as a whole.
+    /// The location of the job file as a whole.
     pub(crate) const NOWHERE: At = At { line: 0, column: 0, origin: Origin::File };
 
-    /// A key that sorts places in the order in which people read them.
+    /// The key that sorts locations by input, line and column.
     pub(crate) fn order(&self) -> (Origin, u32, u32) {
         (self.origin.clone(), self.line, self.column)
     }
@@ -66,40 +66,40 @@ impl fmt::Display for At {
 /// How a scalar was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
-    /// Without quotes: YAML readers guess its type.
+    /// Without quotes, so YAML parsers infer its type.
     Plain,
-    /// In quotes or as a block: a text.
+    /// In quotes or as a block scalar, so it is always a string.
     Quoted,
-    /// On a command line, where nobody guesses.
+    /// Not parsed as YAML, such as the value of a flag, so YAML's ambiguities do not apply.
     Bare,
 }
 
-/// A value with its place.
+/// A node of the syntax tree: a value with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// What it is.
+    /// The scalar, list or mapping.
     pub value: Value,
-    /// Where it starts.
+    /// The location at which the value starts.
     pub at: At,
 }
 
-/// What a node is.
+/// The content of a tree node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// A text and how it was written.
+    /// A scalar's text, and how it was written.
     Scalar(String, Style),
     /// Values in order.
     List(Vec<Node>),
-    /// Entries in order; no key twice.
+    /// Entries in source order, with unique keys.
     Map(Vec<(Key, Node)>),
 }
 
-/// A key of a mapping with its place.
+/// A key of a mapping, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Key {
     /// The key.
     pub text: String,
-    /// Where it starts.
+    /// The location at which the key starts.
     pub at: At,
 }
 
@@ -110,7 +110,7 @@ impl Node {
         Node { value: Value::Map(Vec::new()), at: At::NOWHERE }
     }
 
-    /// Whether this is YAML's null: nothing, `~` or `null`, without quotes.
+    /// Whether this is YAML's null: an empty value, `~` or `null`, without quotes.
     #[must_use]
     pub fn is_null(&self) -> bool {
         match &self.value {
@@ -120,7 +120,7 @@ impl Node {
         }
     }
 
-    /// The kind of value in words.
+    /// The kind of value, for messages: "a list", "a mapping" and so on.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match &self.value {
@@ -142,47 +142,50 @@ impl Node {
         }
     }
 
-    /// The single values of a list with commas between; none: it has others, or is no list.
+    /// Joins the items of a list with commas. Returns `None` unless this is a list of scalars.
     #[must_use]
     pub fn joined(&self) -> Option<String> {
         let Value::List(items) = &self.value else { return None };
-        let text = |item: &Node| match &item.value {
+        let scalar_text = |item: &Node| match &item.value {
             Value::Scalar(text, _) => Some(text.clone()),
             Value::List(_) | Value::Map(_) => None,
         };
-        items.iter().map(text).collect::<Option<Vec<String>>>().map(|texts| texts.join(","))
+        items.iter().map(scalar_text).collect::<Option<Vec<String>>>().map(|texts| texts.join(","))
     }
 
     /// The value of a key, when this is a mapping that has it.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&Node> {
         match &self.value {
-            Value::Map(entries) => entries.iter().find(|(k, _)| k.text == key).map(|(_, n)| n),
+            Value::Map(entries) => {
+                entries.iter().find(|(entry_key, _)| entry_key.text == key).map(|(_, node)| node)
+            }
             Value::Scalar(..) | Value::List(_) => None,
         }
     }
 }
 
-/// Reads YAML. `None`: nothing can be said about its content. A file without any value is an
-/// empty mapping.
+/// Parses YAML into a tree, and adds any errors to `problems`. Returns `None` after an error that
+/// leaves no usable tree. A file without any value is an empty mapping.
 pub(crate) fn parse_yaml(text: &str, origin: &Origin, problems: &mut Problems) -> Option<Node> {
     let mut builder = Builder { origin, problems, open: Vec::new(), root: None, nodes: 0 };
-    let mut documents = 0;
+    let mut document_count = 0;
     for event in Parser::new_from_str(text) {
         let (event, span) = match event {
             Ok(event) => event,
             Err(error) => {
                 let marker = error.marker();
-                let slip = syntax::explain(text, marker.line(), marker.col() + 1);
+                let diagnosis = syntax::explain(text, marker.line(), marker.col() + 1);
                 let mut at = builder.at(&Span::empty(*marker));
                 if at.line > 0 {
-                    (at.line, at.column) = (slip.line as u32, slip.column as u32);
+                    at.line = diagnosis.line as u32;
+                    at.column = diagnosis.column as u32;
                 }
-                builder.problem(ErrorCode::Syntax, at, &slip.message, &slip.fix);
+                builder.problem(ErrorCode::Syntax, at, &diagnosis.message, &diagnosis.fix);
                 return None;
             }
         };
-        match builder.event(event, &span, &mut documents) {
+        match builder.event(event, &span, &mut document_count) {
             Step::Next => {}
             Step::Done => break,
             Step::Hopeless => return None,
@@ -191,57 +194,69 @@ pub(crate) fn parse_yaml(text: &str, origin: &Origin, problems: &mut Problems) -
     Some(builder.root.unwrap_or_else(Node::empty_map))
 }
 
-/// Bytes as text within the bounds.
+/// Decodes a file as text. Reports a problem and returns `None` if the file is too large, is not
+/// text, or contains control characters.
 pub(crate) fn decode<'a>(bytes: &'a [u8], problems: &mut Problems) -> Option<Cow<'a, str>> {
-    let mut refuse = |code, (line, column), message: String, fix: &str| {
+    let mut report = |code, (line, column), message: String, fix: &str| {
         let at = At { line, column, origin: Origin::File };
         problems.push(place(Issue::new(code, message, fix), at, String::new(), String::new()));
     };
     if bytes.len() > JOB_FILE_BYTES_MAX {
         let message =
             format!("the file has {} bytes, and the limit is {JOB_FILE_BYTES_MAX}", bytes.len());
-        refuse(ErrorCode::FileTooLarge, (0, 0), message, "move the data into separate files");
+        report(ErrorCode::FileTooLarge, (0, 0), message, "move the data into separate files");
         return None;
     }
     let text = match crate::decode::text(bytes) {
         Ok(text) => text,
         Err(NoText { line, column, message, fix }) => {
-            refuse(ErrorCode::Syntax, (line, column), message, fix);
+            report(ErrorCode::Syntax, (line, column), message, fix);
             return None;
         }
     };
-    let control = |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r' | '\u{85}');
-    if let Some((position, c)) = text.char_indices().find(|(_, c)| control(*c)) {
+    let is_forbidden_control =
+        |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r' | '\u{85}');
+    if let Some((position, c)) = text.char_indices().find(|(_, c)| is_forbidden_control(*c)) {
         let line = text[..position].matches('\n').count() as u32 + 1;
         let message = format!("unexpected control character {}", shown(&c.to_string()));
         let fix = "remove it, or write it as an escape in quotes";
-        refuse(ErrorCode::Syntax, (line, 1), message, fix);
+        report(ErrorCode::Syntax, (line, 1), message, fix);
         return None;
     }
     Some(text)
 }
 
-/// An issue made a problem.
+/// Turns an issue into a problem, by adding its location, field and value.
 pub(crate) fn place(issue: Issue, at: At, field: String, value: String) -> Problem {
     let Issue { code, message, nearest, fix } = issue;
     Problem { code, at, field, value, message, nearest, fix }
 }
 
-/// A list or mapping whose end was not seen yet.
+/// A list or mapping that is still being parsed.
 enum Open {
     List(Vec<Node>),
-    Map { entries: Vec<(Key, Node)>, seen: BTreeSet<String>, key: Option<Key> },
+    Map {
+        entries: Vec<(Key, Node)>,
+        seen: BTreeSet<String>,
+        /// The key that was just parsed, and whose value comes next.
+        key: Option<Key>,
+    },
 }
 
+/// How parsing proceeds after an event.
 enum Step {
     Next,
+    /// Stop, and return the tree that was built so far.
     Done,
+    /// Stop without a tree.
     Hopeless,
 }
 
+/// Builds the tree from the YAML parser's events.
 struct Builder<'a> {
     origin: &'a Origin,
     problems: &'a mut Problems,
+    /// The enclosing lists and mappings with their locations, innermost last.
     open: Vec<(Open, At)>,
     root: Option<Node>,
     nodes: usize,
@@ -264,8 +279,8 @@ impl Builder<'_> {
     /// The field that is being read, as `a.b[2].c`.
     fn path(&self) -> String {
         let mut path = String::new();
-        for (open, _) in &self.open {
-            match open {
+        for (collection, _) in &self.open {
+            match collection {
                 Open::List(items) => path.push_str(&format!("[{}]", items.len())),
                 Open::Map { key: Some(key), .. } => {
                     let dot = if path.is_empty() { "" } else { "." };
@@ -282,13 +297,13 @@ impl Builder<'_> {
         self.problems.push(place(Issue::new(code, message, fix), at, field, String::new()));
     }
 
-    fn event(&mut self, event: Event<'_>, span: &Span, documents: &mut u32) -> Step {
+    fn event(&mut self, event: Event<'_>, span: &Span, document_count: &mut u32) -> Step {
         let at = self.at(span);
         match event {
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => {}
             Event::DocumentStart(_) => {
-                *documents += 1;
-                if *documents > 1 {
+                *document_count += 1;
+                if *document_count > 1 {
                     let fix = "one job per file: split it at the line ---";
                     self.problem(ErrorCode::Syntax, at, "a second document starts here", fix);
                     return Step::Done;
@@ -300,8 +315,8 @@ impl Builder<'_> {
                 let value = Value::Scalar(String::new(), Style::Plain);
                 return self.value(Node { value, at });
             }
-            Event::Scalar(text, style, anchor, tag) => {
-                self.refuse_marks(anchor, tag.is_some(), &at);
+            Event::Scalar(text, style, anchor_id, tag) => {
+                self.refuse_marks(anchor_id, tag.is_some(), &at);
                 let style = match style {
                     ScalarStyle::Plain => Style::Plain,
                     ScalarStyle::SingleQuoted
@@ -311,12 +326,12 @@ impl Builder<'_> {
                 };
                 return self.value(Node { value: Value::Scalar(text.into_owned(), style), at });
             }
-            Event::SequenceStart(anchor, tag) => {
-                self.refuse_marks(anchor, tag.is_some(), &at);
+            Event::SequenceStart(anchor_id, tag) => {
+                self.refuse_marks(anchor_id, tag.is_some(), &at);
                 return self.open(Open::List(Vec::new()), at);
             }
-            Event::MappingStart(anchor, tag) => {
-                self.refuse_marks(anchor, tag.is_some(), &at);
+            Event::MappingStart(anchor_id, tag) => {
+                self.refuse_marks(anchor_id, tag.is_some(), &at);
                 let map = Open::Map { entries: Vec::new(), seen: BTreeSet::new(), key: None };
                 return self.open(map, at);
             }
@@ -325,18 +340,19 @@ impl Builder<'_> {
         Step::Next
     }
 
-    fn refuse_marks(&mut self, anchor: usize, tag: bool, at: &At) {
-        if anchor != 0 {
+    /// The YAML parser sets `anchor_id` to 0 for a value without an anchor.
+    fn refuse_marks(&mut self, anchor_id: usize, has_tag: bool, at: &At) {
+        if anchor_id != 0 {
             let fix = "write the value out where it is needed";
             self.problem(ErrorCode::Syntax, at.clone(), "YAML anchors are not supported", fix);
         }
-        if tag {
+        if has_tag {
             let fix = "remove the tag; use quotes for a string";
             self.problem(ErrorCode::Syntax, at.clone(), "YAML tags are not supported", fix);
         }
     }
 
-    fn open(&mut self, open: Open, at: At) -> Step {
+    fn open(&mut self, collection: Open, at: At) -> Step {
         if let Some((Open::Map { key: None, .. }, _)) = self.open.last() {
             let message = "a key cannot be a list or a mapping";
             self.problem(ErrorCode::Syntax, at, message, "write a plain word as the key");
@@ -348,20 +364,20 @@ impl Builder<'_> {
             self.problem(ErrorCode::FileTooLarge, at, &message, fix);
             return Step::Hopeless;
         }
-        self.open.push((open, at));
+        self.open.push((collection, at));
         Step::Next
     }
 
     fn close(&mut self) -> Step {
-        let Some((open, at)) = self.open.pop() else { return Step::Hopeless };
-        let value = match open {
+        let Some((collection, at)) = self.open.pop() else { return Step::Hopeless };
+        let value = match collection {
             Open::List(items) => Value::List(items),
             Open::Map { entries, .. } => Value::Map(entries),
         };
         self.value(Node { value, at })
     }
 
-    /// Takes a finished value: a key, an entry, an item, or the whole file.
+    /// Adds a complete node to the tree: as a key, a mapping's value, a list item or the root.
     fn value(&mut self, node: Node) -> Step {
         self.nodes += 1;
         if self.nodes > JOB_FILE_NODES_MAX {
@@ -379,7 +395,7 @@ impl Builder<'_> {
                 }
             }
             Some((Open::Map { entries, seen, key: key @ Some(_) }, _)) => {
-                // The arm has a key; taking it readies the mapping for the next one.
+                // The pattern guarantees a key. Taking it prepares the mapping for the next entry.
                 let Some(key) = key.take() else { return Step::Hopeless };
                 if key.text == "<<" {
                     let fix = "write the merged fields out";
@@ -399,18 +415,18 @@ impl Builder<'_> {
         Step::Next
     }
 
-    fn duplicate(&mut self, key: Key, second: &Node) {
+    fn duplicate(&mut self, key: Key, second_value: &Node) {
         let path = self.path();
         let dot = if path.is_empty() { "" } else { "." };
         let field = format!("{path}{dot}{}", shown(&key.text));
-        self.problems.push(duplicate_key(key.at, field, second));
+        self.problems.push(duplicate_key(key.at, field, second_value));
     }
 }
 
-/// The problem of a key that stands twice.
-pub(crate) fn duplicate_key(at: At, field: String, second: &Node) -> Problem {
+/// The problem for a key that occurs twice in a mapping.
+pub(crate) fn duplicate_key(at: At, field: String, second_value: &Node) -> Problem {
     let issue = Issue::new(ErrorCode::DuplicateKey, "duplicate key", "keep one of the two");
-    place(issue, at, field, second.shown())
+    place(issue, at, field, second_value.shown())
 }
 
 #[cfg(test)]
@@ -428,8 +444,8 @@ mod tests {
         let (node, problems) = yaml("a: 1\nb:\n  - 'x'\n  - {c: y}\n");
         assert!(problems.is_empty());
         let node = node.unwrap();
-        let b = node.get("b").unwrap();
-        let Value::List(items) = &b.value else { panic!("{b:?}") };
+        let list = node.get("b").unwrap();
+        let Value::List(items) = &list.value else { panic!("{list:?}") };
         assert_eq!(items[0].value, Value::Scalar("x".into(), Style::Quoted));
         assert_eq!((items[0].at.line, items[0].at.column), (3, 5));
         assert_eq!(items[1].get("c").unwrap().value, Value::Scalar("y".into(), Style::Plain));
@@ -447,7 +463,10 @@ mod tests {
             ("a: 1\na: 2", "duplicate key"),
         ] {
             let (_, problems) = yaml(text);
-            assert!(problems.list().iter().any(|p| p.message == message), "{text}: {problems}");
+            assert!(
+                problems.list().iter().any(|problem| problem.message == message),
+                "{text}: {problems}"
+            );
         }
     }
 
@@ -478,7 +497,7 @@ mod tests {
         assert!(decode(b"a: 1\nb: \xff", &mut problems).is_none());
         assert!(decode(b"a: 1\nb: \x1b", &mut problems).is_none());
         assert!(decode(&vec![b' '; JOB_FILE_BYTES_MAX + 1], &mut problems).is_none());
-        let lines: Vec<_> = problems.list().iter().map(|p| p.at.line).collect();
+        let lines: Vec<_> = problems.list().iter().map(|problem| problem.at.line).collect();
         assert_eq!(lines, [2, 2, 0]);
         assert_eq!(decode("\u{feff}a: 1".as_bytes(), &mut problems).as_deref(), Some("a: 1"));
     }

@@ -1,9 +1,10 @@
-//! Plain characters for what keyboards, chats, word processors and web pages make of them.
+//! Converts typographic characters, which keyboards, chats, word processors and web pages insert,
+//! to ASCII. Also splits a line into shell words.
 
 use std::borrow::Cow;
 
-/// A typographic space, dash or quote, or a wide letter, as the plain character that was meant;
-/// `None`: it is invisible.
+/// Maps a typographic space, dash or quote, or a fullwidth character, to ASCII. Returns `None` for
+/// an invisible character, and any other character unchanged.
 fn meant(c: char) -> Option<char> {
     Some(match c {
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => return None,
@@ -12,14 +13,15 @@ fn meant(c: char) -> Option<char> {
         '\u{201c}'..='\u{201f}' | '«' | '»' => '"',
         '\u{2018}'..='\u{201b}' => '\'',
         '×' => 'x',
-        // The wide forms of East Asian keyboards lie as far from ASCII as these from each other.
+        // The fullwidth forms of East Asian keyboards are at a fixed offset from ASCII.
         '\u{ff01}'..='\u{ff5e}' => char::from_u32(u32::from(c) - 0xfee0).unwrap_or(c),
         c => c,
     })
 }
 
-/// A value or a name in plain characters, without quotes and space around it. For texts that mean
-/// one thing only: what users write for their own programs stays as it is.
+/// Trims `text`. If it is not ASCII, also converts its typographic characters and removes the
+/// quotes around it. Use this only for names and structured values: text for the user's own program
+/// must stay unchanged.
 pub(crate) fn plain(text: &str) -> Cow<'_, str> {
     let text = text.trim();
     if text.is_ascii() {
@@ -27,25 +29,27 @@ pub(crate) fn plain(text: &str) -> Cow<'_, str> {
     }
     let text: String = text.chars().filter_map(meant).collect();
     let text = text.trim();
-    let inner = ['"', '\''].iter().find_map(|q| text.strip_prefix(*q)?.strip_suffix(*q));
-    inner.unwrap_or(text).trim().to_string().into()
+    let unquoted =
+        ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
+    unquoted.unwrap_or(text).trim().to_string().into()
 }
 
-/// Whether a text begins with a quote that no program takes for one.
+/// Whether `c` is a typographic quote, which shells do not treat as a quote.
 pub(crate) fn is_typographic_quote(c: char) -> bool {
     matches!(c, '\u{2018}'..='\u{201f}' | '«' | '»')
 }
 
-/// The words of a line as a shell parts them; `None`: a shell would do more than that.
+/// Splits a line into words, as a shell does. Returns `None` for an unclosed quote, and for a
+/// backslash or backtick that a shell would interpret.
 pub(crate) fn words(line: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut word = None::<String>;
-    let mut quote = None;
+    let mut open_quote = None;
     for c in line.chars() {
-        match (quote, c) {
-            (Some(open), c) if c == open => quote = None,
+        match (open_quote, c) {
+            (Some(opening_char), c) if c == opening_char => open_quote = None,
             (None, '\'' | '"') => {
-                quote = Some(c);
+                open_quote = Some(c);
                 word.get_or_insert_default();
             }
             (None | Some('"'), '\\' | '`') => return None,
@@ -54,7 +58,7 @@ pub(crate) fn words(line: &str) -> Option<Vec<String>> {
         }
     }
     words.extend(word);
-    quote.is_none().then_some(words)
+    open_quote.is_none().then_some(words)
 }
 
 #[cfg(test)]
@@ -63,7 +67,7 @@ mod tests {
 
     #[test]
     fn what_only_looks_plain_is_plain() {
-        for (typed, meant) in [
+        for (typed, expected) in [
             ("“2h”", "2h"),
             ("‘a’", "a"),
             ("«a100:2»", "a100:2"),
@@ -77,20 +81,20 @@ mod tests {
             ("\"8\"", "\"8\""),
             ("größe", "größe"),
         ] {
-            assert_eq!(plain(typed), meant, "{typed}");
+            assert_eq!(plain(typed), expected, "{typed}");
         }
     }
 
     #[test]
     fn lines_become_words_as_in_a_shell() {
-        let list = |line| words(line).map(|words| words.join("|"));
-        assert_eq!(list("--epochs 10"), Some("--epochs|10".into()));
+        let split = |line| words(line).map(|words| words.join("|"));
+        assert_eq!(split("--epochs 10"), Some("--epochs|10".into()));
         assert_eq!(
-            list(" --name 'my run'  --x=\"a b\"c '' "),
+            split(" --name 'my run'  --x=\"a b\"c '' "),
             Some("--name|my run|--x=a bc|".into())
         );
-        assert_eq!(list("it's"), None);
-        assert_eq!(list("a\\ b"), None);
-        assert_eq!(list(""), Some(String::new()));
+        assert_eq!(split("it's"), None);
+        assert_eq!(split("a\\ b"), None);
+        assert_eq!(split(""), Some(String::new()));
     }
 }

@@ -1,11 +1,13 @@
-//! The walker: reads typed values out of the spanned tree, and never stops at the first problem.
+//! Reads typed values from the syntax tree, and collects all problems instead of stopping at the
+//! first.
 //!
-//! A type that can stand in a job file implements [`Part`]: one function reads it from a node,
-//! one writes it as JSON. `record!` and `words!` (`declare.rs`) implement it for a mapping and for
-//! a closed list of words. A value that cannot be read is reported and stands in as its default
-//! while the rest of the file is checked: the file is refused in any case.
+//! Each type that can appear in a job file implements [`SpecValue`], which reads it from a tree
+//! node and writes it as JSON. The macros `record!` and `words!` in `declare.rs` implement the
+//! trait for mappings and for keyword enums. An invalid value is reported and replaced by its
+//! default, so that the rest of the file can be checked; the file is rejected in any case.
 //!
-//! What is legal and may not be meant so becomes a [`Warning`], for files, scripts and flags alike.
+//! A value that is valid but probably unintended causes a [`Warning`], whether it comes from a
+//! file, a script or a flag.
 
 use super::feature::{Feature, Features};
 use super::json::Json;
@@ -19,23 +21,25 @@ use crate::limits::SPEC_ENTRIES_MAX;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// Something that a job file can hold.
+/// A type that can be the value of a field in a job file.
 pub(crate) trait Part: Sized + Clone + PartialEq {
-    /// Items of a list of these.
+    /// The maximum length of a list of this type.
     const LIST_MAX: usize = SPEC_ENTRIES_MAX;
 
-    /// Reads it; `None` when a problem was reported instead.
+    /// Reads a value from `node`. Returns `None` after reporting a problem to `walk`.
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Self>;
 
-    /// Writes it so that `read` gives the same value.
+    /// Converts the value to JSON, from which `read` returns the same value.
     fn write(&self, detail: Detail) -> Json;
 
-    /// The items that are meant by a single text where a list of these belongs, or what to write.
+    /// Splits a scalar into items, where a list of this type is expected. The error is the fix to
+    /// suggest.
     fn split(_: &str) -> Result<Vec<String>, String> {
         Err("start each item with a dash".into())
     }
 
-    /// Whether a word that means "no limit" means that there is none of it.
+    /// Whether the given lower-case text is a keyword for "no limit", which leaves an optional
+    /// field of this type unset.
     fn is_unlimited(_: &str) -> bool {
         false
     }
@@ -51,66 +55,70 @@ pub(crate) trait Part: Sized + Clone + PartialEq {
     }
 }
 
-/// What a field of a mapping is.
+/// The description of a field, for `yard schema` and the job file reference.
 #[derive(Clone, Debug)]
 pub(crate) struct Outline {
     pub(crate) key: &'static str,
-    /// See [`Part::type_name`].
+    /// See [`SpecValue::type_name`].
     pub(crate) type_name: String,
-    /// None: it must be written.
+    /// `None` for a required field.
     pub(crate) default: Option<Json>,
-    /// Its meaning, in a sentence or a few.
+    /// The field's documentation for users.
     pub(crate) about: String,
-    /// Its own fields, if it is a mapping or a list of them.
+    /// The subfields, if the field is a mapping or a list of mappings.
     pub(crate) inner: Vec<Outline>,
 }
 
-/// What a scalar's text is to its reader.
+/// How the text of a scalar is checked and normalized before it is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reading {
-    /// A form that means one thing (a number, a duration, a word of a list): neither quotes nor
-    /// what other YAML readers guess change it, and look-alikes are the plain characters.
+    /// A value with a fixed syntax, such as a number, a duration or a keyword. Typographic
+    /// characters are converted to ASCII. Quotes are needed only for a number that YAML could read
+    /// in another base.
     Form,
-    /// The same, in octal digits.
+    /// Like `Structured`, but a leading zero needs no quotes.
     Octal,
-    /// A name: look-alikes are the plain characters, but `no` may not be meant as one.
+    /// A name. Typographic characters are converted to ASCII. Text that YAML could read as another
+    /// type, such as `no`, needs quotes.
     Name,
-    /// The user's own text, character for character.
+    /// Free text, which is kept unchanged. It needs quotes in the same cases as a name.
     Text,
 }
 
-/// A part that is one scalar.
+/// A [`SpecValue`] that is written as a single scalar.
 pub(crate) trait Scalar: Sized + Clone + PartialEq {
-    /// What it is, for messages: `a duration such as 90m`.
+    /// A description of the expected value, for messages: `a duration such as 90m`.
     const WHAT: &'static str;
-    /// Items of a list of these.
+    /// The maximum length of a list of this type.
     const LIST_MAX: usize = SPEC_ENTRIES_MAX;
-    /// How its text is taken.
+    /// How the text is checked and normalized before [`Scalar::parse`] receives it.
     const READING: Reading = Reading::Form;
-    /// Whether a list of them is one of them, with commas between.
+    /// Whether a YAML list is also accepted, and parsed as its items joined by commas.
     const IS_LIST: bool = false;
 
     fn parse(text: &str) -> Result<Self, Issue>;
 
+    /// Converts the value to its canonical JSON form.
     fn print(&self) -> Json;
 
-    /// See [`Part::type_name`]. Defaults to [`Scalar::WHAT`] without its article.
+    /// See [`SpecValue::type_name`]. Defaults to [`Scalar::WHAT`] without its article.
     fn scalar_name() -> String {
         let noun = Self::WHAT.strip_prefix("a ").or(Self::WHAT.strip_prefix("an "));
         noun.unwrap_or(Self::WHAT).replace('*', "\\*")
     }
 
-    /// See [`Part::split`]. Forms and names have no commas.
+    /// See [`SpecValue::split`]. The default splits at commas, which names and structured values do
+    /// not contain.
     fn split(text: &str) -> Result<Vec<String>, String> {
         Ok(text.split(',').map(|item| item.trim().to_string()).collect())
     }
 
-    /// See [`Part::is_unlimited`].
+    /// See [`SpecValue::is_unlimited`].
     fn is_unlimited(_: &str) -> bool {
         false
     }
 
-    /// The feature that this value needs beyond those of its field.
+    /// The feature that this value requires, in addition to the features of its field.
     fn feature(&self) -> Option<Feature> {
         None
     }
@@ -149,29 +157,28 @@ impl<T: Scalar> Part for T {
     }
 }
 
-/// How much is written.
+/// Which fields of a mapping are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Detail {
-    /// What differs from the default.
+    /// Only the fields that differ from their defaults.
     Changed,
-    /// Every field.
     Whole,
 }
 
-/// A step of a field's path.
+/// A segment of a field's path.
 #[derive(Clone, Debug)]
 enum Step {
     Key(String),
     Index(usize),
 }
 
-/// The state of a walk over one tree.
+/// The state of reading one tree: the path of the current field, and the problems and warnings so
+/// far.
 pub(crate) struct Walk<'a> {
     pub(crate) problems: Problems,
-    /// What is legal, and may be meant otherwise.
     pub(crate) warnings: Vec<Warning>,
-    /// Whether the job was taken before: what is refused since then must not keep it from being
-    /// read.
+    /// Whether the job was already accepted and stored. Rules that were added since then must not
+    /// make it unreadable.
     pub(crate) was_taken: bool,
     features: &'a Features,
     path: Vec<Step>,
@@ -184,49 +191,51 @@ impl Walk<'_> {
 
     /// The field that is being read, as `a.b[2].c`.
     fn field(&self) -> String {
-        let mut field = String::new();
-        for step in &self.path {
-            match step {
+        let mut path = String::new();
+        for segment in &self.path {
+            match segment {
                 Step::Key(key) => {
-                    let dot = if field.is_empty() { "" } else { "." };
-                    field.push_str(&format!("{dot}{}", shown(key)));
+                    let dot = if path.is_empty() { "" } else { "." };
+                    path.push_str(&format!("{dot}{}", shown(key)));
                 }
-                Step::Index(index) => field.push_str(&format!("[{index}]")),
+                Step::Index(index) => path.push_str(&format!("[{index}]")),
             }
         }
-        field
+        path
     }
 
-    /// The path without positions, as the table of features has it.
+    /// The current path without list indexes, as the table of features spells it.
     fn pattern(&self) -> String {
-        let keys = self.path.iter().filter_map(|step| match step {
+        let keys = self.path.iter().filter_map(|segment| match segment {
             Step::Key(key) => Some(key.as_str()),
             Step::Index(_) => None,
         });
         keys.collect::<Vec<_>>().join(".")
     }
 
-    pub(crate) fn within<T>(&mut self, key: &str, f: impl FnOnce(&mut Self) -> T) -> T {
+    /// Runs `visit` with `key` appended to the current path.
+    pub(crate) fn within<T>(&mut self, key: &str, visit: impl FnOnce(&mut Self) -> T) -> T {
         self.path.push(Step::Key(key.to_string()));
-        let result = f(self);
+        let result = visit(self);
         self.path.pop();
         result
     }
 
-    pub(crate) fn within_item<T>(&mut self, index: usize, f: impl FnOnce(&mut Self) -> T) -> T {
+    /// Runs `visit` with the list index appended to the current path.
+    pub(crate) fn within_item<T>(&mut self, index: usize, visit: impl FnOnce(&mut Self) -> T) -> T {
         self.path.push(Step::Index(index));
-        let result = f(self);
+        let result = visit(self);
         self.path.pop();
         result
     }
 
-    /// Reports a problem of the field that is being read.
+    /// Reports a problem in the current field. `value` is the invalid value as it is shown.
     pub(crate) fn report(&mut self, at: &At, value: String, issue: Issue) {
         let field = self.field();
         self.problems.push(place(issue, at.clone(), field, value));
     }
 
-    /// Tells what may not be meant as it is written.
+    /// Adds a warning for the current field.
     pub(crate) fn warn(&mut self, at: &At, message: impl Into<String>, fix: impl Into<String>) {
         let field = self.field();
         let message = message.into();
@@ -234,61 +243,64 @@ impl Walk<'_> {
         self.warnings.push(Warning { at: at.clone(), field, message, fix });
     }
 
-    /// Reports a problem with a node as the bad value.
+    /// Reports `node` as the invalid value of the current field.
     pub(crate) fn refuse(&mut self, node: &Node, issue: Issue) {
         self.report(&node.at, node.shown(), issue);
     }
 
-    /// The value, or its issue reported.
+    /// Returns the parsed value, or reports the issue at `node` and returns `None`.
     pub(crate) fn settle<T>(&mut self, node: &Node, result: Result<T, Issue>) -> Option<T> {
         result.map_err(|issue| self.refuse(node, issue)).ok()
     }
 
-    /// Refuses the field when the feature is not there.
+    /// Reports a problem in the current field if this version lacks `feature`.
     pub(crate) fn require(&mut self, feature: Feature, at: &At) {
         if let Some(issue) = self.lack(feature) {
             self.report(at, String::new(), issue);
         }
     }
 
-    /// The issue of whatever needs a feature that is not there.
+    /// The issue to report if this version lacks `feature`.
     pub(crate) fn lack(&self, feature: Feature) -> Option<Issue> {
         let message = format!("{} are not in this version", feature.name());
         let issue = Issue::new(ErrorCode::NotInThisVersion, message, feature.meanwhile());
         (!self.features.has(feature)).then_some(issue)
     }
 
-    /// The text of a scalar. Where it is no form, YAML readers must agree on it.
+    /// Returns the text of a scalar, checked and normalized as `reading` specifies. Reports a
+    /// problem if `node` is not such a scalar; `expected` describes the value for that message.
     pub(crate) fn text<'n>(
         &mut self,
         node: &'n Node,
-        what: &str,
+        expected: &str,
         reading: Reading,
     ) -> Option<Cow<'n, str>> {
         let issue = match &node.value {
             _ if node.is_null() && reading == Reading::Text => {
-                wrong_type(node, what, "write \"\" for an empty string")
+                wrong_type(node, expected, "write \"\" for an empty string")
             }
-            _ if node.is_null() => wrong_type(node, what, "write a value, or leave the field out"),
+            _ if node.is_null() => {
+                wrong_type(node, expected, "write a value, or leave the field out")
+            }
             Value::Scalar(text, style) => {
-                let checked = match (style, reading) {
+                let ambiguity_check = match (style, reading) {
                     (Style::Quoted | Style::Bare, _) | (_, Reading::Octal) => Ok(()),
                     (Style::Plain, Reading::Form) => check_base(text),
                     (Style::Plain, Reading::Name | Reading::Text) => check_ambiguous(text),
                 };
-                match checked {
+                match ambiguity_check {
                     Err(issue) => issue,
                     Ok(()) if reading == Reading::Text => return Some(text.into()),
                     Ok(()) => return Some(plain(text)),
                 }
             }
-            Value::List(_) | Value::Map(_) => wrong_type(node, what, "write a single value"),
+            Value::List(_) | Value::Map(_) => wrong_type(node, expected, "write a single value"),
         };
         self.refuse(node, issue);
         None
     }
 
-    /// The items of a list; null is an empty one.
+    /// Returns the items of a list, or reports a problem. Null is an empty list.
     pub(crate) fn items<'n>(&mut self, node: &'n Node, count_max: usize) -> Option<&'n [Node]> {
         match &node.value {
             Value::List(items) if items.len() <= count_max => Some(items),
@@ -313,7 +325,7 @@ impl Walk<'_> {
         }
     }
 
-    /// The entries of a mapping; null is an empty one.
+    /// Returns the entries of a mapping, or reports a problem. Null is an empty mapping.
     pub(crate) fn entries<'n>(&mut self, node: &'n Node) -> Option<&'n [(Key, Node)]> {
         match &node.value {
             Value::Map(entries) => Some(entries),
@@ -332,11 +344,12 @@ impl Walk<'_> {
     }
 }
 
-pub(crate) fn wrong_type(node: &Node, what: &str, fix: &str) -> Issue {
-    Issue::new(ErrorCode::WrongType, format!("this is {}, not {what}", node.kind()), fix)
+pub(crate) fn wrong_type(node: &Node, expected: &str, fix: &str) -> Issue {
+    Issue::new(ErrorCode::WrongType, format!("this is {}, not {expected}", node.kind()), fix)
 }
 
-/// A mapping whose keys are taken one by one; what was not taken is unknown.
+/// A mapping that is read field by field. It records the keys that were looked up as fields, so
+/// that the remaining keys can be reported as unknown.
 pub(crate) struct MapView<'n> {
     pub(crate) at: &'n At,
     entries: &'n [(Key, Node)],
@@ -344,16 +357,17 @@ pub(crate) struct MapView<'n> {
 }
 
 impl<'n> MapView<'n> {
-    /// Whether the file has the key.
+    /// Whether the user wrote `key`.
     pub(crate) fn has(&self, key: &str) -> bool {
         self.get(key).is_some()
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<&'n Node> {
-        self.entries.iter().find(|(k, _)| k.text == key).map(|(_, node)| node)
+        self.entries.iter().find(|(entry_key, _)| entry_key.text == key).map(|(_, node)| node)
     }
 
-    /// The value of a field, or its default.
+    /// Reads an optional field. Returns `default` if the field is absent, is invalid, or needs a
+    /// feature that this version lacks.
     #[inline(never)]
     pub(crate) fn field<T: Part>(
         &mut self,
@@ -364,18 +378,21 @@ impl<'n> MapView<'n> {
         self.known.push(key);
         let Some(node) = self.get(key) else { return default };
         walk.within(key, |walk| {
-            let before = walk.problems.mark();
+            let savepoint = walk.problems.mark();
             let value = T::read(node, walk);
             if value.as_ref() != Some(&default) {
-                // What could not be read asks for the field, whatever it says.
-                let written = || match &value {
+                // An invalid value still counts as a use of the field, so it needs the field's
+                // feature.
+                let value_as_json = || match &value {
                     Some(value) => value.write(Detail::Changed),
                     None => Json::Text(String::new()),
                 };
-                if let Some(lacking) = walk.features.missing_for(&walk.pattern(), &written) {
-                    // Nobody should have to correct a field that is refused in any case.
-                    walk.problems.rewind(before);
-                    walk.require(lacking, &node.at);
+                if let Some(missing_feature) =
+                    walk.features.missing_for(&walk.pattern(), &value_as_json)
+                {
+                    // Discard the field's other problems: fixing them would not make it usable.
+                    walk.problems.rewind(savepoint);
+                    walk.require(missing_feature, &node.at);
                     return default;
                 }
             }
@@ -383,7 +400,7 @@ impl<'n> MapView<'n> {
         })
     }
 
-    /// The value of a field that must be there.
+    /// Reads a required field, and reports a problem if it is absent.
     pub(crate) fn required<T: Part>(
         &mut self,
         walk: &mut Walk<'_>,
@@ -401,48 +418,55 @@ impl<'n> MapView<'n> {
         })
     }
 
-    /// Reports the keys that nobody took. `$schema` and `x-...` are free at the top.
+    /// Reports the keys that were not read as fields. `$schema` and `x-...` are allowed at the top
+    /// level.
     pub(crate) fn finish(&self, walk: &mut Walk<'_>) {
-        let top = walk.path.is_empty();
+        let is_top_level = walk.path.is_empty();
         for (key, node) in self.entries {
-            let text = key.text.as_str();
-            let extension = top && (text == "$schema" || text.starts_with("x-"));
-            if self.known.contains(&text) || extension {
+            let key_text = key.text.as_str();
+            let is_extension =
+                is_top_level && (key_text == "$schema" || key_text.starts_with("x-"));
+            if self.known.contains(&key_text) || is_extension {
                 continue;
             }
-            // A suggestion takes time, and a file can have a million unknown keys.
+            // Skip the search for a suggestion: it is slow, and a file can have a million unknown
+            // keys.
             if walk.problems.is_full() {
                 walk.problems.count_more();
                 continue;
             }
-            let issue = self.unknown(text, node, top);
-            walk.within(text, |walk| walk.report(&key.at, node.shown(), issue));
+            let issue = self.unknown(key_text, node, is_top_level);
+            walk.within(key_text, |walk| walk.report(&key.at, node.shown(), issue));
         }
     }
 
-    fn unknown(&self, key: &str, node: &Node, top: bool) -> Issue {
-        let inner = |inner: &(&str, &'static str)| top && inner.0 == key;
-        let inner = INNER_FIELDS.iter().find(|field| inner(field)).map(|(_, path)| *path);
-        let found = inner.or_else(|| nearest(key, self.known.iter().copied()));
+    fn unknown(&self, key: &str, node: &Node, is_top_level: bool) -> Issue {
+        /// A fix lists the valid fields only if there are at most this many.
+        const LISTED_KEYS_MAX: usize = 12;
+
+        let misplaced_field = INNER_FIELDS.iter().find(|(name, _)| is_top_level && *name == key);
+        let nested_path = misplaced_field.map(|(_, path)| *path);
+        let suggestion = nested_path.or_else(|| nearest(key, self.known.iter().copied()));
         let has_space =
             |item: &Node| matches!(&item.value, Value::Scalar(text, _) if text.contains(' '));
-        let fix = match (found, &node.value) {
-            // A list there is one command with its words.
+        let fix = match (suggestion, &node.value) {
+            // These items look like command lines, but a list in `command` would be the arguments
+            // of one command.
             (Some("command"), Value::List(lines)) if lines.iter().any(has_space) => {
                 "write command: | with these lines below it, indented and without dashes".into()
             }
-            (Some(found), _) => format!("write {found}"),
-            (None, _) if self.known.len() <= 12 => {
+            (Some(suggestion), _) => format!("write {suggestion}"),
+            (None, _) if self.known.len() <= LISTED_KEYS_MAX => {
                 format!("remove it; valid fields are {}", self.known.join(", "))
             }
             (None, _) => "remove it; `yard schema` lists all fields".into(),
         };
         Issue::new(ErrorCode::UnknownField, "there is no such field", fix)
-            .nearest(found.map(str::to_string))
+            .nearest(suggestion.map(str::to_string))
     }
 }
 
-/// Fields that people expect at the top of the file, and where they are.
+/// Keys that users mistakenly write at the top level, each with the path of the nested field.
 pub(crate) const INNER_FIELDS: [(&str, &str); 12] = [
     ("gpus", "resources.gpus"),
     ("gpu", "resources.gpus"),
@@ -459,14 +483,14 @@ pub(crate) const INNER_FIELDS: [(&str, &str); 12] = [
 ];
 
 impl<T: Part> Part for Option<T> {
-    /// Null or `none` is nothing, and so is what has no limit.
+    /// Null, `none` and the keywords for "no limit" are all read as `None`.
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Option<T>> {
-        let none = match &node.value {
+        let is_none_keyword = match &node.value {
             Value::Scalar(text, _) if T::is_unlimited(&plain(text).to_ascii_lowercase()) => true,
             Value::Scalar(text, Style::Plain | Style::Bare) => text == "none",
             Value::Scalar(..) | Value::List(_) | Value::Map(_) => false,
         };
-        if node.is_null() || none { Some(None) } else { T::read(node, walk).map(Some) }
+        if node.is_null() || is_none_keyword { Some(None) } else { T::read(node, walk).map(Some) }
     }
 
     fn write(&self, detail: Detail) -> Json {
@@ -484,7 +508,7 @@ impl<T: Part> Part for Option<T> {
 
 impl<T: Part> Part for Vec<T> {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Vec<T>> {
-        let alone;
+        let split_node;
         let node = match &node.value {
             Value::Scalar(text, _) if !node.is_null() => {
                 let items = match T::split(text) {
@@ -494,12 +518,13 @@ impl<T: Part> Part for Vec<T> {
                         return None;
                     }
                 };
-                let item = |text| Node { value: Value::Scalar(text, Style::Bare), ..node.clone() };
-                alone = Node {
-                    value: Value::List(items.into_iter().map(item).collect()),
+                let to_item =
+                    |text| Node { value: Value::Scalar(text, Style::Bare), ..node.clone() };
+                split_node = Node {
+                    value: Value::List(items.into_iter().map(to_item).collect()),
                     ..node.clone()
                 };
-                &alone
+                &split_node
             }
             Value::Scalar(..) | Value::List(_) | Value::Map(_) => node,
         };
@@ -508,7 +533,8 @@ impl<T: Part> Part for Vec<T> {
         for (index, item) in items.iter().enumerate() {
             list.extend(walk.within_item(index, |walk| T::read(item, walk)));
         }
-        // A list that lost an item would be another list, with other positions.
+        // Dropping an invalid item would shift the indexes of the others, so the whole list is
+        // invalid.
         (list.len() == items.len()).then_some(list)
     }
 
@@ -527,13 +553,13 @@ impl<T: Part> Part for Vec<T> {
 
 /// A key that the user chooses: a variable, a label, an id.
 pub(crate) trait UserKey: Scalar + Ord {
-    /// Entries of a mapping with such keys.
+    /// The maximum number of entries in a mapping with such keys.
     const MAP_MAX: usize = SPEC_ENTRIES_MAX;
 
     fn as_str(&self) -> &str;
 }
 
-/// Reads a mapping with keys of the user's choice.
+/// Reads a mapping whose keys the user chooses. Invalid entries are reported and skipped.
 pub(crate) fn read_entries<K: UserKey, V: Part>(
     node: &Node,
     walk: &mut Walk<'_>,
@@ -563,15 +589,19 @@ impl<K: UserKey, V: Part> Part for BTreeMap<K, V> {
     }
 
     fn write(&self, detail: Detail) -> Json {
-        let entry = |(key, value): (&K, &V)| (key.as_str().to_string(), value.write(detail));
-        Json::Map(self.iter().map(entry).collect())
+        let write_entry = |(key, value): (&K, &V)| (key.as_str().to_string(), value.write(detail));
+        Json::Map(self.iter().map(write_entry).collect())
     }
 
     fn outline() -> Vec<Outline> {
-        let inner = V::outline();
-        let about = "One entry per name.".to_string();
-        let named = Outline { key: "NAME", type_name: V::type_name(), default: None, about, inner };
-        if named.inner.is_empty() { Vec::new() } else { vec![named] }
+        let entry = Outline {
+            key: "NAME",
+            type_name: V::type_name(),
+            default: None,
+            about: "One entry per name.".to_string(),
+            inner: V::outline(),
+        };
+        if entry.inner.is_empty() { Vec::new() } else { vec![entry] }
     }
 
     fn type_name() -> String {
@@ -579,7 +609,7 @@ impl<K: UserKey, V: Part> Part for BTreeMap<K, V> {
     }
 }
 
-/// A scalar as a mapping that has only this field, for fields with a short form.
+/// Expands the short form of a field: wraps the scalar `node` in a mapping with the single `key`.
 pub(crate) fn long_form(node: &Node, key: &str) -> Node {
     let key = Key { text: key.into(), at: node.at.clone() };
     Node { value: Value::Map(vec![(key, node.clone())]), at: node.at.clone() }

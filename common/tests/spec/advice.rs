@@ -1,9 +1,11 @@
-//! What a problem says to write is taken when it is written, and means what was meant.
+//! Tests that suggested fixes are valid and have the intended meaning, and that alternative
+//! spellings are accepted.
 
 use crate::good;
 use yard_common::spec::JobSpec;
 
-/// A field, what was typed, and what its fixes are to mean, in their order.
+/// Each case has a field, an invalid value, and the values to which its suggestions must be
+/// equivalent, in order.
 const TYPED: &[(&str, &str, &[&str])] = &[
     ("time_limit", "120", &["2m", "2h"]),
     ("time_limit", "7200", &["2h", "5d"]),
@@ -44,7 +46,7 @@ const TYPED: &[(&str, &str, &[&str])] = &[
     ("env.A", "", &["''"]),
 ];
 
-/// A file that sets one field.
+/// A job file that sets the field at `path`, which has one or two keys.
 fn file(path: &str, value: &str) -> String {
     match path.split_once('.') {
         Some((outer, inner)) => format!("command: a\n{outer}:\n  {inner}: {value}\n"),
@@ -52,37 +54,40 @@ fn file(path: &str, value: &str) -> String {
     }
 }
 
-/// The values that a fix names: `write 2m or 2h`, `write [5] for this value alone, or 0..4 for
-/// more`.
+/// Extracts the suggested values from a fix such as `write 2m or 2h` or `write [5] for this value
+/// alone, or 0..4 for more`.
 fn named(fix: &str) -> Vec<&str> {
     let text = fix.strip_prefix("write ").unwrap_or_else(|| panic!("{fix}"));
     let values = text.split(", or ").flat_map(|part| part.split(" or "));
-    let ends = [" for ", " with ", ", or leave", ": "];
-    let value =
-        |value| ends.iter().fold(value, |value: &str, end| value.split(end).next().unwrap());
-    values.map(value).collect()
+    let explanation_starts = [" for ", " with ", ", or leave", ": "];
+    let strip_explanation = |value| {
+        explanation_starts
+            .iter()
+            .fold(value, |value: &str, start| value.split(start).next().unwrap())
+    };
+    values.map(strip_explanation).collect()
 }
 
 #[test]
 fn what_a_fix_says_is_taken_and_means_what_was_meant() {
-    for (path, typed, meant) in TYPED {
-        let text = file(path, typed);
-        let found = JobSpec::from_yaml(&text).expect_err(&text);
-        assert_eq!(found.list().len(), 1, "{text}\n{found}");
-        let fix = &found.list()[0].fix;
-        let written = named(fix);
-        assert_eq!(written.len(), meant.len(), "{path}: {typed}: {fix}");
-        for (written, meant) in written.iter().zip(*meant) {
-            let given = good(&file(path, written));
-            let wanted = good(&file(path, meant));
-            assert_eq!(given, wanted, "{path}: {typed}: {fix}");
+    for (path, input, expected_values) in TYPED {
+        let text = file(path, input);
+        let problems = JobSpec::from_yaml(&text).expect_err(&text);
+        assert_eq!(problems.list().len(), 1, "{text}\n{problems}");
+        let fix = &problems.list()[0].fix;
+        let suggestions = named(fix);
+        assert_eq!(suggestions.len(), expected_values.len(), "{path}: {input}: {fix}");
+        for (suggestion, expected_value) in suggestions.iter().zip(*expected_values) {
+            let fixed_spec = good(&file(path, suggestion));
+            let expected_spec = good(&file(path, expected_value));
+            assert_eq!(fixed_spec, expected_spec, "{path}: {input}: {fix}");
         }
     }
 }
 
 #[test]
 fn what_can_mean_one_thing_only_is_taken() {
-    for (path, typed, meant) in [
+    for (path, input, equivalent) in [
         ("time_limit", "1 week", "7d"),
         ("time_limit", "1minute", "1m"),
         ("time_limit", "90mins", "90m"),
@@ -132,14 +137,15 @@ fn what_can_mean_one_thing_only_is_taken() {
         ("not_before", "2027-01-31T08:00:00+0100", "2027-01-31T07:00:00Z"),
         ("not_before", "2027-01-31T08:00:00−05", "2027-01-31T13:00:00Z"),
     ] {
-        assert_eq!(good(&file(path, typed)), good(&file(path, meant)), "{path}: {typed}");
+        assert_eq!(good(&file(path, input)), good(&file(path, equivalent)), "{path}: {input}");
     }
 }
 
 #[test]
 fn older_versions_read_what_is_stored() {
-    // Short forms and new spellings are for people: agents of the version before know none of them.
-    for (path, typed, stored) in [
+    // Agents of the previous version cannot parse short forms or new spellings, so these must not
+    // be stored.
+    for (path, input, stored_json) in [
         ("resources.memory", "64g", r#""memory":"64GiB""#),
         ("resources.gpus", "A100-80GB:2", r#"{"count":2,"model":["a100"],"memory":"80GB"}"#),
         ("time_limit", "2 Hrs", r#""time_limit":"2h""#),
@@ -152,7 +158,7 @@ fn older_versions_read_what_is_stored() {
         ("hold", "yes", r#""hold":true"#),
         ("nodes", "2-4", r#""nodes":"2..4""#),
     ] {
-        let json = good(&file(path, typed)).to_json();
-        assert!(json.contains(stored), "{path}: {typed}: {json}");
+        let json = good(&file(path, input)).to_json();
+        assert!(json.contains(stored_json), "{path}: {input}: {json}");
     }
 }

@@ -1,10 +1,11 @@
-//! Features that a version may lack: their fields are checked and refused, never ignored.
+//! Tests that a field is rejected, and never ignored, if this version lacks its feature.
 
 use crate::good;
 use yard_common::ErrorCode;
 use yard_common::spec::{Draft, Feature, Features};
 
-/// A job that needs the feature, the field that is refused, and no other feature.
+/// Returns job fields that need `feature`, and the path of the field that is rejected without it.
+/// They need no other feature, except for the [`prerequisites`].
 fn job(feature: Feature) -> (&'static str, &'static str) {
     match feature {
         Feature::Searches => ("search: {a: [1], metric: m, goal: min}", "search"),
@@ -55,7 +56,7 @@ fn job(feature: Feature) -> (&'static str, &'static str) {
     }
 }
 
-/// The feature that it builds on.
+/// The other features that the example for `feature` needs.
 fn base(feature: Feature) -> Features {
     match feature {
         Feature::MpiKinds => Features::NONE.with(Feature::LaunchMpi),
@@ -66,7 +67,8 @@ fn base(feature: Feature) -> Features {
 
 fn text(feature: Feature) -> String {
     let command = if feature == Feature::Roles { "" } else { "command: a\n" };
-    format!("{command}{}\n", job(feature).0)
+    let (fields, _) = job(feature);
+    format!("{command}{fields}\n")
 }
 
 #[test]
@@ -75,9 +77,10 @@ fn a_field_without_its_feature_is_refused() {
         let text = text(feature);
         let draft = Draft::read(text.as_bytes(), None);
         let problems = draft.validate(&Features::all().without(feature)).unwrap_err();
-        let found: Vec<_> =
+        let reported: Vec<_> =
             problems.list().iter().map(|problem| (problem.code, problem.field.as_str())).collect();
-        assert_eq!(found, [(ErrorCode::NotInThisVersion, job(feature).1)], "{problems}");
+        let (_, rejected_field) = job(feature);
+        assert_eq!(reported, [(ErrorCode::NotInThisVersion, rejected_field)], "{problems}");
         assert!(draft.validate(&base(feature).with(feature)).is_ok(), "{text}");
     }
 }
@@ -96,10 +99,12 @@ fn a_field_without_its_feature_is_refused_once_whatever_it_says() {
     ] {
         let draft = Draft::read(format!("command: a\n{text}").as_bytes(), None);
         let problems = draft.validate(&Features::NONE).unwrap_err();
-        let missing = problems.list().iter().filter(|one| one.code == ErrorCode::NotInThisVersion);
-        assert_eq!(missing.count(), 1, "{text}\n{problems}");
-        let of_field = problems.list().iter().filter(|problem| problem.field.starts_with(field));
-        assert_eq!(of_field.count(), 1, "{text}\n{problems}");
+        let feature_problems =
+            problems.list().iter().filter(|problem| problem.code == ErrorCode::NotInThisVersion);
+        assert_eq!(feature_problems.count(), 1, "{text}\n{problems}");
+        let field_problems =
+            problems.list().iter().filter(|problem| problem.field.starts_with(field));
+        assert_eq!(field_problems.count(), 1, "{text}\n{problems}");
     }
 }
 
@@ -112,8 +117,8 @@ fn every_feature_says_what_to_do_without_it() {
         assert_eq!(problems.list()[0].fix, feature.meanwhile());
         assert!(!feature.meanwhile().contains("version"), "{}", feature.name());
     }
-    let code = Feature::Code.meanwhile();
-    assert!(code.contains("workdir that all nodes share"), "{code}");
+    let code_workaround = Feature::Code.meanwhile();
+    assert!(code_workaround.contains("workdir that all nodes share"), "{code_workaround}");
 }
 
 #[test]
@@ -129,11 +134,13 @@ fn a_placeholder_without_its_feature_is_refused() {
         let text = format!("command: [a, '${{{name}}}/x']");
         let draft = Draft::read(text.as_bytes(), None);
         let problems = draft.validate(&Features::all().without(Feature::Mounts)).unwrap_err();
-        let found: Vec<_> = problems.list().iter().map(|p| (p.code, p.field.as_str())).collect();
-        assert_eq!(found, [(ErrorCode::NotInThisVersion, "command[1]")], "{problems}");
+        let reported: Vec<_> =
+            problems.list().iter().map(|problem| (problem.code, problem.field.as_str())).collect();
+        assert_eq!(reported, [(ErrorCode::NotInThisVersion, "command[1]")], "{problems}");
         assert!(draft.validate(&Features::all()).is_ok(), "{name}");
     }
-    // A shell asks nobody, and may have a default of its own.
+    // A shell command line is not checked: the shell expands the variable, and may supply a
+    // default.
     assert!(
         Draft::read(b"command: a ${YARD_MOUNT_ROOT:-/x}", None).validate(&Features::NONE).is_ok()
     );
@@ -141,21 +148,22 @@ fn a_placeholder_without_its_feature_is_refused() {
 
 #[test]
 fn what_would_have_no_effect_needs_a_feature_as_well() {
-    let launched = Features::NONE.with(Feature::LaunchMpi);
-    for (text, refused) in [
+    let mpi_only = Features::NONE.with(Feature::LaunchMpi);
+    for (text, is_rejected) in [
         ("stall: {warn: 1h}", true),
         ("logs: {max_per_rank: 1MiB}", true),
         ("launch: mpi\nlaunch_options: {mpi: intel}", true),
-        // These ask for what happens anyway.
+        // These match the behavior without the feature.
         ("stall: {warn: none}", false),
         ("stall: {warn: 10m}", false),
         ("logs: {max_per_rank: 1GiB, keep: 14d}", false),
         ("launch: mpi\nlaunch_options: {mpi: openmpi}", false),
     ] {
         let text = format!("command: a\n{text}");
-        let problems = Draft::read(text.as_bytes(), None).validate(&launched).err();
-        let codes = problems.iter().flat_map(|p| p.list()).map(|problem| problem.code);
-        let expected = refused.then_some(ErrorCode::NotInThisVersion);
+        let problems = Draft::read(text.as_bytes(), None).validate(&mpi_only).err();
+        let codes =
+            problems.iter().flat_map(|problems| problems.list()).map(|problem| problem.code);
+        let expected = is_rejected.then_some(ErrorCode::NotInThisVersion);
         assert_eq!(codes.collect::<Vec<_>>(), Vec::from_iter(expected), "{text}");
     }
 }

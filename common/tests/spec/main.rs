@@ -1,8 +1,8 @@
-//! The job spec from outside: files in, jobs or problems out.
+//! Tests the job spec through its public API: a file becomes a job or a list of problems.
 //!
-//! `bad.yaml` has a mistake on nearly every line; `bad.txt` is what its author reads. The recipes
-//! are the kinds of job that people write; `<recipe>.json` is what is stored of each.
-//! `YARD_BLESS=1` writes the expected texts again; read the difference before you commit it.
+//! `bad.yaml` has a mistake on nearly every line, and `bad.txt` is the expected report. `recipes/`
+//! has typical job files, each with its expected stored form in `<recipe>.json`. `YARD_BLESS=1`
+//! rewrites the expected files; review the diff before you commit it.
 #![allow(clippy::unwrap_used)] // Helpers are not `#[test]`s, and a test may panic.
 
 mod advice;
@@ -25,15 +25,15 @@ fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/spec")
 }
 
-/// The job of a file that must be good.
+/// Parses a job file that must be valid.
 fn good(text: &str) -> JobSpec {
     JobSpec::from_yaml(text).unwrap_or_else(|problems| panic!("{text}\n{problems}"))
 }
 
-/// The problems of a file that must be bad.
+/// Returns the problems of a job file that must be invalid.
 fn bad(text: &str) -> Vec<Problem> {
     match JobSpec::from_yaml(text) {
-        Ok(_) => panic!("taken as good: {text}"),
+        Ok(_) => panic!("unexpectedly valid: {text}"),
         Err(problems) => problems.list().to_vec(),
     }
 }
@@ -54,8 +54,8 @@ fn recipes() -> Vec<(String, String)> {
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "yaml"));
     paths.sort();
     assert!(paths.len() >= 8, "recipes are missing");
-    let name = |path: &Path| path.file_stem().unwrap().to_str().unwrap().to_string();
-    paths.iter().map(|path| (name(path), std::fs::read_to_string(path).unwrap())).collect()
+    let recipe_name = |path: &Path| path.file_stem().unwrap().to_str().unwrap().to_string();
+    paths.iter().map(|path| (recipe_name(path), std::fs::read_to_string(path).unwrap())).collect()
 }
 
 #[test]
@@ -81,25 +81,25 @@ fn recipes_are_stored_as_they_are_expected() {
 #[test]
 fn a_file_of_all_defaults_is_the_file_of_one_line() {
     let text = std::fs::read_to_string(directory().join("defaults.yaml")).unwrap();
-    let whole = good(&text);
+    let with_defaults = good(&text);
     let minimal = good("command: python3 train.py");
-    assert_eq!(whole, minimal);
+    assert_eq!(with_defaults, minimal);
     assert_eq!(minimal.to_json(), r#"{"name":"train","command":"python3 train.py"}"#);
-    // The file has every field, so that this test speaks of every default.
-    let keys = |text: &str| -> Vec<String> {
-        let top = text.lines().filter(|line| !line.starts_with([' ', '#']));
-        top.map(|line| line.split(':').next().unwrap().to_string()).collect()
+    // Check that `defaults.yaml` has every field, so that this test covers every default.
+    let top_level_keys = |text: &str| -> Vec<String> {
+        let top_level_lines = text.lines().filter(|line| !line.starts_with([' ', '#']));
+        top_level_lines.map(|line| line.split(':').next().unwrap().to_string()).collect()
     };
     let draft = Draft::read(b"command: python3 train.py", None);
-    assert_eq!(keys(&text), keys(&draft.print_resolved(&minimal)));
+    assert_eq!(top_level_keys(&text), top_level_keys(&draft.print_resolved(&minimal)));
 }
 
 #[test]
 fn the_schema_is_a_job_and_has_every_field_with_its_meaning() {
     let schema = schema(&Features::all().without(Feature::Code));
     assert_eq!(good(&schema), good("command: python3 train.py"));
-    // With the fields of mappings that the job does not have.
-    for (field, inner) in [
+    // The subfields of unset mappings appear in comments.
+    for (field, subfields) in [
         (
             "checkpoint",
             &[
@@ -119,20 +119,20 @@ fn the_schema_is_a_job_and_has_every_field_with_its_meaning() {
         ("mounts", &["- name", "nfs", "path", "options"]),
         ("inputs", &["NAME", "path"]),
     ] {
-        let begin =
+        let field_start =
             schema.find(&format!("\n{field}:")).unwrap_or_else(|| panic!("{field}\n{schema}"));
-        let below: Vec<&str> = schema[begin + 1..].lines().skip(1).collect();
-        let mut below = below.into_iter().take_while(|line| line.trim_start().starts_with('#'));
-        for inner in inner {
+        let lines_below = schema[field_start + 1..].lines().skip(1);
+        let mut comment_lines = lines_below.take_while(|line| line.trim_start().starts_with('#'));
+        for subfield in subfields {
             assert!(
-                below.any(|line| line.contains(&format!(" {inner}:"))),
-                "{field}.{inner}\n{schema}"
+                comment_lines.any(|line| line.contains(&format!(" {subfield}:"))),
+                "{field}.{subfield}\n{schema}"
             );
         }
     }
-    let code = schema.lines().find(|line| line.starts_with("code:")).unwrap();
-    assert!(code.contains("Not in this version."), "{code}");
-    assert!(!schema.contains("[`"), "what is said is for people, not for rustdoc");
+    let code_line = schema.lines().find(|line| line.starts_with("code:")).unwrap();
+    assert!(code_line.contains("Not in this version."), "{code_line}");
+    assert!(!schema.contains("[`"), "descriptions must not contain rustdoc links");
     assert!(schema.lines().all(|line| line.chars().count() <= 120), "{schema}");
 }
 
@@ -151,21 +151,24 @@ fn the_resolved_job_says_where_each_value_came_from() {
 
 #[test]
 fn fields_are_read_as_what_they_mean() {
-    let recipe = |wanted: &str| {
-        let (_, text) = recipes().into_iter().find(|(name, _)| name == wanted).unwrap();
+    let recipe = |recipe_name: &str| {
+        let (_, text) = recipes().into_iter().find(|(name, _)| name == recipe_name).unwrap();
         good(&text)
     };
     let torch = recipe("torch");
     assert_eq!((torch.name(), torch.nodes.max()), ("llama-ft", 4));
     assert_eq!(torch.resources.gpu_request().count, GpuCount::Whole(8));
-    assert_eq!(torch.time_limit.unwrap().ms(), 172_800_000);
+    let two_days_ms = 172_800_000;
+    assert_eq!(torch.time_limit.unwrap().ms(), two_days_ms);
     let sweep = recipe("sweep");
     assert_eq!(sweep.task_count(), Some(30));
-    let task = sweep.sweep.as_ref().unwrap().task(13);
-    let task: Vec<String> = task.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    assert_eq!(task, ["lr=3e-4", "seed=3"]);
+    let parameters = sweep.sweep.as_ref().unwrap().task(13);
+    let parameters: Vec<String> =
+        parameters.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    assert_eq!(parameters, ["lr=3e-4", "seed=3"]);
     let array = recipe("array");
-    assert_eq!(array.resources.gpu_request().count, GpuCount::Part(2_500));
+    let quarter_gpu = GpuCount::Part(2_500);
+    assert_eq!(array.resources.gpu_request().count, quarter_gpu);
     assert_eq!(array.task_count(), Some(200));
     assert_eq!(array.array.as_ref().unwrap().max_running.unwrap().get(), 16);
 }
@@ -227,8 +230,8 @@ fn directives_stand_at_the_head_of_a_script() {
     draft.set("command", "./train.sh", "script");
     let spec = draft.validate(&Features::all()).unwrap();
     assert_eq!((spec.name(), spec.nodes.min()), ("train", 4));
-    let late = "echo\n#YARD nodes=4\n#YARDnodes=4\n";
-    let mut draft = Draft::read_script(late.as_bytes(), Some("train.sh"));
+    let script_with_late_directives = "echo\n#YARD nodes=4\n#YARDnodes=4\n";
+    let mut draft = Draft::read_script(script_with_late_directives.as_bytes(), Some("train.sh"));
     draft.set("command", "./train.sh", "script");
     let problems = draft.validate(&Features::all()).unwrap_err();
     let lines: Vec<u32> = problems.list().iter().map(|problem| problem.at.line).collect();

@@ -1,39 +1,46 @@
-//! The pages of the error catalogue: their examples are what they say.
+//! Tests the examples on the pages in `docs/errors`: the first must cause the page's error, and the
+//! second must be valid.
 
 use std::path::Path;
 use yard_common::ErrorCode;
 use yard_common::spec::{Draft, Feature, Features};
 
-/// What stands in the YAML blocks of a page.
+/// The contents of the YAML code blocks of a page.
 fn examples(page: &str) -> Vec<String> {
     let blocks = page.split("```yaml\n").skip(1);
     blocks.map(|block| block.split("```").next().unwrap().to_string()).collect()
 }
 
-/// The codes of the problems of an example, which may leave the command out.
+/// The error codes of an example's problems. An example may omit `command`.
 fn codes(example: &str, features: &Features) -> Vec<ErrorCode> {
-    let runs = example.contains("command") || example.contains("roles:");
-    let text = if runs { example.to_string() } else { format!("command: a\n{example}") };
+    let has_command = example.contains("command") || example.contains("roles:");
+    let text = if has_command { example.to_string() } else { format!("command: a\n{example}") };
     match Draft::read(text.as_bytes(), None).validate(features) {
         Ok(_) => Vec::new(),
         Err(problems) => problems.list().iter().map(|problem| problem.code).collect(),
     }
 }
 
+/// Codes below this number are errors in job files.
+const JOB_FILE_CODES_END: u16 = 2000;
+
 #[test]
 fn each_page_shows_its_mistake_and_its_remedy() {
-    let pages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/errors");
-    for code in ErrorCode::ALL.iter().copied().filter(|code| code.number() < 2000) {
-        let page = std::fs::read_to_string(pages.join(format!("{code}.md"))).unwrap();
+    let pages_directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/errors");
+    for code in ErrorCode::ALL.iter().copied().filter(|code| code.number() < JOB_FILE_CODES_END) {
+        let page = std::fs::read_to_string(pages_directory.join(format!("{code}.md"))).unwrap();
         assert!(page.starts_with(&format!("# {code}: {}\n", code.title())), "{code}");
-        let [bad, good] = examples(&page).try_into().unwrap();
+        let [invalid_example, fixed_example] = examples(&page).try_into().unwrap();
         let features = match code {
             ErrorCode::NotInThisVersion => Features::all().without(Feature::Alternatives),
             _ => Features::all(),
         };
         if code != ErrorCode::FileTooLarge {
-            assert!(codes(&bad, &features).contains(&code), "{code}: {bad}");
+            assert!(
+                codes(&invalid_example, &features).contains(&code),
+                "{code}: {invalid_example}"
+            );
         }
-        assert_eq!(codes(&good, &features), [], "{code}: {good}");
+        assert_eq!(codes(&fixed_example, &features), [], "{code}: {fixed_example}");
     }
 }

@@ -1,11 +1,13 @@
-//! Properties: nothing panics, what is written reads back, suggestions are real.
+//! Property tests: no input panics, stored jobs round-trip, and suggested fields exist.
 
 use crate::{directory, good, recipes};
 use proptest::prelude::*;
+use yard_common::ErrorCode;
 use yard_common::limits::{JOB_FILE_PROBLEMS_MAX, SPEC_BYTES_MAX};
 use yard_common::spec::{Draft, Features, JobSpec};
 
-/// Good values of many fields. Any few of them make a job, or a conflict.
+/// Field paths with valid values. Any combination of them is a valid job, or has a conflict between
+/// fields.
 const FIELDS: &[(&str, &[&str])] = &[
     ("name", &["a", "llama-ft"]),
     ("workspace", &["team"]),
@@ -71,6 +73,8 @@ const FIELDS: &[(&str, &[&str])] = &[
     ("notify", &["[{on: [failed, ended], webhook: w}]", "[]"]),
 ];
 
+/// Generates pairs of an index into [`VALID_VALUES`] and an index into that field's values. The
+/// second index wraps around.
 fn settings() -> impl Strategy<Value = Vec<(usize, usize)>> {
     proptest::collection::vec((0..FIELDS.len(), 0..8usize), 0..12)
 }
@@ -78,23 +82,24 @@ fn settings() -> impl Strategy<Value = Vec<(usize, usize)>> {
 fn draft(settings: &[(usize, usize)]) -> Draft {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
-    for (field, value) in settings {
-        let (path, values) = FIELDS[*field];
-        draft.set(path, values[value % values.len()], "--set");
+    for (field_index, value_index) in settings {
+        let (path, values) = FIELDS[*field_index];
+        draft.set(path, values[value_index % values.len()], "--set");
     }
     draft
 }
 
-/// Every field that exists: the file of all defaults has them.
+/// The text of `defaults.yaml`, which contains every field.
 fn known_fields() -> String {
     std::fs::read_to_string(directory().join("defaults.yaml")).unwrap()
 }
 
 #[test]
 fn each_good_value_is_good_and_reads_back() {
-    for (field, (path, values)) in FIELDS.iter().enumerate() {
-        for (index, value) in values.iter().enumerate() {
-            let mut draft = draft(&[(field, index)]);
+    for (field_index, (path, values)) in FIELDS.iter().enumerate() {
+        for (value_index, value) in values.iter().enumerate() {
+            let mut draft = draft(&[(field_index, value_index)]);
+            // Some fields are valid only in combination with another.
             match *path {
                 "regrow_after" => draft.set("nodes", "1..2", "--nodes"),
                 "inputs" => draft.set("code", ".", "--code"),
@@ -106,8 +111,12 @@ fn each_good_value_is_good_and_reads_back() {
             let spec = draft.validate(&Features::all());
             let spec = spec.unwrap_or_else(|problems| panic!("{path}: {value}\n{problems}"));
             let json = spec.to_json();
-            let back = JobSpec::from_json(&json);
-            assert_eq!(back.unwrap_or_else(|p| panic!("{json}\n{p}")), spec, "{path}: {value}");
+            let reparsed = JobSpec::from_json(&json);
+            assert_eq!(
+                reparsed.unwrap_or_else(|problems| panic!("{json}\n{problems}")),
+                spec,
+                "{path}: {value}"
+            );
             assert_eq!(good(&draft.print_resolved(&spec)), spec, "{path}: {value}");
         }
     }
@@ -120,9 +129,9 @@ proptest! {
         if let Ok(spec) = draft.validate(&Features::all()) {
             let json = spec.to_json();
             prop_assert!(json.len() <= SPEC_BYTES_MAX);
-            let back = JobSpec::from_json(&json).unwrap();
-            prop_assert_eq!(back.to_json(), json);
-            prop_assert_eq!(&back, &spec);
+            let reparsed = JobSpec::from_json(&json).unwrap();
+            prop_assert_eq!(reparsed.to_json(), json);
+            prop_assert_eq!(&reparsed, &spec);
             prop_assert_eq!(&good(&draft.print_resolved(&spec)), &spec);
             prop_assert_eq!(&JobSpec::from_fields(&spec).unwrap(), &spec);
         }
@@ -152,19 +161,23 @@ proptest! {
         ),
     ) {
         let recipes = recipes();
-        let mut chars: Vec<char> = recipe.get(&recipes).1.chars().collect();
-        for (place, kind, with) in edits {
-            let place = place.index(chars.len());
-            match kind {
-                0 => { chars.remove(place); }
-                1 => chars.insert(place, with.chars().next().unwrap()),
-                _ => chars[place] = with.chars().next().unwrap(),
+        let (_, original) = recipe.get(&recipes);
+        let mut chars: Vec<char> = original.chars().collect();
+        for (position, edit_kind, new_text) in edits {
+            let position = position.index(chars.len());
+            let new_char = new_text.chars().next().unwrap();
+            match edit_kind {
+                0 => { chars.remove(position); }
+                1 => chars.insert(position, new_char),
+                _ => chars[position] = new_char,
             }
         }
         let text: String = chars.into_iter().collect();
         match Draft::read(text.as_bytes(), None).validate(&Features::all()) {
             Ok(spec) => prop_assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec),
-            Err(problems) => prop_assert!(problems.list().iter().all(|p| !p.fix.is_empty())),
+            Err(problems) => {
+                prop_assert!(problems.list().iter().all(|problem| !problem.fix.is_empty()));
+            }
         }
     }
 
@@ -178,17 +191,18 @@ proptest! {
     }
 
     #[test]
-    fn suggested_fields_exist(key in "[a-z_]{1,14}", inner in any::<bool>()) {
-        let text = if inner {
+    fn suggested_fields_exist(key in "[a-z_]{1,14}", is_nested in any::<bool>()) {
+        let text = if is_nested {
             format!("{{command: a, resources: {{{key}: 1}}}}")
         } else {
             format!("{{command: a, {key}: 1}}")
         };
         if let Err(problems) = JobSpec::from_yaml(&text) {
-            let unknown = problems.list().iter().filter(|p| p.code.number() == 1002);
-            for nearest in unknown.filter_map(|problem| problem.nearest.as_deref()) {
-                let last = nearest.rsplit('.').next().unwrap();
-                prop_assert!(known_fields().contains(&format!("{last}:")), "{nearest}");
+            let unknown_fields =
+                problems.list().iter().filter(|problem| problem.code == ErrorCode::UnknownField);
+            for nearest in unknown_fields.filter_map(|problem| problem.nearest.as_deref()) {
+                let last_key = nearest.rsplit('.').next().unwrap();
+                prop_assert!(known_fields().contains(&format!("{last_key}:")), "{nearest}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The generated reference pages match the code. `UPDATE=1` rewrites them.
+//! Tests that the generated reference pages match the code. `UPDATE=1` rewrites them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use yard_common::{environment, spec};
 const PRODUCT: [&str; 8] =
     ["agent", "cli", "client", "common", "coordinator", "core", "proto", "runtime"];
 
-/// Names that job files may mention, but that nothing sets or reads.
+/// Variables that job files may mention, but that no code sets or reads.
 const UNUSED: [&str; 2] = ["YARD_MOUNT_ROOT", "YARD_SERVER"];
 
 fn root() -> PathBuf {
@@ -25,7 +25,7 @@ fn assert_current(name: &str, generated: &str) {
 }
 
 /// Adds the Rust files below `directory`, except for tests, benchmarks and examples.
-fn product_sources(directory: &Path, found: &mut Vec<PathBuf>) {
+fn product_sources(directory: &Path, sources: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let stem = path.file_stem().unwrap().to_string_lossy().into_owned();
@@ -33,9 +33,9 @@ fn product_sources(directory: &Path, found: &mut Vec<PathBuf>) {
             continue;
         }
         if path.is_dir() {
-            product_sources(&path, found);
+            product_sources(&path, sources);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            found.push(path);
+            sources.push(path);
         }
     }
 }
@@ -43,18 +43,22 @@ fn product_sources(directory: &Path, found: &mut Vec<PathBuf>) {
 /// The `YARD_` names that start a string literal or are exported by a script, outside unit tests.
 fn variables_in(source: &str) -> Vec<&str> {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
-    let starts = code.match_indices("YARD_").map(|(at, _)| at);
-    starts
-        .filter(|&at| code[..at].ends_with('"') || code[..at].ends_with("export "))
-        .filter_map(|at| code[at..].split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next())
+    let offsets = code.match_indices("YARD_").map(|(offset, _)| offset);
+    offsets
+        .filter(|&offset| code[..offset].ends_with('"') || code[..offset].ends_with("export "))
+        .filter_map(|offset| {
+            code[offset..].split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next()
+        })
         .collect()
 }
 
 fn is_documented(name: &str) -> bool {
     let groups = environment::JOB.iter().chain(environment::TOOLS);
     // A name that ends in `_` is a prefix, to which the code appends an id.
-    let mut known = groups.flat_map(environment::Group::names);
-    known.any(|known| known == name || (name.ends_with('_') && known.starts_with(name)))
+    let mut documented_names = groups.flat_map(environment::Group::names);
+    documented_names.any(|documented| {
+        documented == name || (name.ends_with('_') && documented.starts_with(name))
+    })
 }
 
 #[test]
@@ -77,28 +81,30 @@ fn every_variable_in_the_code_is_documented() {
     for directory in PRODUCT {
         product_sources(&root().join(directory), &mut paths);
     }
-    // The table would match itself, and the launcher lint searches scripts for parts of names.
+    // Skip the table of variables, which would match itself, and the launcher lint, which contains
+    // partial names that it searches for in scripts.
     paths.retain(|path| {
         !path.ends_with("common/src/environment.rs") && !path.ends_with("lints/launchers.rs")
     });
-    let mut count = 0;
-    let mut missing = Vec::new();
+    let mut use_count = 0;
+    let mut undocumented = Vec::new();
     for path in paths {
         let source = fs::read_to_string(&path).unwrap();
         for name in variables_in(&source) {
-            count += 1;
+            use_count += 1;
             if !is_documented(name) && !UNUSED.contains(&name) {
-                missing.push(format!("{name} in {}", path.display()));
+                undocumented.push(format!("{name} in {}", path.display()));
             }
         }
     }
-    assert!(count >= 100, "only {count} uses of variables were found");
-    assert!(missing.is_empty(), "add to common/src/environment.rs: {missing:#?}");
+    assert!(use_count >= 100, "only {use_count} uses of variables were found");
+    assert!(undocumented.is_empty(), "add to common/src/environment.rs: {undocumented:#?}");
 }
 
 #[test]
 fn an_undocumented_variable_is_detected() {
-    let found = variables_in(r#"set("YARD_RANK"); set("YARD_NEW"); format!("YARD_OUTPUT_{id}")"#);
-    let results: Vec<_> = found.into_iter().map(|name| (name, is_documented(name))).collect();
+    let variables =
+        variables_in(r#"set("YARD_RANK"); set("YARD_NEW"); format!("YARD_OUTPUT_{id}")"#);
+    let results: Vec<_> = variables.into_iter().map(|name| (name, is_documented(name))).collect();
     assert_eq!(results, [("YARD_RANK", true), ("YARD_NEW", false), ("YARD_OUTPUT_", true)]);
 }

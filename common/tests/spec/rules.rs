@@ -1,10 +1,11 @@
-//! One mistake at a time: which problem, and of which field.
+//! Tests that each mistake causes exactly one problem, with the right code and field, and that
+//! equivalent forms give the same job.
 
 use crate::{bad, good};
 use std::collections::BTreeSet;
 use yard_common::ErrorCode::{self, *};
 
-/// Files with one mistake: text, code, field.
+/// Job files with one mistake, each with the expected error code and field.
 const MISTAKES: &[(&str, ErrorCode, &str)] = &[
     ("", FieldMissing, "command"),
     ("command:", FieldMissing, "command"),
@@ -141,28 +142,34 @@ const MISTAKES: &[(&str, ErrorCode, &str)] = &[
 fn each_mistake_is_one_problem_of_its_field() {
     for (text, code, field) in MISTAKES {
         let problems = bad(text);
-        let found: Vec<_> = problems.iter().map(|p| (p.code, p.field.as_str())).collect();
+        let reported: Vec<_> =
+            problems.iter().map(|problem| (problem.code, problem.field.as_str())).collect();
         if *code == FileTooLarge {
-            assert_eq!(found[0].0, FileTooLarge, "{text}");
+            assert_eq!(problems[0].code, FileTooLarge, "{text}");
         } else {
-            assert_eq!(found, [(*code, *field)], "{text}\n{problems:#?}");
+            assert_eq!(reported, [(*code, *field)], "{text}\n{problems:#?}");
         }
-        assert!(problems.iter().all(|p| !p.fix.is_empty() && !p.message.is_empty()), "{text}");
+        assert!(
+            problems.iter().all(|problem| !problem.fix.is_empty() && !problem.message.is_empty()),
+            "{text}"
+        );
     }
 }
 
 #[test]
 fn every_code_of_job_files_is_tested() {
     let tested: BTreeSet<ErrorCode> = MISTAKES.iter().map(|(_, code, _)| *code).collect();
+    // Codes below 2000 are errors in job files.
     for code in ErrorCode::ALL.iter().filter(|code| code.number() < 2000) {
-        // Features have a test of their own, in features.rs.
+        // `NotInThisVersion` is tested in `features.rs`.
         assert!(tested.contains(code) || *code == NotInThisVersion, "{code}");
     }
 }
 
 #[test]
 fn a_mistake_does_not_make_others() {
-    // The bad command is not also a missing one, the bad input not also an unknown placeholder.
+    // For example, an invalid command must not also be reported as missing, and an invalid input
+    // must not also make its placeholder unknown.
     for text in [
         "command: [a, [b]]",
         "{command: [a, '${YARD_INPUT_X}'], inputs: {x: '/a/../b'}}",

@@ -1,4 +1,4 @@
-//! The fields `search` and `batch`.
+//! Tests the `search` and `batch` fields.
 
 use yard_common::spec::JobSpec;
 
@@ -12,18 +12,18 @@ fn parameters_keep_their_names_and_distributions() {
                   params: {seed: [1]}";
     let spec = JobSpec::from_yaml(&search(&format!("{fields}, seed: 7, samples: 60"))).unwrap();
     let json = spec.to_json();
-    for part in [
+    for expected_fragment in [
         r#""+opt.lr":"log 1e-5..0.1","b":"int 0..1","c":"0.0..1.0""#,
         r#""d":"log 2..64","seed":["1"]"#,
     ] {
-        assert!(json.contains(part), "{json}");
+        assert!(json.contains(expected_fragment), "{json}");
     }
     assert_eq!((spec.task_count(), JobSpec::from_json(&json).unwrap()), (Some(60), spec));
 }
 
 #[test]
 fn each_mistake_is_one_error_with_its_fix() {
-    let many: Vec<_> = (0..33).map(|at| format!("p{at}: [1]")).collect();
+    let too_many_params: Vec<_> = (0..33).map(|index| format!("p{index}: [1]")).collect();
     for (yaml, fix) in [
         (search("samples: 3"), "add one"),
         (search("a: 0.1..0.2"), "add samples"),
@@ -39,7 +39,7 @@ fn each_mistake_is_one_error_with_its_fix() {
         (search("a: log 0..5"), "1e-8"),
         (search("a: 0..inf"), "1e-4"),
         (search("a.b: [1], a-b: [2]"), "rename one"),
-        (search(&many.join(", ")), "remove some"),
+        (search(&too_many_params.join(", ")), "remove some"),
         (search(&format!("a: [{}], samples: 2000", "x".repeat(999))), "shorter values"),
         (search("a: [1], early_stop: asha"), "min_steps"),
         (search("a: [1], early_stop: {min_steps: 1, pause: true}"), "add checkpoint"),
@@ -48,6 +48,9 @@ fn each_mistake_is_one_error_with_its_fix() {
         ("command: a\nnodes: 4\nbatch: {items: /a, output: /b}".into(), "batch.workers"),
     ] {
         let problems = JobSpec::from_yaml(&yaml).unwrap_err();
-        assert!(matches!(problems.list(), [one] if one.fix.contains(fix)), "{yaml}: {problems:?}");
+        assert!(
+            matches!(problems.list(), [problem] if problem.fix.contains(fix)),
+            "{yaml}: {problems:?}"
+        );
     }
 }

@@ -1,28 +1,28 @@
-//! Files of parameters as spreadsheets, scripts and people save them.
+//! Tests parameter files in the forms in which spreadsheets, scripts and people write them.
 
 use yard_common::spec::{Draft, Features, JobSpec, Problem};
 
-/// The job of a file of parameters, and what is said of it.
+/// Returns the job for a parameter file, and the notes on how the file was interpreted.
 fn read(file: &str, bytes: &[u8]) -> Result<(JobSpec, Vec<String>), Vec<Problem>> {
     let mut draft = Draft::empty();
     draft.set("command", "a", "--command");
     draft.set_rows(bytes, file);
-    let spec = draft.validate(&Features::all()).map_err(|found| found.list().to_vec())?;
+    let spec = draft.validate(&Features::all()).map_err(|problems| problems.list().to_vec())?;
     Ok((spec, draft.notes().to_vec()))
 }
 
-/// The rows as `lr=1e-4 layers=12`, one for each task.
+/// The parameters of each task, formatted as `lr=1e-4 layers=12`.
 fn rows(file: &str, bytes: &[u8]) -> Vec<String> {
     let (spec, _) = read(file, bytes)
         .unwrap_or_else(|problems| panic!("{}\n{problems:?}", String::from_utf8_lossy(bytes)));
-    let row = |task| {
+    let format_row = |task| {
         let values = spec.parameters(task).into_iter();
         values.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
     };
-    (0..spec.task_count().unwrap()).map(row).collect()
+    (0..spec.task_count().unwrap()).map(format_row).collect()
 }
 
-/// The one problem of a file: its place, and all that is said.
+/// The only problem of a file: its location, and its message, suggestion and fix in one string.
 fn problem(text: &str) -> (String, String) {
     let problems = read("p.csv", text.as_bytes()).map(|(spec, _)| spec.to_json()).unwrap_err();
     assert_eq!(problems.len(), 1, "{text:?}: {problems:?}");
@@ -32,7 +32,7 @@ fn problem(text: &str) -> (String, String) {
 
 #[test]
 fn one_table_comes_out_however_it_was_saved() {
-    let wanted = ["lr=1e-4 layers=12", "lr=3e-4 layers=24"];
+    let expected_rows = ["lr=1e-4 layers=12", "lr=3e-4 layers=24"];
     for text in [
         "lr,layers\n1e-4,12\n3e-4,24\n",
         "lr,layers\r\n1e-4,12\r\n3e-4,24",
@@ -50,40 +50,43 @@ fn one_table_comes_out_however_it_was_saved() {
         "```csv\nlr,layers\n1e-4,12\n3e-4,24\n```\n",
     ] {
         for file in ["p.csv", "p.txt", "-"] {
-            assert_eq!(rows(file, text.as_bytes()), wanted, "{text:?}");
+            assert_eq!(rows(file, text.as_bytes()), expected_rows, "{text:?}");
         }
-        // As Excel saves Unicode Text.
+        // Excel's "Unicode Text" format is UTF-16.
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert_eq!(rows("p.txt", &utf16), wanted, "{text:?}");
+        assert_eq!(rows("p.txt", &utf16), expected_rows, "{text:?}");
     }
 }
 
 #[test]
 fn json_is_read_over_one_line_or_many() {
-    let wanted = ["lr=1e-4 layers=12", "lr=3e-4 layers=24"];
+    let expected_rows = ["lr=1e-4 layers=12", "lr=3e-4 layers=24"];
     for text in [
         "{\"lr\":1e-4,\"layers\":12}\n{\"lr\":3e-4,\"layers\":24}\n",
         "[{\"lr\":1e-4,\"layers\":12},{\"lr\":3e-4,\"layers\":24}]",
         "[\n  {\n    \"lr\": 1e-4,\n    \"layers\": 12\n  },\n  \
          {\"lr\": \"3e-4\", \"layers\": 24}\n]\n",
-        // As people write it: with comments, and a comma behind the last value.
+        // Hand-written JSON, with comments and trailing commas.
         "// sweep 3\n[{\"lr\":1e-4,\"layers\":12,},\n{\"lr\":3e-4,\"layers\":24}, # best\n]\n",
         "// sweep 3\n{\"lr\":1e-4,\"layers\":12,}\n\n// best\n{\"lr\":3e-4,\"layers\":24}\n",
     ] {
         for file in ["p.json", "p.jsonl", "p", "-"] {
-            assert_eq!(rows(file, text.as_bytes()), wanted, "{text}");
+            assert_eq!(rows(file, text.as_bytes()), expected_rows, "{text}");
         }
     }
     assert_eq!(rows("p.json", b"{\n  \"lr\": 1\n}\n"), ["lr=1"]);
-    for (text, at, told) in [
+    for (text, expected_location, expected_text) in [
         ("{\"lr\":NaN}", "p.csv:1:7", "NaN is not valid JSON; write \"nan\""),
         ("{\"a\":null}\n{\"a\":null}\n", "p.csv:1:6", "write \"\" for an empty value"),
         ("{\"lr\":{\"0\":1},\"n\":{\"0\":2}}", "p.csv:1:1", "orient=\"records\""),
         ("[{\"l r\":1},\n{\"l r\":2}]", "p.csv:1:3", "l_r"),
         ("[{\"a\":1},\n{\"a\":[2]}]", "p.csv:2:6", "write a single value"),
     ] {
-        let (found, message) = problem(text);
-        assert!(found == at && message.contains(told), "{text}: {found} {message}");
+        let (location, message) = problem(text);
+        assert!(
+            location == expected_location && message.contains(expected_text),
+            "{text}: {location} {message}"
+        );
     }
 }
 
@@ -91,7 +94,7 @@ fn json_is_read_over_one_line_or_many() {
 fn quotes_keep_what_a_value_is() {
     let text = "a,b\r\n\" x, \"\"y\"\"\",\"two\r\nlines\"\r\n\"\",\"\"\r\n";
     assert_eq!(rows("p.csv", text.as_bytes()), ["a= x, \"y\" b=two\nlines", "a= b="]);
-    // Of one column alone, a line without anything is no row.
+    // In a table with one column, an empty line is skipped, but `""` is a row.
     assert_eq!(rows("p.csv", b"a\n1\n\n\"\"\n"), ["a=1", "a="]);
 }
 
@@ -101,23 +104,26 @@ fn a_decimal_comma_is_a_point_where_nothing_else_is_meant() {
     assert_eq!(spec.parameters(0), [("lr", "0.0001".into()), ("n", "12".into())]);
     assert_eq!(spec.parameters(1), [("lr", "-1.5e3".into()), ("n", "64,32".into())]);
     assert!(notes[0].contains("0,0001 in line 2 is 0.0001"), "{notes:?}");
-    // Lists, versions and addresses are none.
+    // Lists, versions and addresses are not decimal numbers.
     let text = b"a;b;c\n64,32,16;1.2.3;10.0.0.1\n";
     assert_eq!(rows("p.csv", text), ["a=64,32,16 b=1.2.3 c=10.0.0.1"]);
-    for (text, at) in [
+    for (text, expected_location) in [
         ("lr;layers\n0.1;64,32\n", "p.csv:2:5"),
         ("lr\tn\n0,1\t12\n", "p.csv:2:1"),
         ("lr;n\n1.234,5;12\n", "p.csv:2:1"),
         ("lr;n\n1\u{a0}234,5;12\n", "p.csv:2:1"),
     ] {
-        let (found, message) = problem(text);
-        assert!(found == at && message.contains("decimal point"), "{text}: {found} {message}");
+        let (location, message) = problem(text);
+        assert!(
+            location == expected_location && message.contains("decimal point"),
+            "{text}: {location} {message}"
+        );
     }
 }
 
 #[test]
 fn what_is_wrong_with_a_table_is_told_once_and_at_its_place() {
-    for (text, at, told) in [
+    for (text, expected_location, expected_text) in [
         ("Batch Size\n1\n2\n3\n", "p.csv:1:1", "Batch_Size"),
         (",lr,layers\n0,1e-4,12\n1,3e-4,12\n", "p.csv:1:1", "index=False"),
         ("My sweep,,\n,,\nlr,layers,note\n1e-4,12,a\n", "p.csv:1:1", "title"),
@@ -133,11 +139,14 @@ fn what_is_wrong_with_a_table_is_told_once_and_at_its_place() {
         ("PK\u{3}\u{4}xl/workbook.xml", "p.csv", "workbook"),
         ("", "p.csv", "no row"),
     ] {
-        let (found, message) = problem(text);
-        assert!(found == at && message.contains(told), "{text}: {found} {message}");
+        let (location, message) = problem(text);
+        assert!(
+            location == expected_location && message.contains(expected_text),
+            "{text}: {location} {message}"
+        );
     }
-    let empty = read("p.jsonl", b"\n").unwrap_err();
-    assert_eq!(empty[0].message, "the file has no rows");
+    let empty_file_problems = read("p.jsonl", b"\n").unwrap_err();
+    assert_eq!(empty_file_problems[0].message, "the file has no rows");
 }
 
 #[test]
@@ -163,26 +172,33 @@ fn a_row_of_units_or_a_repeated_header_does_not_silently_become_a_task() {
         ("model,data\na,b\nc,d\n", None),
     ] {
         let (_, notes) = read("p.csv", text.as_bytes()).unwrap();
-        let found = notes.iter().find(|note| note.contains("becomes a task"));
-        assert_eq!(found.is_some(), expected.is_some(), "{text:?}: {notes:?}");
-        assert!(found.zip(expected).is_none_or(|(note, part)| note.contains(part)), "{notes:?}");
+        let task_note = notes.iter().find(|note| note.contains("becomes a task"));
+        assert_eq!(task_note.is_some(), expected.is_some(), "{text:?}: {notes:?}");
+        assert!(
+            task_note.zip(expected).is_none_or(|(note, fragment)| note.contains(fragment)),
+            "{notes:?}"
+        );
     }
 }
 
 #[test]
 fn numbers_with_an_exponent_are_read_in_job_files() {
-    let spec = |cpus: &str, gpus: &str, nodes: &str| {
+    let json_from_flags = |cpus: &str, gpus: &str, nodes: &str| {
         let mut draft = Draft::empty();
         draft.set("command", "a", "--command");
         draft.set("resources.cpus", cpus, "--cpus");
         draft.set("resources.gpus", gpus, "--gpus");
         draft.set("nodes", nodes, "--nodes");
-        draft.validate(&Features::all()).map_err(|found| found.list().to_vec()).unwrap().to_json()
+        draft
+            .validate(&Features::all())
+            .map_err(|problems| problems.list().to_vec())
+            .unwrap()
+            .to_json()
     };
-    assert_eq!(spec("5E-01", "2.5e-1", "1e0"), spec("0.5", "0.25", "1"));
-    assert_eq!(spec("1.6E+1", "8E0", "1e1"), spec("16", "8", "10"));
+    assert_eq!(json_from_flags("5E-01", "2.5e-1", "1e0"), json_from_flags("0.5", "0.25", "1"));
+    assert_eq!(json_from_flags("1.6E+1", "8E0", "1e1"), json_from_flags("16", "8", "10"));
     let file = br#"{"command": "a", "nodes": 1e0, "resources": {"cpus": 5E-01, "gpus": 8E0}}"#;
-    let read = Draft::read(file, Some("a.json")).validate(&Features::all());
-    let read = read.map_err(|found| found.list().to_vec()).unwrap();
-    assert_eq!(read.to_json(), spec("0.5", "8", "1"));
+    let spec_from_file = Draft::read(file, Some("a.json")).validate(&Features::all());
+    let spec_from_file = spec_from_file.map_err(|problems| problems.list().to_vec()).unwrap();
+    assert_eq!(spec_from_file.to_json(), json_from_flags("0.5", "8", "1"));
 }

@@ -20,7 +20,8 @@ pub enum CheckpointFormat {
     Pattern(StepPattern),
 }
 
-/// `PREFIX*SUFFIX` or `PREFIX*SUFFIX/MARKER`, where `*` is the step.
+/// A checkpoint name of the form `PREFIX*SUFFIX` or `PREFIX*SUFFIX/MARKER`, where `*` stands for
+/// the training step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepPattern {
     prefix: String,
@@ -36,14 +37,18 @@ impl StepPattern {
         digits.parse().ok().filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()))
     }
 
-    /// The file in a checkpoint directory that the program writes last.
+    /// The marker file, which the program writes last in a checkpoint directory to show that the
+    /// checkpoint is complete.
     #[must_use]
     pub fn marker(&self) -> Option<&str> {
         self.marker.as_deref()
     }
 
     fn parse(text: &str) -> Option<StepPattern> {
-        let (name, marker) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
+        let (name, marker) = match text.split_once('/') {
+            Some((name, marker)) => (name, Some(marker)),
+            None => (text, None),
+        };
         let (prefix, suffix) = name.split_once('*')?;
         let is_valid = text.len() <= CHECKPOINT_URI_BYTES_MAX
             && text.matches(['*', '?', '[']).count() == 1
@@ -55,7 +60,7 @@ impl StepPattern {
 }
 
 impl FromStr for CheckpointFormat {
-    /// What is wrong.
+    /// The error message.
     type Err = String;
 
     fn from_str(text: &str) -> Result<CheckpointFormat, String> {
@@ -102,16 +107,17 @@ mod tests {
 
     #[test]
     fn a_pattern_has_one_star_for_the_step_and_stays_in_the_directory() {
-        for good in ["huggingface", "lightning", "step-*.pt", "*", "s*/a/DONE"] {
-            assert_eq!(good.parse::<CheckpointFormat>().unwrap().to_string(), good);
+        for valid in ["huggingface", "lightning", "step-*.pt", "*", "s*/a/DONE"] {
+            assert_eq!(valid.parse::<CheckpointFormat>().unwrap().to_string(), valid);
         }
-        for bad in ["", "hf", "a*b*", "a/*", "/a*", "a*/", "a*/../b", "a*/*.pt", "a?*", "a*\n"] {
-            assert!(bad.parse::<CheckpointFormat>().is_err(), "{bad:?}");
+        for invalid in ["", "hf", "a*b*", "a/*", "/a*", "a*/", "a*/../b", "a*/*.pt", "a?*", "a*\n"]
+        {
+            assert!(invalid.parse::<CheckpointFormat>().is_err(), "{invalid:?}");
         }
         let pattern = StepPattern::parse("step-*.pt").unwrap();
         assert_eq!(pattern.step_of("step-007.pt"), Some(7));
-        for other in ["step-.pt", "step-+7.pt", "step-7.pt.tmp", "step-best.pt"] {
-            assert_eq!(pattern.step_of(other), None, "{other}");
+        for non_matching_name in ["step-.pt", "step-+7.pt", "step-7.pt.tmp", "step-best.pt"] {
+            assert_eq!(pattern.step_of(non_matching_name), None, "{non_matching_name}");
         }
     }
 }

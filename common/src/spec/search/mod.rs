@@ -16,9 +16,10 @@ use crate::ErrorCode;
 use crate::id::JobId;
 use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TRIALS_MAX};
 
-/// TPE learns only from trials that have reported, so it must not start all of them together.
+/// The default limit on concurrent trials for TPE, the tree-structured Parzen estimator. TPE learns
+/// only from trials that have reported, so it must not start all of them together.
 const TPE_RUNNING: u32 = 4;
-/// What a trial takes in the state, apart from its parameters.
+/// The estimated size of a trial in the replicated state, without its parameters.
 const TRIAL_BYTES: u64 = 160;
 
 type TrialCount = Count<1, SEARCH_TRIALS_MAX>;
@@ -103,7 +104,7 @@ words! {
 }
 
 impl Search {
-    /// The sampling method, with its default.
+    /// The sampling method: `method`, or its default.
     #[must_use]
     pub fn sampling(&self) -> Method {
         self.method.unwrap_or(if self.samples.is_some() { Method::Random } else { Method::Grid })
@@ -115,22 +116,22 @@ impl Search {
         self.samples.map(Count::get).or(self.params.grid_size()).unwrap_or(0)
     }
 
-    /// The limit on concurrent trials, with its default.
+    /// The limit on concurrent trials: `max_running`, or its default.
     #[must_use]
     pub fn running_max(&self) -> Option<u32> {
         self.max_running.map(Count::get).or((self.sampling() == Method::Tpe).then_some(TPE_RUNNING))
     }
 
-    /// An estimate of the memory that its trials take in each coordinator.
+    /// An estimate of the memory that the search's trials use on each coordinator.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        let values = self.params.iter().map(|it| it.distribution.value_bytes_max());
-        u64::from(self.count()) * (TRIAL_BYTES + values.sum::<u64>())
+        let value_bytes = self.params.iter().map(|param| param.distribution.value_bytes_max());
+        u64::from(self.count()) * (TRIAL_BYTES + value_bytes.sum::<u64>())
     }
 }
 
 fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    // A field that could not be read has its default here, which would cause a second error.
+    // An invalid field holds its default here, so checking it could report a spurious second error.
     if walk.problems.list().iter().any(|problem| problem.field.starts_with("search.")) {
         return;
     }
@@ -161,51 +162,57 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
         }
         return;
     };
-    let (at, value) = map.get(key).map_or((map.at, String::new()), |it| (&it.at, it.shown()));
+    let node = map.get(key);
+    let at = node.map_or(map.at, |node| &node.at);
+    let value = node.map_or(String::new(), Node::shown);
     let issue = Issue::new(ErrorCode::OutOfRange, message, fix);
     walk.within(key, |walk| walk.report(at, value, issue));
 }
 
-/// A value with a comma that is neither quoted nor in brackets.
+/// With `pass: hydra`, finds a parameter value that Hydra would split, because it has a comma that
+/// is neither quoted nor in brackets.
 fn ambiguous_override(search: &Search) -> Option<&str> {
-    let choices = search.params.iter().flat_map(|it| match &it.distribution {
+    let choices = search.params.iter().flat_map(|param| match &param.distribution {
         Distribution::Choice(values) if search.pass == Pass::Hydra => values.as_slice(),
         Distribution::Choice(_) | Distribution::Range { .. } => &[],
     });
     choices
         .map(Text::as_str)
-        .find(|it| it.contains(',') && !it.contains(['[', '{', '\'', '"', '\\']))
+        .find(|value| value.contains(',') && !value.contains(['[', '{', '\'', '"', '\\']))
 }
 
-/// The error for an entry that is evidently meant otherwise than it would be read.
+/// Detects common mistakes in an entry of `search`, such as a misspelled setting, or a parameter
+/// with the name of a setting.
 fn mistake(key: &str, node: &Node, settings: &[&'static str]) -> Option<Issue> {
-    let is_parameter = match &node.value {
+    let is_list_or_range = match &node.value {
         Value::Scalar(text, _) => text.contains(".."),
         Value::List(_) => true,
         Value::Map(_) => false,
     };
-    let is_word =
+    let is_set_to_scalar =
         matches!(&node.value, Value::Scalar(text, _) if text != "none") && !node.is_null();
-    let (code, message, fix) = match (settings.contains(&key), is_parameter) {
+    let is_setting = settings.contains(&key);
+    let (code, message, fix) = match (is_setting, is_list_or_range) {
         (true, true) if key != "params" => (
             ErrorCode::WrongType,
             format!("{key} is a setting of the search"),
             format!("for a parameter of that name, write params: {{{key}: [...]}}"),
         ),
-        (true, _) if key == "early_stop" && is_word => (
+        (true, _) if key == "early_stop" && is_set_to_scalar => (
             ErrorCode::WrongType,
             "early stopping needs the step at which trials are first compared".into(),
             "write early_stop: {min_steps: 100}, in the steps that the program reports".into(),
         ),
         (false, false) => {
-            let meant = match key {
+            let suggestion = match key {
                 "trials" | "n_trials" | "num_samples" => Some("samples"),
                 "parallel" => Some("max_running"),
                 "mode" | "direction" => Some("goal"),
                 "parameters" => Some("params"),
                 _ => nearest(key, settings.iter().copied()),
             };
-            let fix = meant.map_or(space::FORMS.into(), |meant| format!("write {meant}"));
+            let fix =
+                suggestion.map_or(space::FORMS.into(), |suggestion| format!("write {suggestion}"));
             (ErrorCode::UnknownField, "this is neither a setting nor a list or range".into(), fix)
         }
         _ => return None,
@@ -222,19 +229,19 @@ impl Part for Search {
             if let Some(issue) = mistake(&key.text, value, &settings) {
                 walk.within(&key.text, |walk| walk.refuse(value, issue));
             } else if key.text == "params" {
-                let nested = walk.within("params", |walk| walk.entries(value));
-                params.extend_from_slice(nested.unwrap_or_default());
+                let nested_params = walk.within("params", |walk| walk.entries(value));
+                params.extend_from_slice(nested_params.unwrap_or_default());
             } else if settings.contains(&key.text.as_str()) {
                 entries.push((key.clone(), value.clone()));
             } else {
                 params.push((key.clone(), value.clone()));
             }
         }
-        let mapping = |entries| Node { value: Value::Map(entries), at: node.at.clone() };
+        let to_mapping = |entries| Node { value: Value::Map(entries), at: node.at.clone() };
         if !params.is_empty() {
-            entries.push((Key { text: "params".into(), at: node.at.clone() }, mapping(params)));
+            entries.push((Key { text: "params".into(), at: node.at.clone() }, to_mapping(params)));
         }
-        Search::read_record(&mapping(entries), walk)
+        Search::read_record(&to_mapping(entries), walk)
     }
 
     fn write(&self, detail: Detail) -> Json {

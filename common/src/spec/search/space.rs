@@ -10,29 +10,30 @@ use crate::spec::text::{Ident, Text};
 use crate::spec::tree::{Node, Value};
 use crate::spec::walk::{Detail, Part, Reading, Scalar, Walk};
 
+/// The fix that lists the valid forms of a parameter.
 pub(super) const FORMS: &str =
     "write a list such as [4, 8], or a range such as 2..8, 0.0..0.5 or log 1e-5..1e-1";
-/// Integers up to this size are exact as floating-point numbers.
+/// The largest allowed magnitude. Integers up to this size are exact as floating-point numbers.
 const MAGNITUDE_MAX: f64 = 1e15;
-/// The longest text of a sampled number.
+/// The maximum length of a sampled number as text.
 const NUMBER_BYTES: u64 = 24;
 
-/// A finite number.
+/// A finite `f64`, stored as its bits so that it can implement `Eq`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Real(u64);
 
 /// The values that a parameter can take.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Distribution {
-    /// One of these.
+    /// One of the listed values.
     Choice(Vec<Text>),
-    /// A number, with both ends included.
+    /// A range of numbers, with both ends included.
     Range {
         /// The lower end.
         low: Real,
-        /// The upper end, which is greater.
+        /// The upper end, which is greater than `low`.
         high: Real,
-        /// Whether the logarithm is uniform.
+        /// Whether values are sampled log-uniformly.
         is_log: bool,
         /// Whether only integers are sampled.
         is_integer: bool,
@@ -42,11 +43,11 @@ pub enum Distribution {
 /// A parameter of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameter {
-    /// The name as the program knows it: `model.lr`, `batch-size`, `+trainer/gpu`.
+    /// The name that is passed to the program: `model.lr`, `batch-size`, `+trainer/gpu`.
     pub name: String,
-    /// The name within `YARD_PARAM_<NAME>`.
+    /// The `<NAME>` in the environment variable `YARD_PARAM_<NAME>`.
     pub variable: Ident,
-    /// Its values.
+    /// The values that the parameter can take.
     pub distribution: Distribution,
 }
 
@@ -66,11 +67,12 @@ impl Scalar for Real {
     const WHAT: &'static str = "a number";
 
     fn parse(text: &str) -> Result<Real, Issue> {
-        let number = text.trim().parse().ok().filter(|it: &f64| it.abs() <= MAGNITUDE_MAX);
+        let number = text.trim().parse().ok().filter(|number: &f64| number.abs() <= MAGNITUDE_MAX);
         let message = "this is not a number from -1e15 to 1e15";
-        let issue =
+        let not_a_number =
             || Issue::new(ErrorCode::WrongType, message, "write for example 12, 0.5 or 1e-4");
-        number.map(|number| Real((number + 0.0).to_bits())).ok_or_else(issue)
+        // Adding 0.0 turns -0.0 into 0.0, so that equal numbers have equal bits.
+        number.map(|number| Real((number + 0.0).to_bits())).ok_or_else(not_a_number)
     }
 
     fn print(&self) -> Json {
@@ -79,7 +81,8 @@ impl Scalar for Real {
 }
 
 impl Distribution {
-    /// The number of values, if a grid can list them.
+    /// The number of values, or `None` for a real or logarithmic range, which a grid search cannot
+    /// enumerate.
     #[must_use]
     pub fn grid_size(&self) -> Option<u32> {
         match self {
@@ -96,30 +99,35 @@ impl Distribution {
     }
 
     fn parse_range(text: &str) -> Result<Distribution, Issue> {
-        let invalid = |message, fix| Issue::new(ErrorCode::OutOfRange, message, fix);
-        let unknown = || Issue::new(ErrorCode::WrongType, "this is not a list or range", FORMS);
+        let out_of_range = |message, fix| Issue::new(ErrorCode::OutOfRange, message, fix);
+        let not_a_range = || Issue::new(ErrorCode::WrongType, "this is not a list or range", FORMS);
         let text = text.trim().to_ascii_lowercase();
         let (scale, ends) = text.split_at(text.find(|c: char| !c.is_alphabetic()).unwrap_or(0));
-        // `0...5` could end at 5 or at 0.5.
-        let ends = ends.split_once("..").filter(|_| !text.contains("...")).ok_or_else(unknown)?;
-        let are_integers = [ends.0, ends.1].iter().all(|end| end.trim().parse::<i64>().is_ok());
+        // Three dots are rejected, because `0...5` could end at 5 or at 0.5.
+        let (low_text, high_text) =
+            ends.split_once("..").filter(|_| !text.contains("...")).ok_or_else(not_a_range)?;
+        let are_integers =
+            [low_text, high_text].iter().all(|end| end.trim().parse::<i64>().is_ok());
         let (is_log, is_integer) = match scale {
             "" | "log" => (scale == "log", are_integers),
             "uniform" | "loguniform" => (scale != "uniform", false),
             "int" | "integer" if are_integers => (false, true),
-            _ => return Err(unknown()),
+            _ => return Err(not_a_range()),
         };
-        let low = Real::parse(ends.0)?;
-        let high = Real::parse(ends.1)?;
+        let low = Real::parse(low_text)?;
+        let high = Real::parse(high_text)?;
         if low.get() >= high.get() {
             let fix = "write the lower end first, or a single value as a list";
-            return Err(invalid("the range does not end above its start", fix));
+            return Err(out_of_range("the range does not end above its start", fix));
         }
         if is_log && low.get() <= 0.0 {
-            return Err(invalid("a log range must be positive", "start it at 1e-8, for example"));
+            return Err(out_of_range(
+                "a log range must be positive",
+                "start it at 1e-8, for example",
+            ));
         }
         if scale.is_empty() && is_integer && (low.get(), high.get()) == (0.0, 1.0) {
-            return Err(invalid("this range is ambiguous", "write 0.0..1.0, or [0, 1]"));
+            return Err(out_of_range("this range is ambiguous", "write 0.0..1.0, or [0, 1]"));
         }
         Ok(Distribution::Range { low, high, is_log, is_integer })
     }
@@ -153,11 +161,13 @@ impl Part for Distribution {
 }
 
 impl Space {
-    /// The number of combinations, if a grid can list them.
+    /// The number of combinations, or `None` if a grid search cannot enumerate one of the
+    /// parameters.
     #[must_use]
     pub fn grid_size(&self) -> Option<u32> {
-        self.iter()
-            .try_fold(1u32, |size, it| Some(size.saturating_mul(it.distribution.grid_size()?)))
+        self.iter().try_fold(1u32, |size, param| {
+            Some(size.saturating_mul(param.distribution.grid_size()?))
+        })
     }
 }
 
@@ -180,20 +190,25 @@ impl Part for Space {
         let mut params = Vec::new();
         for (key, value) in entries {
             params.extend(walk.within(&key.text, |walk| {
-                let bare = key.text.strip_prefix("++").or(key.text.strip_prefix('+'));
+                // Hydra's `+` and `++` prefixes are not part of the variable name.
+                let unprefixed = key.text.strip_prefix("++").or(key.text.strip_prefix('+'));
                 let variable =
-                    Ident::parse(&bare.unwrap_or(&key.text).replace(['.', '-', '/'], "_"));
+                    Ident::parse(&unprefixed.unwrap_or(&key.text).replace(['.', '-', '/'], "_"));
                 let variable = walk.settle(value, variable)?;
                 let distribution = Distribution::read(value, walk)?;
                 Some(Parameter { name: key.text.clone(), variable, distribution })
             }));
         }
-        check_names(node, params.iter().map(|it| &it.variable), "lr: [0.1, 0.2]", walk);
-        params.sort_by(|a, b| a.name.cmp(&b.name));
+        check_names(node, params.iter().map(|param| &param.variable), "lr: [0.1, 0.2]", walk);
+        params.sort_by(|left, right| left.name.cmp(&right.name));
         Some(Space(params))
     }
 
     fn write(&self, detail: Detail) -> Json {
-        Json::Map(self.iter().map(|it| (it.name.clone(), it.distribution.write(detail))).collect())
+        Json::Map(
+            self.iter()
+                .map(|param| (param.name.clone(), param.distribution.write(detail)))
+                .collect(),
+        )
     }
 }

@@ -22,11 +22,14 @@ const MIB: u64 = 1 << 20;
 /// Whether volumes of the kind with this name are in an object store.
 #[must_use]
 pub fn is_bucket(kind: &str) -> bool {
-    [VolumeKind::AzureBlob, VolumeKind::Gcs, VolumeKind::S3].iter().any(|one| one.as_str() == kind)
+    [VolumeKind::AzureBlob, VolumeKind::Gcs, VolumeKind::S3]
+        .iter()
+        .any(|bucket_kind| bucket_kind.as_str() == kind)
 }
 
-/// Whether this is one of the options above, which need feature level 12 and an agent that
-/// supports them. A custom volume may use the same names for its own options.
+/// Whether `name` is [`CACHE_TIME`], [`CLIENT`] or [`PART_SIZE`] on a bucket volume. These options
+/// need feature level 12 and an agent that supports them. A custom volume may use the same names
+/// for its own options.
 #[must_use]
 pub fn is_tuning_option(kind: &str, name: &str) -> bool {
     is_bucket(kind) && [CACHE_TIME, CLIENT, PART_SIZE].contains(&name)
@@ -35,9 +38,10 @@ pub fn is_tuning_option(kind: &str, name: &str) -> bool {
 /// Parses a value of [`CACHE_TIME`]: whole seconds, from 1 second to 30 days.
 #[must_use]
 pub fn cache_time_s(text: &str) -> Option<u32> {
-    let ms = <DurationMs as Scalar>::parse(text).ok()?.ms();
-    let is_valid = ms % 1_000 == 0 && (1..=CACHE_TIME_S_MAX).contains(&(ms / 1_000));
-    u32::try_from(ms / 1_000).ok().filter(|_| is_valid)
+    let duration_ms = <DurationMs as Scalar>::parse(text).ok()?.ms();
+    let is_valid =
+        duration_ms % 1_000 == 0 && (1..=CACHE_TIME_S_MAX).contains(&(duration_ms / 1_000));
+    u32::try_from(duration_ms / 1_000).ok().filter(|_| is_valid)
 }
 
 /// Parses a value of [`PART_SIZE`]: whole MiB within S3's limits for a part, 5 MiB to 5 GiB.

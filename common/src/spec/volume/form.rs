@@ -1,5 +1,5 @@
-//! Forms of sources and options. Whoever mounts is root: what does not have its form begins another
-//! option or word, or leads somewhere else.
+//! The valid formats of volume sources and options. The agent passes them to mount programs as
+//! root, so a malformed value could inject another option or argument, or point outside the volume.
 
 use super::bucket;
 use crate::spec::problem::Issue;
@@ -9,10 +9,10 @@ use crate::spec::text::{AbsPath, RelPath};
 use crate::spec::walk::Scalar;
 use crate::{Bytes, ErrorCode, name};
 
-/// What a text must look like.
+/// The format of a source or of an option's value.
 #[derive(Debug)]
 pub(super) struct Form {
-    /// As people write it.
+    /// The format as error messages describe it.
     pub(super) shown: &'static str,
     pub(super) fits: fn(&str) -> bool,
 }
@@ -68,8 +68,8 @@ pub(super) static LOGIN_PATH: Form = form("USER@HOST:/DIRECTORY", |text| {
 });
 pub(super) static LUSTRE: Form = form("SERVER@tcp:/FILESYSTEM, of one or more servers", |text| {
     text.split_once(":/").is_some_and(|(servers, path)| {
-        servers.split(':').all(|one| {
-            let (host, network) = one.split_once('@').unwrap_or((one, "tcp"));
+        servers.split(':').all(|server| {
+            let (host, network) = server.split_once('@').unwrap_or((server, "tcp"));
             is_name(host) && is_name(network)
         }) && is_below(path)
     })
@@ -80,10 +80,11 @@ pub(super) static NFS_VERSION: Form =
     form("3, 4.0, 4.1 or 4.2", |text| NfsVersion::parse(text).is_ok());
 pub(super) static NODE_PATH: Form =
     form("NODE:/DIRECTORY, of letters, digits, ., - and _", |text| {
-        // Its server reads it in a file of settings, and others as a word.
-        let is_part = |part: &str| !["", "."].contains(&part);
+        // The path is written into the file server's configuration file, and passed as an argument
+        // on the other nodes.
+        let is_valid_component = |component: &str| !["", "."].contains(&component);
         text.split_once(":/").is_some_and(|(node, path)| {
-            name::is_name(node) && is_plain(path) && path.split('/').all(is_part)
+            name::is_name(node) && is_plain(path) && path.split('/').all(is_valid_component)
         })
     });
 pub(super) static NOTHING: Form = form("no source: the volume is in memory", str::is_empty);
@@ -107,24 +108,25 @@ pub(super) static TEXT: Form = form("a source that its program accepts, without 
 });
 pub(super) static URL: Form = form("https://HOST:PORT", |text| {
     let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    let is_legal = |rest: &str| rest.starts_with(begins) && is_made_of(rest, ".:/-[]");
-    rest.is_some_and(|rest| is_legal(rest) && !rest.contains(".."))
+    let is_valid = |rest: &str| rest.starts_with(begins) && is_made_of(rest, ".:/-[]");
+    rest.is_some_and(|rest| is_valid(rest) && !rest.contains(".."))
 });
 
 fn begins(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '['
 }
 
-/// Mount programs get the text as it is, and none of them reads an exponent.
+/// Whether `text` is an integer from 1 to `MAX`. Exponents are rejected, because mount programs
+/// receive the text unchanged and cannot parse them.
 fn is_count<const MAX: u32>(text: &str) -> bool {
     !text.contains(['e', 'E']) && Count::<1, MAX>::parse(text).is_ok()
 }
 
-fn is_made_of(text: &str, others: &str) -> bool {
-    text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+fn is_made_of(text: &str, extra_chars: &str) -> bool {
+    text.chars().all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
 }
 
-/// A host, a bucket, an account.
+/// Whether `text` is a valid name of a host, bucket, container or share.
 fn is_name(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric()) && is_made_of(text, ".-")
 }
@@ -133,27 +135,29 @@ fn is_login(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_') && is_made_of(text, ".-_")
 }
 
-/// A host, with or without a port.
+/// Whether `text` is a host, with or without a port.
 fn is_place(text: &str) -> bool {
     let (host, port) = text.split_once(':').unwrap_or((text, "1"));
     is_name(host) && (PORT.fits)(port)
 }
 
-/// Something below a directory, which leads nowhere else.
+/// Whether `text` is a relative path without `..`.
 fn is_below(text: &str) -> bool {
     RelPath::parse(text).is_ok()
 }
 
-/// The same without what a shell would read: some clients are scripts.
+/// Whether `text` is a relative path without `..` and without shell metacharacters. Some mount
+/// programs are shell scripts.
 fn is_plain(text: &str) -> bool {
     is_below(text) && is_made_of(text, "./-_")
 }
 
-/// What stands behind the first stroke of a path.
+/// Whether `text` is valid after the leading slash of an absolute path.
 fn is_rest(text: &str) -> bool {
     text.is_empty() || is_below(text)
 }
 
+/// Whether `text` is `ACCOUNT/NAME`: an Azure storage account, and a container or share in it.
 fn is_of_account(text: &str) -> bool {
     let parts = text.split_once('/');
     parts.is_some_and(|(account, name)| {

@@ -1,5 +1,6 @@
-//! What is to be known of each kind of volumes: where it is, its options, its secret, and what jobs
-//! can do on it. A new kind is a variant, a row here, and a file of the agent that mounts it.
+//! The properties of each volume kind: the format of its source, its options, whether it needs a
+//! secret, and the file operations that it supports. A new kind needs a variant of [`VolumeKind`],
+//! its [`Rules`] here, and a file in the agent that mounts it.
 
 use super::form::{
     BUCKET, CACHE_TIME, CEPH_PATH, CONTAINER, COUNT_16, DIRECTORY, FILE, FLAG, Form,
@@ -8,45 +9,47 @@ use super::form::{
 };
 use super::{VolumeKind, bucket};
 
-/// What is to be known of a kind of volumes.
+/// The properties of one volume kind.
 #[derive(Debug)]
 pub struct Rules {
-    /// Where it is.
+    /// The format of `source`.
     pub(super) source: &'static Form,
-    /// Its options, sorted by name.
+    /// The valid options with their formats, sorted by name.
     pub(super) options: &'static [(&'static str, &'static Form)],
-    /// Whether a secret belongs to it.
+    /// Whether a volume of this kind needs a secret.
     pub(super) secret: Secret,
-    /// What jobs can do on it; none: as on what lies behind it, which only the nodes know.
+    /// The supported file operations, or `None` if they depend on an underlying file system that
+    /// only the nodes know.
     pub abilities: Option<Abilities>,
 }
 
-/// Whether a kind has credentials.
+/// Whether a volume kind needs a secret with credentials.
 #[derive(Debug)]
 pub(super) enum Secret {
     No,
     May,
-    /// With what it holds.
+    /// The text describes the content of the secret, for error messages.
     Must(&'static str),
 }
 
-/// What jobs can do on a volume, whichever client mounts it.
+/// The file operations that a volume supports, with any of its clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abilities {
-    /// Whether a rename is one step. If not, the file is copied, and a directory file by file.
+    /// Whether a rename is atomic. If not, a file is copied, and a directory is copied file by
+    /// file.
     pub renames: bool,
-    /// Whether something can be written behind the end of a file.
+    /// Whether a file can be appended to.
     pub appends: bool,
-    /// Whether a part of a file can be written anew.
+    /// Whether part of a file can be overwritten.
     pub overwrites: bool,
-    /// Whether locks of files hold between nodes. Those of one node always see each other.
+    /// Whether file locks work across nodes. They always work within one node.
     pub locks: bool,
-    /// After how many seconds at most a file that was closed is whole on other nodes; none: never,
-    /// since each node has its own.
+    /// The maximum number of seconds until a closed file is fully visible on other nodes, or `None`
+    /// if each node has its own files.
     pub seen_after_s: Option<u32>,
 }
 
-/// A file system of several machines.
+/// The abilities of a file system that is shared between nodes.
 const SHARED: Abilities = Abilities {
     renames: true,
     appends: true,
@@ -54,12 +57,12 @@ const SHARED: Abilities = Abilities {
     locks: true,
     seen_after_s: Some(0),
 };
-/// A store of whole objects.
+/// The abilities of an object store.
 const OBJECTS: Abilities =
     Abilities { renames: false, locks: false, seen_after_s: Some(10), ..SHARED };
 
 impl VolumeKind {
-    /// What is to be known of it.
+    /// The properties of this kind.
     #[must_use]
     pub const fn rules(self) -> &'static Rules {
         match self {
@@ -81,7 +84,7 @@ impl VolumeKind {
         }
     }
 
-    /// Whether versions before feature level 6 know it.
+    /// Whether versions before feature level 6 support this kind.
     pub(super) const fn is_old(self) -> bool {
         use VolumeKind::{Local, Nfs, S3, Smb, Ssh, Tmpfs};
         matches!(self, Local | Nfs | S3 | Smb | Ssh | Tmpfs)
@@ -106,7 +109,7 @@ static BEEGFS: Rules = Rules {
     source: &HOST,
     options: &[("config", &FILE)],
     secret: Secret::No,
-    // Its servers know of locks only if the configuration of the client says so.
+    // BeeGFS locks work across nodes only if the client's configuration enables that.
     abilities: Some(Abilities { locks: false, seen_after_s: Some(1), ..SHARED }),
 };
 
@@ -147,7 +150,8 @@ static NFS: Rules = Rules {
     source: &NFS_EXPORT,
     options: &[("nconnect", &COUNT_16), ("port", &PORT), ("version", &NFS_VERSION)],
     secret: Secret::No,
-    // A file that is opened is whole; that a name is new may be seen only then.
+    // An opened file is up to date, but a client's directory cache can hide a new file for 60
+    // seconds.
     abilities: Some(Abilities { seen_after_s: Some(60), ..SHARED }),
 };
 

@@ -1,9 +1,11 @@
-//! Volumes of a workspace: an operator describes one once, and jobs name it in `mounts`.
+//! Named volumes of a workspace: an operator defines a volume once, and jobs refer to it in
+//! `mounts`.
 //!
-//! Whoever mounts is root, and hands source and options to programs. So each kind has a closed list
-//! of options with a form for each, and no text holds what would begin another option or word.
+//! The agent passes the source and the options to mount programs as root. So each kind has a fixed
+//! list of options, each with a format, and no value may contain characters that would start
+//! another option or argument.
 //!
-//! [`kinds`] says what is to be known of each kind, `form` what sources and options look like.
+//! [`kinds`] has the properties of each kind, and `format` the formats of sources and options.
 
 pub mod bucket;
 mod form;
@@ -24,7 +26,7 @@ use kinds::Secret;
 use std::collections::BTreeMap;
 
 words! {
-    /// What is mounted.
+    /// The type of storage that a volume mounts.
     pub enum VolumeKind("a volume kind") {
         /// A container of Azure Blob Storage.
         AzureBlob = "azure-blob",
@@ -34,11 +36,11 @@ words! {
         Beegfs = "beegfs",
         /// A directory of a Ceph file system.
         Cephfs = "cephfs",
-        /// Whatever a program of the nodes mounts, which their operators allow.
+        /// A volume that is mounted by a program from `volume_programs` in the node's `agent.toml`.
         Custom = "custom",
         /// A bucket of Google Cloud Storage.
         Gcs = "gcs",
-        /// A volume of Gluster servers.
+        /// A GlusterFS volume.
         Glusterfs = "glusterfs",
         /// A directory that every node has.
         Local = "local",
@@ -48,18 +50,19 @@ words! {
         Nfs = "nfs",
         /// A directory of one node, which serves it to the others: a file server of the cluster.
         Node = "node",
-        /// A bucket of S3, or of a server that speaks like it.
+        /// A bucket of S3, or of an S3-compatible server.
         S3 = "s3",
         /// A share of a Windows or Samba server.
         Smb = "smb",
-        /// A directory of a machine that takes SSH.
+        /// A directory on an SSH server.
         Ssh = "ssh",
-        /// Memory, new for each attempt.
+        /// An in-memory file system, which starts empty for each attempt.
         Tmpfs = "tmpfs",
     }
 }
 
-/// A text that stays one word, and one value, wherever it is handed to.
+/// A source or an option's value that is safe to pass to a mount program: it cannot start another
+/// argument or option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeText(String);
 
@@ -76,7 +79,7 @@ impl Scalar for VolumeText {
     const READING: Reading = Reading::Form;
 
     fn parse(text: &str) -> Result<VolumeText, Issue> {
-        let bad = |c: char| c.is_control() || matches!(c, ',' | '"' | '\'' | '\\');
+        let is_forbidden = |c: char| c.is_control() || matches!(c, ',' | '"' | '\'' | '\\');
         if text.is_empty() || text.len() > VOLUME_TEXT_BYTES_MAX {
             let message = format!("{} bytes, 1 to {VOLUME_TEXT_BYTES_MAX} are allowed", text.len());
             return Err(Issue::new(
@@ -85,7 +88,7 @@ impl Scalar for VolumeText {
                 "write a value within this length",
             ));
         }
-        if text.starts_with('-') || text.contains(bad) {
+        if text.starts_with('-') || text.contains(is_forbidden) {
             let message = "the value begins with a dash, or contains a special character such as a \
                  comma, quote or backslash";
             return Err(Issue::new(ErrorCode::UnknownValue, message, "remove those characters"));
@@ -117,20 +120,22 @@ record! {
 }
 
 impl Volume {
-    /// Reads a description in YAML or JSON.
+    /// Parses and validates a volume definition in YAML or JSON.
     ///
     /// # Errors
-    /// All problems.
+    /// Returns all problems of an invalid definition.
     pub fn read(text: &str) -> Result<Volume, Problems> {
-        let (found, problems) = Volume::parse(text);
-        found.filter(|_| problems.list().is_empty()).ok_or(problems)
+        let (volume, problems) = Volume::parse(text);
+        volume.filter(|_| problems.list().is_empty()).ok_or(problems)
     }
 
-    /// Reads one that was checked when it came in, by rules that may be others today. What members
-    /// store of it must not change with them.
+    /// Parses a stored definition, and ignores validation problems. It was validated when it was
+    /// created, possibly by other rules, and a change of the rules must not change the state that
+    /// coordinators derive from it.
     #[must_use]
     pub fn read_stored(text: &str) -> Option<Volume> {
-        Volume::parse(text).0
+        let (volume, _problems) = Volume::parse(text);
+        volume
     }
 
     fn parse(text: &str) -> (Option<Volume>, Problems) {
@@ -138,8 +143,8 @@ impl Volume {
         let node = parse_yaml(text, &Origin::File, &mut problems);
         let features = Features::all();
         let mut walk = Walk::new(&features, problems);
-        let found = node.and_then(|node| <Volume as Part>::read(&node, &mut walk));
-        (found, walk.problems)
+        let volume = node.and_then(|node| <Volume as Part>::read(&node, &mut walk));
+        (volume, walk.problems)
     }
 
     /// The canonical form, in JSON.
@@ -148,14 +153,15 @@ impl Volume {
         self.write_record(Detail::Changed).to_string()
     }
 
-    /// The node that serves it, and the directory there; none: it is of another kind.
+    /// The name of the file server's node and the directory that it serves, or `None` unless the
+    /// kind is `node`.
     #[must_use]
     pub fn server(&self) -> Option<(&str, &str)> {
         let source = self.source.as_ref().filter(|_| self.kind == VolumeKind::Node)?;
         source.as_str().split_once(':')
     }
 
-    /// Whether versions before feature level 6 read and mount it as it is meant.
+    /// Whether versions before feature level 6 parse and mount this volume correctly.
     #[must_use]
     pub fn is_old(&self) -> bool {
         let source = self.source.as_ref().map_or("", VolumeText::as_str);
@@ -167,26 +173,27 @@ impl Volume {
         }
     }
 
-    /// Whether it has an option that versions before feature level 12 reject.
+    /// Whether the volume has an option that versions before feature level 12 reject.
     #[must_use]
     pub fn has_tuning_options(&self) -> bool {
         self.options.keys().any(|name| bucket::is_tuning_option(self.kind.as_str(), name.as_str()))
     }
 
-    /// The options as those who mount it read them.
+    /// The options as they are passed to the mount program: `size` is converted to bytes.
     pub fn plain_options(&self) -> impl Iterator<Item = (&str, String)> {
         self.options.iter().map(|(name, value)| {
             let name = name.as_str();
             let value = value.as_str();
-            // The kernel knows no GiB. The state has a hash of the result, so this must not accept
-            // further notations, as job files do.
+            // The kernel does not accept units such as GiB. The state's hash depends on the result,
+            // so this must not start to accept the additional notations of job files.
             let bytes = value.parse::<Bytes>().ok().filter(|_| name == "size");
-            (name, bytes.map_or_else(|| value.to_string(), |bytes| bytes.0.to_string()))
+            (name, bytes.map_or_else(|| value.to_string(), |Bytes(count)| count.to_string()))
         })
     }
 }
 
-/// The option of a custom volume that names its program, as `agent.toml` does.
+/// The option of a custom volume that names its mount program, one of `volume_programs` in
+/// `agent.toml`.
 pub const PROGRAM: &str = "program";
 
 fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
@@ -227,8 +234,8 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
             let message = format!("{kind} takes no credentials");
             Issue::new(ErrorCode::Conflict, message, "leave secret out")
         }
-        (None, Secret::Must(what)) => {
-            let fix = format!("name a secret that holds {what}: yard secret set NAME < FILE");
+        (None, Secret::Must(content)) => {
+            let fix = format!("name a secret that holds {content}: yard secret set NAME < FILE");
             Issue::new(ErrorCode::FieldMissing, format!("{kind} needs a secret"), fix)
         }
         (Some(_), Secret::May | Secret::Must(_)) | (None, Secret::No | Secret::May) => return,
@@ -240,23 +247,24 @@ impl VolumeKind {
     fn check_option(self, name: &str, value: &str) -> Result<(), Issue> {
         let options = self.rules().options;
         if self == VolumeKind::Custom {
-            // They are its program's matter, which gets each as a variable.
+            // The mount program defines the other options, and receives each as an environment
+            // variable.
             return match name {
                 PROGRAM => Name::parse(value).map(drop),
                 _ => form::TEXT.check(name, value),
             };
         }
-        let Some((_, form)) = options.iter().find(|(known, _)| *known == name) else {
+        let Some((_, format)) = options.iter().find(|(option_name, _)| *option_name == name) else {
             let fix = match options {
                 [] => format!("leave options out: {self} has none"),
-                known => {
-                    let names: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
+                valid_options => {
+                    let names: Vec<&str> = valid_options.iter().map(|(name, _)| *name).collect();
                     format!("valid options are {}", names.join(", "))
                 }
             };
             let message = format!("{self} has no such option");
             return Err(Issue::new(ErrorCode::UnknownField, message, fix));
         };
-        form.check(name, value)
+        format.check(name, value)
     }
 }

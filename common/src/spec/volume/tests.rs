@@ -1,3 +1,5 @@
+//! Tests the validation of volume definitions.
+
 use super::kinds::Abilities;
 use super::*;
 
@@ -27,12 +29,12 @@ fn volumes_of_each_kind_read_back() {
         let volume = Volume::read(text).unwrap_or_else(|problems| panic!("{text}: {problems}"));
         assert_eq!(Volume::read(&volume.to_json()).unwrap(), volume, "{}", volume.to_json());
     }
-    // Rules of another day, by which it was stored.
-    let old = "{kind: cephfs, source: 'mon:/sets', options: {odd: x}, secret: key}";
-    assert!(Volume::read(old).is_err());
-    assert!(Volume::read_stored(old).is_some_and(|volume| volume.options.len() == 1));
-    let memory = Volume::read("{kind: tmpfs, options: {size: 1GiB}}").unwrap();
-    let options: Vec<_> = memory.plain_options().collect();
+    // A definition that was stored under earlier rules must still be readable.
+    let stored = "{kind: cephfs, source: 'mon:/sets', options: {odd: x}, secret: key}";
+    assert!(Volume::read(stored).is_err());
+    assert!(Volume::read_stored(stored).is_some_and(|volume| volume.options.len() == 1));
+    let tmpfs = Volume::read("{kind: tmpfs, options: {size: 1GiB}}").unwrap();
+    let options: Vec<_> = tmpfs.plain_options().collect();
     assert_eq!(options, [("size", (1u64 << 30).to_string())]);
 }
 
@@ -91,7 +93,7 @@ fn nothing_begins_another_option_or_word() {
     }
 }
 
-/// The manual has a row for each kind, with what the code knows of it.
+/// The table in `docs/volumes.md` must match the [`Abilities`] of each kind.
 #[test]
 fn the_manual_says_what_each_kind_can_do() {
     let manual = include_str!("../../../../docs/volumes.md");
@@ -99,15 +101,15 @@ fn the_manual_says_what_each_kind_can_do() {
         let row = kind.rules().abilities.map_or_else(
             || format!("| `{kind}` | depends on the underlying file system |"),
             |Abilities { renames, locks, seen_after_s, appends, overwrites }| {
-                assert!(appends && overwrites, "the manual says so of all kinds");
+                assert!(appends && overwrites, "the manual promises both for all kinds");
                 let rename = if renames { "atomic" } else { "copies" };
                 let locks = if locks { "all nodes" } else { "one node" };
-                let seen = match seen_after_s {
+                let visibility = match seen_after_s {
                     None => "never: each node has its own".to_string(),
                     Some(0) => "immediately".to_string(),
                     Some(seconds) => format!("within {seconds} s"),
                 };
-                format!("| `{kind}` | {rename} | {locks} | {seen} |")
+                format!("| `{kind}` | {rename} | {locks} | {visibility} |")
             },
         );
         assert!(manual.contains(&row), "docs/volumes.md lacks this row:\n{row}");
