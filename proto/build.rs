@@ -4,9 +4,9 @@ use prost::Message;
 use std::error::Error;
 use std::path::PathBuf;
 
-/// Where the files lie.
+/// The root directory of the .proto files, relative to this crate.
 const ROOT: &str = "proto";
-/// What everybody may see, and what reflection tells of.
+/// The files of the public API, which gRPC reflection exposes.
 const PUBLIC: [&str; 21] = [
     "yard/v1/cluster.proto",
     "yard/v1/code.proto",
@@ -30,7 +30,7 @@ const PUBLIC: [&str; 21] = [
     "yard/v1/users.proto",
     "yard/v1/volumes.proto",
 ];
-/// What agents and members say to each other.
+/// The files of the internal protocol among agents, coordinators and services.
 const INTERNAL: [&str; 9] = [
     "yard/internal/v1/agent.proto",
     "yard/internal/v1/copies.proto",
@@ -45,24 +45,25 @@ const INTERNAL: [&str; 9] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={ROOT}");
-    let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    let all = protox::compile(PUBLIC.iter().chain(&INTERNAL), [ROOT])?;
-    let mut public = protox::compile(PUBLIC, [ROOT])?;
-    let mut bare = all.clone();
-    // Comments become the documentation of the generated code; nobody needs them at run time.
-    for file in public.file.iter_mut().chain(&mut bare.file) {
+    let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
+    let all_descriptors = protox::compile(PUBLIC.iter().chain(&INTERNAL), [ROOT])?;
+    let mut public_descriptors = protox::compile(PUBLIC, [ROOT])?;
+    let mut stripped_descriptors = all_descriptors.clone();
+    // Comments become the documentation of the generated code. The embedded descriptors do not need
+    // them.
+    for file in public_descriptors.file.iter_mut().chain(&mut stripped_descriptors.file) {
         file.source_code_info = None;
     }
-    std::fs::write(out.join("public.bin"), public.encode_to_vec())?;
-    std::fs::write(out.join("all.bin"), bare.encode_to_vec())?;
+    std::fs::write(out_dir.join("public.bin"), public_descriptors.encode_to_vec())?;
+    std::fs::write(out_dir.join("all.bin"), stripped_descriptors.encode_to_vec())?;
     tonic_prost_build::configure()
         .bytes(".")
         .boxed(".yard.internal.v1.JobRecord.details")
-        // What must not be shown writes its own Debug.
+        // These types have redacting `Debug` implementations, in `src/secret.rs`.
         .skip_debug([".yard.v1.Secret", ".yard.v1.SecretValue"])
         .emit_rerun_if_changed(false)
-        .compile_fds(all)?;
-    for path in ["yard.v1.rs", "yard.internal.v1.rs"].map(|name| out.join(name)) {
+        .compile_fds(all_descriptors)?;
+    for path in ["yard.v1.rs", "yard.internal.v1.rs"].map(|name| out_dir.join(name)) {
         std::fs::write(&path, share_unary_code(&std::fs::read_to_string(&path)?))?;
     }
     Ok(())
@@ -75,9 +76,9 @@ fn share_unary_code(generated: &str) -> String {
     // Each method creates its codec, and then makes one call with it.
     let mut parts = generated.split(CODEC);
     let mut code = parts.next().unwrap_or_default().to_string();
-    for part in parts {
-        code += if part.contains(".unary(") { "crate::unary::BytesCodec" } else { CODEC };
-        code += &part
+    for after_codec in parts {
+        code += if after_codec.contains(".unary(") { "crate::unary::BytesCodec" } else { CODEC };
+        code += &after_codec
             .replace("self.inner.unary(", "crate::unary::call(&mut self.inner, ")
             .replace("grpc.unary(method", "grpc.unary(crate::unary::Method::new(method)");
     }

@@ -1,22 +1,22 @@
-//! Services and calls, read from the descriptors of the .proto files.
+//! Lists the services and RPCs, from the descriptors of the .proto files.
 
 use prost::Message;
 use prost_types::FileDescriptorSet;
 
-/// Descriptors of the public API alone, for reflection.
+/// The encoded descriptors of only the public API, for gRPC reflection.
 pub const PUBLIC_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/public.bin"));
 
-/// Descriptors of everything.
+/// The encoded descriptors of the public API and the internal protocol.
 const ALL_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all.bin"));
 
-/// One call of one service.
+/// One method of a gRPC service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rpc {
-    /// As in the address of a request: `/yard.v1.JobService/Submit`.
+    /// The HTTP/2 path of its requests, such as `/yard.v1.JobService/Submit`.
     pub path: String,
-    /// Full name of the request's message: `yard.v1.SubmitRequest`.
+    /// The full name of the request message, such as `yard.v1.SubmitRequest`.
     pub request: String,
-    /// Full name of the response's message.
+    /// The full name of the response message.
     pub response: String,
     /// Whether the client sends a stream.
     pub client_streams: bool,
@@ -25,21 +25,21 @@ pub struct Rpc {
 }
 
 impl Rpc {
-    /// Whether it belongs to the public API.
+    /// Whether the method belongs to the public API.
     #[must_use]
     pub fn is_public(&self) -> bool {
         self.path.starts_with("/yard.v1.")
     }
 }
 
-/// Every call of every service, public and internal, sorted by path.
+/// Returns every method of every service, public and internal, sorted by path.
 #[must_use]
 pub fn rpcs() -> Vec<Rpc> {
-    let mut found = Vec::new();
+    let mut methods = Vec::new();
     for file in descriptors().file {
         let package = file.package().to_string();
         for service in &file.service {
-            found.extend(service.method.iter().map(|method| Rpc {
+            methods.extend(service.method.iter().map(|method| Rpc {
                 path: format!("/{package}.{}/{}", service.name(), method.name()),
                 request: method.input_type().trim_start_matches('.').to_string(),
                 response: method.output_type().trim_start_matches('.').to_string(),
@@ -48,8 +48,8 @@ pub fn rpcs() -> Vec<Rpc> {
             }));
         }
     }
-    found.sort();
-    found
+    methods.sort();
+    methods
 }
 
 /// The descriptors that this crate was built from.

@@ -1,13 +1,13 @@
-//! The timing of the stream between the leader and an instance of a service.
+//! The timeouts and limits of the stream between the leader and an instance of a service.
 
 use std::time::Duration;
 
-/// How often an instance sends a heartbeat.
+/// The interval between an instance's heartbeats.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Either side closes the stream after this long without a message.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an instance may work on a query. It is shorter than a client's timeout.
+/// How long an instance may work on a query. This is shorter than a client's timeout.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(25);
-/// Unanswered queries of one instance; further ones fail.
+/// The maximum number of unanswered queries per instance; further ones fail.
 pub const QUERIES_MAX: usize = 16;

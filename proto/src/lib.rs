@@ -1,12 +1,13 @@
 //! The generated gRPC types, clients and servers. Clients link this crate, so it does not depend on
 //! `yard-core`; conversions of core types are in `yard-convert`.
 //!
-//! - [`v1`] is the public API: stable, fields are only ever added.
+//! - [`v1`] is the public API. It is stable: fields are only ever added.
 //! - [`internal`] is the protocol among agents and coordinators.
 //! - [`convert`] converts between messages and the types of `yard-common`, and encodes errors.
-//! - [`rpcs`] lists every call, for tables that must name each of them.
-//! - `unary`: the one implementation of all unary calls.
-//! - `limits`: the limits that this crate enforces.
+//! - [`rpcs`] lists every RPC, so that tables such as that of permissions can be checked against
+//!   it.
+//! - `unary` is the shared implementation of all unary calls.
+//! - `limits` has the limits that this crate enforces.
 //!
 //! **Invariants:** no input causes a panic; a published field or call never changes
 //! (`compatibility` checks this against `published.txt`).
@@ -34,11 +35,11 @@ pub mod v1 {
     tonic::include_proto!("yard.v1");
 }
 
-/// What agents and members say to each other.
+/// The internal protocol among agents, coordinators and services.
 pub mod internal {
     pub use v1::*;
 
-    /// The version that is spoken.
+    /// The current version of the internal protocol.
     #[allow(
         missing_docs,
         unreachable_pub,
@@ -52,22 +53,25 @@ pub mod internal {
     }
 }
 
-/// Of every answer: the position of the list of members in the log, as whoever answers knows it.
+/// A header of every response: the log index of the membership list, as the responding coordinator
+/// knows it.
 pub const MEMBERS_INDEX: &str = "yard-members-index";
 
-/// Of every answer, refusals among them: the life of the cluster that the member is of, as a
-/// number. Whoever has heard of a later one believes nothing of an earlier one: a backup was
-/// restored since. Members name theirs in questions as well, and answer those of their own life
-/// alone.
+/// A header of every response, including errors: the incarnation of the responding coordinator's
+/// cluster. A caller that has seen a later incarnation ignores responses of earlier ones, because a
+/// backup was restored since. Coordinators also send the header in their requests to each other,
+/// and serve only coordinators of their own incarnation.
 pub const INCARNATION: &str = "yard-life";
 
-/// Of a `Relay`: the member that the connection goes to, as a number. Without it, the leader.
+/// A header of a `Relay` request: the id of the target coordinator. Without it, the target is the
+/// leader.
 pub const RELAY_TO: &str = "yard-relay-to";
 
-/// The name under which an agent evacuates the logs of an attempt. No output can have it.
+/// The output name under which an agent evacuates the logs of an attempt. No real output can have
+/// this name.
 pub const EVACUATED_LOGS: &str = ".logs";
 
-/// The file with the [`internal::LogIndex`] among those logs.
+/// The name of the file, among the evacuated logs, that holds the [`internal::LogIndex`].
 pub const EVACUATED_LOG_INDEX: &str = "index";
 
 pub use descriptor::{PUBLIC_DESCRIPTORS, Rpc, rpcs};

@@ -2,6 +2,7 @@
 
 // --- Wire ------------------------------------------------------------------------------------
 
-/// What a refusal takes of the headers of a response, as they travel; problems past it are counted.
-/// Clients on gRPC's C core, such as those in Python and C++, take 8 KiB of headers in all.
+/// The encoded size of an error's message and details in the response headers. Problems that do not
+/// fit are only counted. Clients based on gRPC's C core, such as those for Python and C++, accept 8
+/// KiB of headers in total.
 pub(crate) const STATUS_BYTES_MAX: usize = 7 * 1024;

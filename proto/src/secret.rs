@@ -4,14 +4,14 @@ use crate::v1::{Secret, SecretValue};
 use std::fmt;
 
 impl fmt::Debug for Secret {
-    /// Shows nothing of the text.
+    /// Hides the text.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(hidden)")
     }
 }
 
 impl fmt::Debug for SecretValue {
-    /// Shows nothing of it, nor how long it is.
+    /// Hides the value and its length.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("SecretValue(hidden)")
     }

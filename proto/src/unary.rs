@@ -12,13 +12,13 @@ use tonic::{Request, Response, Status};
 /// Passes messages through unchanged.
 pub(crate) struct BytesCodec;
 
-/// Calls a method.
-pub(crate) async fn call<T, A: Message + Default>(
+/// Calls a unary method as a client: encodes the request, and decodes the response.
+pub(crate) async fn call<T, Output: Message + Default>(
     grpc: &mut tonic::client::Grpc<T>,
     request: Request<impl Message>,
     path: http::uri::PathAndQuery,
     codec: BytesCodec,
-) -> Result<Response<A>, Status>
+) -> Result<Response<Output>, Status>
 where
     T: GrpcService<tonic::body::Body, ResponseBody: Body<Error: Into<StdError>> + Send + 'static>,
 {
@@ -33,14 +33,17 @@ pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> Reply<Bytes> + Send>);
 type Reply<T> = BoxFuture<Response<T>, Status>;
 
 impl Method {
-    pub(crate) fn new<Q: Message + Default, A: Message + 'static>(
-        mut typed: impl UnaryService<Q, Response = A, Future = Reply<A>> + Send + 'static,
+    pub(crate) fn new<Input: Message + Default, Output: Message + 'static>(
+        mut typed_method: impl UnaryService<Input, Response = Output, Future = Reply<Output>>
+        + Send
+        + 'static,
     ) -> Method {
         Method(Box::new(move |request| {
             let (metadata, extensions, bytes) = request.into_parts();
-            let call = |message| typed.call(Request::from_parts(metadata, extensions, message));
-            let reply = decode(bytes).map(call);
-            Box::pin(async { Ok(reply?.await?.map(encode)) })
+            let call_method =
+                |message| typed_method.call(Request::from_parts(metadata, extensions, message));
+            let response_future = decode(bytes).map(call_method);
+            Box::pin(async { Ok(response_future?.await?.map(encode)) })
         }))
     }
 }
@@ -58,7 +61,7 @@ fn encode(message: impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// Fails with the same status as tonic's protobuf codec.
+/// Decodes a message. Fails with the same status as tonic's protobuf codec.
 fn decode<T: Message + Default>(bytes: Bytes) -> Result<T, Status> {
     T::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }

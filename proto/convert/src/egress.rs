@@ -6,14 +6,16 @@ use yard_core::launch::Interface;
 use yard_core::state::State;
 use yard_proto::internal::Egress;
 
-/// The restrictions of a node's pool, with every known address of the gang.
+/// Returns the network restrictions of `node`'s pool, with every known IP address of the gang's
+/// nodes. Returns `None` if the pool has no restrictions.
 pub(crate) fn of_assignment(state: &State, node: NodeId, gang: &[NodeId]) -> Option<Egress> {
     let policy = state.pools.get(state.nodes.get(node)?.pool)?.set.networks.clone()?;
     let mut addresses = BTreeSet::new();
-    for facts in gang.iter().filter_map(|id| Some(&state.nodes.get(*id)?.facts)) {
-        let interfaces = facts.capabilities.iter().flatten().filter_map(Interface::read);
-        addresses.extend(interfaces.map(|it| it.address).chain(facts.address.parse().ok()));
+    for inventory in gang.iter().filter_map(|id| Some(&state.nodes.get(*id)?.facts)) {
+        let interfaces = inventory.capabilities.iter().flatten().filter_map(Interface::read);
+        let interface_addresses = interfaces.map(|interface| interface.address);
+        addresses.extend(interface_addresses.chain(inventory.address.parse().ok()));
     }
-    let gang = addresses.iter().map(ToString::to_string).collect();
-    Some(Egress { allow: policy.allow, deny: policy.deny, gang })
+    let gang_addresses = addresses.iter().map(ToString::to_string).collect();
+    Some(Egress { allow: policy.allow, deny: policy.deny, gang: gang_addresses })
 }

@@ -1,57 +1,52 @@
-//! Events for watchers.
+//! Converts the events of the state machine to messages of the watch API.
 
 use crate::ToProto;
 use crate::task::TaskIndices;
-use yard_common::id::{JobId, LogIndex, TaskRange};
+use yard_common::ExitCause;
+use yard_common::id::{JobId, LogIndex, NodeId, TaskRange};
+use yard_common::state::{JobState, NodeState, TaskState};
 use yard_core::command::{Object, Stamp};
 use yard_core::event::Event;
 use yard_core::state::State;
-use yard_proto::v1::{self, event::What};
+use yard_proto::v1::{self, event::What as EventBody};
 
-/// What watchers are told of an event: one message for each range of tasks that people count
-/// without a gap, and one for everything else.
+/// Converts an event to the bodies of its messages. An event about tasks gives one per contiguous
+/// range of user indices, an internal event none, and any other event one.
 ///
-/// `state`: as it was after the command; only names and indices are taken from it, so that a later
-/// one tells as much about what is still there.
+/// `state` is the state after the command. Only names and indices are read from it, so a later
+/// state gives the same result for objects that still exist.
 #[must_use]
-pub fn event(state: &State, event: &Event) -> Vec<What> {
-    let one =
-        |job: &JobId, task: &u32| shown(state, *job, TaskRange::one(*task)).pop().map(Into::into);
-    let what = match event {
-        Event::Changed(object) => What::Changed(changed(state, *object)),
-        Event::Job { job, state } => {
-            let mut moved = v1::JobMoved { job_id: job.0, state: 0 };
-            moved.set_state((*state).into());
-            What::Job(moved)
-        }
+pub fn event(state: &State, event: &Event) -> Vec<EventBody> {
+    let single_task_range = |job: &JobId, position: &u32| {
+        shown(state, *job, TaskRange::one(*position)).pop().map(Into::into)
+    };
+    let body = match event {
+        Event::Changed(object) => EventBody::Changed(changed(state, *object)),
+        Event::Job { job, state: job_state } => job_state_changed(*job, *job_state),
         Event::Tasks { job, tasks, state: task_state, cause } => {
-            let told = |tasks: TaskRange| {
-                let job_id = job.0;
-                let tasks = Some(tasks.into());
-                let cause = cause.map(Into::into);
-                let mut moved = v1::TasksMoved { job_id, tasks, state: 0, cause };
-                moved.set_state((*task_state).into());
-                What::Tasks(moved)
-            };
-            return shown(state, *job, *tasks).into_iter().map(told).collect();
+            let to_body = |tasks| task_state_changed(*job, tasks, *task_state, *cause);
+            return shown(state, *job, *tasks).into_iter().map(to_body).collect();
         }
-        Event::Granted { allocation, job, tasks, attempt } => {
-            let held = state.allocations.get(*allocation);
-            let shares = held.map_or(&[][..], |allocation| &allocation.shares);
-            let told = |tasks: TaskRange| {
-                What::Granted(v1::Granted {
-                    allocation_id: allocation.0,
+        Event::Granted { allocation: allocation_id, job, tasks, attempt } => {
+            let allocation = state.allocations.get(*allocation_id);
+            let assignments = allocation.map_or(&[][..], |allocation| &allocation.shares);
+            let to_body = |tasks: TaskRange| {
+                EventBody::Granted(v1::Granted {
+                    allocation_id: allocation_id.0,
                     job_id: job.0,
                     tasks: Some(tasks.into()),
                     attempt: attempt.0,
-                    nodes: shares.iter().map(|s| crate::node_name(state, s.node)).collect(),
+                    nodes: assignments
+                        .iter()
+                        .map(|assignment| crate::node_name(state, assignment.node))
+                        .collect(),
                 })
             };
-            return shown(state, *job, *tasks).into_iter().map(told).collect();
+            return shown(state, *job, *tasks).into_iter().map(to_body).collect();
         }
         Event::AttemptEnded { job, tasks, attempt, cause, allocation } => {
-            let told = |tasks: TaskRange| {
-                What::AttemptEnded(v1::AttemptEnded {
+            let to_body = |tasks: TaskRange| {
+                EventBody::AttemptEnded(v1::AttemptEnded {
                     job_id: job.0,
                     tasks: Some(tasks.into()),
                     attempt: attempt.0,
@@ -59,99 +54,123 @@ pub fn event(state: &State, event: &Event) -> Vec<What> {
                     allocation_id: allocation.0,
                 })
             };
-            return shown(state, *job, *tasks).into_iter().map(told).collect();
+            return shown(state, *job, *tasks).into_iter().map(to_body).collect();
         }
-        Event::Freed(allocation) => What::Freed(v1::Freed { allocation_id: allocation.0 }),
-        Event::Node { node, state: node_state } => {
-            let name = state.nodes.get(*node).map(|node| node.name.to_string());
-            let mut moved =
-                v1::NodeMoved { node_id: node.0, node: name.unwrap_or_default(), state: 0 };
-            moved.set_state((*node_state).into());
-            What::Node(moved)
-        }
-        // How a node is told of its set is nobody's business but its own. That shares are lost is
-        // told by the end of their attempt.
+        Event::Freed(allocation) => EventBody::Freed(v1::Freed { allocation_id: allocation.0 }),
+        Event::Node { node, state: node_state } => node_state_changed(state, *node, *node_state),
+        // These events are internal. Watchers learn of lost assignments when their attempt ends.
         Event::Desired { .. } | Event::ShareLost { .. } | Event::Spares { .. } => {
             return Vec::new();
         }
-        Event::Budget(change) => What::Budget(crate::budget_change(state, change)),
-        Event::Forgotten(job) => What::Forgotten(v1::JobForgotten { job_id: job.0 }),
+        Event::Budget(change) => EventBody::Budget(crate::budget_change(state, change)),
+        Event::Forgotten(job) => EventBody::Forgotten(v1::JobForgotten { job_id: job.0 }),
         Event::Checkpoint { job, task, attempt, step } => {
-            let job_id = job.0;
-            let tasks = one(job, task);
-            let attempt = attempt.0;
-            let step = *step;
-            What::Checkpoint(v1::CheckpointReported { job_id, tasks, attempt, step })
+            EventBody::Checkpoint(v1::CheckpointReported {
+                job_id: job.0,
+                tasks: single_task_range(job, task),
+                attempt: attempt.0,
+                step: *step,
+            })
         }
-        Event::Silence { job, task, attempt, since_ms } => {
-            let job_id = job.0;
-            let tasks = one(job, task);
-            let attempt = attempt.0;
-            let since_cluster_ms = *since_ms;
-            What::Silence(v1::SilenceChanged { job_id, tasks, attempt, since_cluster_ms })
-        }
+        Event::Silence { job, task, attempt, since_ms } => EventBody::Silence(v1::SilenceChanged {
+            job_id: job.0,
+            tasks: single_task_range(job, task),
+            attempt: attempt.0,
+            since_cluster_ms: *since_ms,
+        }),
     };
-    vec![what]
+    vec![body]
 }
 
-/// The message of an event at its place in the log.
+/// Builds an event message from its body, its log index, and its position among the events at that
+/// index.
 #[must_use]
-pub fn event_at(index: LogIndex, position: u32, stamp: Stamp, what: What) -> v1::Event {
-    v1::Event { index: index.0, position, at: Some(stamp.to_proto()), what: Some(what) }
+pub fn event_at(index: LogIndex, position: u32, stamp: Stamp, body: EventBody) -> v1::Event {
+    v1::Event { index: index.0, position, at: Some(stamp.to_proto()), what: Some(body) }
 }
 
-fn shown(state: &State, job: JobId, tasks: TaskRange) -> Vec<TaskRange> {
+fn job_state_changed(job: JobId, job_state: JobState) -> EventBody {
+    let mut message = v1::JobMoved { job_id: job.0, state: 0 };
+    message.set_state(job_state.into());
+    EventBody::Job(message)
+}
+
+fn task_state_changed(
+    job: JobId,
+    tasks: TaskRange,
+    task_state: TaskState,
+    cause: Option<ExitCause>,
+) -> EventBody {
+    let mut message = v1::TasksMoved {
+        job_id: job.0,
+        tasks: Some(tasks.into()),
+        state: 0,
+        cause: cause.map(Into::into),
+    };
+    message.set_state(task_state.into());
+    EventBody::Tasks(message)
+}
+
+fn node_state_changed(state: &State, node: NodeId, node_state: NodeState) -> EventBody {
+    let name = state.nodes.get(node).map(|node| node.name.to_string());
+    let mut message = v1::NodeMoved { node_id: node.0, node: name.unwrap_or_default(), state: 0 };
+    message.set_state(node_state.into());
+    EventBody::Node(message)
+}
+
+/// Converts task positions to ranges of user indices.
+fn shown(state: &State, job: JobId, positions: TaskRange) -> Vec<TaskRange> {
     let indices = state.jobs.get(job).map(|job| TaskIndices::of(&job.plan)).unwrap_or_default();
-    indices.shown(tasks)
+    indices.shown(positions)
 }
 
 fn changed(state: &State, object: Object) -> v1::ObjectChanged {
     use v1::ObjectKind as Kind;
-    let name = |name: Option<&str>| name.unwrap_or_default().to_string();
+    let or_empty = |name: Option<&str>| name.unwrap_or_default().to_string();
     let (kind, id, name) = match object {
         Object::Cluster => (Kind::Cluster, String::new(), String::new()),
         Object::Workspace(id) => {
-            let found = state.workspaces.get(id).map(|found| &*found.name);
-            (Kind::Workspace, id.to_string(), name(found))
+            let name = state.workspaces.get(id).map(|workspace| &*workspace.name);
+            (Kind::Workspace, id.to_string(), or_empty(name))
         }
         Object::User(id) => {
-            let found = state.principals.get(id).map(|found| &*found.name);
-            (Kind::User, id.to_string(), name(found))
+            let name = state.principals.get(id).map(|user| &*user.name);
+            (Kind::User, id.to_string(), or_empty(name))
         }
         Object::Token(id) => (Kind::Token, id.to_string(), String::new()),
         Object::Pool(id) => {
-            let found = state.pools.get(id).map(|found| &*found.name);
-            (Kind::Pool, id.to_string(), name(found))
+            let name = state.pools.get(id).map(|pool| &*pool.name);
+            (Kind::Pool, id.to_string(), or_empty(name))
         }
         Object::Queue(id) => {
-            let found = state.queues.get(id).map(|found| &*found.name);
-            (Kind::Queue, id.to_string(), name(found))
+            let name = state.queues.get(id).map(|queue| &*queue.name);
+            (Kind::Queue, id.to_string(), or_empty(name))
         }
         Object::Mount(id) => {
-            let found = state.mounts.get(id).map(|found| &*found.name);
-            (Kind::Mount, id.to_string(), name(found))
+            let name = state.mounts.get(id).map(|volume| &*volume.name);
+            (Kind::Mount, id.to_string(), or_empty(name))
         }
         Object::Node(id) => {
-            let found = state.nodes.get(id).map(|found| &*found.name);
-            (Kind::Node, id.to_string(), name(found))
+            let name = state.nodes.get(id).map(|node| &*node.name);
+            (Kind::Node, id.to_string(), or_empty(name))
         }
         Object::Job(id) => {
-            let found = state.jobs.get(id).map(|found| &*found.plan.name);
-            (Kind::Job, id.to_string(), name(found))
+            let name = state.jobs.get(id).map(|job| &*job.plan.name);
+            (Kind::Job, id.to_string(), or_empty(name))
         }
         Object::Allocation(id) => (Kind::Allocation, id.to_string(), String::new()),
         Object::Experiment(id) => {
-            let found = state.experiments.get(id).map(|found| &*found.name);
-            (Kind::Experiment, id.to_string(), name(found))
+            let name = state.experiments.get(id).map(|experiment| &*experiment.name);
+            (Kind::Experiment, id.to_string(), or_empty(name))
         }
         Object::Definition => (Kind::Definition, String::new(), String::new()),
         Object::Machine(id) => {
-            let found = state.machines.get(&id).map(|found| &*found.name);
-            (Kind::Machine, id.to_string(), name(found))
+            let name = state.machines.get(&id).map(|machine| &*machine.name);
+            (Kind::Machine, id.to_string(), or_empty(name))
         }
         Object::Service(id) => {
-            let found = state.principals.get(id).map(|found| &*found.name);
-            (Kind::Service, id.to_string(), name(found))
+            let name = state.principals.get(id).map(|service| &*service.name);
+            (Kind::Service, id.to_string(), or_empty(name))
         }
         Object::Member(id) => (Kind::Member, id.to_string(), String::new()),
     };

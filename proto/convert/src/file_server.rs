@@ -1,4 +1,5 @@
-//! What a node serves to the others.
+//! Converts the configuration of a node's file server: its exports, and the clients that may mount
+//! them.
 
 use crate::ToProto;
 use std::net::IpAddr;
@@ -18,16 +19,18 @@ impl ToProto for Export {
     }
 }
 
-/// What a node was told to serve, and to whom. Its server reads all of it in a file of settings, so
-/// each text is what it has to be and nothing else.
+/// Returns the exports and the allowed clients of a file server. They are written to the NFS
+/// server's configuration file, so every string is validated to prevent the injection of settings.
 ///
 /// # Errors
-/// What is wrong with it.
-pub fn file_server_told(told: internal::FileServer) -> Result<(Vec<Export>, Vec<String>), String> {
-    if let Some(client) = told.clients.iter().find(|client| !is_client(client)) {
+/// A message that names the invalid client or export.
+pub fn file_server_told(
+    message: internal::FileServer,
+) -> Result<(Vec<Export>, Vec<String>), String> {
+    if let Some(client) = message.clients.iter().find(|client| !is_client(client)) {
         return Err(format!("{client:?} is not an IP address or network"));
     }
-    let exports = told.exports.into_iter().map(|export| {
+    let exports = message.exports.into_iter().map(|export| {
         let number = u16::try_from(export.number).ok().filter(|number| *number > 0);
         let number =
             number.ok_or_else(|| format!("{} is not a valid export number", export.number))?;
@@ -44,16 +47,20 @@ pub fn file_server_told(told: internal::FileServer) -> Result<(Vec<Export>, Vec<
         let directory = export.directory.into();
         Ok(Export { number, name, directory, read_only: export.read_only })
     });
-    Ok((exports.collect::<Result<_, String>>()?, told.clients))
+    Ok((exports.collect::<Result<_, String>>()?, message.clients))
 }
 
+/// Whether `text` is nonempty, and needs no quoting in the configuration file.
 fn is_word(text: &str) -> bool {
-    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "/.-_".contains(c))
+    !text.is_empty()
+        && text
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || "/.-_".contains(character))
 }
 
 fn is_client(text: &str) -> bool {
-    let (address, bits) = text.split_once('/').unwrap_or((text, "0"));
-    address.parse::<IpAddr>().is_ok() && bits.parse::<u8>().is_ok()
+    let (address, prefix_len) = text.split_once('/').unwrap_or((text, "0"));
+    address.parse::<IpAddr>().is_ok() && prefix_len.parse::<u8>().is_ok()
 }
 
 #[cfg(test)]
@@ -62,28 +69,34 @@ mod tests {
 
     #[test]
     fn what_is_served_survives_the_wire_and_adds_no_setting() {
-        let export = |name: &str, directory: &str| Export {
+        let new_export = |name: &str, directory: &str| Export {
             number: 18,
             name: name.into(),
             directory: directory.into(),
             read_only: true,
         };
-        let told = |export: Export, client: &str| {
+        let round_trip = |export: Export, client: &str| {
             let exports = vec![export.to_proto()];
             let clients = vec![client.to_string()];
             file_server_told(internal::FileServer { exports, clients })
         };
-        let good = export("data.17", "/srv/data");
+        let valid_export = new_export("data.17", "/srv/data");
         let clients = vec!["10.0.0.0/28".to_string()];
-        assert_eq!(told(good.clone(), &clients[0]), Ok((vec![good.clone()], clients)));
-        for bad in ["*", "n1", "10.0.0.1; }", "10.0.0.0/a"] {
-            assert!(told(good.clone(), bad).is_err(), "{bad}");
+        assert_eq!(
+            round_trip(valid_export.clone(), &clients[0]),
+            Ok((vec![valid_export.clone()], clients))
+        );
+        for invalid_client in ["*", "n1", "10.0.0.1; }", "10.0.0.0/a"] {
+            assert!(round_trip(valid_export.clone(), invalid_client).is_err(), "{invalid_client}");
         }
         for (name, directory) in
             [("a b", "/srv"), ("a", "srv"), ("a", "/srv\"; }"), ("a/b", "/srv"), ("", "/srv")]
         {
-            assert!(told(export(name, directory), "10.0.0.1").is_err(), "{name} {directory}");
+            assert!(
+                round_trip(new_export(name, directory), "10.0.0.1").is_err(),
+                "{name} {directory}"
+            );
         }
-        assert!(told(Export { number: 0, ..good }, "10.0.0.1").is_err());
+        assert!(round_trip(Export { number: 0, ..valid_export }, "10.0.0.1").is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Queues, pools, workspaces, experiments, limits, usage.
+//! Converts queues, pools, workspaces, experiments, quotas and usage to and from API messages.
 
 use crate::names::{pool_id, queue_id, user_id, workspace_id};
 use crate::{FromProto, FromProtoEnum, ToProto};
@@ -12,12 +12,11 @@ use yard_core::state::{
     Experiment, Holding, HoldingKey, Pool, Queue, State, Usage, UsageKey, Workspace, pending_of,
 };
 use yard_proto::convert::ConvertError;
-use yard_proto::v1::{self, limit_scope::What};
+use yard_proto::v1::{self, limit_scope::What as ScopeKind};
 
-/// Bytes of a MiB.
 const MIB: u128 = 1 << 20;
 
-/// A queue, with what its jobs hold and may hold.
+/// Converts a queue, with its current usage and its quotas.
 #[must_use]
 pub fn queue(state: &State, id: QueueId, queue: &Queue) -> v1::Queue {
     v1::Queue {
@@ -53,22 +52,23 @@ fn queue_policy(policy: &QueuePolicy) -> v1::QueuePolicy {
     }
 }
 
-/// What operators set of a queue.
+/// Converts a queue's settings, without its capacity order and scheduling policy.
 #[must_use]
-pub fn queue_settings(state: &State, set: &QueueChange) -> v1::QueueSettings {
+pub fn queue_settings(state: &State, config: &QueueChange) -> v1::QueueSettings {
     v1::QueueSettings {
-        priority: set.priority,
-        pools: set.pools.iter().map(|id| pool_name(state, *id)).collect(),
-        accepts: set.accepts,
-        starts: set.starts,
-        job_priority_max: set.job_priority_max,
-        time_limit_default_ms: set.time_limit_default_ms,
-        time_limit_max_ms: set.time_limit_max_ms,
-        preemptible: set.preemptible,
+        priority: config.priority,
+        pools: config.pools.iter().map(|id| pool_name(state, *id)).collect(),
+        accepts: config.accepts,
+        starts: config.starts,
+        job_priority_max: config.job_priority_max,
+        time_limit_default_ms: config.time_limit_default_ms,
+        time_limit_max_ms: config.time_limit_max_ms,
+        preemptible: config.preemptible,
     }
 }
 
-/// What is to be set of a queue. Apply checks the numbers.
+/// Converts a queue's settings from a request, and resolves its pool names. `State::apply`
+/// validates the values.
 ///
 /// # Errors
 /// If a pool does not exist.
@@ -91,46 +91,52 @@ pub fn queue_change(
     })
 }
 
-/// A pool, without its setup and provisioning.
+/// Converts a pool. The caller fills in its setup, provisioning and image status.
 #[must_use]
 pub fn pool(state: &State, id: PoolId, pool: &Pool) -> v1::Pool {
-    let mount = |mount: &PoolMount| v1::PoolMount {
+    let mount_to_proto = |mount: &PoolMount| v1::PoolMount {
         workspace: workspace_name(state, mount.workspace),
         name: mount.name.clone(),
         path: mount.path.clone(),
     };
-    let mounts = pool.set.mounts.as_ref();
-    let mounts = mounts.map(|all| v1::PoolMounts { mounts: all.iter().map(mount).collect() });
+    let mounts = pool
+        .set
+        .mounts
+        .as_ref()
+        .map(|mounts| v1::PoolMounts { mounts: mounts.iter().map(mount_to_proto).collect() });
     v1::Pool {
         id: id.0,
         name: pool.name.to_string(),
         settings: Some(v1::PoolSettings { mounts, ..pool.set.to_proto() }),
         nodes: pool.nodes,
-        floor: pool.floor.as_ref().map(|floor| (&floor.amounts).into()),
-        floor_gpus: pool.floor.as_ref().map_or(0, |floor| floor.gpus),
+        floor: pool.floor.as_ref().map(|smallest_node| (&smallest_node.amounts).into()),
+        floor_gpus: pool.floor.as_ref().map_or(0, |smallest_node| smallest_node.gpus),
         setup: None,
         managed: None,
         image_status: Vec::new(),
     }
 }
 
-/// What is to be set of a pool. Apply checks the rest.
+/// Converts a pool's settings from a request, and resolves the workspace names of its mounts.
+/// `State::apply` validates the values.
 ///
 /// # Errors
 /// If a workspace does not exist.
 pub fn pool_change(state: &State, settings: &v1::PoolSettings) -> Result<PoolChange, ConvertError> {
-    let mount = |mount: &v1::PoolMount| {
+    let resolve_mount = |mount: &v1::PoolMount| {
         let workspace = workspace_id(state, &mount.workspace)?;
         Ok(PoolMount { workspace, name: mount.name.clone(), path: mount.path.clone() })
     };
-    let mounts = settings.mounts.as_ref().map(|all| all.mounts.iter().map(mount));
+    let mounts = settings.mounts.as_ref().map(|list| list.mounts.iter().map(resolve_mount));
     let mut mounts: Option<Vec<PoolMount>> =
         mounts.map(Iterator::collect::<Result<_, ConvertError>>).transpose()?;
-    mounts.iter_mut().for_each(|all| all.sort_by(|a, b| a.path.cmp(&b.path)));
+    if let Some(mounts) = &mut mounts {
+        mounts.sort_by(|a, b| a.path.cmp(&b.path));
+    }
     Ok(PoolChange { mounts, ..PoolChange::from_proto(settings) })
 }
 
-/// A workspace, with what its jobs hold and may hold.
+/// Converts a workspace, with its current usage and its quota.
 #[must_use]
 pub fn workspace(state: &State, id: WorkspaceId, workspace: &Workspace) -> v1::Workspace {
     v1::Workspace {
@@ -143,7 +149,7 @@ pub fn workspace(state: &State, id: WorkspaceId, workspace: &Workspace) -> v1::W
     }
 }
 
-/// An experiment.
+/// Converts an experiment.
 #[must_use]
 pub fn experiment(state: &State, id: ExperimentId, experiment: &Experiment) -> v1::Experiment {
     v1::Experiment {
@@ -162,7 +168,7 @@ impl ToProto for PoolChange {
             description: self.description.clone(),
             lease_ms: self.lease_ms,
             needs: self.needs.clone().map(|paths| v1::PoolNeeds { paths }),
-            // Names of workspaces are known to the state alone.
+            // Mounts need workspace names from the state, so `pool_to_proto` fills them in.
             mounts: None,
             fence_ms: self.fence_ms,
             isolation: self.isolation.map_or(0, |class| class.to_proto().into()),
@@ -170,7 +176,7 @@ impl ToProto for PoolChange {
             networks: self
                 .networks
                 .clone()
-                .map(|it| v1::PoolNetworks { allow: it.allow, deny: it.deny }),
+                .map(|policy| v1::PoolNetworks { allow: policy.allow, deny: policy.deny }),
             preload: self.preload.clone().map(|references| v1::PoolImages { references }),
         }
     }
@@ -178,7 +184,7 @@ impl ToProto for PoolChange {
 
 impl FromProto<&v1::PoolSettings> for PoolChange {
     fn from_proto(settings: &v1::PoolSettings) -> Self {
-        let needs = settings.needs.as_ref().map(|needs| {
+        let required_mounts = settings.needs.as_ref().map(|needs| {
             let mut paths = needs.paths.clone();
             paths.sort();
             paths.dedup();
@@ -193,7 +199,7 @@ impl FromProto<&v1::PoolSettings> for PoolChange {
         PoolChange {
             description,
             lease_ms,
-            needs,
+            needs: required_mounts,
             mounts: None,
             fence_ms,
             isolation,
@@ -202,7 +208,7 @@ impl FromProto<&v1::PoolSettings> for PoolChange {
             networks: settings
                 .networks
                 .clone()
-                .map(|it| Box::new(Policy { allow: it.allow, deny: it.deny })),
+                .map(|networks| Box::new(Policy { allow: networks.allow, deny: networks.deny })),
         }
     }
 }
@@ -247,53 +253,53 @@ impl FromProto<&v1::HolderLimit> for HolderLimit {
     }
 }
 
-/// Whose limit it is, by name.
+/// Converts a quota scope, and replaces its id with a name.
 #[must_use]
 pub fn limit_scope(state: &State, scope: LimitScope) -> v1::LimitScope {
-    let what = match scope {
-        LimitScope::Queue(id) => What::Queue(queue_name(state, id)),
-        LimitScope::Workspace(id) => What::Workspace(workspace_name(state, id)),
-        LimitScope::Owner(id) => What::Owner(user_name(state, id)),
-        LimitScope::EachOwner(id) => What::EachOwnerInQueue(queue_name(state, id)),
+    let kind = match scope {
+        LimitScope::Queue(id) => ScopeKind::Queue(queue_name(state, id)),
+        LimitScope::Workspace(id) => ScopeKind::Workspace(workspace_name(state, id)),
+        LimitScope::Owner(id) => ScopeKind::Owner(user_name(state, id)),
+        LimitScope::EachOwner(id) => ScopeKind::EachOwnerInQueue(queue_name(state, id)),
     };
-    v1::LimitScope { what: Some(what) }
+    v1::LimitScope { what: Some(kind) }
 }
 
-/// Whose limit is meant.
+/// Converts the quota scope of a request, and resolves its name.
 ///
 /// # Errors
-/// If there is none of that name, or none is named.
+/// If the scope is missing, or names a queue, workspace or user that does not exist.
 pub fn limit_scope_of(
     state: &State,
     scope: Option<&v1::LimitScope>,
 ) -> Result<LimitScope, ConvertError> {
-    let what = scope.and_then(|scope| scope.what.as_ref());
-    Ok(match what.ok_or(ConvertError::Missing { field: "scope" })? {
-        What::Queue(name) => LimitScope::Queue(queue_id(state, name)?),
-        What::Workspace(name) => LimitScope::Workspace(workspace_id(state, name)?),
-        What::Owner(name) => LimitScope::Owner(user_id(state, name)?),
-        What::EachOwnerInQueue(name) => LimitScope::EachOwner(queue_id(state, name)?),
+    let kind = scope.and_then(|scope| scope.what.as_ref());
+    Ok(match kind.ok_or(ConvertError::Missing { field: "scope" })? {
+        ScopeKind::Queue(name) => LimitScope::Queue(queue_id(state, name)?),
+        ScopeKind::Workspace(name) => LimitScope::Workspace(workspace_id(state, name)?),
+        ScopeKind::Owner(name) => LimitScope::Owner(user_id(state, name)?),
+        ScopeKind::EachOwnerInQueue(name) => LimitScope::EachOwner(queue_id(state, name)?),
     })
 }
 
-/// A row of the usage roll-up, rounded down to whole units.
+/// Converts one row of daily usage, rounded down to whole units.
 #[must_use]
 pub fn usage_row(state: &State, key: &UsageKey, usage: &Usage) -> v1::UsageRow {
-    let rounded = |sum: u128, unit: u128| u64::try_from(sum / unit).unwrap_or(u64::MAX);
-    let gpu = u128::from(yard_common::gpu::GPU_PARTS);
+    let whole_units = |sum: u128, unit: u128| u64::try_from(sum / unit).unwrap_or(u64::MAX);
+    let parts_per_gpu = u128::from(yard_common::gpu::GPU_PARTS);
     v1::UsageRow {
         day: key.day,
         owner: user_name(state, key.owner),
         queue: queue_name(state, key.queue),
         gpu_model: key.model.to_string(),
-        cpu_core_ms: rounded(usage.cpu_milli_ms.get(), 1_000),
-        memory_mib_ms: rounded(usage.memory_byte_ms.get(), MIB),
-        gpu_ms: rounded(usage.gpu_part_ms.get(), gpu),
-        gpu_lost_ms: rounded(usage.gpu_part_ms_lost.get(), gpu),
+        cpu_core_ms: whole_units(usage.cpu_milli_ms.get(), 1_000),
+        memory_mib_ms: whole_units(usage.memory_byte_ms.get(), MIB),
+        gpu_ms: whole_units(usage.gpu_part_ms.get(), parts_per_gpu),
+        gpu_lost_ms: whole_units(usage.gpu_part_ms_lost.get(), parts_per_gpu),
     }
 }
 
-// A deleted object is shown by its id.
+// These functions return the id in place of the name of a deleted object.
 
 /// The name of a queue, or its id if it was deleted.
 #[must_use]
@@ -306,7 +312,7 @@ pub(crate) fn pool_name(state: &State, id: PoolId) -> String {
 }
 
 fn workspace_name(state: &State, id: WorkspaceId) -> String {
-    state.workspaces.get(id).map_or_else(|| id.to_string(), |found| found.name.to_string())
+    state.workspaces.get(id).map_or_else(|| id.to_string(), |workspace| workspace.name.to_string())
 }
 
 pub(crate) fn user_name(state: &State, id: PrincipalId) -> String {

@@ -1,4 +1,4 @@
-//! Jobs as people see them.
+//! Converts jobs to API messages.
 
 use crate::ToProto;
 use crate::limits::{SUMMARY_NODES_MAX, SUMMARY_RUNS_MAX};
@@ -12,37 +12,41 @@ use yard_core::job::{Group, JobPlan, RequestedAmount};
 use yard_core::state::{Counts, Job, Phase, State, TaskStatus};
 use yard_proto::v1;
 
-/// A job. What is summed up from tasks (cause, attempt, nodes) is so from the first
-/// `SUMMARY_RUNS_MAX` runs of them.
+/// Converts a job. The fields that summarize its tasks (cause, attempt, nodes) consider only the
+/// first `SUMMARY_RUNS_MAX` runs: ranges of consecutive tasks with the same status.
 #[must_use]
 pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
-    let plan = &job.plan;
+    let compiled = &job.plan;
     let summary = Summary::of(state, job);
-    let cancel = job.cancels.last();
+    let cancellation = job.cancels.last();
     let mut message = v1::Job {
         id: id.0,
-        name: plan.name.to_string(),
+        name: compiled.name.to_string(),
         workspace: name(state.workspaces.get(job.workspace).map(|workspace| &*workspace.name)),
         owner: name(state.principals.get(job.owner).map(|principal| &*principal.name)),
         queue: name(state.queues.get(job.queue).map(|queue| &*queue.name)),
         experiment: name(
-            job.experiment.and_then(|id| state.experiments.get(id)).map(|found| &*found.name),
+            job.experiment
+                .and_then(|id| state.experiments.get(id))
+                .map(|experiment| &*experiment.name),
         ),
-        pool: name(plan.shape.pool.and_then(|id| state.pools.get(id)).map(|pool| &*pool.name)),
+        pool: name(compiled.shape.pool.and_then(|id| state.pools.get(id)).map(|pool| &*pool.name)),
         cause: summary.cause.map(Into::into),
-        priority: plan.priority,
-        time_limit_ms: plan.time_limit_ms,
-        preemptible: plan.preemptible,
-        groups: (0..plan.shape.groups.len()).map(|at| group(plan, at)).collect(),
-        nodes: plan.running_nodes_min(),
-        gpu_parts: gpu_parts(plan),
-        spares: plan.sizing().spares,
+        priority: compiled.priority,
+        time_limit_ms: compiled.time_limit_ms,
+        preemptible: compiled.preemptible,
+        groups: (0..compiled.shape.groups.len())
+            .map(|group_index| group(compiled, group_index))
+            .collect(),
+        nodes: compiled.running_nodes_min(),
+        gpu_parts: gpu_parts(compiled),
+        spares: compiled.sizing().spares,
         spares_held: names(state, &summary.spares),
         spares_held_count: u32::try_from(summary.spares.len()).unwrap_or(u32::MAX),
-        is_array: plan.array.is_some(),
+        is_array: compiled.array.is_some(),
         task_count: job.tasks.range().len,
         counts: Some(job.tasks.counts().to_proto()),
-        running_max: plan.array.as_ref().and_then(|array| array.running_max),
+        running_max: compiled.array.as_ref().and_then(|array| array.running_max),
         attempt: summary.attempt,
         allocations: job.allocations,
         revision: job.revision,
@@ -58,15 +62,17 @@ pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
         nodes_held_count: u32::try_from(summary.nodes.len()).unwrap_or(u32::MAX),
         silent_attempts: u32::try_from(summary.silent.len()).unwrap_or(u32::MAX),
         silent_cluster_ms: summary.silent.iter().min().copied(),
-        cancelled_by: cancel.map_or(String::new(), |cancel| state.name_of_actor(cancel.by)),
-        cancel_reason: cancel.map_or(String::new(), |cancel| cancel.reason.to_string()),
-        cut_off_ms: state.cut_off_ms(plan, job.queue),
+        cancelled_by: cancellation
+            .map_or(String::new(), |cancellation| state.name_of_actor(cancellation.by)),
+        cancel_reason: cancellation
+            .map_or(String::new(), |cancellation| cancellation.reason.to_string()),
+        cut_off_ms: state.cut_off_ms(compiled, job.queue),
         checkpoint: crate::checkpoint::latest(job),
         image_digests: image_digests(job),
         ..v1::Job::default()
     };
     message.set_state(job.state.into());
-    message.set_isolation(plan.isolation.class.to_proto());
+    message.set_isolation(compiled.isolation.class.to_proto());
     if let Some(reason) = summary.reason {
         message.set_reason(reason.into());
     }
@@ -74,8 +80,12 @@ pub fn job(state: &State, id: JobId, job: &Job) -> v1::Job {
 }
 
 fn image_digests(job: &Job) -> Vec<v1::ImageDigest> {
-    let runs = job.image.iter().flat_map(|pins| &pins.runs);
-    runs.map(|(from, digest)| v1::ImageDigest { digest: digest.to_string(), first_attempt: from.0 })
+    let pins_by_attempt = job.image.iter().flat_map(|image_pins| &image_pins.runs);
+    pins_by_attempt
+        .map(|(first_attempt, digest)| v1::ImageDigest {
+            digest: digest.to_string(),
+            first_attempt: first_attempt.0,
+        })
         .collect()
 }
 
@@ -83,97 +93,108 @@ fn name(name: Option<&str>) -> String {
     name.unwrap_or_default().to_string()
 }
 
-/// GPUs of one task at least, in ten-thousandths.
-fn gpu_parts(plan: &JobPlan) -> u64 {
-    let parts = |(at, group): (usize, &Group)| {
-        group.gpus.parts().saturating_mul((*plan.running_nodes(at).start()).into())
+/// The minimum number of GPUs of one task, in ten-thousandths.
+fn gpu_parts(compiled: &JobPlan) -> u64 {
+    let group_gpu_parts = |(group_index, group): (usize, &Group)| {
+        group.gpus.parts().saturating_mul((*compiled.running_nodes(group_index).start()).into())
     };
-    plan.shape.groups.iter().enumerate().map(parts).fold(0, u64::saturating_add)
+    compiled.shape.groups.iter().enumerate().map(group_gpu_parts).fold(0, u64::saturating_add)
 }
 
-/// A group as its job file has it: without the spares.
-fn group(plan: &JobPlan, at: usize) -> v1::Group {
-    let (nodes_min, nodes_max) = plan.running_nodes(at).into_inner();
-    v1::Group { nodes_min, nodes_max, ..plan.shape.groups[at].to_proto() }
+/// Converts a group with the node counts of the job file, which exclude spares.
+fn group(compiled: &JobPlan, group_index: usize) -> v1::Group {
+    let (nodes_min, nodes_max) = compiled.running_nodes(group_index).into_inner();
+    v1::Group { nodes_min, nodes_max, ..compiled.shape.groups[group_index].to_proto() }
 }
 
-/// The first few of some nodes.
+/// The names of the first `SUMMARY_NODES_MAX` nodes.
 fn names(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<String> {
     nodes.iter().take(SUMMARY_NODES_MAX).map(|id| crate::node_name(state, *id)).collect()
 }
 
-/// What the tasks of a job tell of it.
+/// The parts of a job's status that are derived from its tasks.
 struct Summary {
     cause: Option<ExitCause>,
     reason: Option<PendingReason>,
+    /// The highest attempt number of any task.
     attempt: u32,
+    /// When the oldest current allocation was granted, in cluster time.
     granted_ms: Option<u64>,
+    /// The earliest deadline of the current allocations, in cluster time.
     deadline_ms: Option<u64>,
     nodes: BTreeSet<NodeId>,
     spares: BTreeSet<NodeId>,
-    /// Since when each attempt is silent that is.
+    /// For each stalled attempt, the cluster time at which it stalled.
     silent: Vec<u64>,
 }
 
 impl Summary {
     fn of(state: &State, job: &Job) -> Summary {
-        let runs = || job.tasks.iter().take(SUMMARY_RUNS_MAX).map(|(_, status)| status);
-        let held = allocations(job, SUMMARY_RUNS_MAX);
-        let held: Vec<_> = held.into_iter().filter_map(|id| state.allocations.get(id)).collect();
-        let shares = held.iter().flat_map(|allocation| &allocation.shares);
+        let statuses = || job.tasks.iter().take(SUMMARY_RUNS_MAX).map(|(_, status)| status);
+        let allocation_ids = allocations(job, SUMMARY_RUNS_MAX);
+        let allocations: Vec<_> =
+            allocation_ids.into_iter().filter_map(|id| state.allocations.get(id)).collect();
+        let assignments = allocations.iter().flat_map(|allocation| &allocation.shares);
+        let spares = allocations.iter().flat_map(|allocation| allocation.spares());
         Summary {
-            cause: cause(job, runs()),
-            reason: reason(state, job, runs()),
-            attempt: runs().map(|status| status.attempt.0).max().unwrap_or(0),
-            granted_ms: held.iter().map(|allocation| allocation.granted_ms).min(),
-            deadline_ms: held.iter().filter_map(|allocation| allocation.deadline_ms).min(),
-            nodes: shares.map(|share| share.node).collect(),
-            spares: held.iter().flat_map(|held| held.spares()).map(|spare| spare.node).collect(),
-            silent: held.iter().filter_map(|held| held.silent_since_ms()).collect(),
+            cause: cause(job, statuses()),
+            reason: reason(state, job, statuses()),
+            attempt: statuses().map(|status| status.attempt.0).max().unwrap_or(0),
+            granted_ms: allocations.iter().map(|allocation| allocation.granted_ms).min(),
+            deadline_ms: allocations.iter().filter_map(|allocation| allocation.deadline_ms).min(),
+            nodes: assignments.map(|assignment| assignment.node).collect(),
+            spares: spares.map(|spare| spare.node).collect(),
+            silent: allocations
+                .iter()
+                .filter_map(|allocation| allocation.silent_since_ms())
+                .collect(),
         }
     }
 }
 
-/// Why the job ended: the cause of the task that decided it. While it lives: why an attempt did.
-fn cause<'a>(job: &Job, runs: impl Iterator<Item = &'a TaskStatus>) -> Option<ExitCause> {
-    let decides = |status: &TaskStatus| match job.state {
+/// For a finished job, the exit cause of the task that determined its outcome. For an unfinished
+/// job, the cause of an unsuccessful attempt.
+fn cause<'a>(job: &Job, statuses: impl Iterator<Item = &'a TaskStatus>) -> Option<ExitCause> {
+    let is_relevant_task = |status: &TaskStatus| match job.state {
         JobState::Failed => status.phase == Phase::Failed,
         JobState::Cancelled => status.phase == Phase::Cancelled,
         JobState::Succeeded => status.phase == Phase::Succeeded,
-        // A search stops and pauses its trials as a matter of routine.
+        // A search routinely stops and pauses its trials, so those are not reported as failures.
         JobState::Queued | JobState::Preparing | JobState::Running | JobState::Stopping => {
             job.search.is_none() || !matches!(status.phase, Phase::Cancelled | Phase::Blocked)
         }
     };
-    let failed = |cause: &ExitCause| job.state == JobState::Succeeded || !cause.is_success();
-    let mut causes = runs.filter(|status| decides(status)).filter_map(|status| status.cause);
-    causes.find(failed)
+    let is_relevant_cause =
+        |cause: &ExitCause| job.state == JobState::Succeeded || !cause.is_success();
+    let mut causes =
+        statuses.filter(|status| is_relevant_task(status)).filter_map(|status| status.cause);
+    causes.find(is_relevant_cause)
 }
 
-/// Why the job waits, as far as that is seen without asking the scheduler.
+/// Why a queued job waits, if that is known without running the scheduler.
 fn reason<'a>(
     state: &State,
     job: &Job,
-    mut runs: impl Iterator<Item = &'a TaskStatus>,
+    mut statuses: impl Iterator<Item = &'a TaskStatus>,
 ) -> Option<PendingReason> {
     if job.state != JobState::Queued {
         return None;
     }
-    let waits = &job.waits;
-    let closed = state.queues.get(job.queue).is_some_and(|queue| !queue.set.starts);
-    let backs_off = |status: &TaskStatus| matches!(status.phase, Phase::Backoff(_));
-    let queued = job.tasks.counts().of(TaskState::Queued) > 0;
-    if waits.held.is_some() {
+    let blockers = &job.waits;
+    let is_queue_closed = state.queues.get(job.queue).is_some_and(|queue| !queue.set.starts);
+    let is_in_backoff = |status: &TaskStatus| matches!(status.phase, Phase::Backoff(_));
+    let has_queued_tasks = job.tasks.counts().of(TaskState::Queued) > 0;
+    if blockers.held.is_some() {
         Some(PendingReason::Held)
-    } else if waits.suspended.is_some() {
+    } else if blockers.suspended.is_some() {
         Some(PendingReason::Suspended)
-    } else if waits.jobs > 0 {
+    } else if blockers.jobs > 0 {
         Some(PendingReason::Dependency)
-    } else if waits.until_ms > 0 {
+    } else if blockers.until_ms > 0 {
         Some(PendingReason::NotBefore)
-    } else if !queued && runs.any(backs_off) {
+    } else if !has_queued_tasks && statuses.any(is_in_backoff) {
         Some(PendingReason::Backoff)
-    } else if closed {
+    } else if is_queue_closed {
         Some(PendingReason::QueueClosed)
     } else {
         None
@@ -202,7 +223,7 @@ impl ToProto for Group {
     type Proto = v1::Group;
 
     fn to_proto(&self) -> v1::Group {
-        let exactly = |ask: RequestedAmount| match ask {
+        let exact_amount = |requested: RequestedAmount| match requested {
             RequestedAmount::Auto => None,
             RequestedAmount::Exactly(amount) => Some(amount),
         };
@@ -211,8 +232,8 @@ impl ToProto for Group {
             nodes_min: self.nodes_min,
             nodes_max: self.nodes_max,
             ranks_per_node: self.ranks_per_node,
-            cpu_milli: exactly(self.cpus),
-            memory_bytes: exactly(self.memory),
+            cpu_milli: exact_amount(self.cpus),
+            memory_bytes: exact_amount(self.memory),
             disk_bytes: self.disk.0,
             gpus: Some(self.gpus.to_proto()),
         }
@@ -232,7 +253,7 @@ impl ToProto for GpuRequest {
     }
 }
 
-/// The MIG profile of a request, as people write it; empty without one.
+/// The MIG profile of a GPU request, such as `1g.10gb`; empty if it requests no MIG instances.
 #[must_use]
 pub fn mig_profile(count: GpuCount) -> String {
     match count {

@@ -4,9 +4,9 @@
 //! - The functions take the [`State`](yard_core::state::State), to map between ids and names.
 //! - [`wire`] encodes core types as size-limited CBOR payloads of internal messages.
 //! - [`detail`] builds the description of an assignment that its agent receives.
-//! - [`instance`] has the payloads and the timing of a service instance's stream.
-//! - [`LinkCall`] identifies the gang link that a call is for.
-//! - `limits`: the limits that this crate enforces.
+//! - [`instance`] defines the payloads of a service instance's stream.
+//! - [`LinkCall`] identifies the two ends of a connection between the shims of a gang.
+//! - `limits` has the limits that this crate enforces.
 //!
 //! A conversion to a message cannot fail. A conversion from a message that can fail returns a
 //! [`ConvertError`](yard_proto::convert::ConvertError), which names the field and the valid values.

@@ -1,17 +1,18 @@
-//! Limits that only this crate enforces, and those of `yard-common`, which crates share.
+//! The limits that only this crate enforces, and a re-export of the shared limits of `yard-common`.
 
 pub(crate) use yard_common::limits::*;
 
-// --- Machines --------------------------------------------------------------------------------
+// --- Assignments -----------------------------------------------------------------------------
 
-/// A launch spec, which is a part of them: the texts of the job, and what its launcher adds.
+/// The size of a launch spec: the job's commands and variables, and those that its launcher adds.
+/// It is part of an assignment's detail.
 pub(crate) const LAUNCH_BYTES_MAX: usize = 1024 * 1024;
 
 // --- Wire ------------------------------------------------------------------------------------
 
-/// Nodes that a row of a list names; the rest is counted.
+/// The number of nodes that a job's summary lists by name; further ones are only counted.
 pub(crate) const SUMMARY_NODES_MAX: usize = 8;
-/// Bytes of each text that describes an instance of a service; a longer one is refused.
+/// The size of each string that describes a service instance; a longer one is rejected.
 pub(crate) const INSTANCE_TEXT_BYTES_MAX: usize = 1_024;
 
 const _: () = assert!(SPEC_BYTES_MAX + LAUNCH_BYTES_MAX < DETAIL_BYTES_MAX);

@@ -1,38 +1,39 @@
-//! Which link of a gang a call is for, as the metadata of the call say it.
+//! The gRPC metadata of a gang link: a connection between the shims of two nodes of a gang.
 
 use tonic::metadata::MetadataMap;
 use yard_common::id::{AllocationId, NodeId};
 use yard_core::agent::AssignmentId;
 
-/// In the order of the fields of [`LinkCall`].
+/// The metadata keys, in the order of the fields of [`LinkCall`].
 const NAMES: [&str; 4] = ["yard-allocation", "yard-group", "yard-node", "yard-node-rank"];
 
-/// One node of a gang calls another one.
+/// Identifies both ends of a gang link, in the call that opens it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkCall {
-    /// The assignment that is called.
+    /// The target assignment.
     pub id: AssignmentId,
-    /// The node that has it.
+    /// The node of the target assignment.
     pub node: NodeId,
     /// The position of the caller in the gang.
     pub node_rank: u32,
 }
 
 impl LinkCall {
-    /// Puts it into the metadata of a call.
+    /// Writes the fields to the metadata of a call.
     pub fn write(&self, metadata: &mut MetadataMap) {
         let AssignmentId { allocation, group } = self.id;
         let values = [allocation.0, group.into(), self.node.0.into(), self.node_rank.into()];
-        for (name, value) in NAMES.into_iter().zip(values) {
-            metadata.insert(name, value.into());
+        for (key, value) in NAMES.into_iter().zip(values) {
+            metadata.insert(key, value.into());
         }
     }
 
-    /// That of a call; none: its metadata name no link.
+    /// Reads the fields from the metadata of a call. Returns `None` if one is missing or invalid.
     #[must_use]
     pub fn read(metadata: &MetadataMap) -> Option<LinkCall> {
-        let number = |name: &'static str| metadata.get(name)?.to_str().ok()?.parse::<u64>().ok();
-        let [allocation, group, node, node_rank] = NAMES.map(number);
+        let parse_number =
+            |key: &'static str| metadata.get(key)?.to_str().ok()?.parse::<u64>().ok();
+        let [allocation, group, node, node_rank] = NAMES.map(parse_number);
         let allocation = AllocationId(allocation?);
         let group = u8::try_from(group?).ok()?;
         Some(LinkCall {

@@ -1,4 +1,4 @@
-//! The machines of managed pools.
+//! Converts the machines of managed pools to API messages.
 
 use crate::ToProto;
 use crate::holder::{pool_name, user_name};
@@ -12,17 +12,17 @@ use yard_core::state::{Node, State};
 use yard_proto::convert::wall_ms;
 use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
 
-/// The data that keeps a machine. Its agent keeps retrying, so the agent's answer is newer than the
-/// one with which the drain was cancelled.
+/// The unsaved data that prevents a machine's deletion. The agent keeps retrying the evacuation, so
+/// its latest result replaces the one that was recorded when the drain was cancelled.
 fn current_unsaved<'a>(machine: &'a Machine, node: Option<&'a Node>) -> Option<&'a Unsaved> {
-    let at_cancellation = machine.unsaved.as_ref()?;
+    let recorded_data = machine.unsaved.as_ref()?;
     match node.and_then(|node| node.facts.evacuation.as_ref()) {
-        Some(answer) if answer.drain == machine.drains => answer.unsaved.as_ref(),
-        Some(_) | None => Some(at_cancellation),
+        Some(evacuation) if evacuation.drain == machine.drains => evacuation.unsaved.as_ref(),
+        Some(_) | None => Some(recorded_data),
     }
 }
 
-/// A machine at the time `now`. It names only the jobs that `is_visible` accepts.
+/// Converts a machine as of `now`. Jobs that `is_visible` rejects are omitted.
 #[must_use]
 pub fn machine(
     state: &State,
@@ -39,13 +39,14 @@ pub fn machine(
         why: data.why.to_string(),
     });
     let (reason, error) = machine.reason.as_ref().map(reason).unwrap_or_default();
-    let shown = machine_state(state, machine);
-    let idle_since_ms = machine.idle_since_ms.filter(|_| shown == MachineState::Idle);
-    // Without a meter, the dates are wrong by the time in which no coordinator ran.
-    let dates = machine.meter.clone().unwrap_or_else(|| Meter {
+    let display_state = machine_state(state, machine);
+    let idle_since_ms = machine.idle_since_ms.filter(|_| display_state == MachineState::Idle);
+    // Without a meter, wall times are derived from cluster time, and so are off by any time during
+    // which no coordinator ran.
+    let meter = machine.meter.clone().unwrap_or_else(|| Meter {
         ordered_wall_ms: wall_ms(machine.ordered_ms, now),
-        created_wall_ms: machine.created_ms.map(|ms| wall_ms(ms, now)),
-        ready_wall_ms: machine.ready_ms.map(|ms| wall_ms(ms, now)),
+        created_wall_ms: machine.created_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
+        ready_wall_ms: machine.ready_ms.map(|cluster_ms| wall_ms(cluster_ms, now)),
         deleted_wall_ms: (!machine.is_live()).then(|| wall_ms(machine.phase_ms, now)),
         ..Meter::default()
     });
@@ -53,7 +54,7 @@ pub fn machine(
         name: machine.name.to_string(),
         pool: pool_name(state, machine.pool),
         provider: user_name(state, machine.provider),
-        state: shown.into(),
+        state: display_state.into(),
         reason: reason.into(),
         error,
         shape: machine.offering.shape.to_string(),
@@ -61,11 +62,11 @@ pub fn machine(
         capacity: machine.capacity.to_proto().into(),
         price_micros: machine.price_micros,
         vm_image: machine.bootstrap.vm_image.as_deref().unwrap_or_default().into(),
-        ordered_wall_ms: dates.ordered_wall_ms,
-        created_wall_ms: dates.created_wall_ms,
-        ready_wall_ms: dates.ready_wall_ms,
-        deleted_wall_ms: dates.deleted_wall_ms,
-        idle_ms: idle_since_ms.map(|ms| now.cluster_ms.saturating_sub(ms)),
+        ordered_wall_ms: meter.ordered_wall_ms,
+        created_wall_ms: meter.created_wall_ms,
+        ready_wall_ms: meter.ready_wall_ms,
+        deleted_wall_ms: meter.deleted_wall_ms,
+        idle_ms: idle_since_ms.map(|since_ms| now.cluster_ms.saturating_sub(since_ms)),
         reboots: machine.reboots,
         has_node: node.is_some(),
         job_ids,
@@ -76,7 +77,7 @@ pub fn machine(
     }
 }
 
-/// The state that operators see: the phase, refined by the condition of the node.
+/// The state that operators see: the machine's phase, refined by the condition of its node.
 pub(crate) fn machine_state(state: &State, machine: &Machine) -> MachineState {
     let node = machine.node.and_then(|id| state.nodes.get(id));
     match (machine.phase, node) {
@@ -100,10 +101,11 @@ fn is_rebooting(machine: &Machine, node: Option<&Node>) -> bool {
     machine.reboots > machine.reboots_done || (machine.reboots > 0 && is_down && !has_recovered)
 }
 
+/// The state of a machine whose node has joined and connected.
 fn of_node(state: &State, node: &Node) -> MachineState {
-    let current = state.pools.get(node.pool).map(|pool| pool.setup_id);
+    let current_setup_id = state.pools.get(node.pool).map(|pool| pool.setup_id);
     let has_failed_setup = node.facts.setup.is_some_and(|report| {
-        Some(report.id) == current
+        Some(report.id) == current_setup_id
             && matches!(report.stage, SetupStage::Failed | SetupStage::Refused)
     });
     if node.state == NodeState::Lost || node.cordoned || (node.setup_due && has_failed_setup) {
@@ -119,7 +121,8 @@ fn of_node(state: &State, node: &Node) -> MachineState {
     }
 }
 
-/// An entry of a pool's recent errors; its boot log only if `with_boot_log`.
+/// Converts an entry of a pool's recent errors. The boot log is included only if `with_boot_log` is
+/// set.
 #[must_use]
 pub fn machine_error(entry: &PoolError, with_boot_log: bool) -> v1::MachineError {
     let (reason, error) = reason(&entry.reason);
@@ -137,6 +140,7 @@ pub fn machine_error(entry: &PoolError, with_boot_log: bool) -> v1::MachineError
     }
 }
 
+/// Converts the reason for a reboot or removal, with the provider's error if it has one.
 pub(crate) fn reason(reason: &Reason) -> (MachineReason, Option<v1::ProviderError>) {
     let kind = match reason {
         Reason::CreateFailed(error) => {

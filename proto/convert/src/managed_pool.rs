@@ -1,4 +1,4 @@
-//! The settings and status of managed pools.
+//! Converts the settings and status of managed pools.
 
 use crate::holder::user_name;
 use crate::machine::machine_state;
@@ -14,7 +14,8 @@ use yard_core::state::State;
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// A managed pool as a list shows it at `now_ms`, in `cluster_ms`; none for any other pool.
+/// Converts a managed pool at the cluster time `now_ms`, with only the fields that lists have.
+/// Returns `None` if the pool is not managed.
 #[must_use]
 pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::ManagedPool> {
     let pool = state.managed_pools.get(&id)?;
@@ -22,6 +23,7 @@ pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::Manage
     let mut hourly_micros = 0_u64;
     for (_, machine) in state.machines_of(id) {
         *counts.entry(machine_state(state, machine).into()).or_default() += 1;
+        // A machine costs nothing until its VM is created.
         let price = machine.created_ms.and(machine.price_micros);
         hourly_micros = hourly_micros.saturating_add(price.unwrap_or(0));
     }
@@ -34,7 +36,7 @@ pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::Manage
             since_wall_ms: service.changed_wall_ms,
         })
     });
-    let backoff = |backoff: &Backoff| v1::OfferingBackoff {
+    let backoff_to_proto = |backoff: &Backoff| v1::OfferingBackoff {
         shape: backoff.offering.shape.to_string(),
         zone: backoff.offering.zone.as_deref().unwrap_or_default().into(),
         error: Some(backoff.error.to_proto()),
@@ -43,18 +45,27 @@ pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::Manage
         for_ms: backoff.until_ms - now_ms,
     };
     let shapes = pool.settings.shapes.iter().zip(&pool.shapes);
-    let undeleted = state.machines_of(id).filter(|(_, machine)| machine.is_undeleted(now_ms));
+    let overdue_deletions =
+        state.machines_of(id).filter(|(_, machine)| machine.is_undeleted(now_ms));
     let budget_keys =
         BudgetPeriod::ALL.map(|period| BudgetKey { scope: BudgetScope::Pool(id), period });
     let budgets = budget_keys.into_iter().filter_map(|key| budget(state, key, state.clock.wall_ms));
     Some(v1::ManagedPool {
         settings: Some(settings(state, &pool.settings)),
         machines: counts.collect(),
-        shapes: shapes.map(|(choice, facts)| shape_status(state, id, choice, facts)).collect(),
+        shapes: shapes.map(|(choice, info)| shape_status(state, id, choice, info)).collect(),
         instance,
-        backoffs: pool.backoffs.iter().filter(|it| it.until_ms > now_ms).map(backoff).collect(),
+        backoffs: pool
+            .backoffs
+            .iter()
+            .filter(|backoff| backoff.until_ms > now_ms)
+            .map(backoff_to_proto)
+            .collect(),
         failures: pool.failures,
-        paused_for_ms: pool.paused_until_ms.checked_sub(now_ms).filter(|ms| *ms > 0),
+        paused_for_ms: pool
+            .paused_until_ms
+            .checked_sub(now_ms)
+            .filter(|remaining_ms| *remaining_ms > 0),
         time: Some(state.machine_time(id, now_ms).to_proto()),
         hourly_micros,
         initial: pool.initial,
@@ -63,7 +74,7 @@ pub fn managed_pool(state: &State, id: PoolId, now_ms: u64) -> Option<v1::Manage
             .waiting_failed_gangs(id)
             .map(|gang| failed_orders(gang, now_ms))
             .collect(),
-        undeleted: u32::try_from(undeleted.count()).unwrap_or(u32::MAX),
+        undeleted: u32::try_from(overdue_deletions.count()).unwrap_or(u32::MAX),
         budgets: budgets.collect(),
         ..v1::ManagedPool::default()
     })
@@ -73,23 +84,25 @@ fn shape_status(
     state: &State,
     pool: PoolId,
     choice: &ShapeChoice,
-    facts: &ShapeFacts,
+    info: &ShapeFacts,
 ) -> v1::ShapeStatus {
-    let source = facts.source.as_ref();
-    let described = facts.described.as_ref();
+    let source = info.source.as_ref();
+    let description = info.described.as_ref();
     v1::ShapeStatus {
         name: choice.name.to_string(),
-        described: described.and_then(|it| it.as_ref().ok()).map(ToProto::to_proto),
-        error: described.and_then(|it| it.as_ref().err()).map(ToProto::to_proto),
-        measured: facts.measured.as_ref().map(ToProto::to_proto),
-        measured_machine: source.map(|source| source.name.to_string()).unwrap_or_default(),
+        described: description.and_then(|result| result.as_ref().ok()).map(ToProto::to_proto),
+        error: description.and_then(|result| result.as_ref().err()).map(ToProto::to_proto),
+        measured: info.measured.as_ref().map(ToProto::to_proto),
+        measured_machine: source
+            .map(|source| source.name.to_string())
+            .unwrap_or_default(),
         measured_wall_ms: source.map(|source| source.wall_ms),
         missing_gpus: state.missing_gpus(pool, &choice.name).as_ref().map(ToProto::to_proto),
     }
 }
 
 fn settings(state: &State, settings: &Provisioning) -> v1::Provisioning {
-    let shape = |choice: &ShapeChoice| v1::ShapeChoice {
+    let shape_to_proto = |choice: &ShapeChoice| v1::ShapeChoice {
         name: choice.name.to_string(),
         resources: choice.resources.as_ref().map(ToProto::to_proto),
         price_micros: choice.price_micros,
@@ -97,7 +110,7 @@ fn settings(state: &State, settings: &Provisioning) -> v1::Provisioning {
     };
     v1::Provisioning {
         provider: user_name(state, settings.provider),
-        shapes: settings.shapes.iter().map(shape).collect(),
+        shapes: settings.shapes.iter().map(shape_to_proto).collect(),
         zones: settings.zones.iter().map(ToString::to_string).collect(),
         capacity: settings.capacity.to_proto().into(),
         min: settings.min,
@@ -112,7 +125,8 @@ fn settings(state: &State, settings: &Provisioning) -> v1::Provisioning {
     }
 }
 
-/// The settings of a managed pool, whose provider the caller has looked up. Apply checks the rest.
+/// Converts the settings of a managed pool from a request. The caller has resolved `provider`, and
+/// `State::apply` validates the values.
 ///
 /// # Errors
 /// If an enum has an unknown value, or a shape has too many GPUs.
@@ -120,7 +134,7 @@ pub fn provisioning(
     provider: PrincipalId,
     settings: &v1::Provisioning,
 ) -> Result<Provisioning, ConvertError> {
-    let shape = |choice: &v1::ShapeChoice| {
+    let shape_from_proto = |choice: &v1::ShapeChoice| {
         Ok(ShapeChoice {
             name: choice.name.as_str().into(),
             resources: choice.resources.as_ref().map(resources).transpose()?,
@@ -131,7 +145,11 @@ pub fn provisioning(
     let capacity = Capacity::from_number_or_default("capacity", settings.capacity)?;
     Ok(Provisioning {
         provider,
-        shapes: settings.shapes.iter().map(shape).collect::<Result<_, ConvertError>>()?,
+        shapes: settings
+            .shapes
+            .iter()
+            .map(shape_from_proto)
+            .collect::<Result<_, ConvertError>>()?,
         zones: settings.zones.iter().map(|zone| zone.as_str().into()).collect(),
         capacity,
         min: settings.min,
@@ -139,25 +157,27 @@ pub fn provisioning(
         running: RunningJobs::from_number_or_default("running", settings.running)?,
         idle_ms: settings.idle_ms,
         boot_timeout_ms: settings.boot_timeout_ms,
-        vm_image: Some(settings.vm_image.as_str()).filter(|it| !it.is_empty()).map(Into::into),
+        vm_image: Some(settings.vm_image.as_str())
+            .filter(|image| !image.is_empty())
+            .map(Into::into),
         create_accounts: settings.create_accounts,
         fallback: Some(Capacity::Dedicated)
-            .filter(|it| settings.on_demand_fallback && *it != capacity),
+            .filter(|fallback| settings.on_demand_fallback && *fallback != capacity),
         keep_ms_max: settings.keep_limit.and_then(|limit| limit.for_ms),
     })
 }
 
-fn resources(given: &v1::ShapeResources) -> Result<Resources, ConvertError> {
-    let gpus = u16::try_from(given.gpus).map_err(|_| ConvertError::OutOfRange {
+fn resources(message: &v1::ShapeResources) -> Result<Resources, ConvertError> {
+    let gpus = u16::try_from(message.gpus).map_err(|_| ConvertError::OutOfRange {
         field: "resources.gpus",
-        found: given.gpus.into(),
+        found: message.gpus.into(),
         wanted: "the number of GPUs of one machine",
     })?;
     Ok(Resources {
-        amounts: given.amounts.as_ref().map_or(Amounts::ZERO, Into::into),
+        amounts: message.amounts.as_ref().map_or(Amounts::ZERO, Into::into),
         gpus,
-        gpu_model: given.gpu_model.as_str().into(),
-        gpu_memory: Bytes(given.gpu_memory_bytes),
+        gpu_model: message.gpu_model.as_str().into(),
+        gpu_memory: Bytes(message.gpu_memory_bytes),
         ..Resources::default()
     })
 }

@@ -1,50 +1,50 @@
-//! Lookup of names that users give.
+//! Resolves the names in requests to ids.
 
 use yard_common::id::{JobId, NodeId, PoolId, PrincipalId, QueueId, WorkspaceId};
 use yard_common::limits::NAME_BYTES_MAX;
 use yard_core::state::State;
 use yard_proto::convert::ConvertError;
 
-/// Declares the look-up of a name.
-macro_rules! find {
-    ($($(#[$doc:meta])* $name:ident -> $id:ty, $table:ident, $what:literal;)+) => {
+/// Declares functions that resolve a name in one table of the state.
+macro_rules! name_resolvers {
+    ($($(#[$doc:meta])* $name:ident -> $id:ty, $table:ident, $kind:literal;)+) => {
         $(
             $(#[$doc])*
             ///
             /// # Errors
-            /// If there is none.
+            /// If no object has that name.
             pub fn $name(state: &State, name: &str) -> Result<$id, ConvertError> {
-                state.$table.find(name).ok_or_else(|| no_such($what, name))
+                state.$table.find(name).ok_or_else(|| no_such($kind, name))
             }
         )+
     };
 }
 
-find! {
-    /// The queue of a name.
+name_resolvers! {
+    /// Returns the id of the queue with this name.
     queue_id -> QueueId, queues, "queue";
-    /// The pool of a name.
+    /// Returns the id of the pool with this name.
     pool_id -> PoolId, pools, "pool";
-    /// The workspace of a name.
+    /// Returns the id of the workspace with this name.
     workspace_id -> WorkspaceId, workspaces, "workspace";
-    /// The user of a name.
+    /// Returns the id of the user with this name.
     user_id -> PrincipalId, principals, "user";
-    /// The node of a name.
+    /// Returns the id of the node with this name.
     node_id -> NodeId, nodes, "node";
 }
 
-/// The job of a number.
+/// Returns the id of the job with this number.
 ///
 /// # Errors
-/// If there is none. A number too large for any table is none, too.
+/// If the state has no such job, or the number is too large to index a table.
 pub fn job_id(state: &State, number: u64) -> Result<JobId, ConvertError> {
     let id = JobId(number);
-    let known = usize::try_from(number).is_ok() && state.jobs.contains(id);
-    if known { Ok(id) } else { Err(no_such("job", &number.to_string())) }
+    let exists = usize::try_from(number).is_ok() && state.jobs.contains(id);
+    if exists { Ok(id) } else { Err(no_such("job", &number.to_string())) }
 }
 
-fn no_such(what: &'static str, name: &str) -> ConvertError {
-    // An answer is not an echo of everything that was sent.
+fn no_such(kind: &'static str, name: &str) -> ConvertError {
+    // Truncate the name, so that the error does not echo an arbitrarily long input.
     let name = name.chars().take(NAME_BYTES_MAX).collect();
-    ConvertError::NoSuch { what, name }
+    ConvertError::NoSuch { what: kind, name }
 }

@@ -1,17 +1,17 @@
-//! The progress of searches and batch scoring jobs.
+//! Converts the progress of hyperparameter searches and batch scoring jobs.
 
 use yard_core::search::{Abort, GPU_HOUR, TrialStatus};
 use yard_core::state::{Job, State};
 use yard_proto::v1;
 
-/// The trials of a job, if it is a search.
+/// The status of a job's trials at the cluster time `now_ms`; `None` if the job is not a search.
 #[must_use]
 pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::SearchStatus> {
     let (policy, search) = job.as_search()?;
     let ranking = search.ranking(&policy.objective);
     let trials = ranking.iter().map(|&(task, trial)| {
-        let is_placed = job.tasks.get(task).is_some_and(|it| it.phase.state().is_active());
-        let state = match trial.status {
+        let is_placed = job.tasks.get(task).is_some_and(|status| status.phase.state().is_active());
+        let trial_state = match trial.status {
             TrialStatus::Active if is_placed => v1::TrialState::Running,
             TrialStatus::Active => v1::TrialState::Queued,
             TrialStatus::Paused => v1::TrialState::Paused,
@@ -24,9 +24,9 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
             job_id: trial.job.0,
             task,
             values: trial.values.iter().map(ToString::to_string).collect(),
-            state: state.into(),
-            value: trial.last.map(|last| last.score.get()),
-            step: trial.last.map_or(0, |last| last.step),
+            state: trial_state.into(),
+            value: trial.last.map(|observation| observation.score.get()),
+            step: trial.last.map_or(0, |observation| observation.step),
             rungs_passed: trial.passed.into(),
             lacks_checkpoint: trial.lacks_checkpoint,
         }
@@ -42,16 +42,18 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
     })
 }
 
-/// The items of a job, if it is a batch scoring job.
+/// The progress of a job's items at the cluster time `now_ms`; `None` if it is not a batch scoring
+/// job.
 #[must_use]
 pub fn batch_status(job: &Job, now_ms: u64) -> Option<v1::BatchStatus> {
-    let queue = job.batch.as_ref()?;
-    let (count, ms) = queue.rate(job.ended.map_or(now_ms, |ended| ended.cluster_ms));
+    let work_queue = job.batch.as_ref()?;
+    let (recent_items, elapsed_ms) =
+        work_queue.rate(job.ended.map_or(now_ms, |finished_at| finished_at.cluster_ms));
     Some(v1::BatchStatus {
-        items: queue.items,
-        done: queue.done,
-        failed: queue.failed,
-        items_per_second: f64::from(count) * 1_000.0 / ms.max(1) as f64,
-        merged: queue.is_merged,
+        items: work_queue.items,
+        done: work_queue.done,
+        failed: work_queue.failed,
+        items_per_second: f64::from(recent_items) * 1_000.0 / elapsed_ms.max(1) as f64,
+        merged: work_queue.is_merged,
     })
 }

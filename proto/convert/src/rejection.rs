@@ -17,9 +17,9 @@ fn status_code(rejection: &Rejection) -> Code {
         | Rejection::QueueClosed(_) => Code::FailedPrecondition,
         Rejection::LimitReached { .. } => Code::ResourceExhausted,
         Rejection::InvalidArgument { .. } => Code::InvalidArgument,
-        // Read again, and decide again.
+        // The client must read the state again before it retries.
         Rejection::Changed(_) | Rejection::Stale(_) | Rejection::DoesNotFit(_) => Code::Aborted,
-        // The same request finds the next leader.
+        // A retry of the same request reaches the next leader.
         Rejection::StaleLeader => Code::Unavailable,
         Rejection::BadToken => Code::Unauthenticated,
         Rejection::BreaksRule => Code::Internal,
@@ -40,12 +40,12 @@ impl ToProto for Rejection {
             | Rejection::Revoked(object)
             | Rejection::WrongState(object, _)
             | Rejection::InUse(object, _) => refused.with("object", object),
-            Rejection::LimitReached { what, limit } => {
-                refused.with("what", what.key()).with("limit", limit)
+            Rejection::LimitReached { what: detail, limit } => {
+                refused.with("what", detail.key()).with("limit", limit)
             }
             Rejection::InvalidArgument { field, .. } => refused.with("field", field),
-            Rejection::FeatureLevelTooLow { needed, have } => {
-                refused.with("needed", needed).with("have", have)
+            Rejection::FeatureLevelTooLow { needed: required, have: current } => {
+                refused.with("needed", required).with("have", current)
             }
             Rejection::StaleLeader => refused.retry_after(0),
             Rejection::NotAllowed(_)

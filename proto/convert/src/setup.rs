@@ -1,4 +1,4 @@
-//! The setup of a pool: what it is, and how far its machines are.
+//! Converts a pool's setup script, and its progress on the pool's nodes.
 
 use crate::{FromProto, ToProto};
 use std::collections::BTreeMap;
@@ -8,88 +8,91 @@ use yard_core::command::{Setup, SetupId, SetupStage};
 use yard_core::state::{Node, Pool, State};
 use yard_proto::{internal, v1};
 
-/// How many machines of a pool are how far.
+/// The number of a pool's nodes in each stage of its current setup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SetupCounts {
-    /// Have done it.
+    /// Nodes that have completed the setup.
     pub done: u32,
-    /// It failed there, or is not allowed.
+    /// Nodes on which the setup failed or is not allowed.
     pub failed: u32,
-    /// Have not done it yet.
+    /// Nodes that have not started the setup, or are running it.
     pub due: u32,
 }
 
-/// How far the machines of all pools are that have a setup.
+/// Counts the nodes by setup stage, for each pool that has a setup script.
 #[must_use]
 pub fn setup_counts(state: &State) -> BTreeMap<PoolId, SetupCounts> {
-    let with = state.pools.iter().filter(|(_, pool)| pool.setup.is_some());
+    let pools_with_setup = state.pools.iter().filter(|(_, pool)| pool.setup.is_some());
     let mut counts: BTreeMap<PoolId, SetupCounts> =
-        with.map(|(id, _)| (id, SetupCounts::default())).collect();
+        pools_with_setup.map(|(id, _)| (id, SetupCounts::default())).collect();
     if counts.is_empty() {
         return counts;
     }
     for (_, node) in state.nodes.iter() {
-        let Some(count) = counts.get_mut(&node.pool) else { continue };
-        let id = state.pools[node.pool].setup_id;
-        let stage = node.facts.setup.filter(|report| report.id == id).map(|report| report.stage);
+        let Some(pool_counts) = counts.get_mut(&node.pool) else { continue };
+        let setup_id = state.pools[node.pool].setup_id;
+        let stage =
+            node.facts.setup.filter(|report| report.id == setup_id).map(|report| report.stage);
         match stage {
-            Some(SetupStage::Done) => count.done += 1,
-            Some(SetupStage::Failed | SetupStage::Refused) => count.failed += 1,
-            Some(SetupStage::Running) | None => count.due += 1,
+            Some(SetupStage::Done) => pool_counts.done += 1,
+            Some(SetupStage::Failed | SetupStage::Refused) => pool_counts.failed += 1,
+            Some(SetupStage::Running) | None => pool_counts.due += 1,
         }
     }
     counts
 }
 
-/// The setup of a pool; none if it has none. `whole`: with its text.
+/// Converts the setup of a pool; `None` if it has none. The script is included only if
+/// `with_script` is set.
 #[must_use]
-pub fn pool_setup(pool: &Pool, counts: SetupCounts, whole: bool) -> Option<v1::PoolSetup> {
+pub fn pool_setup(pool: &Pool, counts: SetupCounts, with_script: bool) -> Option<v1::PoolSetup> {
     let setup = pool.setup.as_ref()?;
     Some(v1::PoolSetup {
         revision: pool.setup_id.revision,
-        setup: whole.then(|| setup.to_proto()),
+        setup: with_script.then(|| setup.to_proto()),
         nodes_done: counts.done,
         nodes_failed: counts.failed,
         nodes_due: counts.due,
     })
 }
 
-/// How far the setup of its pool is on a node; none if the pool has none.
+/// The progress of the pool's setup on a node; `None` if the pool has no setup script.
 pub(super) fn node_setup(state: &State, node: &Node) -> Option<v1::NodeSetup> {
     let pool = state.pools.get(node.pool).filter(|pool| pool.setup.is_some())?;
-    let mut told = v1::NodeSetup {
+    let mut message = v1::NodeSetup {
         revision: pool.setup_id.revision,
         due: node.setup_due,
         ..v1::NodeSetup::default()
     };
     if let Some(report) = node.facts.setup.filter(|report| report.id.is_some()) {
-        told.told_revision = report.id.revision;
-        told.since_wall_ms = report.since_wall_ms;
-        told.set_stage(report.stage.to_proto());
+        message.told_revision = report.id.revision;
+        message.since_wall_ms = report.since_wall_ms;
+        message.set_stage(report.stage.to_proto());
     }
-    Some(told)
+    Some(message)
 }
 
 impl ToProto for Setup {
     type Proto = v1::Setup;
 
     fn to_proto(&self) -> v1::Setup {
-        let variable = |(name, value): &(String, String)| v1::SetupVariable {
+        let variable_to_proto = |(name, value): &(String, String)| v1::SetupVariable {
             name: name.clone(),
             value: value.clone(),
         };
         v1::Setup {
             command: self.command.clone(),
-            variables: self.variables.iter().map(variable).collect(),
+            variables: self.variables.iter().map(variable_to_proto).collect(),
             timeout_ms: self.timeout_ms,
         }
     }
 }
 
-/// Apply, and an agent that is told one, check its bounds.
+/// Does not check limits: `State::apply` does, and so does each agent that receives the setup.
 impl FromProto<v1::Setup> for Setup {
     fn from_proto(message: v1::Setup) -> Self {
-        let variables = message.variables.into_iter().map(|one| (one.name, one.value));
+        let variables =
+            message.variables.into_iter().map(|variable| (variable.name, variable.value));
         let mut variables: Vec<_> = variables.collect();
         variables.sort();
         let timeout_ms = if message.timeout_ms == 0 { SETUP_MS } else { message.timeout_ms };
@@ -111,13 +114,15 @@ impl FromProto<internal::SetupId> for SetupId {
     }
 }
 
-/// What a node is told of the setup of its pool: the text only if it has another one.
+/// Builds the setup message for an agent that has the setup `agent_setup_id`. It includes the
+/// script only if the pool's setup differs. The caller fills in the path checks and the feature
+/// level.
 #[must_use]
-pub fn setup_for(pool: &Pool, held: SetupId) -> internal::PoolSetup {
-    let other = held != pool.setup_id;
+pub fn setup_for(pool: &Pool, agent_setup_id: SetupId) -> internal::PoolSetup {
+    let is_outdated = agent_setup_id != pool.setup_id;
     internal::PoolSetup {
         id: Some(pool.setup_id.to_proto()),
-        setup: pool.setup.as_ref().filter(|_| other).map(ToProto::to_proto),
+        setup: pool.setup.as_ref().filter(|_| is_outdated).map(ToProto::to_proto),
         pool: pool.name.to_string(),
         looks: bytes::Bytes::new(),
         feature_level: 0,
@@ -125,8 +130,8 @@ pub fn setup_for(pool: &Pool, held: SetupId) -> internal::PoolSetup {
     }
 }
 
-/// The default image of a pool, unless it is a file on one of the pool's volumes, which only jobs
-/// see.
+/// The default image that a pool's nodes check. Empty if there is none, or if it is a file on one
+/// of the pool's volumes, which only jobs can see.
 #[must_use]
 pub fn image_to_check(pool: &Pool) -> &str {
     let image = pool.set.image.as_deref().unwrap_or_default();
@@ -136,13 +141,14 @@ pub fn image_to_check(pool: &Pool) -> &str {
     if mounts.any(|mount| path.starts_with(&mount.path)) { "" } else { image }
 }
 
-/// What a node was told: which setup, and its text if it came along.
+/// Returns the id of the setup that an agent has received, and its script if the message includes
+/// it.
 ///
 /// # Errors
-/// If it has no id, or breaks a bound.
-pub fn setup_told(told: internal::PoolSetup) -> Result<(SetupId, Option<Setup>), String> {
-    let id = SetupId::from_proto(told.id.ok_or("setup.id is missing")?);
-    let setup = told.setup.map(Setup::from_proto);
+/// If the id is missing, or the script exceeds a limit.
+pub fn setup_told(message: internal::PoolSetup) -> Result<(SetupId, Option<Setup>), String> {
+    let id = SetupId::from_proto(message.id.ok_or("setup.id is missing")?);
+    let setup = message.setup.map(Setup::from_proto);
     if let Some(Err((field, problem))) = setup.as_ref().map(Setup::check) {
         return Err(format!("{field}: {problem}"));
     }
@@ -160,9 +166,9 @@ mod tests {
 
     #[test]
     fn a_setup_survives_the_wire_in_its_order() {
-        let mut told = setup().to_proto();
-        told.variables.reverse();
-        assert_eq!(Setup::from_proto(told), setup());
+        let mut message = setup().to_proto();
+        message.variables.reverse();
+        assert_eq!(Setup::from_proto(message), setup());
         assert_eq!(Setup::from_proto(v1::Setup::default()).timeout_ms, SETUP_MS);
     }
 
@@ -179,12 +185,12 @@ mod tests {
             sizes: None,
             able: None,
         };
-        let told = setup_told(setup_for(&pool, SetupId::default())).unwrap();
-        assert_eq!(told, (id, Some(setup())));
+        let received = setup_told(setup_for(&pool, SetupId::default())).unwrap();
+        assert_eq!(received, (id, Some(setup())));
         assert_eq!(setup_told(setup_for(&pool, id)).unwrap(), (id, None));
-        let mut bad = setup_for(&pool, SetupId::default());
-        bad.setup.as_mut().unwrap().timeout_ms = 1;
-        assert!(setup_told(bad).is_err());
+        let mut invalid_message = setup_for(&pool, SetupId::default());
+        invalid_message.setup.as_mut().unwrap().timeout_ms = 1;
+        assert!(setup_told(invalid_message).is_err());
         assert!(setup_told(internal::PoolSetup::default()).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Budgets and the cost report.
+//! Converts budgets, and builds the cost report.
 
 use crate::holder::pool_name;
 use crate::{FromProtoEnum, ToProto};
@@ -12,25 +12,26 @@ use yard_core::state::State;
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// A budget by the name of its pool or workspace.
+/// Converts a budget's key, and replaces the id of its pool or workspace with the name.
 fn budget_key(state: &State, key: BudgetKey) -> v1::BudgetKey {
     let mut message = v1::BudgetKey { period: key.period.to_proto().into(), ..Default::default() };
     match key.scope {
         BudgetScope::Pool(id) => message.pool = pool_name(state, id),
         BudgetScope::Workspace(id) => {
             let workspace = state.workspaces.get(id);
-            message.workspace = workspace.map(|one| one.name.to_string()).unwrap_or_default();
+            message.workspace = workspace.map(|workspace| workspace.name.to_string()).unwrap_or_default();
         }
     }
     message
 }
 
-/// A budget without its spending, which takes longer to compute.
+/// Converts a budget, without its spending, which is expensive to compute. Returns `None` if there
+/// is no such budget.
 #[must_use]
 pub fn budget(state: &State, key: BudgetKey, now_wall_ms: u64) -> Option<v1::Budget> {
     let budget = state.spending.budgets.get(&key)?;
     let settings = &budget.settings;
-    let mut pending = state.spending.alerts.iter().map(|(_, alert)| alert);
+    let mut undelivered_alerts = state.spending.alerts.iter().map(|(_, alert)| alert);
     Some(v1::Budget {
         key: Some(budget_key(state, key)),
         settings: Some(v1::BudgetSettings {
@@ -42,29 +43,35 @@ pub fn budget(state: &State, key: BudgetKey, now_wall_ms: u64) -> Option<v1::Bud
         level: budget.level.to_proto().into(),
         spent: None,
         period_end_wall_ms: key.period.end_wall_ms(now_wall_ms),
-        undelivered_wall_ms: pending.find(|one| one.change.key == key).map(|one| one.wall_ms),
+        undelivered_wall_ms: undelivered_alerts
+            .find(|alert| alert.change.key == key)
+            .map(|alert| alert.wall_ms),
         delivery_failure: budget.delivery_failure.as_deref().unwrap_or_default().into(),
     })
 }
 
-/// The budgets whose scopes `is_wanted` accepts, with their spending up to `now`.
+/// Converts the budgets whose scopes `include_scope` accepts, with their spending up to `now`.
 #[must_use]
 pub fn budgets(
     state: &State,
     now: Stamp,
-    is_wanted: impl Fn(BudgetScope) -> bool,
+    include_scope: impl Fn(BudgetScope) -> bool,
 ) -> Vec<v1::Budget> {
-    if !state.spending.budgets.iter().any(|(key, _)| is_wanted(key.scope)) {
+    if !state.spending.budgets.iter().any(|(key, _)| include_scope(key.scope)) {
         return Vec::new();
     }
-    let spent = state.spent_by_budget(&state.costs_at(now), now.wall_ms);
+    let spent_by_budget = state.spent_by_budget(&state.costs_at(now), now.wall_ms);
     let with_spending = |(key, spent): (BudgetKey, MachineTime)| {
         Some(v1::Budget { spent: Some(spent.to_proto()), ..budget(state, key, now.wall_ms)? })
     };
-    spent.into_iter().filter(|(key, _)| is_wanted(key.scope)).filter_map(with_spending).collect()
+    spent_by_budget
+        .into_iter()
+        .filter(|(key, _)| include_scope(key.scope))
+        .filter_map(with_spending)
+        .collect()
 }
 
-/// The event of a budget that has reached another level.
+/// Converts the event of a budget that has reached another level.
 #[must_use]
 pub fn budget_change(state: &State, change: &BudgetChange) -> v1::BudgetChanged {
     v1::BudgetChanged {
@@ -75,15 +82,15 @@ pub fn budget_change(state: &State, change: &BudgetChange) -> v1::BudgetChanged 
     }
 }
 
-/// The period of a budget.
+/// Returns the period in a budget's key.
 ///
 /// # Errors
-/// If it is unspecified or unknown.
+/// If the period is unspecified or unknown.
 pub fn budget_period(key: &v1::BudgetKey) -> Result<BudgetPeriod, ConvertError> {
     BudgetPeriod::from_number("key.period", key.period)
 }
 
-/// Sums the costs up to `now` that match a request, and whose rows `is_visible` accepts.
+/// Sums the costs up to `now` that match `request` and that `is_visible` accepts.
 #[must_use]
 pub fn cost_report(
     state: &State,
@@ -94,22 +101,24 @@ pub fn cost_report(
     let first_day = day_of(request.since_wall_ms);
     let until_wall_ms = request.until_wall_ms.unwrap_or(u64::MAX).min(now.wall_ms + 1);
     let last_day = day_of(until_wall_ms.saturating_sub(1));
-    let matches = |key: &CostKey| {
+    let matches_request = |key: &CostKey| {
         (request.pool.is_empty() || *key.pool == *request.pool)
             && (request.workspace.is_empty() || *key.workspace == *request.workspace)
     };
     let costs = state.costs_at(now);
-    let mut undated = MachineTime::default();
+    let mut undated_time = MachineTime::default();
     let mut sums: BTreeMap<RowKey<'_>, Cost> = BTreeMap::new();
-    for (key, cost) in costs.since(UNDATED).filter(|(key, _)| matches(key) && is_visible(key)) {
+    for (key, cost) in
+        costs.since(UNDATED).filter(|(key, _)| matches_request(key) && is_visible(key))
+    {
         if key.day == UNDATED {
-            undated = undated.plus(cost.time);
+            undated_time = undated_time.plus(cost.time);
         } else if (first_day..=last_day).contains(&key.day) {
             let sum = sums.entry(RowKey::of(key, request)).or_default();
             *sum = sum.plus(*cost);
         }
     }
-    let row = |(key, cost): (RowKey<'_>, Cost)| v1::CostRow {
+    let to_row = |(key, cost): (RowKey<'_>, Cost)| v1::CostRow {
         period_wall_ms: key.first_day.map(|day| u64::from(day) * DAY_MS),
         pool: key.pool.into(),
         workspace: key.workspace.into(),
@@ -117,17 +126,18 @@ pub fn cost_report(
         outage_ms: cost.outage_ms,
     };
     v1::GetCostsResponse {
-        rows: sums.into_iter().map(row).collect(),
+        rows: sums.into_iter().map(to_row).collect(),
         since_wall_ms: u64::from(first_day) * DAY_MS,
         until_wall_ms: ((u64::from(last_day) + 1) * DAY_MS).min(now.wall_ms),
-        undated: Some(undated.to_proto()),
+        undated: Some(undated_time.to_proto()),
         partial: false,
     }
 }
 
-/// What distinguishes the rows of a report.
+/// The key by which a report groups costs. Fields that the request does not group by are empty.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RowKey<'a> {
+    /// The day, or the first day of the month, in days since 1970.
     first_day: Option<u32>,
     pool: &'a str,
     workspace: &'a str,
@@ -135,12 +145,15 @@ struct RowKey<'a> {
 
 impl<'a> RowKey<'a> {
     fn of(key: &'a CostKey, request: &v1::GetCostsRequest) -> RowKey<'a> {
-        let is_by = |group: v1::CostGroup| request.groups.contains(&group.into());
-        let month = || is_by(v1::CostGroup::Month).then(|| BudgetPeriod::Month.days(key.day).start);
+        let is_grouped_by = |group: v1::CostGroup| request.groups.contains(&group.into());
+        let first_day_of_month =
+            || is_grouped_by(v1::CostGroup::Month).then(|| BudgetPeriod::Month.days(key.day).start);
         RowKey {
-            first_day: is_by(v1::CostGroup::Day).then_some(key.day).or_else(month),
-            pool: if is_by(v1::CostGroup::Pool) { &key.pool } else { "" },
-            workspace: if is_by(v1::CostGroup::Workspace) { &key.workspace } else { "" },
+            first_day: is_grouped_by(v1::CostGroup::Day)
+                .then_some(key.day)
+                .or_else(first_day_of_month),
+            pool: if is_grouped_by(v1::CostGroup::Pool) { &key.pool } else { "" },
+            workspace: if is_grouped_by(v1::CostGroup::Workspace) { &key.workspace } else { "" },
         }
     }
 }

@@ -1,7 +1,10 @@
-//! Tasks and attempts.
+//! Converts tasks and attempts to API messages.
 //!
-//! Inside, tasks are counted without gaps: task 4 of the array `0-3,8` is the one that people call
-//! 8. [`TaskIndices`] translates; every range in a public message is as people count.
+//! The state numbers tasks without gaps, by *position*; users know them by their *user index*. In
+//! the array `0-3,8`, the task at position 4 has the user index 8. [`TaskIndices`] translates
+//! between the two. Public messages always have user indices.
+//!
+//! A *run* is a range of consecutive tasks with the same status.
 
 use crate::ToProto;
 use std::collections::BTreeSet;
@@ -14,105 +17,115 @@ use yard_core::retry::Tries;
 use yard_core::state::{Allocation, Job, Phase, Share, State, TaskStatus};
 use yard_proto::v1;
 
-/// How people count the tasks of one job.
+/// Translates between the positions and the user indices of one job's tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TaskIndices {
-    /// Where the indices of people have gaps; else empty.
+    /// The user indices in order. Empty if they equal the positions.
     ranges: Vec<TaskRange>,
 }
 
 impl TaskIndices {
-    /// Those of a job.
+    /// Returns the translation for a job.
     #[must_use]
-    pub fn of(plan: &JobPlan) -> TaskIndices {
-        TaskIndices { ranges: plan.array.as_ref().map_or_else(Vec::new, |a| a.shown.clone()) }
+    pub fn of(compiled: &JobPlan) -> TaskIndices {
+        TaskIndices {
+            ranges: compiled.array.as_ref().map_or_else(Vec::new, |array| array.shown.clone()),
+        }
     }
 
-    /// The ranges that people know a range of positions by, in order.
+    /// Converts a range of positions to ranges of user indices, in order.
     #[must_use]
     pub fn shown(&self, positions: TaskRange) -> Vec<TaskRange> {
         if self.ranges.is_empty() {
             return vec![positions];
         }
-        let mut found = Vec::new();
-        let mut start: TaskIndex = 0;
+        let mut user_ranges = Vec::new();
+        let mut range_start: TaskIndex = 0;
         for range in &self.ranges {
-            let end = start.saturating_add(range.len);
-            let first = positions.first.max(start);
-            let last = positions.end().min(end);
-            if first < last {
-                found.push(TaskRange { first: range.first + (first - start), len: last - first });
+            // These four values are positions.
+            let range_end = range_start.saturating_add(range.len);
+            let overlap_start = positions.first.max(range_start);
+            let overlap_end = positions.end().min(range_end);
+            if overlap_start < overlap_end {
+                user_ranges.push(TaskRange {
+                    first: range.first + (overlap_start - range_start),
+                    len: overlap_end - overlap_start,
+                });
             }
-            start = end;
+            range_start = range_end;
         }
-        found
+        user_ranges
     }
 
-    /// The index that people know a position by.
+    /// Converts a position to a user index.
     #[must_use]
     pub fn shown_one(&self, position: TaskIndex) -> TaskIndex {
         self.shown(TaskRange::one(position)).first().map_or(position, |range| range.first)
     }
 
-    /// The positions of the tasks that people mean by a range; none if there is no such task.
+    /// Converts a range of user indices to positions. Returns `None` if the job's indices have
+    /// gaps, and none of them is in the range.
     #[must_use]
-    pub fn positions(&self, shown: TaskRange) -> Option<TaskRange> {
+    pub fn positions(&self, user_range: TaskRange) -> Option<TaskRange> {
         if self.ranges.is_empty() {
-            return Some(shown);
+            return Some(user_range);
         }
-        // Indices rise, so that those within a range are neighbours.
-        let mut found: Option<TaskRange> = None;
-        let mut start: TaskIndex = 0;
+        // User indices are sorted, so the tasks within a range have consecutive positions.
+        let mut positions: Option<TaskRange> = None;
+        let mut range_position: TaskIndex = 0;
         for range in &self.ranges {
-            let first = shown.first.max(range.first);
-            let last = shown.end().min(range.end());
-            if first < last {
-                let from = start + (first - range.first);
-                let len = last - first;
-                found = Some(found.map_or(TaskRange { first: from, len }, |before| TaskRange {
-                    len: before.len + len,
-                    ..before
-                }));
+            let overlap_start = user_range.first.max(range.first);
+            let overlap_end = user_range.end().min(range.end());
+            if overlap_start < overlap_end {
+                let first = range_position + (overlap_start - range.first);
+                let len = overlap_end - overlap_start;
+                positions = Some(match positions {
+                    Some(previous) => TaskRange { len: previous.len + len, ..previous },
+                    None => TaskRange { first, len },
+                });
             }
-            start = start.saturating_add(range.len);
+            range_position = range_position.saturating_add(range.len);
         }
-        found
+        positions
     }
 }
 
-/// The parameters of a task, by the index that people know it by; empty without any.
+/// The parameters of a task, from its array row, sweep or search trial; empty if it has none.
 #[must_use]
-pub fn parameters(job: &Job, spec: &JobSpec, index: TaskIndex) -> Vec<v1::Parameter> {
-    let names = spec.search.iter().flat_map(|it| it.params.iter()).map(|it| it.variable.as_str());
-    let values = job.trial(index).into_iter().flat_map(|trial| &trial.values);
-    let task = spec.parameters(index).into_iter().chain(names.zip(values.map(ToString::to_string)));
-    task.map(|(key, value)| v1::Parameter { key: key.to_string(), value }).collect()
+pub fn parameters(job: &Job, spec: &JobSpec, user_index: TaskIndex) -> Vec<v1::Parameter> {
+    let search_parameters = spec.search.iter().flat_map(|search| search.params.iter());
+    let search_names = search_parameters.map(|parameter| parameter.variable.as_str());
+    let trial_values = job.trial(user_index).into_iter().flat_map(|trial| &trial.values);
+    let trial_pairs = search_names.zip(trial_values.map(ToString::to_string));
+    let pairs = spec.parameters(user_index).into_iter().chain(trial_pairs);
+    pairs.map(|(key, value)| v1::Parameter { key: key.to_string(), value }).collect()
 }
 
-/// Runs of tasks that are alike, from a position on, at most `runs_max` of them. The second is the
-/// position to go on from; none: these were the last.
+/// Lists the runs within `positions` whose status `include_status` accepts, and stops once it has
+/// `runs_max` rows. Also returns the position at which the next page starts, or `None` if this is
+/// the last page.
 #[must_use]
 pub fn task_runs(
     state: &State,
     job: &Job,
-    wanted: TaskRange,
-    accepts: impl Fn(&TaskStatus) -> bool,
+    positions: TaskRange,
+    include_status: impl Fn(&TaskStatus) -> bool,
     runs_max: usize,
 ) -> (Vec<v1::TaskRun>, Option<TaskIndex>) {
     let indices = TaskIndices::of(&job.plan);
     let spec = job.plan.array.as_ref().and_then(|_| JobSpec::from_json(&job.spec).ok());
     let mut rows = Vec::new();
-    for (run, status) in job.tasks.within(wanted) {
-        if !accepts(status) {
+    for (run, status) in job.tasks.within(positions) {
+        if !include_status(status) {
             continue;
         }
         if rows.len() >= runs_max {
             return (rows, Some(run.first));
         }
-        for shown in indices.shown(run) {
-            let mut row = task_run(state, shown, status);
+        for user_range in indices.shown(run) {
+            let mut row = task_run(state, user_range, status);
             if let Some(spec) = spec.as_ref().filter(|_| run.len == 1) {
-                row.parameters = parameters(job, spec, shown.first);
+                row.parameters = parameters(job, spec, user_range.first);
             }
             rows.push(row);
         }
@@ -120,12 +133,12 @@ pub fn task_runs(
     (rows, None)
 }
 
-fn task_run(state: &State, shown: TaskRange, status: &TaskStatus) -> v1::TaskRun {
+fn task_run(state: &State, user_range: TaskRange, status: &TaskStatus) -> v1::TaskRun {
     let allocation_id = status.phase.allocation();
     let allocation = allocation_id.and_then(|id| state.allocations.get(id));
-    let shares = allocation.map_or(&[][..], |allocation| &allocation.shares);
+    let assignments = allocation.map_or(&[][..], |allocation| &allocation.shares);
     let mut row = v1::TaskRun {
-        tasks: Some(shown.into()),
+        tasks: Some(user_range.into()),
         attempt: status.attempt.0,
         cause: status.cause.map(Into::into),
         tries: Some(status.tries.to_proto()),
@@ -141,7 +154,10 @@ fn task_run(state: &State, shown: TaskRange, status: &TaskStatus) -> v1::TaskRun
             | Phase::Cancelled => None,
         },
         allocation_id: allocation_id.map_or(0, |id| id.0),
-        nodes: shares.iter().map(|share| crate::node_name(state, share.node)).collect(),
+        nodes: assignments
+            .iter()
+            .map(|assignment| crate::node_name(state, assignment.node))
+            .collect(),
         silent_cluster_ms: match status.phase {
             Phase::Running(_) => allocation.and_then(Allocation::silent_since_ms),
             Phase::Backoff(_)
@@ -167,106 +183,107 @@ impl ToProto for Tries {
             infra: self.infra.into(),
             user: self.user.into(),
             reclaimed: self.reclaimed.into(),
-            rules: self.rules.iter().map(|spent| u32::from(*spent)).collect(),
+            rules: self.rules.iter().map(|retries_used| u32::from(*retries_used)).collect(),
         }
     }
 }
 
-/// The attempts that an allocation still stands for: those of its chain that have neither ended
-/// nor been recalled, neighbours with the same number as one.
+/// The current attempts of an allocation: those of its chain that have neither finished nor been
+/// recalled. Consecutive tasks with the same attempt number share one message.
 #[must_use]
 pub fn attempts(state: &State, id: AllocationId, allocation: &Allocation) -> Vec<v1::Attempt> {
     let job = state.jobs.get(allocation.job);
     let indices = job.map(|job| TaskIndices::of(&job.plan)).unwrap_or_default();
     let shape = state.shapes.find(allocation.shape).map(|shape| &**shape);
-    let shares = gang(shape, &allocation.shares);
-    let shares: Vec<_> = shares.iter().map(|ranks| attempt_share(state, shape, ranks)).collect();
-    // A chain runs in turn: what has not started yet prepares while another runs.
-    let active = allocation.chain.slice(allocation.ended, allocation.started);
-    let tail = allocation.chain.slice(allocation.started.max(allocation.ended), allocation.len);
-    let tail_state = match allocation.state {
+    let rank_ranges = gang(shape, &allocation.shares);
+    let assignments: Vec<_> =
+        rank_ranges.iter().map(|ranks| attempt_share(state, shape, ranks)).collect();
+    // The tasks of a chain run in turn. Those that wait for their turn are shown as preparing.
+    let started_tasks = allocation.chain.slice(allocation.ended, allocation.started);
+    let waiting_tasks =
+        allocation.chain.slice(allocation.started.max(allocation.ended), allocation.len);
+    let waiting_state = match allocation.state {
         AttemptState::Preparing | AttemptState::Running => AttemptState::Preparing,
         AttemptState::Stopping | AttemptState::Ended => allocation.state,
     };
-    let nodes: Vec<_> = allocation.shares.iter().map(|share| share.node).collect();
+    let nodes: Vec<_> = allocation.shares.iter().map(|assignment| assignment.node).collect();
     let network = crate::detail::describe_network(state, allocation.job, &nodes);
     let network = network.unwrap_or_default();
     let spares = allocation.spares().iter().map(|spare| crate::node_name(state, spare.node));
     let spares: Vec<String> = spares.collect();
-    // Of a chain it is the task that runs.
-    let silent_ms = allocation.silent_since_ms();
-    let told = |chain: &Chain, attempt_state: AttemptState| {
-        let mut found = Vec::new();
+    // In a chain, a stall concerns only the running task.
+    let stalled_since_ms = allocation.silent_since_ms();
+    let chain_to_proto = |chain: &Chain, attempt_state: AttemptState| {
+        let mut messages = Vec::new();
         for link in &chain.0 {
-            for shown in indices.shown(link.tasks) {
+            for user_range in indices.shown(link.tasks) {
                 let mut attempt = v1::Attempt {
-                    tasks: Some(shown.into()),
+                    tasks: Some(user_range.into()),
                     attempt: link.attempt.0,
                     allocation_id: id.0,
                     cause: allocation.cause.map(Into::into),
                     granted_cluster_ms: Some(allocation.granted_ms),
                     deadline_cluster_ms: allocation.deadline_ms,
-                    shares: shares.clone(),
-                    silent_cluster_ms: silent_ms.filter(|_| attempt_state == allocation.state),
+                    shares: assignments.clone(),
+                    silent_cluster_ms: stalled_since_ms
+                        .filter(|_| attempt_state == allocation.state),
                     network: network.clone(),
                     spares: spares.clone(),
                     ..v1::Attempt::default()
                 };
                 attempt.set_state(attempt_state.into());
-                found.push(attempt);
+                messages.push(attempt);
             }
         }
-        found
+        messages
     };
-    let mut found = told(&active, allocation.state);
-    found.extend(told(&tail, tail_state));
-    found
+    let mut messages = chain_to_proto(&started_tasks, allocation.state);
+    messages.extend(chain_to_proto(&waiting_tasks, waiting_state));
+    messages
 }
 
-/// A share of a gang and the ranks that it has.
+/// An assignment, and the range of the attempt's ranks that it runs.
 pub(super) struct Ranks<'a> {
     pub(super) share: &'a Share,
     pub(super) first: u32,
     pub(super) count: u32,
 }
 
-/// The shares of a gang in order, with their ranks counted through.
-pub(super) fn gang<'a>(shape: Option<&Shape>, shares: &'a [Share]) -> Vec<Ranks<'a>> {
-    let mut first = 0u32;
-    let ranks = |share: &'a Share| {
-        let group = shape.and_then(|shape| shape.groups.get(usize::from(share.group)));
+/// Numbers the ranks of a gang consecutively, in the order of its assignments.
+pub(super) fn gang<'a>(shape: Option<&Shape>, assignments: &'a [Share]) -> Vec<Ranks<'a>> {
+    let mut first_rank = 0u32;
+    let next_range = |assignment: &'a Share| {
+        let group = shape.and_then(|shape| shape.groups.get(usize::from(assignment.group)));
         let count = group.map_or(0, |group| group.ranks_per_node);
-        let ranks = Ranks { share, first, count };
-        first = first.saturating_add(count);
+        let ranks = Ranks { share: assignment, first: first_rank, count };
+        first_rank = first_rank.saturating_add(count);
         ranks
     };
-    shares.iter().map(ranks).collect()
+    assignments.iter().map(next_range).collect()
 }
 
 fn attempt_share(state: &State, shape: Option<&Shape>, ranks: &Ranks<'_>) -> v1::AttemptShare {
-    let share = ranks.share;
-    let group = shape.and_then(|shape| shape.groups.get(usize::from(share.group)));
+    let assignment = ranks.share;
+    let group = shape.and_then(|shape| shape.groups.get(usize::from(assignment.group)));
     let mut message = v1::AttemptShare {
-        node: crate::node_name(state, share.node),
-        node_id: share.node.0,
+        node: crate::node_name(state, assignment.node),
+        node_id: assignment.node.0,
         group: group.map_or_else(String::new, |group| group.name.to_string()),
-        amounts: Some((&share.amounts).into()),
-        gpu_uuids: crate::node::uuids(state, share.node, &share.gpus),
-        gpu_parts_each: share.gpus.parts.into(),
-        exit: share.exit.map(Into::into),
+        amounts: Some((&assignment.amounts).into()),
+        gpu_uuids: crate::node::uuids(state, assignment.node, &assignment.gpus),
+        gpu_parts_each: assignment.gpus.parts.into(),
+        exit: assignment.exit.map(Into::into),
         ranks: ranks.count,
         first_rank: ranks.first,
-        silent_cluster_ms: share.silent_ms,
+        silent_cluster_ms: assignment.silent_ms,
         ..v1::AttemptShare::default()
     };
-    message.set_state(share.state.into());
+    message.set_state(assignment.state.into());
     message
 }
 
-/// The allocations that tasks of a job hold, each once, in the order of their ids; as far as the
-/// first `runs_max` runs of tasks tell.
+/// The ids of the allocations that the first `runs_max` runs of a job hold.
 pub(super) fn allocations(job: &Job, runs_max: usize) -> BTreeSet<AllocationId> {
     let runs = job.tasks.iter().take(runs_max);
-    let held = runs.filter_map(|(_, status)| status.phase.allocation());
-    held.collect()
+    runs.filter_map(|(_, status)| status.phase.allocation()).collect()
 }

@@ -12,7 +12,7 @@ pub trait ToProto {
     fn to_proto(&self) -> Self::Proto;
 }
 
-/// A core type that every message of type `M` converts to.
+/// A core type that can be built from any message of type `M`.
 pub trait FromProto<M> {
     /// Converts the message. Limits are not checked here.
     #[must_use]
@@ -21,7 +21,7 @@ pub trait FromProto<M> {
 
 /// A core enum with the same variants as a protobuf enum.
 pub trait FromProtoEnum: Sized {
-    /// The variant for the number in the message field `field`.
+    /// Returns the variant with this protobuf number. `field` names the message field in errors.
     ///
     /// # Errors
     /// If the number is zero (unspecified) or unknown to this version.

@@ -1,4 +1,4 @@
-//! Users and what they may do.
+//! Converts users and their role grants.
 
 use crate::{FromProtoEnum, ToProto};
 use yard_common::id::PrincipalId;
@@ -8,7 +8,7 @@ use yard_core::state::{HoldingKey, Principal, State};
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// A user, with what it holds and may hold.
+/// Converts a user, with their current usage and their quota.
 #[must_use]
 pub fn user(state: &State, id: PrincipalId, user: &Principal) -> v1::User {
     v1::User {
@@ -34,8 +34,8 @@ pub fn user(state: &State, id: PrincipalId, user: &Principal) -> v1::User {
 fn grant_message(state: &State, grant: &Grant) -> v1::Grant {
     let workspace = grant.workspace.map(|id| match state.workspaces.get(id) {
         Some(workspace) => workspace.name.to_string(),
-        // A grant in a workspace that went is a grant nowhere, and must not look like one
-        // everywhere.
+        // An empty name means all workspaces, so a grant in a removed workspace is shown with the
+        // id.
         None => id.to_string(),
     });
     let mut message = v1::Grant { workspace: workspace.unwrap_or_default(), role: 0 };
@@ -43,17 +43,17 @@ fn grant_message(state: &State, grant: &Grant) -> v1::Grant {
     message
 }
 
-/// What a user is to be allowed.
+/// Converts the role grants of a request, and resolves their workspace names.
 ///
 /// # Errors
 /// If a workspace does not exist, or a role is not known.
 pub fn grants(state: &State, grants: &[v1::Grant]) -> Result<Vec<Grant>, ConvertError> {
-    let read = |grant: &v1::Grant| {
+    let grant_from_proto = |grant: &v1::Grant| {
         let workspace = match grant.workspace.as_str() {
             "" => None,
             name => Some(crate::names::workspace_id(state, name)?),
         };
         Ok(Grant { workspace, role: Role::from_number("role", grant.role)? })
     };
-    grants.iter().map(read).collect()
+    grants.iter().map(grant_from_proto).collect()
 }

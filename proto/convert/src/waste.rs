@@ -1,17 +1,20 @@
-//! What a managed pool has spent without getting work done.
+//! Converts a managed pool's waste: its spending on machines that did no work, and the state of its
+//! circuit breaker.
 
 use crate::ToProto;
 use crate::machine::reason;
 use yard_core::provision::{GangFailures, ManagedPool, MissingGpus, Offering, WasteCause};
 use yard_proto::v1::{self, BreakerCause};
 
-/// The setbacks of a pool at `now_ms`, in `cluster_ms`.
+/// Converts a pool's waste at the cluster time `now_ms`.
 #[must_use]
 pub fn pool_waste(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
     let waste = pool.waste.clone().unwrap_or_default();
-    let (cause, last) = match &waste.alarm {
-        Some(WasteCause::Failures(last)) => (BreakerCause::Failures, Some(last)),
-        Some(WasteCause::EarlyLosses(last)) => (BreakerCause::EarlyLosses, Some(last)),
+    let (cause, last_reason) = match &waste.alarm {
+        Some(WasteCause::Failures(last_reason)) => (BreakerCause::Failures, Some(last_reason)),
+        Some(WasteCause::EarlyLosses(last_reason)) => {
+            (BreakerCause::EarlyLosses, Some(last_reason))
+        }
         Some(WasteCause::NoJobs) => (BreakerCause::NoJobs, None),
         // Below feature level 18, only the list of errors has the reason.
         None if pool.is_failing() => {
@@ -19,8 +22,8 @@ pub fn pool_waste(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
         }
         None => (BreakerCause::Unspecified, None),
     };
-    let (reason, error) = last.map(reason).unwrap_or_default();
-    let avoided = |offering: &Offering| v1::AvoidedOffering {
+    let (reason, error) = last_reason.map(reason).unwrap_or_default();
+    let avoided_to_proto = |offering: &Offering| v1::AvoidedOffering {
         shape: offering.shape.to_string(),
         zone: offering.zone.as_deref().unwrap_or_default().into(),
         fallback: offering.fallback.is_some(),
@@ -35,24 +38,28 @@ pub fn pool_waste(pool: &ManagedPool, now_ms: u64) -> v1::PoolWaste {
         cost_micros: waste.cost_micros,
         early_losses: waste.early_losses,
         jobless_ms_max: pool.settings.jobless_ms_max(),
-        avoided: pool.avoided(now_ms).iter().map(avoided).collect(),
+        avoided: pool.avoided(now_ms).iter().map(avoided_to_proto).collect(),
     }
 }
 
-/// The failed orders of a gang at `now_ms`, without the id of its job.
+/// Converts the failed machine orders of a gang at the cluster time `now_ms`. The job id is left
+/// unset.
 #[must_use]
-pub fn failed_orders(gang: &GangFailures, now_ms: u64) -> v1::FailedOrders {
-    let (reason, error) = reason(&gang.reason);
+pub fn failed_orders(failures: &GangFailures, now_ms: u64) -> v1::FailedOrders {
+    let (reason, error) = reason(&failures.reason);
     v1::FailedOrders {
         job_id: None,
         reason: reason.into(),
         error,
-        failed_machines: gang.failed_machines,
-        releases: gang.releases,
-        cost_micros: gang.cost_micros,
-        pauses: gang.pauses,
-        paused_for_ms: gang.paused_until_ms.checked_sub(now_ms).filter(|ms| *ms > 0),
-        stopped: gang.is_stopped(),
+        failed_machines: failures.failed_machines,
+        releases: failures.releases,
+        cost_micros: failures.cost_micros,
+        pauses: failures.pauses,
+        paused_for_ms: failures
+            .paused_until_ms
+            .checked_sub(now_ms)
+            .filter(|remaining_ms| *remaining_ms > 0),
+        stopped: failures.is_stopped(),
     }
 }
 

@@ -1,8 +1,8 @@
-//! Core types as payloads of internal messages: CBOR with numbered fields, each type with its
-//! bound, in both directions.
+//! Encodes core types as payloads of internal messages: CBOR with numbered fields. Each type has a
+//! size limit, which applies to both encoding and decoding.
 //!
-//! What comes from outside is checked before it is used: the length first, then that the bytes are
-//! exactly one value, then the bounds that the type itself has. No bytes panic.
+//! Received bytes are validated before use: first their length, then that they hold exactly one
+//! value, then the limits of the type itself. No input causes a panic.
 
 use crate::limits::{
     AGENT_SENDS_MAX, LAUNCH_BYTES_MAX, LOCALITY_KEPT_MAX, NODES_MAX, PAYLOAD_BYTES_MAX,
@@ -17,93 +17,97 @@ use yard_core::launch::LaunchSpec;
 use yard_core::lease::{Ack, LeaseVote, Question, Receipt, Refusal, Renewal, Terms};
 use yard_core::locality::Kept;
 
-/// Why bytes are no payload of a kind, or a value cannot be one.
+/// Why a payload cannot be decoded or encoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
-    /// More bytes than the kind may have.
+    /// The payload exceeds the size limit of its type.
     #[error("{what}: {found} bytes, at most {limit} are allowed")]
     TooLong {
-        /// The kind.
+        /// The payload type's [`Payload::NAME`].
         what: &'static str,
-        /// How many it has.
+        /// The payload's size.
         found: usize,
-        /// The bound.
+        /// The size limit.
         limit: usize,
     },
-    /// Not the bytes of such a value.
+    /// The bytes are not a valid encoding of the type.
     #[error("cannot decode {what}: {why}")]
     Unreadable {
-        /// The kind.
+        /// The payload type's [`Payload::NAME`].
         what: &'static str,
-        /// What the decoder says.
+        /// The error message of the CBOR library.
         why: String,
     },
-    /// Bytes behind the value.
+    /// Further bytes follow the value.
     #[error("{what}: {extra} trailing bytes after the value")]
     Trailing {
-        /// The kind.
+        /// The payload type's [`Payload::NAME`].
         what: &'static str,
-        /// How many.
+        /// The number of bytes after the value.
         extra: usize,
     },
-    /// A value outside its bounds.
+    /// The value was decoded, but violates a limit of its type.
     #[error("{what}: {why}")]
     OutOfBounds {
-        /// The kind.
+        /// The payload type's [`Payload::NAME`].
         what: &'static str,
-        /// Which bound.
+        /// A description of the violated limit.
         why: String,
     },
 }
 
-/// A value that travels as CBOR within an internal message.
+/// A value that is sent as CBOR within an internal message.
 pub trait Payload: Encode<()> + for<'b> Decode<'b, ()> {
-    /// What it is called in errors.
+    /// The name of the payload type in error messages.
     const NAME: &'static str;
-    /// Bytes that it may have.
+    /// The maximum encoded size.
     const BYTES_MAX: usize;
 
-    /// Whether the value keeps the bounds that its type has.
+    /// Checks a decoded value against the limits of its type.
     ///
     /// # Errors
-    /// The first bound that is broken, for people.
+    /// A message that describes the first violated limit.
     fn check(&self) -> Result<(), String> {
         Ok(())
     }
 
-    /// The bytes.
+    /// Encodes the value.
     ///
     /// # Errors
-    /// If there are more than the kind may have.
+    /// If the encoding exceeds `BYTES_MAX`.
     fn to_payload(&self) -> Result<Bytes, PayloadError> {
         let bytes = minicbor::to_vec(self).map_err(|error| unreadable::<Self>(&error))?;
         within::<Self>(&bytes)?;
         Ok(bytes.into())
     }
 
-    /// The value of the bytes.
+    /// Decodes and validates a value.
     ///
     /// # Errors
-    /// If the bytes are too many, not exactly one value, or the value breaks a bound.
+    /// If `bytes` exceeds `BYTES_MAX` or is not exactly one value, or if the value violates a
+    /// limit.
     fn from_payload(bytes: &[u8]) -> Result<Self, PayloadError> {
         within::<Self>(bytes)?;
         let mut decoder = minicbor::Decoder::new(bytes);
         let value: Self = decoder.decode().map_err(|error| unreadable::<Self>(&error))?;
-        let extra = bytes.len() - decoder.position();
-        if extra > 0 {
-            return Err(PayloadError::Trailing { what: Self::NAME, extra });
+        let extra_bytes = bytes.len() - decoder.position();
+        if extra_bytes > 0 {
+            return Err(PayloadError::Trailing { what: Self::NAME, extra: extra_bytes });
         }
-        value.check().map_err(|why| PayloadError::OutOfBounds { what: Self::NAME, why })?;
+        value
+            .check()
+            .map_err(|reason| PayloadError::OutOfBounds { what: Self::NAME, why: reason })?;
         Ok(value)
     }
 }
 
 fn within<T: Payload>(bytes: &[u8]) -> Result<(), PayloadError> {
     if bytes.len() > T::BYTES_MAX {
-        let what = T::NAME;
-        let found = bytes.len();
-        let limit = T::BYTES_MAX;
-        return Err(PayloadError::TooLong { what, found, limit });
+        return Err(PayloadError::TooLong {
+            what: T::NAME,
+            found: bytes.len(),
+            limit: T::BYTES_MAX,
+        });
     }
     Ok(())
 }
@@ -112,11 +116,11 @@ fn unreadable<T: Payload>(error: &dyn std::fmt::Display) -> PayloadError {
     PayloadError::Unreadable { what: T::NAME, why: error.to_string() }
 }
 
-/// Declares payloads without bounds of their own.
+/// Implements [`Payload`] for types whose only limit is their encoded size.
 macro_rules! payloads {
-    ($($name:ty = $text:literal, $limit:expr;)+) => {
-        $(impl Payload for $name {
-            const NAME: &'static str = $text;
+    ($($payload:ty = $name:literal, $limit:expr;)+) => {
+        $(impl Payload for $payload {
+            const NAME: &'static str = $name;
             const BYTES_MAX: usize = $limit;
         })+
     };
@@ -180,34 +184,35 @@ impl Payload for Vec<Report> {
     }
 }
 
-fn at_most(what: &str, found: usize, limit: usize) -> Result<(), String> {
-    if found > limit {
-        return Err(format!("{found} {what}, at most {limit} are allowed"));
+fn at_most(items_name: &str, count: usize, limit: usize) -> Result<(), String> {
+    if count > limit {
+        return Err(format!("{count} {items_name}, at most {limit} are allowed"));
     }
     Ok(())
 }
 
-/// A client's command on its way from the member that was asked to the leader.
+/// A client's command, which the coordinator that received it forwards to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Forward {
-    /// Who asks; the member has authenticated it.
+    /// The caller, whom the forwarding coordinator has authenticated.
     #[n(0)]
     pub actor: Actor,
-    /// As which request.
+    /// The id that makes retries of the request idempotent.
     #[n(1)]
     pub request: Option<RequestId>,
-    /// What is asked.
+    /// The command to propose.
     #[n(2)]
     pub command: Command,
 }
 
-/// The leader's answer to a [`Forward`].
+/// The leader's reply to a [`ForwardedCommand`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Forwarded {
-    /// Where the command stands in the log: whoever has applied it sees its effect.
+    /// The command's log index. A coordinator that has applied this index sees the command's
+    /// effect.
     #[n(0)]
     pub index: LogIndex,
-    /// What came of it.
+    /// The result of applying the command.
     #[n(1)]
     pub outcome: Result<Reply, Rejection>,
     /// The message of a rejection's detail, whose own encoding holds only the key. Earlier versions
@@ -217,7 +222,7 @@ pub struct Forwarded {
 }
 
 impl Forwarded {
-    /// The answer to the command at this index.
+    /// Builds the reply for the command at log index `index`.
     #[must_use]
     pub fn new(index: LogIndex, mut outcome: Result<Reply, Rejection>) -> Forwarded {
         let detail = outcome.as_mut().err().and_then(Rejection::detail_mut);
@@ -225,7 +230,7 @@ impl Forwarded {
         Forwarded { index, outcome, message }
     }
 
-    /// The outcome, with the leader's message restored.
+    /// Returns the outcome, with the leader's message restored in a rejection.
     ///
     /// # Errors
     /// The rejection, if the command was rejected.
@@ -239,13 +244,15 @@ impl Forwarded {
     }
 }
 
-/// The leader asks a member how silent all nodes are, and whether some can be given up.
+/// The leader's periodic request to a coordinator: report the heartbeat age of every node, and
+/// promise not to renew the listed leases.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Sweep {
-    /// Who asks; ignored if the member has voted for a later one.
+    /// The requesting leader. A coordinator that has voted for a later leader ignores the request.
     #[n(0)]
     pub leader: LeaderId,
-    /// Leases that the leader wants promised away if they are silent for long enough.
+    /// The leases that the coordinator is asked never to renew again. It promises that only for
+    /// nodes that have sent no heartbeat for long enough.
     #[n(1)]
     pub asks: Vec<(NodeId, LeaseId)>,
 }
@@ -259,20 +266,20 @@ impl Payload for Sweep {
     }
 }
 
-/// A member's answer to a [`Sweep`].
+/// A coordinator's reply to a [`LeaseSweep`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Swept {
-    /// The leader that asked.
+    /// The leader that sent the request.
     #[n(0)]
     pub leader: LeaderId,
-    /// Who answers.
+    /// The replying coordinator.
     #[n(1)]
     pub member: MemberId,
-    /// How long each node has been silent, in milliseconds.
+    /// The time since each node's last heartbeat.
     #[n(2)]
     pub silent_ms: Vec<(NodeId, u64)>,
-    /// What the member says about leases that it was asked about. Those that it is still busy
-    /// with are left out.
+    /// The coordinator's vote on each requested lease. Promises that it is still persisting are
+    /// omitted.
     #[n(3)]
     pub said: Vec<LeaseVote>,
 }

@@ -1,4 +1,4 @@
-//! Amounts, moments and ranges.
+//! Converts resource amounts, task ranges and timestamps.
 
 use super::ConvertError;
 use crate::v1;
@@ -25,22 +25,24 @@ impl From<TaskRange> for v1::TaskRange {
     }
 }
 
-/// A range of tasks; absent: all of them.
+/// Validates and converts a range of tasks. An absent range, which means all tasks, gives `None`.
 ///
 /// # Errors
-/// If it is empty, or ends past the last index that there can be.
+/// If the range is empty, or its end overflows a task index.
 pub fn range(range: Option<&v1::TaskRange>) -> Result<Option<TaskRange>, ConvertError> {
     let Some(&v1::TaskRange { first, len }) = range else { return Ok(None) };
     if len == 0 || first.checked_add(len).is_none() {
-        let found = i128::from(len);
-        let wanted = "at least 1 task, and none past the last index";
-        return Err(ConvertError::OutOfRange { field: "tasks.len", found, wanted });
+        return Err(ConvertError::OutOfRange {
+            field: "tasks.len",
+            found: i128::from(len),
+            wanted: "at least 1 task, and none past the last index",
+        });
     }
     Ok(Some(TaskRange { first, len }))
 }
 
-/// What a wall clock would have shown at a moment of the cluster's time, as far as the two run
-/// alike: for people, never for decisions.
+/// Estimates the wall time that corresponds to a cluster time, assuming that both clocks advance at
+/// the same rate. Use it only for display, never for decisions.
 #[must_use]
 pub fn wall_ms(cluster_ms: u64, now: &v1::Stamp) -> u64 {
     if cluster_ms >= now.cluster_ms {

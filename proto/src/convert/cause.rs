@@ -1,4 +1,4 @@
-//! Exit causes.
+//! Converts exit causes to and from their protobuf message.
 
 use super::ConvertError;
 use super::enums::known;
@@ -48,8 +48,8 @@ impl From<ExitCause> for v1::ExitCause {
             ExitCause::Stalled => ExitKind::Stalled,
             ExitCause::StoppedWithGang => ExitKind::StoppedWithGang,
             ExitCause::NodeOutOfMemory => ExitKind::NodeOutOfMemory,
-            ExitCause::InputMissing(at) => {
-                message.number = at.into();
+            ExitCause::InputMissing(input_position) => {
+                message.number = input_position.into();
                 ExitKind::InputMissing
             }
         };
@@ -62,12 +62,12 @@ impl From<ExitCause> for v1::ExitCause {
 impl TryFrom<&v1::ExitCause> for ExitCause {
     type Error = ConvertError;
 
-    /// The cause; whose fault it is follows from it, whatever the message says.
+    /// Ignores the message's `fault`, which follows from the cause.
     fn try_from(message: &v1::ExitCause) -> Result<Self, ConvertError> {
-        let raw = message.kind;
-        let unknown = ConvertError::Unknown { field: "kind", found: raw };
-        Ok(match ExitKind::try_from(raw).map_err(|_| unknown.clone())? {
-            ExitKind::Unspecified => return Err(unknown),
+        let kind_number = message.kind;
+        let unknown_kind = ConvertError::Unknown { field: "kind", found: kind_number };
+        Ok(match ExitKind::try_from(kind_number).map_err(|_| unknown_kind.clone())? {
+            ExitKind::Unspecified => return Err(unknown_kind),
             ExitKind::Exited => ExitCause::Exited(number(message)?),
             ExitKind::Signaled => ExitCause::Signaled(number(message)?),
             ExitKind::GpuFault => ExitCause::GpuFault(number(message)?),
@@ -96,11 +96,11 @@ impl TryFrom<&v1::ExitCause> for ExitCause {
     }
 }
 
+/// Narrows the message's `number` to the integer type of its variant.
 fn number<T: TryFrom<i64>>(message: &v1::ExitCause) -> Result<T, ConvertError> {
-    let found = message.number;
-    T::try_from(found).map_err(|_| ConvertError::OutOfRange {
+    T::try_from(message.number).map_err(|_| ConvertError::OutOfRange {
         field: "number",
-        found: found.into(),
+        found: message.number.into(),
         wanted: "a 32-bit number",
     })
 }

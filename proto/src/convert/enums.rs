@@ -1,8 +1,8 @@
-//! Enums that have the same variants on both sides.
+//! Converts the enums of `yard-common` that have the same variants as their protobuf enums.
 //!
-//! Both directions are exhaustive matches: a new variant of the domain does not compile before it
-//! has its number here. Zero, and numbers of newer versions, are refused where they come in and
-//! kept where they are only shown.
+//! Both directions are exhaustive matches, so a new variant does not compile until both sides have
+//! it. The conversions reject zero (unspecified) and the numbers of later versions; code that only
+//! displays a message keeps such numbers.
 
 use super::ConvertError;
 use crate::v1;
@@ -11,28 +11,29 @@ use yard_common::cause::{Fault, LostReason, PrepareStep};
 use yard_common::condition::{Bars, ConditionKind};
 use yard_common::state::{AssignmentState, AttemptState, JobState, NodeState, TaskState};
 
-/// A value of the wire that stands for none of the domain: the unspecified one.
+/// The error of converting a protobuf enum's `Unspecified`, which has no equivalent in
+/// `yard-common`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the value is not specified")]
 pub struct Unspecified;
 
-/// Declares that two enums have the same variants, one of them with `Unspecified` on top.
-macro_rules! same {
-    ($($name:ident { $($variant:ident),+ $(,)? })+) => {
+/// Implements both conversions. The protobuf enum has the additional variant `Unspecified`.
+macro_rules! same_variants {
+    ($($name:ident = v1::$proto:ident { $($variant:ident),+ $(,)? })+) => {
         $(
-            impl From<$name> for v1::$name {
+            impl From<$name> for v1::$proto {
                 fn from(value: $name) -> Self {
-                    match value { $($name::$variant => v1::$name::$variant,)+ }
+                    match value { $($name::$variant => v1::$proto::$variant,)+ }
                 }
             }
 
-            impl TryFrom<v1::$name> for $name {
+            impl TryFrom<v1::$proto> for $name {
                 type Error = Unspecified;
 
-                fn try_from(value: v1::$name) -> Result<Self, Unspecified> {
+                fn try_from(value: v1::$proto) -> Result<Self, Unspecified> {
                     match value {
-                        v1::$name::Unspecified => Err(Unspecified),
-                        $(v1::$name::$variant => Ok($name::$variant),)+
+                        v1::$proto::Unspecified => Err(Unspecified),
+                        $(v1::$proto::$variant => Ok($name::$variant),)+
                     }
                 }
             }
@@ -40,53 +41,57 @@ macro_rules! same {
     };
 }
 
-same! {
-    JobState { Queued, Preparing, Running, Stopping, Succeeded, Failed, Cancelled }
-    TaskState {
+same_variants! {
+    JobState = v1::JobState { Queued, Preparing, Running, Stopping, Succeeded, Failed, Cancelled }
+    TaskState = v1::TaskState {
         Blocked, Queued, Backoff, Preparing, Running, Stopping, Succeeded, Failed, Cancelled,
     }
-    AttemptState { Preparing, Running, Stopping, Ended }
-    AssignmentState { Preparing, Ready, Running, Exited, Gone, Reaped }
-    NodeState { Up, Suspect, Lost, Removed }
-    PendingReason {
+    AttemptState = v1::AttemptState { Preparing, Running, Stopping, Ended }
+    AssignmentState = v1::AssignmentState { Preparing, Ready, Running, Exited, Gone, Reaped }
+    NodeState = v1::NodeState { Up, Suspect, Lost, Removed }
+    PendingReason = v1::PendingReason {
         Resources, Priority, QueueLimit, OwnerLimit, WorkspaceLimit, QueueClosed, Held, Suspended,
         Dependency, NotBefore, Backoff, ArrayThrottle, NodesInDoubt, PlannedDrain, Unsatisfiable,
     }
-    PrepareStep {
+    PrepareStep = v1::PrepareStep {
         Account, Workdir, Code, Mount, Image, Secret, Setup, GpuCheck, Limits, Barrier, Disk,
         NodeCheck, LogDir, Login, ImageRefused, ImageCredentials, CodeLost, SecretKey,
     }
-    ConditionKind {
+    ConditionKind = v1::ConditionKind {
         GpuGone, GpuUnresponsive, GpuFault, GpuMemory, GpuResetDue, GpuForeign, GpuDirty, GpuSlow,
         Driver, DiskPressure, CheckFailed, ClockOff, Setup, NotMounted, Missing, Litter,
         Volume,
     }
-    Bars { Nothing, Gpu, Node }
-    LostReason { Shim, Reboot, Record, Unknown, LeaseExpired }
-    Fault { None, User, Infra, Reclaim, Request }
+    Bars = v1::Bars { Nothing, Gpu, Node }
+    LostReason = v1::LostReason { Shim, Reboot, Record, Unknown, LeaseExpired }
+    Fault = v1::Fault { None, User, Infra, Reclaim, Request }
 }
 
-/// The value of the domain that a field's number stands for.
+/// Converts the number in the enum field `field` to a variant of `Domain`, through the protobuf
+/// enum `Proto`.
 ///
 /// # Errors
-/// If it is zero, or of a newer version.
-pub fn known<W, D>(field: &'static str, raw: i32) -> Result<D, ConvertError>
+/// If the number is zero (unspecified), or unknown to this version.
+pub fn known<Proto, Domain>(field: &'static str, number: i32) -> Result<Domain, ConvertError>
 where
-    W: TryFrom<i32>,
-    D: TryFrom<W>,
+    Proto: TryFrom<i32>,
+    Domain: TryFrom<Proto>,
 {
-    let value = W::try_from(raw).ok().and_then(|value| D::try_from(value).ok());
-    value.ok_or(ConvertError::Unknown { field, found: raw })
+    let value = Proto::try_from(number).ok().and_then(|value| Domain::try_from(value).ok());
+    value.ok_or(ConvertError::Unknown { field, found: number })
 }
 
-/// The values that the numbers of a repeated field stand for.
+/// Like [`known`], for the numbers of a repeated field.
 ///
 /// # Errors
-/// If one of them is zero, or of a newer version.
-pub fn known_all<W, D>(field: &'static str, raw: &[i32]) -> Result<Vec<D>, ConvertError>
+/// If a number is zero (unspecified), or unknown to this version.
+pub fn known_all<Proto, Domain>(
+    field: &'static str,
+    numbers: &[i32],
+) -> Result<Vec<Domain>, ConvertError>
 where
-    W: TryFrom<i32>,
-    D: TryFrom<W>,
+    Proto: TryFrom<i32>,
+    Domain: TryFrom<Proto>,
 {
-    raw.iter().map(|raw| known::<W, D>(field, *raw)).collect()
+    numbers.iter().map(|number| known::<Proto, Domain>(field, *number)).collect()
 }

@@ -1,8 +1,8 @@
-//! Refusals: from the domain's errors to the status of a call, and back at the client.
+//! Encodes errors as a gRPC status on the server, and decodes them on the client.
 //!
-//! A status carries, beside code and message, an `ErrorInfo` with the stable code (`Y2001`) as its
-//! reason, and, for a job file, its problems as a `ProblemList`. All of it travels in the headers
-//! of a response, of which clients take little: what does not fit `STATUS_BYTES_MAX` is left out.
+//! In addition to its code and message, a status has an `ErrorInfo` whose reason is the stable
+//! error code (`Y2001`), and for an invalid job file a `ProblemList`. All of this is sent in the
+//! response's headers, whose size clients limit, so anything beyond `STATUS_BYTES_MAX` is omitted.
 
 use super::ConvertError;
 use crate::limits::STATUS_BYTES_MAX;
@@ -14,49 +14,50 @@ use tonic_types::pb;
 use yard_common::ErrorCode;
 use yard_common::spec::Problems;
 
-/// Whose reasons these are.
+/// The `ErrorInfo` domain of Trainyard's error codes.
 pub const DOMAIN: &str = "trainyard";
 
-/// The fact of a refusal that says from when on certificates of the user count, in milliseconds UTC
-/// since 1970.
+/// The metadata key, in the refusal of a revoked certificate, for the Unix time in milliseconds
+/// from which newly issued certificates of that user are valid.
 pub const VALID_FROM: &str = "valid_from_wall_ms";
 
 const ERROR_INFO: &str = "type.googleapis.com/google.rpc.ErrorInfo";
 const RETRY_INFO: &str = "type.googleapis.com/google.rpc.RetryInfo";
 const PROBLEM_LIST: &str = "type.googleapis.com/yard.v1.ProblemList";
 
-/// What a message may take of it, encoded. It travels twice: libraries want it in the details, too.
+/// The limit of a status's message, after percent-encoding. The message is sent twice, since gRPC
+/// libraries expect it in the details too.
 const MESSAGE_BYTES_MAX: usize = STATUS_BYTES_MAX / 3;
-/// Ends a message that was too long.
+/// The suffix of a truncated message.
 const CUT: &str = " ...";
-/// Tags and lengths around a detail or a problem.
+/// An upper bound for the protobuf tags and lengths around one detail or problem.
 const AROUND_BYTES: usize = 16;
 
-/// Why a call was refused, as plain data.
+/// The error of a call, as plain data that converts to and from a gRPC [`Status`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Refused {
-    /// The class of the refusal.
+    /// The gRPC status code.
     pub code: Code,
-    /// The stable code, such as `Y2001`; empty where there is none.
+    /// The stable error code, such as `Y2001`; empty if there is none.
     pub reason: String,
-    /// For people.
+    /// A human-readable description.
     pub message: String,
-    /// Facts for programs.
+    /// Machine-readable details, such as the name of the invalid field.
     pub metadata: BTreeMap<String, String>,
-    /// What is wrong with a job file.
+    /// The validation problems of a job file.
     pub problems: Option<v1::ProblemList>,
-    /// When to ask again, in milliseconds.
+    /// How long the client should wait before it retries.
     pub retry_after_ms: Option<u64>,
 }
 
 impl Refused {
-    /// A refusal with a stable code.
+    /// Creates a refusal with a stable error code.
     #[must_use]
     pub fn new(code: Code, error: ErrorCode, message: impl Into<String>) -> Refused {
         Refused { reason: error.to_string(), ..Refused::plain(code, message) }
     }
 
-    /// A refusal without a stable code.
+    /// Creates a refusal without a stable error code.
     #[must_use]
     pub fn plain(code: Code, message: impl Into<String>) -> Refused {
         Refused {
@@ -69,21 +70,21 @@ impl Refused {
         }
     }
 
-    /// With a fact for programs.
+    /// Adds a metadata entry.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl ToString) -> Refused {
         self.metadata.insert(key.to_string(), value.to_string());
         self
     }
 
-    /// With a time after which to ask again, in milliseconds.
+    /// Sets the delay after which the client should retry.
     #[must_use]
     pub fn retry_after(mut self, retry_after_ms: u64) -> Refused {
         self.retry_after_ms = Some(retry_after_ms);
         self
     }
 
-    /// What a status tells. Details that do not read, or come from somebody else, are left out.
+    /// Decodes a status. Details that are malformed, or of another type or domain, are ignored.
     #[must_use]
     pub fn read(status: &Status) -> Refused {
         let mut refused = Refused::plain(status.code(), status.message());
@@ -112,13 +113,13 @@ impl Refused {
 }
 
 impl From<Refused> for Status {
-    /// Every detail that there is room for, the most useful ones first.
+    /// Includes every detail that fits, the most useful ones first.
     fn from(refused: Refused) -> Status {
         let message = shortened(refused.message);
-        // Details travel in Base64.
-        let room = (STATUS_BYTES_MAX - encoded_bytes(&message)) * 3 / 4;
-        let room = room.saturating_sub(message.len() + AROUND_BYTES);
-        let mut details = Details { room, list: Vec::new() };
+        // The details are sent in Base64, which takes 4 bytes for every 3.
+        let binary_bytes_max = (STATUS_BYTES_MAX - encoded_bytes(&message)) * 3 / 4;
+        let free_bytes = binary_bytes_max.saturating_sub(message.len() + AROUND_BYTES);
+        let mut details = Details { room: free_bytes, list: Vec::new() };
         if !refused.reason.is_empty() {
             let info = pb::ErrorInfo {
                 reason: refused.reason,
@@ -127,13 +128,14 @@ impl From<Refused> for Status {
             };
             details.add(ERROR_INFO, info.encode_to_vec());
         }
-        if let Some(after_ms) = refused.retry_after_ms {
-            let delay = duration(after_ms);
+        if let Some(retry_after_ms) = refused.retry_after_ms {
+            let delay = duration(retry_after_ms);
             details.add(RETRY_INFO, pb::RetryInfo { retry_delay: Some(delay) }.encode_to_vec());
         }
         if let Some(problems) = refused.problems {
-            let room = details.room.saturating_sub(PROBLEM_LIST.len() + 2 * AROUND_BYTES);
-            details.add(PROBLEM_LIST, fitting(problems, room).encode_to_vec());
+            let problem_bytes_max =
+                details.room.saturating_sub(PROBLEM_LIST.len() + 2 * AROUND_BYTES);
+            details.add(PROBLEM_LIST, fitting(problems, problem_bytes_max).encode_to_vec());
         }
         let code = refused.code as i32;
         let details = details.list;
@@ -142,66 +144,68 @@ impl From<Refused> for Status {
     }
 }
 
-/// Details as they are put together.
+/// Collects the details of a status within a size limit.
 struct Details {
-    /// Bytes that are left for them.
+    /// The space that remains for further details.
     room: usize,
     list: Vec<prost_types::Any>,
 }
 
 impl Details {
-    /// Adds one if there is room for it.
+    /// Adds a detail, unless it exceeds the remaining space.
     fn add(&mut self, type_url: &str, value: Vec<u8>) {
-        let bytes = type_url.len() + value.len() + AROUND_BYTES;
-        if let Some(room) = self.room.checked_sub(bytes) {
-            self.room = room;
+        let detail_bytes = type_url.len() + value.len() + AROUND_BYTES;
+        if let Some(free_bytes) = self.room.checked_sub(detail_bytes) {
+            self.room = free_bytes;
             self.list.push(prost_types::Any { type_url: type_url.to_string(), value });
         }
     }
 }
 
-/// At most so many bytes a text takes in a header, where whatever may mean something is escaped.
+/// An upper bound for the size of `text` in a header: assumes that every byte other than a letter
+/// or digit is percent-encoded.
 fn encoded_bytes(text: &str) -> usize {
     text.bytes().map(|byte| if byte.is_ascii_alphanumeric() { 1 } else { 3 }).sum()
 }
 
-/// As much of a message as there is room for.
+/// Truncates a message to `MESSAGE_BYTES_MAX`.
 fn shortened(message: String) -> String {
     if encoded_bytes(&message) <= MESSAGE_BYTES_MAX {
         return message;
     }
-    let mut bytes = encoded_bytes(CUT);
-    let fits = |one: &char| {
-        bytes += encoded_bytes(one.encode_utf8(&mut [0; 4]));
-        bytes <= MESSAGE_BYTES_MAX
+    let mut total_bytes = encoded_bytes(CUT);
+    let fits = |character: &char| {
+        total_bytes += encoded_bytes(character.encode_utf8(&mut [0; 4]));
+        total_bytes <= MESSAGE_BYTES_MAX
     };
     message.chars().take_while(fits).chain(CUT.chars()).collect()
 }
 
-/// The problems that fit, whole and in their order; the rest is counted. A mistake that was made
-/// many times must not hide the others, so the first of each code comes before all further ones.
-fn fitting(list: v1::ProblemList, mut room: usize) -> v1::ProblemList {
-    let mut codes = BTreeSet::new();
-    let (first, more): (Vec<_>, Vec<_>) =
-        list.problems.iter().enumerate().partition(|(_, problem)| codes.insert(&problem.code));
-    let mut kept = BTreeSet::new();
-    for (at, problem) in first.into_iter().chain(more) {
-        let bytes = problem.encoded_len() + AROUND_BYTES;
-        if bytes <= room {
-            room -= bytes;
-            kept.insert(at);
+/// Keeps the problems that fit into `free_bytes`, in their order, and counts the others. The first
+/// problem of each code has priority, so that a repeated mistake does not hide the other ones.
+fn fitting(list: v1::ProblemList, mut free_bytes: usize) -> v1::ProblemList {
+    let mut seen_codes = BTreeSet::new();
+    let (first_of_code, repeated): (Vec<_>, Vec<_>) =
+        list.problems.iter().enumerate().partition(|(_, problem)| seen_codes.insert(&problem.code));
+    let mut kept_indices = BTreeSet::new();
+    for (index, problem) in first_of_code.into_iter().chain(repeated) {
+        let problem_bytes = problem.encoded_len() + AROUND_BYTES;
+        if problem_bytes <= free_bytes {
+            free_bytes -= problem_bytes;
+            kept_indices.insert(index);
         }
     }
-    let left_out = u32::try_from(list.problems.len() - kept.len()).unwrap_or(u32::MAX);
+    let omitted_count = u32::try_from(list.problems.len() - kept_indices.len()).unwrap_or(u32::MAX);
     let problems = list.problems.into_iter().enumerate();
-    let problems = problems.filter(|(at, _)| kept.contains(at)).map(|(_, problem)| problem);
-    let left_out = list.left_out.saturating_add(left_out);
+    let problems =
+        problems.filter(|(index, _)| kept_indices.contains(index)).map(|(_, problem)| problem);
+    let left_out = list.left_out.saturating_add(omitted_count);
     v1::ProblemList { problems: problems.collect(), left_out }
 }
 
-fn duration(ms: u64) -> prost_types::Duration {
-    let nanos = i32::try_from(ms % 1_000 * 1_000_000).unwrap_or(0);
-    prost_types::Duration { seconds: i64::try_from(ms / 1_000).unwrap_or(i64::MAX), nanos }
+fn duration(duration_ms: u64) -> prost_types::Duration {
+    let nanos = i32::try_from(duration_ms % 1_000 * 1_000_000).unwrap_or(0);
+    prost_types::Duration { seconds: i64::try_from(duration_ms / 1_000).unwrap_or(i64::MAX), nanos }
 }
 
 fn millis(delay: &prost_types::Duration) -> u64 {
@@ -213,24 +217,26 @@ fn millis(delay: &prost_types::Duration) -> u64 {
 
 impl From<&ConvertError> for Refused {
     fn from(error: &ConvertError) -> Refused {
-        let refused = |code| Refused::new(code, error.code(), error.to_string());
+        let refusal_with = |code| Refused::new(code, error.code(), error.to_string());
         match error {
-            ConvertError::NoSuch { what, name } => {
-                refused(Code::NotFound).with("object", format!("{what} {name}"))
+            ConvertError::NoSuch { what: kind, name } => {
+                refusal_with(Code::NotFound).with("object", format!("{kind} {name}"))
             }
             ConvertError::Length { field, .. }
             | ConvertError::Missing { field }
             | ConvertError::Unknown { field, .. }
             | ConvertError::OutOfRange { field, .. } => {
-                refused(Code::InvalidArgument).with("field", field)
+                refusal_with(Code::InvalidArgument).with("field", field)
             }
-            ConvertError::BadKey => refused(Code::InvalidArgument).with("field", "page.after_key"),
+            ConvertError::BadKey => {
+                refusal_with(Code::InvalidArgument).with("field", "page.after_key")
+            }
         }
     }
 }
 
 impl From<&Problems> for Refused {
-    /// The message counts; the details tell.
+    /// The message is only the summary line, with the number of problems. The details list them.
     fn from(problems: &Problems) -> Refused {
         let code = problems.list().first().map_or(ErrorCode::InvalidArgument, |first| first.code);
         let text = problems.to_string();

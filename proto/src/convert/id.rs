@@ -1,10 +1,10 @@
-//! Wide ids travel as 16 bytes, the highest first.
+//! Converts 128-bit ids, which are sent as 16 big-endian bytes.
 
 use super::ConvertError;
 use bytes::Bytes;
 use yard_common::id::{BootId, ClusterId, RequestId, TokenId};
 
-/// The id of a request.
+/// Decodes a request id.
 ///
 /// # Errors
 /// If it is not 16 bytes long.
@@ -12,13 +12,13 @@ pub fn request_id(bytes: &[u8]) -> Result<RequestId, ConvertError> {
     wide("request_id", bytes).map(RequestId::from_u128)
 }
 
-/// The bytes of a request's id.
+/// Encodes a request id.
 #[must_use]
 pub fn request_id_bytes(id: RequestId) -> Bytes {
     bytes_of(id.to_u128())
 }
 
-/// The public part of a token.
+/// Decodes a token id, the public part of a token.
 ///
 /// # Errors
 /// If it is not 16 bytes long.
@@ -26,13 +26,13 @@ pub fn token_id(bytes: &[u8]) -> Result<TokenId, ConvertError> {
     wide("token_id", bytes).map(TokenId::from_u128)
 }
 
-/// The bytes of the public part of a token.
+/// Encodes a token id, the public part of a token.
 #[must_use]
 pub fn token_id_bytes(id: TokenId) -> Bytes {
     bytes_of(id.to_u128())
 }
 
-/// The id of a cluster.
+/// Decodes a cluster id.
 ///
 /// # Errors
 /// If it is not 16 bytes long.
@@ -40,22 +40,24 @@ pub fn cluster_id(bytes: &[u8]) -> Result<ClusterId, ConvertError> {
     wide("cluster_id", bytes).map(ClusterId::from_u128)
 }
 
-/// The bytes of a cluster's id.
+/// Encodes a cluster id.
 #[must_use]
 pub fn cluster_id_bytes(id: ClusterId) -> Bytes {
     bytes_of(id.to_u128())
 }
 
-/// The bytes of the id of a boot.
+/// Encodes a kernel boot id.
 #[must_use]
 pub fn boot_id_bytes(id: BootId) -> Bytes {
     bytes_of(id.to_u128())
 }
 
 fn wide(field: &'static str, bytes: &[u8]) -> Result<u128, ConvertError> {
-    let exact = <[u8; 16]>::try_from(bytes);
-    let exact = exact.map_err(|_| ConvertError::Length { field, found: bytes.len(), wanted: 16 });
-    exact.map(u128::from_be_bytes)
+    <[u8; 16]>::try_from(bytes).map(u128::from_be_bytes).map_err(|_| ConvertError::Length {
+        field,
+        found: bytes.len(),
+        wanted: 16,
+    })
 }
 
 fn bytes_of(value: u128) -> Bytes {

@@ -22,58 +22,58 @@ pub use id::{
 
 use yard_common::ErrorCode;
 
-/// Why a message is no value of the domain.
+/// Why a message cannot be converted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConvertError {
-    /// An id of the wrong length.
+    /// An id has the wrong length.
     #[error("{field}: {found} bytes; give {wanted}")]
     Length {
-        /// The field.
+        /// The name of the field.
         field: &'static str,
-        /// How many bytes it has.
+        /// The actual length in bytes.
         found: usize,
-        /// How many it must have.
+        /// The required length in bytes.
         wanted: usize,
     },
-    /// A part that must be there.
+    /// A required field is absent.
     #[error("{field} is missing")]
     Missing {
-        /// The field.
+        /// The name of the field.
         field: &'static str,
     },
-    /// A number of an enum that this version does not know, or zero.
+    /// An enum field is zero (unspecified), or has a number that this version does not know.
     #[error("{field}: {found} is not a known value")]
     Unknown {
-        /// The field.
+        /// The name of the field.
         field: &'static str,
-        /// The number.
+        /// The number in the message.
         found: i32,
     },
-    /// A number outside its range.
+    /// A number is outside its valid range.
     #[error("{field}: {found} is out of range; give {wanted}")]
     OutOfRange {
-        /// The field.
+        /// The name of the field.
         field: &'static str,
-        /// The number.
+        /// The number in the message.
         found: i128,
-        /// What would be right.
+        /// A description of the valid values.
         wanted: &'static str,
     },
-    /// A key that no page has given.
+    /// The page key is not in the format of a `next_key`.
     #[error("page.after_key: use the next_key of the previous page")]
     BadKey,
-    /// A name of nothing.
+    /// No object has the given name.
     #[error("there is no {what} {name:?}")]
     NoSuch {
-        /// What it would be.
+        /// The kind of object, such as `queue`.
         what: &'static str,
-        /// The name, as it was given.
+        /// The name in the request.
         name: String,
     },
 }
 
 impl ConvertError {
-    /// The stable code, for the page that says what to do.
+    /// The stable error code, whose page in the manual describes the fix.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {

@@ -1,27 +1,30 @@
-//! Pages of lists: by the position of the log that was read, and the key of the last row.
+//! Reads the pagination fields of list requests: the page size, the minimum log index, and the key
+//! of the previous page's last row.
 
 use super::ConvertError;
 use crate::v1;
 use std::str::FromStr;
 use yard_common::limits::PAGE_ROWS_MAX;
 
-/// How many rows are to be given at most.
+/// The maximum number of rows to return: the requested size, capped at `PAGE_ROWS_MAX`, which is
+/// also the default.
 #[must_use]
 pub fn rows_max(page: Option<&v1::Page>) -> usize {
-    let wanted = page.map_or(0, |page| usize::try_from(page.size).unwrap_or(usize::MAX));
-    if wanted == 0 { PAGE_ROWS_MAX } else { wanted.min(PAGE_ROWS_MAX) }
+    let requested = page.map_or(0, |page| usize::try_from(page.size).unwrap_or(usize::MAX));
+    if requested == 0 { PAGE_ROWS_MAX } else { requested.min(PAGE_ROWS_MAX) }
 }
 
-/// The position of the log that must be applied before the page is read; 0: any.
+/// The log index that must be applied before the page is read; 0 if there is no minimum.
 #[must_use]
 pub fn index_min(page: Option<&v1::Page>) -> u64 {
     page.map_or(0, |page| page.applied_index)
 }
 
-/// The key behind which the page begins, for tables that are in the order of numbers.
+/// The key after which the page starts, for tables that are sorted by number; `None` for the first
+/// page.
 ///
 /// # Errors
-/// If it is not what a page before has given.
+/// If the key is not a valid number.
 pub fn after_number<T: FromStr>(page: Option<&v1::Page>) -> Result<Option<T>, ConvertError> {
     match page.map_or("", |page| page.after_key.as_str()) {
         "" => Ok(None),
@@ -29,8 +32,8 @@ pub fn after_number<T: FromStr>(page: Option<&v1::Page>) -> Result<Option<T>, Co
     }
 }
 
-/// The key behind which the page begins, for tables that are in the order of names; empty: from
-/// the start.
+/// The key after which the page starts, for tables that are sorted by name; empty for the first
+/// page.
 #[must_use]
 pub fn after_name(page: Option<&v1::Page>) -> &str {
     page.map_or("", |page| page.after_key.as_str())

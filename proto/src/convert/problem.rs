@@ -1,4 +1,4 @@
-//! Problems of job files.
+//! Converts and displays the validation problems of job files.
 
 use crate::v1::{self, ProblemOrigin};
 use std::fmt;
@@ -20,7 +20,8 @@ impl From<&Problem> for v1::Problem {
             Origin::File => (ProblemOrigin::File, String::new()),
             Origin::Directive => (ProblemOrigin::Directive, String::new()),
             Origin::Flag(flag) => (ProblemOrigin::Flag, flag.to_string()),
-            // Whoever submits reads such files, with the flag or in place of the path in the job.
+            // A file of array rows has no protobuf origin. It is reported like a flag, as
+            // `FILE:LINE`.
             Origin::Rows(file) => (ProblemOrigin::Flag, format!("{file}:{}", problem.at.line)),
         };
         let mut message = v1::Problem {
@@ -41,8 +42,8 @@ impl From<&Problem> for v1::Problem {
 }
 
 impl fmt::Display for v1::Problem {
-    /// As [`Problem`] displays, so that a file reads the same whoever found its problems. Codes of
-    /// newer versions are shown as they came.
+    /// Uses the format of [`Problem`], so that a problem looks the same whether the client or a
+    /// coordinator found it. Error codes of later versions are shown unchanged.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.origin(), self.line) {
             (ProblemOrigin::Flag, _) => f.write_str(&self.flag)?,

@@ -1,4 +1,4 @@
-//! Payloads of internal messages: what goes out comes in, and nothing else does.
+//! Tests that payloads of internal messages round-trip, and that invalid bytes are rejected.
 
 use proptest::prelude::*;
 use prost::Message;
@@ -11,20 +11,21 @@ use yard_core::command::{Actor, Cluster, Command, Detail, Inventory, Object, Rej
 use yard_core::lease::{Ack, LeaseVote, Membership, MembershipId, Promise, Refusal, Renewal};
 use yard_proto::{internal, v1};
 
+/// Asserts that `value` round-trips, and that its encoding is rejected if extended or truncated.
 fn comes_back<T: Payload + PartialEq + std::fmt::Debug>(value: &T) {
     let bytes = value.to_payload().unwrap();
     assert_eq!(T::from_payload(&bytes).as_ref(), Ok(value));
-    let mut longer = bytes.to_vec();
-    longer.push(0);
-    let trailing = PayloadError::Trailing { what: T::NAME, extra: 1 };
-    assert_eq!(T::from_payload(&longer), Err(trailing));
-    for cut in 0..bytes.len() {
-        assert!(T::from_payload(&bytes[..cut]).is_err(), "{} cut at {cut}", T::NAME);
+    let mut extended = bytes.to_vec();
+    extended.push(0);
+    let trailing_error = PayloadError::Trailing { what: T::NAME, extra: 1 };
+    assert_eq!(T::from_payload(&extended), Err(trailing_error));
+    for len in 0..bytes.len() {
+        assert!(T::from_payload(&bytes[..len]).is_err(), "{} truncated to {len} bytes", T::NAME);
     }
 }
 
-fn desired(count: u64) -> Desired {
-    let assignment = |allocation| DesiredAssignment {
+fn desired(assignment_count: u64) -> Desired {
+    let new_assignment = |allocation| DesiredAssignment {
         id: AssignmentId { allocation: AllocationId(allocation), group: 0 },
         job: JobId(1),
         chain: Chain::one(0, AttemptNumber(1)),
@@ -37,7 +38,7 @@ fn desired(count: u64) -> Desired {
         permit: None,
     };
     let fence = Fence { incarnation: Incarnation(1), generation: Generation(9) };
-    let assignments = (0..count).map(assignment).collect();
+    let assignments = (0..assignment_count).map(new_assignment).collect();
     Desired { fence, lease: LeaseId(1), assignments, check: 0 }
 }
 
@@ -79,38 +80,38 @@ fn every_payload_comes_back() {
     let command = Command::Cluster(Cluster::Tick);
     let request = Some(RequestId::from_u128(6));
     comes_back(&Forward { actor: Actor::User(PrincipalId(2)), request, command });
-    let missing = Rejection::NotFound(Object::Job(JobId(9)));
-    comes_back(&Forwarded::new(LogIndex(4), Err(missing)));
+    let not_found = Rejection::NotFound(Object::Job(JobId(9)));
+    comes_back(&Forwarded::new(LogIndex(4), Err(not_found)));
     comes_back(&Forwarded::new(LogIndex(5), Ok(Reply::Job(JobId(9)))));
     let leader = LeaderId { term: 2, member: MemberId(1) };
     comes_back(&Sweep { leader, asks: vec![(node, lease)] });
     let membership = MembershipId(LogIndex(4));
     let promise = Promise { member: MemberId(2), node, lease, membership };
-    let said = vec![LeaseVote::Promised(promise), LeaseVote::Heard { node, silent_ms: 12 }];
-    comes_back(&Swept { leader, member: MemberId(2), silent_ms: vec![(node, 12)], said });
+    let votes = vec![LeaseVote::Promised(promise), LeaseVote::Heard { node, silent_ms: 12 }];
+    comes_back(&Swept { leader, member: MemberId(2), silent_ms: vec![(node, 12)], said: votes });
 }
 
 #[test]
 fn what_is_too_long_or_too_much_is_refused() {
-    let long = vec![0; SMALL_PAYLOAD_BYTES_MAX + 1];
-    let error = Renewal::from_payload(&long).unwrap_err();
+    let oversized = vec![0; SMALL_PAYLOAD_BYTES_MAX + 1];
+    let error = Renewal::from_payload(&oversized).unwrap_err();
     assert_eq!(error.to_string(), "renewal: 262145 bytes, at most 262144 are allowed");
     let reports: Vec<Report> = (1..=AGENT_SENDS_MAX + 1).map(report).collect();
     let bytes = reports.to_payload().unwrap();
     let error = Vec::<Report>::from_payload(&bytes).unwrap_err();
     assert_eq!(error.to_string(), "reports: 257 reports, at most 256 are allowed");
-    let mut twice = desired(2);
-    twice.assignments[1].id = twice.assignments[0].id;
-    let bytes = twice.to_payload().unwrap();
+    let mut with_duplicate_id = desired(2);
+    with_duplicate_id.assignments[1].id = with_duplicate_id.assignments[0].id;
+    let bytes = with_duplicate_id.to_payload().unwrap();
     assert!(matches!(Desired::from_payload(&bytes), Err(PayloadError::OutOfBounds { .. })));
     let leader = LeaderId { term: 2, member: MemberId(1) };
-    let asks = vec![(NodeId(1), LeaseId(1)); NODES_MAX + 1];
-    let bytes = Sweep { leader, asks }.to_payload().unwrap();
+    let promise_requests = vec![(NodeId(1), LeaseId(1)); NODES_MAX + 1];
+    let bytes = Sweep { leader, asks: promise_requests }.to_payload().unwrap();
     assert!(matches!(Sweep::from_payload(&bytes), Err(PayloadError::OutOfBounds { .. })));
 }
 
 proptest! {
-    /// Whatever comes from outside is read or refused.
+    /// Arbitrary input is decoded or rejected, and never causes a panic.
     #[test]
     fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = Renewal::from_payload(&bytes);
@@ -134,16 +135,16 @@ proptest! {
         let _ = yard_proto::convert::error::Refused::read(&status);
     }
 
-    /// Bytes that are nearly right get further into the decoders.
+    /// Nearly valid input reaches deeper into the decoders than random bytes do.
     #[test]
-    fn no_damaged_bytes_panic(at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+fn no_damaged_bytes_panic(index in any::<prop::sample::Index>(), byte in any::<u8>()) {
         let mut bytes = desired(4).to_payload().unwrap().to_vec();
-        let at = at.index(bytes.len());
-        bytes[at] = byte;
+        let offset = index.index(bytes.len());
+        bytes[offset] = byte;
         let _ = Desired::from_payload(&bytes);
         let mut bytes = vec![report(1), report(2)].to_payload().unwrap().to_vec();
-        let at = at % bytes.len();
-        bytes[at] = byte;
+        let offset = offset % bytes.len();
+        bytes[offset] = byte;
         let _ = Vec::<Report>::from_payload(&bytes);
     }
 }
@@ -154,15 +155,17 @@ fn a_forwarded_rejection_keeps_its_message_and_works_across_versions() {
     detail.set_message("message");
     let index = LogIndex(4);
     let outcome = Err(Rejection::DoesNotFit(detail));
-    let shown = |bytes: &[u8]| {
+    let rejection_text = |bytes: &[u8]| {
         Forwarded::from_payload(bytes).unwrap().into_outcome().unwrap_err().to_string()
     };
-    let current = Forwarded::new(index, outcome.clone()).to_payload().unwrap();
-    assert!(shown(&current).ends_with("message"));
+    let current_payload = Forwarded::new(index, outcome.clone()).to_payload().unwrap();
+    assert!(rejection_text(&current_payload).ends_with("message"));
 
-    /// `Forwarded` as version 0.2.0 declares it.
+    /// `ForwardedCommandReply` as version 0.2.0 declares it.
     #[derive(minicbor::Encode, minicbor::Decode)]
     struct Released(#[n(0)] LogIndex, #[n(1)] Result<Reply, Rejection>);
-    assert_eq!(minicbor::decode::<Released>(&current).unwrap().1, outcome);
-    assert!(shown(&minicbor::to_vec(Released(index, outcome)).unwrap()).ends_with("key"));
+    let Released(_, legacy_outcome) = minicbor::decode::<Released>(&current_payload).unwrap();
+    assert_eq!(legacy_outcome, outcome);
+    let legacy_payload = minicbor::to_vec(Released(index, outcome)).unwrap();
+    assert!(rejection_text(&legacy_payload).ends_with("key"));
 }

@@ -1,4 +1,5 @@
-//! Refusals: every one has its class and code, and a client reads what the server meant.
+//! Tests of gRPC errors: each rejection has a status code and an error code, and a client decodes
+//! the refusal that the server sent.
 
 use prost::Message;
 use std::collections::BTreeSet;
@@ -17,6 +18,7 @@ fn job() -> Object {
     Object::Job(JobId(812))
 }
 
+/// One rejection of each kind, with its expected status code.
 fn every_rejection() -> Vec<(Rejection, Code)> {
     vec![
         (Rejection::NotFound(job()), Code::NotFound),
@@ -46,28 +48,28 @@ fn every_rejection() -> Vec<(Rejection, Code)> {
 
 #[test]
 fn every_rejection_reaches_the_client() {
-    let mut codes = BTreeSet::new();
-    for (rejection, code) in every_rejection() {
+    let mut error_codes = BTreeSet::new();
+    for (rejection, status_code) in every_rejection() {
         let refused = rejection.to_proto();
-        assert_eq!(refused.code, code, "{rejection:?}");
+        assert_eq!(refused.code, status_code, "{rejection:?}");
         assert_eq!(refused.reason, rejection.code().to_string());
         assert_eq!(refused.message, rejection.to_string());
-        codes.insert(rejection.code());
+        error_codes.insert(rejection.code());
         let status = Status::from(refused.clone());
-        assert_eq!((status.code(), status.message()), (code, &*refused.message));
+        assert_eq!((status.code(), status.message()), (status_code, &*refused.message));
         assert_eq!(Refused::read(&status), refused);
     }
-    assert_eq!(codes.len(), every_rejection().len(), "each has a code of its own");
-    assert!(codes.contains(&ErrorCode::Revoked));
+    assert_eq!(error_codes.len(), every_rejection().len(), "each has a code of its own");
+    assert!(error_codes.contains(&ErrorCode::Revoked));
 }
 
 #[test]
 fn facts_for_programs_travel_along() {
     let refused = Rejection::LimitReached { what: Detail::from_key("jobs"), limit: 7 }.to_proto();
-    let read = Refused::read(&Status::from(refused.retry_after(1_500)));
-    assert_eq!(read.metadata["what"], "jobs");
-    assert_eq!(read.metadata["limit"], "7");
-    assert_eq!(read.retry_after_ms, Some(1_500));
+    let received = Refused::read(&Status::from(refused.retry_after(1_500)));
+    assert_eq!(received.metadata["what"], "jobs");
+    assert_eq!(received.metadata["limit"], "7");
+    assert_eq!(received.retry_after_ms, Some(1_500));
 }
 
 #[test]
@@ -84,67 +86,78 @@ fn a_message_that_does_not_convert_says_which_field() {
 
 #[test]
 fn every_problem_of_a_job_file_reaches_the_client() {
-    let text = b"nodez: 2\ncommand: 'true'\nresources: { gpus: many }\n";
-    let problems = Draft::read(text, Some("job.yaml")).validate(&Features::all()).unwrap_err();
+    let job_file = b"nodez: 2\ncommand: 'true'\nresources: { gpus: many }\n";
+    let problems = Draft::read(job_file, Some("job.yaml")).validate(&Features::all()).unwrap_err();
     assert!(problems.list().len() >= 2);
-    let read = Refused::read(&Status::from(Refused::from(&problems)));
-    assert_eq!(read.code, Code::InvalidArgument);
-    assert_eq!(read.reason, problems.list()[0].code.to_string());
-    assert_eq!(read.message, format!("{} problems in job.yaml", problems.list().len()));
-    let list = read.problems.unwrap();
-    assert_eq!(list.left_out, 0);
-    let told: Vec<String> = list.problems.iter().map(ToString::to_string).collect();
-    let meant: Vec<String> = problems.list().iter().map(ToString::to_string).collect();
-    assert_eq!(told, meant);
+    let received = Refused::read(&Status::from(Refused::from(&problems)));
+    assert_eq!(received.code, Code::InvalidArgument);
+    assert_eq!(received.reason, problems.list()[0].code.to_string());
+    assert_eq!(received.message, format!("{} problems in job.yaml", problems.list().len()));
+    let received_list = received.problems.unwrap();
+    assert_eq!(received_list.left_out, 0);
+    let received_texts: Vec<String> =
+        received_list.problems.iter().map(ToString::to_string).collect();
+    let expected_texts: Vec<String> = problems.list().iter().map(ToString::to_string).collect();
+    assert_eq!(received_texts, expected_texts);
 }
 
-/// What the headers of a refusal count, by the rule of HTTP/2.
+/// The size of a status's headers, as HTTP/2 counts it: 32 bytes of overhead for each header.
 fn header_bytes(status: &Status) -> usize {
     let response = status.clone().into_http::<()>();
     response.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum()
 }
 
-/// What clients on gRPC's C core take, less what gate and HTTP add.
+/// The header size that clients based on gRPC's C core accept, minus a margin for the headers that
+/// the coordinator's authentication layer and HTTP add.
 const TAKEN_BYTES: usize = 8 * 1024 - 512;
 
 #[test]
 fn more_problems_than_headers_hold_are_counted() {
-    let wide = "x".repeat(200);
-    let mut lines: String = (0..150).map(|at| format!("{wide}{at}: 1\n")).collect();
-    lines.insert_str(0, "nodes: many\n");
-    let problems = Draft::read(lines.as_bytes(), None).validate(&Features::all()).unwrap_err();
+    let long_key = "x".repeat(200);
+    let mut job_file: String = (0..150).map(|number| format!("{long_key}{number}: 1\n")).collect();
+    job_file.insert_str(0, "nodes: many\n");
+    let problems = Draft::read(job_file.as_bytes(), None).validate(&Features::all()).unwrap_err();
     assert_eq!(problems.list().len(), JOB_FILE_PROBLEMS_MAX);
     let status = Status::from(Refused::from(&problems));
     assert!(header_bytes(&status) <= TAKEN_BYTES, "{}", header_bytes(&status));
     let list = Refused::read(&status).problems.unwrap();
     assert!(list.problems.len() > 5, "{}", list.problems.len());
-    let all = problems.list().len() + problems.left_out();
-    assert_eq!(list.problems.len() + list.left_out as usize, all);
+    let problem_count = problems.list().len() + problems.left_out();
+    assert_eq!(list.problems.len() + list.left_out as usize, problem_count);
 }
 
 #[test]
 fn no_refusal_is_too_long_for_a_client() {
-    let problem = |code: &str, at: usize| v1::Problem {
+    let new_problem = |code: &str, number: usize| v1::Problem {
         code: code.into(),
-        field: format!("env.V{at}"),
+        field: format!("env.V{number}"),
         message: "wrong ".repeat(40),
         ..v1::Problem::default()
     };
-    let mut problems: Vec<v1::Problem> = (0..90).map(|at| problem("Y1001", at)).collect();
-    // One that fits no answer, and another mistake behind all the others.
-    problems.insert(0, v1::Problem { value: "v".repeat(9_000), ..problem("Y1003", 90) });
-    problems.push(problem("Y1002", 91));
+    let mut problems: Vec<v1::Problem> =
+        (0..90).map(|number| new_problem("Y1001", number)).collect();
+    // The first problem is too large for any response. The last has a code that no other has.
+    problems.insert(0, v1::Problem { value: "v".repeat(9_000), ..new_problem("Y1003", 90) });
+    problems.push(new_problem("Y1002", 91));
     for text in ["short", &"Überlänge ".repeat(2_000)] {
         let refused = Refused::new(Code::InvalidArgument, ErrorCode::InvalidArgument, text);
         let list = v1::ProblemList { problems: problems.clone(), left_out: 3 };
         let status = Status::from(Refused { problems: Some(list), ..refused.retry_after(5) });
         assert!(header_bytes(&status) <= TAKEN_BYTES, "{}", header_bytes(&status));
-        let read = Refused::read(&status);
-        assert_eq!((&*read.reason, read.retry_after_ms), ("Y2006", Some(5)));
-        assert!(text.starts_with(read.message.trim_end_matches(" ...")), "{}", read.message);
-        let told = read.problems.unwrap();
-        assert_eq!(told.problems.len() + told.left_out as usize, problems.len() + 3);
-        let codes: Vec<&str> = told.problems.iter().map(|told| &*told.code).collect();
+        let received = Refused::read(&status);
+        assert_eq!((&*received.reason, received.retry_after_ms), ("Y2006", Some(5)));
+        assert!(
+            text.starts_with(received.message.trim_end_matches(" ...")),
+            "{}",
+            received.message
+        );
+        let received_list = received.problems.unwrap();
+        assert_eq!(
+            received_list.problems.len() + received_list.left_out as usize,
+            problems.len() + 3
+        );
+        let codes: Vec<&str> =
+            received_list.problems.iter().map(|problem| &*problem.code).collect();
         assert_eq!((codes[0], codes[codes.len() - 1]), ("Y1001", "Y1002"));
     }
 }
@@ -160,9 +173,13 @@ fn details_of_somebody_else_are_no_details_of_ours() {
         type_url: "type.googleapis.com/google.rpc.ErrorInfo".into(),
         value: info.encode_to_vec(),
     };
-    let details = tonic_types::Status { code: 5, message: String::new(), details: vec![detail] };
+    let details = tonic_types::Status {
+        code: Code::NotFound as i32,
+        message: String::new(),
+        details: vec![detail],
+    };
     let bytes = details.encode_to_vec().into();
-    let read = Refused::read(&Status::with_details(Code::NotFound, "gone", bytes));
-    assert_eq!(read, Refused::plain(Code::NotFound, "gone"));
+    let received = Refused::read(&Status::with_details(Code::NotFound, "gone", bytes));
+    assert_eq!(received, Refused::plain(Code::NotFound, "gone"));
     assert_ne!(DOMAIN, "elsewhere");
 }

@@ -1,4 +1,4 @@
-//! What has two forms keeps its value through both.
+//! Tests that values are unchanged by a conversion to protobuf and back.
 
 use proptest::prelude::*;
 use yard_common::cause::{Fault, LostReason, PrepareStep};
@@ -14,55 +14,59 @@ use yard_core::notice::NoticeKind;
 use yard_proto::convert::{self, ConvertError, known, known_all};
 use yard_proto::v1;
 
-/// Every number of the wire that has a value comes back as itself, through the domain.
-macro_rules! same_numbers {
-    ($($name:ident: $count:literal),+ $(,)?) => {$(
-        let mut found = 0;
-        for raw in 1..100 {
-            let Ok(value) = known::<v1::$name, $name>("field", raw) else { continue };
-            assert_eq!(v1::$name::from(value) as i32, raw, stringify!($name));
-            found += 1;
+/// Asserts that each enum has `$count` variants, each of which keeps its protobuf number, and that
+/// zero and unknown numbers are rejected.
+macro_rules! assert_enums_round_trip {
+    ($(($domain:ty, $proto:ty, $count:literal)),+ $(,)?) => {$(
+        let mut variant_count = 0;
+        for number in 1..100 {
+            let Ok(value) = known::<$proto, $domain>("field", number) else { continue };
+            assert_eq!(<$proto>::from(value) as i32, number, stringify!($domain));
+            variant_count += 1;
         }
-        assert_eq!(found, $count, stringify!($name));
-        let unknown = known::<v1::$name, $name>("field", 0);
-        assert_eq!(unknown, Err(ConvertError::Unknown { field: "field", found: 0 }));
-        assert!(known::<v1::$name, $name>("field", 4_711).is_err());
+        assert_eq!(variant_count, $count, stringify!($domain));
+        let unspecified = known::<$proto, $domain>("field", 0);
+        assert_eq!(unspecified, Err(ConvertError::Unknown { field: "field", found: 0 }));
+        assert!(known::<$proto, $domain>("field", UNKNOWN_NUMBER).is_err());
     )+};
 }
 
+/// A number that no enum uses.
+const UNKNOWN_NUMBER: i32 = 4_711;
+
 #[test]
 fn enums_have_the_same_values_on_both_sides() {
-    same_numbers!(
-        JobState: 7,
-        TaskState: 9,
-        AttemptState: 4,
-        AssignmentState: 6,
-        NodeState: 4,
-        PendingReason: 15,
-        PrepareStep: 18,
-        LostReason: 5,
-        Fault: 5,
-        ConditionKind: 17,
-        Bars: 3,
+    assert_enums_round_trip!(
+        (JobState, v1::JobState, 7),
+        (TaskState, v1::TaskState, 9),
+        (AttemptState, v1::AttemptState, 4),
+        (AssignmentState, v1::AssignmentState, 6),
+        (NodeState, v1::NodeState, 4),
+        (PendingReason, v1::PendingReason, 15),
+        (PrepareStep, v1::PrepareStep, 18),
+        (LostReason, v1::LostReason, 5),
+        (Fault, v1::Fault, 5),
+        (ConditionKind, v1::ConditionKind, 17),
+        (Bars, v1::Bars, 3),
     );
     let states = known_all::<v1::JobState, JobState>("states", &[1, 6]).unwrap();
     assert_eq!(states, [JobState::Queued, JobState::Failed]);
     assert!(known_all::<v1::JobState, JobState>("states", &[1, 99]).is_err());
 }
 
-/// Checks that an enum of `yard-core` has `count` variants, each of which keeps its number.
+/// Asserts that an enum of `yard-core` has `count` variants, each of which keeps its number.
 fn check_core_enum<E: FromProtoEnum + ToProto<Proto: Into<i32>>>(count: usize) {
     let name = std::any::type_name::<E>();
-    let mut found = 0;
+    let mut variant_count = 0;
     for number in 1..100 {
         let Ok(value) = E::from_number("field", number) else { continue };
         assert_eq!(value.to_proto().into(), number, "{name}");
-        found += 1;
+        variant_count += 1;
     }
-    assert_eq!(found, count, "{name}");
-    for found in [0, 4_711] {
-        let unknown = ConvertError::Unknown { field: "field", found };
-        assert_eq!(E::from_number("field", found).err(), Some(unknown), "{name}");
+    assert_eq!(variant_count, count, "{name}");
+    for number in [0, UNKNOWN_NUMBER] {
+        let unknown = ConvertError::Unknown { field: "field", found: number };
+        assert_eq!(E::from_number("field", number).err(), Some(unknown), "{name}");
     }
 }
 
@@ -81,11 +85,12 @@ fn any_cause() -> impl Strategy<Value = ExitCause> {
         any::<i32>().prop_map(ExitCause::Signaled),
         any::<u32>().prop_map(ExitCause::GpuFault),
         any::<i32>().prop_map(ExitCause::StartFailed),
-        (1..=11).prop_map(|raw| {
-            ExitCause::PrepareFailed(known::<v1::PrepareStep, _>("step", raw).unwrap())
+        (1..=11).prop_map(|number| {
+            ExitCause::PrepareFailed(known::<v1::PrepareStep, _>("step", number).unwrap())
         }),
-        (1..=5)
-            .prop_map(|raw| { ExitCause::Lost(known::<v1::LostReason, _>("lost", raw).unwrap()) }),
+        (1..=5).prop_map(|number| {
+            ExitCause::Lost(known::<v1::LostReason, _>("lost", number).unwrap())
+        }),
         prop::sample::select(vec![
             ExitCause::OutOfMemory,
             ExitCause::TimedOut,
@@ -105,7 +110,7 @@ fn any_cause() -> impl Strategy<Value = ExitCause> {
     ]
 }
 
-/// Indices with gaps, and the plain list of them.
+/// Generates an array's indices, usually with gaps: as the text of a job file, and as a list.
 fn any_indices() -> impl Strategy<Value = (String, Vec<u32>)> {
     prop::collection::btree_set(0u32..40, 1..30).prop_map(|indices| {
         let texts: Vec<String> = indices.iter().map(u32::to_string).collect();
@@ -144,52 +149,66 @@ proptest! {
 
     #[test]
     fn amounts_and_limits(
-        parts in any::<[u64; 3]>(), gpus in any::<Option<u64>>(), tasks in any::<Option<u64>>(),
+        numbers in any::<[u64; 3]>(),
+        gpu_parts in any::<Option<u64>>(),
+        tasks in any::<Option<u64>>(),
     ) {
-        let [cpu_milli, memory_bytes, disk_bytes] = parts;
+        let [cpu_milli, memory_bytes, disk_bytes] = numbers;
         let amounts = Amounts { cpu_milli, memory_bytes, disk_bytes };
         prop_assert_eq!(Amounts::from(&v1::ResourceAmounts::from(&amounts)), amounts);
-        let jobs = Some(1);
-let job_bytes = tasks;
-        let limit = HolderLimit { amounts, gpu_parts: gpus, tasks, jobs, job_bytes };
-        prop_assert_eq!(HolderLimit::from_proto(&limit.to_proto()), limit);
-        let stamp = Stamp { cluster_ms: parts[0], wall_ms: parts[1] };
-        prop_assert_eq!(stamp.to_proto(), v1::Stamp { cluster_ms: parts[0], wall_ms: parts[1] });
-        // Not named, and none any more, are two things.
-        let needs = match parts[0] % 3 {
+        let quota = HolderLimit { amounts, gpu_parts, tasks, jobs: Some(1), job_bytes: tasks };
+        prop_assert_eq!(HolderLimit::from_proto(&quota.to_proto()), quota);
+        let [cluster_ms, wall_ms, duration_ms] = numbers;
+        let stamp = Stamp { cluster_ms, wall_ms };
+        prop_assert_eq!(stamp.to_proto(), v1::Stamp { cluster_ms, wall_ms });
+        // An absent list (unchanged) and an empty one (cleared) must stay distinct.
+        let required_mounts = match numbers[0] % 3 {
             0 => None,
             1 => Some(vec![]),
             _ => Some(vec!["/share".into()]),
         };
-        let set = PoolChange { description: "x".into(), lease_ms: parts[2], needs, mounts: None,
-            fence_ms: Some(parts[2]), isolation: Some(yard_core::job::IsolationClass::Strict),
-            image: Some("a:1".into()), preload: Some(vec!["b:2".into()]), networks: None };
-        prop_assert_eq!(PoolChange::from_proto(&set.to_proto()), set);
+        let config = PoolChange {
+            description: "x".into(),
+            lease_ms: duration_ms,
+            needs: required_mounts,
+            mounts: None,
+            fence_ms: Some(duration_ms),
+            isolation: Some(IsolationClass::Strict),
+            image: Some("a:1".into()),
+            preload: Some(vec!["b:2".into()]),
+            networks: None,
+        };
+        prop_assert_eq!(PoolChange::from_proto(&config.to_proto()), config);
     }
 
-    /// The oracle is the plain list of indices: position by position.
+    /// The oracle is the plain list of user indices, in position order.
     #[test]
-    fn indices_of_people((text, list) in any_indices(), first in 0u32..45, len in 1u32..45) {
+    fn indices_of_people(
+        (text, user_indices) in any_indices(), first in 0u32..45, len in 1u32..45,
+    ) {
         let yaml = format!("command: 'true'\narray: '{text}'\n");
         let spec = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap();
-        // Without a gap a task has its index for a position, as the compiled job counts them.
-        let plan = yard_core::job::compile(&spec, &yard_core::job::Context::NONE);
-        let indices = TaskIndices::of(&plan);
-let base = plan.tasks().first;
-        for (position, index) in (base..).zip(&list) {
+        let compiled = yard_core::job::compile(&spec, &yard_core::job::Context::NONE);
+        let indices = TaskIndices::of(&compiled);
+        // Without gaps, positions equal user indices, and so need not start at 0.
+        let first_position = compiled.tasks().first;
+        for (position, index) in (first_position..).zip(&user_indices) {
             prop_assert_eq!(indices.shown_one(position), *index);
         }
-        let wanted = TaskRange { first, len };
-        let meant = (base..).zip(&list).filter(|(_, index)| wanted.contains(**index));
-        let meant: Vec<u32> = meant.map(|(position, _)| position).collect();
-        let has_gaps = !list.iter().copied().eq(base..base + list.len() as u32);
+        let user_range = TaskRange { first, len };
+        let tasks = (first_position..).zip(&user_indices);
+        let tasks_in_range = tasks.filter(|(_, index)| user_range.contains(**index));
+        let expected: Vec<u32> = tasks_in_range.map(|(position, _)| position).collect();
+        let task_count = user_indices.len() as u32;
+        let all_positions = first_position..first_position + task_count;
+        let has_gaps = !user_indices.iter().copied().eq(all_positions);
         if has_gaps {
-            let found = indices.positions(wanted);
-            let found: Vec<u32> = found.into_iter().flat_map(TaskRange::indices).collect();
-            prop_assert_eq!(found, meant);
-            let all = TaskRange { first: 0, len: list.len() as u32 };
-            let shown = indices.shown(all).into_iter().flat_map(TaskRange::indices);
-            prop_assert_eq!(shown.collect::<Vec<_>>(), list);
+            let positions = indices.positions(user_range);
+            let actual: Vec<u32> = positions.into_iter().flat_map(TaskRange::indices).collect();
+            prop_assert_eq!(actual, expected);
+            let user_ranges = indices.shown(TaskRange { first: 0, len: task_count });
+            let converted = user_ranges.into_iter().flat_map(TaskRange::indices);
+            prop_assert_eq!(converted.collect::<Vec<_>>(), user_indices);
         }
     }
 }
@@ -202,11 +221,11 @@ fn an_id_of_another_length_is_refused_with_the_right_one() {
 
 #[test]
 fn a_range_is_not_empty_and_does_not_wrap() {
-    let read = |first, len| convert::range(Some(&v1::TaskRange { first, len }));
-    assert_eq!(read(3, 2), Ok(Some(TaskRange { first: 3, len: 2 })));
+    let convert_range = |first, len| convert::range(Some(&v1::TaskRange { first, len }));
+    assert_eq!(convert_range(3, 2), Ok(Some(TaskRange { first: 3, len: 2 })));
     assert_eq!(convert::range(None), Ok(None));
-    assert!(read(3, 0).is_err());
-    assert!(read(u32::MAX, 2).is_err());
+    assert!(convert_range(3, 0).is_err());
+    assert!(convert_range(u32::MAX, 2).is_err());
 }
 
 #[test]

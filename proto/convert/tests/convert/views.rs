@@ -1,4 +1,5 @@
-//! What people and agents are told of a state, from submission through the scheduler to the end.
+//! Tests of the messages that users and agents receive about a cluster's state, from a job's
+//! submission to its exit.
 
 use yard_common::gpu::GpuDevice;
 use yard_common::id::*;
@@ -18,35 +19,42 @@ use yard_scheduler::{Budget, Cache, Policy, plan};
 
 const GIB: u64 = 1 << 30;
 
-/// A cluster in one value.
+/// A cluster's state machine, without processes or I/O.
 struct Lab {
     state: State,
     now_ms: u64,
+    /// The events of the last command.
     events: Vec<Event>,
 }
 
 impl Lab {
     fn new() -> Lab {
-        let mut lab = Lab { state: State::default(), now_ms: 1_000, events: Vec::new() };
-        lab.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
-        let cluster = ClusterId::from_u128(7);
-        let initialise =
-            Cluster::Initialise { cluster, admin: "ada".into(), unix: Some("ada1".into()) };
-        lab.ok(Actor::Leader, Command::Cluster(initialise));
-        lab
+        let mut cluster = Lab { state: State::default(), now_ms: 1_000, events: Vec::new() };
+        cluster.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
+        let cluster_id = ClusterId::from_u128(7);
+        let initialize = Cluster::Initialise {
+            cluster: cluster_id,
+            admin: "ada".into(),
+            unix: Some("ada1".into()),
+        };
+        cluster.ok(Actor::Leader, Command::Cluster(initialize));
+        cluster
     }
 
+    /// Builds an assignment's detail with an unpacked gang, and asserts that both forms agree.
     fn detail(&self, node: NodeId, id: AssignmentId) -> Option<internal::Detail> {
         let job = self.state.allocations[id.allocation].job;
-        let text = JobText::read(&self.state.jobs[job]);
-        let layout = GangLayout::of(&self.state, &self.state.allocations[id.allocation], &text);
-        let packed = detail(&self.state, node, id, &text, &layout)?;
+        let parsed_spec = JobText::read(&self.state.jobs[job]);
+        let layout =
+            GangLayout::of(&self.state, &self.state.allocations[id.allocation], &parsed_spec);
+        let packed = detail(&self.state, node, id, &parsed_spec, &layout)?;
         let gang: internal::PackedGang = prost::Message::decode(&*packed.packed_gang).unwrap();
         let unpacked = layout.unpack(packed);
         assert_eq!(gang.nodes, unpacked.gang);
         Some(unpacked)
     }
 
+    /// Applies a command, and panics if it is rejected.
     #[track_caller]
     fn ok(&mut self, actor: Actor, command: Command) -> Reply {
         let leader = LeaderId { term: 1, member: MemberId(1) };
@@ -56,17 +64,17 @@ impl Lab {
         let envelope = Envelope { actor, leader, stamp, request };
         let applied = self.state.apply(index, &envelope, &command);
         self.events = applied.events;
-        applied.reply.unwrap_or_else(|why| panic!("{command:?} was refused: {why}"))
+        applied.reply.unwrap_or_else(|rejection| panic!("{command:?} was refused: {rejection}"))
     }
 
-    fn join(&mut self, name: &str, gpus: usize) -> NodeId {
+    fn join(&mut self, name: &str, gpu_count: usize) -> NodeId {
         let token = TokenId::from_u128(self.state.applied.0.into());
         let secret_sha256 = [7; 32];
         let scope = Scope::Join(PoolId(0));
-        let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
-        self.ok(Actor::User(PrincipalId(0)), Command::Access(add));
-        let device = |at| GpuDevice {
-            uuid: format!("GPU-{name}-{at}"),
+        let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
+        self.ok(Actor::User(PrincipalId(0)), Command::Access(add_token));
+        let new_device = |index| GpuDevice {
+            uuid: format!("GPU-{name}-{index}"),
             model: "h100".into(),
             memory: Bytes(80 * GIB),
             mig: None,
@@ -75,7 +83,7 @@ impl Lab {
         let inventory = Inventory {
             boot: BootId::from_u128(1),
             amounts: Amounts { cpu_milli: 8_000, memory_bytes: 32 * GIB, disk_bytes: 100 * GIB },
-            devices: (0..gpus).map(device).collect(),
+            devices: (0..gpu_count).map(new_device).collect(),
             labels: vec![("rack".into(), "r1".into())],
             address: format!("{name}.lan"),
             version: "0.1.0".into(),
@@ -101,7 +109,7 @@ impl Lab {
             workspace: WorkspaceId(0),
             queue: QueueId(0),
             experiment: Some("digits".into()),
-            // The cluster is at the first level.
+            // The cluster is at the first feature level, which has no required paths.
             plan: JobPlan { needs: None, ..compile(&spec, &context) },
             spec: spec.to_json().into(),
         };
@@ -112,22 +120,22 @@ impl Lab {
         }
     }
 
-    /// A round of the scheduler; answers what it placed.
+    /// Runs and commits one round of the scheduler, and returns the new allocations.
     fn schedule(&mut self) -> Vec<AllocationId> {
         let policy = Policy::default();
         let view = self.state.clone();
         let cache = &mut Cache::default();
-        let planned = plan(cache, &view, self.now_ms, &policy, Budget::UNLIMITED);
-        match self.ok(Actor::Leader, Command::Plan(planned.plan)) {
+        let round = plan(cache, &view, self.now_ms, &policy, Budget::UNLIMITED);
+        match self.ok(Actor::Leader, Command::Plan(round.plan)) {
             Reply::Planned { placements } => placements.into_iter().map(Result::unwrap).collect(),
             other => panic!("{other:?}"),
         }
     }
 
-    fn report(&mut self, node: NodeId, allocation: AllocationId, what: ReportKind) {
+    fn report(&mut self, node: NodeId, allocation: AllocationId, kind: ReportKind) {
         let sequence = Sequence(self.state.nodes[node].reported.0 + 1);
         let assignment = AssignmentId { allocation, group: 0 };
-        let reports = vec![Report { sequence, assignment, what }];
+        let reports = vec![Report { sequence, assignment, what: kind }];
         self.ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
     }
 
@@ -137,9 +145,9 @@ impl Lab {
 
     fn runs(&self, id: JobId) -> Vec<v1::TaskRun> {
         let job = &self.state.jobs[id];
-        let (runs, next) =
+        let (runs, next_position) =
             yard_convert::task_runs(&self.state, job, job.tasks.range(), |_| true, 100);
-        assert_eq!(next, None);
+        assert_eq!(next_position, None);
         runs
     }
 }
@@ -155,10 +163,10 @@ command: python3 train.py
 
 #[test]
 fn a_gang_from_queue_to_nodes() {
-    let mut lab = Lab::new();
-    let nodes = [lab.join("n1", 4), lab.join("n2", 4)];
-    let id = lab.submit(GANG);
-    let job = lab.job(id);
+    let mut cluster = Lab::new();
+    let nodes = [cluster.join("n1", 4), cluster.join("n2", 4)];
+    let id = cluster.submit(GANG);
+    let job = cluster.job(id);
     assert_eq!((&*job.name, &*job.owner, &*job.workspace), ("llama-ft", "ada", "default"));
     assert_eq!((&*job.queue, &*job.experiment, &*job.pool), ("default", "digits", ""));
     assert_eq!((job.state(), job.nodes, job.gpu_parts), (v1::JobState::Queued, 2, 40_000));
@@ -166,22 +174,25 @@ fn a_gang_from_queue_to_nodes() {
     assert_eq!(job.time_limit_ms, Some(7_200_000));
     assert_eq!(job.submitted.unwrap().wall_ms, 1_800_000_001_000);
 
-    let allocation = lab.schedule()[0];
-    let job = lab.job(id);
+    let allocation = cluster.schedule()[0];
+    let job = cluster.job(id);
     assert_eq!((job.state(), job.attempt), (v1::JobState::Preparing, 1));
     assert_eq!((job.nodes_held, job.nodes_held_count), (vec!["n1".into(), "n2".into()], 2));
     let attempts =
-        yard_convert::attempts(&lab.state, allocation, &lab.state.allocations[allocation]);
+        yard_convert::attempts(&cluster.state, allocation, &cluster.state.allocations[allocation]);
     let [attempt] = &attempts[..] else { panic!("{attempts:?}") };
     assert_eq!((attempt.attempt, attempt.state()), (1, v1::AttemptState::Preparing));
-    let shares: Vec<_> = attempt
+    let assignments: Vec<_> = attempt
         .shares
         .iter()
-        .map(|s| (&*s.node, s.first_rank, s.ranks, s.gpu_uuids.len()))
+        .map(|assignment| {
+            (&*assignment.node, assignment.first_rank, assignment.ranks, assignment.gpu_uuids.len())
+        })
         .collect();
-    assert_eq!(shares, [("n1", 0, 2, 2), ("n2", 2, 2, 2)]);
+    assert_eq!(assignments, [("n1", 0, 2, 2), ("n2", 2, 2, 2)]);
 
-    let node = yard_convert::node(&lab.state, nodes[0], &lab.state.nodes[nodes[0]], Some(40));
+    let node =
+        yard_convert::node(&cluster.state, nodes[0], &cluster.state.nodes[nodes[0]], Some(40));
     assert_eq!((&*node.name, node.gpus.len(), node.gpus_free, node.gpus_bad), ("n1", 4, 2, 0));
     assert_eq!((node.silent_ms, node.conditions.len()), (Some(40), 0));
     assert_eq!((node.shares.len(), node.shares[0].job_id), (1, id.0));
@@ -190,89 +201,102 @@ fn a_gang_from_queue_to_nodes() {
 
 #[test]
 fn an_agent_is_told_all_of_its_share() {
-    let mut lab = Lab::new();
-    let nodes = [lab.join("n1", 4), lab.join("n2", 4)];
-    let id = lab.submit(GANG);
-    let allocation = lab.schedule()[0];
+    let mut cluster = Lab::new();
+    let nodes = [cluster.join("n1", 4), cluster.join("n2", 4)];
+    let id = cluster.submit(GANG);
+    let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group: 0 };
-    let detail = lab.detail(nodes[1], assignment).unwrap();
+    let detail = cluster.detail(nodes[1], assignment).unwrap();
     assert_eq!((detail.job_id, &*detail.job_name, &*detail.owner), (id.0, "llama-ft", "ada"));
     assert_eq!((&*detail.unix_login, &*detail.experiment), ("ada1", "digits"));
     assert_eq!((detail.node_rank, &*detail.group_name), (1, "main"));
     let launch = LaunchSpec::from_payload(&detail.launch).unwrap();
     assert_eq!((launch.starts, launch.program.words.len()), (Starts::Ranks, 3));
-    let read = |text: &str| yard_common::spec::JobSpec::from_json(text).unwrap().command.clone();
-    assert_eq!(read(&detail.spec), read(&lab.state.jobs[id].spec), "earlier agents read it");
+    let command_of =
+        |text: &str| yard_common::spec::JobSpec::from_json(text).unwrap().command.clone();
+    assert_eq!(
+        command_of(&detail.spec),
+        command_of(&cluster.state.jobs[id].spec),
+        "older agents read the spec"
+    );
     assert!(detail.gpu_uuids.iter().all(|uuid| uuid.starts_with("GPU-n2-")));
     assert_eq!((detail.gpu_uuids.len(), detail.gpu_parts_each), (2, 10_000));
-    let gang: Vec<_> =
-        detail.gang.iter().map(|n| (&*n.address, n.ranks, n.first_rank, n.gpus)).collect();
+    let gang: Vec<_> = detail
+        .gang
+        .iter()
+        .map(|node| (&*node.address, node.ranks, node.first_rank, node.gpus))
+        .collect();
     assert_eq!(gang, [("n1.lan", 2, 0, 2), ("n2.lan", 2, 2, 2)]);
     assert_eq!((detail.task_count, detail.tasks.len()), (1, 1));
     assert_eq!(detail.tasks[0].last_cause, None);
-    let elsewhere = AssignmentId { allocation, group: 3 };
-    assert_eq!(lab.detail(nodes[1], elsewhere), None);
+    let unknown_assignment = AssignmentId { allocation, group: 3 };
+    assert_eq!(cluster.detail(nodes[1], unknown_assignment), None);
 }
 
 #[test]
 fn ranks_speak_over_the_network_that_their_nodes_share() {
-    let mut lab = Lab::new();
+    let mut cluster = Lab::new();
     for level in 1..=FEATURE_LEVEL_MAX.0 {
         let level = FeatureLevel(level);
-        let understood_by = Default::default();
-        let raise = Raise { level, version: "0.1.0".into(), understood_by };
-        lab.ok(Actor::Leader, Command::Cluster(Cluster::RaiseFeatureLevel(raise)));
+        let supported_by = Default::default();
+        let raise = Raise { level, version: "0.1.0".into(), understood_by: supported_by };
+        cluster.ok(Actor::Leader, Command::Cluster(Cluster::RaiseFeatureLevel(raise)));
     }
-    let nodes = [lab.join("n1", 4), lab.join("n2", 4)];
+    let nodes = [cluster.join("n1", 4), cluster.join("n2", 4)];
     for (node, address) in nodes.into_iter().zip(["10.1.0.1", "10.1.0.2"]) {
         let address = address.parse().unwrap();
         let name = "ib0".into();
-        let prefix = 24;
+        let prefix_len = 24;
         let speed_mbit = 200_000;
-        let interface = Interface { name, address, prefix, speed_mbit, rdma: None };
+        let interface = Interface { name, address, prefix: prefix_len, speed_mbit, rdma: None };
         let capabilities = Some([interface.capability()].into());
-        let inventory = Inventory { capabilities, ..(*lab.state.nodes[node].facts).clone() };
-        lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+        let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].facts).clone() };
+        cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
     }
-    lab.submit("nodes: 2\nlaunch: torch\ncommand: a");
-    let allocation = lab.schedule()[0];
-    let detail = lab.detail(nodes[1], AssignmentId { allocation, group: 0 }).unwrap();
+    cluster.submit("nodes: 2\nlaunch: torch\ncommand: a");
+    let allocation = cluster.schedule()[0];
+    let detail = cluster.detail(nodes[1], AssignmentId { allocation, group: 0 }).unwrap();
     let addresses: Vec<_> = detail.gang.iter().map(|node| &*node.address).collect();
     assert_eq!(addresses, ["10.1.0.1", "10.1.0.2"]);
     let launch = LaunchSpec::from_payload(&detail.launch).unwrap();
-    let of_nccl = launch.variables.iter().find(|one| one.name.starts_with("NCCL")).unwrap();
-    assert_eq!((&*of_nccl.name, &*of_nccl.value), ("NCCL_SOCKET_IFNAME", "=ib0"));
+    let nccl_variable =
+        launch.variables.iter().find(|variable| variable.name.starts_with("NCCL")).unwrap();
+    assert_eq!((&*nccl_variable.name, &*nccl_variable.value), ("NCCL_SOCKET_IFNAME", "=ib0"));
     let attempts =
-        yard_convert::attempts(&lab.state, allocation, &lab.state.allocations[allocation]);
+        yard_convert::attempts(&cluster.state, allocation, &cluster.state.allocations[allocation]);
     assert_eq!(attempts[0].network, "10.1.0.0/24 (ib0)");
 }
 
 #[test]
 fn details_that_do_not_fit_beside_the_set_come_ahead() {
-    let mut lab = Lab::new();
-    let node = lab.join("n1", 0);
-    let set = lab.state.desired(node).unwrap();
+    let mut cluster = Lab::new();
+    let node = cluster.join("n1", 0);
+    let desired_set = cluster.state.desired(node).unwrap();
     let detail = internal::Detail { spec: "x".repeat(3 << 20), ..internal::Detail::default() };
-    let messages = yard_convert::detail::messages(&set, vec![detail; 5]).unwrap();
-    let counts: Vec<_> = messages.iter().map(|m| (m.payload.is_empty(), m.details.len())).collect();
-    assert_eq!(counts, [(true, 2), (true, 2), (false, 1)]);
-    let whole = yard_convert::detail::messages(&set, Vec::new()).unwrap();
-    assert_eq!(whole.len(), 1);
+    let messages = yard_convert::detail::messages(&desired_set, vec![detail; 5]).unwrap();
+    // For each message: whether it lacks the desired set, and the number of its details.
+    let layout: Vec<_> = messages
+        .iter()
+        .map(|message| (message.payload.is_empty(), message.details.len()))
+        .collect();
+    assert_eq!(layout, [(true, 2), (true, 2), (false, 1)]);
+    let without_details = yard_convert::detail::messages(&desired_set, Vec::new()).unwrap();
+    assert_eq!(without_details.len(), 1);
 }
 
 #[test]
 fn tasks_are_told_as_people_count_them() {
-    let mut lab = Lab::new();
-    let node = lab.join("n1", 0);
-    let id = lab.submit("command: 'true'\nresources: { cpus: 8 }\narray: '0,8-10'\n");
-    let job = lab.job(id);
+    let mut cluster = Lab::new();
+    let node = cluster.join("n1", 0);
+    let id = cluster.submit("command: 'true'\nresources: { cpus: 8 }\narray: '0,8-10'\n");
+    let job = cluster.job(id);
     assert!(job.is_array && job.task_count == 4);
-    let ranges = |runs: &[v1::TaskRun]| -> Vec<(u32, u32)> {
+    let ranges_of = |runs: &[v1::TaskRun]| -> Vec<(u32, u32)> {
         runs.iter().map(|run| run.tasks.unwrap()).map(|tasks| (tasks.first, tasks.len)).collect()
     };
-    assert_eq!(ranges(&lab.runs(id)), [(0, 1), (8, 3)]);
-    let told = yard_convert::event(
-        &lab.state,
+    assert_eq!(ranges_of(&cluster.runs(id)), [(0, 1), (8, 3)]);
+    let event_bodies = yard_convert::event(
+        &cluster.state,
         &Event::Tasks {
             job: id,
             tasks: TaskRange { first: 0, len: 2 },
@@ -280,157 +304,169 @@ fn tasks_are_told_as_people_count_them() {
             cause: None,
         },
     );
-    assert_eq!(told.len(), 2, "{told:?}");
+    assert_eq!(event_bodies.len(), 2, "{event_bodies:?}");
 
-    let allocation = lab.schedule()[0];
+    let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group: 0 };
-    let detail = lab.detail(node, assignment).unwrap();
+    let detail = cluster.detail(node, assignment).unwrap();
     let tasks: Vec<_> =
-        detail.tasks.iter().map(|t| (t.tasks.unwrap().first, t.shown_first)).collect();
+        detail.tasks.iter().map(|task| (task.tasks.unwrap().first, task.shown_first)).collect();
     assert_eq!(tasks, [(0, 0), (1, 8)], "the chain has half of the tasks");
 
-    // The first fails, and is told with its cause; the rest of the chain goes on.
-    let chain = lab.state.allocations[allocation].chain.clone();
-    lab.report(node, allocation, ReportKind::Started(chain.slice(0, 1)));
+    // The first task of the chain runs while the second waits. It then fails, and is reported with
+    // its exit cause.
+    let chain = cluster.state.allocations[allocation].chain.clone();
+    cluster.report(node, allocation, ReportKind::Started(chain.slice(0, 1)));
     let attempts =
-        yard_convert::attempts(&lab.state, allocation, &lab.state.allocations[allocation]);
-    let told: Vec<_> = attempts
+        yard_convert::attempts(&cluster.state, allocation, &cluster.state.allocations[allocation]);
+    let attempt_states: Vec<_> = attempts
         .iter()
-        .map(|a| (a.tasks.unwrap().first, a.tasks.unwrap().len, a.state()))
+        .map(|attempt| (attempt.tasks.unwrap().first, attempt.tasks.unwrap().len, attempt.state()))
         .collect();
-    assert_eq!(told, [(0, 1, v1::AttemptState::Running), (8, 1, v1::AttemptState::Preparing)]);
+    assert_eq!(
+        attempt_states,
+        [(0, 1, v1::AttemptState::Running), (8, 1, v1::AttemptState::Preparing)]
+    );
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
     let cause = ExitCause::Exited(3);
     let exit = Exit { link, cause, status: None, rank: Some(0) };
-    lab.report(node, allocation, ReportKind::Exited(vec![exit]));
-    let ended = lab.events.iter().flat_map(|event| yard_convert::event(&lab.state, event));
-    let is_end = |what: &v1::event::What| {
-        matches!(what, v1::event::What::AttemptEnded(end)
+    cluster.report(node, allocation, ReportKind::Exited(vec![exit]));
+    let event_bodies =
+        cluster.events.iter().flat_map(|event| yard_convert::event(&cluster.state, event));
+    let is_first_task_end = |body: &v1::event::What| {
+        matches!(body, v1::event::What::AttemptEnded(end)
             if end.tasks.unwrap().first == 0 && end.cause == Some(cause.into()))
     };
-    assert!(ended.into_iter().any(|what| is_end(&what)), "{:?}", lab.events);
-    assert_eq!(lab.job(id).cause, Some(cause.into()));
-    let first = &lab.runs(id)[0];
-    assert_eq!((first.state(), first.cause), (v1::TaskState::Failed, Some(cause.into())));
+    assert!(event_bodies.into_iter().any(|body| is_first_task_end(&body)), "{:?}", cluster.events);
+    assert_eq!(cluster.job(id).cause, Some(cause.into()));
+    let first_run = &cluster.runs(id)[0];
+    assert_eq!((first_run.state(), first_run.cause), (v1::TaskState::Failed, Some(cause.into())));
 }
 
 #[test]
 fn a_sweep_tells_the_parameters_of_each_task() {
-    let mut lab = Lab::new();
-    let node = lab.join("n1", 0);
+    let mut cluster = Lab::new();
+    let node = cluster.join("n1", 0);
     let yaml = "command: train\nresources: { cpus: 8 }\nsweep: { LR: [0.1, 0.2], SEED: 0..1 }\n";
-    let id = lab.submit(yaml);
-    let allocation = lab.schedule()[0];
+    let id = cluster.submit(yaml);
+    let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group: 0 };
-    let detail = lab.detail(node, assignment).unwrap();
-    let told: Vec<_> = detail
+    let detail = cluster.detail(node, assignment).unwrap();
+    let task_parameters: Vec<_> = detail
         .tasks
         .iter()
         .map(|task| {
-            let pairs = task.parameters.iter().map(|p| format!("{}={}", p.key, p.value));
+            let pairs = task
+                .parameters
+                .iter()
+                .map(|parameter| format!("{}={}", parameter.key, parameter.value));
             (task.shown_first, pairs.collect::<Vec<_>>().join(" "))
         })
         .collect();
     let expected = [(0, "LR=0.1 SEED=0"), (1, "LR=0.1 SEED=1")];
-    let expected: Vec<_> = expected.iter().map(|(at, text)| (*at, (*text).to_string())).collect();
-    assert_eq!(told, expected, "the chain has half of the tasks");
-    assert_eq!(lab.job(id).task_count, 4);
+    let expected: Vec<_> =
+        expected.iter().map(|(index, text)| (*index, (*text).to_string())).collect();
+    assert_eq!(task_parameters, expected, "the chain has half of the tasks");
+    assert_eq!(cluster.job(id).task_count, 4);
 }
 
 #[test]
 fn a_task_of_rows_has_those_of_its_index() {
-    let mut lab = Lab::new();
-    let node = lab.join("n1", 0);
+    let mut cluster = Lab::new();
+    let node = cluster.join("n1", 0);
     let yaml = "command: train\nresources: { cpus: 8 }\n\
         array: { indices: \"1,3\", each: [{LR: a}, {LR: b}, {LR: c}, {LR: d}] }\n";
-    let id = lab.submit(yaml);
-    let mut told = Vec::new();
-    for allocation in lab.schedule() {
+    let id = cluster.submit(yaml);
+    let mut sent_tasks = Vec::new();
+    for allocation in cluster.schedule() {
         let assignment = AssignmentId { allocation, group: 0 };
-        let detail = lab.detail(node, assignment).unwrap();
-        told.extend(detail.tasks.iter().map(|task| {
+        let detail = cluster.detail(node, assignment).unwrap();
+        sent_tasks.extend(detail.tasks.iter().map(|task| {
             let position = task.tasks.unwrap().first;
             (position, task.shown_first, task.parameters[0].value.clone())
         }));
-        // The rows of all tasks are not sent with each of them.
+        // The spec in a detail omits the rows, so that their total size is not sent for every task.
         assert!(detail.spec.contains(r#""each":"rows""#), "{}", detail.spec);
         let spec = yard_common::spec::JobSpec::from_json(&detail.spec).unwrap();
         assert_eq!(spec.task_count(), Some(2));
     }
-    assert_eq!(told, [(0, 1, "b".to_string())], "the chain has half of the tasks");
-    assert_eq!(lab.job(id).task_count, 2);
+    assert_eq!(sent_tasks, [(0, 1, "b".to_string())], "the chain has half of the tasks");
+    assert_eq!(cluster.job(id).task_count, 2);
     let spec = yard_common::spec::JobSpec::from_yaml(yaml).unwrap();
-    assert_eq!(yard_convert::parameters(&lab.state.jobs[id], &spec, 3)[0].value, "d");
-    assert!(yard_convert::parameters(&lab.state.jobs[id], &spec, 4).is_empty());
+    assert_eq!(yard_convert::parameters(&cluster.state.jobs[id], &spec, 3)[0].value, "d");
+    assert!(yard_convert::parameters(&cluster.state.jobs[id], &spec, 4).is_empty());
 }
 
 #[test]
 fn a_reason_is_seen_without_the_scheduler() {
-    let mut lab = Lab::new();
-    let id = lab.submit("command: train\nhold: true\n");
-    let job = lab.job(id);
+    let mut cluster = Lab::new();
+    let id = cluster.submit("command: train\nhold: true\n");
+    let job = cluster.job(id);
     assert_eq!(job.reason(), v1::PendingReason::Held);
     assert!(job.held.is_some() && job.suspended.is_none());
-    lab.ok(Actor::User(PrincipalId(0)), Command::Job(JobCommand::Release(id)));
-    assert_eq!(lab.job(id).reason(), v1::PendingReason::Unspecified);
+    cluster.ok(Actor::User(PrincipalId(0)), Command::Job(JobCommand::Release(id)));
+    assert_eq!(cluster.job(id).reason(), v1::PendingReason::Unspecified);
 }
 
 #[test]
 fn holders_are_told_and_set_by_name() {
-    let mut lab = Lab::new();
+    let mut cluster = Lab::new();
     let admin = Actor::User(PrincipalId(0));
     let queue = QueueId(0);
-    let told = yard_convert::queue(&lab.state, queue, &lab.state.queues[queue]);
-    let mut settings = told.settings.unwrap();
+    let queue_message = yard_convert::queue(&cluster.state, queue, &cluster.state.queues[queue]);
+    let mut settings = queue_message.settings.unwrap();
     settings.pools = vec!["default".into()];
     settings.priority = -3;
-    let change = yard_convert::queue_change(&lab.state, &settings).unwrap();
-    lab.ok(admin, Command::Holder(Holder::SetQueue(queue, change)));
-    let told = yard_convert::queue(&lab.state, queue, &lab.state.queues[queue]);
-    assert_eq!(told.settings.unwrap(), settings);
+    let config = yard_convert::queue_change(&cluster.state, &settings).unwrap();
+    cluster.ok(admin, Command::Holder(Holder::SetQueue(queue, config)));
+    let queue_message = yard_convert::queue(&cluster.state, queue, &cluster.state.queues[queue]);
+    assert_eq!(queue_message.settings.unwrap(), settings);
     settings.pools.push("nowhere".into());
-    let error = yard_convert::queue_change(&lab.state, &settings).unwrap_err();
+    let error = yard_convert::queue_change(&cluster.state, &settings).unwrap_err();
     assert_eq!(error, ConvertError::NoSuch { what: "pool", name: "nowhere".into() });
 
     let scope = LimitScope::EachOwner(queue);
-    let told = yard_convert::limit_scope(&lab.state, scope);
-    assert_eq!(yard_convert::limit_scope_of(&lab.state, Some(&told)), Ok(scope));
-    let missing = yard_convert::limit_scope_of(&lab.state, None);
-    assert_eq!(missing, Err(ConvertError::Missing { field: "scope" }));
+    let scope_message = yard_convert::limit_scope(&cluster.state, scope);
+    assert_eq!(yard_convert::limit_scope_of(&cluster.state, Some(&scope_message)), Ok(scope));
+    let without_scope = yard_convert::limit_scope_of(&cluster.state, None);
+    assert_eq!(without_scope, Err(ConvertError::Missing { field: "scope" }));
 
-    let user =
-        yard_convert::user(&lab.state, PrincipalId(0), &lab.state.principals[PrincipalId(0)]);
+    let user = yard_convert::user(
+        &cluster.state,
+        PrincipalId(0),
+        &cluster.state.principals[PrincipalId(0)],
+    );
     assert_eq!((&*user.name, &*user.unix_login), ("ada", "ada1"));
-    let grants = yard_convert::grants(&lab.state, &user.grants).unwrap();
-    assert_eq!(grants, lab.state.principals[PrincipalId(0)].grants);
-    let unknown = v1::Grant { workspace: String::new(), role: 77 };
-    assert!(yard_convert::grants(&lab.state, &[unknown]).is_err());
+    let grants = yard_convert::grants(&cluster.state, &user.grants).unwrap();
+    assert_eq!(grants, cluster.state.principals[PrincipalId(0)].grants);
+    let unknown_role = v1::Grant { workspace: String::new(), role: 77 };
+    assert!(yard_convert::grants(&cluster.state, &[unknown_role]).is_err());
 }
 
 #[test]
 fn names_and_numbers_of_nothing_are_refused() {
-    let lab = Lab::new();
-    assert_eq!(yard_convert::queue_id(&lab.state, "default"), Ok(QueueId(0)));
-    let long = "x".repeat(1_000_000);
-    let error = yard_convert::node_id(&lab.state, &long).unwrap_err();
+    let cluster = Lab::new();
+    assert_eq!(yard_convert::queue_id(&cluster.state, "default"), Ok(QueueId(0)));
+    let long_name = "x".repeat(1_000_000);
+    let error = yard_convert::node_id(&cluster.state, &long_name).unwrap_err();
     assert!(error.to_string().len() < 100);
-    assert!(yard_convert::job_id(&lab.state, u64::MAX).is_err());
-    assert!(yard_convert::job_id(&lab.state, 0).is_err());
+    assert!(yard_convert::job_id(&cluster.state, u64::MAX).is_err());
+    assert!(yard_convert::job_id(&cluster.state, 0).is_err());
 }
 
 #[test]
 fn pages_are_bounded_and_go_on() {
-    let page =
+    let new_page =
         |size, after_key: &str| v1::Page { size, after_key: after_key.into(), applied_index: 9 };
     assert_eq!(page::rows_max(None), yard_common::limits::PAGE_ROWS_MAX);
-    assert_eq!(page::rows_max(Some(&page(10, ""))), 10);
-    let most = page::rows_max(Some(&page(u32::MAX, "")));
-    assert_eq!(most, yard_common::limits::PAGE_ROWS_MAX);
-    assert_eq!(page::after_number::<u64>(Some(&page(0, "41"))), Ok(Some(41)));
+    assert_eq!(page::rows_max(Some(&new_page(10, ""))), 10);
+    let capped_rows = page::rows_max(Some(&new_page(u32::MAX, "")));
+    assert_eq!(capped_rows, yard_common::limits::PAGE_ROWS_MAX);
+    assert_eq!(page::after_number::<u64>(Some(&new_page(0, "41"))), Ok(Some(41)));
     assert_eq!(page::after_number::<u64>(None), Ok(None));
-    assert_eq!(page::after_number::<u64>(Some(&page(0, "x"))), Err(ConvertError::BadKey));
-    assert_eq!(page::index_min(Some(&page(0, ""))), 9);
-    let lab = Lab::new();
-    let info = yard_convert::page_info(&lab.state, Some("812".into()));
-    assert_eq!((info.applied_index, &*info.next_key), (lab.state.applied.0, "812"));
+    assert_eq!(page::after_number::<u64>(Some(&new_page(0, "x"))), Err(ConvertError::BadKey));
+    assert_eq!(page::index_min(Some(&new_page(0, ""))), 9);
+    let cluster = Lab::new();
+    let info = yard_convert::page_info(&cluster.state, Some("812".into()));
+    assert_eq!((info.applied_index, &*info.next_key), (cluster.state.applied.0, "812"));
 }
