@@ -93,9 +93,7 @@ fn shape_status(
         described: description.and_then(|result| result.as_ref().ok()).map(ToProto::to_proto),
         error: description.and_then(|result| result.as_ref().err()).map(ToProto::to_proto),
         measured: info.measured.as_ref().map(ToProto::to_proto),
-        measured_machine: source
-            .map(|source| source.name.to_string())
-            .unwrap_or_default(),
+        measured_machine: source.map(|source| source.name.to_string()).unwrap_or_default(),
         measured_wall_ms: source.map(|source| source.wall_ms),
         missing_gpus: state.missing_gpus(pool, &choice.name).as_ref().map(ToProto::to_proto),
     }

@@ -19,7 +19,8 @@ fn budget_key(state: &State, key: BudgetKey) -> v1::BudgetKey {
         BudgetScope::Pool(id) => message.pool = pool_name(state, id),
         BudgetScope::Workspace(id) => {
             let workspace = state.workspaces.get(id);
-            message.workspace = workspace.map(|workspace| workspace.name.to_string()).unwrap_or_default();
+            message.workspace =
+                workspace.map(|workspace| workspace.name.to_string()).unwrap_or_default();
         }
     }
     message
