@@ -1,5 +1,5 @@
 //! Atomic file creation. The file has no name until it is complete, so a crash leaves no partial
-//! file behind, unless the file system lacks unnamed files.
+//! file behind, unless the file system does not support unnamed files (`O_TMPFILE`).
 
 use crate::files::{FileError, flush_folder};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, openat};
@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// A new file that gets its final name from [`AtomicFile::put`], after it has been written.
+/// A new file that gets its final name from [`AtomicFile::commit`], after it has been written.
 #[derive(Debug)]
 pub struct AtomicFile {
     file: File,
@@ -32,7 +32,8 @@ impl AtomicFile {
             Ok(file) => {
                 Ok(AtomicFile { file: file.into(), directory: directory.to_path_buf(), name: None })
             }
-            // Without support for unnamed files, as on macOS, the directory itself is opened.
+            // These errors mean that unnamed files are not supported. Without `O_TMPFILE`, as on
+            // macOS, the call tries to open the directory itself for writing, and gets `EISDIR`.
             Err(Errno::OPNOTSUPP | Errno::ISDIR | Errno::INVAL) => {
                 AtomicFile::create_named(directory, mode)
             }
@@ -66,22 +67,22 @@ impl AtomicFile {
     /// # Errors
     /// If flushing or linking fails, or `path` exists.
     pub fn put(self, path: &Path) -> Result<(), FileError> {
-        let AtomicFile { file, directory, name } = self;
+        let AtomicFile { file, directory, name: temporary_path } = self;
         file.sync_all().map_err(|error| FileError::Flush(path.to_path_buf(), error))?;
-        let linked = match &name {
-            Some(TemporaryPath(name)) => std::fs::hard_link(name, path),
+        let link_result = match &temporary_path {
+            Some(TemporaryPath(temporary_path)) => std::fs::hard_link(temporary_path, path),
             None => {
                 let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
                 linkat(CWD, fd_path, CWD, path, AtFlags::SYMLINK_FOLLOW).map_err(io::Error::from)
             }
         };
-        linked.map_err(|error| FileError::Rename(path.to_path_buf(), error))?;
-        drop(name);
+        link_result.map_err(|error| FileError::Rename(path.to_path_buf(), error))?;
+        drop(temporary_path);
         flush_folder(&directory)
     }
 }
 
-/// A temporary name that is removed on drop, whether or not the file got its final name.
+/// A temporary path that is unlinked on drop, whether or not the file got its final name.
 #[derive(Debug)]
 struct TemporaryPath(PathBuf);
 
@@ -118,8 +119,8 @@ mod tests {
             assert_eq!(std::fs::read(&path).unwrap(), b"whole");
             assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
             // An existing file is not replaced, and a dropped `AtomicFile` leaves nothing behind.
-            let second_put = create_file(directory, PRIVATE).unwrap().put(&path);
-            assert!(matches!(second_put, Err(FileError::Rename(..))), "{second_put:?}");
+            let second_commit = create_file(directory, PRIVATE).unwrap().put(&path);
+            assert!(matches!(second_commit, Err(FileError::Rename(..))), "{second_commit:?}");
             drop(create_file(directory, PRIVATE).unwrap());
             assert_eq!(entry_count(directory), index + 1);
         }

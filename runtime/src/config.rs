@@ -14,8 +14,8 @@
 //! assert_eq!(settings.unwrap(), ("127.0.0.1:7100".parse().unwrap(), 4));
 //! ```
 //!
-//! The same reading code also lists the available settings ([`settings`]), from which [`template`]
-//! generates a commented file. So there is no separate list of settings to maintain.
+//! The code that reads a file also lists the available settings ([`settings`]), from which
+//! [`template`] generates a commented file. So there is no separate list of settings to maintain.
 
 mod template;
 
@@ -73,8 +73,9 @@ impl ConfigError {
     }
 }
 
-fn format_problems(file: &str, problems: &[Problem]) -> String {
-    let lines: Vec<String> = problems.iter().map(|problem| format!("{file}:{problem}")).collect();
+fn format_problems(file_name: &str, problems: &[Problem]) -> String {
+    let lines: Vec<String> =
+        problems.iter().map(|problem| format!("{file_name}:{problem}")).collect();
     lines.join("\n")
 }
 
@@ -88,38 +89,40 @@ pub fn read<T>(
     build: impl FnOnce(&mut Section<'_>) -> Option<T>,
 ) -> Result<T, ConfigError> {
     let bytes = files::read(path, CONFIG_FILE_BYTES_MAX)?;
-    let file = path.display().to_string();
+    let file_name = path.display().to_string();
     let text = decode::text(&bytes).map_err(|error| {
         let NoText { line, column, message, fix } = error;
         ConfigError::Syntax {
-            file: file.clone(),
+            file: file_name.clone(),
             line,
             column,
             message: format!("{message}; {fix}"),
         }
     })?;
-    parse(&text, &file, build)
+    parse(&text, &file_name, build)
 }
 
-/// Like [`read`], but parses `text`. `file` is the file name for error messages.
+/// Like [`read`], but parses `text`. `file_name` is used in error messages.
 ///
 /// # Errors
 /// If the text has a syntax error or invalid settings.
 pub fn parse<T>(
     text: &str,
-    file: &str,
+    file_name: &str,
     build: impl FnOnce(&mut Section<'_>) -> Option<T>,
 ) -> Result<T, ConfigError> {
     let table = DeTable::parse(text).map_err(|error| {
-        let at = position_of(text, error.span().map_or(0, |span| span.start));
-        let line = text.lines().nth(at.line as usize - 1).unwrap_or_default();
-        let (column, message) = match decode::look_alike(line) {
-            Some(LookAlike { column, name, plain }) => {
-                (column, format!("found {name}; write {plain}"))
+        let position = position_of(text, error.span().map_or(0, |span| span.start));
+        let line_text = text.lines().nth(position.line as usize - 1).unwrap_or_default();
+        // A character that resembles an ASCII one, such as a typographic quote, is the likely
+        // cause.
+        let (column, message) = match decode::look_alike(line_text) {
+            Some(LookAlike { column, name: character_name, plain: replacement }) => {
+                (column, format!("found {character_name}; write {replacement}"))
             }
-            None => (at.column, error.message().to_string()),
+            None => (position.column, error.message().to_string()),
         };
-        ConfigError::Syntax { file: file.into(), line: at.line, column, message }
+        ConfigError::Syntax { file: file_name.into(), line: position.line, column, message }
     })?;
     let mut problems = Vec::new();
     let mut settings = Vec::new();
@@ -133,14 +136,14 @@ pub fn parse<T>(
         settings: &mut settings,
         problems: &mut problems,
     };
-    let built = build(&mut root);
+    let config = build(&mut root);
     root.reject_unknown_keys();
     if !problems.is_empty() {
         problems.iter_mut().for_each(|problem| explain_misplaced(problem, &settings));
         problems.sort_by_key(|problem| (problem.at.line, problem.at.column));
-        return Err(ConfigError::Problems { file: file.into(), problems });
+        return Err(ConfigError::Problems { file: file_name.into(), problems });
     }
-    Ok(built.expect("a builder gives up only where a key is missing, and that is a problem"))
+    Ok(config.expect("a builder gives up only where a key is missing, and that is a problem"))
 }
 
 /// Lists every setting that `build` requests, in order, with its default. Tables with user-chosen
@@ -169,12 +172,12 @@ fn explain_misplaced(problem: &mut Problem, settings: &[Setting]) {
     if problem.code != ErrorCode::UnknownField {
         return;
     }
-    let name = problem.field.rsplit('.').next().unwrap_or_default();
-    let tables = settings.iter().filter_map(|setting| {
+    let unknown_key = problem.field.rsplit('.').next().unwrap_or_default();
+    let candidate_tables = settings.iter().filter_map(|setting| {
         let (table, key) = setting.key.rsplit_once('.').unwrap_or(("", &setting.key));
-        (key == name).then_some(table)
+        (key == unknown_key).then_some(table)
     });
-    problem.fix = match tables.min_by_key(|table| table.len()) {
+    problem.fix = match candidate_tables.min_by_key(|table| table.len()) {
         None => return,
         Some("") => "move it to the top of the file, above the first [table]".into(),
         Some(table) => format!("move it to the table [{table}]"),
@@ -183,10 +186,11 @@ fn explain_misplaced(problem: &mut Problem, settings: &[Setting]) {
     problem.nearest = None;
 }
 
+/// Converts a byte offset in `text` to a line and a column, both from 1.
 fn position_of(text: &str, offset: usize) -> At {
-    let before = text.get(..offset).unwrap_or(text);
-    let line = before.matches('\n').count() + 1;
-    let column = before.rsplit('\n').next().unwrap_or(before).chars().count() + 1;
+    let preceding_text = text.get(..offset).unwrap_or(text);
+    let line = preceding_text.matches('\n').count() + 1;
+    let column = preceding_text.rsplit('\n').next().unwrap_or(preceding_text).chars().count() + 1;
     let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     At { line: to_u32(line), column: to_u32(column), origin: Origin::File }
 }
@@ -194,14 +198,18 @@ fn position_of(text: &str, offset: usize) -> At {
 /// A table of the file. If the table is absent, all its keys have their defaults.
 #[derive(Debug)]
 pub struct Section<'a> {
+    /// The text of the whole file.
     text: &'a str,
     table: Option<&'a DeTable<'a>>,
     /// The byte offset of the table, at which missing keys are reported.
     start: usize,
+    /// The dotted path of this table, with a trailing dot. Empty for the root table.
     prefix: String,
+    /// The keys that the caller has requested. All other keys of the table are unknown.
     requested_keys: Vec<&'static str>,
     /// The description of the next key that is requested.
     about: &'static str,
+    /// The settings that were requested so far, in all tables.
     settings: &'a mut Vec<Setting>,
     problems: &'a mut Vec<Problem>,
 }
@@ -212,17 +220,17 @@ impl<'a> Section<'a> {
         &'b mut self,
         name: &str,
         table: Option<&'b DeTable<'a>>,
-        start: usize,
+        start_offset: usize,
     ) -> Section<'b> {
-        let prefix = format!("{}{name}.", self.prefix);
-        let text = self.text;
+        let key_prefix = format!("{}{name}.", self.prefix);
+        let file_text = self.text;
         let problems = &mut *self.problems;
         let settings = &mut *self.settings;
         Section {
-            text,
+            text: file_text,
             table,
-            start,
-            prefix,
+            start: start_offset,
+            prefix: key_prefix,
             requested_keys: Vec::new(),
             about: "",
             settings,
@@ -231,16 +239,16 @@ impl<'a> Section<'a> {
     }
 
     /// Sets the description of the next key that is requested.
-    pub fn about(&mut self, about: &'static str) -> &mut Section<'a> {
-        self.about = about;
+    pub fn about(&mut self, description: &'static str) -> &mut Section<'a> {
+        self.about = description;
         self
     }
 
     /// Records a setting for [`settings`]. `default` is in TOML syntax.
     fn record_setting(&mut self, key: &str, expected: &str, default: Option<String>) {
-        let about = std::mem::take(&mut self.about);
+        let description = std::mem::take(&mut self.about);
         let key = format!("{}{key}", self.prefix);
-        self.settings.push(Setting { key, about, what: expected.into(), default });
+        self.settings.push(Setting { key, about: description, what: expected.into(), default });
     }
 
     /// Parses a string value, or returns `default` if the key is absent. `expected` describes a
@@ -283,11 +291,11 @@ impl<'a> Section<'a> {
         self.record_setting(key, expected, None);
         if self.table.is_none_or(|table| !table.contains_key(key)) {
             self.requested_keys.push(key);
-            let at = position_of(self.text, self.start);
+            let position = position_of(self.text, self.start);
             let fix = format!("add {key} = {expected}");
             self.report_problem(
                 ErrorCode::FieldMissing,
-                at,
+                position,
                 key,
                 "",
                 "this setting is required",
@@ -324,9 +332,9 @@ impl<'a> Section<'a> {
         count_max: usize,
         expected: &str,
     ) -> Vec<T> {
-        let entries: Vec<_> = default.iter().map(|entry| format!("\"{entry}\"")).collect();
-        let entries = format!("[{}]", entries.join(", "));
-        self.record_setting(key, &format!("a list of {expected}"), Some(entries));
+        let quoted_entries: Vec<_> = default.iter().map(|entry| format!("\"{entry}\"")).collect();
+        let default_text = format!("[{}]", quoted_entries.join(", "));
+        self.record_setting(key, &format!("a list of {expected}"), Some(default_text));
         self.entries(key, count_max, expected).unwrap_or(default)
     }
 
@@ -349,7 +357,7 @@ impl<'a> Section<'a> {
         expected: &str,
     ) -> Option<Vec<T>> {
         let value = self.take(key)?;
-        let at = position_of(self.text, value.span().start);
+        let position = position_of(self.text, value.span().start);
         let Some(list) = value.get_ref().as_array() else {
             self.report_wrong_type(key, value, &format!("a list of {expected}"));
             return Some(Vec::new());
@@ -358,7 +366,7 @@ impl<'a> Section<'a> {
             let count = list.len().to_string();
             let message = format!("more than {count_max} entries");
             let fix = format!("keep at most {count_max}");
-            self.report_problem(ErrorCode::OutOfRange, at, key, &count, &message, &fix);
+            self.report_problem(ErrorCode::OutOfRange, position, key, &count, &message, &fix);
             return Some(Vec::new());
         }
         Some(list.iter().filter_map(|entry| self.parse_string(key, entry, expected)).collect())
@@ -377,12 +385,12 @@ impl<'a> Section<'a> {
         match parsed.filter(|parsed| range.contains(parsed)) {
             Some(parsed) => parsed,
             None => {
-                let at = position_of(self.text, value.span().start);
+                let position = position_of(self.text, value.span().start);
                 let fix = format!("write a number from {} to {}", range.start(), range.end());
                 let text = number.as_str();
                 self.report_problem(
                     ErrorCode::OutOfRange,
-                    at,
+                    position,
                     key,
                     text,
                     "the value is out of range",
@@ -420,23 +428,25 @@ impl<'a> Section<'a> {
             }
             table
         });
-        let start = value.map_or(self.start, |value| value.span().start);
-        let mut nested = self.subsection(key, table, start);
-        let built = build(&mut nested);
+        let start_offset = value.map_or(self.start, |value| value.span().start);
+        let mut nested = self.subsection(key, table, start_offset);
+        let result = build(&mut nested);
         nested.reject_unknown_keys();
-        built
+        result
     }
 
-    /// Accepts a key without reading it, because its meaning depends on a value that was refused.
+    /// Accepts a key without reading it. Use this if its meaning depends on a value that was
+    /// rejected.
     pub fn skip(&mut self, key: &'static str) {
         self.requested_keys.push(key);
     }
 
     /// Rejects a value that was read, because it conflicts with another setting.
     pub fn refuse(&mut self, key: &'static str, value: &str, message: &str, fix: &str) {
-        let entry = self.table.and_then(|table| table.get(key));
-        let at = position_of(self.text, entry.map_or(self.start, |value| value.span().start));
-        self.report_problem(ErrorCode::Conflict, at, key, value, message, fix);
+        let spanned_value = self.table.and_then(|table| table.get(key));
+        let offset = spanned_value.map_or(self.start, |value| value.span().start);
+        let position = position_of(self.text, offset);
+        self.report_problem(ErrorCode::Conflict, position, key, value, message, fix);
     }
 
     /// Reads tables with user-chosen names, such as `[contexts.prod]`, sorted by name.
@@ -451,25 +461,32 @@ impl<'a> Section<'a> {
             self.report_wrong_type(key, value, "tables");
             return Vec::new();
         };
-        let mut built = Vec::new();
+        let mut results = Vec::new();
         for (name, value) in tables.iter().take(count_max) {
             let name = name.get_ref().as_ref();
             let Some(table) = value.get_ref().as_table() else {
                 self.report_wrong_type(&format!("{key}.{name}"), value, "a table");
                 continue;
             };
-            let start = value.span().start;
-            let mut nested = self.subsection(&format!("{key}.{name}"), Some(table), start);
-            built.push(build(name, &mut nested));
+            let start_offset = value.span().start;
+            let mut nested = self.subsection(&format!("{key}.{name}"), Some(table), start_offset);
+            results.push(build(name, &mut nested));
             nested.reject_unknown_keys();
         }
         if tables.len() > count_max {
-            let at = position_of(self.text, value.span().start);
+            let position = position_of(self.text, value.span().start);
             let count = tables.len().to_string();
             let fix = format!("keep at most {count_max}");
-            self.report_problem(ErrorCode::OutOfRange, at, key, &count, "too many tables", &fix);
+            self.report_problem(
+                ErrorCode::OutOfRange,
+                position,
+                key,
+                &count,
+                "too many tables",
+                &fix,
+            );
         }
-        built
+        results
     }
 
     /// Marks `key` as valid, and returns its value if present.
@@ -491,27 +508,27 @@ impl<'a> Section<'a> {
         match text.parse() {
             Ok(parsed) => Some(parsed),
             Err(error) => {
-                let at = position_of(self.text, value.span().start);
+                let position = position_of(self.text, value.span().start);
                 let fix = format!("write {expected}");
                 let message = error.to_string();
-                self.report_problem(ErrorCode::UnknownValue, at, key, text, &message, &fix);
+                self.report_problem(ErrorCode::UnknownValue, position, key, text, &message, &fix);
                 None
             }
         }
     }
 
     fn report_wrong_type(&mut self, key: &str, value: &Spanned<DeValue<'_>>, expected: &str) {
-        let at = position_of(self.text, value.span().start);
-        let raw = self.text.get(value.span()).unwrap_or_default();
+        let position = position_of(self.text, value.span().start);
+        let value_text = self.text.get(value.span()).unwrap_or_default();
         let message = format!("wrong value type: {}", value.get_ref().type_str());
         let fix = format!("write {expected}");
-        self.report_problem(ErrorCode::WrongType, at, key, raw, &message, &fix);
+        self.report_problem(ErrorCode::WrongType, position, key, value_text, &message, &fix);
     }
 
     fn report_problem(
         &mut self,
         code: ErrorCode,
-        at: At,
+        position: At,
         key: &str,
         value: &str,
         message: &str,
@@ -520,7 +537,7 @@ impl<'a> Section<'a> {
         if self.problems.len() < CONFIG_PROBLEMS_MAX {
             self.problems.push(Problem {
                 code,
-                at,
+                at: position,
                 field: format!("{}{key}", self.prefix),
                 value: shown(value),
                 message: message.into(),
@@ -540,10 +557,10 @@ impl<'a> Section<'a> {
                 continue;
             }
             let nearest = yard_common::spec::nearest(name, requested_keys.iter().copied());
-            let known = requested_keys.join(", ");
+            let valid_keys = requested_keys.join(", ");
             let fix = match nearest {
                 Some(nearest) => format!("write {nearest}"),
-                None => format!("remove it; valid settings are {known}"),
+                None => format!("remove it; valid settings are {valid_keys}"),
             };
             self.problems.push(Problem {
                 code: ErrorCode::UnknownField,
@@ -577,18 +594,26 @@ mod tests {
 
     fn settings(text: &str) -> Result<Settings, ConfigError> {
         parse(text, "yard.toml", |root| {
-            let listen = root.required("listen", "\"0.0.0.0:7100\"");
-            let data = root.path("data_dir", Path::new("/var/lib/yard"));
+            let listen_address = root.required("listen", "\"0.0.0.0:7100\"");
+            let data_dir = root.path("data_dir", Path::new("/var/lib/yard"));
             let peers = root.list("peers", 2, "addresses such as \"10.0.0.1:7100\"");
             let (lease_ms, retries) = root.section("lease", |lease| {
-                let default = DurationMs::new(3_000).expect("short");
-                let time = lease.value("time", default, "a duration such as \"3s\"");
-                (time.ms(), lease.number("retries", 3, 0..=10))
+                let default = DurationMs::new(3_000).expect("3 s is a valid duration");
+                let lease_duration = lease.value("time", default, "a duration such as \"3s\"");
+                (lease_duration.ms(), lease.number("retries", 3, 0..=10))
             });
-            let strict = root.flag("strict", false);
+            let is_strict = root.flag("strict", false);
             let contexts = root
                 .named("contexts", 2, |name, table| (name.to_string(), table.optional("ca", "x")));
-            Some(Settings { listen: listen?, data, peers, lease_ms, retries, strict, contexts })
+            Some(Settings {
+                listen: listen_address?,
+                data: data_dir,
+                peers,
+                lease_ms,
+                retries,
+                strict: is_strict,
+                contexts,
+            })
         })
     }
 
@@ -632,8 +657,8 @@ mod tests {
         let error =
             settings("listen = '127.0.0.1:1'\nretries = 1\n[lease]\npeers = []").unwrap_err();
         let fixes: Vec<&str> = error.problems().iter().map(|problem| &*problem.fix).collect();
-        let top = "move it to the top of the file, above the first [table]";
-        assert_eq!(fixes, ["move it to the table [lease]", top]);
+        let move_to_top = "move it to the top of the file, above the first [table]";
+        assert_eq!(fixes, ["move it to the table [lease]", move_to_top]);
     }
 
     #[test]
@@ -668,12 +693,12 @@ mod tests {
 
     #[test]
     fn lists_and_problems_are_limited() {
-        let many =
+        let too_many_peers =
             "listen = \"127.0.0.1:1\"\npeers = [\"1.1.1.1:1\", \"1.1.1.1:1\", \"1.1.1.1:1\"]";
-        let error = settings(many).unwrap_err();
+        let error = settings(too_many_peers).unwrap_err();
         assert_eq!(error.problems()[0].fix, "keep at most 2");
-        let unknown: String = (0..500).map(|index| format!("key{index} = 1\n")).collect();
-        let error = settings(&unknown).unwrap_err();
+        let unknown_keys: String = (0..500).map(|index| format!("key{index} = 1\n")).collect();
+        let error = settings(&unknown_keys).unwrap_err();
         assert_eq!(error.problems().len(), CONFIG_PROBLEMS_MAX);
     }
 }

@@ -37,10 +37,10 @@ impl Sha256 {
     /// Returns the hash of all bytes that were added.
     #[must_use]
     pub fn finish(self) -> Hash {
-        let mut hash = [0; 32];
+        let mut digest = [0; 32];
         // A SHA-256 digest always has 32 bytes, so the lengths match.
-        hash.copy_from_slice(self.0.finish().as_ref());
-        hash
+        digest.copy_from_slice(self.0.finish().as_ref());
+        digest
     }
 }
 
@@ -50,10 +50,10 @@ mod tests {
 
     #[test]
     fn incremental_hashing_matches_the_known_digest() {
-        let mut hash = Sha256::default();
-        hash.update(b"a");
-        hash.update(b"bc");
+        let mut hasher = Sha256::default();
+        hasher.update(b"a");
+        hasher.update(b"bc");
         let expected = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-        assert_eq!(hex(&hash.finish()), expected);
+        assert_eq!(hex(&hasher.finish()), expected);
     }
 }

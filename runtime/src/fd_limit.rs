@@ -1,21 +1,22 @@
 //! Raises the limit on open file descriptors (`RLIMIT_NOFILE`).
 //!
-//! Outside our own systemd unit the soft limit is usually 1,024, which the coordinator of a few
-//! hundred nodes exhausts. A process may raise its soft limit up to the hard limit.
+//! Outside our own systemd unit the soft limit is usually 1,024, which is too low for a coordinator
+//! with a few hundred nodes. A process may raise its soft limit up to the hard limit.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// None of our processes needs more descriptors, although some systems allow 10^9.
+/// The highest soft limit that is requested. None of our processes needs more descriptors, although
+/// some systems allow 10^9.
 const DESCRIPTORS_MAX: u64 = 1 << 20;
 
 /// Raises the soft limit to the hard limit, but not above 2^20, and returns the limit in effect.
 pub fn raise() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.unwrap_or(DESCRIPTORS_MAX).min(DESCRIPTORS_MAX);
+    let target_limit = maximum.unwrap_or(DESCRIPTORS_MAX).min(DESCRIPTORS_MAX);
     let soft_limit = current.unwrap_or(DESCRIPTORS_MAX);
-    let raised = Rlimit { current: Some(wanted), maximum };
-    let is_raised = soft_limit < wanted && setrlimit(Resource::Nofile, raised).is_ok();
-    let new_limit = if is_raised { wanted } else { soft_limit };
+    let raised_limits = Rlimit { current: Some(target_limit), maximum };
+    let is_raised = soft_limit < target_limit && setrlimit(Resource::Nofile, raised_limits).is_ok();
+    let new_limit = if is_raised { target_limit } else { soft_limit };
     usize::try_from(new_limit).unwrap_or(usize::MAX)
 }
 
@@ -25,12 +26,12 @@ mod tests {
 
     #[test]
     fn the_limit_is_raised_and_not_lowered() {
-        let before = getrlimit(Resource::Nofile);
+        let original_limits = getrlimit(Resource::Nofile);
         let new_limit = raise() as u64;
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         assert_eq!(current, Some(new_limit));
-        assert_eq!(maximum, before.maximum);
-        assert!(new_limit >= before.current.unwrap().min(DESCRIPTORS_MAX));
+        assert_eq!(maximum, original_limits.maximum);
+        assert!(new_limit >= original_limits.current.unwrap().min(DESCRIPTORS_MAX));
         assert!(new_limit >= maximum.unwrap_or(DESCRIPTORS_MAX).min(DESCRIPTORS_MAX));
     }
 }

@@ -12,12 +12,14 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// Mode of files that hold a key.
+/// The mode of files that hold a key.
 pub const PRIVATE: u32 = 0o600;
-/// The name of the file that [`FolderLock`] locks in its directory.
+/// The name of the file that [`DirectoryLock`] locks in its directory.
 pub const LOCK_FILE: &str = "lock";
-/// Mode of world-readable files.
+/// The mode of world-readable files.
 pub const PUBLIC: u32 = 0o644;
+/// The most bytes that are read from a lock file, which holds a pid.
+const PID_TEXT_BYTES_MAX: usize = 32;
 
 /// A failed file operation, by the step that failed.
 #[derive(Debug, thiserror::Error)]
@@ -28,16 +30,16 @@ pub enum FileError {
     /// The file could not be read.
     #[error("cannot read {}", .0.display())]
     Read(PathBuf, #[source] io::Error),
-    /// The file exceeds the size limit.
+    /// The file exceeds the size limit, which is given in bytes.
     #[error("{} is larger than {} bytes", .0.display(), .1)]
     TooLarge(PathBuf, usize),
     /// The file is not UTF-8.
     #[error("{} is not UTF-8", .0.display())]
     NotText(PathBuf),
-    /// The group or other users have access to the file or directory.
+    /// The group or other users have access to the file or directory, whose mode is given.
     #[error("{} has mode {:03o}: others can access it; run chmod go= on it", .0.display(), .1)]
     NotPrivate(PathBuf, u32),
-    /// The directory belongs to another user.
+    /// The directory belongs to another user. Holds the owner's uid, then the uid of this process.
     #[error("{} belongs to uid {}, but this process runs as uid {}", .0.display(), .1, .2)]
     NotOurs(PathBuf, u32, u32),
     /// The path has no file name.
@@ -55,7 +57,8 @@ pub enum FileError {
     /// The directory could not be created.
     #[error("cannot create the directory {}", .0.display())]
     MakeFolder(PathBuf, #[source] io::Error),
-    /// Another process holds the lock on the directory.
+    /// Another process holds the lock on the directory. Holds its pid, or an empty string if the
+    /// pid is unknown.
     #[error("{} is in use by another process{}", .0.display(), pid_suffix(.1))]
     Locked(PathBuf, String),
 }
@@ -81,32 +84,32 @@ impl FileError {
     }
 }
 
-fn pid_suffix(text: &str) -> String {
-    if text.is_empty() { String::new() } else { format!(" (pid {text})") }
+fn pid_suffix(pid: &str) -> String {
+    if pid.is_empty() { String::new() } else { format!(" (pid {pid})") }
 }
 
 /// Replaces the content of a file atomically and durably: once this returns, a crash does not undo
 /// the write, and the file is never partially written.
 ///
 /// # Errors
-/// The step that failed. The file then holds the old content or the new one.
+/// If a step fails. The file then holds either the old content or the new one.
 pub fn write_durably(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     let directory = directory.unwrap_or(Path::new("."));
     let name = path.file_name().ok_or_else(|| FileError::NoFolder(path.to_path_buf()))?;
-    let mut temporary = std::ffi::OsString::from(".");
-    temporary.push(name);
-    temporary.push(format!(".{:016x}", rand::random::<u64>()));
-    let temporary = directory.join(temporary);
-    let result = write_new(&temporary, content, mode)
+    let mut temporary_name = std::ffi::OsString::from(".");
+    temporary_name.push(name);
+    temporary_name.push(format!(".{:016x}", rand::random::<u64>()));
+    let temporary_path = directory.join(temporary_name);
+    let result = write_new(&temporary_path, content, mode)
         .and_then(|()| {
-            let failed = |error| FileError::Rename(path.to_path_buf(), error);
-            std::fs::rename(&temporary, path).map_err(failed)
+            let rename_error = |error| FileError::Rename(path.to_path_buf(), error);
+            std::fs::rename(&temporary_path, path).map_err(rename_error)
         })
         .and_then(|()| flush_folder(directory));
     if result.is_err() {
         // Best effort: a leftover file has a random name and is harmless.
-        let _ = std::fs::remove_file(&temporary);
+        let _ = std::fs::remove_file(&temporary_path);
     }
     match result {
         Err(error) if error.is_full() => {
@@ -162,10 +165,10 @@ pub fn read_text(path: &Path, bytes_max: usize) -> Result<String, FileError> {
 /// # Errors
 /// As [`read_text`], and if others may read or write the file.
 pub fn read_private(path: &Path, bytes_max: usize) -> Result<String, FileError> {
-    let failed = |error| FileError::Open(path.to_path_buf(), error);
-    let file = File::open(path).map_err(failed)?;
+    let open_error = |error| FileError::Open(path.to_path_buf(), error);
+    let file = File::open(path).map_err(open_error)?;
     // Check the open file rather than the path, so that the file cannot be swapped after the check.
-    let mode = file.metadata().map_err(failed)?.mode() & 0o777;
+    let mode = file.metadata().map_err(open_error)?.mode() & 0o777;
     if mode & 0o077 != 0 {
         return Err(FileError::NotPrivate(path.to_path_buf(), mode));
     }
@@ -175,9 +178,10 @@ pub fn read_private(path: &Path, bytes_max: usize) -> Result<String, FileError> 
 
 fn read_from_file(path: &Path, file: &File, bytes_max: usize) -> Result<Vec<u8>, FileError> {
     let mut bytes = Vec::new();
-    let mut limited = file.take(bytes_max as u64 + 1);
-    let failed = |error| FileError::Read(path.to_path_buf(), error);
-    limited.read_to_end(&mut bytes).map_err(failed)?;
+    // Read one byte more than the limit, to detect a file that is too large.
+    let mut limited_reader = file.take(bytes_max as u64 + 1);
+    let read_error = |error| FileError::Read(path.to_path_buf(), error);
+    limited_reader.read_to_end(&mut bytes).map_err(read_error)?;
     if bytes.len() > bytes_max {
         return Err(FileError::TooLarge(path.to_path_buf(), bytes_max));
     }
@@ -190,12 +194,12 @@ fn read_from_file(path: &Path, file: &File, bytes_max: usize) -> Result<Vec<u8>,
 /// # Errors
 /// If the directory cannot be created, belongs to another user, or is accessible to others.
 pub fn private_folder(path: &Path) -> Result<(), FileError> {
-    let failed = |error| FileError::MakeFolder(path.to_path_buf(), error);
-    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
-    let metadata = std::fs::metadata(path).map_err(failed)?;
-    let uid = rustix::process::geteuid().as_raw();
-    if metadata.uid() != uid {
-        return Err(FileError::NotOurs(path.to_path_buf(), metadata.uid(), uid));
+    let create_error = |error| FileError::MakeFolder(path.to_path_buf(), error);
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(create_error)?;
+    let metadata = std::fs::metadata(path).map_err(create_error)?;
+    let process_uid = rustix::process::geteuid().as_raw();
+    if metadata.uid() != process_uid {
+        return Err(FileError::NotOurs(path.to_path_buf(), metadata.uid(), process_uid));
     }
     let mode = metadata.mode() & 0o777;
     if mode & 0o077 != 0 {
@@ -217,21 +221,23 @@ impl FolderLock {
     /// If another process holds the lock. The error includes its pid, if known.
     pub fn take(directory: &Path) -> Result<FolderLock, FileError> {
         let path = directory.join(LOCK_FILE);
-        let failed = |error| FileError::Open(path.clone(), error);
+        let open_error = |error| FileError::Open(path.clone(), error);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(PRIVATE);
-        let file = options.open(&path).map_err(failed)?;
+        let file = options.open(&path).map_err(open_error)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                let holder_pid = read_from_file(&path, &file, 32).unwrap_or_default();
+                let holder_pid =
+                    read_from_file(&path, &file, PID_TEXT_BYTES_MAX).unwrap_or_default();
                 let holder_pid = String::from_utf8_lossy(&holder_pid).trim().to_string();
                 return Err(FileError::Locked(directory.to_path_buf(), holder_pid));
             }
-            Err(TryLockError::Error(error)) => return Err(failed(error)),
+            Err(TryLockError::Error(error)) => return Err(open_error(error)),
         }
-        // The pid only serves the message above; the kernel holds the lock, even on a full disk.
-        // Overwrite in place: a truncated file would have to allocate its space again.
+        // The pid is only for the error message above, so a failed write is ignored: the kernel
+        // holds the lock, even on a full disk. Overwrite in place, since a truncated file would
+        // have to allocate its space again.
         let pid = std::process::id().to_string();
         let _ = file.write_all_at(pid.as_bytes(), 0).and_then(|()| file.set_len(pid.len() as u64));
         Ok(FolderLock { file })

@@ -19,7 +19,7 @@
 //! | [`passphrase`] | key derivation from a passphrase |
 //! | [`seal`] | encryption of stored secrets |
 //! | [`mask`] | masking of secret values in logs |
-//! | [`shutdown`] | signal handling and supervised tasks |
+//! | [`shutdown`] | signal handling and supervised Tokio tasks |
 //! | [`reserved_space`] | disk space that is reserved for small files when the disk is full |
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]

@@ -4,18 +4,18 @@ pub(crate) use yard_common::limits::*;
 
 // --- Connections and files -------------------------------------------------------------------
 
-/// TLS handshakes in progress at one listener. Beyond this, the address with the most handshakes
-/// loses its oldest.
+/// The most TLS handshakes in progress at one listener. When another one starts, the listener
+/// aborts the oldest handshake of the address that has the most.
 pub(crate) const HANDSHAKES_MAX: usize = 1_024;
 /// How long a TLS handshake may take, in milliseconds.
 pub(crate) const HANDSHAKE_MS: u64 = 5_000;
-/// Connections without a client certificate at one listener; further ones are closed.
+/// The most connections without a client certificate at one listener; further ones are closed.
 pub(crate) const UNAUTHENTICATED_MAX: usize = 256;
-/// Connections without a client certificate from one IP address.
+/// The most connections without a client certificate from one IP address.
 pub(crate) const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 64;
-/// The size of a file with certificates and keys.
+/// The maximum size of a file with certificates and keys.
 pub(crate) const PEM_FILE_BYTES_MAX: usize = 64 * 1024;
-/// Problems that are reported for one configuration file.
+/// The most problems that are reported for one configuration file.
 pub(crate) const CONFIG_PROBLEMS_MAX: usize = 100;
 
 const _: () = assert!(HANDSHAKE_MS < UNAUTHENTICATED_MS);

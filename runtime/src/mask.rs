@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 /// The replacement for a secret value.
 const MASK: &[u8] = b"***";
-/// Shorter values would mask ordinary text.
+/// Shorter values are not masked, since they would match ordinary text.
 const VALUE_BYTES_MIN: usize = 3;
-/// Shorter lines of a multi-line value are syntax, such as the braces of JSON.
+/// Shorter lines of a multi-line value are not masked, since they are usually syntax, such as the
+/// braces of JSON.
 const LINE_BYTES_MIN: usize = 8;
 
 /// Finds and masks the secret values of one job.
@@ -42,37 +43,41 @@ impl Masker {
     /// Masks an excerpt, which may begin in the middle of a value.
     #[must_use]
     pub fn mask_excerpt(&self, text: &[u8]) -> Vec<u8> {
-        let overlap = |pattern: &Vec<u8>| {
-            let mut lens = (LINE_BYTES_MIN..=pattern.len().min(text.len())).rev();
-            lens.find(|len| pattern.ends_with(&text[..*len]))
+        // The longest start of `text` that is the end of a secret value.
+        let overlap_len = |pattern: &Vec<u8>| {
+            let mut candidate_lens = (LINE_BYTES_MIN..=pattern.len().min(text.len())).rev();
+            candidate_lens.find(|len| pattern.ends_with(&text[..*len]))
         };
-        let partial_len = self.patterns.iter().filter_map(overlap).max().unwrap_or(0);
+        let partial_len = self.patterns.iter().filter_map(overlap_len).max().unwrap_or(0);
         let mut masked = if partial_len > 0 { MASK.to_vec() } else { Vec::new() };
         self.mask_before(&text[partial_len..], text.len() - partial_len, &mut masked);
         masked
     }
 
-    /// Appends the text before `end` to `masked`, including a value that starts before `end` and
-    /// reaches beyond it. Returns the number of bytes consumed.
+    /// Masks the text before the offset `end`, including a value that starts before `end` and
+    /// reaches beyond it, and appends the result to `masked`. Returns how many bytes of `text` were
+    /// consumed.
     fn mask_before(&self, text: &[u8], end: usize, masked: &mut Vec<u8>) -> usize {
-        let mut consumed = 0;
-        for secret in self.searcher.find_iter(text).take_while(|secret| secret.start() < end) {
-            masked.extend_from_slice(&text[consumed..secret.start()]);
+        let mut consumed_len = 0;
+        for secret_match in
+            self.searcher.find_iter(text).take_while(|secret_match| secret_match.start() < end)
+        {
+            masked.extend_from_slice(&text[consumed_len..secret_match.start()]);
             masked.extend_from_slice(MASK);
-            consumed = secret.end();
+            consumed_len = secret_match.end();
         }
-        masked.extend_from_slice(&text[consumed..end.max(consumed)]);
-        end.max(consumed)
+        masked.extend_from_slice(&text[consumed_len..end.max(consumed_len)]);
+        end.max(consumed_len)
     }
 
     /// The length of the longest suffix of `text` that more bytes could turn into a secret value.
     fn incomplete_len(&self, text: &[u8]) -> usize {
-        let overlap = |pattern: &Vec<u8>| {
+        let overlap_len = |pattern: &Vec<u8>| {
             (1..pattern.len().min(text.len() + 1))
                 .rev()
                 .find(|len| text.ends_with(&pattern[..*len]))
         };
-        self.patterns.iter().filter_map(overlap).max().unwrap_or(0)
+        self.patterns.iter().filter_map(overlap_len).max().unwrap_or(0)
     }
 }
 
@@ -87,19 +92,21 @@ impl MaskedStream {
     #[must_use]
     pub fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
         self.pending.extend_from_slice(chunk);
-        self.release(self.pending.len() - self.masker.incomplete_len(&self.pending))
+        let held_back_len = self.masker.incomplete_len(&self.pending);
+        self.release(self.pending.len() - held_back_len)
     }
 
-    /// Returns the bytes that were held back, at the end of the stream.
+    /// Masks and returns the bytes that were held back. Call this at the end of the stream.
     #[must_use]
     pub fn finish(&mut self) -> Vec<u8> {
         self.release(self.pending.len())
     }
 
+    /// Removes the pending bytes before the offset `end`, and returns them masked.
     fn release(&mut self, end: usize) -> Vec<u8> {
         let mut masked = Vec::with_capacity(end);
-        let consumed = self.masker.mask_before(&self.pending, end, &mut masked);
-        self.pending.drain(..consumed);
+        let consumed_len = self.masker.mask_before(&self.pending, end, &mut masked);
+        self.pending.drain(..consumed_len);
         masked
     }
 }
@@ -116,6 +123,7 @@ impl fmt::Debug for MaskedStream {
     }
 }
 
+/// The search patterns for a secret value: each of its lines that is long enough, trimmed.
 fn patterns_of(value: &[u8]) -> Vec<Vec<u8>> {
     let value = value.trim_ascii();
     let bytes_min = if value.contains(&b'\n') { LINE_BYTES_MIN } else { VALUE_BYTES_MIN };
@@ -135,13 +143,13 @@ mod tests {
     #[test]
     fn a_stream_is_masked_alike_however_it_is_split() {
         let text = b"1 hf_token_longer hf_token\n[rank0] second-line-of-key }\nhf_tok hf_token";
-        for size in 1..=text.len() {
+        for chunk_len in 1..=text.len() {
             let mut stream = MaskedStream::new(masker());
             let mut masked: Vec<u8> =
-                text.chunks(size).flat_map(|chunk| stream.push(chunk)).collect();
+                text.chunks(chunk_len).flat_map(|chunk| stream.push(chunk)).collect();
             masked.extend(stream.finish());
             let masked = String::from_utf8(masked).unwrap();
-            assert_eq!(masked, "1 *** ***\n[rank0] *** }\nhf_tok ***", "chunks of {size}");
+            assert_eq!(masked, "1 *** ***\n[rank0] *** }\nhf_tok ***", "chunks of {chunk_len}");
         }
     }
 

@@ -10,12 +10,13 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 const SALT_BYTES: usize = 16;
-/// Limits on the cost parameters, which are read from an untrusted file.
+// Limits on the cost parameters, which are read from an untrusted file.
 const MEMORY_KIB_MAX: u32 = 1 << 20;
 const PASSES_MAX: u32 = 100;
 const LANES_MAX: u32 = 64;
 
-/// The parameters and salt of a key derivation. `FromStr` parses the `Display` output.
+/// The parameters and salt of a key derivation function (KDF). `FromStr` parses the `Display`
+/// output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recipe {
     memory_kib: u32,
@@ -66,16 +67,18 @@ impl FromStr for Recipe {
 
     fn from_str(text: &str) -> Result<Recipe, RecipeError> {
         let fields: Vec<&str> = text.split(' ').collect();
-        let ["argon2id", memory, passes, lanes, salt] = fields[..] else { return Err(RecipeError) };
-        let number = |text: &str, max: u32| {
+        let ["argon2id", memory_kib, passes, lanes, salt] = fields[..] else {
+            return Err(RecipeError);
+        };
+        let parse_at_most = |text: &str, max: u32| {
             let number = text.parse::<u32>().ok();
             number.filter(|number| *number <= max).ok_or(RecipeError)
         };
         let salt = HEXLOWER.decode(salt.as_bytes()).map_err(|_| RecipeError)?;
         Ok(Recipe {
-            memory_kib: number(memory, MEMORY_KIB_MAX)?,
-            passes: number(passes, PASSES_MAX)?,
-            lanes: number(lanes, LANES_MAX)?,
+            memory_kib: parse_at_most(memory_kib, MEMORY_KIB_MAX)?,
+            passes: parse_at_most(passes, PASSES_MAX)?,
+            lanes: parse_at_most(lanes, LANES_MAX)?,
             salt: salt.try_into().map_err(|_| RecipeError)?,
         })
     }
@@ -87,28 +90,31 @@ mod tests {
 
     #[test]
     fn the_key_depends_on_the_passphrase_and_the_salt() {
-        let cheap = Recipe { memory_kib: 64, passes: 1, lanes: 1, ..Recipe::generate() };
-        let parsed: Recipe = cheap.to_string().parse().unwrap();
-        assert_eq!(parsed, cheap);
-        let id =
-            |recipe: &Recipe, passphrase: &str| recipe.key(passphrase.as_bytes()).unwrap().id();
-        assert_eq!(id(&cheap, "correct horse"), id(&parsed, "correct horse"));
-        assert_ne!(id(&cheap, "correct horse"), id(&cheap, "correct house"));
-        let other = Recipe { salt: [1; SALT_BYTES], ..cheap };
-        assert_ne!(id(&parsed, "correct horse"), id(&other, "correct horse"));
+        let cheap_params = Recipe { memory_kib: 64, passes: 1, lanes: 1, ..Recipe::generate() };
+        let parsed_params: Recipe = cheap_params.to_string().parse().unwrap();
+        assert_eq!(parsed_params, cheap_params);
+        let key_id =
+            |params: &Recipe, passphrase: &str| params.key(passphrase.as_bytes()).unwrap().id();
+        assert_eq!(key_id(&cheap_params, "correct horse"), key_id(&parsed_params, "correct horse"));
+        assert_ne!(key_id(&cheap_params, "correct horse"), key_id(&cheap_params, "correct house"));
+        let with_other_salt = Recipe { salt: [1; SALT_BYTES], ..cheap_params };
+        assert_ne!(
+            key_id(&parsed_params, "correct horse"),
+            key_id(&with_other_salt, "correct horse")
+        );
     }
 
     #[test]
     fn excessive_or_malformed_parameters_are_rejected() {
         let salt = "00".repeat(SALT_BYTES);
-        for (bad, case) in [
+        for (invalid_text, case) in [
             (format!("argon2id 4294967295 3 4 {salt}"), "memory"),
             (format!("argon2id 65536 4000000 4 {salt}"), "passes"),
             (format!("scrypt 65536 3 4 {salt}"), "another way"),
             ("argon2id 65536 3 4 00".to_string(), "salt"),
             (String::new(), "nothing"),
         ] {
-            assert_eq!(bad.parse::<Recipe>(), Err(RecipeError), "{case}");
+            assert_eq!(invalid_text.parse::<Recipe>(), Err(RecipeError), "{case}");
         }
     }
 }

@@ -1,12 +1,13 @@
 //! Disk space that is reserved for small files while the disk is full.
 //!
-//! A few zero-filled spare files are created in the directory while there is free space. To replace
-//! a file, a spare is overwritten and exchanged with it, and the old file becomes the next spare.
-//! So the change needs neither new blocks nor a new inode. Unlike free space, the spares cannot be
-//! used up by other processes.
+//! A few zero-filled spare files ("spares") are created in a directory while there is free space.
+//! To replace a file, a spare is overwritten and exchanged with that file, and the old file becomes
+//! a spare. So a replacement needs neither new blocks nor a new inode. Unlike free space, the
+//! spares cannot be used up by other processes.
 //!
-//! A spare is only as large as the file that it used to be. So each change takes the smallest spare
-//! that fits; otherwise small files would use up the spares that large files need.
+//! A spare that comes from an exchange is only as large as the old file. So each replacement takes
+//! the smallest spare that fits; otherwise small files would use up the spares that large files
+//! need.
 
 use crate::files::flush_folder;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -18,12 +19,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use yard_common::limits::{SETUP_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX};
 
-/// The number of spares. Replacing an existing file returns a spare; creating a file uses one up.
+/// The number of spares, including the large ones. Replacing an existing file yields a new spare;
+/// creating a file uses one up.
 const SPARE_COUNT: usize = 8;
-/// The size of a regular spare: more than a certificate with its key, or a node's self-description.
+/// The size of a regular spare: more than a certificate with its key, or a node's inventory.
 const SPARE_BYTES: usize = 16 * 1024;
-/// The number of spares for a pool's setup. The first change leaves a small spare behind, and the
-/// second change needs a large one too.
+/// How many of the spares are large enough for a pool's setup script and its variables. Two are
+/// needed: the first replacement turns a large spare into a small one, and the second replacement
+/// needs a large spare too.
 const LARGE_SPARE_COUNT: usize = 2;
 /// The size of a large spare.
 const LARGE_SPARE_BYTES: usize = 64 * 1024;
@@ -32,31 +35,35 @@ const _: () = assert!(
     SETUP_BYTES_MAX + SETUP_VARIABLES_MAX * SETUP_VARIABLE_BYTES_MAX + 8 * 1024 < LARGE_SPARE_BYTES
 );
 
-/// Serializes access, so that a search for a spare finds all of them, and none that is being
+/// Serializes access to the spares, so that a search finds all of them, and never one that is being
 /// written.
 static SPARES_LOCK: Mutex<()> = Mutex::new(());
 
 /// The path and intended size of each spare.
 fn spares(directory: &Path) -> impl Iterator<Item = (PathBuf, usize)> {
-    let bytes = |index| if index < LARGE_SPARE_COUNT { LARGE_SPARE_BYTES } else { SPARE_BYTES };
-    (0..SPARE_COUNT).map(move |index| (directory.join(format!(".spare-{index}")), bytes(index)))
+    let spare_len = |index| if index < LARGE_SPARE_COUNT { LARGE_SPARE_BYTES } else { SPARE_BYTES };
+    (0..SPARE_COUNT).map(move |index| (directory.join(format!(".spare-{index}")), spare_len(index)))
 }
 
-/// Renames the smallest spare that holds `len` bytes, or else the largest spare, to `temporary`.
-/// Returns the spare's original path.
-fn claim_spare(directory: &Path, len: u64, temporary: &Path) -> Option<PathBuf> {
-    let candidates = spares(directory).filter_map(|(spare, _)| {
-        let metadata = fs::metadata(&spare).ok()?;
-        Some((metadata.len().max(metadata.blocks() * 512), spare))
-    });
-    let mut candidates: Vec<_> = candidates.collect();
+/// Renames the smallest spare that holds `needed_len` bytes, or else the largest spare, to
+/// `temporary_path`. Returns the spare's original path.
+fn claim_spare(directory: &Path, needed_len: u64, temporary_path: &Path) -> Option<PathBuf> {
+    let mut candidates: Vec<(u64, PathBuf)> = spares(directory)
+        .filter_map(|(spare, _)| {
+            let metadata = fs::metadata(&spare).ok()?;
+            // `st_blocks` counts units of 512 bytes.
+            let capacity = metadata.len().max(metadata.blocks() * 512);
+            Some((capacity, spare))
+        })
+        .collect();
+    // First the spares that fit, from the smallest; then the others, from the largest.
     candidates.sort_by_key(|(capacity, _)| {
-        if *capacity >= len { (0, *capacity) } else { (1, u64::MAX - *capacity) }
+        if *capacity >= needed_len { (0, *capacity) } else { (1, u64::MAX - *capacity) }
     });
     candidates
         .into_iter()
         .map(|(_, spare)| spare)
-        .find(|spare| fs::rename(spare, temporary).is_ok())
+        .find(|spare| fs::rename(spare, temporary_path).is_ok())
 }
 
 /// Whether an error means that the disk or quota has no space for more bytes or files.
@@ -76,15 +83,15 @@ pub fn keep(directory: &Path) -> io::Result<()> {
             continue;
         }
         // Spares are claimed by name, so rename this one while it is being written.
-        let new = spare.with_extension("new");
-        match fs::rename(&spare, &new) {
+        let refill_path = spare.with_extension("new");
+        match fs::rename(&spare, &refill_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
         }
         // This also erases the previous content of a replaced file, such as a key.
-        let written = write_over(&new, &vec![0; len]).map(drop);
-        fs::rename(&new, &spare)?;
-        written?;
+        let write_result = write_over(&refill_path, &vec![0; len]).map(drop);
+        fs::rename(&refill_path, &spare)?;
+        write_result?;
     }
     Ok(())
 }
@@ -101,16 +108,16 @@ pub fn write_over(path: &Path, bytes: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Atomically exchanges `new` and `path`, and returns `true`. If `path` does not exist or the file
-/// system cannot exchange files, renames `new` to `path` instead, and returns `false`.
+/// Atomically exchanges `new_path` and `path`, and returns `true`. If `path` does not exist or the
+/// file system cannot exchange files, renames `new_path` to `path` instead, and returns `false`.
 ///
 /// # Errors
 /// If the rename fails.
-pub fn exchange(new: &Path, path: &Path) -> io::Result<bool> {
-    match renameat_with(CWD, new, CWD, path, RenameFlags::EXCHANGE) {
+pub fn exchange(new_path: &Path, path: &Path) -> io::Result<bool> {
+    match renameat_with(CWD, new_path, CWD, path, RenameFlags::EXCHANGE) {
         Ok(()) => Ok(true),
         Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-            fs::rename(new, path).map(|()| false)
+            fs::rename(new_path, path).map(|()| false)
         }
         Err(error) => Err(error.into()),
     }
@@ -120,23 +127,25 @@ pub fn exchange(new: &Path, path: &Path) -> io::Result<bool> {
 pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let storage_full = || io::Error::from(io::ErrorKind::StorageFull);
     let (directory, name) = path.parent().zip(path.file_name()).ok_or_else(storage_full)?;
-    let temporary = directory.join(format!(".{}.{:016x}", name.display(), rand::random::<u64>()));
+    let temporary_path =
+        directory.join(format!(".{}.{:016x}", name.display(), rand::random::<u64>()));
     let _guard = SPARES_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let spare =
-        claim_spare(directory, content.len() as u64, &temporary).ok_or_else(storage_full)?;
+        claim_spare(directory, content.len() as u64, &temporary_path).ok_or_else(storage_full)?;
     // Set the mode before writing, since the content may be a key.
-    let mode_set = fs::set_permissions(&temporary, Permissions::from_mode(mode));
-    let written = mode_set.and_then(|()| write_over(&temporary, content));
-    let replaced = written.and_then(|file| {
+    let chmod_result = fs::set_permissions(&temporary_path, Permissions::from_mode(mode));
+    let write_result = chmod_result.and_then(|()| write_over(&temporary_path, content));
+    let exchange_result = write_result.and_then(|file| {
         file.set_len(content.len() as u64)?;
         file.sync_all()?;
-        exchange(&temporary, path)
+        exchange(&temporary_path, path)
     });
-    // The replaced file, or the spare itself after a failure, becomes a spare again.
-    if !matches!(replaced, Ok(false)) {
-        fs::rename(&temporary, &spare)?;
+    // The temporary path now holds the old file, or the spare itself after a failure. Either
+    // becomes a spare. After a plain rename (`Ok(false)`), the temporary path no longer exists.
+    if !matches!(exchange_result, Ok(false)) {
+        fs::rename(&temporary_path, &spare)?;
     }
-    replaced?;
+    exchange_result?;
     flush_folder(directory).map_err(io::Error::other)
 }
 
@@ -149,23 +158,26 @@ mod tests {
     fn replacing_a_file_reuses_the_spares() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
-        assert!(is_full(&replace(&path("a"), b"x", PRIVATE).unwrap_err()), "nothing is kept yet");
+        assert!(
+            is_full(&replace(&path("a"), b"x", PRIVATE).unwrap_err()),
+            "there are no spares yet"
+        );
         keep(directory.path()).unwrap();
-        let count = || fs::read_dir(directory.path()).unwrap().count();
-        assert_eq!(count(), SPARE_COUNT);
+        let file_count = || fs::read_dir(directory.path()).unwrap().count();
+        assert_eq!(file_count(), SPARE_COUNT);
         let content = vec![b'x'; 3_000];
         for index in 0..3 * SPARE_COUNT {
             let mode = if index % 2 == 0 { PUBLIC } else { PRIVATE };
             replace(&path("a"), &content[index..], mode).unwrap();
             assert_eq!(fs::read(path("a")).unwrap(), content[index..]);
             assert_eq!(fs::metadata(path("a")).unwrap().permissions().mode() & 0o777, mode);
-            assert_eq!(count(), SPARE_COUNT, "the one that was replaced is kept");
+            assert_eq!(file_count(), SPARE_COUNT, "the old file becomes a spare");
         }
         // Refilling the spares erases the replaced content.
         keep(directory.path()).unwrap();
         for (spare, len) in spares(directory.path()) {
             assert_eq!(fs::read(&spare).unwrap(), vec![0; len], "{spare:?}");
         }
-        assert_eq!(count(), SPARE_COUNT + 1);
+        assert_eq!(file_count(), SPARE_COUNT + 1);
     }
 }

@@ -1,8 +1,9 @@
 //! Notifications to the service manager (systemd): readiness, shutdown and watchdog pings.
 //!
 //! The protocol is that of `sd_notify`: lines in one datagram, sent to the socket in
-//! `NOTIFY_SOCKET`. Without that variable, nothing is sent. This is not left to a crate, because it
-//! needs a send timeout: a hung service manager must not delay a daemon's exit.
+//! `NOTIFY_SOCKET`. Without that variable, nothing is sent. This module implements the protocol
+//! instead of using a crate, because it needs a send timeout: a hung service manager must not delay
+//! a daemon's exit.
 
 use std::ffi::{OsStr, OsString};
 use std::future::pending;
@@ -18,7 +19,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of watchdog pings per watchdog timeout.
 const PINGS_PER_TIMEOUT: u32 = 3;
 
-/// The service manager, if one started this process.
+/// A handle for notifying the service manager. It does nothing if no manager started this process.
 #[derive(Debug, Default)]
 pub struct Manager {
     socket: Option<(UnixDatagram, SocketAddr)>,
@@ -30,8 +31,8 @@ impl Manager {
     /// Finds the service manager from the environment of this process.
     #[must_use]
     pub fn of_process() -> Manager {
-        let variable = |name: &str| std::env::var_os(name);
-        let manager = Manager::from_variables(variable, std::process::id());
+        let get_variable = |name: &str| std::env::var_os(name);
+        let manager = Manager::from_variables(get_variable, std::process::id());
         manager.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot open the service manager's notification socket");
             Manager::default()
@@ -39,22 +40,23 @@ impl Manager {
     }
 
     fn from_variables(
-        variable: impl Fn(&str) -> Option<OsString>,
+        get_variable: impl Fn(&str) -> Option<OsString>,
         own_pid: u32,
     ) -> io::Result<Manager> {
-        let socket_name = variable("NOTIFY_SOCKET").filter(|name| !name.is_empty());
+        let socket_name = get_variable("NOTIFY_SOCKET").filter(|name| !name.is_empty());
         let Some(name) = socket_name else { return Ok(Manager::default()) };
         let address = address(&name)?;
         let socket = UnixDatagram::unbound()?;
         socket.set_write_timeout(Some(SEND_TIMEOUT))?;
-        let number = |name: &str| variable(name)?.to_str()?.parse::<u64>().ok();
+        let numeric_variable = |name: &str| get_variable(name)?.to_str()?.parse::<u64>().ok();
         // Ignore watchdog settings that were inherited from a parent process.
-        let is_our_watchdog = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(own_pid));
-        let watchdog_timeout =
-            number("WATCHDOG_USEC").filter(|micros| is_our_watchdog && *micros > 0);
+        let is_our_watchdog =
+            numeric_variable("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(own_pid));
+        let timeout_micros =
+            numeric_variable("WATCHDOG_USEC").filter(|micros| is_our_watchdog && *micros > 0);
         Ok(Manager {
             socket: Some((socket, address)),
-            watchdog_timeout: watchdog_timeout.map(Duration::from_micros),
+            watchdog_timeout: timeout_micros.map(Duration::from_micros),
         })
     }
 
@@ -73,7 +75,8 @@ impl Manager {
         self.notify(&format!("EXTEND_TIMEOUT_USEC={}", extra_time.as_micros()));
     }
 
-    /// Pings the watchdog. Do not call this from a task that keeps running when others hang.
+    /// Pings the watchdog. Do not call this from a Tokio task that keeps running when the others
+    /// hang, since the watchdog would then miss the hang.
     pub fn alive(&self) {
         self.notify("WATCHDOG=1");
     }
@@ -122,12 +125,14 @@ impl WatchdogTimer {
 mod tests {
     use super::*;
 
+    const OWN_PID: u32 = 7;
+
     fn manager(variables: &[(&str, &str)]) -> Manager {
         let lookup = |name: &str| {
             let variable = variables.iter().find(|(key, _)| *key == name);
             variable.map(|(_, value)| OsString::from(value))
         };
-        Manager::from_variables(lookup, 7).unwrap()
+        Manager::from_variables(lookup, OWN_PID).unwrap()
     }
 
     #[test]
@@ -142,8 +147,8 @@ mod tests {
         manager.needs(Duration::from_secs(5));
         let receive = || {
             let mut bytes = [0; 64];
-            let count = socket.recv(&mut bytes).unwrap();
-            String::from_utf8_lossy(&bytes[..count]).into_owned()
+            let len = socket.recv(&mut bytes).unwrap();
+            String::from_utf8_lossy(&bytes[..len]).into_owned()
         };
         assert_eq!([receive(), receive(), receive()], ["READY=1", "WATCHDOG=1", "STOPPING=1"]);
         assert_eq!(receive(), "EXTEND_TIMEOUT_USEC=5000000");
@@ -159,21 +164,21 @@ mod tests {
             UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
         manager(&[("NOTIFY_SOCKET", &format!("@{name}"))]).ready();
         let mut bytes = [0; 64];
-        assert_eq!(socket.recv(&mut bytes).unwrap(), 7);
+        assert_eq!(socket.recv(&mut bytes).unwrap(), "READY=1".len());
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_watchdog_is_pinged_three_times_per_timeout() {
-        let socket = ("NOTIFY_SOCKET", "/nowhere");
-        let watched = [socket, ("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "7")];
-        let mut pulse = manager(&watched).pulse();
-        pulse.beat().await;
-        let start = tokio::time::Instant::now();
-        pulse.beat().await;
-        assert_eq!(start.elapsed(), Duration::from_secs(1));
+        let socket_variable = ("NOTIFY_SOCKET", "/nowhere");
+        let with_watchdog = [socket_variable, ("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "7")];
+        let mut timer = manager(&with_watchdog).pulse();
+        timer.beat().await;
+        let started_at = tokio::time::Instant::now();
+        timer.beat().await;
+        assert_eq!(started_at.elapsed(), Duration::from_secs(1));
         for variables in [
-            &[socket][..],
-            &[socket, ("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "8")],
+            &[socket_variable][..],
+            &[socket_variable, ("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "8")],
             &[("WATCHDOG_USEC", "3000000")],
         ] {
             assert_eq!(manager(variables).watchdog_timeout, None, "{variables:?}");
@@ -182,9 +187,9 @@ mod tests {
 
     #[test]
     fn without_a_manager_nothing_is_sent() {
-        let absent = manager(&[]);
-        assert!(absent.socket.is_none());
-        absent.ready();
+        let without_manager = manager(&[]);
+        assert!(without_manager.socket.is_none());
+        without_manager.ready();
         assert!(manager(&[("NOTIFY_SOCKET", "")]).socket.is_none());
     }
 }

@@ -1,13 +1,13 @@
 //! Sealing (encryption) of small secrets. The stored and replicated data is useless without the
 //! sealing key, which is stored elsewhere.
 //!
-//! Each value has its own key, derived by HKDF from the sealing key and 16 random bytes, and is
-//! encrypted with AES-256-GCM. The value's context, the object that it belongs to, is authenticated
-//! as associated data, so that one value cannot be substituted for another. No key is used twice,
-//! even after a restore from a backup, since no counter is involved.
+//! Each value has its own key, derived by HKDF from the sealing key and a random salt of 16 bytes,
+//! and is encrypted with AES-256-GCM. The value's context, the object that it belongs to, is
+//! authenticated as associated data, so that one value cannot be substituted for another. No key is
+//! used twice, even after a restore from a backup, since no counter is involved.
 //!
 //! ```text
-//! format (1) | id of the sealing key (8) | random (16) | ciphertext and tag
+//! format (1) | id of the sealing key (8) | salt (16) | ciphertext and tag
 //! ```
 
 use data_encoding::HEXLOWER;
@@ -23,10 +23,12 @@ const KEY_BYTES: usize = 32;
 const ID_BYTES: usize = 8;
 const RANDOM_BYTES: usize = 16;
 const HEADER_BYTES: usize = 1 + ID_BYTES + RANDOM_BYTES;
-/// The only format so far.
+/// The first byte of sealed data. There is only one format so far.
 const FORMAT: u8 = 1;
+/// The length of the authentication tag of AES-GCM.
+const TAG_BYTES: usize = 16;
 /// The bytes that sealing adds to a value: the header and the authentication tag.
-pub const SEAL_BYTES: usize = HEADER_BYTES + 16;
+pub const SEAL_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 
 /// Why a key could not be parsed, or sealed data could not be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -88,7 +90,8 @@ impl SealingKey {
         Ok(SealingKey::new(bytes))
     }
 
-    /// The key in hexadecimal, only for a private file or for the other coordinators.
+    /// The key in hexadecimal. Write it only to a private file, and send it only to other
+    /// coordinators.
     #[must_use]
     pub fn to_text(&self) -> Zeroizing<String> {
         Zeroizing::new(HEXLOWER.encode(self.bytes.as_ref()))
@@ -113,15 +116,15 @@ impl SealingKey {
     /// If the kernel gives no random bytes.
     #[must_use]
     pub fn seal(&self, value: &[u8], context: &[u8]) -> Vec<u8> {
-        let mut random = [0; RANDOM_BYTES];
-        SystemRandom::new().fill(&mut random).expect("the kernel gives random bytes");
+        let mut salt = [0; RANDOM_BYTES];
+        SystemRandom::new().fill(&mut salt).expect("the kernel gives random bytes");
         let mut sealed = Vec::with_capacity(value.len() + SEAL_BYTES);
         sealed.push(FORMAT);
         sealed.extend_from_slice(&self.id.to_be_bytes());
-        sealed.extend_from_slice(&random);
+        sealed.extend_from_slice(&salt);
         let aad = Aad::from([&sealed[..], context].concat());
         let mut body = value.to_vec();
-        let key = self.value_key(&random);
+        let key = self.value_key(&salt);
         key.seal_in_place_append_tag(nonce(), aad, &mut body).expect("a secret is short");
         sealed.append(&mut body);
         sealed
@@ -137,18 +140,20 @@ impl SealingKey {
         }
         let (header, body) = sealed.split_at(HEADER_BYTES);
         let aad = Aad::from([header, context].concat());
-        let key = self.value_key(&header[1 + ID_BYTES..]);
+        let salt = &header[1 + ID_BYTES..];
+        let key = self.value_key(salt);
         let mut body = Zeroizing::new(body.to_vec());
-        let opened = key.open_in_place(nonce(), aad, &mut body).map_err(|_| SealError::Refused)?;
-        let len = opened.len();
-        body.truncate(len);
+        let plaintext =
+            key.open_in_place(nonce(), aad, &mut body).map_err(|_| SealError::Refused)?;
+        let plaintext_len = plaintext.len();
+        body.truncate(plaintext_len);
         Ok(body)
     }
 
     /// Derives the encryption key of one value.
-    fn value_key(&self, random: &[u8]) -> LessSafeKey {
-        let derived = Salt::new(HKDF_SHA256, random).extract(self.bytes.as_ref());
-        let key = derived.expand(&[b"yard secret"], &AES_256_GCM);
+    fn value_key(&self, salt: &[u8]) -> LessSafeKey {
+        let pseudorandom_key = Salt::new(HKDF_SHA256, salt).extract(self.bytes.as_ref());
+        let key = pseudorandom_key.expand(&[b"yard secret"], &AES_256_GCM);
         LessSafeKey::new(UnboundKey::from(key.expect("a key is shorter than HKDF's limit")))
     }
 }
@@ -189,7 +194,11 @@ mod tests {
         }
         assert!(key.open(&sealed, b"default/db/2").is_err());
         assert!(SealingKey::generate().open(&sealed, b"default/db/1").is_err());
-        assert_ne!(key.seal(b"hunter2", b"default/db/1"), sealed, "equal values do not show");
+        assert_ne!(
+            key.seal(b"hunter2", b"default/db/1"),
+            sealed,
+            "equal values are sealed differently"
+        );
     }
 
     #[test]

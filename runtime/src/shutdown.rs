@@ -1,5 +1,5 @@
-//! Graceful shutdown: a signal requests it, every task is cancelled, and each task's owner waits
-//! for the task to finish.
+//! Graceful shutdown: a signal requests it, every Tokio task is cancelled, and each task's owner
+//! waits for the task to finish. In this module, a task is always a Tokio task.
 //!
 //! No task runs detached. Each has a name and an owner, which detects a panic immediately.
 
@@ -20,7 +20,7 @@ pub enum Signal {
     Reload,
 }
 
-/// The signals of this process.
+/// Receives the signals that stop or reload this process.
 #[derive(Debug)]
 pub struct Signals {
     terminate: SignalStream,
@@ -51,7 +51,7 @@ impl Signals {
     }
 }
 
-/// A finished task.
+/// A Tokio task that has finished.
 #[derive(Debug)]
 pub struct Ended {
     /// The name of the task.
@@ -71,7 +71,7 @@ pub enum Outcome {
     Aborted,
 }
 
-/// The tasks of one owner. Dropping the set aborts them all.
+/// The Tokio tasks of one owner. Dropping the set aborts them all.
 #[derive(Debug, Default)]
 pub struct Tasks {
     stop: CancellationToken,
@@ -80,10 +80,10 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// Creates an empty set, whose tasks should return when `stop` is cancelled.
+    /// Creates an empty set, whose tasks should return when `stop_token` is cancelled.
     #[must_use]
-    pub fn new(stop: CancellationToken) -> Tasks {
-        Tasks { stop, running: JoinSet::new(), names: HashMap::new() }
+    pub fn new(stop_token: CancellationToken) -> Tasks {
+        Tasks { stop: stop_token, running: JoinSet::new(), names: HashMap::new() }
     }
 
     /// The cancellation token that the tasks should watch.
@@ -124,33 +124,33 @@ impl Tasks {
     /// Returns the tasks that panicked or were aborted.
     pub async fn stop(mut self, grace: Duration) -> Vec<Ended> {
         self.stop.cancel();
-        let mut unclean = Vec::new();
+        let mut failed_tasks = Vec::new();
         let deadline = tokio::time::sleep(grace);
         tokio::pin!(deadline);
         let mut is_grace_over = false;
         loop {
-            let ended = tokio::select! {
-                ended = self.next_ended() => ended,
+            let finished_task = tokio::select! {
+                finished_task = self.next_ended() => finished_task,
                 () = &mut deadline, if !is_grace_over => {
                     is_grace_over = true;
                     self.running.abort_all();
                     continue;
                 }
             };
-            match ended {
+            match finished_task {
                 Some(Ended { outcome: Outcome::Returned, .. }) => {}
-                Some(ended) => unclean.push(ended),
-                None => return unclean,
+                Some(finished_task) => failed_tasks.push(finished_task),
+                None => return failed_tasks,
             }
         }
     }
 }
 
 fn outcome_of(error: JoinError) -> Outcome {
-    let Ok(panic) = error.try_into_panic() else { return Outcome::Aborted };
-    let message = match panic.downcast::<String>() {
+    let Ok(payload) = error.try_into_panic() else { return Outcome::Aborted };
+    let message = match payload.downcast::<String>() {
         Ok(text) => *text,
-        Err(other) => match other.downcast::<&'static str>() {
+        Err(other_payload) => match other_payload.downcast::<&'static str>() {
             Ok(text) => (*text).to_string(),
             Err(_) => "no message".to_string(),
         },
@@ -166,31 +166,31 @@ mod tests {
     async fn tasks_are_cancelled_and_awaited() {
         let mut tasks = Tasks::new(CancellationToken::new());
         let token = tasks.token();
-        let (send, receive) = tokio::sync::oneshot::channel();
+        let (done_tx, done_rx) = tokio::sync::oneshot::channel();
         tasks.spawn("good", async move {
             token.cancelled().await;
-            send.send(()).unwrap();
+            done_tx.send(()).unwrap();
         });
         assert!(tasks.stop(Duration::from_secs(600)).await.is_empty());
-        receive.await.unwrap();
+        done_rx.await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_task_that_ignores_cancellation_is_aborted_and_reported() {
         let mut tasks = Tasks::default();
         tasks.spawn("deaf", std::future::pending());
-        let unclean = tasks.stop(Duration::from_secs(5)).await;
-        assert_eq!(unclean.len(), 1);
-        assert_eq!((unclean[0].name, &unclean[0].outcome), ("deaf", &Outcome::Aborted));
+        let failed_tasks = tasks.stop(Duration::from_secs(5)).await;
+        assert_eq!(failed_tasks.len(), 1);
+        assert_eq!((failed_tasks[0].name, &failed_tasks[0].outcome), ("deaf", &Outcome::Aborted));
     }
 
     #[tokio::test]
     async fn a_panic_is_reported_with_its_message() {
         let mut tasks = Tasks::default();
         tasks.spawn("planner", async { panic!("invariant {}", 7) });
-        let ended = tasks.next_ended().await.unwrap();
-        assert_eq!(ended.name, "planner");
-        assert_eq!(ended.outcome, Outcome::Panicked("invariant 7".into()));
+        let finished_task = tasks.next_ended().await.unwrap();
+        assert_eq!(finished_task.name, "planner");
+        assert_eq!(finished_task.outcome, Outcome::Panicked("invariant 7".into()));
         assert!(tasks.next_ended().await.is_none() && tasks.is_empty());
     }
 

@@ -8,7 +8,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 
-/// Environment variable with a filter, such as `info` or `yard_agent=debug,info`.
+/// The environment variable with a log filter, such as `info` or `yard_agent=debug,info`.
 pub const FILTER_VARIABLE: &str = "YARD_LOG";
 
 /// The filter that applies if neither the options nor the environment set one.
@@ -29,8 +29,8 @@ pub enum Format {
 pub struct Options {
     /// The format of log lines.
     pub format: Format,
-    /// The log filter. Defaults to [`FILTER_VARIABLE`], or else to `info`, with only warnings and
-    /// errors from the Raft library.
+    /// The log filter. Defaults to the value of [`FILTER_VARIABLE`], or else to `info`, with only
+    /// warnings and errors from the Raft library.
     pub filter: Option<String>,
 }
 
@@ -60,29 +60,29 @@ impl Telemetry {
     /// # Errors
     /// If the filter is invalid, or logging is already initialized.
     pub fn start(options: &Options) -> Result<Telemetry, TelemetryError> {
-        let text = options.filter.clone().or_else(|| std::env::var(FILTER_VARIABLE).ok());
-        let filter = parse(text.as_deref().unwrap_or(DEFAULT_FILTER))?;
-        let (filter, handle) = reload::Layer::new(filter);
+        let filter_text = options.filter.clone().or_else(|| std::env::var(FILTER_VARIABLE).ok());
+        let filter = parse(filter_text.as_deref().unwrap_or(DEFAULT_FILTER))?;
+        let (filter_layer, filter_handle) = reload::Layer::new(filter);
         let output_layer = match options.format {
             Format::Text => {
-                let use_color = std::io::stderr().is_terminal() && !no_color();
-                fmt::layer().with_writer(std::io::stderr).with_ansi(use_color).boxed()
+                let should_use_color = std::io::stderr().is_terminal() && !no_color();
+                fmt::layer().with_writer(std::io::stderr).with_ansi(should_use_color).boxed()
             }
             Format::Json => {
                 fmt::layer().json().flatten_event(true).with_writer(std::io::stderr).boxed()
             }
         };
-        let registry = tracing_subscriber::registry().with(filter).with(output_layer);
+        let registry = tracing_subscriber::registry().with(filter_layer).with(output_layer);
         registry.try_init().map_err(TelemetryError::Twice)?;
-        Ok(Telemetry { filter: handle })
+        Ok(Telemetry { filter: filter_handle })
     }
 
     /// Replaces the log filter.
     ///
     /// # Errors
     /// If the filter is invalid. The old filter then stays in effect.
-    pub fn set_filter(&self, text: &str) -> Result<(), TelemetryError> {
-        self.filter.reload(parse(text)?).map_err(TelemetryError::Gone)
+    pub fn set_filter(&self, filter_text: &str) -> Result<(), TelemetryError> {
+        self.filter.reload(parse(filter_text)?).map_err(TelemetryError::Gone)
     }
 }
 
@@ -90,7 +90,7 @@ fn parse(text: &str) -> Result<EnvFilter, TelemetryError> {
     EnvFilter::try_new(text).map_err(|error| TelemetryError::Filter(text.to_string(), error))
 }
 
-/// Whether the user wants no colours (no-color.org).
+/// Whether the user has disabled colors (no-color.org).
 fn no_color() -> bool {
     std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
 }
@@ -103,8 +103,8 @@ mod tests {
     fn a_filter_is_checked_before_it_is_used() {
         let error = parse("yard_agent=loud").unwrap_err().to_string();
         assert!(error.contains("yard_agent=loud") && error.contains("write"), "{error}");
-        for good in ["info", "yard_agent=debug,info", "warn,h2=off"] {
-            assert!(parse(good).is_ok(), "{good}");
+        for valid_filter in ["info", "yard_agent=debug,info", "warn,h2=off"] {
+            assert!(parse(valid_filter).is_ok(), "{valid_filter}");
         }
     }
 }

@@ -4,6 +4,8 @@
 //! The certificates, CA keys and verification are real; clocks and randomness come from a seed. The
 //! documented ways to access a cluster must always work: root on a running coordinator uses the CA
 //! keys, and any principal that connected often enough uses its own certificate.
+//!
+//! Throughout, `now_ms` is the true time, and a `clock_ms` is the time on one machine's clock.
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 use std::time::Duration;
@@ -16,7 +18,7 @@ const HOUR_MS: u64 = 3_600 * 1_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// The simulated time between two steps.
 const STEP_MS: u64 = 12 * HOUR_MS;
-/// Midnight of some day.
+/// The start of the simulation, as Unix time: midnight of an arbitrary day.
 const START_MS: u64 = 20_500 * DAY_MS;
 /// A principal that reaches a coordinator at least this often never lets its certificate expire:
 /// renewal is due after two thirds of the lifetime, plus up to a tenth.
@@ -40,27 +42,30 @@ impl Rng {
         self.next() % end
     }
 
+    /// Returns `true` with a probability of one in `count`.
     fn one_in(&mut self, count: u64) -> bool {
         self.below(count) == 0
     }
 
     /// Draws the offset of a wrong clock.
     fn clock_error_ms(&mut self, now_ms: u64) -> i64 {
-        let hour = HOUR_MS.cast_signed();
-        let day = DAY_MS.cast_signed();
-        let errors = [
+        let hour_ms = HOUR_MS.cast_signed();
+        let day_ms = DAY_MS.cast_signed();
+        let offsets_ms = [
             // Local time instead of UTC, a mistyped date, a wrong time server, or a dead battery.
-            -9 * hour,
-            9 * hour,
-            -3 * day,
-            25 * day,
-            45 * day,
-            -45 * day,
-            400 * day,
-            -400 * day,
+            -9 * hour_ms,
+            9 * hour_ms,
+            -3 * day_ms,
+            25 * day_ms,
+            45 * day_ms,
+            -45 * day_ms,
+            400 * day_ms,
+            -400 * day_ms,
             -now_ms.cast_signed(),
         ];
-        errors[usize::try_from(self.below(errors.len() as u64)).expect("it is small")]
+        let index =
+            usize::try_from(self.below(offsets_ms.len() as u64)).expect("the index is small");
+        offsets_ms[index]
     }
 }
 
@@ -104,44 +109,56 @@ impl Machine {
 struct Participant {
     principal: Principal,
     machine: Machine,
+    /// The current certificate.
     issued: Issued,
+    /// The random value that determines when the certificate is renewed.
     jitter: u64,
-    /// The number of steps between two of its actions. Users are not active all the time.
+    /// The number of steps between two of the participant's actions. Users are not active all the
+    /// time.
     period_steps: u64,
-    /// When it last had the opportunity to renew its certificate.
+    /// When the participant last had an opportunity to renew its certificate.
     last_contact_ms: u64,
 }
 
 struct World {
     rng: Rng,
     authority: Authority,
+    /// One key for all certificates, since the key does not affect renewal.
     key: KeyRequest,
     coordinators: Vec<Participant>,
+    /// The agents and the users.
     clients: Vec<Participant>,
     /// How often a client was absent for too long, and needed a token to get a new certificate.
     token_recoveries: u32,
 }
 
 fn issue(authority: &Authority, key: &KeyRequest, principal: Principal, clock_ms: u64) -> Issued {
-    authority.issue(key.der(), principal, &[], clock_ms, CERTIFICATE_LIFE_MS).expect("it is signed")
+    authority
+        .issue(key.der(), principal, &[], clock_ms, CERTIFICATE_LIFE_MS)
+        .expect("the CSR is valid")
 }
 
-/// Whether a connection succeeds. Each side verifies the other by its own clock.
-fn connects(trust: &Trust, (client, client_ms): (&Issued, u64), server: (&Issued, u64)) -> bool {
-    let (server, server_ms) = server;
-    let unix_time = |ms: u64| UnixTime::since_unix_epoch(Duration::from_millis(ms));
+/// Whether a connection succeeds. Each side is a certificate and the time on its machine's clock,
+/// by which it verifies the other side.
+fn connects(
+    trust: &Trust,
+    (client, client_clock_ms): (&Issued, u64),
+    (server, server_clock_ms): (&Issued, u64),
+) -> bool {
+    let unix_time = |clock_ms: u64| UnixTime::since_unix_epoch(Duration::from_millis(clock_ms));
     let leaf = |issued: &Issued| CertificateDer::from(issued.certificate.clone());
-    trust.verify_server(&leaf(server), unix_time(client_ms)).is_ok()
-        && trust.verify_client(&leaf(client), unix_time(server_ms)).is_ok()
-        && client.peer.is_current(server_ms)
+    trust.verify_server(&leaf(server), unix_time(client_clock_ms)).is_ok()
+        && trust.verify_client(&leaf(client), unix_time(server_clock_ms)).is_ok()
+        && client.peer.is_current(server_clock_ms)
 }
 
 impl World {
     fn new(seed: u64) -> World {
         let mut rng = Rng(seed);
-        let authority = Authority::create(ClusterId::from_u128(7), START_MS).expect("CAs are made");
-        let key = KeyRequest::new().expect("a key is made");
-        let mut participant = |principal, period_steps| Participant {
+        let authority =
+            Authority::create(ClusterId::from_u128(7), START_MS).expect("the CAs are created");
+        let key = KeyRequest::new().expect("a key is generated");
+        let mut new_participant = |principal, period_steps| Participant {
             principal,
             machine: Machine::default(),
             issued: issue(&authority, &key, principal, START_MS),
@@ -150,16 +167,18 @@ impl World {
             last_contact_ms: START_MS,
         };
         let coordinators =
-            (1..=3).map(|id| participant(Principal::Member(MemberId(id)), 1)).collect();
+            (1..=3).map(|id| new_participant(Principal::Member(MemberId(id)), 1)).collect();
         let agents = (0..4).map(|id| (Principal::Node(NodeId(id)), 2));
-        // Daily, weekly, and now and then.
-        let users = [2, 14, 50].into_iter().zip(0..);
-        let users =
-            users.map(|(period_steps, id)| (Principal::User(PrincipalId(id)), period_steps));
+        // The users are active daily, weekly, and every 25 days.
+        let user_periods_steps = [2, 14, 50];
+        let users = user_periods_steps
+            .into_iter()
+            .zip(0..)
+            .map(|(period_steps, id)| (Principal::User(PrincipalId(id)), period_steps));
         let clients = agents
             .chain(users)
-            .map(|(principal, period_steps)| participant(principal, period_steps));
-        let clients = clients.collect();
+            .map(|(principal, period_steps)| new_participant(principal, period_steps))
+            .collect();
         World { rng, authority, key, coordinators, clients, token_recoveries: 0 }
     }
 
@@ -212,10 +231,13 @@ impl World {
             // Nothing has changed, so the login is checked only occasionally.
             return;
         }
-        let root = issue(authority, key, Principal::User(PrincipalId(0)), clock_ms);
-        let can_connect =
-            connects(authority.trust(), (&root, clock_ms), (&coordinator.issued, clock_ms));
-        assert!(can_connect, "root is locked out of {} at {clock_ms}", coordinator.principal);
+        let root_certificate = issue(authority, key, Principal::User(PrincipalId(0)), clock_ms);
+        let can_log_in = connects(
+            authority.trust(),
+            (&root_certificate, clock_ms),
+            (&coordinator.issued, clock_ms),
+        );
+        assert!(can_log_in, "root is locked out of {} at {clock_ms}", coordinator.principal);
     }
 
     /// An agent checks its certificate, or a user runs a command.
@@ -228,34 +250,35 @@ impl World {
         for coordinator in
             coordinators.iter().filter(|coordinator| coordinator.machine.is_on(now_ms))
         {
-            let server_ms = coordinator.machine.clock(now_ms);
+            let server_clock_ms = coordinator.machine.clock(now_ms);
             should_be_served |= client.machine.has_correct_clock(now_ms)
                 && coordinator.machine.has_correct_clock(now_ms);
             let client_side = (&client.issued, clock_ms);
-            let server_side = (&coordinator.issued, server_ms);
-            let wants_renewal = client.issued.peer.asks(clock_ms, client.jitter);
-            if is_served && !wants_renewal || !connects(authority.trust(), client_side, server_side)
-            {
+            let server_side = (&coordinator.issued, server_clock_ms);
+            let should_renew = client.issued.peer.asks(clock_ms, client.jitter);
+            let needs_connection = !is_served || should_renew;
+            if !needs_connection || !connects(authority.trust(), client_side, server_side) {
                 continue;
             }
             is_served = true;
-            if wants_renewal {
-                let renewed = issue(authority, key, client.principal, server_ms);
-                if renewed.peer.may_follow(&client.issued.peer, clock_ms) {
-                    client.issued = renewed;
+            if should_renew {
+                let renewed_certificate = issue(authority, key, client.principal, server_clock_ms);
+                if renewed_certificate.peer.may_follow(&client.issued.peer, clock_ms) {
+                    client.issued = renewed_certificate;
                 }
             }
         }
         if !should_be_served {
             return;
         }
-        let away_ms = now_ms - std::mem::replace(&mut client.last_contact_ms, now_ms);
+        let absence_ms = now_ms - client.last_contact_ms;
+        client.last_contact_ms = now_ms;
         if !is_served {
             let principal = client.principal;
             assert!(
-                away_ms > SAFE_ABSENCE_MS,
+                absence_ms > SAFE_ABSENCE_MS,
                 "{principal} is locked out after {} h",
-                away_ms / HOUR_MS
+                absence_ms / HOUR_MS
             );
             // Recover with a token from a user who still has access, as root on a coordinator
             // always does.
@@ -269,9 +292,12 @@ impl World {
 fn the_cluster_stays_accessible_for_two_years() {
     let mut token_recoveries = 0;
     for seed in 0..SEEDS {
-        let mut world = World::new(seed);
-        (0..2 * 365 * DAY_MS / STEP_MS).for_each(|step_number| world.step(step_number));
-        token_recoveries += world.token_recoveries;
+        let mut simulation = World::new(seed);
+        let step_count = 2 * 365 * DAY_MS / STEP_MS;
+        for step_number in 0..step_count {
+            simulation.step(step_number);
+        }
+        token_recoveries += simulation.token_recoveries;
     }
-    assert!(token_recoveries > 0, "nobody was ever away for too long: {token_recoveries}");
+    assert!(token_recoveries > 0, "no client was absent for too long: {token_recoveries}");
 }

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[global_allocator]
 static ALLOCATOR: Switchable = Switchable;
 
-/// Never reset. A thread that receives a block also observes the value that was read when the block
-/// was allocated.
+/// Set once, and never reset. Relaxed ordering is enough: a thread that receives a block from
+/// mimalloc also observes the `true` that the allocating thread read.
 static USES_MIMALLOC: AtomicBool = AtomicBool::new(false);
 
 /// Serves all further allocations of this process from mimalloc.
@@ -24,10 +24,11 @@ pub fn use_mimalloc() {
 }
 
 fn is_from_mimalloc(block: *const u8) -> bool {
-    // SAFETY: this only looks the address up in mimalloc's page map.
+    // SAFETY: the call only finds the address in mimalloc's page map, and does not dereference it.
     USES_MIMALLOC.load(Ordering::Relaxed) && unsafe { mi::mi_any_heap_contains(block.cast()) }
 }
 
+/// Uses the system allocator until [`use_mimalloc`] is called, and mimalloc afterwards.
 struct Switchable;
 
 // SAFETY: both allocators meet the trait's contract, and each gets only its own blocks back.
@@ -57,13 +58,13 @@ unsafe impl GlobalAlloc for Switchable {
     }
 
     // SAFETY: the caller guarantees a live block of this layout.
-    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         // SAFETY: the block is passed to the allocator that returned it.
         unsafe {
             if is_from_mimalloc(block) {
-                mi::mi_realloc_aligned(block.cast(), size, layout.align()).cast()
+                mi::mi_realloc_aligned(block.cast(), new_size, layout.align()).cast()
             } else {
-                System.realloc(block, layout, size)
+                System.realloc(block, layout, new_size)
             }
         }
     }
@@ -91,22 +92,25 @@ mod tests {
 
     #[test]
     fn blocks_stay_with_their_allocator() {
-        // Up to the sizes that get a mapping of their own. Zeroed pages stay untouched.
+        // The sizes reach 1 GiB, so that the largest blocks get a memory mapping of their own. They
+        // use little memory, since zeroed pages are not touched.
         let allocate = || {
-            let bytes: Vec<_> = (0..=30).map(|power| vec![0u8; 1 << power]).collect();
-            (bytes, vec![Page(7)])
+            let blocks: Vec<_> = (0..=30).map(|power| vec![0u8; 1 << power]).collect();
+            (blocks, vec![Page(7)])
         };
-        let before = allocate();
+        let system_allocations = allocate();
         use_mimalloc();
-        for ((bytes, mut pages), expected) in [(before, false), (allocate(), true)] {
-            for block in bytes {
-                assert_eq!(is_from_mimalloc(block.as_ptr()), expected, "{}", block.len());
+        let mimalloc_allocations = allocate();
+        let cases = [(system_allocations, false), (mimalloc_allocations, true)];
+        for ((blocks, mut pages), expects_mimalloc) in cases {
+            for block in blocks {
+                assert_eq!(is_from_mimalloc(block.as_ptr()), expects_mimalloc, "{}", block.len());
                 assert_eq!(block.last(), Some(&0));
             }
             pages.resize(1_000, Page(8));
             assert_eq!(pages[..2], [Page(7), Page(8)]);
             assert!(pages.as_ptr().is_aligned());
-            assert_eq!(is_from_mimalloc(pages.as_ptr().cast()), expected);
+            assert_eq!(is_from_mimalloc(pages.as_ptr().cast()), expects_mimalloc);
             std::thread::spawn(move || drop(pages)).join().unwrap();
         }
     }

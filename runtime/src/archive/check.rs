@@ -8,25 +8,27 @@ use crate::digest::{Hash, Sha256};
 /// Verifies an archive stream as it arrives, in chunks of any length.
 #[derive(Debug)]
 pub struct StreamChecker {
+    /// The expected hash of the manifest.
     tree: Hash,
     manifest_bytes_max: usize,
     /// The bytes of the header and manifest received so far. Cleared once the manifest is parsed.
     prefix: Vec<u8>,
-    /// The remaining contents, the current one first. `None` until the manifest is parsed.
+    /// The contents that are not verified yet, the current one first. `None` until the manifest is
+    /// parsed.
     contents: Option<std::vec::IntoIter<Content>>,
-    /// The running hash of the current content.
+    /// Hashes the current content.
     hash: Sha256,
-    /// The bytes of the current content received so far.
+    /// How many bytes of the current content have been received.
     len: u64,
 }
 
 impl StreamChecker {
-    /// Creates a checker for the stream whose manifest has the hash `tree` and at most
+    /// Creates a checker for the stream whose manifest has the hash `manifest_hash` and at most
     /// `manifest_bytes_max` bytes.
     #[must_use]
-    pub fn new(tree: Hash, manifest_bytes_max: usize) -> StreamChecker {
+    pub fn new(manifest_hash: Hash, manifest_bytes_max: usize) -> StreamChecker {
         StreamChecker {
-            tree,
+            tree: manifest_hash,
             manifest_bytes_max,
             prefix: Vec::new(),
             contents: None,
@@ -68,10 +70,10 @@ impl StreamChecker {
                 ));
             };
             let missing_len = usize::try_from(content.len - self.len).unwrap_or(usize::MAX);
-            let (part, after_part) = rest.split_at(missing_len.min(rest.len()));
-            self.hash.update(part);
-            self.len += part.len() as u64;
-            rest = after_part;
+            let (content_bytes, after_content) = rest.split_at(missing_len.min(rest.len()));
+            self.hash.update(content_bytes);
+            self.len += content_bytes.len() as u64;
+            rest = after_content;
         }
     }
 
@@ -79,19 +81,22 @@ impl StreamChecker {
     fn take_manifest<'a>(&mut self, mut chunk: &'a [u8]) -> Result<&'a [u8], ArchiveError> {
         while self.contents.is_none() {
             let manifest_range = list_range(&self.prefix, self.manifest_bytes_max)?;
-            let end = manifest_range.as_ref().map_or(HEADER_BYTES, |range| range.end);
-            if let Some(manifest_range) = manifest_range.filter(|_| self.prefix.len() == end) {
-                let bytes = &self.prefix[manifest_range];
-                if Manifest::hash_of(bytes) != self.tree {
+            // Only the header is expected at first. The header then gives the manifest's length.
+            let prefix_len = manifest_range.as_ref().map_or(HEADER_BYTES, |range| range.end);
+            if let Some(manifest_range) = manifest_range.filter(|_| self.prefix.len() == prefix_len)
+            {
+                let manifest_bytes = &self.prefix[manifest_range];
+                if Manifest::hash_of(manifest_bytes) != self.tree {
                     return Err(ArchiveError::Damaged(self.tree));
                 }
-                self.contents = Some(Manifest::from_bytes(bytes)?.contents().into_iter());
+                self.contents = Some(Manifest::from_bytes(manifest_bytes)?.contents().into_iter());
                 self.prefix = Vec::new();
             } else if chunk.is_empty() {
                 break;
             } else {
-                let (part, rest) = chunk.split_at(chunk.len().min(end - self.prefix.len()));
-                self.prefix.extend_from_slice(part);
+                let (prefix_bytes, rest) =
+                    chunk.split_at(chunk.len().min(prefix_len - self.prefix.len()));
+                self.prefix.extend_from_slice(prefix_bytes);
                 chunk = rest;
             }
         }

@@ -47,7 +47,7 @@ pub enum Kind {
     Link(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
 }
 
-/// Identifies the content of a file.
+/// Identifies the content of a file, by its hash and length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Content {
     /// The hash of the content.
@@ -109,21 +109,21 @@ impl Manifest {
 
     /// Returns the hash of an encoded manifest, which identifies the tree.
     #[must_use]
-    pub fn hash_of(bytes: &[u8]) -> Hash {
-        let mut hash = Sha256::default();
-        hash.update(bytes);
-        hash.finish()
+    pub fn hash_of(manifest_bytes: &[u8]) -> Hash {
+        let mut hasher = Sha256::default();
+        hasher.update(manifest_bytes);
+        hasher.finish()
     }
 
-    /// Returns the start of a stream: the header, followed by the encoded manifest `bytes`.
+    /// Returns the start of a stream: the header, followed by the encoded manifest.
     #[must_use]
-    pub fn head_of(bytes: &[u8]) -> Vec<u8> {
-        let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        let mut header = Vec::with_capacity(HEADER_BYTES + bytes.len());
-        header.extend_from_slice(&MAGIC);
-        header.extend_from_slice(&len.to_le_bytes());
-        header.extend_from_slice(bytes);
-        header
+    pub fn head_of(manifest_bytes: &[u8]) -> Vec<u8> {
+        let manifest_len = u32::try_from(manifest_bytes.len()).unwrap_or(u32::MAX);
+        let mut prefix = Vec::with_capacity(HEADER_BYTES + manifest_bytes.len());
+        prefix.extend_from_slice(&MAGIC);
+        prefix.extend_from_slice(&manifest_len.to_le_bytes());
+        prefix.extend_from_slice(manifest_bytes);
+        prefix
     }
 
     /// All entries, sorted by path.
@@ -132,7 +132,7 @@ impl Manifest {
         &self.entries
     }
 
-    /// The files, with their contents.
+    /// The entries that are regular files, each with the id of its content.
     pub fn files(&self) -> impl Iterator<Item = (&Entry, Content)> {
         self.entries.iter().filter_map(|entry| match entry.kind {
             Kind::File { content, .. } => Some((entry, content)),
@@ -140,12 +140,12 @@ impl Manifest {
         })
     }
 
-    /// The distinct contents, in stream order.
+    /// The ids of the distinct contents, in stream order.
     #[must_use]
     pub fn contents(&self) -> Vec<Content> {
-        let mut seen = HashSet::new();
+        let mut seen_hashes = HashSet::new();
         let contents = self.files().map(|(_, content)| content);
-        contents.filter(|content| seen.insert(content.sha256)).collect()
+        contents.filter(|content| seen_hashes.insert(content.sha256)).collect()
     }
 
     /// The total size of all files, in bytes.
@@ -157,7 +157,7 @@ impl Manifest {
     fn check(&self) -> Result<(), ManifestError> {
         let mut directories: HashSet<&[u8]> = HashSet::new();
         let mut len_by_hash: HashMap<Hash, u64> = HashMap::new();
-        let mut previous: Option<&[u8]> = None;
+        let mut previous_path: Option<&[u8]> = None;
         for Entry { path, kind } in &self.entries {
             let path_text = || String::from_utf8_lossy(path).into_owned();
             let is_valid_component =
@@ -166,10 +166,10 @@ impl Manifest {
             if !is_well_formed || !path.split(|byte| *byte == b'/').all(is_valid_component) {
                 return Err(ManifestError::Path(path_text()));
             }
-            if previous.is_some_and(|previous| previous >= path.as_slice()) {
+            if previous_path.is_some_and(|previous_path| previous_path >= path.as_slice()) {
                 return Err(ManifestError::Order(path_text()));
             }
-            previous = Some(path);
+            previous_path = Some(path);
             // A parent is a prefix of its children, so it sorts before them.
             let parent = path.iter().rposition(|byte| *byte == b'/').map(|slash| &path[..slash]);
             if parent.is_some_and(|parent| !directories.contains(parent)) {

@@ -4,10 +4,10 @@
 //!   magic | length of the manifest | manifest | each content once, in the order of the manifest
 //! ```
 //!
-//! **Invariants.** The same files give the same stream on every machine, since it has no owners or
-//! timestamps. So a transfer can resume at any offset, from any source. All contents that are read
-//! are verified by their hashes. Unpacking writes only below the target directory, and follows no
-//! symlink from the stream.
+//! **Invariants.** The same files give the same stream on every machine, since the stream has no
+//! owners or timestamps. So a transfer can resume at any offset, from any source. All contents that
+//! are read are verified by their hashes. Unpacking writes only below the target directory, and
+//! follows no symlink from the stream.
 
 mod build;
 mod check;
@@ -27,8 +27,8 @@ use std::path::PathBuf;
 
 /// The first bytes of every stream. The last digits are the format version.
 const MAGIC: [u8; 8] = *b"ydtree01";
-/// The size of the header: the magic number and the length of the manifest.
-const HEADER_BYTES: usize = MAGIC.len() + 4;
+/// The size of the header: the magic number, and the length of the manifest as a `u32`.
+const HEADER_BYTES: usize = MAGIC.len() + size_of::<u32>();
 
 /// Why an archive could not be built, read or unpacked.
 #[derive(Debug, thiserror::Error)]

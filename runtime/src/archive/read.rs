@@ -11,25 +11,27 @@ use std::ops::Range;
 /// `prefix` is shorter than the header.
 ///
 /// # Errors
-/// If the stream is not an archive, or its manifest is larger than `bytes_max`.
-pub fn list_range(prefix: &[u8], bytes_max: usize) -> Result<Option<Range<usize>>, ArchiveError> {
-    let Some((magic, len)) = prefix.get(..HEADER_BYTES).map(|header| header.split_at(MAGIC.len()))
-    else {
-        return Ok(None);
-    };
-    let len = len.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
-    if magic != MAGIC || len > bytes_max {
+/// If the stream is not an archive, or its manifest is larger than `manifest_bytes_max`.
+pub fn list_range(
+    prefix: &[u8],
+    manifest_bytes_max: usize,
+) -> Result<Option<Range<usize>>, ArchiveError> {
+    let Some(header) = prefix.get(..HEADER_BYTES) else { return Ok(None) };
+    let (magic, len_bytes) = header.split_at(MAGIC.len());
+    // The length is little-endian.
+    let manifest_len = len_bytes.iter().rev().fold(0, |len, byte| len << 8 | usize::from(*byte));
+    if magic != MAGIC || manifest_len > manifest_bytes_max {
         return Err(ArchiveError::Magic);
     }
-    Ok(Some(HEADER_BYTES..HEADER_BYTES + len))
+    Ok(Some(HEADER_BYTES..HEADER_BYTES + manifest_len))
 }
 
 /// An archive stream whose manifest has been read.
 pub struct StreamReader<R> {
     from: R,
     manifest: Manifest,
-    /// The hash of the manifest.
     tree: Hash,
+    /// The contents that have not been read yet, in stream order.
     contents: std::vec::IntoIter<Content>,
 }
 
@@ -38,15 +40,20 @@ impl<R: Read> StreamReader<R> {
     ///
     /// # Errors
     /// If the stream ends early, or is not a valid archive.
-    pub fn open(mut from: R, manifest_bytes_max: usize) -> Result<StreamReader<R>, ArchiveError> {
+    pub fn open(mut reader: R, manifest_bytes_max: usize) -> Result<StreamReader<R>, ArchiveError> {
         let mut header = [0; HEADER_BYTES];
-        from.read_exact(&mut header).map_err(ArchiveError::Stream)?;
-        let range = list_range(&header, manifest_bytes_max)?.ok_or(ArchiveError::Magic)?;
-        let mut bytes = vec![0; range.len()];
-        from.read_exact(&mut bytes).map_err(ArchiveError::Stream)?;
-        let manifest = Manifest::from_bytes(&bytes)?;
+        reader.read_exact(&mut header).map_err(ArchiveError::Stream)?;
+        let manifest_range = list_range(&header, manifest_bytes_max)?.ok_or(ArchiveError::Magic)?;
+        let mut manifest_bytes = vec![0; manifest_range.len()];
+        reader.read_exact(&mut manifest_bytes).map_err(ArchiveError::Stream)?;
+        let manifest = Manifest::from_bytes(&manifest_bytes)?;
         let contents = manifest.contents().into_iter();
-        Ok(StreamReader { from, tree: Manifest::hash_of(&bytes), manifest, contents })
+        Ok(StreamReader {
+            from: reader,
+            tree: Manifest::hash_of(&manifest_bytes),
+            manifest,
+            contents,
+        })
     }
 
     /// The manifest of the archive.
@@ -61,28 +68,29 @@ impl<R: Read> StreamReader<R> {
         self.tree
     }
 
-    /// Copies the next content to `to`. Returns `None` after the last content.
+    /// Copies the next content to `writer`, and returns its id. Returns `None` after the last
+    /// content.
     ///
     /// # Errors
     /// If the stream ends early, or the hash does not match. The caller must then discard the bytes
     /// that were written.
-    pub fn next(&mut self, to: &mut dyn Write) -> Result<Option<Content>, ArchiveError> {
-        let Some(content) = self.contents.next() else { return Ok(None) };
-        let mut content_reader = (&mut self.from).take(content.len);
-        let actual = copy_hashed(&mut content_reader, to).map_err(ArchiveError::Stream)?;
-        if actual.len < content.len {
+    pub fn next(&mut self, writer: &mut dyn Write) -> Result<Option<Content>, ArchiveError> {
+        let Some(expected) = self.contents.next() else { return Ok(None) };
+        let mut content_reader = (&mut self.from).take(expected.len);
+        let actual = copy_hashed(&mut content_reader, writer).map_err(ArchiveError::Stream)?;
+        if actual.len < expected.len {
             return Err(ArchiveError::Stream(std::io::ErrorKind::UnexpectedEof.into()));
         }
-        if actual != content {
-            return Err(ArchiveError::Damaged(content.sha256));
+        if actual != expected {
+            return Err(ArchiveError::Damaged(expected.sha256));
         }
-        Ok(Some(content))
+        Ok(Some(expected))
     }
 
-    /// Reads the rest of the stream only to verify its hashes.
+    /// Reads the rest of the stream only to verify its hashes, and returns the manifest.
     ///
     /// # Errors
-    /// Those of [`StreamReader::next`].
+    /// As [`StreamReader::copy_next_content`].
     pub fn check(mut self) -> Result<Manifest, ArchiveError> {
         while self.next(&mut std::io::sink())?.is_some() {}
         Ok(self.manifest)

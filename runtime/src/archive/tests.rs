@@ -6,14 +6,16 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
 const MANIFEST_BYTES_MAX: usize = 1 << 20;
+const ENTRIES_MAX: usize = 100;
 
-/// Creates a directory with the files `names`, in that order, an empty directory and a symlink.
-fn tree(names: &[&str]) -> tempfile::TempDir {
+/// Creates a directory with the files `paths`, in that order, an empty directory and a symlink. The
+/// content of each file is its base name. `paths` must include `run.sh` and a file in `lib/`.
+fn tree(paths: &[&str]) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
-    for name in names {
-        let path = root.path().join(name);
+    for relative_path in paths {
+        let path = root.path().join(relative_path);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(&path, name.rsplit('/').next().unwrap()).unwrap();
+        std::fs::write(&path, relative_path.rsplit('/').next().unwrap()).unwrap();
     }
     std::fs::set_permissions(root.path().join("run.sh"), Permissions::from_mode(0o755)).unwrap();
     std::fs::create_dir(root.path().join("empty")).unwrap();
@@ -24,7 +26,7 @@ fn tree(names: &[&str]) -> tempfile::TempDir {
 const NAMES: [&str; 6] = ["run.sh", "lib/a.py", "lib/b/a.py", "lib-2", "new\nline", "none"];
 
 fn stream(root: &Path) -> Vec<u8> {
-    let manifest = list(root, 100, hash_file).unwrap();
+    let manifest = list(root, ENTRIES_MAX, hash_file).unwrap();
     let mut bytes = Manifest::head_of(&manifest.to_bytes());
     write(root, &manifest, |_| true, &mut bytes).unwrap();
     bytes
@@ -32,11 +34,11 @@ fn stream(root: &Path) -> Vec<u8> {
 
 #[test]
 fn the_stream_does_not_depend_on_creation_order() {
-    let mut reversed_names = NAMES;
-    reversed_names.reverse();
-    let forward = tree(&NAMES);
-    let backward = tree(&reversed_names);
-    assert_eq!(stream(forward.path()), stream(backward.path()));
+    let mut reversed_paths = NAMES;
+    reversed_paths.reverse();
+    let tree_in_order = tree(&NAMES);
+    let tree_in_reverse = tree(&reversed_paths);
+    assert_eq!(stream(tree_in_order.path()), stream(tree_in_reverse.path()));
 }
 
 #[test]
@@ -50,10 +52,9 @@ fn unpacking_reproduces_the_directory() {
     // The two files named `a.py` have the same content, which the stream holds once.
     assert_eq!(manifest.contents().len(), 5);
     assert_eq!(stream(&destination), bytes);
-    assert_eq!(
-        std::fs::metadata(destination.join("run.sh")).unwrap().permissions().mode() & 0o100,
-        0o100
-    );
+    let script_mode = std::fs::metadata(destination.join("run.sh")).unwrap().permissions().mode();
+    assert_eq!(script_mode & 0o100, 0o100, "the script stays executable");
+    // Unpacking a second time fails, since existing files are never overwritten.
     assert!(matches!(
         unpack(&bytes[..], &destination, MANIFEST_BYTES_MAX),
         Err(ArchiveError::File(..))
@@ -63,18 +64,18 @@ fn unpacking_reproduces_the_directory() {
 #[test]
 fn a_truncated_or_corrupt_stream_is_rejected() {
     let bytes = stream(tree(&["run.sh", "lib/a.py"]).path());
-    let read = |bytes: &[u8]| StreamReader::open(bytes, MANIFEST_BYTES_MAX)?.check();
-    read(&bytes).unwrap();
+    let verify = |bytes: &[u8]| StreamReader::open(bytes, MANIFEST_BYTES_MAX)?.check();
+    verify(&bytes).unwrap();
     for offset in 0..bytes.len() {
-        assert!(read(&bytes[..offset]).is_err(), "cut off at {offset}");
+        assert!(verify(&bytes[..offset]).is_err(), "truncated at {offset}");
         let mut corrupt = bytes.clone();
         corrupt[offset] ^= 1;
         // A corrupt manifest may still be valid, but then its hash differs.
-        let corrupt_tree =
+        let corrupt_hash =
             StreamReader::open(&corrupt[..], MANIFEST_BYTES_MAX).map(|stream| stream.tree());
-        let tree = StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().tree();
+        let original_hash = StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().tree();
         assert!(
-            read(&corrupt).is_err() || corrupt_tree.is_ok_and(|other| other != tree),
+            verify(&corrupt).is_err() || corrupt_hash.is_ok_and(|hash| hash != original_hash),
             "{offset}"
         );
     }
@@ -83,31 +84,34 @@ fn a_truncated_or_corrupt_stream_is_rejected() {
 #[test]
 fn a_stream_is_verified_incrementally() {
     let bytes = stream(tree(&NAMES).path());
-    let tree = StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().tree();
-    let check = |bytes: &[u8], chunk_len: usize| {
-        let mut checker = StreamChecker::new(tree, MANIFEST_BYTES_MAX);
+    let manifest_hash = StreamReader::open(&bytes[..], MANIFEST_BYTES_MAX).unwrap().tree();
+    let verify_in_chunks = |bytes: &[u8], chunk_len: usize| {
+        let mut checker = StreamChecker::new(manifest_hash, MANIFEST_BYTES_MAX);
         bytes
             .chunks(chunk_len)
             .try_for_each(|chunk| checker.take(chunk))
             .map(|()| checker.is_whole())
     };
     for chunk_len in [1, 2, 7, 13, bytes.len()] {
-        assert!(check(&bytes, chunk_len).unwrap(), "in chunks of {chunk_len}");
+        assert!(verify_in_chunks(&bytes, chunk_len).unwrap(), "in chunks of {chunk_len}");
     }
     for offset in 0..bytes.len() {
-        assert!(!check(&bytes[..offset], 5).unwrap(), "cut off at {offset}");
+        assert!(!verify_in_chunks(&bytes[..offset], 5).unwrap(), "truncated at {offset}");
         let mut corrupt = bytes.clone();
         corrupt[offset] ^= 1;
-        assert!(!check(&corrupt, 5).is_ok_and(|is_whole| is_whole), "changed at {offset}");
+        assert!(
+            !verify_in_chunks(&corrupt, 5).is_ok_and(|is_complete| is_complete),
+            "changed at {offset}"
+        );
     }
     let too_long = [&bytes[..], b"x"].concat();
-    assert!(matches!(check(&too_long, 5), Err(ArchiveError::TooMuch(_))));
+    assert!(matches!(verify_in_chunks(&too_long, 5), Err(ArchiveError::TooMuch(_))));
 }
 
 #[test]
 fn a_changed_file_or_too_many_entries_is_an_error() {
     let source = tree(&NAMES);
-    let manifest = list(source.path(), 100, hash_file).unwrap();
+    let manifest = list(source.path(), ENTRIES_MAX, hash_file).unwrap();
     std::fs::write(source.path().join("lib-2"), "longer than it was").unwrap();
     let error = write(source.path(), &manifest, |_| true, &mut io::sink()).unwrap_err();
     assert!(error.to_string().contains("lib-2"), "{error}");
@@ -117,27 +121,27 @@ fn a_changed_file_or_too_many_entries_is_an_error() {
 #[test]
 fn invalid_manifests_are_rejected() {
     let content = |len| Content { sha256: [7; 32], len };
-    let file = |len| Kind::File { content: content(len), executable: false };
-    let link = |to: &[u8]| Kind::Link(to.to_vec());
-    let bad: [&[(&[u8], Kind)]; 10] = [
-        &[(b"../a", file(1))],
-        &[(b"/a", file(1))],
-        &[(b"a/./b", file(1))],
+    let file_of_len = |len| Kind::File { content: content(len), executable: false };
+    let link = |target: &[u8]| Kind::Link(target.to_vec());
+    let invalid_manifests: [&[(&[u8], Kind)]; 10] = [
+        &[(b"../a", file_of_len(1))],
+        &[(b"/a", file_of_len(1))],
+        &[(b"a/./b", file_of_len(1))],
         &[(b"", Kind::Directory)],
-        &[(b"a\0", file(1))],
-        &[(b"a", file(1)), (b"a", file(1))],
-        &[(b"a", file(1)), (b"a/b", file(1))],
-        &[(b"a", link(b"/etc")), (b"a/b", file(1))],
-        &[(b"a", file(1)), (b"b", file(2))],
+        &[(b"a\0", file_of_len(1))],
+        &[(b"a", file_of_len(1)), (b"a", file_of_len(1))],
+        &[(b"a", file_of_len(1)), (b"a/b", file_of_len(1))],
+        &[(b"a", link(b"/etc")), (b"a/b", file_of_len(1))],
+        &[(b"a", file_of_len(1)), (b"b", file_of_len(2))],
         &[(b"a", link(b""))],
     ];
-    for entries in bad {
-        let entry =
+    for entries in invalid_manifests {
+        let to_entry =
             |(path, kind): &(&[u8], Kind)| Entry { path: path.to_vec(), kind: kind.clone() };
-        let entries: Vec<Entry> = entries.iter().map(entry).collect();
+        let entries: Vec<Entry> = entries.iter().map(to_entry).collect();
         assert!(Manifest::new(entries.clone()).is_err(), "{entries:?}");
     }
-    let entry = |path: &[u8]| Entry { path: path.to_vec(), kind: file(1) };
-    let unsorted = minicbor::to_vec([vec![entry(b"b"), entry(b"a")]]).unwrap();
+    let file_entry = |path: &[u8]| Entry { path: path.to_vec(), kind: file_of_len(1) };
+    let unsorted = minicbor::to_vec([vec![file_entry(b"b"), file_entry(b"a")]]).unwrap();
     assert!(matches!(Manifest::from_bytes(&unsorted), Err(ManifestError::Order(_))));
 }

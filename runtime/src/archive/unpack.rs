@@ -20,59 +20,61 @@ use std::path::{Path, PathBuf};
 /// # Errors
 /// If the stream ends early or is corrupt, or a file cannot be created.
 pub fn unpack(
-    from: impl Read,
+    reader: impl Read,
     directory: &Path,
     manifest_bytes_max: usize,
 ) -> Result<Manifest, ArchiveError> {
-    let mut stream = StreamReader::open(from, manifest_bytes_max)?;
+    let mut stream = StreamReader::open(reader, manifest_bytes_max)?;
     let manifest = stream.manifest().clone();
     let path_of = |entry: &Entry| directory.join(OsStr::from_bytes(&entry.path));
-    let failed = |path: &Path| {
+    let file_error = |path: &Path| {
         let path = path.to_path_buf();
         move |error| ArchiveError::File(path, error)
     };
-    DirBuilder::new().recursive(true).create(directory).map_err(failed(directory))?;
-    let mut paths_by_content: HashMap<Content, Vec<(PathBuf, bool)>> = HashMap::new();
+    DirBuilder::new().recursive(true).create(directory).map_err(file_error(directory))?;
+    // Each file is a path, and whether the file is executable.
+    let mut files_by_content: HashMap<Content, Vec<(PathBuf, bool)>> = HashMap::new();
     for entry in manifest.entries() {
         match entry.kind {
             Kind::Directory => {
                 let path = path_of(entry);
-                std::fs::create_dir(&path).map_err(failed(&path))?;
+                std::fs::create_dir(&path).map_err(file_error(&path))?;
             }
             Kind::File { content, executable } => {
-                paths_by_content.entry(content).or_default().push((path_of(entry), executable));
+                files_by_content.entry(content).or_default().push((path_of(entry), executable));
             }
             Kind::Link(_) => {}
         }
     }
     for content in manifest.contents() {
-        let Some([(first, executable), duplicates @ ..]) =
-            paths_by_content.get(&content).map(Vec::as_slice)
+        let Some([(first_path, is_executable), duplicates @ ..]) =
+            files_by_content.get(&content).map(Vec::as_slice)
         else {
             continue;
         };
-        let mut file = create(first, *executable).map_err(failed(first))?;
+        let mut file = create(first_path, *is_executable).map_err(file_error(first_path))?;
         stream.next(&mut file)?;
-        for (path, executable) in duplicates {
+        for (path, is_executable) in duplicates {
             // A copy, not a hard link: a change to one file must not affect the other.
-            let copy = || {
-                let mut copy = create(path, *executable)?;
-                io::copy(&mut File::open(first)?, &mut copy)
+            let copy_file = || {
+                let mut duplicate = create(path, *is_executable)?;
+                io::copy(&mut File::open(first_path)?, &mut duplicate)
             };
-            copy().map_err(failed(path))?;
+            copy_file().map_err(file_error(path))?;
         }
     }
     // Symlinks are created last, so that none of the writes above can follow one.
     for entry in manifest.entries() {
         if let Kind::Link(target) = &entry.kind {
             let path = path_of(entry);
-            std::os::unix::fs::symlink(OsStr::from_bytes(target), &path).map_err(failed(&path))?;
+            std::os::unix::fs::symlink(OsStr::from_bytes(target), &path)
+                .map_err(file_error(&path))?;
         }
     }
     Ok(manifest)
 }
 
-fn create(path: &Path, executable: bool) -> io::Result<File> {
-    let mode = if executable { 0o777 } else { 0o666 };
+fn create(path: &Path, is_executable: bool) -> io::Result<File> {
+    let mode = if is_executable { 0o777 } else { 0o666 };
     OpenOptions::new().write(true).create_new(true).mode(mode).open(path)
 }

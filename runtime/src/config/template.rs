@@ -12,7 +12,7 @@ pub struct Setting {
     pub key: String,
     /// The purpose of the setting.
     pub about: &'static str,
-    /// A description of the valid values.
+    /// Describes the valid values, such as "a whole number from 0 to 5".
     pub what: String,
     /// The default in TOML syntax. `None` if the setting is required, or unset by default.
     pub default: Option<String>,
@@ -23,21 +23,22 @@ pub(super) fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
 
-/// Returns a file in which each setting is a comment with its default, except for the settings that
-/// have a value in `overrides`.
+/// Returns a file in which each setting is commented out, with its default. A setting that has a
+/// `(key, value)` pair in `overrides` is set to that value instead.
 #[must_use]
 pub fn template(header: &str, settings: &[Setting], overrides: &[(&str, &str)]) -> String {
     let mut text = comment(header);
     for setting in settings {
         text.push('\n');
-        let about = match setting.about {
+        let description = match setting.about {
             "" => format!("Value: {}.", setting.what),
-            about => format!("{about}: {}.", setting.what),
+            description => format!("{description}: {}.", setting.what),
         };
-        text.push_str(&comment(&about));
-        let value = overrides.iter().find(|(key, _)| *key == setting.key).map(|(_, value)| value);
+        text.push_str(&comment(&description));
+        let override_value =
+            overrides.iter().find(|(key, _)| *key == setting.key).map(|(_, value)| value);
         // Writing to a `String` cannot fail.
-        let _ = match (value, &setting.default) {
+        let _ = match (override_value, &setting.default) {
             (Some(value), _) => writeln!(text, "{} = {}", setting.key, quoted(value)),
             (None, Some(default)) => writeln!(text, "#{} = {default}", setting.key),
             (None, None) => writeln!(text, "#{} =", setting.key),
@@ -79,9 +80,10 @@ mod tests {
         let path = root.about("Where it lies").path("path", Path::new("/var/x"));
         let number = root.about("How many").number("number", 7, 1..=9);
         let flag = root.about("Whether it does").flag("flag", true);
-        let none = root.about("Who it is; nobody if not set").optional("none", "a name");
-        let nested = root.section("part", |part| part.about("Of a part").number("size", 3, 0..=5));
-        Some((name, path, number, flag, none, nested))
+        let optional = root.about("Who it is; nobody if not set").optional("none", "a name");
+        let nested_size =
+            root.section("part", |part| part.about("Of a part").number("size", 3, 0..=5));
+        Some((name, path, number, flag, optional, nested_size))
     }
 
     #[test]
@@ -126,7 +128,8 @@ mod tests {
     fn an_override_is_written_uncommented() {
         let text = template("x", &settings(build), &[("none", "ann")]);
         assert!(text.contains("\nnone = \"ann\"\n"), "{text}");
-        assert_eq!(parse(&text, "x", build).unwrap().4.as_deref(), Some("ann"));
+        let (_, _, _, _, optional, _) = parse(&text, "x", build).unwrap();
+        assert_eq!(optional.as_deref(), Some("ann"));
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! Symlink targets, as pure functions over paths.
+//! Resolves and rewrites symlink targets, with pure functions over paths.
 //!
-//! The target of a downloaded link has `..` only at its start, and no more of them than the link
-//! has parent directories. Those are real directories, so no chain of such links can leave the
-//! tree.
+//! The target of a downloaded link has `..` components only at its start, and no more of them than
+//! the link has parent directories. Those parents are real directories, so no chain of such links
+//! can leave the downloaded tree.
 
 use super::split;
 use std::path::{Path, PathBuf};
@@ -10,53 +10,62 @@ use std::path::{Path, PathBuf};
 /// Returns the path that a link points to, relative to the root. Returns `None` if the target
 /// leaves the root, or applies `..` to another symlink, which cannot be resolved lexically.
 pub(super) fn destination(
-    link: &str,
+    link_path: &str,
     target: &str,
     is_link: impl Fn(&str) -> bool,
 ) -> Option<String> {
     if target.starts_with('/') || target.contains('\0') {
         return None;
     }
-    let mut path: Vec<&str> = parts(split(link).0).collect();
-    for part in parts(target) {
-        if part != ".." {
-            path.push(part);
-        } else if is_link(&path.join("/")) || path.pop().is_none() {
+    let (link_directory, _) = split(link_path);
+    let mut resolved: Vec<&str> = parts(link_directory).collect();
+    for component in parts(target) {
+        if component != ".." {
+            resolved.push(component);
+        } else if is_link(&resolved.join("/")) || resolved.pop().is_none() {
             return None;
         }
     }
-    Some(path.join("/"))
+    Some(resolved.join("/"))
 }
 
-/// Returns the target to write for a link to `destination_path`: `original` if that is safe and
-/// resolves to the same path, or else the shortest relative path.
-pub(super) fn target_text(link: &str, destination_path: &str, original: &str) -> String {
-    let is_plain = !parts(original).skip_while(|part| *part == "..").any(|part| part == "..");
-    if is_plain && destination(link, original, |_| false).as_deref() == Some(destination_path) {
-        return original.to_string();
+/// Returns the target to write for a link that must resolve to `resolved_path`. This is
+/// `original_target` if it has `..` only at its start and resolves to that path, and otherwise the
+/// shortest relative path.
+pub(super) fn target_text(link_path: &str, resolved_path: &str, original_target: &str) -> String {
+    let has_inner_dot_dot = parts(original_target)
+        .skip_while(|component| *component == "..")
+        .any(|component| component == "..");
+    if !has_inner_dot_dot
+        && destination(link_path, original_target, |_| false).as_deref() == Some(resolved_path)
+    {
+        return original_target.to_string();
     }
-    relative(Path::new(split(link).0), Path::new(destination_path)).to_string_lossy().into_owned()
+    let (link_directory, _) = split(link_path);
+    relative(Path::new(link_directory), Path::new(resolved_path)).to_string_lossy().into_owned()
 }
 
-/// Rewrites an absolute target below `root` as a relative one, for a link in `directory`, which
-/// is relative to `root`. `None`: the target is not below `root`.
+/// Rewrites an absolute target below `root` as a relative one, for a link in `directory`, which is
+/// relative to `root`. Returns `None` if the target is not an absolute path below `root`.
 #[must_use]
 pub fn relative_to_link(root: &Path, directory: &Path, target: &Path) -> Option<PathBuf> {
     let below_root = target.strip_prefix(root).ok().filter(|_| target.is_absolute())?;
     Some(relative(directory, below_root))
 }
 
-fn relative(directory: &Path, to: &Path) -> PathBuf {
-    let directory: Vec<_> = directory.iter().filter(|part| *part != ".").collect();
-    let common = directory.iter().zip(to).take_while(|(left, right)| **left == *right).count();
-    let mut path: PathBuf = directory[common..].iter().map(|_| "..").collect();
-    path.extend(to.iter().skip(common));
+/// Returns the relative path that leads from `directory` to `target`.
+fn relative(directory: &Path, target: &Path) -> PathBuf {
+    let directory: Vec<_> = directory.iter().filter(|component| *component != ".").collect();
+    let common_len =
+        directory.iter().zip(target).take_while(|(left, right)| **left == *right).count();
+    let mut path: PathBuf = directory[common_len..].iter().map(|_| "..").collect();
+    path.extend(target.iter().skip(common_len));
     if path.as_os_str().is_empty() { ".".into() } else { path }
 }
 
 /// The components of a path, without empty ones and `.`.
 pub(super) fn parts(path: &str) -> impl DoubleEndedIterator<Item = &str> {
-    path.split('/').filter(|part| !matches!(*part, "" | "."))
+    path.split('/').filter(|component| !matches!(*component, "" | "."))
 }
 
 #[cfg(test)]

@@ -18,35 +18,39 @@ pub struct Located {
     pub path: String,
     /// The type of the entry on the first node that has it: a file or a directory.
     pub kind: Kind,
-    /// The nodes on which the path has that type, in rank order. There is at least one.
+    /// The indexes in [`RemoteDirectory::node_names`] of the nodes on which the path has that type,
+    /// in rank order. There is at least one.
     pub nodes: Vec<usize>,
-    /// One line for each node whose part cannot be downloaded, with the cause.
+    /// One message for each node whose files cannot be downloaded, with the cause.
     pub missing: Vec<String>,
 }
 
-/// Finds a path below the root.
+/// Finds a path below the root of `remote`.
 ///
 /// # Errors
-/// If no node answers, none has the path, or it leaves the root.
+/// If no node answers, no node has the path, or the path leaves the root.
 pub async fn locate<R: Remote>(remote: &R, path: &str) -> Result<Located, DownloadError<R::Error>> {
-    if parts(path).any(|part| part == "..") {
+    if parts(path).any(|component| component == "..") {
         return Err(DownloadError::NotAllowed("the path points outside its directory".into()));
     }
     let mut search = Search { remote, live_nodes: Vec::new(), missing: Vec::new() };
     search.find_roots().await?;
-    let mut remaining: Vec<String> = parts(path).rev().map(String::from).collect();
-    let mut resolved = String::new();
+    let mut remaining_components: Vec<String> = parts(path).rev().map(String::from).collect();
+    let mut resolved_path = String::new();
     let mut links_followed = 0;
     let not_allowed =
         |reason: &str| DownloadError::NotAllowed(format!("cannot read {path}: {reason}"));
-    while let Some(name) = remaining.pop() {
-        if name == ".." && resolved.is_empty() {
+    while let Some(name) = remaining_components.pop() {
+        if name == ".." && resolved_path.is_empty() {
             return Err(not_allowed("a symlink on the path points outside the directory"));
         } else if name == ".." {
-            resolved = split(&resolved).0.to_string();
+            let (parent, _) = split(&resolved_path);
+            resolved_path = parent.to_string();
             continue;
         }
-        match search.entries(&join(&resolved, &name)).await?.swap_remove(0).1 {
+        // The first node that has the entry decides its type.
+        let (_, first_kind) = search.entries(&join(&resolved_path, &name)).await?.swap_remove(0);
+        match first_kind {
             Kind::Link(target) if target.is_empty() => return Err(not_allowed(TARGET_UNKNOWN)),
             Kind::Link(target) if target.starts_with('/') => {
                 return Err(not_allowed(&format!("a symlink points outside, to {target}")));
@@ -56,74 +60,79 @@ pub async fn locate<R: Remote>(remote: &R, path: &str) -> Result<Located, Downlo
             }
             Kind::Link(target) => {
                 links_followed += 1;
-                remaining.extend(parts(&target).rev().map(String::from));
+                remaining_components.extend(parts(&target).rev().map(String::from));
             }
-            Kind::Directory | Kind::File { .. } => resolved = join(&resolved, &name),
+            Kind::Directory | Kind::File { .. } => resolved_path = join(&resolved_path, &name),
             Kind::Special | Kind::NotUtf8 => return Err(not_allowed("not a regular file")),
         }
     }
-    let kinds_by_node = if resolved.is_empty() {
+    let kinds_by_node = if resolved_path.is_empty() {
         search.live_nodes.iter().map(|node| (*node, Kind::Directory)).collect()
     } else {
-        search.entries(&resolved).await?
+        search.entries(&resolved_path).await?
     };
-    let kind = kinds_by_node[0].1.clone();
+    let (_, kind) = kinds_by_node[0].clone();
     let mut nodes = Vec::new();
     let mut missing = search.missing;
     for (node, node_kind) in kinds_by_node {
         if std::mem::discriminant(&node_kind) == std::mem::discriminant(&kind) {
             nodes.push(node);
         } else {
-            let node = &remote.nodes()[node];
+            let node_name = &remote.nodes()[node];
             missing.push(format!(
-                "{resolved} of node {node}: it has a different file type on that node"
+                "{resolved_path} of node {node_name}: it has a different file type on that node"
             ));
         }
     }
-    Ok(Located { path: resolved, kind, nodes, missing })
+    Ok(Located { path: resolved_path, kind, nodes, missing })
 }
 
-/// Why the target of a symlink is not known.
+/// The message for a symlink whose target was not reported.
 pub(super) const TARGET_UNKNOWN: &str =
     "the agent or coordinator is too old to report symlink targets; upgrade it";
 
+/// The state of one call of [`locate`].
 struct Search<'a, R> {
     remote: &'a R,
-    /// The nodes that have answered so far.
+    /// The indexes of the nodes that have answered every call so far.
     live_nodes: Vec<usize>,
+    /// One message for each node that failed.
     missing: Vec<String>,
 }
 
 impl<R: Remote> Search<'_, R> {
+    /// Lists the root directory on every node, to find the nodes that answer.
     async fn find_roots(&mut self) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
-        let query = |node| async move { (node, remote.list(node, "", "", 1).await) };
-        let replies =
-            stream::iter(0..remote.nodes().len()).map(query).buffered(CONCURRENT_NODES_MAX);
-        self.live_nodes =
-            self.answers(replies.collect().await)?.into_iter().map(|(node, _)| node).collect();
+        let list_root = |node| async move { (node, remote.list(node, "", "", 1).await) };
+        let results =
+            stream::iter(0..remote.nodes().len()).map(list_root).buffered(CONCURRENT_NODES_MAX);
+        let answers = self.answers(results.collect().await)?;
+        self.live_nodes = answers.into_iter().map(|(node, _)| node).collect();
         Ok(())
     }
 
     /// Returns the type of `path` on each node that has it. Fails if no node has it.
     async fn entries(&mut self, path: &str) -> Result<Vec<(usize, Kind)>, DownloadError<R::Error>> {
         let remote = self.remote;
-        let query = |node| async move { (node, entry(remote, node, path).await) };
-        let replies =
-            stream::iter(self.live_nodes.clone()).map(query).buffered(CONCURRENT_NODES_MAX);
-        let answers = self.answers(replies.collect().await)?;
+        let query_kind = |node| async move { (node, entry(remote, node, path).await) };
+        let results =
+            stream::iter(self.live_nodes.clone()).map(query_kind).buffered(CONCURRENT_NODES_MAX);
+        let answers = self.answers(results.collect().await)?;
         self.live_nodes = answers.iter().map(|(node, _)| *node).collect();
         let kinds_by_node: Vec<_> =
             answers.into_iter().filter_map(|(node, kind)| Some((node, kind?))).collect();
         if kinds_by_node.is_empty() {
-            let unsearched = self.missing.iter().map(|line| format!("; not searched: {line}"));
+            let unsearched =
+                self.missing.iter().map(|message| format!("; not searched: {message}"));
             let unsearched: String = unsearched.collect();
             return Err(DownloadError::NotFound(format!("there is no {path}{unsearched}")));
         }
         Ok(kinds_by_node)
     }
 
-    /// Returns the successful answers, and records the nodes that failed. Fails if all nodes did.
+    /// Records the nodes that failed, and returns the answers of the others. Fails if all nodes
+    /// failed.
     fn answers<T>(
         &mut self,
         results: Vec<(usize, Result<T, R::Error>)>,
@@ -134,8 +143,8 @@ impl<R: Remote> Search<'_, R> {
             match result {
                 Ok(answer) => answers.push((node, answer)),
                 Err(error) => {
-                    let node = &self.remote.nodes()[node];
-                    self.missing.push(format!("the files of node {node}: {}", error.cause()));
+                    let node_name = &self.remote.nodes()[node];
+                    self.missing.push(format!("the files of node {node_name}: {}", error.cause()));
                     first_error.get_or_insert(error);
                 }
             }
@@ -156,18 +165,23 @@ pub(super) async fn entry<R: Remote>(
 ) -> Result<Option<Kind>, R::Error> {
     let (directory, name) = split(path);
     // Start the listing at a prefix of the name, which sorts shortly before the name.
-    let mut after = name.to_string();
-    after.pop();
+    let mut start_after = name.to_string();
+    start_after.pop();
     loop {
-        let page = match remote.list(node, directory, &after, PAGE_ENTRIES).await {
+        let page = match remote.list(node, directory, &start_after, PAGE_ENTRIES).await {
             Err(error) if error.is_not_found() => return Ok(None),
             page => page?,
         };
-        if let Some((_, kind)) = page.entries.iter().find(|(other, _)| other == name) {
+        if let Some((_, kind)) = page.entries.iter().find(|(entry_name, _)| entry_name == name) {
             return Ok(Some(kind.clone()));
         }
         match page.entries.into_iter().next_back() {
-            Some((last, _)) if page.more && after < last && last.as_str() < name => after = last,
+            // Continue if the listing has advanced, and has not passed the name yet.
+            Some((last_name, _))
+                if page.more && start_after < last_name && last_name.as_str() < name =>
+            {
+                start_after = last_name;
+            }
             _ => return Ok(None),
         }
     }

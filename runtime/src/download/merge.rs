@@ -1,7 +1,8 @@
 //! Merges the directories of all nodes into one tree.
 //!
-//! Each path gets the version of the first node that has it. Where nodes have different versions
-//! of a path, each of them is also stored as `NODE/PATH`, so that none is lost.
+//! Each path gets the version of the first node that has it. If nodes have different versions of a
+//! path, which is called a collision here, each version is also stored as `NODE/PATH`, so that none
+//! is lost.
 
 use super::links::target_text;
 use super::scan::{Item, RemoteFile, of_node, scan};
@@ -12,21 +13,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use yard_common::limits::FILES_COPIED_MAX;
 
-/// Files that are transferred concurrently. A node serves a limited number of calls for one user.
+/// The most files that are transferred concurrently. A node serves a limited number of calls for
+/// one user.
 const CONCURRENT_FILES_MAX: usize = 4;
 
-/// The versions of each path by node, in rank order.
+/// For each path, the index and the version of each node that has it, in rank order.
 type Versions = BTreeMap<String, Vec<(usize, Item)>>;
 
-/// Downloads a directory into `to`, which is created if necessary. Existing files with the same
-/// names are replaced.
+/// Downloads a directory into `local_directory`, which is created if necessary. Existing files with
+/// the same names are replaced.
 ///
 /// # Errors
 /// If a node stops answering, the directory is too large, or the local disk cannot be written.
 pub async fn download<R: Remote>(
     remote: &R,
     directory: &Located,
-    to: &Path,
+    local_directory: &Path,
     options: Options,
 ) -> Result<Report, DownloadError<R::Error>> {
     let mut report = Report { missing: directory.missing.clone(), ..Report::default() };
@@ -41,9 +43,10 @@ pub async fn download<R: Remote>(
         }
     }
     let merged = merged(&versions);
-    let len = |item: &Item| if let Item::File(file) = item { file.len } else { 0 };
-    check_space(merged.values().map(len).fold(0, u64::saturating_add), options)?;
-    let target = Target::create(to, options)?;
+    let file_len = |item: &Item| if let Item::File(file) = item { file.len } else { 0 };
+    let total_bytes = merged.values().map(file_len).fold(0, u64::saturating_add);
+    check_space(total_bytes, options)?;
+    let target = Target::create(local_directory, options)?;
     let mut writer = Writer { remote, target, report, written: BTreeSet::new() };
     writer.write(&merged).await?;
     let mut collisions = Vec::new();
@@ -61,28 +64,31 @@ fn merged(versions: &Versions) -> BTreeMap<String, Item> {
     let mut merged = BTreeMap::new();
     // A directory sorts before its entries.
     for (path, path_versions) in versions {
-        let directory = split(path).0;
-        if directory.is_empty() || merged.get(directory) == Some(&Item::Directory) {
-            merged.insert(path.clone(), path_versions[0].1.clone());
+        let (parent, _) = split(path);
+        if parent.is_empty() || merged.get(parent) == Some(&Item::Directory) {
+            let (_, first_version) = &path_versions[0];
+            merged.insert(path.clone(), first_version.clone());
         }
     }
     merged
 }
 
-/// The directory for a node's own versions: its name, unless the job used that name.
-fn node_directory(node: &str, versions: &Versions) -> String {
-    let mut name = node.replace(['/', '\0'], "_");
+/// The name of the directory for a node's own versions: the node's name, with underscores appended
+/// if the job has a file or directory of that name.
+fn node_directory(node_name: &str, versions: &Versions) -> String {
+    let mut name = node_name.replace(['/', '\0'], "_");
     while matches!(name.as_str(), "" | "." | "..") || versions.contains_key(&name) {
         name.push('_');
     }
     name
 }
 
+/// Writes the merged tree to the local disk, and records the results in a report.
 struct Writer<'a, R> {
     remote: &'a R,
     target: Target,
     report: Report,
-    /// The files that were downloaded.
+    /// The paths of the files that were downloaded.
     written: BTreeSet<String>,
 }
 
@@ -106,8 +112,8 @@ impl<R: Remote> Writer<'_, R> {
         self.write_files(other_files, CONCURRENT_FILES_MAX).await?;
         self.write_files(part_files, 1).await?;
         for (path, item) in items {
-            if let Item::Link { destination, target } = item {
-                self.target.link(path, &target_text(path, destination, target))?;
+            if let Item::Link { destination: resolved_path, target } = item {
+                self.target.link(path, &target_text(path, resolved_path, target))?;
                 self.report.files += 1;
             }
         }
@@ -120,10 +126,13 @@ impl<R: Remote> Writer<'_, R> {
         concurrency: usize,
     ) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
-        let target = &self.target;
-        let mut results = stream::iter(files)
-            .map(|(path, file)| async move { (path, file, target.file(remote, file, path).await) })
-            .buffer_unordered(concurrency);
+        let local_tree = &self.target;
+        let mut results =
+            stream::iter(files)
+                .map(|(path, file)| async move {
+                    (path, file, local_tree.file(remote, file, path).await)
+                })
+                .buffer_unordered(concurrency);
         while let Some((path, file, result)) = results.next().await {
             match result {
                 Ok(len) => {
@@ -132,8 +141,8 @@ impl<R: Remote> Writer<'_, R> {
                     self.written.insert(path.clone());
                 }
                 Err(DownloadError::Remote(error)) if !error.is_unreachable() => {
-                    let of_node = of_node(remote, file.node);
-                    self.report.missing.push(format!("{path}{of_node}: {}", error.cause()));
+                    let node_suffix = of_node(remote, file.node);
+                    self.report.missing.push(format!("{path}{node_suffix}: {}", error.cause()));
                 }
                 Err(error) => return Err(error),
             }
@@ -147,8 +156,9 @@ impl<R: Remote> Writer<'_, R> {
         path: &str,
         path_versions: &[(usize, Item)],
     ) -> Result<bool, DownloadError<R::Error>> {
-        for (_, other) in &path_versions[1..] {
-            let is_same = match (&path_versions[0].1, other) {
+        let (_, first_version) = &path_versions[0];
+        for (_, other_version) in &path_versions[1..] {
+            let is_equal = match (first_version, other_version) {
                 (Item::Directory, Item::Directory) => true,
                 (Item::Link { destination: first, .. }, Item::Link { destination: second, .. }) => {
                     first == second
@@ -160,7 +170,7 @@ impl<R: Remote> Writer<'_, R> {
                 }
                 _ => false,
             };
-            if !is_same {
+            if !is_equal {
                 return Ok(true);
             }
         }
@@ -177,40 +187,53 @@ impl<R: Remote> Writer<'_, R> {
         let remote = self.remote;
         let node_path =
             |node: usize, path: &str| join(&node_directory(&remote.nodes()[node], versions), path);
-        let colliding = collisions.iter().flat_map(|path| {
+        let colliding_versions = collisions.iter().flat_map(|path| {
             versions[*path].iter().map(move |(node, item)| ((*node, path.as_str()), item))
         });
-        let colliding: BTreeMap<(usize, &str), &Item> = colliding.collect();
-        let mut items = BTreeMap::new();
-        for (&(node, path), &item) in &colliding {
-            let to = node_path(node, path);
-            self.target.directory(split(&to).0)?;
-            let is_first = merged.contains_key(path) && versions[path][0].0 == node;
+        let colliding_versions: BTreeMap<(usize, &str), &Item> = colliding_versions.collect();
+        let mut remaining_items = BTreeMap::new();
+        for (&(node, path), &item) in &colliding_versions {
+            let per_node_path = node_path(node, path);
+            let (parent, _) = split(&per_node_path);
+            self.target.directory(parent)?;
+            let (first_node, _) = versions[path][0];
+            let is_in_merged_tree = merged.contains_key(path) && first_node == node;
             match item {
-                Item::File(_) if is_first && !self.written.contains(path) => {}
-                Item::File(_) if is_first => self.target.duplicate(path, &to)?,
-                Item::Link { destination, target } => {
-                    let destination = if colliding.contains_key(&(node, destination.as_str())) {
-                        node_path(node, destination)
-                    } else {
-                        destination.clone()
-                    };
-                    self.target.link(&to, &target_text(&to, &destination, target))?;
-                    self.report.files += u64::from(!is_first);
+                // This version could not be downloaded, which is already in the report.
+                Item::File(_) if is_in_merged_tree && !self.written.contains(path) => {}
+                Item::File(_) if is_in_merged_tree => {
+                    self.target.duplicate(path, &per_node_path)?;
                 }
-                Item::Directory | Item::File(_) => drop(items.insert(to, item.clone())),
+                Item::Link { destination: resolved_path, target } => {
+                    // If the link's target collides too, point to this node's version of the
+                    // target.
+                    let resolved_path =
+                        if colliding_versions.contains_key(&(node, resolved_path.as_str())) {
+                            node_path(node, resolved_path)
+                        } else {
+                            resolved_path.clone()
+                        };
+                    self.target.link(
+                        &per_node_path,
+                        &target_text(&per_node_path, &resolved_path, target),
+                    )?;
+                    self.report.files += u64::from(!is_in_merged_tree);
+                }
+                Item::Directory | Item::File(_) => {
+                    remaining_items.insert(per_node_path, item.clone());
+                }
             }
         }
-        self.write(&items).await?;
+        self.write(&remaining_items).await?;
         for path in collisions.iter().filter(|path| merged.contains_key(**path)) {
             let path_versions = &versions[*path];
-            let first = path_versions[0].0;
-            let last = path_versions[path_versions.len() - 1].0;
+            let (first_node, _) = path_versions[0];
+            let (last_node, _) = path_versions[path_versions.len() - 1];
             self.report.notes.push(format!(
                 "{path} differs between nodes: {path} is the version of {}, and each node's \
                  version is in its own directory, such as {}",
-                remote.nodes()[first],
-                node_path(last, path)
+                remote.nodes()[first_node],
+                node_path(last_node, path)
             ));
         }
         Ok(())

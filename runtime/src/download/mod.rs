@@ -3,11 +3,11 @@
 //!
 //! - `locate` finds a path on the nodes, and follows symlinks that stay inside the root.
 //! - `scan` lists the directory of each node, and `links` decides which symlinks are kept.
-//! - `merge` decides where each entry is stored, and `target` writes to the local disk.
+//! - `merge` decides where each entry is stored, and `local_tree` writes to the local disk.
 //!
 //! **Invariants.** Names and link targets come from a job, so they are not trusted: nothing is
-//! written outside the target directory, and no symlink that is created leads out of it. Every
-//! entry that is not delivered is named in the [`Report`].
+//! written outside the local directory, and no symlink that is created leads out of it. Every entry
+//! that is not downloaded is named in the [`DownloadReport`].
 
 mod links;
 mod locate;
@@ -25,8 +25,8 @@ use futures_util::stream::LocalBoxStream;
 use std::io;
 use std::path::PathBuf;
 
-/// A root directory, such as an output, that exists on one or more nodes. Paths are relative to
-/// the root, and nodes are positions in [`Remote::nodes`].
+/// A root directory, such as an output, that exists on one or more nodes. Paths are relative to the
+/// root, and a `node` is an index into [`RemoteDirectory::node_names`].
 pub trait Remote {
     /// Why a call failed.
     type Error: RemoteError;
@@ -34,12 +34,13 @@ pub trait Remote {
     /// The names of the nodes, in rank order. There is at least one.
     fn nodes(&self) -> &[String];
 
-    /// Lists at most `count_max` entries of a directory whose names sort after `after`.
+    /// Lists at most `count_max` entries of the directory `path`, beginning with the first name
+    /// that sorts after `start_after`.
     fn list(
         &self,
         node: usize,
         path: &str,
-        after: &str,
+        start_after: &str,
         count_max: u32,
     ) -> impl Future<Output = Result<Page, Self::Error>>;
 
@@ -98,29 +99,31 @@ pub struct Options {
     /// Whether the files are a job's input. They are then world-readable regardless of the umask,
     /// and are not flushed.
     pub for_job: bool,
-    /// The free space in bytes; a larger download is refused before it starts. `None`: unchecked.
+    /// The free disk space in bytes, or `None` to skip the check. A larger download is refused
+    /// before it starts.
     pub bytes_max: Option<u64>,
 }
 
 /// The result of a download.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Files and symlinks that were delivered. A file that is equal on several nodes counts once.
+    /// The number of files and symlinks that were downloaded. A file that is identical on several
+    /// nodes counts once.
     pub files: u64,
-    /// Their size in bytes.
+    /// The total size of the downloaded files, in bytes.
     pub bytes: u64,
-    /// The number of files and symlinks on each node.
+    /// The name of each node, and the number of files and symlinks on it.
     pub by_node: Vec<(String, u64)>,
     /// Warnings that do not involve missing data. One line each.
     pub notes: Vec<String>,
-    /// Data that was not delivered, with the cause. One line each.
+    /// Data that could not be downloaded, with the cause. One line each.
     pub missing: Vec<String>,
 }
 
 /// Why a download failed as a whole.
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError<E> {
-    /// No node could answer.
+    /// No node answered, or a node failed during the download.
     #[error("cannot read the files")]
     Remote(E),
     /// No node has the path.
@@ -132,7 +135,7 @@ pub enum DownloadError<E> {
     /// There are too many files.
     #[error("{0}")]
     TooMany(String),
-    /// The files need more than [`Options::bytes_max`].
+    /// The files need more than [`DownloadOptions::free_bytes`].
     #[error("{0}")]
     NoSpace(String),
     /// Writing to the local disk failed.

@@ -12,7 +12,7 @@ pub(super) enum Item {
     Directory,
     File(RemoteFile),
     Link {
-        /// Relative to the downloaded directory.
+        /// The path that the link resolves to, relative to the downloaded directory.
         destination: String,
         /// The target as the job wrote it.
         target: String,
@@ -22,25 +22,26 @@ pub(super) enum Item {
 /// A file on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RemoteFile {
+    /// The index of the node.
     pub(super) node: usize,
-    /// Relative to the root.
+    /// The path, relative to the remote root.
     pub(super) path: String,
     pub(super) len: u64,
     pub(super) executable: bool,
 }
 
-/// Returns the items below `base` on a node, keyed by their paths relative to `base`. Entries that
-/// cannot be downloaded are recorded in `report`.
+/// Returns the items below `base_directory` on a node, keyed by their paths relative to that
+/// directory. Entries that cannot be downloaded are recorded in `report`.
 pub(super) async fn scan<R: Remote>(
     remote: &R,
     node: usize,
-    base: &str,
+    base_directory: &str,
     report: &mut Report,
 ) -> Result<BTreeMap<String, Item>, DownloadError<R::Error>> {
-    let entries = walk(remote, node, base, report).await?;
-    let name = &remote.nodes()[node];
-    let count = entries.values().filter(|kind| **kind != Kind::Directory).count();
-    report.by_node.push((name.clone(), count as u64));
+    let entries = walk(remote, node, base_directory, report).await?;
+    let node_name = &remote.nodes()[node];
+    let file_count = entries.values().filter(|kind| **kind != Kind::Directory).count();
+    report.by_node.push((node_name.clone(), file_count as u64));
     if entries.values().any(|kind| matches!(kind, Kind::File { executable: None, .. })) {
         report.notes.push(format!(
             "executable bits{} are not set: the agent or coordinator is too old to report them",
@@ -48,12 +49,12 @@ pub(super) async fn scan<R: Remote>(
         ));
     }
     let is_link = |path: &str| {
-        strip_directory(base, path)
+        strip_directory(base_directory, path)
             .is_some_and(|path| matches!(entries.get(path), Some(Kind::Link(_))))
     };
     let mut items = BTreeMap::new();
     for (path, kind) in &entries {
-        let full_path = join(base, path);
+        let full_path = join(base_directory, path);
         let display_path = format!("{path}{}", of_node(remote, node));
         let item = match kind {
             Kind::Directory => Ok(Item::Directory),
@@ -67,7 +68,9 @@ pub(super) async fn scan<R: Remote>(
             }
             Kind::Link(target) if target.is_empty() => Err(TARGET_UNKNOWN.to_string()),
             Kind::Link(target) => match destination(&full_path, target, is_link) {
-                Some(to) => link_item(remote, node, base, &to, target).await,
+                Some(resolved_path) => {
+                    link_item(remote, node, base_directory, &resolved_path, target).await
+                }
                 None => {
                     let reason = format!("it is a symlink that points outside, to {target}");
                     report.notes.push(format!("{display_path} is skipped: {reason}"));
@@ -95,24 +98,25 @@ fn file_item(node: usize, path: String, len: u64, executable: Option<bool>) -> I
     Item::File(RemoteFile { node, path, len, executable: executable.unwrap_or(false) })
 }
 
-/// Returns the item for a symlink to `to`, a path relative to the root. If `to` is outside the
-/// downloaded directory, as the blobs of a Hugging Face snapshot are, the file replaces the link.
+/// Returns the item for a symlink that resolves to `resolved_path`, which is relative to the remote
+/// root. If that path is outside the downloaded directory, as the blobs of a Hugging Face snapshot
+/// are, the item is the file itself instead of the link.
 async fn link_item<R: Remote>(
     remote: &R,
     node: usize,
-    base: &str,
-    to: &str,
+    base_directory: &str,
+    resolved_path: &str,
     target: &str,
 ) -> Result<Item, String> {
-    if let Some(destination) = strip_directory(base, to) {
-        return Ok(Item::Link { destination: destination.into(), target: target.into() });
+    if let Some(relative_path) = strip_directory(base_directory, resolved_path) {
+        return Ok(Item::Link { destination: relative_path.into(), target: target.into() });
     }
-    let reason = match locate(remote, to).await {
+    let reason = match locate(remote, resolved_path).await {
         Ok(located) => {
-            let node = if located.nodes.contains(&node) { node } else { located.nodes[0] };
-            match super::locate::entry(remote, node, &located.path).await {
+            let source_node = if located.nodes.contains(&node) { node } else { located.nodes[0] };
+            match super::locate::entry(remote, source_node, &located.path).await {
                 Ok(Some(Kind::File { len, executable })) => {
-                    return Ok(file_item(node, located.path, len, executable));
+                    return Ok(file_item(source_node, located.path, len, executable));
                 }
                 Ok(_) => "download a directory that contains both".to_string(),
                 Err(error) => error.cause().to_string(),
@@ -132,36 +136,44 @@ fn strip_directory<'a>(directory: &str, path: &'a str) -> Option<&'a str> {
     }
 }
 
+/// Lists `base_directory` recursively, and returns the type of each entry by its relative path.
 async fn walk<R: Remote>(
     remote: &R,
     node: usize,
-    base: &str,
+    base_directory: &str,
     report: &mut Report,
 ) -> Result<BTreeMap<String, Kind>, DownloadError<R::Error>> {
     let mut entries = BTreeMap::new();
+    // For each page to request: its directory, the name to start after, and the directory's depth.
     let mut pending_pages = vec![(String::new(), String::new(), 0)];
-    let of_node = of_node(remote, node);
-    while let Some((directory, after, depth)) = pending_pages.pop() {
-        let page = match remote.list(node, &join(base, &directory), &after, PAGE_ENTRIES).await {
+    let node_suffix = of_node(remote, node);
+    while let Some((directory, start_after, depth)) = pending_pages.pop() {
+        let page = match remote
+            .list(node, &join(base_directory, &directory), &start_after, PAGE_ENTRIES)
+            .await
+        {
             Ok(page) => page,
             Err(error) if error.is_unreachable() => return Err(DownloadError::Remote(error)),
             Err(error) => {
                 let display_path = if directory.is_empty() { "." } else { &directory };
-                report.missing.push(format!("{display_path}/{of_node}: {}", error.cause()));
+                report.missing.push(format!("{display_path}/{node_suffix}: {}", error.cause()));
                 continue;
             }
         };
-        if let Some((last, _)) = page.entries.last().filter(|last| page.more && last.0 > after) {
-            pending_pages.push((directory.clone(), last.clone(), depth));
+        if let Some((last_name, _)) = page.entries.last()
+            && page.more
+            && *last_name > start_after
+        {
+            pending_pages.push((directory.clone(), last_name.clone(), depth));
         }
         for (name, kind) in page.entries {
             let path = join(&directory, &name);
             if !is_name(&name) || entries.contains_key(&path) {
-                report.missing.push(format!("{path:?}{of_node}: the name is not valid"));
+                report.missing.push(format!("{path:?}{node_suffix}: the name is not valid"));
                 continue;
             } else if kind == Kind::Directory && depth >= FILES_DEPTH_MAX {
                 let reason = format!("it is nested more than {FILES_DEPTH_MAX} levels deep");
-                report.missing.push(format!("{path}/{of_node}: {reason}"));
+                report.missing.push(format!("{path}/{node_suffix}: {reason}"));
                 continue;
             } else if kind == Kind::Directory {
                 pending_pages.push((path.clone(), String::new(), depth + 1));
@@ -169,7 +181,8 @@ async fn walk<R: Remote>(
             entries.insert(path, kind);
         }
         if entries.len() + report.missing.len() > FILES_COPIED_MAX {
-            let message = format!("more than {FILES_COPIED_MAX} files and directories{of_node}");
+            let message =
+                format!("more than {FILES_COPIED_MAX} files and directories{node_suffix}");
             return Err(DownloadError::TooMany(message));
         }
     }

@@ -1,6 +1,6 @@
 //! Writes downloaded files to the local disk.
 //!
-//! **Invariants.** No symlink below the target directory is followed: a symlink at a path that is
+//! **Invariants.** No symlink below the local directory is followed: a symlink at a path that is
 //! written is replaced. A file gets its final name only when it is complete, and an interrupted
 //! download resumes.
 
@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 
 /// The suffix of a file's name until the file is complete.
 pub(super) const PART: &str = ".part";
-/// Bytes at the end of a partial file that are compared before the download resumes.
+/// How many bytes at the end of a partial file are compared with the remote file before the
+/// download resumes.
 const COMPARED_BYTES: u64 = 64 * 1024;
 
 /// Downloads one file from the first node that has it. Returns its size, and how many of these
@@ -26,28 +27,36 @@ const COMPARED_BYTES: u64 = 64 * 1024;
 pub async fn download_file<R: Remote>(
     remote: &R,
     file: &Located,
-    to: &Path,
+    local_path: &Path,
     options: Options,
 ) -> Result<(u64, u64), DownloadError<R::Error>> {
     if let Kind::File { len, .. } = file.kind {
         check_space(len, options)?;
     }
-    let executable = matches!(file.kind, Kind::File { executable: Some(true), .. });
-    let file = RemoteFile { node: file.nodes[0], path: file.path.clone(), len: 0, executable };
-    fetch(remote, &file, to, options).await
+    let is_executable = matches!(file.kind, Kind::File { executable: Some(true), .. });
+    let remote_file = RemoteFile {
+        node: file.nodes[0],
+        path: file.path.clone(),
+        len: 0,
+        executable: is_executable,
+    };
+    fetch(remote, &remote_file, local_path, options).await
 }
 
 /// Refuses a download that would not fit.
-pub(super) fn check_space<E>(bytes: u64, options: Options) -> Result<(), DownloadError<E>> {
-    let Some(free) = options.bytes_max.filter(|free| bytes > *free) else { return Ok(()) };
-    let needed = bytes.div_ceil(1 << 20);
-    let free = free >> 20;
+pub(super) fn check_space<E>(needed_bytes: u64, options: Options) -> Result<(), DownloadError<E>> {
+    let Some(free_bytes) = options.bytes_max.filter(|free_bytes| needed_bytes > *free_bytes) else {
+        return Ok(());
+    };
+    let needed_mib = needed_bytes.div_ceil(1 << 20);
+    let free_mib = free_bytes >> 20;
     Err(DownloadError::NoSpace(format!(
-        "the download needs {needed} MiB of disk, and {free} MiB are free"
+        "the download needs {needed_mib} MiB of disk, and {free_mib} MiB are free"
     )))
 }
 
-/// The directory that a download is written to.
+/// The local directory that a download is written to. The paths that its methods take are relative
+/// to `root`.
 pub(super) struct Target {
     root: PathBuf,
     options: Options,
@@ -55,11 +64,11 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) fn create<E>(root: &Path, options: Options) -> Result<Target, DownloadError<E>> {
-        let target = Target { root: root.into(), options };
+        let local_tree = Target { root: root.into(), options };
         fs::create_dir_all(root)
-            .and_then(|()| target.make_readable_for_job(root))
+            .and_then(|()| local_tree.make_readable_for_job(root))
             .map_err(local_error(root))?;
-        Ok(target)
+        Ok(local_tree)
     }
 
     pub(super) fn path(&self, path: &str) -> PathBuf {
@@ -69,11 +78,11 @@ impl Target {
     /// Creates a directory and its parents, replacing any symlinks among them.
     pub(super) fn directory<E>(&self, path: &str) -> Result<(), DownloadError<E>> {
         let mut local_path = self.root.clone();
-        for part in path.split('/') {
-            local_path.push(part);
+        for component in path.split('/') {
+            local_path.push(component);
             if !local_path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
-                let created = remove_link(&local_path).and_then(|()| fs::create_dir(&local_path));
-                created
+                remove_link(&local_path)
+                    .and_then(|()| fs::create_dir(&local_path))
                     .and_then(|()| self.make_readable_for_job(&local_path))
                     .map_err(local_error(&local_path))?;
             }
@@ -91,6 +100,7 @@ impl Target {
         fetch(remote, file, &self.path(path), self.options).await.map(|(len, _)| len)
     }
 
+    /// Creates a symlink, replacing any file or symlink at `path`.
     pub(super) fn link<E>(&self, path: &str, target: &str) -> Result<(), DownloadError<E>> {
         let local_path = self.path(path);
         remove(&local_path)
@@ -132,71 +142,76 @@ pub(super) async fn is_same<R: Remote>(
             Err(error) if error.is_unreachable() => return Err(DownloadError::Remote(error)),
             Err(_) => return Ok(false),
         };
-        let mut expected = vec![0; chunk.len()];
-        if local_file.read_exact(&mut expected).is_err() || expected != chunk {
+        let mut local_chunk = vec![0; chunk.len()];
+        if local_file.read_exact(&mut local_chunk).is_err() || local_chunk != chunk {
             return Ok(false);
         }
     }
+    // The local file must end here too.
     Ok(local_file.read(&mut [0]).map_err(local_error(local_path))? == 0)
 }
 
+/// Downloads a file into its partial file, and renames that to `local_path`. Returns the file's
+/// size, and the offset at which the download resumed.
 async fn fetch<R: Remote>(
     remote: &R,
     file: &RemoteFile,
-    to: &Path,
+    local_path: &Path,
     options: Options,
 ) -> Result<(u64, u64), DownloadError<R::Error>> {
-    let mut part = to.as_os_str().to_os_string();
-    part.push(PART);
-    let part = PathBuf::from(part);
-    let mut part_file = open_part(&part).map_err(local_error(&part))?;
-    let offset = resumable_len(remote, file, &part_file).await;
-    part_file
-        .set_len(offset)
-        .and_then(|()| part_file.seek(SeekFrom::Start(offset)))
-        .map_err(local_error(&part))?;
-    let mut chunks = remote.read(file.node, &file.path, offset);
-    let mut len = offset;
+    let mut partial_path = local_path.as_os_str().to_os_string();
+    partial_path.push(PART);
+    let partial_path = PathBuf::from(partial_path);
+    let mut partial_file = open_part(&partial_path).map_err(local_error(&partial_path))?;
+    let resume_offset = resumable_len(remote, file, &partial_file).await;
+    partial_file
+        .set_len(resume_offset)
+        .and_then(|()| partial_file.seek(SeekFrom::Start(resume_offset)))
+        .map_err(local_error(&partial_path))?;
+    let mut chunks = remote.read(file.node, &file.path, resume_offset);
+    let mut stored_len = resume_offset;
     while let Some(chunk) = chunks.next().await {
-        if chunk.is_err() && len == 0 {
+        if chunk.is_err() && stored_len == 0 {
             // There is nothing to resume.
-            let _ = fs::remove_file(&part);
+            let _ = fs::remove_file(&partial_path);
         }
         let chunk = chunk.map_err(DownloadError::Remote)?;
-        part_file.write_all(&chunk).map_err(local_error(&part))?;
-        len += chunk.len() as u64;
+        partial_file.write_all(&chunk).map_err(local_error(&partial_path))?;
+        stored_len += chunk.len() as u64;
     }
-    finish(&part_file, file.executable, options)
-        .and_then(|()| fs::rename(&part, to))
-        .map_err(local_error(to))?;
-    Ok((len, offset))
+    finish(&partial_file, file.executable, options)
+        .and_then(|()| fs::rename(&partial_path, local_path))
+        .map_err(local_error(local_path))?;
+    Ok((stored_len, resume_offset))
 }
 
-fn open_part(part: &Path) -> io::Result<File> {
-    remove_link(part)?;
+fn open_part(partial_path: &Path) -> io::Result<File> {
+    remove_link(partial_path)?;
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
-    options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(part)
+    options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(partial_path)
 }
 
-fn finish(file: &File, executable: bool, options: Options) -> io::Result<()> {
+/// Sets the mode of a complete file, and flushes the file unless it is a job's input.
+fn finish(file: &File, is_executable: bool, options: Options) -> io::Result<()> {
     let current_mode = file.metadata()?.permissions().mode() & 0o777;
     let base_mode = if options.for_job { 0o644 } else { current_mode & 0o666 };
     // Set the execute bit wherever the read bit is set, so that the umask applies.
-    let mode = if executable { base_mode | (base_mode & 0o444) >> 2 } else { base_mode };
-    // Some file systems have fixed modes, in which every file is executable.
-    if mode != current_mode && (executable || options.for_job) {
+    let mode = if is_executable { base_mode | (base_mode & 0o444) >> 2 } else { base_mode };
+    // Change the mode only if necessary: some file systems have fixed modes, in which every file is
+    // executable.
+    if mode != current_mode && (is_executable || options.for_job) {
         file.set_permissions(Permissions::from_mode(mode))?;
     }
     if options.for_job { Ok(()) } else { file.sync_all() }
 }
 
 /// How many bytes of a partial file can be kept: all if its end matches the remote file, else none.
-async fn resumable_len<R: Remote>(remote: &R, file: &RemoteFile, part: &File) -> u64 {
-    let len = part.metadata().map_or(0, |metadata| metadata.len());
+async fn resumable_len<R: Remote>(remote: &R, file: &RemoteFile, partial_file: &File) -> u64 {
+    let len = partial_file.metadata().map_or(0, |metadata| metadata.len());
     let tail_offset = len.saturating_sub(COMPARED_BYTES);
     let mut local_tail = vec![0; usize::try_from(len - tail_offset).unwrap_or(0)];
-    if len == 0 || part.read_exact_at(&mut local_tail, tail_offset).is_err() {
+    if len == 0 || partial_file.read_exact_at(&mut local_tail, tail_offset).is_err() {
         return 0;
     }
     let mut chunks = remote.read(file.node, &file.path, tail_offset);
@@ -216,7 +231,7 @@ fn remove_link(path: &Path) -> io::Result<()> {
 fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
+        result => result,
     }
 }
 

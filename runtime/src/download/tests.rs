@@ -6,8 +6,9 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
-/// Entries of each node: `dir/`, `file=content`, `executable*=content`, `link>target`. A node with
-/// the entry `gone` does not answer, and a file with the content `denied` cannot be read.
+/// Fake nodes, whose entries are written as `dir/`, `file=content`, `executable*=content` or
+/// `link>target`. A node whose only entry is `gone` does not answer, and a file with the content
+/// `denied` cannot be read.
 struct Nodes {
     names: Vec<String>,
     entries: Vec<Vec<&'static str>>,
@@ -30,11 +31,13 @@ impl RemoteError for FakeError {
     }
 }
 
+/// Creates one node for each line of space-separated entries. The nodes are named `n1`, `n2`, ...
 fn nodes(lines: &[&'static str]) -> Nodes {
     let names = (1..=lines.len()).map(|number| format!("n{number}")).collect();
     Nodes { names, entries: lines.iter().map(|line| line.split(' ').collect()).collect() }
 }
 
+/// Returns the path, the type and the content of an entry.
 fn parse(entry: &str) -> (&str, Kind, &str) {
     if let Some((path, content)) = entry.split_once('=') {
         let kind = Kind::File { len: content.len() as u64, executable: Some(path.ends_with('*')) };
@@ -53,110 +56,123 @@ impl Remote for Nodes {
         &self.names
     }
 
-    async fn list(&self, node: usize, path: &str, after: &str, _: u32) -> Result<Page, FakeError> {
+    async fn list(
+        &self,
+        node: usize,
+        path: &str,
+        start_after: &str,
+        _: u32,
+    ) -> Result<Page, FakeError> {
         if self.entries[node] == ["gone"] {
             return Err(FakeError("gone"));
         }
-        let parsed = self.entries[node].iter().map(|entry| parse(entry));
-        let inside = parsed
-            .filter(|(entry_path, ..)| split(entry_path).0 == path && split(entry_path).1 > after);
-        let mut entries: Vec<_> =
-            inside.map(|(entry_path, kind, _)| (split(entry_path).1.into(), kind)).collect();
-        entries.sort_by(|left: &(String, Kind), right| left.0.cmp(&right.0));
+        let mut entries: Vec<(String, Kind)> = Vec::new();
+        for entry in &self.entries[node] {
+            let (entry_path, kind, _) = parse(entry);
+            let (parent, name) = split(entry_path);
+            if parent == path && name > start_after {
+                entries.push((name.into(), kind));
+            }
+        }
+        entries.sort_by(|(left_name, _), (right_name, _)| left_name.cmp(right_name));
         // Use short pages, so that every test exercises paging.
-        let more = entries.len() > 2;
+        let has_more = entries.len() > 2;
         entries.truncate(2);
-        Ok(Page { entries, more })
+        Ok(Page { entries, more: has_more })
     }
 
     fn read(
         &self,
         node: usize,
         path: &str,
-        from: u64,
+        offset: u64,
     ) -> LocalBoxStream<'_, Result<Bytes, FakeError>> {
         let entry = self.entries[node]
             .iter()
             .map(|entry| parse(entry))
             .find(|(entry_path, ..)| *entry_path == path);
-        let chunk = match entry.unwrap().2 {
+        let (_, _, content) = entry.unwrap();
+        let chunk = match content {
             "denied" => Err(FakeError("denied")),
-            content => Ok(Bytes::from(content.get(from as usize..).unwrap_or("").to_string())),
+            content => Ok(Bytes::from(content.get(offset as usize..).unwrap_or("").to_string())),
         };
         stream::iter([chunk]).boxed_local()
     }
 }
 
-async fn get(remote: &Nodes, path: &str, to: &Path) -> Report {
-    download(remote, &locate(remote, path).await.unwrap(), to, Options::default()).await.unwrap()
+async fn get(remote: &Nodes, path: &str, destination: &Path) -> Report {
+    download(remote, &locate(remote, path).await.unwrap(), destination, Options::default())
+        .await
+        .unwrap()
 }
 
-/// The files and links below a directory, in the notation of [`Nodes`].
+/// Lists the files and links below a directory, in the notation of [`FakeNodes`].
 fn tree(root: &Path) -> String {
-    let mut lines = Vec::new();
-    let mut pending = vec![root.to_path_buf()];
-    while let Some(entry_path) = pending.pop() {
+    let mut entries = Vec::new();
+    let mut pending_paths = vec![root.to_path_buf()];
+    while let Some(entry_path) = pending_paths.pop() {
         let relative_path = entry_path.strip_prefix(root).unwrap().display();
         let metadata = entry_path.symlink_metadata().unwrap();
         if metadata.is_symlink() {
-            lines
+            entries
                 .push(format!("{relative_path}>{}", fs::read_link(&entry_path).unwrap().display()));
         } else if metadata.is_dir() {
-            pending.extend(fs::read_dir(&entry_path).unwrap().map(|entry| entry.unwrap().path()));
+            pending_paths
+                .extend(fs::read_dir(&entry_path).unwrap().map(|entry| entry.unwrap().path()));
         } else {
-            let mark = if metadata.permissions().mode() & 0o100 == 0 { "" } else { "*" };
-            lines.push(format!(
-                "{relative_path}{mark}={}",
+            let executable_mark = if metadata.permissions().mode() & 0o100 == 0 { "" } else { "*" };
+            entries.push(format!(
+                "{relative_path}{executable_mark}={}",
                 fs::read_to_string(&entry_path).unwrap()
             ));
         }
     }
-    lines.sort();
-    lines.join(" ")
+    entries.sort();
+    entries.join(" ")
 }
 
 #[tokio::test]
 async fn nodes_are_merged_and_equal_files_are_stored_once() {
-    let to = tempfile::tempdir().unwrap();
+    let destination = tempfile::tempdir().unwrap();
     let remote = nodes(&["c/ c/s0=a cfg=x run*=r last>c", "c/ c/s1=b cfg=x last>./c"]);
-    let report = get(&remote, "", to.path()).await;
-    assert_eq!(tree(to.path()), "c/s0=a c/s1=b cfg=x last>c run*=r");
+    let report = get(&remote, "", destination.path()).await;
+    assert_eq!(tree(destination.path()), "c/s0=a c/s1=b cfg=x last>c run*=r");
     let by_node = vec![("n1".into(), 4), ("n2".into(), 3)];
     assert_eq!(report, Report { files: 5, bytes: 4, by_node, ..Report::default() });
 }
 
 #[tokio::test]
 async fn every_version_of_a_colliding_name_is_kept() {
-    let to = tempfile::tempdir().unwrap();
+    let destination = tempfile::tempdir().unwrap();
     let remote = nodes(&["log=a n2=job's x=file l>log", "log=b x/ x/in=c s=d l>s"]);
-    let report = get(&remote, "", to.path()).await;
+    let report = get(&remote, "", destination.path()).await;
     let expected = "l>log log=a n1/l>log n1/log=a n1/x=file n2=job's n2_/l>../s n2_/log=b \
                     n2_/x/in=c s=d x=file";
-    assert_eq!(tree(to.path()), expected);
+    assert_eq!(tree(destination.path()), expected);
     assert_eq!((report.files, report.notes.len(), report.missing.len()), (8, 3, 0));
 }
 
 #[tokio::test]
 async fn every_skipped_entry_is_reported() {
-    let to = tempfile::tempdir().unwrap();
+    let destination = tempfile::tempdir().unwrap();
     let remote = nodes(&["a=1 secret=denied old> out>/etc up>..", "gone"]);
-    let report = get(&remote, "", to.path()).await;
-    assert_eq!(tree(to.path()), "a=1");
-    let names = |lines: &[String]| -> Vec<String> {
+    let report = get(&remote, "", destination.path()).await;
+    assert_eq!(tree(destination.path()), "a=1");
+    let reported_paths = |lines: &[String]| -> Vec<String> {
         lines.iter().map(|line| line.split(" of node").next().unwrap().into()).collect()
     };
-    assert_eq!(names(&report.missing), ["the files", "old", "secret"]);
-    assert_eq!(names(&report.notes), ["out", "up"]);
+    assert_eq!(reported_paths(&report.missing), ["the files", "old", "secret"]);
+    assert_eq!(reported_paths(&report.notes), ["out", "up"]);
     let error = locate(&remote, "b").await.unwrap_err().to_string();
     assert_eq!(error, "there is no b; not searched: the files of node n2: gone");
 }
 
 #[tokio::test]
 async fn links_to_files_outside_a_subdirectory_become_files() {
-    let to = tempfile::tempdir().unwrap();
+    let destination = tempfile::tempdir().unwrap();
     let remote = nodes(&["blobs/ blobs/1=w snap/ snap/w>../blobs/1 snap/d>../blobs main>snap o>o"]);
-    let report = get(&remote, "main", to.path()).await;
-    assert_eq!((tree(to.path()), report.missing.len()), ("w=w".into(), 1));
+    let report = get(&remote, "main", destination.path()).await;
+    assert_eq!((tree(destination.path()), report.missing.len()), ("w=w".into(), 1));
     assert_eq!(locate(&remote, "main/w").await.unwrap().path, "blobs/1");
     assert!(matches!(locate(&remote, "o").await, Err(DownloadError::NotAllowed(_))));
 }
@@ -164,34 +180,35 @@ async fn links_to_files_outside_a_subdirectory_become_files() {
 #[tokio::test]
 async fn symlinks_cannot_redirect_writes_outside_the_target() {
     let parent = tempfile::tempdir().unwrap();
-    let to = parent.path().join("to");
+    let destination = parent.path().join("to");
     let outside = parent.path().join("outside");
-    fs::create_dir_all(&to).unwrap();
+    fs::create_dir_all(&destination).unwrap();
     fs::create_dir_all(&outside).unwrap();
     fs::write(outside.join("kept"), "kept").unwrap();
     for (link, target) in [("d", ""), ("f", "kept"), ("g.part", "kept")] {
-        symlink(outside.join(target), to.join(link)).unwrap();
+        symlink(outside.join(target), destination.join(link)).unwrap();
     }
-    let report = get(&nodes(&["d/ d/kept=new f=new g=new here>. up>here/.. ../"]), "", &to).await;
+    let report =
+        get(&nodes(&["d/ d/kept=new f=new g=new here>. up>here/.. ../"]), "", &destination).await;
     assert_eq!(tree(&outside), "kept=kept");
-    assert_eq!(tree(&to), "d/kept=new f=new g=new here>.");
+    assert_eq!(tree(&destination), "d/kept=new f=new g=new here>.");
     assert_eq!((report.notes.len(), report.missing.len()), (1, 1));
 }
 
 #[tokio::test]
 async fn a_file_named_like_a_partial_download_survives() {
-    let to = tempfile::tempdir().unwrap();
-    get(&nodes(&["w=1 w.part=2 w.part.part=3"]), "", to.path()).await;
-    assert_eq!(tree(to.path()), "w.part.part=3 w.part=2 w=1");
+    let destination = tempfile::tempdir().unwrap();
+    get(&nodes(&["w=1 w.part=2 w.part.part=3"]), "", destination.path()).await;
+    assert_eq!(tree(destination.path()), "w.part.part=3 w.part=2 w=1");
 }
 
 #[tokio::test]
 async fn a_download_larger_than_the_free_space_is_refused() {
-    let to = tempfile::tempdir().unwrap();
+    let destination = tempfile::tempdir().unwrap();
     let remote = nodes(&["a=123"]);
     let root = locate(&remote, "").await.unwrap();
-    for (free, fits) in [(2, false), (3, true)] {
-        let options = Options { for_job: true, bytes_max: Some(free) };
-        assert_eq!(download(&remote, &root, to.path(), options).await.is_ok(), fits);
+    for (free_bytes, should_fit) in [(2, false), (3, true)] {
+        let options = Options { for_job: true, bytes_max: Some(free_bytes) };
+        assert_eq!(download(&remote, &root, destination.path(), options).await.is_ok(), should_fit);
     }
 }

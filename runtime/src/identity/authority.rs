@@ -1,5 +1,5 @@
-//! The CAs of a cluster. `init` creates them once, and the coordinators store them outside the
-//! replicated state.
+//! The certificate authorities (CAs) of a cluster. They are created once, with the cluster, and the
+//! coordinators store them outside the replicated state.
 //!
 //! A certificate signing request (CSR) supplies a public key and proves possession of the private
 //! key. The rest of the CSR is ignored: the principal and its host names are separate arguments.
@@ -32,11 +32,12 @@ pub(super) const BACKDATED_MS: u64 = 3_600 * 1_000;
 /// The CAs are backdated by a year, so that a cluster that was created while a clock was ahead is
 /// usable once the clock is corrected.
 const AUTHORITY_BACKDATED_MS: u64 = 365 * DAY_MS;
-/// The end of the year 9999.
+/// The last second of the year 9999, which is the latest time that X.509 can represent.
 const WALL_MS_MAX: u64 = 253_402_300_799_000;
 /// The length of a serial number: long enough that it is never guessed or repeated.
 const SERIAL_BYTES: usize = 16;
-/// The length of the serial number marks the certificate of a credential, which is not renewable.
+/// The length of the serial number of a [`super::Credential`]. This length marks the certificate as
+/// not renewable.
 pub(super) const CREDENTIAL_SERIAL_BYTES: usize = 17;
 
 /// The CAs with their keys.
@@ -83,8 +84,8 @@ impl Authority {
         let mut issuers = Vec::new();
         for ((kind, der), key) in PrincipalKind::ALL.into_iter().zip(trust.certificates()).zip(keys)
         {
-            let invalid = |error| IdentityError::ReadAuthority(kind, error);
-            issuers.push(Issuer::from_ca_cert_der(der, key).map_err(invalid)?);
+            let read_error = |error| IdentityError::ReadAuthority(kind, error);
+            issuers.push(Issuer::from_ca_cert_der(der, key).map_err(read_error)?);
         }
         let Ok(issuers) = issuers.try_into() else { unreachable!("one issuer for each kind") };
         let issuers: [Issuer<'static, KeyPair>; 3] = issuers;
@@ -111,9 +112,10 @@ impl Authority {
             let path = directory.join(key_file(kind));
             files::write_durably(&path, key.as_bytes(), files::PRIVATE)?;
         }
-        // The bundle is written last: its presence means that the CAs are complete.
-        let bundle = self.trust.to_pem();
-        files::write_durably(&directory.join(BUNDLE_FILE), bundle.as_bytes(), files::PUBLIC)?;
+        // The file with the CA certificates is written last: its presence means that the CAs are
+        // complete.
+        let ca_bundle = self.trust.to_pem();
+        files::write_durably(&directory.join(BUNDLE_FILE), ca_bundle.as_bytes(), files::PUBLIC)?;
         Ok(())
     }
 
@@ -153,8 +155,8 @@ impl Authority {
     /// If a file is missing, corrupt, accessible to others, or does not match the other files.
     pub fn load(directory: &Path) -> Result<Authority, IdentityError> {
         files::private_folder(directory)?;
-        let bundle = files::read_text(&directory.join(BUNDLE_FILE), PEM_FILE_BYTES_MAX)?;
-        let trust = Trust::from_pem(&bundle)?;
+        let ca_bundle = files::read_text(&directory.join(BUNDLE_FILE), PEM_FILE_BYTES_MAX)?;
+        let trust = Trust::from_pem(&ca_bundle)?;
         let mut keys = Vec::new();
         for (kind, der) in PrincipalKind::ALL.into_iter().zip(trust.certificates()) {
             let pem = files::read_private(&directory.join(key_file(kind)), PEM_FILE_BYTES_MAX)?;
@@ -173,30 +175,30 @@ impl Authority {
     }
 
     /// Derives the token for a request deterministically, so that a retry gets the same token
-    /// although no secret is stored. `request` must identify the caller, the request and its
+    /// although no secret is stored. `request_key` must identify the caller, the request and its
     /// purpose.
     #[must_use]
-    pub fn token(&self, kind: TokenKind, request: &[u8]) -> Token {
-        Token::derive(kind, self.trust.fingerprint(), &self.token_key, request)
+    pub fn token(&self, kind: TokenKind, request_key: &[u8]) -> Token {
+        Token::derive(kind, self.trust.fingerprint(), &self.token_key, request_key)
     }
 
-    /// Issues a certificate for the key in the CSR `request`. `names` are the DNS names and IP
-    /// addresses of the principal's server; users have none. The certificate is valid for
-    /// `lifetime_ms`, capped at the lifetime of a CA.
+    /// Issues a certificate for the key in `csr`. `server_names` are the DNS names and IP addresses
+    /// of the principal's server; users have none. The certificate is valid for `lifetime_ms`,
+    /// capped at the lifetime of a CA.
     ///
     /// # Errors
     /// If the CSR is too large, is not signed by its key, or has an unsupported key type.
     pub fn issue(
         &self,
-        request: &[u8],
+        csr: &[u8],
         principal: Principal,
-        names: &[String],
+        server_names: &[String],
         now_wall_ms: u64,
         lifetime_ms: u64,
     ) -> Result<Issued, IdentityError> {
-        let mut params = leaf_params(principal, self.trust.cluster(), names)?;
+        let mut params = leaf_params(principal, self.trust.cluster(), server_names)?;
         set_validity(&mut params, now_wall_ms, lifetime_ms.min(AUTHORITY_LIFETIME_MS));
-        self.sign(request, principal.kind(), &params)
+        self.sign(csr, principal.kind(), &params)
     }
 
     /// Issues a user certificate that is not [renewable](Peer::is_renewable).
@@ -205,7 +207,7 @@ impl Authority {
     /// As [`Authority::issue`].
     pub fn issue_credential(
         &self,
-        request: &[u8],
+        csr: &[u8],
         user: PrincipalId,
         now_wall_ms: u64,
         lifetime_ms: u64,
@@ -213,29 +215,29 @@ impl Authority {
         let mut params = leaf_params(Principal::User(user), self.trust.cluster(), &[])?;
         params.serial_number = Some(serial::<CREDENTIAL_SERIAL_BYTES>());
         set_validity(&mut params, now_wall_ms, lifetime_ms.min(AUTHORITY_LIFETIME_MS));
-        self.sign(request, PrincipalKind::User, &params)
+        self.sign(csr, PrincipalKind::User, &params)
     }
 
     fn sign(
         &self,
-        request: &[u8],
+        csr: &[u8],
         kind: PrincipalKind,
         params: &CertificateParams,
     ) -> Result<Issued, IdentityError> {
-        if request.len() > CSR_BYTES_MAX {
-            return Err(IdentityError::LargeRequest(request.len()));
+        if csr.len() > CSR_BYTES_MAX {
+            return Err(IdentityError::LargeRequest(csr.len()));
         }
-        let request = CertificateSigningRequestDer::from(request);
-        let request = CertificateSigningRequestParams::from_der(&request)
-            .map_err(IdentityError::ReadRequest)?;
-        let algorithm = request.public_key.algorithm();
+        let csr = CertificateSigningRequestDer::from(csr);
+        let csr =
+            CertificateSigningRequestParams::from_der(&csr).map_err(IdentityError::ReadRequest)?;
+        let algorithm = csr.public_key.algorithm();
         if *algorithm != rcgen::PKCS_ECDSA_P256_SHA256 && *algorithm != rcgen::PKCS_ED25519 {
             return Err(IdentityError::WeakKey);
         }
         let issuer = &self.issuers[kind as usize];
-        let signed = params.signed_by(&request.public_key, issuer).map_err(IdentityError::Sign)?;
-        let peer = Peer::read(signed.der())?;
-        Ok(Issued { certificate: signed.der().to_vec(), peer })
+        let certificate = params.signed_by(&csr.public_key, issuer).map_err(IdentityError::Sign)?;
+        let peer = Peer::read(certificate.der())?;
+        Ok(Issued { certificate: certificate.der().to_vec(), peer })
     }
 }
 
@@ -243,14 +245,14 @@ impl Authority {
 ///
 /// # Errors
 /// If the CSR is too large or malformed, or is not signed by its key.
-pub fn key_sha256(request: &[u8]) -> Result<[u8; 32], IdentityError> {
-    if request.len() > CSR_BYTES_MAX {
-        return Err(IdentityError::LargeRequest(request.len()));
+pub fn key_sha256(csr: &[u8]) -> Result<[u8; 32], IdentityError> {
+    if csr.len() > CSR_BYTES_MAX {
+        return Err(IdentityError::LargeRequest(csr.len()));
     }
-    let request = CertificateSigningRequestDer::from(request);
-    let request = CertificateSigningRequestParams::from_der(&request);
-    let request = request.map_err(IdentityError::ReadRequest)?;
-    Ok(super::trust::sha256(request.public_key.der_bytes()))
+    let csr = CertificateSigningRequestDer::from(csr);
+    let csr = CertificateSigningRequestParams::from_der(&csr);
+    let csr = csr.map_err(IdentityError::ReadRequest)?;
+    Ok(super::trust::sha256(csr.public_key.der_bytes()))
 }
 
 impl std::fmt::Debug for Authority {
@@ -260,13 +262,14 @@ impl std::fmt::Debug for Authority {
 }
 
 /// Derives the token key from a CA's private key. Tokens reveal nothing about the CA's key.
-fn derive_token_key(key: &KeyPair) -> hmac::Key {
-    let secret = zeroize::Zeroizing::new(key.serialize_der());
-    let secret = hmac::Key::new(hmac::HMAC_SHA256, &secret);
-    let derived = hmac::sign(&secret, b"trainyard tokens 1");
-    hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
+fn derive_token_key(ca_key: &KeyPair) -> hmac::Key {
+    let ca_key_der = zeroize::Zeroizing::new(ca_key.serialize_der());
+    let derivation_key = hmac::Key::new(hmac::HMAC_SHA256, &ca_key_der);
+    let token_key_bytes = hmac::sign(&derivation_key, b"trainyard tokens 1");
+    hmac::Key::new(hmac::HMAC_SHA256, token_key_bytes.as_ref())
 }
 
+/// The name of the file with the certificates of all CAs.
 const BUNDLE_FILE: &str = "ca.pem";
 
 fn key_file(kind: PrincipalKind) -> String {
@@ -278,14 +281,14 @@ pub(super) fn new_key() -> Result<KeyPair, IdentityError> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(IdentityError::MakeKey)
 }
 
-/// Sets the validity period, with a backdated start. `from_wall_ms` is Unix time in milliseconds.
-fn set_validity(params: &mut CertificateParams, from_wall_ms: u64, lifetime_ms: u64) {
+/// Sets the validity period, with a backdated start. `issued_wall_ms` is Unix time in milliseconds.
+fn set_validity(params: &mut CertificateParams, issued_wall_ms: u64, lifetime_ms: u64) {
     let to_date_time = |wall_ms: u64| {
         // X.509 cannot represent a year after 9999, whatever the clock reports.
         rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms.min(WALL_MS_MAX))
     };
-    params.not_before = to_date_time(from_wall_ms.saturating_sub(BACKDATED_MS));
-    params.not_after = to_date_time(from_wall_ms.saturating_add(lifetime_ms));
+    params.not_before = to_date_time(issued_wall_ms.saturating_sub(BACKDATED_MS));
+    params.not_after = to_date_time(issued_wall_ms.saturating_add(lifetime_ms));
 }
 
 /// A random serial number that is positive and has no leading zeros, so that encoding keeps its
@@ -322,18 +325,18 @@ fn authority_params(
 fn leaf_params(
     principal: Principal,
     cluster: ClusterId,
-    names: &[String],
+    server_names: &[String],
 ) -> Result<CertificateParams, IdentityError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, principal.to_string());
     let uri = principal.uri(cluster);
     params.subject_alt_names.push(SanType::URI(uri.try_into().expect("the URI is ASCII")));
-    for name in names {
-        let invalid = |error| IdentityError::BadName(name.clone(), error);
+    for name in server_names {
+        let name_error = |error| IdentityError::BadName(name.clone(), error);
         params.subject_alt_names.push(match name.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
-            Err(_) => SanType::DnsName(name.clone().try_into().map_err(invalid)?),
+            Err(_) => SanType::DnsName(name.clone().try_into().map_err(name_error)?),
         });
     }
     params.is_ca = IsCa::ExplicitNoCa;
@@ -354,8 +357,8 @@ fn check_key_matches(
     key: &KeyPair,
 ) -> Result<(), IdentityError> {
     use x509_parser::prelude::{FromDer, X509Certificate};
-    let invalid = IdentityError::BadBundle("cannot parse a certificate");
-    let Ok((_, certificate)) = X509Certificate::from_der(der) else { return Err(invalid) };
+    let parse_error = IdentityError::BadBundle("cannot parse a certificate");
+    let Ok((_, certificate)) = X509Certificate::from_der(der) else { return Err(parse_error) };
     if certificate.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
         return Err(IdentityError::OtherKey(kind));
     }

@@ -25,8 +25,9 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// The prefix, followed by the addresses, the CAs, the certificate and the key. Each part is in
-    /// URL-safe Base64, and dots separate the parts.
+    /// Returns the credential as text: the prefix, followed by the addresses, the CAs, the
+    /// certificate and the private key. Each part is in URL-safe Base64, and dots separate the
+    /// parts.
     #[must_use]
     pub fn reveal(&self) -> Zeroizing<String> {
         let addresses = self.addresses.join(",");
@@ -96,12 +97,12 @@ mod tests {
 
     #[test]
     fn a_credential_round_trips_as_one_line() {
-        let written = credential();
-        let text = written.reveal();
+        let original = credential();
+        let text = original.reveal();
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)));
-        let read = Credential::parse(&format!("\u{feff} {}\r\n", *text)).unwrap();
-        assert_eq!(read.addresses, written.addresses);
-        let peer = read.identity.peer();
+        let parsed = Credential::parse(&format!("\u{feff} {}\r\n", *text)).unwrap();
+        assert_eq!(parsed.addresses, original.addresses);
+        let peer = parsed.identity.peer();
         assert_eq!(peer.principal, Principal::User(PrincipalId(3)));
         assert_eq!(peer.not_after_wall_ms, NOW_MS + 60_000);
         assert!(!peer.is_renewable());
@@ -110,11 +111,14 @@ mod tests {
     #[test]
     fn a_damaged_credential_is_rejected() {
         let text = credential().reveal();
-        let other = credential().reveal();
+        let other_text = credential().reveal();
         let (without_key, _) = text.rsplit_once('.').unwrap();
-        let other_key = format!("{without_key}.{}", other.rsplit_once('.').unwrap().1);
-        for bad in ["", PREFIX, &text[1..], &text[..text.len() - 4], without_key, &other_key] {
-            assert!(matches!(Credential::parse(bad), Err(IdentityError::BadCredential)));
+        let (_, other_key) = other_text.rsplit_once('.').unwrap();
+        let with_other_key = format!("{without_key}.{other_key}");
+        for damaged_text in
+            ["", PREFIX, &text[1..], &text[..text.len() - 4], without_key, &with_other_key]
+        {
+            assert!(matches!(Credential::parse(damaged_text), Err(IdentityError::BadCredential)));
         }
     }
 }

@@ -1,14 +1,15 @@
 //! Identities: certificate authorities, certificates, and the tokens for obtaining a first
 //! certificate.
 //!
-//! A cluster has one CA for each kind of principal: coordinators ("members"), nodes and users
-//! ([`PrincipalKind`]). A certificate names its principal by a URI,
-//! `yard://<cluster>/member|node|user/<id>`, and is trusted only if the CA of that kind issued it.
-//! So a certificate from the user CA never grants a coordinator's access, whatever it contains.
+//! A principal is a party that authenticates with a certificate. A cluster has one CA for each kind
+//! of principal: coordinators ("members"), nodes and users ([`PrincipalKind`]). A certificate names
+//! its principal by a URI, `yard://<cluster>/member|node|user/<id>`, and is trusted only if the CA
+//! of that kind issued it. So a certificate from the user CA never grants a coordinator's access,
+//! whatever it contains.
 //!
-//! Invariants: the issuer chooses the names, and never takes them from a request; private keys are
-//! generated where they are used and stay there, except in a [`Credential`]; `Debug` output shows
-//! neither keys nor secrets.
+//! Invariants: the issuer chooses the names in a certificate, and never takes them from a signing
+//! request; private keys are generated where they are used and stay there, except in a
+//! [`Credential`]; `Debug` output shows neither keys nor secrets.
 
 mod authority;
 mod credential;
@@ -69,7 +70,8 @@ pub enum IdentityError {
     /// The named item is not valid PEM.
     #[error("{0} is not valid PEM")]
     BadPem(&'static str),
-    /// The CA bundle does not have exactly one CA per principal kind, all of one cluster.
+    /// The CA bundle, the list of a cluster's CA certificates, does not have exactly one CA per
+    /// principal kind, all of one cluster.
     #[error("the CA bundle is not valid: {0}")]
     BadBundle(&'static str),
     /// The CA bundle does not have the expected fingerprint.

@@ -36,10 +36,10 @@ impl PrincipalKind {
         }
     }
 
-    /// Parses the name that [`PrincipalKind::word`] returns.
+    /// Parses the name that [`PrincipalKind::name`] returns.
     #[must_use]
-    pub fn from_word(word: &str) -> Option<PrincipalKind> {
-        PrincipalKind::ALL.into_iter().find(|kind| kind.word() == word)
+    pub fn from_word(name: &str) -> Option<PrincipalKind> {
+        PrincipalKind::ALL.into_iter().find(|kind| kind.word() == name)
     }
 }
 
@@ -93,13 +93,13 @@ impl Principal {
         let mut parts = uri.strip_prefix(SCHEME)?.split('/');
         let cluster: ClusterId = parts.next()?.parse().ok()?;
         let kind = PrincipalKind::from_word(parts.next()?)?;
-        let text = parts.next()?;
-        let number: u64 = text.parse().ok()?;
-        let number_u32 = u32::try_from(number);
+        let id_text = parts.next()?;
+        let id: u64 = id_text.parse().ok()?;
+        let id_u32 = u32::try_from(id);
         let principal = match kind {
-            PrincipalKind::Member => Principal::Member(MemberId(number)),
-            PrincipalKind::Node => Principal::Node(NodeId(number_u32.ok()?)),
-            PrincipalKind::User => Principal::User(PrincipalId(number_u32.ok()?)),
+            PrincipalKind::Member => Principal::Member(MemberId(id)),
+            PrincipalKind::Node => Principal::Node(NodeId(id_u32.ok()?)),
+            PrincipalKind::User => Principal::User(PrincipalId(id_u32.ok()?)),
         };
         // Reject non-canonical numbers such as `007` and `+7`.
         (principal.uri(cluster) == uri).then_some((cluster, principal))
@@ -112,8 +112,9 @@ impl fmt::Display for Principal {
     }
 }
 
-/// The identity in a certificate. It can be trusted only if the certificate was verified, as it is
-/// for every `Peer` that a connection of `crate::tls` provides.
+/// The identity in a certificate, whether of this process or of the other end of a connection. It
+/// can be trusted only if the certificate was verified. Connections of `crate::tls` provide only
+/// verified identities.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// The subject of the certificate.
@@ -144,7 +145,7 @@ pub enum PeerError {
     #[error("the certificate belongs to another cluster")]
     OtherCluster,
     /// The CA of the principal's kind did not issue the certificate for this use, or the
-    /// certificate is not valid now.
+    /// certificate has expired.
     #[error(
         "the certificate has expired, is not valid yet, or was not issued for this use by \
          the cluster's CA"
@@ -158,9 +159,9 @@ impl Peer {
     /// # Errors
     /// If the certificate is malformed, or does not name exactly one principal.
     pub fn read(der: &[u8]) -> Result<Peer, PeerError> {
-        let (rest, certificate) =
+        let (trailing_bytes, certificate) =
             X509Certificate::from_der(der).map_err(|_| PeerError::Unreadable)?;
-        if !rest.is_empty() {
+        if !trailing_bytes.is_empty() {
             return Err(PeerError::Unreadable);
         }
         let uri = only_uri(&certificate).ok_or(PeerError::NoPrincipal)?;
@@ -170,13 +171,13 @@ impl Peer {
             return Err(PeerError::LongSerial);
         }
         let validity = certificate.validity();
-        let wall_ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
+        let to_wall_ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
         Ok(Peer {
             principal,
             cluster,
             serial,
-            not_before_wall_ms: wall_ms(validity.not_before.timestamp()),
-            not_after_wall_ms: wall_ms(validity.not_after.timestamp()),
+            not_before_wall_ms: to_wall_ms(validity.not_before.timestamp()),
+            not_after_wall_ms: to_wall_ms(validity.not_after.timestamp()),
         })
     }
 
@@ -186,8 +187,8 @@ impl Peer {
         self.not_before_wall_ms.saturating_add(BACKDATED_MS)
     }
 
-    /// Whether the holder may get a new certificate with this one. The holder of a
-    /// [`super::Credential`] may not: that would evade both its expiry and its revocation.
+    /// Whether the owner of this certificate may use it to get a new one. The owner of a
+    /// [`super::Credential`] may not: a renewal would evade both its expiry and its revocation.
     #[must_use]
     pub fn is_renewable(&self) -> bool {
         self.serial.len() != CREDENTIAL_SERIAL_BYTES
@@ -216,15 +217,16 @@ impl Peer {
             && (self.is_valid(now_wall_ms) || !old.is_valid(now_wall_ms))
     }
 
-    /// Whether the holder should request a renewal now. A certificate that is not valid yet needs
-    /// none: peers accept it, and the local clock may be the wrong one.
+    /// Whether the certificate's owner should request a renewal now. A certificate that is not
+    /// valid yet needs no renewal: peers accept it, and the local clock may be wrong.
     #[must_use]
     pub fn asks(&self, now_wall_ms: u64, random: u64) -> bool {
         self.renew_at_wall_ms(random) <= now_wall_ms
     }
 
-    /// Whether a holder with the CA keys should reissue its own certificate now. Unlike
-    /// [`Peer::asks`], this is also true whenever the certificate is not valid by the local clock.
+    /// Whether a coordinator, which has the CA keys, should reissue its own certificate now. Unlike
+    /// [`Peer::should_request_renewal`], this is also true whenever the certificate is not valid by
+    /// the local clock.
     #[must_use]
     pub fn is_due(&self, now_wall_ms: u64, random: u64) -> bool {
         self.asks(now_wall_ms, random) || !self.is_valid(now_wall_ms)
@@ -235,8 +237,9 @@ impl Peer {
     #[must_use]
     pub fn renew_at_wall_ms(&self, random: u64) -> u64 {
         let lifetime_ms = self.not_after_wall_ms.saturating_sub(self.not_before_wall_ms);
-        let jitter = (u128::from(lifetime_ms / 10) * u128::from(random)) >> 64;
-        self.not_before_wall_ms + lifetime_ms / 3 * 2 + u64::try_from(jitter).unwrap_or(0)
+        // The upper 64 bits of the product scale `random` to the range of the jitter.
+        let jitter_ms = (u128::from(lifetime_ms / 10) * u128::from(random)) >> 64;
+        self.not_before_wall_ms + lifetime_ms / 3 * 2 + u64::try_from(jitter_ms).unwrap_or(0)
     }
 }
 
@@ -272,7 +275,7 @@ mod tests {
 
     #[test]
     fn malformed_uris_are_rejected() {
-        for bad in [
+        for malformed_uri in [
             "",
             "yard://",
             "yard://x/member/1",
@@ -284,7 +287,7 @@ mod tests {
             &format!("YARD://{CLUSTER}/node/1"),
             &format!("spiffe://{CLUSTER}/node/1"),
         ] {
-            assert_eq!(Principal::from_uri(bad), None, "{bad}");
+            assert_eq!(Principal::from_uri(malformed_uri), None, "{malformed_uri}");
         }
     }
 
@@ -300,18 +303,19 @@ mod tests {
         assert_eq!(peer.renew_at_wall_ms(0), 23_000);
         assert_eq!(peer.renew_at_wall_ms(u64::MAX), 25_999);
         assert!(peer.is_current(32_999) && !peer.is_current(33_000));
-        let future = Peer { not_before_wall_ms: 40_000, not_after_wall_ms: 90_000, ..peer.clone() };
-        assert!(!future.may_follow(&peer, 32_000), "a valid certificate is kept");
-        assert!(future.may_follow(&peer, 33_000) && future.may_follow(&peer, 40_000));
-        assert!(!peer.may_follow(&future, 32_000), "the local clock may be behind");
-        assert!(!future.asks(32_000, 0) && future.is_due(32_000, 0));
+        let not_yet_valid =
+            Peer { not_before_wall_ms: 40_000, not_after_wall_ms: 90_000, ..peer.clone() };
+        assert!(!not_yet_valid.may_follow(&peer, 32_000), "a valid certificate is kept");
+        assert!(not_yet_valid.may_follow(&peer, 33_000) && not_yet_valid.may_follow(&peer, 40_000));
+        assert!(!peer.may_follow(&not_yet_valid, 32_000), "the local clock may be behind");
+        assert!(!not_yet_valid.asks(32_000, 0) && not_yet_valid.is_due(32_000, 0));
         assert!(!peer.is_due(22_999, 0) && peer.asks(23_000, 0));
     }
 
     #[test]
     fn garbage_is_not_a_certificate() {
-        for bad in [&b""[..], b"\x30", b"\x30\x82\xff\xff", &[0xff; 300]] {
-            assert_eq!(Peer::read(bad), Err(PeerError::Unreadable));
+        for garbage in [&b""[..], b"\x30", b"\x30\x82\xff\xff", &[0xff; 300]] {
+            assert_eq!(Peer::read(garbage), Err(PeerError::Unreadable));
         }
     }
 }

@@ -39,7 +39,7 @@ impl KeyRequest {
         KeyRequest::from_key(new_key()?)
     }
 
-    /// Loads a key that was saved by an earlier try, and creates its CSR.
+    /// Loads a key that an earlier try saved with [`KeyRequest::save`], and creates its CSR.
     ///
     /// # Errors
     /// If the file cannot be read, or others may read it.
@@ -60,8 +60,8 @@ impl KeyRequest {
     fn from_key(key: KeyPair) -> Result<KeyRequest, IdentityError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        let request = params.serialize_request(&key).map_err(IdentityError::WriteRequest)?;
-        Ok(KeyRequest { der: request.der().to_vec(), key })
+        let csr = params.serialize_request(&key).map_err(IdentityError::WriteRequest)?;
+        Ok(KeyRequest { der: csr.der().to_vec(), key })
     }
 
     /// The CSR in DER. It has no names, since the issuer chooses them.
@@ -87,8 +87,8 @@ impl fmt::Debug for KeyRequest {
     }
 }
 
-/// The key and certificate with which a principal authenticates. They match, and the CAs issued the
-/// certificate. The certificate may have expired: see [`Peer::is_current`].
+/// The key and certificate with which a principal authenticates. They match, and the trusted CAs
+/// issued the certificate. The certificate may have expired: see [`Peer::is_unexpired`].
 #[derive(Clone)]
 pub struct Identity {
     trust: Trust,
@@ -107,8 +107,8 @@ impl Identity {
         CertifiedKey::from_der(chain, key.clone_key(), &tls::provider())
             .map_err(IdentityError::KeyMismatch)?;
         // Verify at the start of the validity period, so that an expired identity still loads.
-        let not_before = Peer::read(&certificate)?.not_before_wall_ms;
-        let not_before = UnixTime::since_unix_epoch(Duration::from_millis(not_before));
+        let not_before_wall_ms = Peer::read(&certificate)?.not_before_wall_ms;
+        let not_before = UnixTime::since_unix_epoch(Duration::from_millis(not_before_wall_ms));
         let peer = trust.verify_client(&certificate, not_before)?;
         Ok(Identity { trust, peer, certificate, key: Arc::new(key) })
     }
@@ -125,12 +125,12 @@ impl Identity {
     ///
     /// # Errors
     /// As [`Identity::load`].
-    pub fn load_files(trust: &Path, identity: &Path) -> Result<Identity, IdentityError> {
-        let trust = Trust::from_pem(&files::read_text(trust, PEM_FILE_BYTES_MAX)?)?;
-        let text = Zeroizing::new(files::read_private(identity, PEM_FILE_BYTES_MAX)?);
-        let certificate = CertificateDer::from_pem_slice(text.as_bytes())
+    pub fn load_files(trust_path: &Path, identity_path: &Path) -> Result<Identity, IdentityError> {
+        let trust = Trust::from_pem(&files::read_text(trust_path, PEM_FILE_BYTES_MAX)?)?;
+        let identity_pem = Zeroizing::new(files::read_private(identity_path, PEM_FILE_BYTES_MAX)?);
+        let certificate = CertificateDer::from_pem_slice(identity_pem.as_bytes())
             .map_err(|_| IdentityError::BadPem("the certificate"))?;
-        let key = PrivateKeyDer::from_pem_slice(text.as_bytes())
+        let key = PrivateKeyDer::from_pem_slice(identity_pem.as_bytes())
             .map_err(|_| IdentityError::BadPem("the private key"))?;
         Identity::assemble(trust, certificate, key)
     }
@@ -141,12 +141,16 @@ impl Identity {
     /// If the directory is accessible to others, or a write fails.
     pub fn save(&self, directory: &Path) -> Result<(), IdentityError> {
         files::private_folder(directory)?;
-        let trust = self.trust.to_pem();
-        files::write_durably(&directory.join(TRUST_FILE), trust.as_bytes(), files::PUBLIC)?;
-        let mut text = Zeroizing::new(to_pem("CERTIFICATE", &self.certificate));
-        let key = Zeroizing::new(to_pem("PRIVATE KEY", self.key.secret_der()));
-        text.push_str(&key);
-        files::write_durably(&directory.join(IDENTITY_FILE), text.as_bytes(), files::PRIVATE)?;
+        let trust_pem = self.trust.to_pem();
+        files::write_durably(&directory.join(TRUST_FILE), trust_pem.as_bytes(), files::PUBLIC)?;
+        let mut identity_pem = Zeroizing::new(to_pem("CERTIFICATE", &self.certificate));
+        let key_pem = Zeroizing::new(to_pem("PRIVATE KEY", self.key.secret_der()));
+        identity_pem.push_str(&key_pem);
+        files::write_durably(
+            &directory.join(IDENTITY_FILE),
+            identity_pem.as_bytes(),
+            files::PRIVATE,
+        )?;
         Ok(())
     }
 

@@ -32,12 +32,12 @@ fn issue(authority: &Authority, principal: Principal) -> CertificateDer<'static>
 fn the_issuer_chooses_the_contents_of_a_certificate() {
     let authority = authority();
     let request = KeyRequest::new().unwrap();
-    let names = ["node7.example.org".to_string(), "10.0.0.7".into(), "::1".into()];
-    let issued = authority.issue(request.der(), NODE, &names, NOW_MS, 60_000).unwrap();
+    let server_names = ["node7.example.org".to_string(), "10.0.0.7".into(), "::1".into()];
+    let issued = authority.issue(request.der(), NODE, &server_names, NOW_MS, 60_000).unwrap();
     assert_eq!(issued.peer.principal, NODE);
     assert_eq!(issued.peer.cluster, cluster(1));
     assert_eq!(issued.peer.not_after_wall_ms, NOW_MS + 60_000);
-    assert!(issued.peer.not_before_wall_ms < NOW_MS, "slow clocks are no reason to refuse");
+    assert!(issued.peer.not_before_wall_ms < NOW_MS, "the certificate is backdated");
     assert_eq!(issued.peer.serial.len(), 16);
     let identity = request.complete(&issued.certificate, authority.trust().clone()).unwrap();
     assert_eq!(*identity.peer(), issued.peer);
@@ -47,13 +47,13 @@ fn the_issuer_chooses_the_contents_of_a_certificate() {
 fn a_request_cannot_choose_its_names() {
     // This CSR requests an admin's DNS name, a coordinator's URI and the CA flag.
     let key = rcgen::KeyPair::generate().unwrap();
-    let mut requested = rcgen::CertificateParams::new(vec!["admin.example.org".into()]).unwrap();
+    let mut csr_params = rcgen::CertificateParams::new(vec!["admin.example.org".into()]).unwrap();
     let uri = MEMBER.uri(cluster(1)).try_into().unwrap();
-    requested.subject_alt_names.push(rcgen::SanType::URI(uri));
-    requested.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let request = requested.serialize_request(&key).unwrap();
+    csr_params.subject_alt_names.push(rcgen::SanType::URI(uri));
+    csr_params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let csr = csr_params.serialize_request(&key).unwrap();
     let authority = authority();
-    let issued = authority.issue(request.der(), USER, &[], NOW_MS, 60_000).unwrap();
+    let issued = authority.issue(csr.der(), USER, &[], NOW_MS, 60_000).unwrap();
     assert_eq!(issued.peer.principal, USER);
     let text = String::from_utf8_lossy(&issued.certificate).into_owned();
     assert!(!text.contains("admin.example.org") && !text.contains("/member/"));
@@ -69,18 +69,22 @@ fn a_request_cannot_choose_its_names() {
 #[test]
 fn a_bad_request_is_refused() {
     let authority = authority();
-    let issue = |request: &[u8]| authority.issue(request, USER, &[], NOW_MS, 60_000).unwrap_err();
-    assert!(matches!(issue(b"rubbish"), IdentityError::ReadRequest(_)));
-    assert!(matches!(issue(&[0x30; 8 * 1024 + 1]), IdentityError::LargeRequest(8_193)));
-    let mut damaged = KeyRequest::new().unwrap().der().to_vec();
-    *damaged.last_mut().unwrap() ^= 1;
-    assert!(matches!(issue(&damaged), IdentityError::ReadRequest(_)), "not signed by its key");
+    let issue_error = |csr: &[u8]| authority.issue(csr, USER, &[], NOW_MS, 60_000).unwrap_err();
+    assert!(matches!(issue_error(b"rubbish"), IdentityError::ReadRequest(_)));
+    assert!(matches!(issue_error(&[0x30; 8 * 1024 + 1]), IdentityError::LargeRequest(8_193)));
+    let mut damaged_csr = KeyRequest::new().unwrap().der().to_vec();
+    *damaged_csr.last_mut().unwrap() ^= 1;
+    assert!(
+        matches!(issue_error(&damaged_csr), IdentityError::ReadRequest(_)),
+        "not signed by its key"
+    );
     let p384_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
-    let other = rcgen::CertificateParams::default().serialize_request(&p384_key).unwrap();
-    assert!(matches!(issue(other.der()), IdentityError::WeakKey));
-    let good = KeyRequest::new().unwrap();
-    let name = ["näme".to_string()];
-    let error = authority.issue(good.der(), NODE, &name, NOW_MS, 60_000).unwrap_err();
+    let p384_csr = rcgen::CertificateParams::default().serialize_request(&p384_key).unwrap();
+    assert!(matches!(issue_error(p384_csr.der()), IdentityError::WeakKey));
+    let valid_request = KeyRequest::new().unwrap();
+    let non_ascii_names = ["näme".to_string()];
+    let error =
+        authority.issue(valid_request.der(), NODE, &non_ascii_names, NOW_MS, 60_000).unwrap_err();
     assert!(matches!(error, IdentityError::BadName(..)), "{error}");
 }
 
@@ -96,19 +100,20 @@ fn a_certificate_is_trusted_only_from_its_ca_and_until_it_expires() {
         assert_eq!(trust.verify_client(&leaf, after_expiry), Err(PeerError::NotIssued));
         assert_eq!(trust.verify_server(&leaf, after_expiry), Err(PeerError::NotIssued));
     }
-    let other_cluster = Authority::create(cluster(2), NOW_MS).unwrap();
-    let foreign = issue(&other_cluster, MEMBER);
-    assert_eq!(trust.verify_client(&foreign, unix_time(NOW_MS)), Err(PeerError::OtherCluster));
+    let other_cluster_ca = Authority::create(cluster(2), NOW_MS).unwrap();
+    let foreign_leaf = issue(&other_cluster_ca, MEMBER);
+    assert_eq!(trust.verify_client(&foreign_leaf, unix_time(NOW_MS)), Err(PeerError::OtherCluster));
     // A forged CA: the same cluster id, but another key.
-    let forger = Authority::create(cluster(1), NOW_MS).unwrap();
-    let forged = issue(&forger, MEMBER);
-    assert_eq!(trust.verify_client(&forged, unix_time(NOW_MS)), Err(PeerError::NotIssued));
-    assert_eq!(trust.verify_server(&forged, unix_time(NOW_MS)), Err(PeerError::NotIssued));
+    let forged_ca = Authority::create(cluster(1), NOW_MS).unwrap();
+    let forged_leaf = issue(&forged_ca, MEMBER);
+    assert_eq!(trust.verify_client(&forged_leaf, unix_time(NOW_MS)), Err(PeerError::NotIssued));
+    assert_eq!(trust.verify_server(&forged_leaf, unix_time(NOW_MS)), Err(PeerError::NotIssued));
 }
 
 #[test]
 fn a_ca_cannot_issue_for_another_principal_kind() {
-    // A stolen user CA cannot create coordinators: the URI selects the CA that must have signed.
+    // A stolen key of the user CA cannot create coordinator certificates: the URI in a certificate
+    // selects the CA that must have signed it.
     let directory = tempfile::tempdir().unwrap();
     let authority = authority();
     authority.save(directory.path().join("ca").as_path()).unwrap();
@@ -120,8 +125,8 @@ fn a_ca_cannot_issue_for_another_principal_kind() {
     let uri = MEMBER.uri(cluster(1)).try_into().unwrap();
     params.subject_alt_names.push(rcgen::SanType::URI(uri));
     params.extended_key_usages.push(rcgen::ExtendedKeyUsagePurpose::ClientAuth);
-    let thief = rcgen::KeyPair::generate().unwrap();
-    let leaf = params.signed_by(&thief, &issuer).unwrap();
+    let thief_key = rcgen::KeyPair::generate().unwrap();
+    let leaf = params.signed_by(&thief_key, &issuer).unwrap();
     let result = authority.trust().verify_client(leaf.der(), unix_time(NOW_MS));
     assert_eq!(result, Err(PeerError::NotIssued));
 }
@@ -132,40 +137,43 @@ fn saved_authorities_load_and_are_never_overwritten() {
     let path = directory.path().join("ca");
     let created = authority();
     created.save(&path).unwrap();
-    let read = Authority::load(&path).unwrap();
-    assert_eq!(read.trust().fingerprint(), created.trust().fingerprint());
-    let leaf = issue(&read, NODE);
+    let loaded = Authority::load(&path).unwrap();
+    assert_eq!(loaded.trust().fingerprint(), created.trust().fingerprint());
+    let leaf = issue(&loaded, NODE);
     assert!(created.trust().verify_client(&leaf, unix_time(NOW_MS)).is_ok());
     assert!(matches!(authority().save(&path), Err(IdentityError::Exists(_))));
     // Replace one key with the key of a different CA.
-    let other = directory.path().join("other");
-    authority().save(&other).unwrap();
-    std::fs::copy(other.join("node-ca.key"), path.join("node-ca.key")).unwrap();
+    let other_path = directory.path().join("other");
+    authority().save(&other_path).unwrap();
+    std::fs::copy(other_path.join("node-ca.key"), path.join("node-ca.key")).unwrap();
     assert!(matches!(Authority::load(&path), Err(IdentityError::OtherKey(PrincipalKind::Node))));
 }
 
 #[test]
 fn a_bundle_is_three_cas_of_one_cluster() {
-    let ours = authority();
-    let theirs = Authority::create(cluster(2), NOW_MS).unwrap();
-    let trust = ours.trust();
+    let own_authority = authority();
+    let foreign_authority = Authority::create(cluster(2), NOW_MS).unwrap();
+    let trust = own_authority.trust();
     let [member_ca, node_ca, user_ca] = trust.certificates() else { panic!("three CAs") };
     let shuffled =
         Trust::from_certificates(&[user_ca.clone(), member_ca.clone(), node_ca.clone()]).unwrap();
     assert_eq!(shuffled.fingerprint(), trust.fingerprint());
     assert_eq!(Trust::from_pem(&trust.to_pem()).unwrap().fingerprint(), trust.fingerprint());
-    let foreign = theirs.trust().certificates()[2].clone();
-    let leaf = issue(&ours, NODE);
-    for bad in [
+    let foreign_ca = foreign_authority.trust().certificates()[PrincipalKind::User as usize].clone();
+    let leaf = issue(&own_authority, NODE);
+    for invalid_bundle in [
         vec![],
         vec![member_ca.clone(), node_ca.clone()],
         vec![member_ca.clone(), node_ca.clone(), user_ca.clone(), user_ca.clone()],
         vec![member_ca.clone(), member_ca.clone(), node_ca.clone()],
-        vec![member_ca.clone(), node_ca.clone(), foreign],
+        vec![member_ca.clone(), node_ca.clone(), foreign_ca],
         vec![member_ca.clone(), node_ca.clone(), leaf],
         vec![member_ca.clone(), node_ca.clone(), CertificateDer::from(vec![1, 2, 3])],
     ] {
-        assert!(matches!(Trust::from_certificates(&bad), Err(IdentityError::BadBundle(_))));
+        assert!(matches!(
+            Trust::from_certificates(&invalid_bundle),
+            Err(IdentityError::BadBundle(_))
+        ));
     }
     assert!(Trust::from_pem("no PEM").is_err());
 }
@@ -184,15 +192,15 @@ fn an_identity_round_trips_and_rejects_mismatched_parts() {
     let identity = request.complete(&issued.certificate, authority.trust().clone()).unwrap();
     identity.save(&path).unwrap();
     assert_eq!(Identity::load(&path).unwrap().peer(), identity.peer());
-    // The certificate of another key.
+    // The certificate belongs to another key.
     let (request, _) = issue_for_new_key();
-    let mixed = request.complete(&issued.certificate, authority.trust().clone());
-    assert!(matches!(mixed, Err(IdentityError::KeyMismatch(_))));
+    let mismatch_result = request.complete(&issued.certificate, authority.trust().clone());
+    assert!(matches!(mismatch_result, Err(IdentityError::KeyMismatch(_))));
     // The trusted CAs did not issue the certificate.
     let (request, issued) = issue_for_new_key();
-    let forger = Authority::create(cluster(1), NOW_MS).unwrap();
-    let foreign = request.complete(&issued.certificate, forger.trust().clone());
-    assert!(matches!(foreign, Err(IdentityError::Peer(PeerError::NotIssued))));
+    let forged_ca = Authority::create(cluster(1), NOW_MS).unwrap();
+    let untrusted_result = request.complete(&issued.certificate, forged_ca.trust().clone());
+    assert!(matches!(untrusted_result, Err(IdentityError::Peer(PeerError::NotIssued))));
 }
 
 #[test]
@@ -202,37 +210,37 @@ fn debug_output_shows_no_keys() {
     assert_eq!(format!("{request:?}"), "KeyRequest(...)");
     let issued = authority.issue(request.der(), NODE, &[], NOW_MS, 60_000).unwrap();
     let identity = request.complete(&issued.certificate, authority.trust().clone()).unwrap();
-    let shown = format!("{identity:?} {authority:?}");
-    assert!(shown.starts_with("Identity(node/7 of Trust("), "{shown}");
-    assert!(shown.len() < 300, "{shown}");
+    let debug_text = format!("{identity:?} {authority:?}");
+    assert!(debug_text.starts_with("Identity(node/7 of Trust("), "{debug_text}");
+    assert!(debug_text.len() < 300, "{debug_text}");
 }
 
 #[test]
 fn extreme_clock_values_do_not_break_issuing() {
     let authority = authority();
     let request = KeyRequest::new().unwrap();
-    for now in [0, u64::MAX] {
-        let issued = authority.issue(request.der(), NODE, &[], now, u64::MAX).unwrap();
+    for now_wall_ms in [0, u64::MAX] {
+        let issued = authority.issue(request.der(), NODE, &[], now_wall_ms, u64::MAX).unwrap();
         assert!(issued.peer.not_after_wall_ms >= issued.peer.not_before_wall_ms);
     }
 }
 
 #[test]
 fn the_token_of_a_request_is_always_the_same() {
-    let ours = authority();
+    let original = authority();
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path().join("authority");
-    ours.save(&directory).unwrap();
+    original.save(&directory).unwrap();
     let loaded = Authority::load(&directory).unwrap();
-    let token = ours.token(TokenKind::Join, b"ada.1");
-    assert_eq!(token, loaded.token(TokenKind::Join, b"ada.1"), "after a restart as well");
-    let others = [
-        ours.token(TokenKind::Join, b"ada.2"),
-        ours.token(TokenKind::Login, b"ada.1"),
+    let token = original.token(TokenKind::Join, b"ada.1");
+    assert_eq!(token, loaded.token(TokenKind::Join, b"ada.1"), "the token survives a restart");
+    let other_tokens = [
+        original.token(TokenKind::Join, b"ada.2"),
+        original.token(TokenKind::Login, b"ada.1"),
         authority().token(TokenKind::Join, b"ada.1"),
     ];
-    for other in others {
-        assert!(other.id != token.id && other.secret != token.secret);
+    for other_token in other_tokens {
+        assert!(other_token.id != token.id && other_token.secret != token.secret);
     }
     let text = token.reveal();
     assert_eq!(text.parse::<Token>().unwrap(), token);
@@ -252,12 +260,8 @@ fn write_first_release_files(directory: &std::path::Path) {
     crate::files::private_folder(directory).unwrap();
     crate::files::private_folder(&directory.join("authority")).unwrap();
     for (name, text) in files {
-        let written = crate::files::write_durably(
-            &directory.join(name),
-            text.as_bytes(),
-            crate::files::PRIVATE,
-        );
-        written.unwrap();
+        let path = directory.join(name);
+        crate::files::write_durably(&path, text.as_bytes(), crate::files::PRIVATE).unwrap();
     }
 }
 
@@ -267,22 +271,17 @@ fn clusters_of_the_first_release_keep_their_identities() {
     let directory = directory.path().join("released");
     write_first_release_files(&directory);
     let released_authority = Authority::load(&directory.join("authority")).unwrap();
-    let node = Identity::load(&directory).unwrap();
-    assert_eq!(node.peer().principal, NODE);
-    assert_eq!(
-        released_authority
-            .trust()
-            .verify_server(node.certificate(), unix_time(NOW_MS))
-            .unwrap()
-            .principal,
-        NODE
-    );
-    // A request still derives the token that the first release gave it.
+    let node_identity = Identity::load(&directory).unwrap();
+    assert_eq!(node_identity.peer().principal, NODE);
+    let trust = released_authority.trust();
+    let peer = trust.verify_server(node_identity.certificate(), unix_time(NOW_MS)).unwrap();
+    assert_eq!(peer.principal, NODE);
+    // The token that is derived for a request is the same as in the first release.
     let token = released_authority.token(TokenKind::Join, b"ada.1");
     assert_eq!(token.reveal().as_str(), include_str!("released/token").trim_end());
     // A key in the old format loads as a `KeyRequest`, and the old CA issues a certificate for it.
     let request = KeyRequest::load(&directory.join("authority/user-ca.key")).unwrap();
     let issued =
         released_authority.issue(request.der(), USER, &[], NOW_MS, CERTIFICATE_LIFE_MS).unwrap();
-    assert!(request.complete(&issued.certificate, node.trust().clone()).is_ok());
+    assert!(request.complete(&issued.certificate, node_identity.trust().clone()).is_ok());
 }

@@ -16,7 +16,9 @@ use zeroize::{Zeroize, Zeroizing};
 
 /// The length of a secret: 256 bits cannot be guessed.
 const SECRET_BYTES: usize = 32;
-/// Length of a secret or fingerprint as text.
+/// The length of a token's id.
+const ID_BYTES: usize = 16;
+/// The length of a secret or a fingerprint in hexadecimal digits.
 const HEX_CHARS: usize = 2 * SECRET_BYTES;
 
 /// The purpose of a token.
@@ -105,7 +107,7 @@ impl Token {
     /// If the kernel provides no random bytes, without which no secret is safe.
     #[must_use]
     pub fn mint(kind: TokenKind, fingerprint: Fingerprint) -> Token {
-        let mut id = [0; 16];
+        let mut id = [0; ID_BYTES];
         let mut secret = [0; SECRET_BYTES];
         fill_random(&mut id);
         fill_random(&mut secret);
@@ -119,30 +121,30 @@ impl Token {
         token
     }
 
-    /// Derives a token from a request and a key. Without the key, the result is indistinguishable
-    /// from a random token. A retried request gets the same token, although the cluster stores no
-    /// secret.
+    /// Derives a token from `request_key`, which identifies a request, and the secret `key`.
+    /// Without `key`, the result is indistinguishable from a random token. A retried request gets
+    /// the same token, although the cluster stores no secret.
     #[must_use]
     pub(super) fn derive(
         kind: TokenKind,
         fingerprint: Fingerprint,
         key: &hmac::Key,
-        request: &[u8],
+        request_key: &[u8],
     ) -> Token {
         let derive_part = |label: &[u8]| {
             let mut context = hmac::Context::with_key(key);
             // The input is unambiguous: only the last part can contain the separator.
-            for part in [label, b".", kind.name().as_bytes(), b".", request] {
+            for part in [label, b".", kind.name().as_bytes(), b".", request_key] {
                 context.update(part);
             }
             context.sign()
         };
-        let id = derive_part(b"id");
-        let secret = derive_part(b"secret");
-        let mut id_bytes = [0; 16];
+        let id_mac = derive_part(b"id");
+        let secret_mac = derive_part(b"secret");
+        let mut id_bytes = [0; ID_BYTES];
         let mut secret_bytes = [0; SECRET_BYTES];
-        id_bytes.copy_from_slice(&id.as_ref()[..16]);
-        secret_bytes.copy_from_slice(secret.as_ref());
+        id_bytes.copy_from_slice(&id_mac.as_ref()[..ID_BYTES]);
+        secret_bytes.copy_from_slice(secret_mac.as_ref());
         let token = Token {
             kind,
             id: TokenId::from_u128(u128::from_be_bytes(id_bytes)),
@@ -173,10 +175,10 @@ pub enum TokenError {
          yard-renew- or yard-sso-"
     )]
     NotAToken,
-    /// The token has fewer or more than three parts.
+    /// The token has this number of parts instead of three.
     #[error("the token has {0} dot-separated parts, not 3; check that you copied all of it")]
     Parts(usize),
-    /// A part is damaged.
+    /// The named part is damaged.
     #[error("the {0} of the token is damaged; check that you copied all of it")]
     Damaged(&'static str),
     /// The token is for another purpose.
@@ -201,14 +203,14 @@ fn purpose_of(kind: TokenKind) -> &'static str {
 }
 
 impl Token {
-    /// Parses a token that must be of the kind `wanted`.
+    /// Parses a token that must be of the kind `expected_kind`.
     ///
     /// # Errors
     /// If the token is damaged, or of another kind.
-    pub fn parse_for(wanted: TokenKind, text: &str) -> Result<Token, TokenError> {
+    pub fn parse_for(expected_kind: TokenKind, text: &str) -> Result<Token, TokenError> {
         let token: Token = text.parse()?;
-        if token.kind != wanted {
-            return Err(TokenError::OtherKind { found: token.kind, wanted });
+        if token.kind != expected_kind {
+            return Err(TokenError::OtherKind { found: token.kind, wanted: expected_kind });
         }
         Ok(token)
     }
@@ -225,6 +227,7 @@ impl FromStr for Token {
         };
         let kind_and_rest = TokenKind::ALL.iter().find_map(strip_kind);
         let (kind, rest) = kind_and_rest.ok_or(TokenError::NotAToken)?;
+        // The limit keeps the vector small for any input.
         let parts: Vec<&str> = rest.split('.').take(5).collect();
         let [id, secret, fingerprint] = parts[..] else {
             return Err(TokenError::Parts(parts.len()));
@@ -241,7 +244,7 @@ pub(super) fn fill_random(bytes: &mut [u8]) {
     SystemRandom::new().fill(bytes).expect("the kernel gives random bytes");
 }
 
-/// Reads 64 hexadecimal digits.
+/// Decodes 64 lowercase hexadecimal digits.
 pub(super) fn unhex(text: &str) -> Option<[u8; SECRET_BYTES]> {
     if text.len() != HEX_CHARS {
         return None;
@@ -274,7 +277,7 @@ mod tests {
         let text = token().reveal().to_string();
         let parts: Vec<&str> = text.split('.').collect();
         let [id, secret, fingerprint] = parts[..] else { panic!("three parts") };
-        for (bad, error) in [
+        for (damaged_text, expected_error) in [
             (String::new(), TokenError::NotAToken),
             ("yard-x-1.2.3".into(), TokenError::NotAToken),
             ("yard-join".into(), TokenError::NotAToken),
@@ -288,19 +291,19 @@ mod tests {
             ),
             (format!("{id}.{secret}.{}", &fingerprint[..60]), TokenError::Damaged("fingerprint")),
         ] {
-            assert_eq!(bad.parse::<Token>(), Err(error), "{bad}");
+            assert_eq!(damaged_text.parse::<Token>(), Err(expected_error), "{damaged_text}");
         }
-        let other = Token::parse_for(TokenKind::Login, &text).unwrap_err();
-        assert!(other.to_string().contains("for joining a node"), "{other}");
+        let kind_error = Token::parse_for(TokenKind::Login, &text).unwrap_err();
+        assert!(kind_error.to_string().contains("for joining a node"), "{kind_error}");
     }
 
     #[test]
     fn neither_debug_nor_errors_show_a_secret() {
         let token = token();
         let secret = token.secret.reveal();
-        let shown = format!("{token:?} {token:#?}");
-        assert!(!shown.contains(&secret[..8]), "{shown}");
-        assert!(shown.contains("Secret(...)") && !shown.contains("Secret(["));
+        let debug_text = format!("{token:?} {token:#?}");
+        assert!(!debug_text.contains(&secret[..8]), "{debug_text}");
+        assert!(debug_text.contains("Secret(...)") && !debug_text.contains("Secret(["));
         let damaged = token.reveal().replace("yard-join", "yard-jion");
         let error = damaged.parse::<Token>().unwrap_err();
         assert!(!format!("{error} {error:?}").contains(&secret[..8]));

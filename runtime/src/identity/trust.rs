@@ -1,4 +1,5 @@
-//! The trust anchors of a cluster: the certificates of its three CAs, and their fingerprint.
+//! The trust anchors of a cluster: the certificates of its three CAs, which together are the CA
+//! bundle, and their fingerprint.
 
 use super::IdentityError;
 use super::peer::{self, Peer, PeerError, PrincipalKind, SCHEME};
@@ -53,11 +54,11 @@ impl FromStr for Fingerprint {
     }
 }
 
-/// The CAs of one cluster.
+/// The certificates of the CAs of one cluster, against which all other certificates are verified.
 #[derive(Clone)]
 pub struct Trust {
     cluster: ClusterId,
-    /// In the order of [`PrincipalKind::ALL`].
+    /// This array and the next two are in the order of [`PrincipalKind::ALL`].
     certificates: [CertificateDer<'static>; 3],
     root_stores: [Arc<RootCertStore>; 3],
     client_verifiers: [Arc<dyn ClientCertVerifier>; 3],
@@ -68,13 +69,15 @@ impl Trust {
     ///
     /// # Errors
     /// If there is not exactly one CA certificate per kind, or they belong to different clusters.
-    pub fn from_certificates(list: &[CertificateDer<'_>]) -> Result<Trust, IdentityError> {
-        if list.len() != PrincipalKind::ALL.len() {
+    pub fn from_certificates(
+        ca_certificates: &[CertificateDer<'_>],
+    ) -> Result<Trust, IdentityError> {
+        if ca_certificates.len() != PrincipalKind::ALL.len() {
             return Err(IdentityError::BadBundle("expected three certificates"));
         }
         let mut by_kind: [Option<CertificateDer<'static>>; 3] = [None, None, None];
         let mut clusters = Vec::new();
-        for der in list {
+        for der in ca_certificates {
             let (cluster, kind) = read_authority(der)?;
             clusters.push(cluster);
             by_kind[kind as usize] = Some(der.clone().into_owned());
@@ -82,10 +85,10 @@ impl Trust {
         if clusters.iter().any(|cluster| *cluster != clusters[0]) {
             return Err(IdentityError::BadBundle("the certificates belong to different clusters"));
         }
-        let [Some(member), Some(node), Some(user)] = by_kind else {
+        let [Some(member_ca), Some(node_ca), Some(user_ca)] = by_kind else {
             return Err(IdentityError::BadBundle("the user, node or coordinator CA is missing"));
         };
-        let certificates = [member, node, user];
+        let certificates = [member_ca, node_ca, user_ca];
         let root_stores = [
             root_store(&certificates[0])?,
             root_store(&certificates[1])?,
@@ -99,20 +102,21 @@ impl Trust {
         Ok(Trust { cluster: clusters[0], certificates, root_stores, client_verifiers })
     }
 
-    /// Reads a bundle of three certificates in PEM.
+    /// Reads a CA bundle: three certificates in PEM.
     ///
     /// # Errors
     /// If the text is not valid PEM, or not a valid CA bundle.
     pub fn from_pem(text: &str) -> Result<Trust, IdentityError> {
-        let bad = |_| IdentityError::BadPem("the CA bundle");
-        let list: Result<Vec<CertificateDer<'_>>, _> =
+        let pem_error = |_| IdentityError::BadPem("the CA bundle");
+        // Read one certificate too many, so that a longer bundle is rejected.
+        let certificates: Result<Vec<CertificateDer<'_>>, _> =
             CertificateDer::pem_slice_iter(text.as_bytes())
                 .take(PrincipalKind::ALL.len() + 1)
                 .collect();
-        Trust::from_certificates(&list.map_err(bad)?)
+        Trust::from_certificates(&certificates.map_err(pem_error)?)
     }
 
-    /// The bundle in PEM.
+    /// The CA bundle in PEM.
     #[must_use]
     pub fn to_pem(&self) -> String {
         self.certificates.iter().map(|der| to_pem("CERTIFICATE", der)).collect()
@@ -128,10 +132,11 @@ impl Trust {
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         // DER encodes its own length, so different bundles never concatenate to the same bytes.
-        Fingerprint::of_bytes(&self.certificates.iter().fold(Vec::new(), |mut bytes, der| {
-            bytes.extend_from_slice(der);
-            bytes
-        }))
+        let mut bundle_der = Vec::new();
+        for der in &self.certificates {
+            bundle_der.extend_from_slice(der);
+        }
+        Fingerprint::of_bytes(&bundle_der)
     }
 
     /// The certificates of the CAs, in the order of [`PrincipalKind::ALL`].
@@ -152,9 +157,9 @@ impl Trust {
     ) -> Result<Peer, PeerError> {
         let peer = self.read_peer_of_cluster(leaf)?;
         let verifier = &self.client_verifiers[peer.principal.kind() as usize];
+        let verify_at = verification_time(&peer, now);
         // There are no intermediate certificates: the CAs issue directly.
-        let now = verification_time(&peer, now);
-        verifier.verify_client_cert(leaf, &[], now).map_err(|_| PeerError::NotIssued)?;
+        verifier.verify_client_cert(leaf, &[], verify_at).map_err(|_| PeerError::NotIssued)?;
         Ok(peer)
     }
 
@@ -173,12 +178,13 @@ impl Trust {
         let parsed = ParsedCertificate::try_from(leaf).map_err(|_| PeerError::Unreadable)?;
         let roots = &self.root_stores[peer.principal.kind() as usize];
         let algorithms = tls::provider().signature_verification_algorithms.all;
-        let now = verification_time(&peer, now);
-        verify_server_cert_signed_by_trust_anchor(&parsed, roots, &[], now, algorithms)
+        let verify_at = verification_time(&peer, now);
+        verify_server_cert_signed_by_trust_anchor(&parsed, roots, &[], verify_at, algorithms)
             .map_err(|_| PeerError::NotIssued)?;
         Ok(peer)
     }
 
+    /// Parses a certificate, and checks that it names this cluster.
     fn read_peer_of_cluster(&self, leaf: &CertificateDer<'_>) -> Result<Peer, PeerError> {
         let peer = Peer::read(leaf)?;
         if peer.cluster != self.cluster {
@@ -207,10 +213,13 @@ pub(super) fn authority_uri(cluster: ClusterId, kind: PrincipalKind) -> String {
     format!("{SCHEME}{cluster}/ca/{kind}")
 }
 
+/// Returns the cluster and the principal kind that a CA certificate names.
 fn read_authority(der: &[u8]) -> Result<(ClusterId, PrincipalKind), IdentityError> {
-    let unreadable = IdentityError::BadBundle("cannot parse a certificate");
-    let Ok((rest, certificate)) = X509Certificate::from_der(der) else { return Err(unreadable) };
-    if !rest.is_empty() || !certificate.is_ca() {
+    let parse_error = IdentityError::BadBundle("cannot parse a certificate");
+    let Ok((trailing_bytes, certificate)) = X509Certificate::from_der(der) else {
+        return Err(parse_error);
+    };
+    if !trailing_bytes.is_empty() || !certificate.is_ca() {
         return Err(IdentityError::BadBundle("a certificate is not a CA certificate"));
     }
     let cluster_and_kind = peer::only_uri(&certificate).and_then(|uri| {
@@ -223,8 +232,8 @@ fn read_authority(der: &[u8]) -> Result<(ClusterId, PrincipalKind), IdentityErro
 
 fn root_store(der: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, IdentityError> {
     let mut roots = RootCertStore::empty();
-    let bad = |_| IdentityError::BadBundle("a certificate cannot be used as a root");
-    roots.add(der.clone()).map_err(bad)?;
+    let root_error = |_| IdentityError::BadBundle("a certificate cannot be used as a root");
+    roots.add(der.clone()).map_err(root_error)?;
     Ok(Arc::new(roots))
 }
 

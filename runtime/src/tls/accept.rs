@@ -1,9 +1,9 @@
 //! The accept loop, which runs TLS handshakes concurrently and limits their number and duration.
 //!
 //! A connection is passed to the server only after its handshake, so the server gets no unverified
-//! connections. When too many handshakes are in progress, the address with the most of them loses
-//! its oldest: a legitimate handshake takes milliseconds, so an old one has stalled. No error
-//! terminates the loop.
+//! connections. When too many handshakes are in progress, the loop aborts the oldest handshake of
+//! the address that has the most: a legitimate handshake takes milliseconds, so an old one has
+//! stalled. No error terminates the loop.
 
 use super::connection_limits::{ConnectionLimits, ConnectionPermit, Full};
 use super::stream::{Accepted, Caller};
@@ -40,17 +40,17 @@ const KEEPALIVE_PROBES: u32 = 4;
 /// The connection limits of one listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Handshakes in progress.
+    /// The most handshakes in progress.
     pub handshakes_max: usize,
     /// The handshake timeout, in milliseconds.
     pub handshake_ms: u64,
-    /// Authenticated connections, in total.
+    /// The most authenticated connections, in total.
     pub connections_max: usize,
-    /// Connections of one authenticated principal.
+    /// The most connections of one authenticated principal.
     pub per_peer_max: usize,
-    /// Connections without a client certificate, in total.
+    /// The most connections without a client certificate, in total.
     pub unauthenticated_max: usize,
-    /// Connections without a client certificate from one IP address.
+    /// The most connections without a client certificate from one IP address.
     pub unauthenticated_per_address_max: usize,
     /// How long a connection without a client certificate may stay open, in milliseconds.
     pub unauthenticated_ms: u64,
@@ -66,21 +66,21 @@ impl Bounds {
     /// Limits that leave a quarter of the descriptors for files. A coordinator exits if it cannot
     /// open its log, whereas a connection that has to wait does no harm.
     #[must_use]
-    fn for_descriptor_limit(descriptors: usize) -> Bounds {
+    fn for_descriptor_limit(descriptor_limit: usize) -> Bounds {
         let defaults = Bounds::default();
-        let sockets = descriptors - descriptors / 4;
-        let handshakes_max = defaults.handshakes_max.min(descriptors / 8).max(1);
-        let unauthenticated_max = defaults.unauthenticated_max.min(descriptors / 8);
+        let sockets_max = descriptor_limit - descriptor_limit / 4;
+        let handshakes_max = defaults.handshakes_max.min(descriptor_limit / 8).max(1);
+        let unauthenticated_max = defaults.unauthenticated_max.min(descriptor_limit / 8);
         Bounds {
             handshakes_max,
             connections_max: defaults
                 .connections_max
-                .min(sockets.saturating_sub(handshakes_max + unauthenticated_max)),
-            per_peer_max: defaults.per_peer_max.min(descriptors / 8).max(1),
+                .min(sockets_max.saturating_sub(handshakes_max + unauthenticated_max)),
+            per_peer_max: defaults.per_peer_max.min(descriptor_limit / 8).max(1),
             unauthenticated_max,
             unauthenticated_per_address_max: defaults
                 .unauthenticated_per_address_max
-                .min(descriptors / 16)
+                .min(descriptor_limit / 16)
                 .max(1),
             ..defaults
         }
@@ -101,7 +101,8 @@ impl Default for Bounds {
     }
 }
 
-/// Connections of a TCP listener, with keepalive and without Nagle's delay.
+/// The stream of connections that a TCP listener accepts, with keepalive and without Nagle's
+/// algorithm.
 #[derive(Debug)]
 pub struct Sockets {
     listener: TcpListener,
@@ -185,16 +186,16 @@ where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     /// Accepts TLS on any stream of connections, such as those of a simulated network.
-    pub fn new(sockets: S, tls: Arc<ServerTls>, bounds: Bounds) -> Self {
+    pub fn new(sockets: S, tls: Arc<ServerTls>, limits: Bounds) -> Self {
         Incoming {
             tls,
             sockets,
             is_listener_closed: false,
             handshakes: JoinSet::new(),
             in_progress: VecDeque::new(),
-            limits: ConnectionLimits::new(bounds),
+            limits: ConnectionLimits::new(limits),
             retry_delay: None,
-            bounds,
+            bounds: limits,
         }
     }
 
@@ -205,13 +206,15 @@ where
         if self.handshakes.len() >= self.bounds.handshakes_max {
             // Many finished handshakes may be queued behind a stalled one.
             self.in_progress.retain(|(_, handshake)| !handshake.is_finished());
-            let sources: Vec<IpAddr> = self.in_progress.iter().map(|(from, _)| *from).collect();
-            if let Some((from, oldest)) =
+            let sources: Vec<IpAddr> = self.in_progress.iter().map(|(source, _)| *source).collect();
+            if let Some((source, oldest_handshake)) =
                 handshake_to_drop(&sources).and_then(|index| self.in_progress.remove(index))
             {
-                debug!(%from, "too many TLS handshakes in progress; dropping the oldest from this \
-                     source");
-                oldest.abort();
+                debug!(
+                    from = %source,
+                    "too many TLS handshakes in progress; dropping the oldest from this source"
+                );
+                oldest_handshake.abort();
             }
         }
         let acceptor = TlsAcceptor::from(self.tls.config());
@@ -220,7 +223,8 @@ where
     }
 }
 
-/// Returns the index of the oldest handshake from the address that has the most of them.
+/// Returns the index of the oldest handshake from the address that has the most handshakes.
+/// `sources` has the source address of each handshake, oldest first.
 fn handshake_to_drop(sources: &[IpAddr]) -> Option<usize> {
     let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
     for address in sources {
@@ -235,10 +239,10 @@ async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     acceptor: TlsAcceptor,
     socket: IO,
     address: SocketAddr,
-    limits: ConnectionLimits,
-    bounds: Bounds,
+    limiter: ConnectionLimits,
+    limits: Bounds,
 ) -> Option<Accepted<IO>> {
-    let handshake_timeout = Duration::from_millis(bounds.handshake_ms);
+    let handshake_timeout = Duration::from_millis(limits.handshake_ms);
     let stream = match timeout(handshake_timeout, acceptor.accept(socket)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
@@ -250,7 +254,7 @@ async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
             return None;
         }
     };
-    let connection = stream.get_ref().1;
+    let (_, connection) = stream.get_ref();
     // HTTP/1.1 has no pings, so it is allowed only on connections that have a time limit.
     if connection.alpn_protocol() != Some(ALPN) && connection.peer_certificates().is_some() {
         debug!(%address, "a peer with a certificate does not support HTTP/2");
@@ -261,33 +265,34 @@ async fn handshake<IO: AsyncRead + AsyncWrite + Unpin>(
         Some(leaf) => Some(Arc::new(Peer::read(leaf).ok()?)),
         None => None,
     };
-    let who = peer
+    let client_name = peer
         .as_ref()
         .map_or("a client without a certificate".into(), |peer| peer.principal.to_string());
     let permit =
-        match acquire_permit(&limits, peer.as_deref(), address.ip(), handshake_timeout).await {
+        match acquire_permit(&limiter, peer.as_deref(), address.ip(), handshake_timeout).await {
             Ok(permit) => permit,
-            Err(full) => {
-                warn!(%address, %who, %full, "connection rejected");
+            Err(limit_error) => {
+                warn!(%address, who = %client_name, full = %limit_error, "connection rejected");
                 return None;
             }
         };
-    let start_timer = || Box::pin(sleep(Duration::from_millis(bounds.unauthenticated_ms)));
-    let expiry = peer.is_none().then(start_timer);
-    Some(Accepted::new(stream, Caller::new(peer, address), expiry, permit))
+    let start_timer = || Box::pin(sleep(Duration::from_millis(limits.unauthenticated_ms)));
+    let expiry_timer = peer.is_none().then(start_timer);
+    Some(Accepted::new(stream, Caller::new(peer, address), expiry_timer, permit))
 }
 
-/// Acquires a connection permit. An authenticated peer may wait up to `wait_max`, since most user
-/// connections are short, and closing the connection would give the client no reason.
+/// Acquires a connection permit. An authenticated peer waits up to `wait_max` for one, since most
+/// user connections are short, and since closing the connection would not report the reason to the
+/// client.
 async fn acquire_permit(
-    limits: &ConnectionLimits,
+    limiter: &ConnectionLimits,
     peer: Option<&Peer>,
     address: IpAddr,
     wait_max: Duration,
 ) -> Result<ConnectionPermit, Full> {
     let deadline = Instant::now() + wait_max;
     loop {
-        match limits.take(peer, address) {
+        match limiter.take(peer, address) {
             Err(_) if peer.is_some() && Instant::now() < deadline => sleep(RETRY_DELAY).await,
             result => return result,
         }
@@ -349,11 +354,14 @@ mod tests {
 
     #[test]
     fn connections_leave_descriptors_to_files() {
-        for descriptors in [64, 1_024, 1 << 20] {
+        for descriptor_limit in [64, 1_024, 1 << 20] {
             let Bounds { handshakes_max, connections_max, unauthenticated_max, .. } =
-                Bounds::for_descriptor_limit(descriptors);
-            let taken = handshakes_max + connections_max + unauthenticated_max;
-            assert!(taken <= descriptors - descriptors / 4, "{taken} of {descriptors}");
+                Bounds::for_descriptor_limit(descriptor_limit);
+            let sockets_max = handshakes_max + connections_max + unauthenticated_max;
+            assert!(
+                sockets_max <= descriptor_limit - descriptor_limit / 4,
+                "{sockets_max} of {descriptor_limit}"
+            );
             assert!(handshakes_max > 0 && connections_max > 0 && unauthenticated_max > 0);
         }
         assert_eq!(Bounds::for_descriptor_limit(1 << 20).connections_max, CONNECTIONS_MAX);

@@ -33,7 +33,7 @@ pub enum BootstrapError {
 }
 
 /// Connects to a coordinator, which must present the CAs with this fingerprint. Afterwards,
-/// [`ClientTls::learned`] returns those CAs.
+/// [`ClientTls::pinned_trust`] returns those CAs.
 ///
 /// # Errors
 /// If the connection fails, or the server belongs to another cluster.
@@ -56,37 +56,38 @@ pub async fn first_contact(
 
 /// Converts a transport error into a [`BootstrapError`].
 fn classify_error(address: &str, error: &tonic::transport::Error) -> BootstrapError {
-    let mut source: Option<&(dyn Error + 'static)> = error.source();
-    let mut why = error.to_string();
-    while let Some(cause) = source {
-        if let Some(connect) = cause.downcast_ref::<ConnectError>() {
+    let mut next_cause: Option<&(dyn Error + 'static)> = error.source();
+    let mut reason = error.to_string();
+    while let Some(cause) = next_cause {
+        if let Some(connect_error) = cause.downcast_ref::<ConnectError>() {
             // Distinguish an untrusted server from one that disconnected.
-            let is_foreign = match connect {
+            let is_untrusted = match connect_error {
                 ConnectError::Handshake(_, error) => error.kind() == io::ErrorKind::InvalidData,
                 ConnectError::Distrusted(..) | ConnectError::OtherPeer { .. } => true,
                 _ => false,
             };
-            if is_foreign {
+            if is_untrusted {
                 let address = address.to_string();
-                let source = Box::new(clone_error(connect));
+                let source = Box::new(clone_error(connect_error));
                 return BootstrapError::Foreign { address, source };
             }
         }
-        why.push_str(": ");
-        why.push_str(&cause.to_string());
-        source = cause.source();
+        reason.push_str(": ");
+        reason.push_str(&cause.to_string());
+        next_cause = cause.source();
     }
-    BootstrapError::Unreachable { address: address.to_string(), why }
+    BootstrapError::Unreachable { address: address.to_string(), why: reason }
 }
 
-/// Copies an error that the transport only lends, so that it can be returned to the caller.
+/// Copies an error, since tonic exposes its cause only by reference and `ConnectError` is not
+/// `Clone`. Only the variants for an untrusted server are copied faithfully.
 fn clone_error(error: &ConnectError) -> ConnectError {
     match error {
         ConnectError::OtherPeer { address, found, expected } => {
             ConnectError::OtherPeer { address: address.clone(), found: *found, expected: *expected }
         }
-        ConnectError::Distrusted(address, why) => {
-            ConnectError::Distrusted(address.clone(), why.clone())
+        ConnectError::Distrusted(address, reason) => {
+            ConnectError::Distrusted(address.clone(), reason.clone())
         }
         ConnectError::Handshake(address, inner) => {
             let message = inner.get_ref().map_or_else(|| inner.to_string(), ToString::to_string);

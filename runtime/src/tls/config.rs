@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 /// Why an identity cannot be used for connections.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The certificate has expired, or is not valid yet.
+    /// The certificate fails verification at the current time, which means that it has expired.
     #[error("the certificate of {0} has expired or is not valid yet; check the system clock")]
     NotCurrent(String),
     /// rustls rejects the certificate or key.
@@ -29,7 +29,7 @@ pub enum Admit {
     /// Only clients that present a certificate.
     Known,
     /// Also clients without a certificate, for a short time: to join, to log in, or to download the
-    /// program. Only these clients may use HTTP/1.1.
+    /// `yard` program. Only these clients may use HTTP/1.1.
     Anyone,
 }
 
@@ -44,9 +44,9 @@ impl ServerTls {
     ///
     /// # Errors
     /// If the identity cannot be used now.
-    pub fn new(identity: &Identity, admit: Admit) -> Result<Arc<ServerTls>, TlsError> {
-        let config = ArcSwap::from(server_config(identity, admit)?);
-        Ok(Arc::new(ServerTls { config, admit }))
+    pub fn new(identity: &Identity, client_policy: Admit) -> Result<Arc<ServerTls>, TlsError> {
+        let config = ArcSwap::from(server_config(identity, client_policy)?);
+        Ok(Arc::new(ServerTls { config, admit: client_policy }))
     }
 
     /// Uses another certificate for future handshakes. Open connections are not affected.
@@ -72,6 +72,7 @@ impl fmt::Debug for ServerTls {
 /// The TLS configuration of a client.
 pub struct ClientTls {
     config: ArcSwap<ClientConfig>,
+    /// The CAs that the server presented. Set only for a client from [`ClientTls::pinned`].
     learned: Arc<OnceLock<Trust>>,
 }
 
@@ -92,14 +93,15 @@ impl ClientTls {
     /// Never: the settings that are passed to rustls are constant.
     #[must_use]
     pub fn pinned(fingerprint: Fingerprint) -> Arc<ClientTls> {
-        let learned = Arc::new(OnceLock::new());
-        let verifier = PinnedServerVerifier { fingerprint, learned: learned.clone() };
+        let pinned_trust = Arc::new(OnceLock::new());
+        let verifier = PinnedServerVerifier { fingerprint, learned: pinned_trust.clone() };
         let config = with_verifier(Arc::new(verifier)).with_no_client_auth();
         let config = ArcSwap::from(finish(config));
-        Arc::new(ClientTls { config, learned })
+        Arc::new(ClientTls { config, learned: pinned_trust })
     }
 
-    /// The CAs of a pinned server, once a handshake with it succeeded.
+    /// The CAs that the server presented to a [`ClientTls::pinned`] client, once a handshake has
+    /// succeeded.
     #[must_use]
     pub fn learned(&self) -> Option<Trust> {
         self.learned.get().cloned()
@@ -127,17 +129,18 @@ impl fmt::Debug for ClientTls {
 
 /// Rejects an identity that peers would reject.
 fn check_current(identity: &Identity) -> Result<(), TlsError> {
-    let verified = identity.trust().verify_client(identity.certificate(), UnixTime::now());
-    verified.map(drop).map_err(|_| TlsError::NotCurrent(identity.peer().principal.to_string()))
+    let verification = identity.trust().verify_client(identity.certificate(), UnixTime::now());
+    verification.map(drop).map_err(|_| TlsError::NotCurrent(identity.peer().principal.to_string()))
 }
 
-fn server_config(identity: &Identity, admit: Admit) -> Result<Arc<ServerConfig>, TlsError> {
+fn server_config(identity: &Identity, client_policy: Admit) -> Result<Arc<ServerConfig>, TlsError> {
     check_current(identity)?;
     let trust = identity.trust().clone();
     // Include the CAs, for clients that know only their fingerprint (`ClientTls::pinned`).
     let mut chain = vec![identity.certificate().clone()];
     chain.extend_from_slice(trust.certificates());
-    let verifier = ClusterClientVerifier { trust, allows_unauthenticated: admit == Admit::Anyone };
+    let verifier =
+        ClusterClientVerifier { trust, allows_unauthenticated: client_policy == Admit::Anyone };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Unusable)?
@@ -145,7 +148,9 @@ fn server_config(identity: &Identity, admit: Admit) -> Result<Arc<ServerConfig>,
         .with_single_cert(chain, identity.key())
         .map_err(TlsError::Unusable)?;
     config.alpn_protocols = vec![ALPN.to_vec()];
-    config.alpn_protocols.extend((admit == Admit::Anyone).then(|| ALPN_HTTP1.to_vec()));
+    if client_policy == Admit::Anyone {
+        config.alpn_protocols.push(ALPN_HTTP1.to_vec());
+    }
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(Arc::new(config))
@@ -169,6 +174,7 @@ fn with_verifier(
         .with_custom_certificate_verifier(verifier)
 }
 
+/// Applies the settings that all clients share.
 fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = Resumption::disabled();

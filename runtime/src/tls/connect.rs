@@ -43,10 +43,10 @@ pub enum Expect {
 }
 
 impl Expect {
-    fn accepts(self, found: Principal) -> bool {
+    fn accepts(self, server: Principal) -> bool {
         match self {
-            Expect::Any(kind) => found.kind() == kind,
-            Expect::Only(principal) => found == principal,
+            Expect::Any(kind) => server.kind() == kind,
+            Expect::Only(principal) => server == principal,
         }
     }
 }
@@ -93,19 +93,19 @@ pub enum ConnectError {
     },
 }
 
-/// Opens a TCP connection, with keepalive and without Nagle's delay.
+/// Opens a TCP connection, with keepalive and without Nagle's algorithm.
 ///
 /// # Errors
 /// If the connection is refused, or is not established within a few seconds.
 pub async fn dial(host: String, port: u16) -> io::Result<TcpStream> {
-    let connect = TcpStream::connect((host.as_str(), port));
-    let socket = timeout(DIAL_TIMEOUT, connect).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let connecting = TcpStream::connect((host.as_str(), port));
+    let socket = timeout(DIAL_TIMEOUT, connecting).await.map_err(|_| io::ErrorKind::TimedOut)??;
     tune(&socket)?;
     Ok(socket)
 }
 
-/// Opens verified connections, for tonic's `Endpoint::connect_with_connector`. `D` dials: [`dial`]
-/// for TCP, or the function of a simulated network.
+/// Opens verified connections, for tonic's `Endpoint::connect_with_connector`. `D` is the function
+/// that opens a socket: [`dial`] for TCP, or the function of a simulated network.
 #[derive(Clone, Debug)]
 pub struct Connector<D> {
     tls: Arc<ClientTls>,
@@ -119,9 +119,9 @@ where
     F: Future<Output = io::Result<IO>> + Send + 'static,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    /// Creates a connector that accepts only servers that match `expect`.
-    pub fn new(tls: Arc<ClientTls>, expect: Expect, dial: D) -> Connector<D> {
-        Connector { tls, expect, dial }
+    /// Creates a connector that accepts only servers that match `expected_server`.
+    pub fn new(tls: Arc<ClientTls>, expected_server: Expect, dial: D) -> Connector<D> {
+        Connector { tls, expect: expected_server, dial }
     }
 
     /// Opens one connection to `host:port`.
@@ -137,22 +137,23 @@ where
         let connector = TlsConnector::from(self.tls.config());
         let expected = self.expect;
         let address = format!("{host}:{port}");
-        // Only a URI puts brackets around an IPv6 address.
+        // A URI puts brackets around an IPv6 address, but sockets and TLS need it without them.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_string();
-        let name = ServerName::try_from(host.clone());
+        let server_name = ServerName::try_from(host.clone());
         let dialing = (self.dial)(host, port);
         async move {
-            let Ok(name) = name else { return Err(ConnectError::Address(address)) };
+            let Ok(server_name) = server_name else { return Err(ConnectError::Address(address)) };
             let socket = match dialing.await {
                 Ok(socket) => socket,
                 Err(error) => return Err(ConnectError::Dial(address, error)),
             };
             let handshake_timeout = Duration::from_millis(HANDSHAKE_MS);
-            let stream = match timeout(handshake_timeout, connector.connect(name, socket)).await {
-                Ok(Ok(stream)) => stream,
-                Ok(Err(error)) => return Err(handshake_error(address, error)),
-                Err(_) => return Err(ConnectError::TimedOut(address)),
-            };
+            let stream =
+                match timeout(handshake_timeout, connector.connect(server_name, socket)).await {
+                    Ok(Ok(stream)) => stream,
+                    Ok(Err(error)) => return Err(handshake_error(address, error)),
+                    Err(_) => return Err(ConnectError::TimedOut(address)),
+                };
             check_peer(&stream, address, expected)?;
             Ok(stream)
         }
@@ -170,21 +171,22 @@ fn handshake_error(address: String, error: io::Error) -> ConnectError {
     }
 }
 
+/// Checks that the server speaks HTTP/2 and is the expected principal.
 fn check_peer<IO>(
     stream: &TlsStream<IO>,
     address: String,
     expected: Expect,
 ) -> Result<(), ConnectError> {
-    let connection = stream.get_ref().1;
+    let (_, connection) = stream.get_ref();
     if connection.alpn_protocol() != Some(ALPN) {
         return Err(ConnectError::Protocol(address));
     }
     // The handshake has verified the certificate, so it only needs parsing.
     let leaf = connection.peer_certificates().and_then(<[_]>::first);
-    let found = leaf.and_then(|leaf| Peer::read(leaf).ok()).map(|peer| peer.principal);
-    match found {
-        Some(found) if expected.accepts(found) => Ok(()),
-        Some(found) => Err(ConnectError::OtherPeer { address, found, expected }),
+    let server = leaf.and_then(|leaf| Peer::read(leaf).ok()).map(|peer| peer.principal);
+    match server {
+        Some(server) if expected.accepts(server) => Ok(()),
+        Some(server) => Err(ConnectError::OtherPeer { address, found: server, expected }),
         None => Err(ConnectError::Handshake(address, io::ErrorKind::InvalidData.into())),
     }
 }
@@ -239,9 +241,9 @@ pub fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
 pub fn channel(
     address: &str,
     tls: &Arc<ClientTls>,
-    expect: Expect,
+    expected_server: Expect,
 ) -> Result<Channel, ConnectError> {
-    channel_over(address, tls, expect, dial)
+    channel_over(address, tls, expected_server, dial)
 }
 
 /// Like [`channel`], but `dial` opens the connections.
@@ -251,7 +253,7 @@ pub fn channel(
 pub fn channel_over<D, F, IO>(
     address: &str,
     tls: &Arc<ClientTls>,
-    expect: Expect,
+    expected_server: Expect,
     dial: D,
 ) -> Result<Channel, ConnectError>
 where
@@ -259,6 +261,6 @@ where
     F: Future<Output = io::Result<IO>> + Send + 'static,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let connector = Connector::new(tls.clone(), expect, dial);
+    let connector = Connector::new(tls.clone(), expected_server, dial);
     Ok(endpoint(address)?.connect_with_connector_lazy(connector))
 }

@@ -22,14 +22,14 @@ enum PeerKey {
     Unauthenticated(IpAddr),
 }
 
-/// The limits of one listener.
+/// Counts the connections of one listener, and enforces its limits.
 #[derive(Clone)]
 pub(super) struct ConnectionLimits(Arc<Inner>);
 
 struct Inner {
     bounds: Bounds,
     authenticated: Arc<Semaphore>,
-    /// The share of the authenticated connections that users may have.
+    /// Limits the connections of all users together. They also count as authenticated connections.
     users: Arc<Semaphore>,
     unauthenticated: Arc<Semaphore>,
     count_by_peer: Mutex<BTreeMap<PeerKey, usize>>,
@@ -39,6 +39,8 @@ struct Inner {
 pub(super) struct ConnectionPermit {
     limits: ConnectionLimits,
     peer_key: PeerKey,
+    /// The permits of the limits that the peer shares with others: first the limit for all users,
+    /// then the limit for all authenticated or all unauthenticated connections.
     permits: [Option<OwnedSemaphorePermit>; 2],
 }
 
@@ -52,13 +54,13 @@ pub(super) enum Full {
 }
 
 impl ConnectionLimits {
-    pub(super) fn new(bounds: Bounds) -> ConnectionLimits {
-        let permits = |count: usize| Arc::new(Semaphore::new(count));
+    pub(super) fn new(limits: Bounds) -> ConnectionLimits {
+        let semaphore = |count: usize| Arc::new(Semaphore::new(count));
         ConnectionLimits(Arc::new(Inner {
-            bounds,
-            authenticated: permits(bounds.connections_max),
-            users: permits(users_max(&bounds)),
-            unauthenticated: permits(bounds.unauthenticated_max),
+            bounds: limits,
+            authenticated: semaphore(limits.connections_max),
+            users: semaphore(users_max(&limits)),
+            unauthenticated: semaphore(limits.unauthenticated_max),
             count_by_peer: Mutex::default(),
         }))
     }
@@ -70,41 +72,52 @@ impl ConnectionLimits {
         peer: Option<&Peer>,
         address: IpAddr,
     ) -> Result<ConnectionPermit, Full> {
-        let Inner { bounds, authenticated, users, unauthenticated, .. } = &*self.0;
-        let authenticated_max = bounds.connections_max;
-        let unauthenticated_max = bounds.unauthenticated_max;
+        let Inner {
+            bounds: limits,
+            authenticated: authenticated_permits,
+            users: user_permits,
+            unauthenticated: unauthenticated_permits,
+            ..
+        } = &*self.0;
+        let authenticated_max = limits.connections_max;
+        let unauthenticated_max = limits.unauthenticated_max;
         let principal = peer.map(|peer| peer.principal);
         let peer_key = principal.map_or(PeerKey::Unauthenticated(address), PeerKey::Known);
         let (per_peer_max, shared_limits) = match principal {
             Some(Principal::User(_)) => (
-                bounds.per_peer_max,
-                [Some((users, users_max(bounds))), Some((authenticated, authenticated_max))],
+                limits.per_peer_max,
+                [
+                    Some((user_permits, users_max(limits))),
+                    Some((authenticated_permits, authenticated_max)),
+                ],
             ),
             Some(Principal::Member(_) | Principal::Node(_)) => (
-                bounds.per_peer_max.max(CONNECTIONS_MACHINE_LEAST),
-                [None, Some((authenticated, authenticated_max))],
+                limits.per_peer_max.max(CONNECTIONS_MACHINE_LEAST),
+                [None, Some((authenticated_permits, authenticated_max))],
             ),
             None => (
-                bounds.unauthenticated_per_address_max,
-                [None, Some((unauthenticated, unauthenticated_max))],
+                limits.unauthenticated_per_address_max,
+                [None, Some((unauthenticated_permits, unauthenticated_max))],
             ),
         };
         // Check the per-peer limit first: a peer that exceeds it must not take a shared permit,
         // even briefly.
-        let mut connection =
+        let mut connection_permit =
             self.count_connection(peer_key, per_peer_max).ok_or(Full::Each(per_peer_max))?;
-        for (permit, shared_limit) in connection.permits.iter_mut().zip(shared_limits) {
+        for (permit, shared_limit) in connection_permit.permits.iter_mut().zip(shared_limits) {
             let Some((semaphore, max)) = shared_limit else { continue };
-            let acquired = Arc::clone(semaphore).try_acquire_owned();
-            *permit = Some(acquired.map_err(|_| Full::All(max))?);
+            let acquire_result = Arc::clone(semaphore).try_acquire_owned();
+            *permit = Some(acquire_result.map_err(|_| Full::All(max))?);
         }
-        Ok(connection)
+        Ok(connection_permit)
     }
 
-    fn count_connection(&self, peer_key: PeerKey, max: usize) -> Option<ConnectionPermit> {
+    /// Counts one more connection of a peer, unless it already has `per_peer_max`. The returned
+    /// permit holds no shared permits yet.
+    fn count_connection(&self, peer_key: PeerKey, per_peer_max: usize) -> Option<ConnectionPermit> {
         let mut count_by_peer = self.0.count_by_peer.lock().unwrap_or_else(PoisonError::into_inner);
         let count = count_by_peer.entry(peer_key).or_default();
-        if *count >= max {
+        if *count >= per_peer_max {
             return None;
         }
         *count += 1;
@@ -113,20 +126,21 @@ impl ConnectionLimits {
 }
 
 /// The limit for all users together. A quarter is reserved for agents and coordinators.
-fn users_max(bounds: &Bounds) -> usize {
-    bounds.connections_max - bounds.connections_max / 4
+fn users_max(limits: &Bounds) -> usize {
+    limits.connections_max - limits.connections_max / 4
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut count_by_peer =
             self.limits.0.count_by_peer.lock().unwrap_or_else(PoisonError::into_inner);
-        let remaining =
+        let remaining_count =
             count_by_peer.get(&self.peer_key).map_or(0, |count| count.saturating_sub(1));
-        match remaining {
-            0 => count_by_peer.remove(&self.peer_key),
-            remaining => count_by_peer.insert(self.peer_key, remaining),
-        };
+        if remaining_count == 0 {
+            count_by_peer.remove(&self.peer_key);
+        } else {
+            count_by_peer.insert(self.peer_key, remaining_count);
+        }
     }
 }
 
@@ -157,47 +171,49 @@ mod tests {
 
     #[test]
     fn users_leave_capacity_for_agents_and_coordinators() {
-        let bounds = Bounds { connections_max: 8, per_peer_max: 4, ..Bounds::default() };
-        let limits = ConnectionLimits::new(bounds);
-        let user = |id| limits.take(Some(&peer(Principal::User(PrincipalId(id)))), loopback(1));
-        let mut held: Vec<ConnectionPermit> = (0..4).map(|_| user(1).unwrap()).collect();
-        assert_eq!(user(1).unwrap_err(), Full::Each(4));
-        held.extend((0..2).map(|_| user(2).unwrap()));
-        assert_eq!(user(3).unwrap_err(), Full::All(6));
+        let limits = Bounds { connections_max: 8, per_peer_max: 4, ..Bounds::default() };
+        let limiter = ConnectionLimits::new(limits);
+        let connect_user =
+            |id| limiter.take(Some(&peer(Principal::User(PrincipalId(id)))), loopback(1));
+        let mut permits: Vec<ConnectionPermit> = (0..4).map(|_| connect_user(1).unwrap()).collect();
+        assert_eq!(connect_user(1).unwrap_err(), Full::Each(4));
+        permits.extend((0..2).map(|_| connect_user(2).unwrap()));
+        assert_eq!(connect_user(3).unwrap_err(), Full::All(6));
         for principal in [Principal::Node(NodeId(1)), Principal::Member(MemberId(1))] {
-            held.push(limits.take(Some(&peer(principal)), loopback(1)).unwrap());
+            permits.push(limiter.take(Some(&peer(principal)), loopback(1)).unwrap());
         }
-        held.remove(0);
-        held.push(user(1).unwrap());
-        drop(held);
-        assert!(limits.0.count_by_peer.lock().unwrap().is_empty(), "no counts remain");
+        permits.remove(0);
+        permits.push(connect_user(1).unwrap());
+        drop(permits);
+        assert!(limiter.0.count_by_peer.lock().unwrap().is_empty(), "no counts remain");
     }
 
     #[test]
     fn nodes_have_a_higher_per_peer_limit_than_users() {
-        let bounds = Bounds { per_peer_max: 2, ..Bounds::default() };
-        let limits = ConnectionLimits::new(bounds);
-        let take = |principal| limits.take(Some(&peer(principal)), loopback(1));
-        let node = || take(Principal::Node(NodeId(1)));
-        let held: Vec<_> = (0..CONNECTIONS_MACHINE_LEAST).map(|_| node().unwrap()).collect();
-        assert_eq!(node().unwrap_err(), Full::Each(held.len()));
-        let user = || take(Principal::User(PrincipalId(1)));
-        let _held = [user().unwrap(), user().unwrap()];
-        assert_eq!(user().unwrap_err(), Full::Each(2));
+        let limits = Bounds { per_peer_max: 2, ..Bounds::default() };
+        let limiter = ConnectionLimits::new(limits);
+        let acquire = |principal| limiter.take(Some(&peer(principal)), loopback(1));
+        let connect_node = || acquire(Principal::Node(NodeId(1)));
+        let node_permits: Vec<_> =
+            (0..CONNECTIONS_MACHINE_LEAST).map(|_| connect_node().unwrap()).collect();
+        assert_eq!(connect_node().unwrap_err(), Full::Each(node_permits.len()));
+        let connect_user = || acquire(Principal::User(PrincipalId(1)));
+        let _user_permits = [connect_user().unwrap(), connect_user().unwrap()];
+        assert_eq!(connect_user().unwrap_err(), Full::Each(2));
     }
 
     #[test]
     fn one_address_cannot_take_all_unauthenticated_permits() {
-        let bounds = Bounds {
+        let limits = Bounds {
             unauthenticated_max: 3,
             unauthenticated_per_address_max: 2,
             ..Bounds::default()
         };
-        let limits = ConnectionLimits::new(bounds);
-        let _held =
-            [limits.take(None, loopback(1)).unwrap(), limits.take(None, loopback(1)).unwrap()];
-        assert_eq!(limits.take(None, loopback(1)).unwrap_err(), Full::Each(2));
-        let _other = limits.take(None, loopback(2)).unwrap();
-        assert_eq!(limits.take(None, loopback(3)).unwrap_err(), Full::All(3));
+        let limiter = ConnectionLimits::new(limits);
+        let _first_address_permits =
+            [limiter.take(None, loopback(1)).unwrap(), limiter.take(None, loopback(1)).unwrap()];
+        assert_eq!(limiter.take(None, loopback(1)).unwrap_err(), Full::Each(2));
+        let _second_address_permit = limiter.take(None, loopback(2)).unwrap();
+        assert_eq!(limiter.take(None, loopback(3)).unwrap_err(), Full::All(3));
     }
 }

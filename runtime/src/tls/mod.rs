@@ -33,9 +33,10 @@ pub use tunnel::Tunnel;
 use rustls::crypto::CryptoProvider;
 use std::sync::{Arc, OnceLock};
 
-/// The protocol of all gRPC connections: HTTP/2.
+/// The ALPN identifier of HTTP/2, the protocol of all gRPC connections.
 const ALPN: &[u8] = b"h2";
-/// The protocol in which a new machine downloads the program, with the tools of a stock image.
+/// The ALPN identifier of HTTP/1.1, with which a new machine downloads the `yard` program, using
+/// only the tools of a stock VM image.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 /// The cryptography provider for all TLS. It is passed explicitly: no global default is installed.

@@ -12,15 +12,15 @@ use tokio::time::{Instant, Sleep};
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-/// The client of a connection. It is in the extensions of every request.
+/// The client of a connection. tonic adds it to the extensions of every request.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// The verified peer. `None` if the client presented no certificate, and may only join or log
-    /// in.
+    /// The verified peer. `None` if the client presented no certificate. Such a client may only
+    /// join, log in or download the `yard` program.
     pub peer: Option<Arc<Peer>>,
     /// The client's address, for audit records.
     pub address: SocketAddr,
-    /// The deadline that [`Caller::extend`] set for the connection.
+    /// The deadline that [`Caller::extend_deadline`] set for the connection.
     extended_deadline: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -29,12 +29,12 @@ impl Caller {
         Caller { peer, address, extended_deadline: Arc::default() }
     }
 
-    /// Keeps a connection without a certificate open until `until`, even beyond its usual time
-    /// limit. For a caller that has proved in another way that it may use the connection.
-    pub fn extend(&self, until: Instant) {
+    /// Keeps a connection without a certificate open until `deadline`, even beyond its usual time
+    /// limit. Use this for a caller that has proved in another way that it may use the connection.
+    pub fn extend(&self, deadline: Instant) {
         let mut extended_deadline =
             self.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
-        *extended_deadline = Some(until).max(*extended_deadline);
+        *extended_deadline = Some(deadline).max(*extended_deadline);
     }
 }
 
@@ -53,10 +53,10 @@ impl<IO> Accepted<IO> {
     pub(super) fn new(
         inner: TlsStream<IO>,
         caller: Caller,
-        expiry: Option<Pin<Box<Sleep>>>,
+        expiry_timer: Option<Pin<Box<Sleep>>>,
         permit: ConnectionPermit,
     ) -> Accepted<IO> {
-        Accepted { inner, caller, expiry, _permit: permit }
+        Accepted { inner, caller, expiry: expiry_timer, _permit: permit }
     }
 
     /// The client of this connection.
@@ -65,18 +65,22 @@ impl<IO> Accepted<IO> {
         &self.caller
     }
 
+    /// Fails if the connection's time limit, including any extension, has expired. Otherwise
+    /// arranges for the Tokio task to be woken at the deadline.
     fn check_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let Some(expiry) = &mut self.expiry else { return Ok(()) };
-        while expiry.as_mut().poll(cx).is_ready() {
+        let Some(expiry_timer) = &mut self.expiry else { return Ok(()) };
+        while expiry_timer.as_mut().poll(cx).is_ready() {
             let extended_deadline =
                 *self.caller.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
-            let Some(until) = extended_deadline.filter(|until| *until > expiry.deadline()) else {
+            let Some(deadline) =
+                extended_deadline.filter(|deadline| *deadline > expiry_timer.deadline())
+            else {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
                     "the time limit for a connection without a certificate has expired",
                 ));
             };
-            expiry.as_mut().reset(until);
+            expiry_timer.as_mut().reset(deadline);
         }
         Ok(())
     }

@@ -31,25 +31,30 @@ fn identity(authority: &Authority, principal: Principal) -> Identity {
     identity_issued_at(authority, principal, now_ms())
 }
 
-fn identity_issued_at(authority: &Authority, principal: Principal, issued_ms: u64) -> Identity {
+fn identity_issued_at(
+    authority: &Authority,
+    principal: Principal,
+    issued_wall_ms: u64,
+) -> Identity {
     let request = KeyRequest::new().unwrap();
     let lifetime_ms = CERTIFICATE_LIFE_MS;
-    let issued = authority.issue(request.der(), principal, &[], issued_ms, lifetime_ms).unwrap();
+    let issued =
+        authority.issue(request.der(), principal, &[], issued_wall_ms, lifetime_ms).unwrap();
     request.complete(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
 type Listener = Incoming<Sockets, TcpStream>;
 
-async fn listen(tls: &Arc<ServerTls>, bounds: Bounds) -> (Listener, SocketAddr) {
+async fn listen(tls: &Arc<ServerTls>, limits: Bounds) -> (Listener, SocketAddr) {
     let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = sockets.local_addr().unwrap();
-    (Incoming::new(sockets, tls.clone(), bounds), address)
+    (Incoming::new(sockets, tls.clone(), limits), address)
 }
 
-/// Starts a server that sends the caller's name and then echoes. It runs until its handle is
-/// aborted.
-async fn serve(tls: &Arc<ServerTls>, bounds: Bounds) -> (SocketAddr, JoinHandle<()>) {
-    let (mut incoming, address) = listen(tls, bounds).await;
+/// Starts a server that sends the caller's name and then echoes its input. The server runs until
+/// its handle is aborted.
+async fn serve(tls: &Arc<ServerTls>, limits: Bounds) -> (SocketAddr, JoinHandle<()>) {
+    let (mut incoming, address) = listen(tls, limits).await;
     let server = tokio::spawn(async move {
         let mut connections = tokio::task::JoinSet::new();
         while let Some(Ok(mut stream)) = incoming.next().await {
@@ -74,9 +79,9 @@ type Client = tokio_rustls::client::TlsStream<TcpStream>;
 async fn connect(
     address: SocketAddr,
     tls: &Arc<ClientTls>,
-    expect: Expect,
+    expected_server: Expect,
 ) -> Result<Client, ConnectError> {
-    let connector = Connector::new(tls.clone(), expect, dial);
+    let connector = Connector::new(tls.clone(), expected_server, dial);
     connector.connect("127.0.0.1", address.port()).await
 }
 
@@ -95,11 +100,11 @@ async fn read_line(stream: &mut Client) -> Option<String> {
 #[tokio::test]
 async fn both_sides_authenticate() {
     let authority = authority();
-    let server = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
-    let (address, _server) = serve(&server, Bounds::default()).await;
+    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
+    let (address, _server) = serve(&server_tls, Bounds::default()).await;
     for principal in [MEMBER, NODE, USER] {
-        let client = ClientTls::new(&identity(&authority, principal)).unwrap();
-        let mut stream = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
+        let client_tls = ClientTls::new(&identity(&authority, principal)).unwrap();
+        let mut stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
         assert_eq!(read_line(&mut stream).await.unwrap(), principal.to_string());
     }
 }
@@ -107,33 +112,35 @@ async fn both_sides_authenticate() {
 #[tokio::test]
 async fn an_unexpected_server_is_rejected_before_data_is_sent() {
     let authority = authority();
-    let server = ServerTls::new(&identity(&authority, NODE), Admit::Known).unwrap();
-    let (address, _server) = serve(&server, Bounds::default()).await;
-    let client = ClientTls::new(&identity(&authority, USER)).unwrap();
-    for expect in [Expect::Any(PrincipalKind::Member), Expect::Only(Principal::Node(NodeId(8)))] {
-        let error = connect(address, &client, expect).await.unwrap_err();
+    let server_tls = ServerTls::new(&identity(&authority, NODE), Admit::Known).unwrap();
+    let (address, _server) = serve(&server_tls, Bounds::default()).await;
+    let client_tls = ClientTls::new(&identity(&authority, USER)).unwrap();
+    for expected_server in
+        [Expect::Any(PrincipalKind::Member), Expect::Only(Principal::Node(NodeId(8)))]
+    {
+        let error = connect(address, &client_tls, expected_server).await.unwrap_err();
         assert!(matches!(error, ConnectError::OtherPeer { found: NODE, .. }), "{error}");
     }
-    assert!(connect(address, &client, Expect::Any(PrincipalKind::Node)).await.is_ok());
+    assert!(connect(address, &client_tls, Expect::Any(PrincipalKind::Node)).await.is_ok());
 }
 
 #[tokio::test]
 async fn a_server_without_the_right_certificate_is_refused() {
     let authority = authority();
-    let client = ClientTls::new(&identity(&authority, USER)).unwrap();
-    let forger = Authority::create(ClusterId::from_u128(1), now_ms()).unwrap();
-    let other_cluster = Authority::create(ClusterId::from_u128(2), now_ms()).unwrap();
+    let client_tls = ClientTls::new(&identity(&authority, USER)).unwrap();
+    let forged_ca = Authority::create(ClusterId::from_u128(1), now_ms()).unwrap();
+    let other_cluster_ca = Authority::create(ClusterId::from_u128(2), now_ms()).unwrap();
     let impostors = [
-        identity(&forger, MEMBER),
-        identity(&other_cluster, MEMBER),
+        identity(&forged_ca, MEMBER),
+        identity(&other_cluster_ca, MEMBER),
         // A user's certificate is authentic, but not valid for a server.
         identity(&authority, USER),
     ];
     for impostor in &impostors {
-        let server = ServerTls::new(impostor, Admit::Known).unwrap();
-        let (address, _server) = serve(&server, Bounds::default()).await;
+        let server_tls = ServerTls::new(impostor, Admit::Known).unwrap();
+        let (address, _server) = serve(&server_tls, Bounds::default()).await;
         let error =
-            connect(address, &client, Expect::Any(PrincipalKind::Member)).await.unwrap_err();
+            connect(address, &client_tls, Expect::Any(PrincipalKind::Member)).await.unwrap_err();
         assert!(matches!(error, ConnectError::Distrusted(..)), "{impostor:?}: {error}");
     }
 }
@@ -141,54 +148,57 @@ async fn a_server_without_the_right_certificate_is_refused() {
 #[tokio::test]
 async fn unauthenticated_clients_are_admitted_only_where_allowed() {
     let authority = authority();
-    let anonymous = ClientTls::pinned(authority.trust().fingerprint());
-    let member = identity(&authority, MEMBER);
-    let strict_tls = ServerTls::new(&member, Admit::Known).unwrap();
+    let anonymous_tls = ClientTls::pinned(authority.trust().fingerprint());
+    let coordinator = identity(&authority, MEMBER);
+    let strict_tls = ServerTls::new(&coordinator, Admit::Known).unwrap();
     let (address, _strict_server) = serve(&strict_tls, Bounds::default()).await;
     // In TLS 1.3 the client finishes the handshake first, so the rejection arrives on the first
     // read.
-    let mut refused =
-        connect(address, &anonymous, Expect::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(read_line(&mut refused).await, None);
-    let permissive_tls = ServerTls::new(&member, Admit::Anyone).unwrap();
-    let bounds =
+    let mut refused_stream =
+        connect(address, &anonymous_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
+    assert_eq!(read_line(&mut refused_stream).await, None);
+    let permissive_tls = ServerTls::new(&coordinator, Admit::Anyone).unwrap();
+    let limits =
         Bounds { unauthenticated_max: 1, unauthenticated_ms: 600_000, ..Bounds::default() };
-    let (address, _permissive_server) = serve(&permissive_tls, bounds).await;
-    let mut first = connect(address, &anonymous, Expect::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(read_line(&mut first).await.unwrap(), "stranger");
-    let mut second =
-        connect(address, &anonymous, Expect::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(read_line(&mut second).await, None, "one stranger at a time");
-    let known = ClientTls::new(&identity(&authority, NODE)).unwrap();
-    let mut known = connect(address, &known, Expect::Any(PrincipalKind::Member)).await.unwrap();
-    assert_eq!(read_line(&mut known).await.unwrap(), "node/7", "others are not in the way");
+    let (address, _permissive_server) = serve(&permissive_tls, limits).await;
+    let mut first_stream =
+        connect(address, &anonymous_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
+    assert_eq!(read_line(&mut first_stream).await.unwrap(), "stranger");
+    let mut second_stream =
+        connect(address, &anonymous_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
+    assert_eq!(read_line(&mut second_stream).await, None, "the limit is one connection");
+    let node_tls = ClientTls::new(&identity(&authority, NODE)).unwrap();
+    let mut node_stream =
+        connect(address, &node_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
+    assert_eq!(read_line(&mut node_stream).await.unwrap(), "node/7", "nodes have a separate limit");
 }
 
 #[tokio::test]
 async fn a_user_at_the_connection_limit_waits_for_a_permit() {
     let authority = authority();
-    let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
-    let bounds = Bounds { per_peer_max: 1, handshake_ms: 600_000, ..Bounds::default() };
-    let (address, _server) = serve(&tls, bounds).await;
-    let client = ClientTls::new(&identity(&authority, USER)).unwrap();
-    let mut first = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-    assert_eq!(read_line(&mut first).await.unwrap(), "user/3");
-    let mut second = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-    let early_read = tokio::time::timeout(Duration::from_millis(1), read_line(&mut second)).await;
+    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
+    let limits = Bounds { per_peer_max: 1, handshake_ms: 600_000, ..Bounds::default() };
+    let (address, _server) = serve(&server_tls, limits).await;
+    let client_tls = ClientTls::new(&identity(&authority, USER)).unwrap();
+    let mut first_stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    assert_eq!(read_line(&mut first_stream).await.unwrap(), "user/3");
+    let mut second_stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    let early_read =
+        tokio::time::timeout(Duration::from_millis(1), read_line(&mut second_stream)).await;
     assert!(early_read.is_err(), "{early_read:?}");
-    drop(first);
-    assert_eq!(read_line(&mut second).await.unwrap(), "user/3");
+    drop(first_stream);
+    assert_eq!(read_line(&mut second_stream).await.unwrap(), "user/3");
 }
 
 #[tokio::test]
 async fn an_unauthenticated_connection_times_out() {
     let authority = authority();
-    let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
+    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
     let (address, _server) =
-        serve(&tls, Bounds { unauthenticated_ms: 1, ..Bounds::default() }).await;
-    let anonymous = ClientTls::pinned(authority.trust().fingerprint());
+        serve(&server_tls, Bounds { unauthenticated_ms: 1, ..Bounds::default() }).await;
+    let anonymous_tls = ClientTls::pinned(authority.trust().fingerprint());
     let mut stream =
-        connect(address, &anonymous, Expect::Any(PrincipalKind::Member)).await.unwrap();
+        connect(address, &anonymous_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
     // The greeting may or may not arrive before the server closes the connection.
     while read_line(&mut stream).await.is_some() {}
 }
@@ -196,34 +206,35 @@ async fn an_unauthenticated_connection_times_out() {
 #[tokio::test]
 async fn the_time_limit_of_a_connection_can_be_extended() {
     let authority = authority();
-    let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
-    let bounds = Bounds { unauthenticated_ms: 1, ..Bounds::default() };
-    let (mut incoming, address) = listen(&tls, bounds).await;
-    let anonymous = ClientTls::pinned(authority.trust().fingerprint());
-    let connecting = connect(address, &anonymous, Expect::Any(PrincipalKind::Member));
+    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
+    let limits = Bounds { unauthenticated_ms: 1, ..Bounds::default() };
+    let (mut incoming, address) = listen(&server_tls, limits).await;
+    let anonymous_tls = ClientTls::pinned(authority.trust().fingerprint());
+    let connecting = connect(address, &anonymous_tls, Expect::Any(PrincipalKind::Member));
     let (_client, accepted) = tokio::join!(connecting, incoming.next());
     let mut accepted = accepted.unwrap().unwrap();
-    let until = tokio::time::Instant::now() + std::time::Duration::from_millis(100);
-    accepted.caller().extend(until);
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_millis(100);
+    accepted.caller().extend(deadline);
     assert_eq!(accepted.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
-    assert!(tokio::time::Instant::now() >= until);
+    assert!(tokio::time::Instant::now() >= deadline);
 }
 
 #[tokio::test]
 async fn a_joining_client_learns_the_cas_from_the_fingerprint() {
     let authority = authority();
-    let server = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
-    let (address, _server) = serve(&server, Bounds::default()).await;
-    let joiner = ClientTls::pinned(authority.trust().fingerprint());
-    assert!(joiner.learned().is_none());
-    let mut stream = connect(address, &joiner, Expect::Any(PrincipalKind::Member)).await.unwrap();
+    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Anyone).unwrap();
+    let (address, _server) = serve(&server_tls, Bounds::default()).await;
+    let joining_tls = ClientTls::pinned(authority.trust().fingerprint());
+    assert!(joining_tls.learned().is_none());
+    let mut stream =
+        connect(address, &joining_tls, Expect::Any(PrincipalKind::Member)).await.unwrap();
     assert_eq!(read_line(&mut stream).await.unwrap(), "stranger");
-    let learned = joiner.learned().unwrap();
-    assert_eq!(learned.fingerprint(), authority.trust().fingerprint());
+    let received_trust = joining_tls.learned().unwrap();
+    assert_eq!(received_trust.fingerprint(), authority.trust().fingerprint());
 }
 
-/// Accepts one connection with this certificate chain. The task returns all application data that
-/// the client sent.
+/// Accepts one connection with this certificate chain and the key of `key_owner`. The Tokio task
+/// returns all application data that the client sent.
 async fn spawn_impostor(
     chain: Vec<rustls::pki_types::CertificateDer<'static>>,
     key_owner: &Identity,
@@ -252,10 +263,10 @@ async fn spawn_impostor(
 #[tokio::test]
 async fn a_joining_client_sends_nothing_to_an_impostor() {
     let authority = authority();
-    let forger = Authority::create(ClusterId::from_u128(1), now_ms()).unwrap();
-    let real = authority.trust().certificates();
-    let forged = forger.trust().certificates();
-    let impostor = identity(&forger, MEMBER);
+    let forged_ca = Authority::create(ClusterId::from_u128(1), now_ms()).unwrap();
+    let real_cas = authority.trust().certificates();
+    let forged_cas = forged_ca.trust().certificates();
+    let impostor = identity(&forged_ca, MEMBER);
     // A user and a node that impersonate a coordinator with their own authentic certificates.
     let user = identity(&authority, USER);
     let node = identity(&authority, NODE);
@@ -265,100 +276,105 @@ async fn a_joining_client_sends_nothing_to_an_impostor() {
         chain
     };
     let cases = [
-        (chain_of(&impostor, forged), &impostor, "CAs of its own"),
-        (chain_of(&impostor, real), &impostor, "the real CAs behind a forged certificate"),
+        (chain_of(&impostor, forged_cas), &impostor, "CAs of its own"),
+        (chain_of(&impostor, real_cas), &impostor, "the real CAs behind a forged certificate"),
         (chain_of(&impostor, &[]), &impostor, "no CAs"),
-        (chain_of(&user, real), &user, "the certificate of a user"),
-        (chain_of(&node, real), &node, "the certificate of a node"),
+        (chain_of(&user, real_cas), &user, "the certificate of a user"),
+        (chain_of(&node, real_cas), &node, "the certificate of a node"),
     ];
-    for (chain, key, case) in cases {
-        let (address, received) = spawn_impostor(chain, key).await;
-        let joiner = ClientTls::pinned(authority.trust().fingerprint());
-        let connected = connect(address, &joiner, Expect::Any(PrincipalKind::Member)).await;
+    for (chain, key_owner, case) in cases {
+        let (address, impostor_task) = spawn_impostor(chain, key_owner).await;
+        let joining_tls = ClientTls::pinned(authority.trust().fingerprint());
+        let connect_result =
+            connect(address, &joining_tls, Expect::Any(PrincipalKind::Member)).await;
         // A joining client would send its secret as soon as it is connected.
-        if let Ok(mut stream) = connected {
+        if let Ok(mut stream) = connect_result {
             stream.write_all(b"the secret").await.unwrap();
-            panic!("{case}: the joiner was deceived");
+            panic!("{case}: the client accepted the impostor");
         }
-        assert!(received.await.unwrap().is_empty(), "{case}");
+        assert!(impostor_task.await.unwrap().is_empty(), "{case}");
     }
 }
 
 #[tokio::test]
 async fn replacing_certificates_keeps_open_connections() {
     let authority = authority();
-    let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
-    let (address, _server) = serve(&tls, Bounds::default()).await;
-    let client = ClientTls::new(&identity(&authority, USER)).unwrap();
-    let serial = |stream: &Client| {
-        let leaf = &stream.get_ref().1.peer_certificates().unwrap()[0];
+    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
+    let (address, _server) = serve(&server_tls, Bounds::default()).await;
+    let client_tls = ClientTls::new(&identity(&authority, USER)).unwrap();
+    let server_serial = |stream: &Client| {
+        let (_, connection) = stream.get_ref();
+        let leaf = &connection.peer_certificates().unwrap()[0];
         crate::identity::Peer::read(leaf).unwrap().serial
     };
-    let mut old = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-    assert_eq!(read_line(&mut old).await.unwrap(), "user/3");
-    let renewed = identity(&authority, MEMBER);
-    tls.replace(&renewed).unwrap();
-    client.replace(&identity(&authority, NODE)).unwrap();
-    let mut new = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-    assert_eq!(read_line(&mut new).await.unwrap(), "node/7");
-    assert_eq!(serial(&new), renewed.peer().serial);
-    assert_ne!(serial(&old), serial(&new));
-    old.write_all(b"x").await.unwrap();
-    assert_eq!(old.read_u8().await.unwrap(), b'x', "the old connection stays open");
+    let mut old_stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    assert_eq!(read_line(&mut old_stream).await.unwrap(), "user/3");
+    let renewed_identity = identity(&authority, MEMBER);
+    server_tls.replace(&renewed_identity).unwrap();
+    client_tls.replace(&identity(&authority, NODE)).unwrap();
+    let mut new_stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    assert_eq!(read_line(&mut new_stream).await.unwrap(), "node/7");
+    assert_eq!(server_serial(&new_stream), renewed_identity.peer().serial);
+    assert_ne!(server_serial(&old_stream), server_serial(&new_stream));
+    old_stream.write_all(b"x").await.unwrap();
+    assert_eq!(old_stream.read_u8().await.unwrap(), b'x', "the old connection stays open");
     // An expired certificate is rejected, and the current one stays in use.
-    let expired = identity_issued_at(&authority, MEMBER, now_ms() - 2 * CERTIFICATE_LIFE_MS);
-    assert!(matches!(tls.replace(&expired), Err(TlsError::NotCurrent(_))));
-    assert!(matches!(client.replace(&expired), Err(TlsError::NotCurrent(_))));
-    let mut after_rejection = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
-    assert_eq!(read_line(&mut after_rejection).await.unwrap(), "node/7");
+    let expired_identity =
+        identity_issued_at(&authority, MEMBER, now_ms() - 2 * CERTIFICATE_LIFE_MS);
+    assert!(matches!(server_tls.replace(&expired_identity), Err(TlsError::NotCurrent(_))));
+    assert!(matches!(client_tls.replace(&expired_identity), Err(TlsError::NotCurrent(_))));
+    let mut later_stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
+    assert_eq!(read_line(&mut later_stream).await.unwrap(), "node/7");
 }
 
 #[tokio::test]
 async fn stalled_and_malformed_handshakes_do_not_block_others() {
     let authority = authority();
-    let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
-    let bounds = Bounds { handshakes_max: 8, handshake_ms: 600_000, ..Bounds::default() };
-    let (address, _server) = serve(&tls, bounds).await;
-    let mut stalled = Vec::new();
+    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
+    let limits = Bounds { handshakes_max: 8, handshake_ms: 600_000, ..Bounds::default() };
+    let (address, _server) = serve(&server_tls, limits).await;
+    let mut stalled_sockets = Vec::new();
     for _ in 0..40 {
-        stalled.push(TcpStream::connect(address).await.unwrap());
+        stalled_sockets.push(TcpStream::connect(address).await.unwrap());
     }
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"\x16\x03\x01\xff\xff", b"PRI * HTTP/2.0\r\n"]
     {
         let mut socket = TcpStream::connect(address).await.unwrap();
         socket.write_all(garbage).await.unwrap();
-        stalled.push(socket);
+        stalled_sockets.push(socket);
     }
-    let client = ClientTls::new(&identity(&authority, USER)).unwrap();
+    let client_tls = ClientTls::new(&identity(&authority, USER)).unwrap();
     for _ in 0..3 {
-        let mut stream = connect(address, &client, Expect::Only(MEMBER)).await.unwrap();
+        let mut stream = connect(address, &client_tls, Expect::Only(MEMBER)).await.unwrap();
         assert_eq!(read_line(&mut stream).await.unwrap(), "user/3");
     }
     // The oldest stalled handshake was dropped.
     let mut byte = [0];
-    let read = tokio::time::timeout(Duration::from_secs(60), stalled[0].read(&mut byte)).await;
-    assert!(matches!(read.unwrap(), Ok(0) | Err(_)));
+    let read_result =
+        tokio::time::timeout(Duration::from_secs(60), stalled_sockets[0].read(&mut byte)).await;
+    assert!(matches!(read_result.unwrap(), Ok(0) | Err(_)));
 }
 
 #[tokio::test]
 async fn a_handshake_has_a_time_limit() {
     let authority = authority();
-    let tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
-    let (address, _server) = serve(&tls, Bounds { handshake_ms: 1, ..Bounds::default() }).await;
-    let mut stalled = TcpStream::connect(address).await.unwrap();
+    let server_tls = ServerTls::new(&identity(&authority, MEMBER), Admit::Known).unwrap();
+    let (address, _server) =
+        serve(&server_tls, Bounds { handshake_ms: 1, ..Bounds::default() }).await;
+    let mut stalled_socket = TcpStream::connect(address).await.unwrap();
     let mut byte = [0];
-    assert!(matches!(stalled.read(&mut byte).await, Ok(0) | Err(_)));
+    assert!(matches!(stalled_socket.read(&mut byte).await, Ok(0) | Err(_)));
 }
 
 #[tokio::test]
 async fn a_peer_with_a_certificate_must_use_http2() {
     let authority = authority();
-    let member = identity(&authority, MEMBER);
-    let tls = ServerTls::new(&member, Admit::Anyone).unwrap();
-    let (address, _server) = serve(&tls, Bounds::default()).await;
+    let coordinator = identity(&authority, MEMBER);
+    let server_tls = ServerTls::new(&coordinator, Admit::Anyone).unwrap();
+    let (address, _server) = serve(&server_tls, Bounds::default()).await;
     let verifier = verify::ClusterServerVerifier { trust: authority.trust().clone() };
     let user = identity(&authority, USER);
-    for alpn in [vec![], vec![b"http/1.1".to_vec()], vec![b"h3".to_vec()]] {
+    for alpn_protocols in [vec![], vec![b"http/1.1".to_vec()], vec![b"h3".to_vec()]] {
         let mut config = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
@@ -368,11 +384,11 @@ async fn a_peer_with_a_certificate_must_use_http2() {
             }))
             .with_client_auth_cert(vec![user.certificate().clone()], user.key())
             .unwrap();
-        config.alpn_protocols = alpn;
+        config.alpn_protocols = alpn_protocols;
         let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
         let socket = TcpStream::connect(address).await.unwrap();
-        let name = "127.0.0.1".try_into().unwrap();
-        if let Ok(mut stream) = connector.connect(name, socket).await {
+        let server_name = "127.0.0.1".try_into().unwrap();
+        if let Ok(mut stream) = connector.connect(server_name, socket).await {
             assert_eq!(read_line(&mut stream).await, None);
         }
     }
@@ -380,10 +396,15 @@ async fn a_peer_with_a_certificate_must_use_http2() {
 
 #[test]
 fn an_address_has_host_and_port() {
-    for good in ["10.0.0.1:7100", "[::1]:7100", "head.example.org:7100"] {
-        assert!(endpoint(good).is_ok(), "{good}");
+    for valid_address in ["10.0.0.1:7100", "[::1]:7100", "head.example.org:7100"] {
+        assert!(endpoint(valid_address).is_ok(), "{valid_address}");
     }
-    for bad in ["", "head", ":7100", "head:port", "http://head:1", "head:1/path", "a b:1"] {
-        assert!(matches!(endpoint(bad), Err(ConnectError::Address(_))), "{bad}");
+    for invalid_address in
+        ["", "head", ":7100", "head:port", "http://head:1", "head:1/path", "a b:1"]
+    {
+        assert!(
+            matches!(endpoint(invalid_address), Err(ConnectError::Address(_))),
+            "{invalid_address}"
+        );
     }
 }

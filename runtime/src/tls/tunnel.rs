@@ -24,7 +24,7 @@ pub struct Tunnel<S> {
 }
 
 impl<S> Tunnel<S> {
-    /// Creates an end that reads from `incoming` and writes to `outgoing`.
+    /// Creates an end of a tunnel that reads from `incoming` and writes to `outgoing`.
     pub fn new(incoming: S, outgoing: mpsc::Sender<Bytes>) -> Tunnel<S> {
         Tunnel { incoming, unread: Bytes::new(), outgoing: PollSender::new(outgoing) }
     }
@@ -92,28 +92,30 @@ mod tests {
     type Chunks = Pin<Box<dyn Stream<Item = Result<Bytes, io::Error>> + Send>>;
 
     fn pair() -> (Tunnel<Chunks>, Tunnel<Chunks>) {
-        let (near_out, far_in) = mpsc::channel(2);
-        let (far_out, near_in) = mpsc::channel(2);
-        let to_stream = |queue: mpsc::Receiver<Bytes>| -> Chunks {
-            Box::pin(unfold(queue, |mut queue| async { Some((Ok(queue.recv().await?), queue)) }))
+        let (near_tx, far_rx) = mpsc::channel(2);
+        let (far_tx, near_rx) = mpsc::channel(2);
+        let to_stream = |receiver: mpsc::Receiver<Bytes>| -> Chunks {
+            Box::pin(unfold(receiver, |mut receiver| async {
+                Some((Ok(receiver.recv().await?), receiver))
+            }))
         };
-        (Tunnel::new(to_stream(near_in), near_out), Tunnel::new(to_stream(far_in), far_out))
+        (Tunnel::new(to_stream(near_rx), near_tx), Tunnel::new(to_stream(far_rx), far_tx))
     }
 
     #[tokio::test]
     async fn data_arrives_in_order_followed_by_eof() {
         let (mut near, mut far) = pair();
         // More than the channel holds, and not a multiple of the chunk size.
-        let sent: Vec<u8> = (0..200_000u32).map(|index| (index % 251) as u8).collect();
-        let expected = sent.clone();
+        let payload: Vec<u8> = (0..200_000u32).map(|index| (index % 251) as u8).collect();
+        let expected = payload.clone();
         let writing = async move {
-            near.write_all(&sent).await.unwrap();
+            near.write_all(&payload).await.unwrap();
             near.shutdown().await.unwrap();
             near
         };
         let mut received = Vec::new();
-        let (mut near, read) = tokio::join!(writing, far.read_to_end(&mut received));
-        assert_eq!(read.unwrap(), expected.len());
+        let (mut near, read_result) = tokio::join!(writing, far.read_to_end(&mut received));
+        assert_eq!(read_result.unwrap(), expected.len());
         assert!(received == expected);
         // The other direction is still open.
         far.write_all(b"yes").await.unwrap();

@@ -18,7 +18,7 @@ fn certificate_error(error: PeerError) -> Error {
     Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error))))
 }
 
-/// TLS 1.2 is not enabled, so rustls never requests a TLS 1.2 signature check.
+/// The error for a TLS 1.2 signature check. TLS 1.2 is not enabled, so rustls never requests one.
 fn no_tls12() -> Error {
     Error::General("TLS 1.2 is not supported".into())
 }
@@ -129,12 +129,12 @@ impl ServerCertVerifier for PinnedServerVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let unknown = Error::InvalidCertificate(CertificateError::UnknownIssuer);
-        let Ok(trust) = Trust::from_certificates(intermediates) else { return Err(unknown) };
+        let unknown_issuer = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+        let Ok(trust) = Trust::from_certificates(intermediates) else { return Err(unknown_issuer) };
         if trust.fingerprint() != self.fingerprint {
-            let found = trust.fingerprint();
+            let actual = trust.fingerprint();
             let expected = self.fingerprint;
-            let mismatch = crate::identity::IdentityError::Fingerprint { found, expected };
+            let mismatch = crate::identity::IdentityError::Fingerprint { found: actual, expected };
             let mismatch = OtherError(Arc::new(mismatch));
             return Err(Error::InvalidCertificate(CertificateError::Other(mismatch)));
         }
