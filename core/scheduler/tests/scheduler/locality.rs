@@ -149,19 +149,40 @@ fn day(reports_caches: bool, seed: u64) -> Day {
     cluster.day
 }
 
-/// One different placement changes the rest of a day, so this compares the sums of several.
+/// Asserts that locality saves a fifth of the copying over so many days, and adds at most a minute
+/// to the mean wait of whole-node jobs.
+fn assert_locality_pays_off(days: u64) {
+    let simulate =
+        |reports_caches| (0..days).map(|seed| day(reports_caches, seed)).collect::<Vec<_>>();
+    let with_locality = simulate(true);
+    let without_locality = simulate(false);
+    let copied_gib = |days: &[Day]| days.iter().map(|day| day.copied_gib).sum::<u64>();
+    assert!(
+        copied_gib(&with_locality) * 100 <= copied_gib(&without_locality) * 80,
+        "{with_locality:?} {without_locality:?}"
+    );
+    let mean_wait_minutes = |days: &[Day]| {
+        let minutes: u64 = days.iter().map(|day| day.waited[0]).sum();
+        let jobs: u64 = days.iter().map(|day| day.jobs[0]).sum();
+        minutes as f64 / jobs as f64
+    };
+    assert!(
+        mean_wait_minutes(&with_locality) <= mean_wait_minutes(&without_locality) + 1.0,
+        "{with_locality:?} {without_locality:?}"
+    );
+}
+
+/// One different placement changes the rest of a day, so a single day saves between nothing and
+/// 42%. If this test fails after a change of the scheduler, the one over 20 days shows whether the
+/// saving really fell.
 #[test]
 fn locality_saves_copying_without_delaying_whole_node_jobs() {
-    let [with_locality, without_locality] =
-        [true, false].map(|reports_caches| [0, 1, 2].map(|seed| day(reports_caches, seed)));
-    let copied = |days: &[Day]| days.iter().map(|day| day.copied_gib).sum::<u64>();
-    assert!(
-        copied(&with_locality) * 100 < copied(&without_locality) * 85,
-        "{with_locality:?} {without_locality:?}"
-    );
-    let waited = |days: &[Day]| days.iter().map(|day| day.waited[0] / day.jobs[0]).sum::<u64>();
-    assert!(
-        waited(&with_locality) <= waited(&without_locality) + 3,
-        "{with_locality:?} {without_locality:?}"
-    );
+    assert_locality_pays_off(3);
+}
+
+/// These days save 24% in total.
+#[test]
+#[ignore = "slow: simulates 40 days"]
+fn locality_saves_copying_over_20_days() {
+    assert_locality_pays_off(20);
 }
