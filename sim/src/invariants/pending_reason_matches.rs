@@ -8,9 +8,11 @@ use crate::ground_truth::GroundTruth;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::PendingReason as Reason;
-use yard_common::id::{JobId, TaskIndex};
+use yard_common::id::{JobId, TaskId, TaskIndex};
 use yard_common::state::{NodeState, TaskState};
 use yard_core::command::{Placement, Plan};
+use yard_core::feature;
+use yard_core::job::Shape;
 use yard_core::state::{Job, Phase, State};
 use yard_scheduler::{Budget, Cache, Outlook, Planned, Policy, explain, plan};
 
@@ -72,7 +74,7 @@ impl PendingReasonMatches {
         if !planned.complete {
             return Ok(());
         }
-        let records = Records { state, now_ms, plan: &planned.plan };
+        let plan = &planned.plan;
         let open = || state.jobs.iter().filter(|(_, job)| job.ended.is_none());
         let ends = |(id, job): (JobId, &Job)| -> Vec<(JobId, TaskIndex)> {
             let runs = job.tasks.iter();
@@ -81,7 +83,7 @@ impl PendingReasonMatches {
         let mut tasks: Vec<_> = open().flat_map(ends).collect();
         tasks.dedup();
         let queued = |(_, job): &(JobId, &Job)| job.tasks.counts().of(TaskState::Queued) > 0;
-        let first = open().filter(queued).min_by_key(|(id, _)| records.turn(*id));
+        let first = open().filter(queued).min_by_key(|(id, _)| turn(state, *id));
         let task = |(id, job): (JobId, &Job)| Some((id, job.tasks.queued().next()?.0.first));
         // No common factor with the few tasks of most moments, so that each gets its turn.
         self.turn += 7;
@@ -90,6 +92,8 @@ impl PendingReasonMatches {
         for (job, task) in looked {
             let found = explain(state, now_ms, policy, job, task);
             let found = found.ok_or_else(|| format!("{job}[{task}] has no explanation"))?;
+            let shape = required_shape(state, plan, TaskId { job, index: task });
+            let records = Records { state, now_ms, plan, shape };
             records.judge(job, task, found.outlook).map_err(|why| {
                 format!("{job}[{task}] is explained as {:?}, but {why}", found.outlook)
             })?;
@@ -103,6 +107,8 @@ struct Records<'a> {
     state: &'a State,
     now_ms: u64,
     plan: &'a Plan,
+    /// The nodes that the explained task waits for.
+    shape: Shape,
 }
 
 fn expect(found: Outlook, wanted: Outlook) -> Result<(), String> {
@@ -110,13 +116,6 @@ fn expect(found: Outlook, wanted: Outlook) -> Result<(), String> {
 }
 
 impl Records<'_> {
-    /// Place in the order of all queues.
-    fn turn(&self, id: JobId) -> (Reverse<i32>, Reverse<i32>, JobId) {
-        let job = &self.state.jobs[id];
-        let queue = self.state.queues[job.queue].set.priority;
-        (Reverse(queue), Reverse(job.plan.priority), id)
-    }
-
     fn placements(&self, id: JobId) -> impl Iterator<Item = &Placement> {
         self.plan.placements.iter().filter(move |placement| placement.job == id)
     }
@@ -162,7 +161,7 @@ impl Records<'_> {
                 self.judge_limit(job, reason)
             }
             // A repair asks for less than its job does at first.
-            _ if !is_repair && !has_optional_spares(job) && self.is_limited_everywhere(job) => {
+            _ if !is_repair && self.is_limited_everywhere(job) => {
                 Err("a limit keeps it back".into())
             }
             Reason::Unsatisfiable
@@ -246,12 +245,7 @@ impl Records<'_> {
             return Err("it fits now".into());
         }
         let first = job.tasks.queued().next().is_some_and(|(run, _)| run.first == task);
-        if ahead
-            || !first
-            || has_optional_spares(job)
-            || !self.plan.is_empty()
-            || !self.is_plain(job)
-        {
+        if ahead || !first || !self.plan.is_empty() || !self.is_plain(job) {
             return Ok(());
         }
         let wanted = if self.has_room(job, machines::World::WithoutDoubt) {
@@ -274,12 +268,35 @@ impl Records<'_> {
             let tried = job.plan.is_gang() && counts.of(TaskState::Backoff) > 0;
             (counts.of(TaskState::Queued) > placed || tried)
                 && self.state.queues[job.queue].set.starts
-                && self.turn(other) < self.turn(id)
+                && turn(self.state, other) < turn(self.state, id)
         })
     }
 }
 
-/// Whether some of its tasks have run, and so need no spares.
-fn has_optional_spares(job: &Job) -> bool {
-    job.plan.sizing().spares > 0 && job.tasks.iter().any(|(_, status)| status.attempt.0 > 0)
+/// A job's position in the order of all queues.
+fn turn(state: &State, id: JobId) -> (Reverse<i32>, Reverse<i32>, JobId) {
+    let job = &state.jobs[id];
+    let queue = state.queues[job.queue].set.priority;
+    (Reverse(queue), Reverse(job.plan.priority), id)
+}
+
+/// The shape that a task waits for. Repairs and retries do not wait for their spares. Other than
+/// repairs, the tasks of a job start in order, so the first one that the plan leaves decides.
+fn required_shape(state: &State, plan: &Plan, task: TaskId) -> Shape {
+    let job = &state.jobs[task.job];
+    let is_repair = |index| state.repairs.contains(&TaskId { job: task.job, index });
+    let is_placed = |index| {
+        let placements = plan.placements.iter().filter(|placement| placement.job == task.job);
+        placements.flat_map(|placement| &placement.tasks).any(|range| range.contains(index))
+    };
+    let mut queued = job.tasks.queued();
+    let next = queued
+        .find(|(range, _)| range.indices().any(|index| !is_repair(index) && !is_placed(index)));
+    let is_retry = next.is_some_and(|(_, status)| status.attempt.0 > 0);
+    let mut shape = Shape::clone(state.shapes.get(job.shape));
+    if is_repair(task.index) || (is_retry && state.feature_level >= feature::SHARING) {
+        let sizing = job.plan.sizing();
+        shape.groups[usize::from(sizing.group)].nodes_min -= sizing.spares;
+    }
+    shape
 }

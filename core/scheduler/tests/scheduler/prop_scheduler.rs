@@ -295,7 +295,7 @@ fn check_explanation(
 ) -> Result<(), String> {
     let explanation =
         yard_scheduler::explain(state, now_ms, policy, id, task).expect("the task exists");
-    let world = World { state, now_ms, planned };
+    let world = World { state, now_ms, planned, explained: TaskId { job: id, index: task } };
     let places_task = |placement: &Placement| {
         placement.job == id && placement.tasks.iter().any(|range| range.contains(task))
     };
@@ -303,7 +303,7 @@ fn check_explanation(
     let is_sound = match explanation.outlook {
         Outlook::Starts => starts,
         Outlook::NotPending => false,
-        Outlook::Waits(reason) => !starts && world.implied(id, task, reason),
+        Outlook::Waits(reason) => !starts && world.implied(reason),
     };
     if is_sound {
         Ok(())
@@ -317,11 +317,13 @@ struct World<'a> {
     state: &'a State,
     now_ms: u64,
     planned: &'a Planned,
+    explained: TaskId,
 }
 
 impl World<'_> {
     /// Whether all implications of a reason hold. For most reasons, they also identify it.
-    fn implied(&self, id: JobId, task: TaskIndex, reason: PendingReason) -> bool {
+    fn implied(&self, reason: PendingReason) -> bool {
+        let TaskId { job: id, index: task } = self.explained;
         let job = &self.state.jobs[id];
         let phase = job.tasks.get(task).expect("the task exists").phase;
         let own = if job.waits.held.is_some() {
@@ -357,16 +359,9 @@ impl World<'_> {
             | PendingReason::WorkspaceLimit => {
                 // Exclusive nodes may exceed a quota that the request alone does not.
                 self.state.shapes.get(job.shape).exclusive
-                    || self.is_limited(job, &self.holdings_after())
+                    || self.is_limited(id, &self.holdings_after())
             }
-            _ => {
-                // A repair does without spares.
-                let is_repair = self.state.repairs_of(id).any(|(index, _)| index == task);
-                (is_repair
-                    || has_optional_spares(job)
-                    || !self.is_limited(job, &self.state.holdings))
-                    && self.implied_machines(id, reason)
-            }
+            _ => !self.is_limited(id, &self.state.holdings) && self.implied_machines(id, reason),
         }
     }
 
@@ -376,10 +371,10 @@ impl World<'_> {
         let nodes = || self.state.nodes.iter().map(|(_, node)| node);
         let is_unreachable =
             |node: &Node| matches!(node.state, NodeState::Suspect | NodeState::Lost);
-        let possible = self.domains(job).iter().any(|domain| self.is_enough(job, domain));
+        let possible = self.domains(job).iter().any(|domain| self.is_enough(id, domain));
         match reason {
             PendingReason::Unsatisfiable => !(single && possible),
-            _ if single && !possible && !has_optional_spares(job) => false,
+            _ if single && !possible => false,
             PendingReason::NodesInDoubt => {
                 nodes().any(|node| is_unreachable(node) || !node.leftovers.is_empty())
             }
@@ -426,7 +421,7 @@ impl World<'_> {
             let job = &self.state.jobs[id];
             let domains = self.domains(job);
             let groups = &self.state.shapes.get(job.shape).groups;
-            let enough = domains.iter().filter(|domain| self.is_enough(job, domain));
+            let enough = domains.iter().filter(|domain| self.is_enough(id, domain));
             enough.flat_map(|domain| self.usable(job, domain, groups)).collect()
         };
         !usable(first).is_disjoint(&usable(second))
@@ -490,16 +485,40 @@ impl World<'_> {
         nodes.map(|(id, _)| id).collect()
     }
 
+    /// The groups that a job waits for. Repairs and retries do not wait for their spares. Other
+    /// than repairs, tasks start in order, so the first one that the plan leaves decides.
+    fn required_groups(&self, id: JobId) -> Vec<Group> {
+        let job = &self.state.jobs[id];
+        let is_repair = |index| self.state.repairs.contains(&TaskId { job: id, index });
+        let is_placed = |index| {
+            let placements = self.planned.plan.placements.iter();
+            let own = placements.filter(|placement| placement.job == id);
+            own.flat_map(|placement| &placement.tasks).any(|range| range.contains(index))
+        };
+        let mut queued = job.tasks.queued();
+        let next = queued
+            .find(|(range, _)| range.indices().any(|index| !is_repair(index) && !is_placed(index)));
+        // Without a queued task, a job waits for a task in backoff.
+        let is_retry = next.is_none_or(|(_, status)| status.attempt.0 > 0);
+        let mut groups = self.state.shapes.get(job.shape).groups.clone();
+        if is_retry || (id == self.explained.job && is_repair(self.explained.index)) {
+            let sizing = job.plan.sizing();
+            groups[usize::from(sizing.group)].nodes_min -= sizing.spares;
+        }
+        groups
+    }
+
     /// Whether a domain has enough nodes for each group.
-    fn is_enough(&self, job: &Job, domain: &Domain) -> bool {
-        let groups = &self.state.shapes.get(job.shape).groups;
-        groups.iter().all(|group| {
+    fn is_enough(&self, id: JobId, domain: &Domain) -> bool {
+        let job = &self.state.jobs[id];
+        self.required_groups(id).iter().all(|group| {
             self.usable(job, domain, std::slice::from_ref(group)).len() >= group.nodes_min as usize
         })
     }
 
     /// Whether a quota blocks the smallest gang in every pool that the job may use.
-    fn is_limited(&self, job: &Job, holdings: &Holdings) -> bool {
+    fn is_limited(&self, id: JobId, holdings: &Holdings) -> bool {
+        let job = &self.state.jobs[id];
         let shape = self.state.shapes.get(job.shape);
         let queue = &self.state.queues[job.queue].set;
         let pools = self.state.pools.iter().map(|(id, _)| id);
@@ -510,7 +529,7 @@ impl World<'_> {
         let exceeds_quota = |pool: PoolId| {
             let pool = &self.state.pools[pool];
             let mut least = Holding { tasks: 1, ..Holding::default() };
-            for group in &shape.groups {
+            for group in &self.required_groups(id) {
                 for _ in 0..group.nodes_min {
                     least.amounts =
                         least.amounts.checked_add(&pool.amounts_of(group)).expect("small amounts");
@@ -535,9 +554,4 @@ struct Domain {
     pool: PoolId,
     model: Option<String>,
     rack: Option<String>,
-}
-
-/// Whether some of a job's tasks have run, and so need no spares.
-fn has_optional_spares(job: &Job) -> bool {
-    job.plan.sizing().spares > 0 && job.tasks.iter().any(|(_, status)| status.attempt.0 > 0)
 }

@@ -49,8 +49,8 @@ impl Records<'_> {
     }
 
     /// What the smallest gang holds in a pool; whole machines may be more.
-    fn least(&self, job: &Job, pool: PoolId) -> Holding {
-        let shape = self.state.shapes.get(job.shape);
+    fn least(&self, pool: PoolId) -> Holding {
+        let shape = &self.shape;
         let mut sum = Holding { tasks: 1, ..Holding::default() };
         for (at, group) in shape.groups.iter().enumerate() {
             for _ in 0..group.nodes_min {
@@ -62,7 +62,7 @@ impl Records<'_> {
 
     /// The limits that one more task of a job would pass in a pool.
     fn passed(&self, job: &Job, pool: PoolId, planned: bool) -> BTreeSet<PendingReason> {
-        let more = self.least(job, pool);
+        let more = self.least(pool);
         let mut passed = BTreeSet::new();
         for (key, scope, reason) in State::payers(job).keys() {
             let Some(limit) = self.state.holdings.limit(scope) else { continue };

@@ -196,7 +196,7 @@ impl<'a> Records<'a> {
 
     /// Whether one more task of one group surely finds its nodes in a world, within limits.
     pub(super) fn has_room(&self, job: &Job, world: World) -> bool {
-        let shape = self.state.shapes.get(job.shape);
+        let shape = &self.shape;
         let [group] = &shape.groups[..] else { return false };
         let stays_away = job.bad_node(self.now_ms).is_some();
         if stays_away || shape.exclusive && !self.is_unlimited(job) {
@@ -213,7 +213,7 @@ impl<'a> Records<'a> {
     /// Whether the machines of the cluster could ever hold a gang; nothing where groups would
     /// have to share nodes, as to decide that means to search.
     pub(super) fn holds_ever(&self, job: &Job) -> Option<bool> {
-        let groups = &self.state.shapes.get(job.shape).groups;
+        let groups = &self.shape.groups;
         let nodes_min = |group: &Group| group.nodes_min as usize;
         let total = groups.iter().map(nodes_min).sum();
         let mut maybe = false;
@@ -228,10 +228,6 @@ impl<'a> Records<'a> {
                 .iter()
                 .all(|group| nodes().filter(|node| fits(group, *node)).count() >= nodes_min(group));
         }
-        if maybe && groups.len() > 1 || super::has_optional_spares(job) {
-            None
-        } else {
-            Some(false)
-        }
+        if maybe && groups.len() > 1 { None } else { Some(false) }
     }
 }
