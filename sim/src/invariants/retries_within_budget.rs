@@ -1,23 +1,38 @@
-//! Nobody pays for another's fault: a task fails for good only when the budget of the fault that
-//! ended it is spent, counted from the ends of its attempts (P9).
+//! A task is retried while the budget of the fault that ended it lasts, and fails only when that
+//! budget is spent (P9). The budgets are counted from the ends of the task's attempts.
+//!
+//! One user fault may be free: that of the attempt right after an elastic gang has grown, if it
+//! occurred first on a node that got a new share.
 
-use super::{Invariant, Seen};
+use super::{Invariant, Seen, Step};
 use crate::ground_truth::GroundTruth;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
-use yard_common::id::{JobId, TaskIndex};
+use yard_common::id::{AllocationId, TaskId};
 use yard_common::state::TaskState;
+use yard_core::agent::ReportKind;
+use yard_core::command::Command;
 use yard_core::event::Event;
 
-/// Ends of attempts by whose fault they were: user, machines, the last one of them.
+/// How the attempts of one task have ended.
+#[derive(Debug, Default)]
+struct History {
+    user_faults: u32,
+    /// The user faults that occurred on a node onto which the gang had just grown.
+    growth_faults: u32,
+    infra_faults: u32,
+    last_fault: Option<Fault>,
+    /// The allocation of the last attempt, if that was stopped so that the gang could grow.
+    before_growth: Option<AllocationId>,
+}
+
+/// The history of each task.
 #[derive(Debug, Default)]
 pub struct RetriesWithinBudget {
-    ends: BTreeMap<(JobId, TaskIndex), (u32, u32, Option<Fault>)>,
-    /// Tasks whose last attempt ended to grow.
-    grown: BTreeSet<(JobId, TaskIndex)>,
-    /// User faults right after growth, which are free if a new node had them.
-    excusable: BTreeMap<(JobId, TaskIndex), u32>,
+    histories: BTreeMap<TaskId, History>,
+    /// The machine that first reported a failure of each allocation.
+    first_to_fail: BTreeMap<AllocationId, usize>,
 }
 
 impl Invariant for RetriesWithinBudget {
@@ -25,52 +40,19 @@ impl Invariant for RetriesWithinBudget {
         "retries_within_budget"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
         let Seen::Applied(step) = seen else { return Ok(()) };
-        for fact in &step.applied.events {
-            match fact {
-                Event::AttemptEnded { job, tasks, cause, .. } => {
-                    for task in tasks.indices() {
-                        if self.grown.remove(&(*job, task)) && cause.fault() == Fault::User {
-                            *self.excusable.entry((*job, task)).or_default() += 1;
-                        }
-                        self.grown.extend((*cause == ExitCause::Resized).then_some((*job, task)));
-                        let ends = self.ends.entry((*job, task)).or_default();
-                        ends.2 = Some(cause.fault());
-                        match cause.fault() {
-                            Fault::User => ends.0 += 1,
-                            Fault::Infra => ends.1 += 1,
-                            Fault::None | Fault::Reclaim | Fault::Request => {}
-                        }
+        self.record_failures(step);
+        for event in &step.applied.events {
+            match event {
+                Event::AttemptEnded { job, tasks, cause, allocation, .. } => {
+                    for index in tasks.indices() {
+                        self.record_end(TaskId { job: *job, index }, *allocation, *cause, truth);
                     }
                 }
-                Event::Tasks { job: id, tasks, state, .. } => {
-                    let Some(job) = step.state.jobs.get(*id) else { continue };
-                    let retry = &job.plan.retry;
-                    for task in tasks.indices() {
-                        let Some((user, infra, last)) = self.ends.get(&(*id, task)) else {
-                            continue;
-                        };
-                        let spent = match last {
-                            Some(Fault::User) => *user > u32::from(retry.user),
-                            Some(Fault::Infra) => *infra > u32::from(retry.infra),
-                            Some(Fault::None | Fault::Reclaim | Fault::Request) | None => continue,
-                        };
-                        let waits = matches!(state, TaskState::Queued | TaskState::Backoff);
-                        // A dependency may fail it while it waits for a retry.
-                        let failed = *state == TaskState::Failed
-                            && job.tasks.get(task).and_then(|s| s.cause).map(|c| c.fault())
-                                == *last
-                            && job.plan.after.all().next().is_none();
-                        let free = self.excusable.get(&(*id, task)).unwrap_or(&0);
-                        let is_excused =
-                            *last == Some(Fault::User) && user - free <= retry.user.into();
-                        if (waits && spent && !is_excused) || (failed && !spent) {
-                            return Err(format!(
-                                "{id}[{task}] is {state} after {user} faults of its \
-                                user and {infra} of machines"
-                            ));
-                        }
+                Event::Tasks { job, tasks, state, .. } => {
+                    for index in tasks.indices() {
+                        self.check(step, TaskId { job: *job, index }, *state)?;
                     }
                 }
                 _ => {}
@@ -78,4 +60,82 @@ impl Invariant for RetriesWithinBudget {
         }
         Ok(())
     }
+}
+
+impl RetriesWithinBudget {
+    fn record_failures(&mut self, step: &Step<'_>) {
+        let (Command::Report(batch), Ok(_)) = (step.command, &step.applied.reply) else { return };
+        for report in &batch.reports {
+            if let ReportKind::Exited(exits) = &report.what
+                && exits.iter().any(|exit| !exit.cause.is_success())
+            {
+                let machine = batch.node.0 as usize;
+                self.first_to_fail.entry(report.assignment.allocation).or_insert(machine);
+            }
+        }
+    }
+
+    fn record_end(
+        &mut self,
+        task: TaskId,
+        allocation: AllocationId,
+        cause: ExitCause,
+        truth: &GroundTruth,
+    ) {
+        let history = self.histories.entry(task).or_default();
+        let failed_on_new_node = history.before_growth.take().is_some_and(|before| {
+            let machine = self.first_to_fail.get(&allocation);
+            machine.is_some_and(|machine| has_new_share(truth, *machine, before, allocation))
+        });
+        match cause.fault() {
+            Fault::User => {
+                history.user_faults += 1;
+                history.growth_faults += u32::from(failed_on_new_node);
+            }
+            Fault::Infra => history.infra_faults += 1,
+            Fault::None | Fault::Reclaim | Fault::Request => {}
+        }
+        history.last_fault = Some(cause.fault());
+        if cause == ExitCause::Resized {
+            history.before_growth = Some(allocation);
+        }
+    }
+
+    /// Checks a task's new state against the budget of its last fault.
+    fn check(&self, step: &Step<'_>, task: TaskId, state: TaskState) -> Result<(), String> {
+        let Some(job) = step.state.jobs.get(task.job) else { return Ok(()) };
+        let Some(history) = self.histories.get(&task) else { return Ok(()) };
+        let History { user_faults, growth_faults, infra_faults, last_fault, .. } = *history;
+        let (faults, excusable, budget) = match last_fault {
+            Some(Fault::User) => (user_faults, growth_faults, job.plan.retry.user),
+            Some(Fault::Infra) => (infra_faults, 0, job.plan.retry.infra),
+            Some(Fault::None | Fault::Reclaim | Fault::Request) | None => return Ok(()),
+        };
+        let is_retried = matches!(state, TaskState::Queued | TaskState::Backoff);
+        let last_cause = job.tasks.get(task.index).and_then(|status| status.cause);
+        // A dependency may fail a task that waits for a retry.
+        let has_failed = state == TaskState::Failed
+            && last_cause.map(ExitCause::fault) == last_fault
+            && job.plan.after.all().next().is_none();
+        let budget = u32::from(budget);
+        if (is_retried && faults - excusable > budget) || (has_failed && faults <= budget) {
+            return Err(format!(
+                "{task} is {state} after {user_faults} user faults ({growth_faults} on nodes that \
+                 it had just grown onto) and {infra_faults} infrastructure faults"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Whether a machine has a share of `after` in a group in which it had no share of `before`. A
+/// group can grow onto a node that already runs another group of the gang.
+fn has_new_share(
+    truth: &GroundTruth,
+    machine: usize,
+    before: AllocationId,
+    after: AllocationId,
+) -> bool {
+    let has_share = |allocation, group| truth.grants.contains_key(&(allocation, group, machine));
+    (0..=u8::MAX).any(|group| has_share(after, group) && !has_share(before, group))
 }

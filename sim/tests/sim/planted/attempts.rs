@@ -1,6 +1,7 @@
 //! Attempts: their numbers, their ends, and what runs beside what.
 
 use super::*;
+use yard_common::state::TaskState;
 use yard_core::agent::{AssignmentId, ChainLink, Ending, Exit, Report, ReportKind};
 use yard_sim::clock::SECOND;
 use yard_sim::ground_truth::Run;
@@ -13,6 +14,7 @@ planted! {
     "stopped_is_no_success": a_success_of_ranks_that_followed_a_stopped_peer,
     "retries_within_budget": a_retry_beyond_the_budget,
     "retries_within_budget": a_failure_within_the_budget,
+    "retries_within_budget": a_free_retry_after_growth_for_the_fault_of_an_old_node,
     "losses_explained": a_loss_that_no_fault_explains,
     "losses_explained": a_fault_that_costs_too_much,
     "gangs_repaired": a_gang_that_is_blamed_for_a_lost_machine,
@@ -132,6 +134,47 @@ fn a_failure_within_the_budget() -> Found {
 #[test]
 fn a_retry_within_the_budget() {
     assert_eq!((after_a_failure(1, 1), after_a_failure(0, 0)), (None, None));
+}
+
+/// A task without retries grows from node 0 onto node 1, fails on these nodes in order, and is
+/// queued again.
+fn retried_after_growth(failing_nodes: [u32; 2]) -> Found {
+    let mut lab = Lab::new();
+    let job = lab.submit(1, |plan| plan.retry.user = 0);
+    let mut shown = Shown::begun();
+    let tasks = TaskRange::one(0);
+    let run_attempt = |number: u32, cause| {
+        let allocation = AllocationId(number.into());
+        let attempt = AttemptNumber(number);
+        vec![
+            Event::Granted { allocation, job, tasks, attempt },
+            Event::AttemptEnded { job, tasks, attempt, cause, allocation },
+            Event::Tasks { job, tasks, state: TaskState::Queued, cause: Some(cause) },
+        ]
+    };
+    for (allocation, machine) in [(1, 0), (2, 0), (2, 1)] {
+        shown.truth.grants.insert((AllocationId(allocation), 0, machine), Default::default());
+    }
+    assert_eq!(shown.facts(run_attempt(1, ExitCause::Resized), &lab.state), None);
+    let cause = ExitCause::Exited(1);
+    for node in failing_nodes {
+        let link = ChainLink { tasks, attempt: AttemptNumber(2) };
+        let what = ReportKind::Exited(vec![Exit { link, cause, status: None, rank: None }]);
+        let assignment = AssignmentId { allocation: AllocationId(2), group: 0 };
+        let reports = vec![Report { sequence: Sequence(1), assignment, what }];
+        let report = Command::Report(NodeReport { node: NodeId(node), reports });
+        assert_eq!(shown.command((LEADER, report), Ok(Reply::Done), vec![], &lab.state), None);
+    }
+    shown.facts(run_attempt(2, cause), &lab.state)
+}
+
+fn a_free_retry_after_growth_for_the_fault_of_an_old_node() -> Found {
+    retried_after_growth([0, 1])
+}
+
+#[test]
+fn a_free_retry_after_growth_for_the_fault_of_a_new_node() {
+    assert_eq!(retried_after_growth([1, 0]), None);
 }
 
 /// A machine is hit so often, and a task loses so many attempts there.
