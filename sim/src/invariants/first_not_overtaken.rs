@@ -38,7 +38,7 @@ impl NodeStatus {
     }
 }
 
-/// Who is first in line, how many of its tasks wait, and the machines.
+/// Who is first in line, how many of its tasks wait, and the nodes that it could use.
 type Line = (JobId, u32, Vec<NodeStatus>);
 
 /// Who is first, and the next allocation when it became that.
@@ -84,7 +84,8 @@ impl Invariant for FirstNotOvertaken {
             self.first = None;
             return Ok(());
         }
-        let nodes = state.nodes.iter().map(|(id, node)| NodeStatus::of(id, node, *now_ms));
+        let eligible = state.nodes.iter().filter(|(_, node)| is_eligible(state, job, node));
+        let nodes = eligible.map(|(id, node)| NodeStatus::of(id, node, *now_ms));
         let line = (id, queued(job), nodes.collect());
         let next = state.allocations.next_id();
         let since = match &self.first {
@@ -116,6 +117,14 @@ fn nodes_needed(state: &State, job: &Job) -> u32 {
     let has_run = job.tasks.queued().next().is_some_and(|(_, status)| status.attempt.0 > 0);
     let skips_spares = has_run && state.feature_level >= feature::SHARING;
     job.plan.shape.groups[0].nodes_min - if skips_spares { job.plan.spares_of(0) } else { 0 }
+}
+
+/// Whether a node could run a share of a job's only group, if it were empty and in use.
+fn is_eligible(state: &State, job: &Job, node: &Node) -> bool {
+    let shape = state.shapes.get(job.shape);
+    let demand = Demand::of(shape, &shape.groups[0], &state.pools[node.pool]);
+    fit::allowed(shape, &state.queues[job.queue].set.pools, node).is_ok()
+        && fit::ever(&demand, None, node).is_ok()
 }
 
 /// Whether a machine takes tasks, but for a moment; nobody waits for others.

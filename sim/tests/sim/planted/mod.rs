@@ -178,18 +178,23 @@ impl Lab {
         let initialise = Cluster::Initialise { cluster, admin: "root-admin".into(), unix: None };
         lab.apply(Actor::Leader, Command::Cluster(initialise));
         for at in 0..2 {
-            let token = TokenId::from_u128(at as u128 + 1);
-            let secret_sha256 = [7; 32];
-            let scope = Scope::Join(PoolId(0));
-            let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
-            lab.apply(ADMIN, Command::Access(add));
-            let machine = Machine::new(at, Clock::new(0, 0), 8, vec!["h100"; 4]);
-            let inventory = machine.inventory().at_level(lab.state.feature_level);
-            let name = machine.name.clone();
-            let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-            lab.apply(Actor::Bearer, Command::Node(join));
+            lab.join(at, vec!["h100"; 4]);
         }
         lab
+    }
+
+    /// Adds a node with eight CPUs and these GPUs.
+    fn join(&mut self, at: usize, gpus: Vec<&'static str>) {
+        let token = TokenId::from_u128(at as u128 + 1);
+        let secret_sha256 = [7; 32];
+        let scope = Scope::Join(PoolId(0));
+        let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
+        self.apply(ADMIN, Command::Access(add));
+        let machine = Machine::new(at, Clock::new(0, 0), 8, gpus);
+        let inventory = machine.inventory().at_level(self.state.feature_level);
+        let name = machine.name.clone();
+        let join = NodeCommand::Join { token, secret_sha256, name, inventory };
+        self.apply(Actor::Bearer, Command::Node(join));
     }
 
     /// Applies a command, which must be accepted: the reply, and what happened.

@@ -53,12 +53,19 @@ fn a_start_within_a_limit_that_was_set_since() {
 }
 
 fn a_gang_that_loses_its_nodes() -> Found {
-    a_gang_is_overtaken(|_| ())
+    a_gang_is_overtaken(NodeId(1), |_| ())
+}
+
+#[test]
+fn a_change_of_a_node_that_the_gang_cannot_use_moves_no_hold() {
+    let found = a_gang_is_overtaken(NodeId(2), |node| node.cordoned = true);
+    assert_eq!(found, Some("first_not_overtaken"));
 }
 
 #[test]
 fn a_hold_may_move_when_a_node_gains_disk_or_reaps_a_share_in_doubt() {
-    assert_eq!(a_gang_is_overtaken(|node| node.facts.make_mut().amounts.disk_bytes = 0), None);
+    let remove_disk = |node: &mut Node| node.facts.make_mut().amounts.disk_bytes = 0;
+    assert_eq!(a_gang_is_overtaken(NodeId(1), remove_disk), None);
     let id = AssignmentId { allocation: AllocationId(99), group: 0 };
     let share = Leftover {
         amounts: Default::default(),
@@ -67,13 +74,14 @@ fn a_hold_may_move_when_a_node_gains_disk_or_reaps_a_share_in_doubt() {
         job: JobId(0),
         chain: Default::default(),
     };
-    assert_eq!(a_gang_is_overtaken(|node| _ = node.leftovers.insert(id, share)), None);
+    assert_eq!(a_gang_is_overtaken(NodeId(1), |node| _ = node.leftovers.insert(id, share)), None);
 }
 
-/// A gang that needs all of both machines waits, and one of them gets other work. `at_first`
-/// changes that machine in the round before.
-fn a_gang_is_overtaken(at_first: impl FnOnce(&mut Node)) -> Found {
+/// A gang waits for all of nodes 0 and 1, and node 1 gets other work. Node 2 has no GPUs, so the
+/// gang cannot use it. `at_first` modifies the node `changed` in the round before.
+fn a_gang_is_overtaken(changed: NodeId, at_first: impl FnOnce(&mut Node)) -> Found {
     let mut lab = Lab::new();
+    lab.join(2, Vec::new());
     let whole = |plan: &mut JobPlan| plan.shape.exclusive = true;
     lab.submit(1, |_| ());
     lab.start();
@@ -88,7 +96,7 @@ fn a_gang_is_overtaken(at_first: impl FnOnce(&mut Node)) -> Found {
     };
     let node = NodeId(1);
     let mut before = lab.state.clone();
-    at_first(before.nodes.get_mut(node).expect("the lab has two nodes"));
+    at_first(before.nodes.get_mut(changed).expect("the node has joined"));
     assert_eq!(see(&before), None);
     let job = lab.submit(1, |_| ());
     let free = lab.state.nodes[node].free_devices().positions().take(1).collect();
