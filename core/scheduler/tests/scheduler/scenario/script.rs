@@ -32,7 +32,6 @@ use yard_common::amount::{Amounts, Bytes};
 use yard_common::gpu::{GPU_PARTS, GpuDevice};
 use yard_common::id::*;
 use yard_common::state::NodeState;
-use yard_common::state::TaskState;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
 use yard_core::job::{Array, CheckpointPolicy, Group, JobPlan, RequestedAmount, Shape, Sizing};
@@ -262,13 +261,8 @@ impl Script {
         assert_eq!(planned, fresh, "a plan with the cache equals a plan without it");
         let violations = yard_scheduler::lint(state, now_ms, &self.policy, &planned);
         assert!(violations.is_empty(), "{}\n{planned:#?}\n{violations:#?}", self.lines.join("\n"));
-        // Only the first choice of a round sees the same free nodes with and without locality. A
-        // gang in backoff may choose before the first placement, by reserving its shares.
-        let may_reserve = state
-            .jobs
-            .iter()
-            .any(|(_, job)| job.plan.is_gang() && job.tasks.counts().of(TaskState::Backoff) > 0);
-        if budget == Budget::UNLIMITED && !self.policy.locality.is_empty() && !may_reserve {
+        // Only the first placement of a round sees the same free nodes with and without locality.
+        if budget == Budget::UNLIMITED && !self.policy.locality.is_empty() {
             let without_locality = Policy { locality: Locality::default(), ..self.policy.clone() };
             let fresh = yard_scheduler::plan(
                 &mut Cache::default(),
