@@ -119,6 +119,7 @@ impl World {
             leaves: None,
         });
         self.note(|_| format!("agent {at} starts"));
+        self.release_delayed_hello(at);
         self.perform(at, actions);
         self.start_agent_work(at);
     }
@@ -180,33 +181,56 @@ impl World {
     fn say_hello(&mut self, at: usize) {
         let now_us = self.now_us;
         let members = self.members.len();
-        let machine = &mut self.machines[at];
-        let now_ms = machine.clock.now_ms(now_us);
-        let Some(host) = &mut machine.agent else { return };
+        let Some(host) = &mut self.machines[at].agent else { return };
         if now_us > host.heard_us + STREAM_US {
             self.streams += 1;
             host.new_stream(self.streams);
             host.target = (host.target + 1) % members;
             host.heard_us = now_us - STREAM_US + HELLO_US;
         }
-        let held = match host.holder.state(now_ms) {
-            LeaseState::Held { .. } => Some(host.holder.lease()),
-            LeaseState::Expired => None,
-        };
-        let fence = host.agent.kept().fence;
-        let inventory = Rc::clone(&host.inventory);
-        let kept = machine.kept.clone();
-        let receipt = host.receipt.clone();
-        let sent = host.nth;
-        let stream = host.stream;
-        let hello = Hello { sent, stream, inventory, fence, held, kept, receipt };
-        let to = Party::Member(host.target);
-        self.send(Party::Machine(at), to, Message::Hello(Box::new(hello)));
+        self.send_hello(at, None);
         self.say_back(at);
         self.check_machine(at);
         self.fall_silent(at);
         self.report_checkpoints(at);
         self.report_progress(at);
+    }
+
+    /// The hello that a machine's agent would send now, and its recipient.
+    pub(crate) fn hello(&self, at: usize) -> Option<(Party, Hello)> {
+        let machine = &self.machines[at];
+        let host = machine.agent.as_ref()?;
+        let held = match host.holder.state(machine.clock.now_ms(self.now_us)) {
+            LeaseState::Held { .. } => Some(host.holder.lease()),
+            LeaseState::Expired => None,
+        };
+        let hello = Hello {
+            sent: host.nth,
+            stream: host.stream,
+            confirms: None,
+            inventory: Rc::clone(&host.inventory),
+            fence: host.agent.kept().fence,
+            held,
+            kept: machine.kept.clone(),
+            receipt: host.receipt.clone(),
+        };
+        Some((Party::Member(host.target), hello))
+    }
+
+    fn send_hello(&mut self, at: usize, confirms: Option<u64>) {
+        let Some((to, hello)) = self.hello(at) else { return };
+        self.send(Party::Machine(at), to, Message::Hello(Box::new(Hello { confirms, ..hello })));
+    }
+
+    /// Sends the second message of a stream that the leader has opened. Real agents send it on
+    /// every stream; here the leader asks for it only after a reboot, when it has an effect.
+    pub fn on_opened(&mut self, at: usize, stream: u64, session: u64) {
+        let Some(host) = self.machines[at].agent.as_mut().filter(|host| host.stream == stream)
+        else {
+            return;
+        };
+        host.heard_us = self.now_us;
+        self.send_hello(at, Some(session));
     }
 
     /// Now and then the ranks of an assignment fall silent, or do something again, as far as its

@@ -27,6 +27,7 @@ pub const POINTS: &[&str] = &[
     "gang grew",
     "gang repaired",
     "gang stopped by one failure",
+    "hello of an earlier boot delayed",
     "hold met what had not started",
     "in-doubt share reaped",
     "leader lost with uncommitted entries",

@@ -44,6 +44,7 @@ impl World {
     /// The agent has found out, and begins without memory.
     pub fn begin_anew(&mut self, at: usize, heard: Sequence) {
         self.reached("agent found its disk older than the truth");
+        self.delay_hello(at);
         self.machines[at].agent = None;
         self.end_everything(at);
         let machine = &mut self.machines[at];

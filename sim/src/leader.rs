@@ -14,6 +14,7 @@ use yard_core::command::{
 use yard_core::event::{Applied, Event as Fact};
 use yard_core::lease::{NodeLease, Receipt};
 use yard_core::locality::Locality;
+use yard_core::mutant;
 use yard_lease::FailureDetector;
 use yard_scheduler::{Budget, Policy, plan};
 
@@ -98,6 +99,10 @@ pub enum Waiter {
 /// The stream of an agent.
 #[derive(Clone, Debug)]
 pub struct Session {
+    /// Unique in a run. A duplicated hello can open a second session for the same stream.
+    id: u64,
+    /// Whether the agent has answered this session's `Opened`, and so ran after the session began.
+    is_confirmed: bool,
     /// Minted by the agent.
     pub stream: u64,
     /// The number of the next batch of reports.
@@ -109,6 +114,20 @@ pub struct Session {
     /// The boot that the agent speaks for. A set that was minted before this boot was known to
     /// the state names attempts that ended with the machine: it must never be sent to it.
     boot: BootId,
+}
+
+impl Session {
+    fn new(id: u64, hello: &Hello, now_us: Us) -> Session {
+        Session {
+            id,
+            is_confirmed: false,
+            stream: hello.stream,
+            next: 0,
+            heard_us: now_us,
+            receipt: None,
+            boot: hello.inventory.boot,
+        }
+    }
 }
 
 impl Lead {
@@ -430,11 +449,7 @@ impl World {
             return self.send(Party::Member(at), Party::Machine(machine), goodbye);
         };
         let rebooted = record.facts.boot != hello.inventory.boot;
-        // A coordinator commits a reboot after the stream's second message. Here, that round trip
-        // takes no time, and only requires that the agent still has the stream.
-        let agent = self.machines[machine].agent.as_ref();
-        let is_confirmed = agent.is_some_and(|agent| agent.connection().0 == stream);
-        let changed = *record.facts != *hello.inventory && (is_confirmed || !rebooted);
+        let changed = *record.facts != *hello.inventory;
         let fence = yard_core::agent::Fence {
             incarnation: member.state.incarnation,
             generation: record.generation,
@@ -449,12 +464,14 @@ impl World {
             Some(lease) => lead.held.insert(node, (lease, local_ms)),
             None => lead.held.remove(&node),
         };
-        let boot = hello.inventory.boot;
-        let fresh = Session { stream, next: 0, heard_us: now_us, receipt: None, boot };
-        let session = lead.sessions.entry(machine).or_insert_with(|| fresh.clone());
-        if session.stream != stream {
-            *session = fresh;
+        if lead.sessions.get(&machine).is_some_and(|session| session.stream != stream) {
+            lead.sessions.remove(&machine);
         }
+        let session = lead.sessions.entry(machine).or_insert_with(|| {
+            self.sessions_opened += 1;
+            Session::new(self.sessions_opened, hello, now_us)
+        });
+        session.is_confirmed |= hello.confirms == Some(session.id);
         (session.heard_us, session.receipt) = (now_us, hello.receipt.clone());
         hello.receipt.iter().for_each(|receipt| lead.detector.on_receipt(node, receipt.clone()));
         if hello.sent > session.next {
@@ -462,6 +479,12 @@ impl World {
             self.end_session(at, machine, stream);
             let goodbye = Message::Goodbye { stream, hint: None };
             return self.send(Party::Member(at), Party::Machine(machine), goodbye);
+        }
+        // A reboot ends all attempts of the node, and a first hello may be the delayed message of
+        // an agent that has since been replaced.
+        if rebooted && !session.is_confirmed && !mutant!("delayed_hello_trusted") {
+            let opened = Message::Opened { stream, session: session.id };
+            return self.send(Party::Member(at), Party::Machine(machine), opened);
         }
         if changed {
             let inventory = (*hello.inventory).clone();
@@ -508,8 +531,13 @@ impl World {
         reports: Vec<Report>,
     ) {
         let leads = self.members[at].leads();
+        let node = NodeId(machine as u32);
+        let committed_boot = self.members[at].state.nodes.get(node).map(|node| node.facts.boot);
         let session = self.members[at].lead().and_then(|lead| lead.sessions.get_mut(&machine));
         let session = session.filter(|session| session.stream == stream && leads);
+        // The reports of a new boot must not be committed ahead of the reboot.
+        let session =
+            session.filter(|session| session.is_confirmed || Some(session.boot) == committed_boot);
         match session {
             Some(session) if session.next == nth => session.next += 1,
             // Said twice.
@@ -520,7 +548,6 @@ impl World {
                 return self.send(Party::Member(at), Party::Machine(machine), goodbye);
             }
         }
-        let node = NodeId(machine as u32);
         let command = Command::Report(NodeReport { node, reports });
         let actor = Actor::Node(node);
         let waiter = Waiter::Agent(machine, stream);

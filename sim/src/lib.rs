@@ -20,6 +20,7 @@ pub mod client;
 pub mod clock;
 pub mod coverage;
 pub mod cuts;
+mod delayed_hello;
 pub mod disk_rollback;
 pub mod event_queue;
 pub mod failure_detection;

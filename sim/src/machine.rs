@@ -4,7 +4,7 @@ use crate::agent_host::AgentHost;
 use crate::clock::{Clock, MS, Us};
 use crate::inventory::Change;
 use crate::machine_faults::Kind;
-use crate::message::{AgentWork, Event, ShimWork};
+use crate::message::{AgentWork, Event, Hello, Party, ShimWork};
 use crate::shim::Shim;
 use crate::world::World;
 use std::collections::BTreeMap;
@@ -72,6 +72,8 @@ pub struct Machine {
     pub deadline_us: Us,
     /// The agent, if it runs.
     pub agent: Option<AgentHost>,
+    /// A hello of an earlier boot that is still in the network, and its recipient.
+    pub delayed_hello: Option<(Party, Hello)>,
     /// Rises with each start of an agent.
     pub agent_life: u32,
     /// Whether an agent left on purpose, and was not heard to be back.
@@ -109,6 +111,7 @@ impl Machine {
             lease: None,
             deadline_us: Us::MAX,
             agent: None,
+            delayed_hello: None,
             agent_life: 0,
             left: false,
             away_until_us: 0,
@@ -180,6 +183,7 @@ impl World {
             return;
         }
         self.note(|_| format!("machine {at} loses its power"));
+        self.delay_hello(at);
         self.machines[at].power = Power::Off;
         self.truth.hit(at, Kind::Boot);
         self.machines[at].agent = None;

@@ -157,6 +157,8 @@ pub enum Message {
     Answer { request: RequestId, answer: Option<Result<Reply, Rejection>>, hint: Option<usize> },
     /// An agent wants to be in touch with the leader, or says that it still is.
     Hello(Box<Hello>),
+    /// The leader has opened a session for the stream, and waits for the agent's second message.
+    Opened { stream: u64, session: u64 },
     /// The leader's answer: the last report that it has heard, and the desired set if it has a
     /// newer one.
     Welcome {
@@ -191,6 +193,8 @@ pub struct Hello {
     pub sent: u64,
     /// Minted anew by the agent for each connection.
     pub stream: u64,
+    /// The session whose `Opened` this hello answers, which makes it the stream's second message.
+    pub confirms: Option<u64>,
     /// What the machine has.
     pub inventory: Rc<Inventory>,
     /// The set that it obeys.

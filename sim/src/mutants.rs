@@ -41,6 +41,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("clock_falls", "time is what the last leader says", "time_never_falls"),
     mutant("cordon_for_ever", "a node that is cordoned is never looked at", "every_job_ends"),
     mutant("dedup_forgets", "a request is not remembered", "requests_idempotent"),
+    mutant("delayed_hello_trusted", "a first hello commits a reboot", "boots_rise"),
     mutant("dependency_any", "a failure satisfies whoever waits for success", "waits_respected"),
     mutant("doubt_forgotten", "a lost node's share is free at once", "reaped_before_granted"),
     mutant("drain_keeps_dealt", "what a drained node was given starts there", "waits_respected"),

@@ -104,6 +104,8 @@ pub struct World {
     pub lives_stamped: Vec<u32>,
     /// Streams of agents so far.
     pub streams: u64,
+    /// The number of sessions that leaders have opened.
+    pub sessions_opened: u64,
     /// Counts.
     pub stats: Stats,
     /// Feared states.
@@ -180,6 +182,7 @@ impl World {
             seen_index: 0,
             lives_stamped: Vec::new(),
             streams: 0,
+            sessions_opened: 0,
             stats: Stats::default(),
             coverage: Coverage::default(),
             trace: trace.then(String::new),
@@ -364,6 +367,7 @@ impl World {
             Message::Ack(_)
             | Message::Refuse(_)
             | Message::Answer { .. }
+            | Message::Opened { .. }
             | Message::Welcome { .. }
             | Message::Goodbye { .. }
             | Message::Granted { .. }
@@ -388,6 +392,7 @@ impl World {
                 self.on_question(at, by, question, sent_ms)
             }
             Message::Vouch { sent_ms } => self.on_vouch(at, by, sent_ms),
+            Message::Opened { stream, session } => self.on_opened(at, stream, session),
             Message::Welcome { stream, heard, terms, desired } => {
                 terms.iter().for_each(|terms| self.on_terms(at, terms));
                 self.on_welcome(at, stream, heard, desired.as_deref());

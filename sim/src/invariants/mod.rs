@@ -24,10 +24,12 @@
 //! - **P8**: the state never differs between coordinators unnoticed, whatever disks and clocks do:
 //!   [`replicas_agree`], [`state_check`], [`time_never_falls`], [`time_not_lost`], [`dates_kept`]
 //! - **P9**: a machine's fault is never charged to a job, nor a job's to a machine:
-//!   [`losses_explained`], [`retries_within_budget`], [`cordons_explained`], [`gangs_repaired`]
+//!   [`losses_explained`], [`retries_within_budget`], [`cordons_explained`], [`gangs_repaired`],
+//!   [`boots_rise`]
 
 pub mod acked_submissions_survive;
 pub mod attempts_rise;
+pub mod boots_rise;
 pub mod cancel_sticks;
 pub mod capable_only;
 pub mod checkpoints_fenced;
@@ -177,6 +179,7 @@ pub fn all() -> Checks {
     Checks(vec![
         Box::<acked_submissions_survive::AckedSubmissionsSurvive>::default(),
         Box::<attempts_rise::AttemptsRise>::default(),
+        Box::<boots_rise::BootsRise>::default(),
         Box::<cancel_sticks::CancelSticks>::default(),
         Box::<capable_only::CapableOnly>::default(),
         Box::<checkpoints_fenced::CheckpointsFenced>::default(),

@@ -17,6 +17,7 @@ planted! {
     "dates_kept": a_job_that_waits_for_a_date_that_has_passed,
     "time_limits_kept": a_task_that_outlives_its_limit,
     "fences_rise": a_fence_that_falls,
+    "boots_rise": a_node_that_returns_to_an_earlier_boot,
     "replicas_agree": replicas_that_differ,
     "state_check": a_count_that_no_record_bears_out,
 }
@@ -207,6 +208,18 @@ fn a_fence_that_falls() -> Found {
     };
     assert_eq!((see(3, 4), see(3, 7), see(2, 6)), (None, None, None));
     see(3, 6)
+}
+
+fn a_node_that_returns_to_an_earlier_boot() -> Found {
+    let mut shown = Shown::begun();
+    let mut machine = Machine::new(1, Clock::new(0, 0), 8, Vec::new());
+    let mut commit_boot = |boot| {
+        machine.boot = boot;
+        let update = NodeCommand::Update { node: NodeId(1), inventory: machine.inventory() };
+        shown.command((LEADER, Command::Node(update)), Ok(Reply::Done), vec![], &State::default())
+    };
+    assert_eq!([1, 2, 2].map(&mut commit_boot), [None; 3]);
+    commit_boot(1)
 }
 
 fn replicas_that_differ() -> Found {
