@@ -29,7 +29,7 @@
 //! | `join`, `reset` | joining a cluster (docs/adr/0011); deleting a coordinator's data |
 //! | `config`, `certificate`, `metrics` | settings; the coordinator's certificate; metrics |
 //! | `volumes` | volumes that are defined inline in job files |
-//! | `history` | runs the database of finished jobs, metrics, usage and audit records |
+//! | `history` | finished jobs, metrics, usage and audit records |
 //! | [`limits`] | the limits that this crate enforces |
 //!
 //! **Invariant:** every decision is made by `yard-core`, and this crate only carries it out.
@@ -41,7 +41,6 @@ pub mod backup;
 mod certificate;
 mod config;
 mod data_dir;
-mod history;
 mod instances;
 mod join;
 mod leader;
@@ -61,6 +60,7 @@ mod volumes;
 
 use yard_coordinator_consensus::{timeouts, version};
 use yard_coordinator_files::{log_replicas, packs};
+use yard_coordinator_history::service as history;
 use yard_coordinator_storage::atomic_dir;
 
 pub use atomic_dir::AtomicDirError;

@@ -403,8 +403,13 @@ impl Service {
             proposer::Service::start_subscribed(raft_options, Arc::clone(&env), peers.clone())
                 .await?;
         let handle = raft.handle();
-        let history =
-            History::new(dir.history.clone(), Arc::clone(&env), options.history, handle.clone());
+        let history = History::new(
+            dir.history.clone(),
+            Arc::clone(&env),
+            options.history,
+            handle.clone(),
+            storage_identity.incarnation,
+        );
         let (index, state, updates) = handle.subscribe();
         let (leases, promise_writer) =
             Leases::new(storage_identity.member, options.lease, Arc::clone(&env), &handle, &state);
@@ -459,7 +464,7 @@ impl Service {
         tasks.spawn("reads", confirmer.run(stop.clone()));
         tasks.spawn("health", report(Arc::clone(&member), reporter, stop.clone()));
         tasks.spawn("server", serve(router, incoming, stop));
-        tasks.spawn("history", history::run(Arc::clone(&member), replay, member.stop.clone()));
+        tasks.spawn("history", history::run(member.clone(), replay, member.stop.clone()));
         go_on(&member, options.folder, journal, &mut tasks);
         let handle =
             Handle { member: Arc::clone(&member), listen: local_addr, asked: shutdown_requested };

@@ -1,5 +1,6 @@
-//! The history database of a coordinator: finished jobs, metrics, usage and audit records
-//! (docs/adr/0072). It is stored in SQLite, and all calls block.
+//! The history of a coordinator: finished jobs, metrics, usage and audit records (docs/adr/0072).
+//! [`service`] records and replicates it. The other modules are its SQLite database, and all their
+//! calls block.
 //!
 //! Every item is stored as a *record*. Storing records is idempotent and independent of their
 //! order, and each change gets a sequence number. Replication, backup and restore all read the
@@ -7,6 +8,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | [`service`] | the recorder, the synchronization with other coordinators, and maintenance |
 //! | `database`, `schema.sql`, `extension.sql` | connections, transactions and the schema |
 //! | `records` | storing records, reading changes, and retention |
 //! | [`jobs`], [`audit`], [`usage`], [`metrics`] | the kinds of records, and their queries |
@@ -25,6 +27,7 @@ pub mod limits;
 pub mod metrics;
 pub mod progress;
 mod records;
+pub mod service;
 #[cfg(test)]
 mod tests;
 pub mod usage;

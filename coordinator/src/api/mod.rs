@@ -26,7 +26,6 @@ mod users;
 mod volumes;
 
 pub(crate) use auth::AuthLayer;
-pub(crate) use jobs::{ended_attempts, job_details, job_labels};
 
 use crate::limits::{INTERNAL_FRAME_BYTES_MAX, MEMBER_FRAME_BYTES_MAX, PUBLIC_BYTES_MAX};
 use crate::member::Member;

@@ -79,7 +79,7 @@ pub(crate) async fn plan(
         }
     }
     plan.history = history(member, state);
-    let backlog_warning = crate::history::flush(member).await;
+    let backlog_warning = member.history.flush().await;
     plan.database = Some(crate::history::backup::pages(&member.history));
     let health = member.history.health();
     for reason in health.failures().chain(health.gap(0)).chain(backlog_warning) {

@@ -6,7 +6,6 @@ use crate::api::Api;
 use crate::api::jobs::hide_confidential;
 use crate::api::shared::read::{View, page_of};
 use crate::api::shared::refusal::Refusal;
-use crate::history;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::JobId;
@@ -28,7 +27,7 @@ impl Api {
         if yard_convert::job_id(&view.state, id).is_ok() {
             return Ok(None);
         }
-        history::flush(self).await;
+        self.history.flush().await;
         let scopes = view.scopes("")?;
         let lookup = self.history.read(move |db| match db.job(JobId(id), &scopes)? {
             Some(record) => Ok(Ok(record)),
@@ -92,7 +91,7 @@ impl Api {
             .map_or(0, |within_ms| self.env.wall_ms().saturating_sub(within_ms));
         request.ended_since_wall_ms = request.ended_since_wall_ms.max(window_start_wall_ms);
         let search = Search { scopes: view.scopes(&request.workspace)?, request, ids, rows_max };
-        let backlog_warning = history::flush(self).await;
+        let backlog_warning = self.history.flush().await;
         let query = self.history.read(move |db| {
             let Search { scopes, request, .. } = &search;
             let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);

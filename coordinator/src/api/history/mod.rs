@@ -1,6 +1,8 @@
 //! Calls that are served from the history database. This file has `HistoryService` (audit, usage
-//! and experiments); the submodules serve metrics and archived jobs.
+//! and experiments); the submodules serve metrics and archived jobs, and `host`
+//! connects the history service to this coordinator.
 
+mod host;
 mod jobs;
 mod metrics;
 
@@ -9,7 +11,6 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::read::{View, page_of};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use crate::history;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_coordinator_history::jobs::{Scopes, scope, workspace_name};
@@ -71,7 +72,7 @@ impl Api {
     }
 
     /// Like [`Api::history_warnings`], for audit or usage records since `since_wall_ms`: also warns
-    /// about gaps and expired records. `backlog_warning` is the result of [`history::flush`].
+    /// about gaps and expired records. `backlog_warning` is the result of `History::flush`.
     fn period_warnings(&self, since_wall_ms: u64, backlog_warning: Option<String>) -> Vec<String> {
         let retention_days = self.history.days();
         let retained_since_wall_ms = self.env.wall_ms().saturating_sub(retention_days * DAY_MS);
@@ -102,7 +103,7 @@ impl Api {
             }
             request.user = view.user_name();
         }
-        let backlog_warning = history::flush(self).await;
+        let backlog_warning = self.history.flush().await;
         let since_wall_ms = request.since_wall_ms;
         let page = request.page.clone();
         let rows_max = page::rows_max(request.page.as_ref());
@@ -130,7 +131,7 @@ impl Api {
         let first_day = request.since_wall_ms / DAY_MS;
         let end_day = request.until_wall_ms.unwrap_or(u64::MAX).div_ceil(DAY_MS);
         let days = clamp_day(first_day)..clamp_day(end_day);
-        let backlog_warning = history::flush(self).await;
+        let backlog_warning = self.history.flush().await;
         let query = self.history.read(move |db| {
             // The database has no records yet of the allocations that are still running.
             let usage_so_far = |(id, _)| usage::held(&view.state, id, now, usage::Lost::default());
@@ -164,7 +165,7 @@ impl Api {
         let state = view.state.clone();
         let rows_max = page::rows_max(request.page.as_ref());
         let after_name = request.page.unwrap_or_default().after_key;
-        let backlog_warning = history::flush(self).await;
+        let backlog_warning = self.history.flush().await;
         let query = self.history.read(move |db| {
             let mut summaries = db.experiments(&scopes, &after_name, rows_max)?;
             // Add the unfinished jobs, which the database has not recorded yet.

@@ -7,7 +7,6 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::Reply;
 use crate::api::shared::write::disk_full;
-use crate::history;
 use crate::proposer::{ProposeError, ReadError};
 use crate::raft::{AnswerError, Question};
 use crate::replication;
@@ -194,7 +193,7 @@ impl MemberService for Api {
         &self,
         request: Request<internal::HistoryCursor>,
     ) -> Result<Response<internal::HistoryPage>, Status> {
-        let page = history::changes(self, request.into_inner()).await;
+        let page = self.history.changes_after(request.into_inner()).await;
         Ok(Response::new(page.map_err(Refusal::from)?))
     }
 

@@ -1,26 +1,23 @@
 //! Copies the changes of the other coordinators' databases, and their copies of damaged records.
 
 use super::health::Concern;
-use super::{lock, maintenance};
-use crate::member::Member;
+use super::{History, Host, lock, maintenance};
+use crate::HistoryError;
+use crate::progress::subtract;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 use yard_common::id::MemberId;
-use yard_coordinator_history::HistoryError;
-use yard_coordinator_history::progress::subtract;
 use yard_proto::internal::{HistoryCursor, HistoryPage, LogRange};
 
 const PERIOD: Duration = Duration::from_secs(5);
 /// A coordinator that is this many pages behind warns that its query results are incomplete.
 const BEHIND_PAGES: usize = 64;
 
-pub(super) async fn run(member: &Member) {
-    if member.caught_up.changes().wait_for(|is_done| *is_done).await.is_err() {
-        return;
-    }
+pub(super) async fn run(host: &dyn Host) {
+    let history = host.history();
     // Pull concurrently, so that a coordinator that hangs does not delay the others.
     let mut pulls = FuturesUnordered::new();
     let mut active_sources = BTreeSet::new();
@@ -37,51 +34,47 @@ pub(super) async fn run(member: &Member) {
                 }
                 continue;
             }
-            () = member.history.sync_requested.notified() => {}
+            () = history.sync_requested.notified() => {}
             _ = ticks.tick() => {}
         }
-        let damaged_count = member.history.store.damaged_records();
+        let damaged_count = history.store.damaged_records();
         if damaged_count > previous_damaged_count {
             tracing::warn!(records = damaged_count, "the job history has damaged records");
         }
         previous_damaged_count = damaged_count;
         // In place of a pull from itself, this coordinator repairs its own indexes.
-        for id in member.raft.peers().into_keys().filter(|id| active_sources.insert(*id)) {
+        for id in history.store.raft.peers().into_keys().filter(|id| active_sources.insert(*id)) {
             pulls.push(async move {
                 let outcome =
-                    if id == member.id { reindex(member).await } else { pull(member, id).await };
+                    if id == host.id() { reindex(history).await } else { pull(host, id).await };
                 (id, outcome)
             });
         }
     }
 }
 
-/// Returns the next page of local changes, for another coordinator's pull.
-pub(crate) async fn changes(
-    member: &Member,
-    cursor: HistoryCursor,
-) -> Result<HistoryPage, HistoryError> {
-    let incarnation = member.incarnation;
-    let query = member.history.read(move |db| {
-        let mut page = db.changes(cursor)?;
-        if !page.has_more {
-            page.recorded = db.recorded(incarnation)?;
-        }
-        Ok(page)
-    });
-    query.await
+impl History {
+    /// Returns the page of local changes that follows `cursor`, for another coordinator's pull.
+    pub async fn changes_after(&self, cursor: HistoryCursor) -> Result<HistoryPage, HistoryError> {
+        let incarnation = self.incarnation;
+        let query = self.read(move |db| {
+            let mut page = db.changes(cursor)?;
+            if !page.has_more {
+                page.recorded = db.recorded(incarnation)?;
+            }
+            Ok(page)
+        });
+        query.await
+    }
 }
 
 /// Copies all new changes of one coordinator, and then its copies of locally damaged records.
-pub(crate) async fn pull(member: &Member, from: MemberId) -> Result<(), String> {
-    let history = &member.history;
-    let Some(peer) = member.address_of(from) else { return Ok(()) };
+pub async fn pull(host: &dyn Host, from: MemberId) -> Result<(), String> {
+    let history = host.history();
     let mut cursor = history.read(move |db| db.cursor(from)).await.map_err(failed)?;
     for pages_copied in 0.. {
-        let page = match member.peers.history(from, &peer.address, cursor).await {
-            // Versions before 0.6.0 have no history database.
-            Err(error) if error.is_unimplemented() => return Ok(()),
-            page => page.map_err(failed)?,
+        let Some(page) = host.peer_changes(from, cursor).await.map_err(failed)? else {
+            return Ok(());
         };
         if page.has_more && (cursor.sequence == 0 || pages_copied >= BEHIND_PAGES) {
             let problem = "the job history is still being copied here";
@@ -97,41 +90,37 @@ pub(crate) async fn pull(member: &Member, from: MemberId) -> Result<(), String> 
             cursor = next_cursor;
         }
         if !page.has_more {
-            fill_gaps(member, page.recorded).await?;
+            fill_gaps(history, page.recorded).await?;
             break;
         }
     }
     lock(&history.store.health).set(Concern::Copying, None);
-    fetch_damaged(member, from, &peer.address).await
+    fetch_damaged(host, from).await
 }
 
 /// Removes from the gaps the log ranges whose records were just copied.
-async fn fill_gaps(member: &Member, copied_ranges: Vec<LogRange>) -> Result<(), String> {
-    let gaps = member.history.health().gaps;
+async fn fill_gaps(history: &History, copied_ranges: Vec<LogRange>) -> Result<(), String> {
+    let gaps = history.health().gaps;
     if gaps.iter().all(|gap| subtract(gap.entries, &copied_ranges) == [gap.entries]) {
         return Ok(());
     }
-    let incarnation = member.incarnation;
-    member.history.write(move |db| db.fill_gaps(incarnation, &copied_ranges)).await?;
-    maintenance::refresh(member).await;
+    let incarnation = history.incarnation;
+    history.write(move |db| db.fill_gaps(incarnation, &copied_ranges)).await?;
+    maintenance::refresh(history).await;
     tracing::info!("copied missing records of the job history from another coordinator");
     Ok(())
 }
 
 /// Replaces damaged records with a coordinator's copies, until a round makes no progress.
-async fn fetch_damaged(member: &Member, from: MemberId, address: &str) -> Result<(), String> {
-    let history = &member.history;
+async fn fetch_damaged(host: &dyn Host, from: MemberId) -> Result<(), String> {
+    let history = host.history();
     let mut previous_request = None;
     while history.store.damaged_records() > 0 {
         let request = history.read(|db| db.damaged_records()).await.map_err(failed)?;
         if previous_request.replace(request.clone()).as_ref() == Some(&request) {
             break;
         }
-        let copies = match member.peers.fetch_history(from, address, request).await {
-            // Versions before 0.11.0 cannot supply single records.
-            Err(error) if error.is_unimplemented() => break,
-            response => response.map_err(failed)?.records,
-        };
+        let Some(copies) = host.peer_records(from, request).await.map_err(failed)? else { break };
         if !copies.is_empty() {
             history.write(move |db| db.repair(&copies)).await?;
         }
@@ -140,8 +129,7 @@ async fn fetch_damaged(member: &Member, from: MemberId, address: &str) -> Result
 }
 
 /// Repairs the records that are intact except for their index entries.
-async fn reindex(member: &Member) -> Result<(), String> {
-    let history = &member.history;
+async fn reindex(history: &History) -> Result<(), String> {
     if history.store.damaged_records() == 0 {
         return Ok(());
     }

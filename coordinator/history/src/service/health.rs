@@ -1,10 +1,10 @@
 //! Describes missing records and other problems of the history database, for query results and for
 //! `yard cluster status`.
 
+use crate::DAY_MS;
+use crate::eviction::{Evicted, EvictionTotals};
+use crate::progress::Gap;
 use std::collections::BTreeMap;
-use yard_coordinator_history::DAY_MS;
-use yard_coordinator_history::eviction::{Evicted, EvictionTotals};
-use yard_coordinator_history::progress::Gap;
 use yard_present::text::{self, count};
 
 /// How long the status reports an eviction, unless the size limit is raised.
@@ -21,7 +21,7 @@ pub(super) enum Concern {
 
 /// The health of the database.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Health {
+pub struct Health {
     concerns: BTreeMap<Concern, String>,
     pub(super) damaged_records: usize,
     pub(super) gaps: Vec<Gap>,
@@ -77,7 +77,7 @@ impl Health {
     }
 
     /// The current failures, because of which any recent record may be missing.
-    pub(crate) fn failures(&self) -> impl Iterator<Item = String> {
+    pub fn failures(&self) -> impl Iterator<Item = String> {
         let mut failures: Vec<String> = self.concerns.values().cloned().collect();
         // The recorder usually fails because a write does, and then has the same message.
         failures.dedup();
@@ -85,7 +85,7 @@ impl Health {
     }
 
     /// A warning about the damaged records, if there are any.
-    pub(crate) fn damage(&self) -> Option<String> {
+    pub fn damage(&self) -> Option<String> {
         (self.damaged_records > 0).then(|| {
             format!(
                 "the job history skips {}, until another coordinator supplies an intact copy; \
@@ -96,7 +96,7 @@ impl Health {
     }
 
     /// A warning about the gaps that may affect audit and usage records since `since_wall_ms`.
-    pub(crate) fn gap(&self, since_wall_ms: u64) -> Option<String> {
+    pub fn gap(&self, since_wall_ms: u64) -> Option<String> {
         let gaps: Vec<&Gap> =
             self.gaps.iter().filter(|gap| gap.until.wall_ms >= since_wall_ms).collect();
         let (first_gap, last_gap) = gaps.first().zip(gaps.last())?;
@@ -111,7 +111,7 @@ impl Health {
     }
 
     /// The name, help text and value of each Prometheus gauge.
-    pub(crate) fn gauges(&self) -> [(&'static str, &'static str, u64); 5] {
+    pub fn gauges(&self) -> [(&'static str, &'static str, u64); 5] {
         let damaged_count = self.damaged_records as u64;
         let is_incomplete = !self.concerns.is_empty() || damaged_count > 0 || !self.gaps.is_empty();
         let Evicted { jobs, metrics } = self.evictions.evicted;
@@ -129,7 +129,7 @@ impl Health {
     }
 
     /// All problems to show to an operator. `now_ms` is the cluster time.
-    pub(crate) fn problems(&self, now_ms: u64) -> Vec<String> {
+    pub fn problems(&self, now_ms: u64) -> Vec<String> {
         let mut problems: Vec<String> =
             self.failures().chain(self.damage()).chain(self.gap(0)).collect();
         let limit = text::bytes(self.size_limit());

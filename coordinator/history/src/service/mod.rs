@@ -1,32 +1,32 @@
-//! Runs the history database (docs/adr/0072).
+//! Runs the history database in a coordinator.
 //!
 //! - `recorder` derives records from the applied log, which `feed` delivers without gaps.
 //! - `sync` copies the changes of the other coordinators, and their copies of damaged records.
 //! - `maintenance` expires, evicts and scrubs.
 //! - `health` describes missing records and other problems.
 //! - `backup` connects the database to backups and restores.
+//! - `host` is the interface to the rest of the coordinator.
 //!
 //! **Invariant:** scheduling never waits for the database, and continues if it fails. A failure
 //! shows in `yard cluster status`, and in every answer that may be incomplete because of it.
 
-pub(crate) mod backup;
+pub mod backup;
 mod feed;
 mod health;
+mod host;
 mod maintenance;
 mod recorder;
 mod sync;
 
-pub(crate) use health::Health;
-pub(crate) use recorder::flush;
-pub(crate) use sync::{changes, pull};
+pub use health::Health;
+pub use host::{Host, PeerResponse};
+pub use sync::pull;
 
-use crate::env::{Env, Folder, run_blocking};
 use crate::limits::{
     HISTORY_BYTES_MAX, HISTORY_DAYS, HISTORY_FLOOR_BYTES, HISTORY_LOW_DISK_BYTES,
-    HISTORY_SPARED_BYTES,
+    HISTORY_SPARED_BYTES, USER_METRIC_BYTES_MAX,
 };
-use crate::member::Member;
-use crate::proposer::{Handle, Subscription};
+use crate::{Database, HistoryError, Quotas, Reader, Writer};
 use health::Concern;
 use recorder::Progress;
 use std::io;
@@ -34,8 +34,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use yard_coordinator_history::limits::USER_METRIC_BYTES_MAX;
-use yard_coordinator_history::{Database, HistoryError, Quotas, Reader, Writer};
+use yard_common::id::Incarnation;
+use yard_coordinator_consensus::proposer::{Handle, Subscription};
+use yard_coordinator_storage::env::{Env, Folder, run_blocking};
 use yard_proto::internal::HistoryRecord;
 
 /// The settings of the history database.
@@ -60,7 +61,8 @@ impl Default for HistoryOptions {
 }
 
 /// The history of one coordinator.
-pub(crate) struct History {
+pub struct History {
+    incarnation: Incarnation,
     store: Arc<Store>,
     /// Writers queue on this asynchronous lock, so that they occupy no threads while they wait.
     turn: tokio::sync::Mutex<()>,
@@ -95,11 +97,12 @@ struct Put {
 
 impl History {
     /// The database is opened on first use.
-    pub(crate) fn new(
+    pub fn new(
         directory: PathBuf,
         env: Arc<dyn Env>,
         options: HistoryOptions,
         raft: Handle,
+        incarnation: Incarnation,
     ) -> History {
         let store = Store {
             env,
@@ -113,6 +116,7 @@ impl History {
             health: Mutex::new(Health::new(options.bytes_max)),
         };
         History {
+            incarnation,
             store: Arc::new(store),
             turn: tokio::sync::Mutex::default(),
             progress: watch::Sender::default(),
@@ -122,18 +126,19 @@ impl History {
     }
 
     /// The retention period.
-    pub(crate) fn days(&self) -> u64 {
+    pub fn days(&self) -> u64 {
         self.store.options.days
     }
 
     /// A snapshot of the database's health.
-    pub(crate) fn health(&self) -> Health {
+    pub fn health(&self) -> Health {
         let mut health = lock(&self.store.health).clone();
         health.damaged_records = self.store.damaged_records();
         health
     }
 
-    pub(crate) async fn read<T: Send + 'static>(
+    /// Runs a query on a blocking thread. Any damage that it finds is queued for repair.
+    pub async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Reader<'_>) -> Result<T, HistoryError> + Send + 'static,
     ) -> Result<T, HistoryError> {
@@ -157,7 +162,7 @@ impl History {
     }
 
     /// Stores records durably. Concurrent callers share one transaction.
-    pub(crate) async fn put(&self, records: Arc<[HistoryRecord]>) -> Result<(), String> {
+    pub async fn put(&self, records: Arc<[HistoryRecord]>) -> Result<(), String> {
         if records.is_empty() {
             return Ok(());
         }
@@ -267,11 +272,16 @@ impl Store {
 
 /// Runs the recorder, the synchronization and the maintenance until `stop` is cancelled. `updates`
 /// must have been subscribed before the log was replayed at startup.
-pub(crate) async fn run(member: Arc<Member>, updates: Subscription, stop: CancellationToken) {
-    let background = async { tokio::join!(sync::run(&member), maintenance::run(&member)) };
+pub async fn run(host: Arc<dyn Host>, updates: Subscription, stop: CancellationToken) {
+    let background = async {
+        maintenance::refresh(host.history()).await;
+        if host.caught_up().wait_for(|is_done| *is_done).await.is_ok() {
+            tokio::join!(sync::run(&*host), maintenance::run(host.history()));
+        }
+    };
     // The recorder stores one last batch when it stops. Any entries after that are delivered again
     // from the log after a restart.
-    tokio::join!(recorder::run(&member, updates, &stop), stop.run_until_cancelled(background));
+    tokio::join!(recorder::run(&host, updates, &stop), stop.run_until_cancelled(background));
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

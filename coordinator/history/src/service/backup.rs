@@ -1,23 +1,23 @@
 //! Exports the history database to a backup, and imports it in a restore, as pages of records.
 
 use super::History;
-use crate::env::Env;
+use crate::{Database, HistoryError, Quotas};
 use prost::Message;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_coordinator_files::backup::{DatabasePage, DatabasePages, DatabaseSink};
-use yard_coordinator_history::{Database, HistoryError, Quotas};
+use yard_coordinator_storage::env::Env;
 use yard_present::text::count;
 use yard_proto::internal::{HistoryCursor, HistoryPage};
 
 /// The pages of a running coordinator's database. Iterating over them blocks.
-pub(crate) fn pages(history: &History) -> DatabasePages {
+pub fn pages(history: &History) -> DatabasePages {
     let store = Arc::clone(&history.store);
     pages_of(move |cursor| store.database()?.read(|db| db.changes(cursor)))
 }
 
 /// The pages of a stopped coordinator's database.
-pub(crate) fn offline_pages(directory: &Path) -> DatabasePages {
+pub fn offline_pages(directory: &Path) -> DatabasePages {
     match Database::open_existing(directory) {
         Ok(Some(database)) => pages_of(move |cursor| database.read(|db| db.changes(cursor))),
         Ok(None) => Box::new(std::iter::empty()),
@@ -48,7 +48,7 @@ fn pages_of(
 }
 
 /// Returns a function that stores pages in the database of a new data directory.
-pub(crate) fn sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
+pub fn sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
     // No quota during the restore: the coordinator applies its configured quota later.
     let quotas = Quotas { user_bytes: u64::MAX, ..Quotas::default() };
     let open = |_| Database::open(env.has_real_files().then_some(&directory), env.random(), quotas);

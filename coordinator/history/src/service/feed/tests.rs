@@ -1,17 +1,17 @@
 //! Tests of the feed on a single coordinator whose recorder is far behind.
 
 use super::*;
-use crate::env::{MemoryDisk, TestEnv};
-use crate::limits::OUTCOMES_MAX;
-use crate::proposer::{DiskOptions, Options, ROUND_TRIP_MS, Service};
-use crate::raft::{Letter, Transport, TransportError};
-use crate::storage::{Identity, Peer};
-use crate::version::Build;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::time::Duration;
 use tokio::time::sleep;
 use yard_common::id::{ClusterId, MemberId};
+use yard_coordinator_consensus::limits::OUTCOMES_MAX;
+use yard_coordinator_consensus::proposer::{DiskOptions, Options, ROUND_TRIP_MS, Service};
+use yard_coordinator_consensus::raft::{Letter, Transport, TransportError};
+use yard_coordinator_consensus::version::Build;
+use yard_coordinator_storage::env::{MemoryDisk, TestEnv};
+use yard_coordinator_storage::storage::{Identity, Peer};
 use yard_core::command::{Actor, Cluster, Command};
 
 struct NoPeers;

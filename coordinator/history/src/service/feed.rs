@@ -4,11 +4,11 @@
 //! subscription has overflowed, they come from a replay of the log. Only entries that a snapshot
 //! has replaced are skipped, and reported as a gap.
 
-use crate::proposer::{Handle, Subscription, SubscriptionError};
-use crate::raft::{AppliedEntry, FatalError, Replay, Update};
+use crate::progress::Gap;
 use std::sync::Arc;
 use yard_common::id::{Incarnation, LogIndex};
-use yard_coordinator_history::progress::Gap;
+use yard_coordinator_consensus::proposer::{Handle, Subscription, SubscriptionError};
+use yard_coordinator_consensus::raft::{AppliedEntry, FatalError, Replay, Update};
 use yard_core::command::Stamp;
 use yard_proto::internal::LogRange;
 

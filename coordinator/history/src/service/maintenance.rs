@@ -1,12 +1,11 @@
 //! Background work on the history database: retention, the size limit, and the scrub.
 
-use super::lock;
-use crate::member::Member;
+use super::{History, lock};
+use crate::DAY_MS;
+use crate::eviction::Evicted;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use yard_coordinator_history::DAY_MS;
-use yard_coordinator_history::eviction::Evicted;
 
 const EXPIRY_PERIOD: Duration = Duration::from_secs(3_600);
 const CHECK_PERIOD: Duration = Duration::from_secs(5);
@@ -17,18 +16,15 @@ const SCRUB_STEP_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a whole scrub is this duration times the number of its steps.
 const SCRUB_REST: Duration = Duration::from_secs(30);
 
-pub(super) async fn run(member: &Member) {
-    let _ = refresh(member).await;
-    if member.caught_up.changes().wait_for(|is_done| *is_done).await.is_ok() {
-        tokio::join!(expire(member), enforce_limit(member), scrub(member));
-    }
+pub(super) async fn run(history: &History) {
+    tokio::join!(expire(history), enforce_limit(history), scrub(history));
 }
 
 /// Updates the health from the database. Returns whether the database needs to evict records.
-pub(super) async fn refresh(member: &Member) -> bool {
-    let store = Arc::clone(&member.history.store);
-    let incarnation = member.incarnation;
-    let query = member.history.read(move |db| {
+pub(super) async fn refresh(history: &History) -> bool {
+    let store = Arc::clone(&history.store);
+    let incarnation = history.incarnation;
+    let query = history.read(move |db| {
         let bytes_max = store.size_limit(db)?;
         let needs_eviction = db.needs_eviction(bytes_max)?;
         let used_bytes = db.used_bytes()?;
@@ -45,13 +41,13 @@ pub(super) async fn refresh(member: &Member) -> bool {
     query.await.unwrap_or(false)
 }
 
-async fn expire(member: &Member) {
+async fn expire(history: &History) {
     loop {
         // Use the cluster time, so that a wrong wall clock deletes nothing.
-        let cutoff_at_ms = member.raft.time_ms().saturating_sub(member.history.days() * DAY_MS);
-        let (_, state) = member.raft.state();
+        let cutoff_at_ms = history.store.raft.time_ms().saturating_sub(history.days() * DAY_MS);
+        let (_, state) = history.store.raft.state();
         let is_job_in_state = move |job| state.jobs.contains(job);
-        match member.history.write(move |db| db.expire(cutoff_at_ms, is_job_in_state)).await {
+        match history.write(move |db| db.expire(cutoff_at_ms, is_job_in_state)).await {
             Ok(may_have_more) => {
                 if !may_have_more {
                     sleep(EXPIRY_PERIOD).await;
@@ -64,13 +60,12 @@ async fn expire(member: &Member) {
 
 /// Evicts records while the database exceeds its size limit, for example after the limit was
 /// lowered.
-async fn enforce_limit(member: &Member) {
-    let history = &member.history;
+async fn enforce_limit(history: &History) {
     let mut next_log_at = Instant::now();
     loop {
         // Every write evicts, so an empty one is enough. If it succeeds, it also clears an earlier
         // write failure.
-        let needs_eviction = refresh(member).await;
+        let needs_eviction = refresh(history).await;
         let needs_write = needs_eviction || history.health().needs_write_probe();
         let has_written = needs_write && history.write(|_| Ok(())).await.is_ok();
         if Instant::now() >= next_log_at {
@@ -92,12 +87,11 @@ async fn enforce_limit(member: &Member) {
 }
 
 /// Reads and verifies all records in a loop. The read itself records any damage that it finds.
-async fn scrub(member: &Member) {
+async fn scrub(history: &History) {
     loop {
         let mut last_sequence = 0;
         let mut steps = 1;
-        while let Ok(Some(sequence)) = member.history.read(move |db| db.scrub(last_sequence)).await
-        {
+        while let Ok(Some(sequence)) = history.read(move |db| db.scrub(last_sequence)).await {
             last_sequence = sequence;
             steps += 1;
             sleep(SCRUB_STEP_PAUSE).await;

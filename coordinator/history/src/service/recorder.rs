@@ -8,16 +8,11 @@
 
 use super::feed::{Feed, Item};
 use super::health::Concern;
-use super::lock;
-use crate::api::{ended_attempts, job_details, job_labels};
-use crate::env::run_blocking;
-use crate::limits::{
-    HISTORY_BATCH_BYTES_MAX, HISTORY_BATCH_ENTRIES_MAX, HISTORY_JOB_BYTES_MAX,
-    HISTORY_TASK_RUNS_MAX,
-};
-use crate::member::Member;
-use crate::proposer::Subscription;
-use crate::raft::{AppliedEntry, Transition};
+use super::{History, Host, lock};
+use crate::limits::{HISTORY_BATCH_BYTES_MAX, HISTORY_BATCH_ENTRIES_MAX};
+use crate::progress::Gap;
+use crate::usage::{self, Lost};
+use crate::{audit, jobs};
 use prost::Message;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -25,14 +20,13 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{JobId, LogIndex};
-use yard_coordinator_history::progress::Gap;
-use yard_coordinator_history::usage::{self, Lost};
-use yard_coordinator_history::{audit, jobs};
+use yard_coordinator_consensus::proposer::Subscription;
+use yard_coordinator_consensus::raft::{AppliedEntry, Transition};
+use yard_coordinator_storage::env::run_blocking;
 use yard_core::command::{Command, JobCommand};
 use yard_core::event::Event;
-use yard_core::state::State;
+use yard_proto::internal::HistoryRecord;
 use yard_proto::internal::history_record::What;
-use yard_proto::internal::{HistoryRecord, JobRecord};
 
 /// How long entries are collected for one transaction.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -71,7 +65,7 @@ struct Batch {
 }
 
 struct Recorder {
-    member: Arc<Member>,
+    host: Arc<dyn Host>,
     feed: Arc<Mutex<Feed>>,
     /// A batch that could not be stored yet.
     pending: Option<Arc<Batch>>,
@@ -85,25 +79,26 @@ struct Recorder {
 }
 
 /// Records entries until `stop` is cancelled, and then stores one last batch.
-pub(super) async fn run(member: &Arc<Member>, updates: Subscription, stop: &CancellationToken) {
-    let Some(checkpoint) = stop.run_until_cancelled(read_checkpoint(member)).await else { return };
-    member.raft.batch_through(checkpoint);
-    member.raft.compaction_hold().release_through(checkpoint);
-    let feed = Feed::new(member.raft.clone(), member.incarnation, updates, checkpoint);
+pub(super) async fn run(host: &Arc<dyn Host>, updates: Subscription, stop: &CancellationToken) {
+    let history = host.history();
+    let Some(checkpoint) = stop.run_until_cancelled(read_checkpoint(history)).await else { return };
+    history.store.raft.batch_through(checkpoint);
+    history.store.raft.compaction_hold().release_through(checkpoint);
+    let feed = Feed::new(history.store.raft.clone(), history.incarnation, updates, checkpoint);
     let mut recorder = Recorder {
-        member: Arc::clone(member),
+        host: Arc::clone(host),
         feed: Arc::new(Mutex::new(feed)),
         pending: None,
         checkpoint,
         scan_from: Some(JobId(0)),
         damaged_records: 0,
     };
-    let mut applied_index = member.raft.applied();
+    let mut applied_index = history.store.raft.applied();
     loop {
         applied_index.mark_unchanged();
         let is_last_step = stop.is_cancelled();
         let outcome = recorder.step().await;
-        report(member, outcome.as_ref().err());
+        report(history, outcome.as_ref().err());
         if is_last_step {
             return;
         }
@@ -119,47 +114,51 @@ pub(super) async fn run(member: &Arc<Member>, updates: Subscription, stop: &Canc
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            () = member.history.flush_requested.notified() => {}
+            () = history.flush_requested.notified() => {}
             () = collect_entries => {}
-            () = member.raft.compaction_hold().blocks_snapshot(), if outcome.is_ok() => {}
+            () = history.store.raft.compaction_hold().blocks_snapshot(), if outcome.is_ok() => {}
         }
     }
 }
 
-/// Waits until all entries that are applied so far are recorded. Returns a warning if the recorder
-/// fails or times out.
-pub(crate) async fn flush(member: &Member) -> Option<String> {
-    let applied_index = *member.raft.applied().borrow();
-    let mut progress = member.history.progress.subscribe();
-    let initial_failure_count = progress.borrow().failures;
-    member.history.flush_requested.notify_one();
-    let is_done = |current: &Progress| {
-        current.recorded >= applied_index || current.failures > initial_failure_count
-    };
-    let _ = timeout(FLUSH_TIMEOUT, progress.wait_for(is_done)).await;
-    let backlog = applied_index.0.saturating_sub(progress.borrow().recorded.0);
-    (backlog > 0).then(|| {
-        format!("the job history lacks the latest changes: its backlog of log entries is {backlog}")
-    })
+impl History {
+    /// Waits until all entries that are applied so far are recorded. Returns a warning if the recorder
+    /// fails or times out.
+    pub async fn flush(&self) -> Option<String> {
+        let applied_index = *self.store.raft.applied().borrow();
+        let mut progress = self.progress.subscribe();
+        let initial_failure_count = progress.borrow().failures;
+        self.flush_requested.notify_one();
+        let is_done = |current: &Progress| {
+            current.recorded >= applied_index || current.failures > initial_failure_count
+        };
+        let _ = timeout(FLUSH_TIMEOUT, progress.wait_for(is_done)).await;
+        let backlog = applied_index.0.saturating_sub(progress.borrow().recorded.0);
+        (backlog > 0).then(|| {
+            format!(
+                "the job history lacks the latest changes: its backlog of log entries is {backlog}"
+            )
+        })
+    }
 }
 
-async fn read_checkpoint(member: &Member) -> LogIndex {
-    let incarnation = member.incarnation;
+async fn read_checkpoint(history: &History) -> LogIndex {
+    let incarnation = history.incarnation;
     loop {
-        match member.history.read(move |db| db.checkpoint(incarnation)).await {
+        match history.read(move |db| db.checkpoint(incarnation)).await {
             Ok(checkpoint) => return checkpoint,
-            Err(error) => report(member, Some(&format!("cannot read the job history: {error}"))),
+            Err(error) => report(history, Some(&format!("cannot read the job history: {error}"))),
         }
-        let _ = timeout(RETRY, member.history.flush_requested.notified()).await;
+        let _ = timeout(RETRY, history.flush_requested.notified()).await;
     }
 }
 
 /// Publishes the result of a step: sets or clears the health concern, and wakes readers after a
 /// failure.
-fn report(member: &Member, failure: Option<&String>) {
-    lock(&member.history.store.health).set(Concern::Recording, failure.cloned());
+fn report(history: &History, failure: Option<&String>) {
+    lock(&history.store.health).set(Concern::Recording, failure.cloned());
     if failure.is_some() {
-        member.history.progress.send_modify(|progress| progress.failures += 1);
+        history.progress.send_modify(|progress| progress.failures += 1);
     }
 }
 
@@ -173,7 +172,7 @@ impl Recorder {
         let is_retry = self.pending.replace(Arc::clone(&batch)).is_some();
         self.store(&batch).await?;
         self.pending = None;
-        let history = &self.member.history;
+        let history = self.host.history();
         let damaged_count = history.store.damaged_records();
         if batch.gap.is_some() || damaged_count > self.damaged_records {
             self.scan_from = Some(JobId(0));
@@ -184,32 +183,33 @@ impl Recorder {
             return Ok(true);
         }
         let Some(first_job) = self.scan_from else { return Ok(false) };
-        self.scan_from = scan(&self.member, first_job).await?;
+        self.scan_from = scan(&self.host, first_job).await?;
         Ok(self.scan_from.is_some())
     }
 
     async fn derive(&self) -> Result<Batch, String> {
-        let member = Arc::clone(&self.member);
+        let store = &self.host.history().store;
+        let host = Arc::clone(&self.host);
         let feed = Arc::clone(&self.feed);
         // Job records include attempts from the attempt journal. Another subscriber writes that, so
         // wait for it to catch up.
-        let applied_index = *member.raft.applied().borrow();
-        let mut journal_index = member.recent.seen();
+        let applied_index = *store.raft.applied().borrow();
+        let mut journal_index = host.journal_index();
         let _ = timeout(PAUSE, journal_index.wait_for(|index| *index >= applied_index)).await;
-        let derive = move || next_batch(&member, &mut lock(&feed), applied_index);
-        let batch = run_blocking(&*self.member.env, derive).await;
+        let derive = move || next_batch(&*host, &mut lock(&feed), applied_index);
+        let batch = run_blocking(&*store.env, derive).await;
         batch.map_err(|error| format!("cannot replay the log for the job history: {error}"))
     }
 
     async fn store(&mut self, batch: &Arc<Batch>) -> Result<(), String> {
-        let compaction_hold = self.member.raft.compaction_hold();
+        let history = self.host.history();
+        let compaction_hold = history.store.raft.compaction_hold();
         let is_checkpoint_due = batch.through.0 >= self.checkpoint.0 + CHECKPOINT_ENTRIES
             || compaction_hold.blocked_snapshot().is_some_and(|index| index <= batch.through);
         if batch.records.is_empty() && batch.gap.is_none() && !is_checkpoint_due {
             return Ok(());
         }
-        let history = &self.member.history;
-        let incarnation = self.member.incarnation;
+        let incarnation = history.incarnation;
         let shared_batch = Arc::clone(batch);
         let write = history.write(move |db| {
             db.put(&shared_batch.records)?;
@@ -232,7 +232,7 @@ impl Recorder {
 
 /// Derives the records of the next entries, up to `applied_index` or the size limit of a batch.
 /// Blocks.
-fn next_batch(member: &Member, feed: &mut Feed, applied_index: LogIndex) -> io::Result<Batch> {
+fn next_batch(host: &dyn Host, feed: &mut Feed, applied_index: LogIndex) -> io::Result<Batch> {
     let mut records = Vec::new();
     let mut gap = None;
     let mut bytes = 0;
@@ -242,7 +242,7 @@ fn next_batch(member: &Member, feed: &mut Feed, applied_index: LogIndex) -> io::
         }
         match feed.advance() {
             Ok(Some(Item::Entry(entry))) => {
-                let entry_records = records_of(member, &entry);
+                let entry_records = records_of(host, &entry);
                 bytes += entry_records.iter().map(Message::encoded_len).sum::<usize>();
                 records.extend(entry_records);
             }
@@ -259,10 +259,11 @@ fn next_batch(member: &Member, feed: &mut Feed, applied_index: LogIndex) -> io::
 
 /// Stores a record for each finished job in the state that has no intact one. Handles one batch of
 /// jobs, and returns the job at which to continue.
-async fn scan(member: &Arc<Member>, first_job: JobId) -> Result<Option<JobId>, String> {
-    let shared_member = Arc::clone(member);
-    let (_, state) = member.raft.state();
-    let query = member.history.read(move |db| {
+async fn scan(host: &Arc<dyn Host>, first_job: JobId) -> Result<Option<JobId>, String> {
+    let history = host.history();
+    let host = Arc::clone(host);
+    let (_, state) = history.store.raft.state();
+    let query = history.read(move |db| {
         let mut records = Vec::new();
         let mut bytes = 0;
         for (scanned_count, (id, job)) in state.jobs.iter_from(first_job).enumerate() {
@@ -271,7 +272,7 @@ async fn scan(member: &Arc<Member>, first_job: JobId) -> Result<Option<JobId>, S
             }
             if job.ended.is_some()
                 && db.lacks_job(id)?
-                && let Some(record) = job_record(&shared_member, &state, id)
+                && let Some(record) = host.job_record(&state, id)
             {
                 bytes += record.encoded_len();
                 records.push(record);
@@ -281,10 +282,10 @@ async fn scan(member: &Arc<Member>, first_job: JobId) -> Result<Option<JobId>, S
     });
     let (records, next_job) =
         query.await.map_err(|error| format!("cannot read the job history: {error}"))?;
-    member.history.put(records.into()).await.map(|()| next_job)
+    history.put(records.into()).await.map(|()| next_job)
 }
 
-fn records_of(member: &Member, entry: &AppliedEntry) -> Vec<HistoryRecord> {
+fn records_of(host: &dyn Host, entry: &AppliedEntry) -> Vec<HistoryRecord> {
     let index = entry.index;
     let mut records = Vec::new();
     let Some(Transition { before: state_before, after: state_after }) = &entry.states else {
@@ -305,7 +306,7 @@ fn records_of(member: &Member, entry: &AppliedEntry) -> Vec<HistoryRecord> {
         for event in &outcome.events {
             records.extend(match event {
                 Event::Job { job, state } if state.is_terminal() => {
-                    job_record(member, state_after, *job)
+                    host.job_record(state_after, *job)
                 }
                 Event::Forgotten(job) if *command == Command::Job(JobCommand::Remove(*job)) => {
                     Some(jobs::removed(*job, cluster_ms))
@@ -322,29 +323,4 @@ fn records_of(member: &Member, entry: &AppliedEntry) -> Vec<HistoryRecord> {
         }
     }
     records
-}
-
-fn job_record(member: &Member, state: &State, id: JobId) -> Option<HistoryRecord> {
-    let job = state.jobs.get(id).filter(|job| job.ended.is_some())?;
-    let (mut runs, _) =
-        yard_convert::task_runs(state, job, job.tasks.range(), |_| true, HISTORY_TASK_RUNS_MAX);
-    // Omit the parameters, which the job's spec already contains.
-    runs.iter_mut().for_each(|run| run.parameters.clear());
-    let journal_records = member.attempts.of(id);
-    let mut bytes = 0;
-    let attempts = journal_records
-        .iter()
-        .rev()
-        .flat_map(|(id, record)| ended_attempts(state, job, *id, record));
-    let attempts_within_limit = attempts.take_while(|attempt| {
-        bytes += attempt.encoded_len();
-        bytes <= HISTORY_JOB_BYTES_MAX
-    });
-    Some(jobs::finished(JobRecord {
-        scope: jobs::scope(state, job.workspace),
-        details: Some(job_details(state, id, job).into()),
-        labels: job_labels(job),
-        runs,
-        attempts: attempts_within_limit.collect(),
-    }))
 }

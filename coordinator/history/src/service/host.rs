@@ -1,0 +1,40 @@
+//! The interface between the history service and the coordinator that runs it.
+
+use super::History;
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+use yard_common::id::{JobId, LogIndex, MemberId};
+use yard_core::state::State;
+use yard_proto::internal::{FetchHistoryRequest, HistoryCursor, HistoryPage, HistoryRecord};
+
+/// The response of another coordinator. It is `None` if that coordinator has left the cluster, or
+/// if its version lacks the call.
+pub type PeerResponse<'a, T> = BoxFuture<'a, Result<Option<T>, String>>;
+
+/// The parts of a coordinator that the history service uses.
+pub trait Host: Send + Sync {
+    /// This coordinator's id.
+    fn id(&self) -> MemberId;
+
+    /// This coordinator's history.
+    fn history(&self) -> &History;
+
+    /// Becomes true once the coordinator has caught up with the cluster after its start.
+    fn caught_up(&self) -> watch::Receiver<bool>;
+
+    /// The log index up to which the attempt journal is written.
+    fn journal_index(&self) -> watch::Receiver<LogIndex>;
+
+    /// The record of a job, or `None` if the job is not in the state or has not finished.
+    fn job_record(&self, state: &State, id: JobId) -> Option<HistoryRecord>;
+
+    /// Reads the page of another coordinator's changes that follows `cursor`.
+    fn peer_changes(&self, peer: MemberId, cursor: HistoryCursor) -> PeerResponse<'_, HistoryPage>;
+
+    /// Reads another coordinator's copies of single records.
+    fn peer_records(
+        &self,
+        peer: MemberId,
+        request: FetchHistoryRequest,
+    ) -> PeerResponse<'_, Vec<HistoryRecord>>;
+}

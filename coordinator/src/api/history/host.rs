@@ -1,0 +1,88 @@
+//! Connects the history service to this coordinator: job records, which consist of API messages,
+//! and calls to the other coordinators.
+
+use crate::api::jobs::{ended_attempts, job_details, job_labels};
+use crate::member::Member;
+use crate::peers::PeerError;
+use prost::Message;
+use tokio::sync::watch;
+use yard_common::id::{JobId, LogIndex, MemberId};
+use yard_coordinator_history::jobs;
+use yard_coordinator_history::limits::{HISTORY_JOB_BYTES_MAX, HISTORY_TASK_RUNS_MAX};
+use yard_coordinator_history::service::{History, Host, PeerResponse};
+use yard_core::state::State;
+use yard_proto::internal::{
+    FetchHistoryRequest, HistoryCursor, HistoryPage, HistoryRecord, JobRecord,
+};
+
+impl Host for Member {
+    fn id(&self) -> MemberId {
+        self.id
+    }
+
+    fn history(&self) -> &History {
+        &self.history
+    }
+
+    fn caught_up(&self) -> watch::Receiver<bool> {
+        self.caught_up.changes()
+    }
+
+    fn journal_index(&self) -> watch::Receiver<LogIndex> {
+        self.recent.seen()
+    }
+
+    fn job_record(&self, state: &State, id: JobId) -> Option<HistoryRecord> {
+        let job = state.jobs.get(id).filter(|job| job.ended.is_some())?;
+        let (mut runs, _) =
+            yard_convert::task_runs(state, job, job.tasks.range(), |_| true, HISTORY_TASK_RUNS_MAX);
+        // Omit the parameters, which the job's spec already contains.
+        runs.iter_mut().for_each(|run| run.parameters.clear());
+        let journal_records = self.attempts.of(id);
+        let mut bytes = 0;
+        let attempts = journal_records
+            .iter()
+            .rev()
+            .flat_map(|(id, record)| ended_attempts(state, job, *id, record));
+        let attempts_within_limit = attempts.take_while(|attempt| {
+            bytes += attempt.encoded_len();
+            bytes <= HISTORY_JOB_BYTES_MAX
+        });
+        Some(jobs::finished(JobRecord {
+            scope: jobs::scope(state, job.workspace),
+            details: Some(job_details(state, id, job).into()),
+            labels: job_labels(job),
+            runs,
+            attempts: attempts_within_limit.collect(),
+        }))
+    }
+
+    fn peer_changes(&self, peer: MemberId, cursor: HistoryCursor) -> PeerResponse<'_, HistoryPage> {
+        Box::pin(async move {
+            let Some(target) = self.address_of(peer) else { return Ok(None) };
+            // Versions before 0.6.0 have no history database.
+            none_if_unimplemented(self.peers.history(peer, &target.address, cursor).await)
+        })
+    }
+
+    fn peer_records(
+        &self,
+        peer: MemberId,
+        request: FetchHistoryRequest,
+    ) -> PeerResponse<'_, Vec<HistoryRecord>> {
+        Box::pin(async move {
+            let Some(target) = self.address_of(peer) else { return Ok(None) };
+            // Versions before 0.11.0 cannot supply single records.
+            let result = self.peers.fetch_history(peer, &target.address, request).await;
+            none_if_unimplemented(result.map(|response| response.records))
+        })
+    }
+}
+
+fn none_if_unimplemented<T>(result: Result<T, PeerError>) -> Result<Option<T>, String> {
+    match result {
+        Ok(response) => Ok(Some(response)),
+        Err(error) if error.is_unimplemented() => Ok(None),
+        Err(error) => Err(error.to_string()),
+    }
+}
