@@ -1,6 +1,7 @@
 //! Compiles the .proto files, without protoc: messages, clients, servers, and the descriptors.
 
 use prost::Message;
+use prost_types::{DescriptorProto, FileDescriptorSet};
 use std::error::Error;
 use std::path::PathBuf;
 
@@ -56,6 +57,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     std::fs::write(out_dir.join("public.bin"), public_descriptors.encode_to_vec())?;
     std::fs::write(out_dir.join("all.bin"), stripped_descriptors.encode_to_vec())?;
+    let unary_requests = implement_unary_requests(&public_descriptors);
+    std::fs::write(out_dir.join("unary_requests.rs"), unary_requests)?;
     tonic_prost_build::configure()
         .bytes(".")
         .boxed(".yard.internal.v1.JobRecord.details")
@@ -81,6 +84,35 @@ fn share_unary_code(generated: &str) -> String {
         code += &after_codec
             .replace("self.inner.unary(", "crate::unary::call(&mut self.inner, ")
             .replace("grpc.unary(method", "grpc.unary(crate::unary::Method::new(method)");
+    }
+    code
+}
+
+/// Generates an implementation of `UnaryRequest` for the request of each unary RPC.
+fn implement_unary_requests(descriptors: &FileDescriptorSet) -> String {
+    let messages = descriptors.file.iter().flat_map(|file| &file.message_type);
+    let has_request_id =
+        |message: &&DescriptorProto| message.field.iter().any(|field| field.name() == "request_id");
+    let writes: Vec<&str> = messages.filter(has_request_id).map(DescriptorProto::name).collect();
+    let mut code = String::new();
+    for service in descriptors.file.iter().flat_map(|file| &file.service) {
+        for method in &service.method {
+            if method.client_streaming() || method.server_streaming() {
+                continue;
+            }
+            let request = method.input_type().trim_start_matches(".yard.v1.");
+            let response = method.output_type().trim_start_matches(".yard.v1.");
+            let path = format!("/yard.v1.{}/{}", service.name(), method.name());
+            let request_id =
+                if writes.contains(&request) { "Some(&mut self.request_id)" } else { "None" };
+            code += &format!(
+                "impl UnaryRequest for crate::v1::{request} {{
+                    type Response = crate::v1::{response};
+                    const PATH: &str = {path:?};
+                    fn request_id_mut(&mut self) -> Option<&mut Bytes> {{ {request_id} }}
+                }}\n"
+            );
+        }
     }
     code
 }

@@ -20,7 +20,7 @@ mod descriptor;
 pub mod instance;
 mod limits;
 mod secret;
-mod unary;
+pub mod unary;
 
 /// The public API.
 #[allow(

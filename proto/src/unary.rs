@@ -9,8 +9,22 @@ use tonic::codegen::{Body, BoxFuture, StdError, http};
 use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
+/// The request of a public unary RPC. Each RPC has its own request type, which identifies it.
+pub trait UnaryRequest: Message {
+    /// The RPC's response.
+    type Response: Message + Default;
+
+    /// The RPC's path, such as `/yard.v1.JobService/Submit`.
+    const PATH: &str;
+
+    /// The field that makes retries idempotent. Only requests that change something have one.
+    fn request_id_mut(&mut self) -> Option<&mut Bytes>;
+}
+
+include!(concat!(env!("OUT_DIR"), "/unary_requests.rs"));
+
 /// Passes messages through unchanged.
-pub(crate) struct BytesCodec;
+pub struct BytesCodec;
 
 /// Calls a unary method as a client: encodes the request, and decodes the response.
 pub(crate) async fn call<T, Output: Message + Default>(
@@ -62,7 +76,7 @@ fn encode(message: impl Message) -> Bytes {
 }
 
 /// Decodes a message. Fails with the same status as tonic's protobuf codec.
-fn decode<T: Message + Default>(bytes: Bytes) -> Result<T, Status> {
+pub fn decode<T: Message + Default>(bytes: Bytes) -> Result<T, Status> {
     T::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
