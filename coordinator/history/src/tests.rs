@@ -5,6 +5,7 @@ mod eviction;
 mod progress;
 
 use crate::jobs::{self, Scopes, Search};
+use crate::limits::EXPIRED_RECORDS_MAX;
 use crate::{DAY_MS, Database, HistoryError, Quotas};
 use yard_common::id::{JobId, MemberId};
 use yard_metrics::recording::Recorder;
@@ -201,6 +202,15 @@ fn metrics_expire_with_their_job() {
     while database.write(|db| db.expire(5, |job| job == JobId(6))).unwrap() {}
     assert_eq!([4, 5, 6].map(|job| read(&database, job, "").series.len()), [0, 1, 1]);
     assert!(gpu_hours(&database, &[]).is_empty());
+}
+
+#[test]
+fn jobs_in_the_state_do_not_delay_the_expiry_of_other_metrics() {
+    let expired_job = EXPIRED_RECORDS_MAX as u64 + 1;
+    let metrics: Vec<_> = (1..=expired_job).flat_map(|job| batches(job, 0, 1)).collect();
+    let database = database(1, &metrics);
+    while database.write(|db| db.expire(5, |job| job != JobId(expired_job))).unwrap() {}
+    assert_eq!([1, expired_job].map(|job| read(&database, job, "").series.len()), [1, 0]);
 }
 
 #[test]

@@ -96,6 +96,23 @@ fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
 }
 
 #[test]
+fn an_archived_job_lists_its_attempts_in_the_same_order_as_before() {
+    let cluster = Cluster::start(1);
+    let attempt_numbers = |job: &str| -> Vec<Value> {
+        let shown = cluster.json(&["show", job]);
+        let attempts = shown["attempts"].as_array().unwrap();
+        attempts.iter().map(|attempt| attempt["attempt"].clone()).collect()
+    };
+    let (job, order_before) = archive(&cluster, || {
+        let job = run(&cluster, "retry: {user: 1, backoff: 0s..0s}", "test $YARD_ATTEMPT = 2");
+        let order = attempt_numbers(&job);
+        (job, order)
+    });
+    assert_eq!(order_before, [2, 1]);
+    assert_eq!(attempt_numbers(&job), order_before);
+}
+
+#[test]
 fn a_full_database_evicts_jobs_and_metrics_and_keeps_auditing() {
     let cluster = Cluster::start(1);
     cluster.kill("coordinator");
