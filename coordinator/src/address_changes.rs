@@ -10,27 +10,17 @@
 //! address that it replaces. So a stale change, brought back by a coordinator that was down for a
 //! long time, cannot make any coordinator unreachable.
 
-use crate::member::Member;
 use crate::storage::Peer;
-use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use yard_common::id::MemberId;
 use yard_common::limits::{CONFIG_FILE_BYTES_MAX, MEMBERS_MAX};
 use yard_proto::internal::MemberMove;
 use yard_runtime::files::{self, FileError};
 use yard_runtime::tls::endpoint;
-
-/// The interval between probes of the coordinators that have moved.
-const LOOK: Duration = Duration::from_secs(1);
-/// How long to wait for new addresses to be committed before probing them again.
-const WRITE: Duration = Duration::from_secs(5);
 
 /// A change of one coordinator's address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,12 +33,12 @@ pub(crate) struct AddressChange {
 
 /// An address change, with its origin and progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Known {
-    step: AddressChange,
+pub(crate) struct Known {
+    pub(crate) step: AddressChange,
     /// Whether an operator set the address on this coordinator, rather than a peer reporting it.
     is_own_word: bool,
     /// Whether the coordinator has been reached at the new address.
-    is_there: bool,
+    pub(crate) is_there: bool,
     /// Whether the log has had the new address. Any address that the log has after that is newer
     /// than this change, even if it is the old address again.
     is_written: bool,
@@ -58,7 +48,7 @@ struct Known {
 /// connections that were created earlier still use the old address.
 type All = BTreeMap<MemberId, Known>;
 /// The coordinators' addresses according to the Raft log.
-type Peers = BTreeMap<MemberId, Peer>;
+pub(crate) type Peers = BTreeMap<MemberId, Peer>;
 
 /// Reads the address changes in a file. Returns none if the file is missing or unreadable.
 pub(crate) fn read(path: &Path) -> BTreeMap<MemberId, AddressChange> {
@@ -177,8 +167,13 @@ impl AddressChanges {
         }
     }
 
+    /// A receiver that is notified of new changes.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<All> {
+        self.all.subscribe()
+    }
+
     /// Drops superseded changes, and returns those that are not committed yet.
-    fn open(&self, peers: &Peers) -> All {
+    pub(crate) fn open(&self, peers: &Peers) -> All {
         self.all.send_if_modified(|changes| {
             settle(changes, peers);
             false
@@ -188,7 +183,7 @@ impl AddressChanges {
     }
 
     /// Records that a coordinator has responded at its new address.
-    fn found(&self, id: MemberId, address: &str) {
+    pub(crate) fn found(&self, id: MemberId, address: &str) {
         self.all.send_if_modified(|changes| {
             let tracked = changes.get_mut(&id).filter(|tracked| tracked.step.to == address);
             tracked.is_some_and(|tracked| !std::mem::replace(&mut tracked.is_there, true))
@@ -196,91 +191,13 @@ impl AddressChanges {
     }
 
     /// Deletes the file of locally set changes. Called once all changes are committed.
-    fn forget_file(&self) {
+    pub(crate) fn forget_file(&self) {
         let file = self.file.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(file) = file
             && let Err(error) = std::fs::remove_file(&file)
         {
             tracing::warn!(%error, file = %file.display(), "cannot remove an old address file");
         }
-    }
-}
-
-/// Until `stop` is cancelled: probes the coordinators that have moved, reports the changes to all
-/// others, and commits them when this coordinator is the leader.
-pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let mut changes_rx = member.peers.moves().all.subscribe();
-    let mut previous_address = member.own_address();
-    let work = async {
-        while changes_rx.wait_for(|changes| !changes.is_empty()).await.is_ok() {
-            look(&member).await;
-            let current_address = member.own_address();
-            if current_address != previous_address {
-                // The certificate must list the new address, for third-party clients that verify
-                // host names.
-                let renewed = member.certificate.renew(&member);
-                tracing::info!(
-                    from = previous_address,
-                    to = current_address,
-                    ?renewed,
-                    "coordinator address changed"
-                );
-                previous_address = current_address;
-            }
-            sleep(LOOK).await;
-        }
-    };
-    tokio::select! {
-        () = stop.cancelled() => (),
-        () = work => (),
-    }
-}
-
-/// Runs one round: probes the coordinators, and commits the verified changes if this one leads.
-async fn look(member: &Member) {
-    let changes = member.peers.moves();
-    let peers = member.raft.peers();
-    let pending = changes.open(&peers);
-    if pending.is_empty() {
-        return changes.forget_file();
-    }
-    let reports: Vec<MemberMove> = pending
-        .iter()
-        .map(|(id, Known { step: change, .. })| MemberMove {
-            member_id: id.0,
-            from: change.from.clone(),
-            to: change.to.clone(),
-        })
-        .collect();
-    // Probe this coordinator's own new address too: no other coordinator may be running to do so.
-    let should_skip =
-        |id| id == member.id && pending.get(&id).is_none_or(|tracked| tracked.is_there);
-    let targets = peers.iter().filter(|(id, _)| !should_skip(**id));
-    join_all(targets.map(async |(id, peer)| {
-        let address = pending.get(id).map_or(&peer.address, |tracked| &tracked.step.to);
-        match member.peers.search(*id, address, reports.clone()).await {
-            Ok(()) => changes.found(*id, address),
-            Err(error) => {
-                tracing::debug!(member = %id, at = address, %error, "address probe failed")
-            }
-        }
-    }))
-    .await;
-    if !member.leads() {
-        return;
-    }
-    let verified = changes.open(&peers).into_iter().filter(|(_, tracked)| tracked.is_there);
-    let verified: Peers =
-        verified.map(|(id, tracked)| (id, Peer { address: tracked.step.to })).collect();
-    if verified.is_empty() {
-        return;
-    }
-    tracing::info!(there = ?verified, "recording new coordinator addresses");
-    match timeout(WRITE, member.raft.relocate(verified)).await {
-        Ok(Ok(())) => {}
-        // This coordinator or the next leader retries in a later round.
-        Ok(Err(error)) => tracing::debug!(%error, "cannot commit the new addresses yet; retrying"),
-        Err(_) => tracing::warn!("timed out committing the new coordinator addresses"),
     }
 }
 

@@ -1,18 +1,11 @@
-//! The coordinator's own certificate. It is renewed without a restart before it expires, and
-//! reloaded from disk on request.
+//! The coordinator's own certificate, which can be replaced or reloaded without a restart.
 
-use crate::data_dir::{DataDir, certify};
-use crate::member::Member;
+use crate::data_dir::DataDir;
 use crate::peers::Peers;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 use thiserror::Error;
-use tokio_util::sync::CancellationToken;
 use yard_runtime::identity::{Identity, IdentityError};
 use yard_runtime::tls::{ClientTls, ServerTls, TlsError};
-
-/// How often to check whether a renewal is due. Polling notices a correction of the wall clock.
-const LOOK: Duration = Duration::from_secs(60);
 
 /// Why a certificate was not replaced. The old one remains in use.
 #[derive(Debug, Error)]
@@ -53,7 +46,7 @@ impl Certificate {
 
     /// Whether the certificate should be renewed. `jitter` is a random number that spreads out
     /// renewals.
-    fn is_due(&self, now_wall_ms: u64, jitter: u64) -> bool {
+    pub(crate) fn is_due(&self, now_wall_ms: u64, jitter: u64) -> bool {
         let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         identity.peer().is_due(now_wall_ms, jitter)
     }
@@ -77,6 +70,12 @@ impl Certificate {
         }
     }
 
+    /// Saves a new identity in the data directory, and uses it for new connections.
+    pub(crate) fn save_and_replace(&self, identity: Identity) -> Result<(), ReplaceError> {
+        identity.save(&self.dir.identity)?;
+        self.replace(identity)
+    }
+
     fn replace(&self, identity: Identity) -> Result<(), ReplaceError> {
         self.server.replace(&identity)?;
         self.client.replace(&identity)?;
@@ -84,62 +83,5 @@ impl Certificate {
         self.peers.reconnect();
         *self.identity.lock().unwrap_or_else(PoisonError::into_inner) = identity;
         Ok(())
-    }
-
-    /// Issues a new certificate with this coordinator's copy of the CA keys, saves it, and starts
-    /// using it.
-    pub(crate) fn renew(&self, member: &Member) -> Result<Renewed, ReplaceError> {
-        let (_, state) = member.raft.state();
-        if state.has_left(member.id) {
-            return Ok(Renewed::Removed);
-        }
-        let Some(authority) = &member.authority else { return Ok(Renewed::NoAuthority) };
-        let principal = yard_runtime::identity::Principal::Member(member.id);
-        let identity = certify(authority, principal, &member.own_address(), member.env.wall_ms())?;
-        identity.save(&self.dir.identity)?;
-        self.replace(identity)?;
-        Ok(Renewed::Done)
-    }
-}
-
-/// The outcome of a renewal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Renewed {
-    /// The certificate was replaced.
-    Done,
-    /// This coordinator does not have the CA keys.
-    NoAuthority,
-    /// This coordinator was removed from the cluster, so no peer would accept its certificate.
-    Removed,
-}
-
-/// Renews the certificate whenever that is due, until `stop` is cancelled.
-pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let certificate = &member.certificate;
-    // Drawn once. With a new value for each check, the earliest of many random times would win.
-    let jitter = member.env.random();
-    loop {
-        if certificate.is_due(member.env.wall_ms(), jitter) {
-            match certificate.renew(&member) {
-                Ok(Renewed::Done) => tracing::info!("coordinator certificate renewed"),
-                Ok(Renewed::NoAuthority) => {
-                    tracing::warn!(
-                        "the coordinator certificate expires soon, and cannot be renewed \
-                         without the certificate authority's keys"
-                    );
-                }
-                Ok(Renewed::Removed) => {
-                    tracing::warn!("certificate not renewed: this coordinator was removed");
-                }
-                Err(error) => {
-                    let error: &dyn std::error::Error = &error;
-                    tracing::error!(error, "cannot renew the coordinator certificate");
-                }
-            }
-        }
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(LOOK) => (),
-        }
     }
 }

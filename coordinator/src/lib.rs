@@ -27,7 +27,8 @@
 //! | `secrets` | the sealing keys, which encrypt secrets |
 //! | `peers` | connections to the other coordinators |
 //! | `join`, `reset` | joining a cluster (docs/adr/0011); deleting a coordinator's data |
-//! | `config`, `certificate`, `metrics` | settings; the coordinator's certificate; metrics |
+//! | `config`, `certificate`, `executable` | settings; the coordinator's certificate and program |
+//! | `counters`, `metrics` | Prometheus counters; the response to a scrape |
 //! | `volumes` | volumes that are defined inline in job files |
 //! | `history` | finished jobs, metrics, usage and audit records |
 //! | [`limits`] | the limits that this crate enforces |
@@ -40,7 +41,9 @@ mod api;
 pub mod backup;
 mod certificate;
 mod config;
+mod counters;
 mod data_dir;
+mod executable;
 mod instances;
 mod join;
 mod leader;

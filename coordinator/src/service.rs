@@ -2,7 +2,7 @@
 
 use crate::address_changes;
 use crate::api::{self, AuthLayer};
-use crate::certificate::{self, Certificate, ReplaceError};
+use crate::certificate::{Certificate, ReplaceError};
 use crate::data_dir::{DataDir, IncarnationError, certify, owner, read_incarnation};
 use crate::env::{Env, Listener, Socket};
 use crate::history::{self, History, HistoryOptions};
@@ -16,6 +16,7 @@ use crate::member::leases::{self, Leases};
 use crate::member::read_index::ReadIndex;
 use crate::member::recent_events::Recent;
 use crate::member::{Member, catch_up, follow, forgotten};
+use crate::member::{address_propagation, certificate_renewal};
 use crate::packs::{self, Packs};
 use crate::peers::Peers;
 use crate::proposer::{self, DiskOptions, Leadership, StartError};
@@ -325,12 +326,12 @@ fn go_on(member: &Arc<Member>, data_dir: PathBuf, journal: AttemptJournal, tasks
     tasks.spawn("leases", leases::live(Arc::clone(member), stop()));
     tasks.spawn("catching up", catch_up::run(Arc::clone(member), stop()));
     tasks.spawn("leader", leader::run(Arc::clone(member), stop()));
-    tasks.spawn("certificate", certificate::run(Arc::clone(member), stop()));
+    tasks.spawn("certificate", certificate_renewal::run(Arc::clone(member), stop()));
     tasks.spawn("standing", stand(Arc::clone(member), stop()));
     tasks.spawn("replication", crate::replication::run(Arc::clone(member), stop()));
     tasks.spawn("copies", forgotten::run(Arc::clone(member), data_dir, stop()));
     tasks.spawn("scrub", scrub(Arc::clone(member), stop()));
-    tasks.spawn("moves", address_changes::run(Arc::clone(member), stop()));
+    tasks.spawn("moves", address_propagation::run(Arc::clone(member), stop()));
 }
 
 /// Verifies the stored code, outputs and logs in the background, until `stop` is cancelled.

@@ -1,7 +1,9 @@
 //! The components that every coordinator runs, leader or not, and the [`Member`] that holds them.
 
+pub(crate) mod address_propagation;
 pub(crate) mod attempt_journal;
 pub(crate) mod catch_up;
+pub(crate) mod certificate_renewal;
 pub(crate) mod dry_runs;
 pub(crate) mod follow;
 pub(crate) mod forgotten;
@@ -21,15 +23,15 @@ use self::read_index::ReadIndex;
 use self::recent_events::Recent;
 use self::user_limits::UserLimits;
 use crate::certificate::Certificate;
+use crate::counters::Metrics;
 use crate::env::Env;
+use crate::executable::Program;
 use crate::history::History;
 use crate::instances::Instances;
 use crate::log_replicas::LogReplicas;
-use crate::metrics::Metrics;
 use crate::packs::Packs;
 use crate::peers::Peers;
 use crate::proposer::{Handle, Leadership};
-use crate::provisioning::program::Program;
 use crate::replication::Replication;
 use crate::secrets::SealingKeys;
 use crate::sessions::{Relays, Sessions, Tickets};

@@ -5,72 +5,16 @@
 
 mod format;
 
+use crate::counters::{Label, register_counters};
 use crate::member::Member;
 pub(crate) use format::Format;
 use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use yard_common::condition::ConditionKind;
 use yard_common::state::NodeState;
 use yard_core::state::State;
-
-/// A label set with one (name, value) pair.
-type Label = [(&'static str, &'static str); 1];
-
-/// The counters of a coordinator.
-#[derive(Default)]
-pub(crate) struct Metrics {
-    /// RPC calls, by status code.
-    pub(crate) calls: Family<Label, Counter>,
-    /// Rounds of the scheduler.
-    pub(crate) plans: Counter,
-    /// Scheduler rounds that panicked.
-    pub(crate) plans_broken: Counter,
-    /// The total time of scheduler rounds, in microseconds.
-    pub(crate) plan_us: Counter,
-    /// Requests of nodes for job code, by the source that they were directed to.
-    code_reads: Family<Label, Counter>,
-    /// The counters of managed pools.
-    pub(crate) provisioning: crate::provisioning::metrics::Metrics,
-}
-
-impl Metrics {
-    /// Counts a call.
-    pub(crate) fn call(&self, code: tonic::Code) {
-        self.calls.get_or_create(&[("code", word(code))]).inc();
-    }
-
-    /// Counts a node's request for job code. `source` is `coordinator` or `node`.
-    pub(crate) fn code_read(&self, source: &'static str) {
-        self.code_reads.get_or_create(&[("from", source)]).inc();
-    }
-}
-
-/// The label value for a gRPC status code.
-fn word(code: tonic::Code) -> &'static str {
-    use tonic::Code;
-    match code {
-        Code::Ok => "ok",
-        Code::Cancelled => "cancelled",
-        Code::Unknown => "unknown",
-        Code::InvalidArgument => "invalid_argument",
-        Code::DeadlineExceeded => "deadline_exceeded",
-        Code::NotFound => "not_found",
-        Code::AlreadyExists => "already_exists",
-        Code::PermissionDenied => "permission_denied",
-        Code::ResourceExhausted => "resource_exhausted",
-        Code::FailedPrecondition => "failed_precondition",
-        Code::Aborted => "aborted",
-        Code::OutOfRange => "out_of_range",
-        Code::Unimplemented => "unimplemented",
-        Code::Internal => "internal",
-        Code::Unavailable => "unavailable",
-        Code::DataLoss => "data_loss",
-        Code::Unauthenticated => "unauthenticated",
-    }
-}
 
 /// Renders the response to a scrape.
 pub(crate) fn text(member: &Member, format: Format) -> String {
@@ -132,25 +76,12 @@ pub(crate) fn text(member: &Member, format: Format) -> String {
     }
     registry.register("nodes", "Nodes by their state", nodes);
     health(member, &state, &mut registry);
-    metrics.provisioning.register(&state, &mut registry);
+    metrics.provisioning.register(&mut registry);
+    crate::provisioning::metrics::register_gauges(&state, &mut registry);
     let mut text = String::new();
     // Writing to memory does not fail.
     let _ = encode(&mut text, &registry);
     format.render(&text)
-}
-
-fn register_counters(metrics: &Metrics, registry: &mut Registry) {
-    registry.register("calls", "RPC calls by status code", metrics.calls.clone());
-    registry.register("plans", "Scheduler rounds", metrics.plans.clone());
-    let panics = metrics.plans_broken.clone();
-    registry.register("plans_broken", "Scheduler rounds that panicked", panics);
-    let plan_us = metrics.plan_us.clone();
-    registry.register("plan_microseconds", "Time spent in the scheduler", plan_us);
-    for source in ["coordinator", "node"] {
-        metrics.code_reads.get_or_create(&[("from", source)]).inc_by(0);
-    }
-    let help = "Requests of nodes for job code, by the source they were directed to";
-    registry.register("code_reads", help, metrics.code_reads.clone());
 }
 
 /// Gauges with a zero series for each label value, so that alerts get 0 rather than no data.

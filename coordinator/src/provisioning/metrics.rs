@@ -1,15 +1,13 @@
 //! The metrics and alarms of managed pools and services.
 
 use super::provider::machines;
-use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use std::time::Duration;
 use yard_common::ErrorCode;
 use yard_common::id::PrincipalId;
 use yard_core::command::Object;
-use yard_core::provision::{BudgetPeriod, ErrorKind, MachinePhase, Observation};
+use yard_core::provision::{BudgetPeriod, MachinePhase};
 use yard_core::state::State;
 use yard_proto::v1;
 
@@ -25,97 +23,33 @@ const PHASES: [(MachinePhase, &str); 5] = [
 /// Gauges with labels.
 type Gauges = Family<Vec<(&'static str, String)>, Gauge>;
 
-/// The counters of managed pools. Except for `downloads`, only the leader increases them.
-#[derive(Default)]
-pub(crate) struct Metrics {
-    rounds: Counter,
-    round_us: Counter,
-    /// Rounds in which the autoscaler panicked.
-    pub(crate) failures: Counter,
-    /// Decisions that were rejected or not committed.
-    pub(crate) rejections: Counter,
-    orders: Counter,
-    machines_ordered: Counter,
-    provider_errors: Family<[(&'static str, &'static str); 1], Counter>,
-    /// Started downloads of the `yard` executable by new machines.
-    pub(crate) downloads: Counter,
-}
-
-impl Metrics {
-    /// Counts a round of the autoscaler.
-    pub(crate) fn round(&self, elapsed: Duration) {
-        self.rounds.inc();
-        self.round_us.inc_by(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
-    }
-
-    /// Counts a committed order.
-    pub(crate) fn order(&self, machine_count: u32) {
-        self.orders.inc();
-        self.machines_ordered.inc_by(machine_count.into());
-    }
-
-    /// Counts the error in a provider's observation, if it has one.
-    pub(crate) fn observation(&self, observation: &Observation) {
-        let (Observation::CreateFailed(_, error)
-        | Observation::Retrying(_, Some(error))
-        | Observation::Shape(_, Err(error))) = observation
-        else {
-            return;
-        };
-        let kind = match error.kind {
-            ErrorKind::Capacity => "capacity",
-            ErrorKind::Quota => "quota",
-            ErrorKind::Invalid => "invalid",
-            ErrorKind::Throttled => "throttled",
-            ErrorKind::Transient => "transient",
-        };
-        self.provider_errors.get_or_create(&[("kind", kind)]).inc();
-    }
-
-    /// Registers the counters, and gauges that are read from `state`.
-    pub(crate) fn register(&self, state: &State, registry: &mut Registry) {
-        for (name, help, counter) in [
-            ("autoscaler_rounds", "Autoscaler rounds", &self.rounds),
-            ("autoscaler_microseconds", "Time spent in the autoscaler", &self.round_us),
-            ("autoscaler_failures", "Autoscaler rounds that panicked", &self.failures),
-            ("autoscaler_rejections", "Decisions that were not accepted", &self.rejections),
-            ("machine_orders", "Orders of machines", &self.orders),
-            ("machines_ordered", "Machines of those orders", &self.machines_ordered),
-            ("program_downloads", "Downloads of the program by new machines", &self.downloads),
-        ] {
-            registry.register(name, help, counter.clone());
+/// Registers the gauges of managed pools, budgets and services.
+pub(crate) fn register_gauges(state: &State, registry: &mut Registry) {
+    let [phases, failures, paused, active, unknown]: [Gauges; 5] = Default::default();
+    for (id, pool) in state.managed_pools.iter() {
+        let pool_label = ("pool", state.pools[*id].name.to_string());
+        for (phase, label) in PHASES {
+            let count =
+                state.machines_of(*id).filter(|(_, machine)| machine.phase == phase).count();
+            phases
+                .get_or_create(&vec![pool_label.clone(), ("phase", label.into())])
+                .set(count as i64);
         }
-        let errors = self.provider_errors.clone();
-        for kind in ["capacity", "quota", "invalid", "throttled", "transient"] {
-            errors.get_or_create(&[("kind", kind)]).inc_by(0);
-        }
-        registry.register("provider_errors", "Errors that providers reported", errors);
-        let [phases, failures, paused, active, unknown]: [Gauges; 5] = Default::default();
-        for (id, pool) in state.managed_pools.iter() {
-            let pool_label = ("pool", state.pools[*id].name.to_string());
-            for (phase, label) in PHASES {
-                let count =
-                    state.machines_of(*id).filter(|(_, machine)| machine.phase == phase).count();
-                phases
-                    .get_or_create(&vec![pool_label.clone(), ("phase", label.into())])
-                    .set(count as i64);
-            }
-            let labels = vec![pool_label];
-            failures.get_or_create(&labels).set(pool.failures.into());
-            paused.get_or_create(&labels).set(pool.is_paused(state.now_ms()).into());
-        }
-        register_budgets(state, registry);
-        for (id, service) in state.services.iter() {
-            let labels = vec![("service", state.principals[*id].name.to_string())];
-            active.get_or_create(&labels).set(service.active.is_some().into());
-            unknown.get_or_create(&labels).set(service.unknown_machines.len() as i64);
-        }
-        registry.register("machines", "Machines of managed pools by phase", phases);
-        registry.register("pool_machine_failures", "Machines that failed in a row", failures);
-        registry.register("pool_paused", "Whether the pool's circuit breaker is open", paused);
-        registry.register("service_active", "Whether the service has an active instance", active);
-        registry.register("unknown_machines", "Tagged VMs that have no record", unknown);
+        let labels = vec![pool_label];
+        failures.get_or_create(&labels).set(pool.failures.into());
+        paused.get_or_create(&labels).set(pool.is_paused(state.now_ms()).into());
     }
+    register_budgets(state, registry);
+    for (id, service) in state.services.iter() {
+        let labels = vec![("service", state.principals[*id].name.to_string())];
+        active.get_or_create(&labels).set(service.active.is_some().into());
+        unknown.get_or_create(&labels).set(service.unknown_machines.len() as i64);
+    }
+    registry.register("machines", "Machines of managed pools by phase", phases);
+    registry.register("pool_machine_failures", "Machines that failed in a row", failures);
+    registry.register("pool_paused", "Whether the pool's circuit breaker is open", paused);
+    registry.register("service_active", "Whether the service has an active instance", active);
+    registry.register("unknown_machines", "Tagged VMs that have no record", unknown);
 }
 
 /// Registers the limit and the spending of each budget, in millionths of the currency unit.

@@ -7,52 +7,27 @@
 //! **Invariant.** Only a machine that has been ordered and has not joined gets the executable. No
 //! other request makes the coordinator read the file, or extends the deadline of its connection.
 
-use crate::env::{Env, run_blocking};
-use crate::limits::{
-    PROGRAM_DOWNLOAD_MS, PROGRAM_DOWNLOADS_EACH_MAX, PROGRAM_DOWNLOADS_MAX, UNAUTHENTICATED_MS,
-};
+use crate::env::run_blocking;
+use crate::executable::Executable;
+use crate::limits::{PROGRAM_DOWNLOAD_MS, UNAUTHENTICATED_MS};
 use crate::member::Member;
 use bytes::Bytes;
 use futures_util::stream;
 use http::{Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tonic::body::Body;
 use yard_common::id::{MachineId, TokenId};
 use yard_core::provision::MachinePhase;
-use yard_runtime::digest::{Hash, Sha256};
+use yard_runtime::digest::Hash;
 use yard_runtime::tls::Caller;
 
 /// The paths of downloads begin with this.
 pub(crate) const PATH_PREFIX: &str = "/boot/";
-/// The running executable, even after an upgrade has replaced its file.
-const EXECUTABLE: &str = "/proc/self/exe";
-/// Bytes that are read at a time.
-const CHUNK_BYTES: u64 = 256 * 1024;
-
-/// This coordinator's executable, and the downloads of it that are in progress.
-#[derive(Default)]
-pub(crate) struct Program {
-    executable: OnceCell<Executable>,
-    /// One entry for each download in progress.
-    downloads: Mutex<Vec<MachineId>>,
-}
-
-/// The opened executable.
-#[derive(Clone)]
-pub(crate) struct Executable {
-    file: Arc<File>,
-    bytes: u64,
-    /// The digest of the whole file.
-    pub(crate) sha256: Hash,
-}
 
 /// A download in progress. It counts toward the limits until it is dropped.
 struct Download {
@@ -66,55 +41,6 @@ struct Download {
 
 /// A refused download: the HTTP status, and a message for the machine's console.
 type Denial = (StatusCode, &'static str);
-
-impl Program {
-    /// Returns the executable, which is opened and hashed on first use.
-    pub(crate) async fn open(&self, env: &dyn Env) -> io::Result<&Executable> {
-        self.executable.get_or_try_init(|| run_blocking(env, Executable::open)).await
-    }
-
-    fn downloads(&self) -> MutexGuard<'_, Vec<MachineId>> {
-        self.downloads.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Registers a download. Returns false if a limit is reached.
-    fn begin(&self, machine: MachineId) -> bool {
-        let mut downloads = self.downloads();
-        let machine_downloads = downloads.iter().filter(|other| **other == machine).count();
-        let is_allowed = downloads.len() < PROGRAM_DOWNLOADS_MAX
-            && machine_downloads < PROGRAM_DOWNLOADS_EACH_MAX;
-        if is_allowed {
-            downloads.push(machine);
-        }
-        is_allowed
-    }
-
-    fn finish(&self, machine: MachineId) {
-        let mut downloads = self.downloads();
-        if let Some(position) = downloads.iter().position(|other| *other == machine) {
-            downloads.swap_remove(position);
-        }
-    }
-}
-
-impl Executable {
-    fn open() -> io::Result<Executable> {
-        let file = Arc::new(File::open(EXECUTABLE)?);
-        let mut executable = Executable { bytes: file.metadata()?.len(), file, sha256: [0; 32] };
-        let mut hash = Sha256::default();
-        for offset in (0..executable.bytes).step_by(CHUNK_BYTES as usize) {
-            hash.update(&executable.chunk(offset)?);
-        }
-        executable.sha256 = hash.finish();
-        Ok(executable)
-    }
-
-    fn chunk(&self, offset: u64) -> io::Result<Bytes> {
-        let mut chunk = vec![0; CHUNK_BYTES.min(self.bytes - offset) as usize];
-        self.file.read_exact_at(&mut chunk, offset)?;
-        Ok(chunk.into())
-    }
-}
 
 /// Answers a `GET` whose path begins with [`PATH_PREFIX`].
 pub(crate) async fn serve(member: Arc<Member>, path: String, caller: Caller) -> Response<Body> {
@@ -192,22 +118,5 @@ impl Download {
 impl Drop for Download {
     fn drop(&mut self) {
         self.member.program.finish(self.machine);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn downloads_are_limited_for_each_machine_and_in_all() {
-        let program = Program::default();
-        let admitted_for_one_machine =
-            (0..=PROGRAM_DOWNLOADS_EACH_MAX).filter(|_| program.begin(MachineId(0)));
-        assert_eq!(admitted_for_one_machine.count(), PROGRAM_DOWNLOADS_EACH_MAX);
-        let admitted_for_others = (1..100).filter(|id| program.begin(MachineId(*id)));
-        assert_eq!(admitted_for_others.count(), PROGRAM_DOWNLOADS_MAX - PROGRAM_DOWNLOADS_EACH_MAX);
-        program.finish(MachineId(0));
-        assert!(program.begin(MachineId(100)) && !program.begin(MachineId(101)));
     }
 }

@@ -1,0 +1,76 @@
+//! The counters of managed pools.
+
+use super::provider::machines;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use std::time::Duration;
+use yard_core::provision::{ErrorKind, Observation};
+
+/// The counters of managed pools. Except for `downloads`, only the leader increases them.
+#[derive(Default)]
+pub(crate) struct Metrics {
+    rounds: Counter,
+    round_us: Counter,
+    /// Rounds in which the autoscaler panicked.
+    pub(crate) failures: Counter,
+    /// Decisions that were rejected or not committed.
+    pub(crate) rejections: Counter,
+    orders: Counter,
+    machines_ordered: Counter,
+    provider_errors: Family<[(&'static str, &'static str); 1], Counter>,
+    /// Started downloads of the `yard` executable by new machines.
+    pub(crate) downloads: Counter,
+}
+
+impl Metrics {
+    /// Counts a round of the autoscaler.
+    pub(crate) fn round(&self, elapsed: Duration) {
+        self.rounds.inc();
+        self.round_us.inc_by(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
+    }
+
+    /// Counts a committed order.
+    pub(crate) fn order(&self, machine_count: u32) {
+        self.orders.inc();
+        self.machines_ordered.inc_by(machine_count.into());
+    }
+
+    /// Counts the error in a provider's observation, if it has one.
+    pub(crate) fn observation(&self, observation: &Observation) {
+        let (Observation::CreateFailed(_, error)
+        | Observation::Retrying(_, Some(error))
+        | Observation::Shape(_, Err(error))) = observation
+        else {
+            return;
+        };
+        let kind = match error.kind {
+            ErrorKind::Capacity => "capacity",
+            ErrorKind::Quota => "quota",
+            ErrorKind::Invalid => "invalid",
+            ErrorKind::Throttled => "throttled",
+            ErrorKind::Transient => "transient",
+        };
+        self.provider_errors.get_or_create(&[("kind", kind)]).inc();
+    }
+
+    /// Registers the counters.
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        for (name, help, counter) in [
+            ("autoscaler_rounds", "Autoscaler rounds", &self.rounds),
+            ("autoscaler_microseconds", "Time spent in the autoscaler", &self.round_us),
+            ("autoscaler_failures", "Autoscaler rounds that panicked", &self.failures),
+            ("autoscaler_rejections", "Decisions that were not accepted", &self.rejections),
+            ("machine_orders", "Orders of machines", &self.orders),
+            ("machines_ordered", "Machines of those orders", &self.machines_ordered),
+            ("program_downloads", "Downloads of the program by new machines", &self.downloads),
+        ] {
+            registry.register(name, help, counter.clone());
+        }
+        let errors = self.provider_errors.clone();
+        for kind in ["capacity", "quota", "invalid", "throttled", "transient"] {
+            errors.get_or_create(&[("kind", kind)]).inc_by(0);
+        }
+        registry.register("provider_errors", "Errors that providers reported", errors);
+    }
+}

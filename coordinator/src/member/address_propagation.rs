@@ -1,0 +1,97 @@
+//! Probes coordinators that have moved, reports their new addresses to the others, and commits
+//! them. See [`crate::address_changes`] for the invariants.
+
+use super::certificate_renewal;
+use crate::address_changes::{Known, Peers};
+use crate::member::Member;
+use crate::storage::Peer;
+use futures_util::future::join_all;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use yard_proto::internal::MemberMove;
+
+/// The interval between probes of the coordinators that have moved.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// How long to wait for new addresses to be committed before probing them again.
+const WRITE: Duration = Duration::from_secs(5);
+
+/// Until `stop` is cancelled: probes the coordinators that have moved, reports the changes to all
+/// others, and commits them when this coordinator is the leader.
+pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
+    let mut changes_rx = member.peers.moves().subscribe();
+    let mut previous_address = member.own_address();
+    let work = async {
+        while changes_rx.wait_for(|changes| !changes.is_empty()).await.is_ok() {
+            look(&member).await;
+            let current_address = member.own_address();
+            if current_address != previous_address {
+                // The certificate must list the new address, for third-party clients that verify
+                // host names.
+                let renewed = certificate_renewal::renew(&member);
+                tracing::info!(
+                    from = previous_address,
+                    to = current_address,
+                    ?renewed,
+                    "coordinator address changed"
+                );
+                previous_address = current_address;
+            }
+            sleep(LOOK).await;
+        }
+    };
+    tokio::select! {
+        () = stop.cancelled() => (),
+        () = work => (),
+    }
+}
+
+/// Runs one round: probes the coordinators, and commits the verified changes if this one leads.
+async fn look(member: &Member) {
+    let changes = member.peers.moves();
+    let peers = member.raft.peers();
+    let pending = changes.open(&peers);
+    if pending.is_empty() {
+        return changes.forget_file();
+    }
+    let reports: Vec<MemberMove> = pending
+        .iter()
+        .map(|(id, Known { step: change, .. })| MemberMove {
+            member_id: id.0,
+            from: change.from.clone(),
+            to: change.to.clone(),
+        })
+        .collect();
+    // Probe this coordinator's own new address too: no other coordinator may be running to do so.
+    let should_skip =
+        |id| id == member.id && pending.get(&id).is_none_or(|tracked| tracked.is_there);
+    let targets = peers.iter().filter(|(id, _)| !should_skip(**id));
+    join_all(targets.map(async |(id, peer)| {
+        let address = pending.get(id).map_or(&peer.address, |tracked| &tracked.step.to);
+        match member.peers.search(*id, address, reports.clone()).await {
+            Ok(()) => changes.found(*id, address),
+            Err(error) => {
+                tracing::debug!(member = %id, at = address, %error, "address probe failed")
+            }
+        }
+    }))
+    .await;
+    if !member.leads() {
+        return;
+    }
+    let verified = changes.open(&peers).into_iter().filter(|(_, tracked)| tracked.is_there);
+    let verified: Peers =
+        verified.map(|(id, tracked)| (id, Peer { address: tracked.step.to })).collect();
+    if verified.is_empty() {
+        return;
+    }
+    tracing::info!(there = ?verified, "recording new coordinator addresses");
+    match timeout(WRITE, member.raft.relocate(verified)).await {
+        Ok(Ok(())) => {}
+        // This coordinator or the next leader retries in a later round.
+        Ok(Err(error)) => tracing::debug!(%error, "cannot commit the new addresses yet; retrying"),
+        Err(_) => tracing::warn!("timed out committing the new coordinator addresses"),
+    }
+}
