@@ -11,8 +11,8 @@ use yard_common::state::AssignmentState;
 use yard_core::agent::{Action, Agent, AssignmentId, Change, Desired, Found, Input, Order};
 use yard_core::command::Inventory;
 use yard_core::lease::{Ack, LeaseTimes, Poll, Receipt};
+use yard_core::lease::{LeaseHolder, LeaseState};
 use yard_core::stall::StallReport;
-use yard_lease::{LeaseHolder, LeaseState};
 
 /// Period of renewals.
 const RENEW_US: Us = 750 * MS;

@@ -7,7 +7,7 @@ use crate::world::World;
 use yard_common::id::{LeaderId, LeaseId, MemberId, NodeId};
 use yard_core::command::Command;
 use yard_core::lease::LeaseVote;
-use yard_lease::{Judgement, Verdict};
+use yard_core::lease::{Judgement, Verdict};
 
 impl World {
     /// Asks all members about all nodes, and acts on what they said before.

@@ -12,10 +12,10 @@ use yard_core::command::{
     Actor, Cluster, Command, Envelope, NodeCommand, NodeReport, Rejection, Reply, Stamp,
 };
 use yard_core::event::{Applied, Event as Fact};
+use yard_core::lease::FailureDetector;
 use yard_core::lease::{NodeLease, Receipt};
 use yard_core::locality::Locality;
 use yard_core::mutant;
-use yard_lease::FailureDetector;
 use yard_scheduler::{Budget, Policy, plan};
 
 /// Commands of one entry.

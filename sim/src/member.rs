@@ -6,9 +6,9 @@ use crate::log::{Disk, NOBODY, Position};
 use std::collections::BTreeSet;
 use yard_common::id::MemberId;
 use yard_core::clock::ClusterClock;
+use yard_core::lease::LeaseGrantor;
 use yard_core::lease::LeaseTimes;
 use yard_core::state::State;
-use yard_lease::LeaseGrantor;
 use yard_scheduler::Cache;
 
 /// One member, running or not.

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use yard_common::id::{LeaderId, LeaseId, MemberId, NodeId, RequestId, Sequence};
 use yard_core::agent::{AssignmentId, Desired, Report, ShimEvent};
 use yard_core::command::{Actor, Command, Inventory, Rejection, Reply};
+use yard_core::lease::Intent;
 use yard_core::lease::{Ack, LeaseVote, Question, Receipt, Refusal, Renewal, Terms};
 use yard_core::locality::Kept;
-use yard_lease::Intent;
 
 /// Whoever has an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

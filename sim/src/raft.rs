@@ -16,9 +16,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
 use yard_core::command::{Cluster, Command, Envelope};
+use yard_core::lease::LeaseGrantor;
 use yard_core::lease::{LeaseTimes, Membership, MembershipId};
 use yard_core::state::State;
-use yard_lease::LeaseGrantor;
 
 /// Period of heartbeats. Slower than the real one, to save events.
 pub const BEAT_US: u64 = 250 * MS;

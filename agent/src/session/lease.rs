@@ -22,8 +22,8 @@ use yard_common::heartbeat::{self, INTERVAL_MS_MIN};
 use yard_common::id::{LeaseId, MemberId};
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
 use yard_core::agent::Lease;
+use yard_core::lease::LeaseHolder;
 use yard_core::lease::{Ack, LeaseTimes, Poll, Refusal, Renewal, Terms};
-use yard_lease::LeaseHolder;
 use yard_runtime::shutdown::{CancellationToken, Tasks};
 
 /// How long a kill may take to reach the last process, as in the default times.

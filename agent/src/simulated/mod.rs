@@ -25,7 +25,7 @@ use yard_agent_shim::samples::UsageReport;
 use yard_common::id::{LeaseId, NodeId, RequestId};
 use yard_convert::wire::Payload;
 use yard_core::command::Inventory;
-use yard_lease::LeaseHolder;
+use yard_core::lease::LeaseHolder;
 use yard_proto::convert;
 use yard_proto::internal::{JoinRequest, PutMetricsRequest};
 use yard_runtime::identity::{KeyRequest, Token};

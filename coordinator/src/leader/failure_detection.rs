@@ -15,8 +15,8 @@ use yard_common::id::{LeaderId, MemberId};
 use yard_convert::node_name;
 use yard_convert::wire::{Sweep, Swept};
 use yard_core::command::{Actor, Command, NodeCommand};
+use yard_core::lease::{FailureDetector, Verdict};
 use yard_core::state::State;
-use yard_lease::{FailureDetector, Verdict};
 
 /// The normal time between two sweeps.
 const PERIOD: Duration = Duration::from_millis(500);

@@ -18,10 +18,10 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{MemberId, NodeId};
 use yard_convert::wire::{Sweep, Swept};
+use yard_core::lease::grantor::STILL_MS;
 use yard_core::lease::{Ack, LeaseTimes, LeaseVote, Promise, PromiseRecord, Refusal, Renewal};
+use yard_core::lease::{Intent, Judgement, LeaseGrantor};
 use yard_core::state::State;
-use yard_lease::grantor::STILL_MS;
-use yard_lease::{Intent, Judgement, LeaseGrantor};
 
 /// How often the grantor records that this process is running, even without requests.
 const LIVES: Duration = Duration::from_millis(STILL_MS / 4);

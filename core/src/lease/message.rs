@@ -84,7 +84,7 @@ pub struct PromiseRecord {
 }
 
 /// A coordinator's promise to the leader never to renew a lease again. It is durable before it is
-/// sent. Only `yard_lease::LeaseGrantor` creates promises; all others are decoded from messages.
+/// sent. Only `crate::lease::LeaseGrantor` creates promises; all others are decoded from messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Promise {
     /// The coordinator that promised.

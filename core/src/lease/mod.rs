@@ -103,22 +103,32 @@
 //! `core/tests/suite/lease_model` checks the rules in every state of small clusters, and
 //! `core/tests/suite/lease_random` under random schedules. Both also check that weakening any rule
 //! breaks the protocol.
-//!
-//! The holder, the grantor and the failure detector are in the crate `yard-lease`.
 
 pub mod arbiter;
 pub mod eviction_limit;
+pub mod failure_detector;
+pub mod grantor;
+pub mod holder;
 mod isolation;
+pub mod loss_vote;
 pub mod membership;
 pub mod message;
+mod outvoting;
 pub mod roll;
 pub mod times;
 mod unheard;
 
 pub use arbiter::{Contact, NodeLease, Poll, Question, Receipt, Terms};
 pub use eviction_limit::{EvictionLimit, EvictionLimitRule};
+pub use failure_detector::{FailureDetector, HELD_MS, Verdict};
+pub use grantor::{Intent, Judgement, LeaseGrantor};
+pub use holder::{LeaseHolder, LeaseState};
+pub use loss_vote::{LossVote, Outcome, is_suspect};
 pub use membership::{Membership, MembershipId};
 pub use message::{Ack, LeaseVote, Lift, Lost, Promise, PromiseRecord, Refusal, Renewal};
 pub use roll::{RollId, Rolls};
 pub use times::{Deadline, LEASE_MS_MAX, LEASE_MS_MIN, LeaseTimes, TimesError};
 pub use unheard::LossWait;
+
+#[cfg(test)]
+mod tests;

@@ -3,7 +3,7 @@
 //!
 //! **Invariant:** a node that may run jobs uses either the current arbiter set or the previous one.
 //! The leader starts the next set only when all such nodes have persisted the current one
-//! (`yard_lease::FailureDetector`), and marks a node `Lost` only if the node is outvoted in both
+//! (`crate::lease::FailureDetector`), and marks a node `Lost` only if the node is outvoted in both
 //! sets. A node that was lost, or drained and empty, receives the current set before its next
 //! assignment.
 

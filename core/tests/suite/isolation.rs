@@ -8,11 +8,11 @@ use yard_common::state::NodeState;
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::{Isolation, IsolationClass, JobPlan};
+use yard_core::lease::{FailureDetector, Verdict};
 use yard_core::lease::{LeaseVote, LossWait, Promise};
 use yard_core::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANCE_MS};
 use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::provision::{Capacity, Observation, Provisioning};
-use yard_lease::{FailureDetector, Verdict};
 
 const FENCED: Isolation = Isolation { class: IsolationClass::Fenced, lease_ms: None };
 const STRICT: Isolation = Isolation { class: IsolationClass::Strict, lease_ms: None };

@@ -14,9 +14,9 @@ use yard_core::command::{
     JobCommand, NodeCommand, Placement, Plan, PoolChange, Raise, Reply, Scope, ShareChoice, Stamp,
 };
 use yard_core::job::Isolation;
+use yard_core::lease::{FailureDetector, Judgement, LeaseGrantor};
 use yard_core::lease::{LeaseTimes, LeaseVote, NodeLease, PromiseRecord};
 use yard_core::state::State;
-use yard_lease::{FailureDetector, Judgement, LeaseGrantor};
 
 /// The shortest fence, so that trials are short.
 pub(super) const FENCE_MS: u64 = yard_common::limits::FENCE_MS_MIN;

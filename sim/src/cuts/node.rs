@@ -5,8 +5,8 @@ use yard_common::id::{LeaseId, NodeId};
 use yard_common::limits::LEASE_MS;
 use yard_core::agent::Lease;
 use yard_core::job::Isolation;
+use yard_core::lease::LeaseHolder;
 use yard_core::lease::{LeaseTimes, Poll, Terms};
-use yard_lease::LeaseHolder;
 
 /// What a kill may take.
 const KILL_US: Us = 200 * MS;

@@ -4,7 +4,7 @@ use super::oracle::{Oracle, PromiseReply};
 use super::world::{Acks, Applied, CONFIGS, Entry, MEMBERS, MemberState, Weakening, World};
 use std::collections::BTreeSet;
 use yard_common::id::MemberId;
-use yard_lease::Outcome;
+use yard_core::lease::Outcome;
 
 /// A state of the whole world.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,7 +11,7 @@ use yard_common::id::{LeaseId, LogIndex, MemberId, NodeId};
 use yard_core::lease::{
     Ack, Deadline, LeaseTimes, Membership, MembershipId, Promise, PromiseRecord, Renewal,
 };
-use yard_lease::{Intent, Judgement, LeaseGrantor, LeaseHolder, LossVote};
+use yard_core::lease::{Intent, Judgement, LeaseGrantor, LeaseHolder, LossVote};
 
 pub(crate) const STEP_MS: u64 = 2_000;
 pub(crate) const MEMBERS: usize = 3;

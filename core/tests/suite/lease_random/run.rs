@@ -12,7 +12,7 @@ use yard_core::lease::{
     Ack, Deadline, LeaseTimes, Lift, Lost, Membership, MembershipId, Promise, PromiseRecord,
     Renewal,
 };
-use yard_lease::{Intent, Judgement, LeaseGrantor, LeaseHolder, LossVote, Outcome};
+use yard_core::lease::{Intent, Judgement, LeaseGrantor, LeaseHolder, LossVote, Outcome};
 
 const NODE: NodeId = NodeId(3);
 const KILL_MS: u64 = 200;

@@ -1,9 +1,9 @@
 //! The coordinators' vote on whether an unreachable node is lost.
 
+use crate::lease::membership::{Membership, MembershipId};
+use crate::lease::message::{Lift, Lost, Promise};
 use std::collections::BTreeMap;
 use yard_common::id::{LeaseId, MemberId, NodeId};
-use yard_core::lease::membership::{Membership, MembershipId};
-use yard_core::lease::message::{Lift, Lost, Promise};
 
 /// The time without a heartbeat after which a node is suspect, in milliseconds. Preparations for
 /// its loss may begin then, but must have no side effects, since the node may be healthy.

@@ -1,19 +1,19 @@
 //! The leader's failure detector: collects the coordinators' votes on unreachable nodes, and
 //! derives commands from them.
 
-use crate::loss_vote::SUSPECT_MS;
-use crate::outvoting::Outvoting;
-use crate::{LossVote, Outcome, is_suspect};
+use crate::command::{Cluster, NodeCommand};
+use crate::lease::loss_vote::SUSPECT_MS;
+use crate::lease::outvoting::Outvoting;
+use crate::lease::{
+    EvictionLimit, EvictionLimitRule, LeaseVote, Lift, Lost, Membership, NodeLease, Receipt,
+};
+use crate::lease::{LossVote, Outcome, is_suspect};
+use crate::mutant;
+use crate::state::{Node, State};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::heartbeat;
 use yard_common::id::{LeaseId, MemberId, NodeId};
 use yard_common::state::NodeState;
-use yard_core::command::{Cluster, NodeCommand};
-use yard_core::lease::{
-    EvictionLimit, EvictionLimitRule, LeaseVote, Lift, Lost, Membership, NodeLease, Receipt,
-};
-use yard_core::mutant;
-use yard_core::state::{Node, State};
 
 /// How long an agent's report that it holds its lease stays valid, in milliseconds.
 pub const HELD_MS: u64 = 5_000;

@@ -1,11 +1,11 @@
 //! Tests of the commands that the failure detector derives from missed heartbeats and promises.
 
 use super::*;
-use crate::{Judgement, LeaseGrantor, LeaseHolder};
+use crate::command::{Access, Actor, Cluster, Command, Envelope, Inventory, Scope, Stamp};
+use crate::lease::{Judgement, LeaseGrantor, LeaseHolder};
+use crate::lease::{LeaseTimes, Lost, Promise};
 use yard_common::Amounts;
 use yard_common::id::{BootId, ClusterId, LeaderId, LogIndex, PoolId, PrincipalId, TokenId};
-use yard_core::command::{Access, Actor, Cluster, Command, Envelope, Inventory, Scope, Stamp};
-use yard_core::lease::{LeaseTimes, Lost, Promise};
 
 const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
 const NODE: NodeId = NodeId(0);

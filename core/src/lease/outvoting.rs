@@ -1,15 +1,15 @@
-//! The leader's side of the [arbiter protocol](yard_core::lease::arbiter): the promises that the
+//! The leader's side of the [arbiter protocol](crate::lease::arbiter): the promises that the
 //! leader needs to mark a node `Lost`, and when it may start the next arbiter set.
 
+use crate::command::Cluster;
+use crate::feature;
+use crate::lease::arbiter::{NodeLease, Receipt, covers};
+use crate::limits::ARBITER_PROMISES_MAX;
+use crate::mutant;
+use crate::state::{Node, State};
 use std::collections::BTreeMap;
 use yard_common::id::NodeId;
 use yard_common::state::NodeState;
-use yard_core::command::Cluster;
-use yard_core::feature;
-use yard_core::lease::arbiter::{NodeLease, Receipt, covers};
-use yard_core::limits::ARBITER_PROMISES_MAX;
-use yard_core::mutant;
-use yard_core::state::{Node, State};
 
 /// The minimum interval between arbiter sets, per node of the fleet, in milliseconds. It grows with
 /// the fleet because every node writes each new set to its disk.

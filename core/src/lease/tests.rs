@@ -1,10 +1,10 @@
 //! Unit tests of the lease holder and the lease grantor.
 
 use super::*;
-use crate::holder::MEMBERSHIPS_KEPT_MAX;
+use crate::lease::holder::MEMBERSHIPS_KEPT_MAX;
+use crate::lease::*;
 use std::collections::BTreeSet;
 use yard_common::id::{LeaseId, LogIndex, MemberId, NodeId};
-use yard_core::lease::*;
 
 const NODE: NodeId = NodeId(5);
 const LEASE: LeaseId = LeaseId(2);

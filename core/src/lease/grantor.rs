@@ -1,13 +1,13 @@
 //! A coordinator's lease grantor: decides which renewals to acknowledge, and when to promise that a
 //! lease is never renewed again.
 
-use crate::loss_vote::SUSPECT_MS;
+use crate::lease::loss_vote::SUSPECT_MS;
+use crate::lease::membership::{Membership, MembershipId};
+use crate::lease::message::{Ack, Promise, PromiseRecord, Refusal, Renewal};
+use crate::lease::times::LeaseTimes;
 use std::collections::BTreeMap;
 use yard_common::heartbeat;
 use yard_common::id::{LeaseId, MemberId, NodeId};
-use yard_core::lease::membership::{Membership, MembershipId};
-use yard_core::lease::message::{Ack, Promise, PromiseRecord, Refusal, Renewal};
-use yard_core::lease::times::LeaseTimes;
 
 /// A longer gap between calls of [`LeaseGrantor::record_liveness`] counts as a stall: the process
 /// was stopped or starved of CPU, or its machine was suspended. In milliseconds.
@@ -393,8 +393,8 @@ impl NodeRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::lease::MembershipId;
     use yard_common::id::LogIndex;
-    use yard_core::lease::MembershipId;
 
     #[test]
     fn a_longer_interval_delays_suspicion_but_not_the_end_of_the_lease() {

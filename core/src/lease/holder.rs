@@ -1,13 +1,13 @@
 //! The lease holder of a node: computes until when the node may rely on its lease.
 
+use crate::agent::Lease;
+use crate::lease::arbiter::{Poll, Terms};
+use crate::lease::membership::Membership;
+use crate::lease::message::{Ack, Renewal};
+use crate::lease::times::{Deadline, LeaseTimes, RENEWALS_PER_LEASE_MAX};
+use crate::mutant;
 use std::collections::{BTreeMap, VecDeque};
 use yard_common::id::{LeaseId, MemberId, NodeId};
-use yard_core::agent::Lease;
-use yard_core::lease::arbiter::{Poll, Terms};
-use yard_core::lease::membership::Membership;
-use yard_core::lease::message::{Ack, Renewal};
-use yard_core::lease::times::{Deadline, LeaseTimes, RENEWALS_PER_LEASE_MAX};
-use yard_core::mutant;
 
 /// The most memberships whose acknowledgments are counted concurrently. During a change, the
 /// acknowledgments of one renewal may name three: old, joint and new.
@@ -281,8 +281,8 @@ impl LeaseHolder {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::lease::MembershipId;
     use yard_common::id::LogIndex;
-    use yard_core::lease::MembershipId;
 
     #[test]
     fn a_longer_duration_applies_only_to_renewals_that_asked_for_it() {
