@@ -668,7 +668,7 @@ mod tests {
     use std::io::ErrorKind;
     use yard_common::spec::run::Launch;
     use yard_common::spec::{Feature, JobSpec};
-    use yard_core::job::{self, Context};
+    use yard_core::compile::{self, Context};
     use yard_core::launch::launcher;
 
     #[test]
@@ -743,7 +743,7 @@ mod tests {
         for yaml in newer_features.filter_map(job_with) {
             let spec = JobSpec::from_yaml(&yaml).unwrap();
             let context = Context::NONE;
-            let compiled = job::compile(&spec, &context);
+            let compiled = compile::compile(&spec, &context);
             let capabilities = compiled.shape.place.needs;
             assert!(capabilities.is_some(), "an agent of 0.1 would get this job and fail:\n{yaml}");
         }

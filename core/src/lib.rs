@@ -18,7 +18,7 @@
 //!
 //! The decisions of leaders and agents:
 //!
-//! - `job`: compiles a job file into the data that decisions need (docs/adr/0005)
+//! - `job`, `compile`: the data of a job that decisions need, and its compiler (docs/adr/0005)
 //! - `fit`: whether a node can run its part of a gang, for the scheduler, apply and `yard why`
 //! - `launch`: the launchers, one file each, and the compiler from a job to the launch spec that an
 //!   agent executes (docs/adr/0034)
@@ -49,6 +49,7 @@ mod apply;
 pub mod batch;
 pub mod clock;
 pub mod command;
+pub mod compile;
 mod detail;
 mod encoding;
 pub mod event;

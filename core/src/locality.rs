@@ -10,8 +10,8 @@
 //! not part of the replicated state, and apply does not read them.
 
 use crate::encoding::hash_on;
+use crate::job::CodeRef;
 use crate::job::JobPlan;
-use crate::launch::CodeRef;
 use crate::table::{Ordered, Shared};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
@@ -155,7 +155,7 @@ mod tests {
         let manifest_hash = std::array::from_fn(|index| index as u8 + 0xa0);
         let code = CodeRef { tree: manifest_hash, bytes: 9, files: 1, revision: None };
         let spec = yard_common::spec::JobSpec::from_yaml("command: a").unwrap();
-        let compiled = crate::job::compile(&spec, &crate::job::Context::NONE);
+        let compiled = crate::compile::compile(&spec, &crate::compile::Context::NONE);
         let compiled = JobPlan { code: Some(Box::new(code)), ..compiled };
         let manifest_hash_hex: String =
             manifest_hash.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -484,21 +484,4 @@ impl Allocation {
     fn ran_ms(&self, now_ms: u64) -> u64 {
         self.limit_from_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
     }
-
-    /// The resources that the allocation counts toward quotas, including its spares.
-    ///
-    /// # Panics
-    /// Never: the sum cannot overflow, because each assignment fits its node.
-    #[must_use]
-    pub fn holding(&self) -> Holding {
-        let assignments =
-            self.shares.iter().map(|assignment| (&assignment.amounts, &assignment.gpus));
-        let spares = self.spares().iter().map(|spare| (&spare.amounts, &spare.gpus));
-        let mut total = Holding { tasks: 1, ..Holding::default() };
-        for (amounts, gpus) in assignments.chain(spares) {
-            total.amounts = total.amounts.checked_add(amounts).expect("shares fit their nodes");
-            total.gpu_parts += gpus.total_parts();
-        }
-        total
-    }
 }

@@ -4,18 +4,14 @@
 //! never parses. A job is compiled once, at submission (`docs/adr/0005`).
 
 mod auto;
-mod compile;
 mod scheduling;
 mod sizing;
 
 pub use crate::agent::Isolation as IsolationClass;
-pub use crate::launch::Decides;
 pub use auto::{Floor, Size};
-pub use compile::{Context, compile};
 pub use sizing::Sizing;
 
 use crate::command::capability;
-use crate::launch::CodeRef;
 use crate::locality::LocalityKeys;
 use crate::portal::Subscription;
 use crate::retry::RetryPolicy;
@@ -159,6 +155,38 @@ impl RequiredPaths {
             _ => None,
         }
     }
+}
+
+/// Which exits decide the outcome of an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Decides {
+    /// The attempt succeeds when every rank exits with 0. Any other exit stops the gang.
+    #[n(0)]
+    EveryRank,
+    /// Only the exit of rank 0 counts, as with the launchers `custom` and `mpi`. That rank runs on
+    /// the first node of the first group.
+    #[n(1)]
+    FirstRank,
+}
+
+/// Refers to a job's code bundle: the files that were uploaded with it. The coordinators keep them
+/// outside of the Raft log.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CodeRef {
+    /// SHA-256 of the bundle's manifest, which lists the hash of each file.
+    #[n(0)]
+    #[cbor(with = "minicbor::bytes")]
+    pub tree: [u8; 32],
+    /// The total size of the files.
+    #[n(1)]
+    pub bytes: u64,
+    /// The number of files.
+    #[n(2)]
+    pub files: u32,
+    /// The git revision of the files, for display. It has a `+` if they have uncommitted changes.
+    #[n(3)]
+    pub revision: Option<Box<str>>,
 }
 
 impl JobPlan {

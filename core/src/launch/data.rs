@@ -1,31 +1,13 @@
 //! The data in a launch spec: code, volumes, inputs, outputs and secrets.
 
 use super::CompileError;
+use crate::job::CodeRef;
 use minicbor::{Decode, Encode};
 use std::fmt;
 use yard_common::id::JobId;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::SecretAs;
 use yard_common::spec::storage::{Mount, Output};
-
-/// Refers to a job's code bundle: the files that were uploaded with it. The coordinators keep them
-/// outside of the Raft log.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct CodeRef {
-    /// SHA-256 of the bundle's manifest, which lists the hash of each file.
-    #[n(0)]
-    #[cbor(with = "minicbor::bytes")]
-    pub tree: [u8; 32],
-    /// The total size of the files.
-    #[n(1)]
-    pub bytes: u64,
-    /// The number of files.
-    #[n(2)]
-    pub files: u32,
-    /// The git revision of the files, for display. It has a `+` if they have uncommitted changes.
-    #[n(3)]
-    pub revision: Option<Box<str>>,
-}
 
 /// One volume of a job. Kind and options are strings, so a new kind changes no type here.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -42,7 +42,7 @@ mod volume;
 mod wrapper;
 
 pub use compile::{CompileError, compile};
-pub use data::{CodeRef, InputSpec, MountSpec, OutputPlace, OutputSpec, SecretSpec, Sources};
+pub use data::{InputSpec, MountSpec, OutputPlace, OutputSpec, SecretSpec, Sources};
 pub use file_server::{Export, clients, exports, is_served, on_node, server_of};
 pub use finding::Finding;
 pub use image::{ImageLogin, ImageSpec, Pull};
@@ -64,7 +64,7 @@ pub use spec::{
 pub(crate) use volume::stored_volume;
 pub use volume::volume;
 
-use minicbor::{Decode, Encode};
+use crate::job::Decides;
 use std::net::Ipv6Addr;
 use yard_common::Amounts;
 use yard_common::gpu::GpuCount;
@@ -113,19 +113,6 @@ pub struct Launcher {
     pub program: Option<&'static str>,
     /// Builds the launcher's part of the launch spec for one node of a gang.
     wire: fn(&JobSpec, &Gang<'_>) -> Wiring,
-}
-
-/// Which exits decide the outcome of an attempt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-#[cbor(index_only)]
-pub enum Decides {
-    /// The attempt succeeds when every rank exits with 0. Any other exit stops the gang.
-    #[n(0)]
-    EveryRank,
-    /// Only the exit of rank 0 counts, as with the launchers `custom` and `mpi`. That rank runs on
-    /// the first node of the first group.
-    #[n(1)]
-    FirstRank,
 }
 
 /// A gang, from the point of view of the node whose launch spec is compiled.

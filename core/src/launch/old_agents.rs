@@ -99,8 +99,8 @@ fn is_run_differently(spec: &JobSpec, command: &Command) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use crate::compile::{Context, compile};
     use crate::feature::{self, FEATURE_LEVEL_MAX};
-    use crate::job::{Context, compile};
     use yard_common::id::FeatureLevel;
     use yard_common::spec::JobSpec;
 

@@ -4,8 +4,9 @@
 //! it does not know. It should never get one, since each feature that older agents lack requires a
 //! capability ([`crate::command::capability`]).
 
-use super::data::{CodeRef, InputSpec, MountSpec, OutputSpec, SecretSpec};
+use super::data::{InputSpec, MountSpec, OutputSpec, SecretSpec};
 use super::image::ImageSpec;
+use crate::job::CodeRef;
 use crate::locality::LocalityKeys;
 use crate::retry::CausePattern;
 use minicbor::{Decode, Encode};

@@ -4,7 +4,7 @@
 //! its node returns it without having started it.
 
 use super::checkpoint::{CheckpointWait, StopTimes};
-use super::{Repaired, Spare};
+use super::{Holding, Repaired, Spare};
 use crate::agent::{AssignmentId, Chain, ChainLink};
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GpuGrant;
@@ -150,6 +150,23 @@ impl Share {
 }
 
 impl Allocation {
+    /// The resources that the allocation counts toward quotas, including its spares.
+    ///
+    /// # Panics
+    /// Never: the sum cannot overflow, because each assignment fits its node.
+    #[must_use]
+    pub fn holding(&self) -> Holding {
+        let assignments =
+            self.shares.iter().map(|assignment| (&assignment.amounts, &assignment.gpus));
+        let spares = self.spares().iter().map(|spare| (&spare.amounts, &spare.gpus));
+        let mut total = Holding { tasks: 1, ..Holding::default() };
+        for (amounts, gpus) in assignments.chain(spares) {
+            total.amounts = total.amounts.checked_add(amounts).expect("shares fit their nodes");
+            total.gpu_parts += gpus.total_parts();
+        }
+        total
+    }
+
     /// Whether the ranks of all assignments have exited or were lost with their node. With
     /// `ends_when_reaped`, ranks that have exited must also have been reaped.
     #[must_use]

@@ -10,7 +10,7 @@
 use std::path::{Path, PathBuf};
 use yard_common::Amounts;
 use yard_common::spec::JobSpec;
-use yard_core::job::{self, Context};
+use yard_core::compile::{self, Context};
 use yard_core::launch::{
     Gang, GangNode, LAUNCHERS, LaunchSpec, Network, Program, Route, Sources, Starter, Starts,
     Variable, Word, Wrapper, compile,
@@ -30,7 +30,7 @@ fn golden_files() -> Vec<PathBuf> {
 
 /// The nodes of a job's gang at its minimum size.
 fn gang(spec: &JobSpec) -> Vec<GangNode<'static>> {
-    let plan = job::compile(spec, &Context::NONE);
+    let plan = compile::compile(spec, &Context::NONE);
     let node = |(group, requested): (usize, &job::Group)| {
         let group = u8::try_from(group).unwrap();
         let node = GangNode { group, address: "", ranks: requested.ranks_per_node };

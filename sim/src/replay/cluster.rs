@@ -11,7 +11,8 @@ use yard_common::id::{
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, Bytes};
 use yard_core::command::{Actor, Command, Inventory, NodeCommand, Object, Reply};
-use yard_core::job::{Array, Context, JobPlan, compile};
+use yard_core::compile::{Context, compile};
+use yard_core::job::{Array, JobPlan};
 use yard_core::provision::{
     Bootstrap, Capacity, Evacuation, Instance, NewMachine, Observation, Order, ProvisionCommand,
     Provisioning, Resources, RunningJobs, ServiceKind, ShapeChoice, machine_name,

@@ -15,7 +15,8 @@ use yard_common::{Amounts, Bytes};
 use yard_core::command::{
     Actor, Cluster, Command, DrainPlan, Holder, HolderLimit, LimitScope, NodeCommand, QueueChange,
 };
-use yard_core::job::{Array, CheckpointPolicy, Context, JobPlan, Shape, compile};
+use yard_core::compile::{Context, compile};
+use yard_core::job::{Array, CheckpointPolicy, JobPlan, Shape};
 use yard_core::provision::Resources;
 use yard_core::sharing::{
     Backfill, Entitlement, NewReservation, QueuePolicy, SchedulerSettings, SharingCommand,

@@ -25,7 +25,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::ErrorCode;
 use yard_common::id::{JobId, NodeId, PrincipalId};
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX};
-use yard_core::launch::CodeRef;
+use yard_core::job::CodeRef;
 use yard_core::state::State;
 use yard_proto::internal::{self, TreePiece, TreeSource, put_pack_request};
 use yard_proto::v1::code_service_server::CodeService;

@@ -299,8 +299,8 @@ fn shared_outputs(spec: &JobSpec, compiled: &JobPlan) -> Vec<Warning> {
 mod tests {
     use super::*;
     use yard_common::id::FeatureLevel;
+    use yard_core::compile::{Context, compile};
     use yard_core::feature;
-    use yard_core::job::{Context, compile};
 
     fn fixes(yaml: &str, level: FeatureLevel) -> String {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));

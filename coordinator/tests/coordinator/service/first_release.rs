@@ -14,7 +14,7 @@ use yard_core::command::capability::LAUNCH;
 use yard_core::command::{
     Actor, Command, Condition, JobCommand, Reply, SetupId, SetupReport, Submit,
 };
-use yard_core::job::{Context, compile};
+use yard_core::compile::{Context, compile};
 use yard_proto::internal::Hello;
 use yard_proto::internal::agent_message::What as ToCoordinator;
 use yard_proto::v1;

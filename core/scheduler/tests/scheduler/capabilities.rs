@@ -169,7 +169,7 @@ fn python_options_and_conda_wait_until_all_coordinators_can_read_them() {
         let yaml = format!("command: a\ncode: .\npython: {python}");
         let spec = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap();
         let mut plan = job_needing_launch();
-        let compiled = yard_core::job::compile(&spec, &yard_core::job::Context::NONE);
+        let compiled = yard_core::compile::compile(&spec, &yard_core::compile::Context::NONE);
         plan.shape.place.needs = compiled.shape.place.needs;
         let request = lab.request();
         let new = Box::new(lab.submission(plan));

@@ -188,7 +188,7 @@ proptest! {
     ) {
         let yaml = format!("command: 'true'\narray: '{text}'\n");
         let spec = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap();
-        let compiled = yard_core::job::compile(&spec, &yard_core::job::Context::NONE);
+        let compiled = yard_core::compile::compile(&spec, &yard_core::compile::Context::NONE);
         let indices = TaskIndices::of(&compiled);
         // Without gaps, positions equal user indices, and so need not start at 0.
         let first_position = compiled.tasks().first;

@@ -17,7 +17,7 @@ use yard_common::spec::text::AnyPath;
 use yard_common::spec::{JobFields, JobSpec};
 use yard_common::state::JobState;
 use yard_core::command::{Actor, Reply, Role};
-use yard_core::launch::CodeRef;
+use yard_core::job::CodeRef;
 use yard_core::state::{Job, Made};
 use yard_proto::convert;
 

@@ -9,7 +9,8 @@ use yard_core::command::{
     Access, Actor, Cluster, Command, Envelope, Inventory, JobCommand, NodeCommand, Reply, Scope,
     Stamp, Submit,
 };
-use yard_core::job::{Context, JobPlan, compile};
+use yard_core::compile::{Context, compile};
+use yard_core::job::JobPlan;
 use yard_scheduler::{Budget, Cache, Policy, explain, plan};
 
 const NOW_MS: u64 = 1_000;

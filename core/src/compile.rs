@@ -1,11 +1,11 @@
 //! The job compiler: turns a validated job spec into a [`CompiledJob`].
 
-use super::{
+use crate::command::capability;
+use crate::feature::FEATURE_LEVEL_MAX;
+use crate::job::{
     Array, CheckpointPolicy, Decides, Dependencies, Group, Isolation, IsolationClass, JobPlan,
     NodeSelector, RequestedAmount, RequiredPaths, Shape, Sizing,
 };
-use crate::command::capability;
-use crate::feature::FEATURE_LEVEL_MAX;
 use crate::launch::{self, Sources, launcher, needs_shared};
 use crate::limits::{LOOK_PATH_BYTES_MAX, RETRY_HEALTHY_MS};
 use crate::retry::{RetryPolicy, RetryRule};
