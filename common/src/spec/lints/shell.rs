@@ -203,8 +203,8 @@ impl<'a> Parser<'a> {
     /// Consumes the next token if it is one of `candidates`. Returns whether it did.
     fn eat(&mut self, candidates: &[&str]) -> bool {
         let is_match = self.is_at(candidates);
-        self.rest = &self.rest[usize::from(found)..];
-        found
+        self.rest = &self.rest[usize::from(is_match)..];
+        is_match
     }
 
     fn next(&mut self) -> Option<&'a Token> {
