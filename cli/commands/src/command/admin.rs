@@ -74,7 +74,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 session.client.set_queue(request).await?;
             }
             prefer(session, args).await?;
-            let (what, limit) = if each_user {
+            let (what, limit) = if *each_user {
                 (What::EachOwnerInQueue(name), queue.limit_each_owner)
             } else {
                 (What::Queue(name), queue.limit)
