@@ -46,3 +46,4 @@ pub use amount::{Amounts, Bytes, Cpus};
 pub use cause::ExitCause;
 pub use code::ErrorCode;
 pub use reason::PendingReason;
+pub use spec::time::{format_duration, format_rounded_duration};

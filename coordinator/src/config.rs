@@ -56,10 +56,9 @@ impl Options {
         root.about("Address that users, agents and the other coordinators connect to");
         let listen = root.value("listen", Options::LISTEN, "an address such as \"0.0.0.0:7100\"");
         let default_ms = LeaseTimes::DEFAULT.lease_ms();
-        root.about(
-            "The longest lease that a pool may have, in milliseconds; the same on all coordinators",
-        );
-        let lease_ms = root.number("longest_lease_ms", default_ms, LEASE_MS_MIN..=LEASE_MS_MAX);
+        root.about("The longest lease that a pool may have; the same on all coordinators");
+        let lease_ms =
+            root.duration_ms("longest_lease_ms", default_ms, LEASE_MS_MIN..=LEASE_MS_MAX);
         root.about("Servers from which jobs may mount what they describe themselves");
         let inline_mounts =
             root.list("inline_mounts", INLINE_MOUNTS_MAX, "\"nfs:10.0.0.0/8\" or the like");
@@ -68,11 +67,11 @@ impl Options {
         let evacuated_mib =
             root.number("evacuated_mib", EVACUATED_BYTES >> 20, 0..=EVACUATED_MIB_MAX);
         root.about(
-            "One and a half times the longest usual round trip to another coordinator, in \
-             milliseconds; the same on all coordinators",
+            "One and a half times the longest usual round trip to another coordinator; the same \
+             on all coordinators",
         );
         let round_trip_ms =
-            root.number("round_trip_ms", ROUND_TRIP_MS, ROUND_TRIP_MS..=ROUND_TRIP_MS_MAX);
+            root.duration_ms("round_trip_ms", ROUND_TRIP_MS, ROUND_TRIP_MS..=ROUND_TRIP_MS_MAX);
         let lease = times(lease_ms);
         let own = Options { evacuated_bytes: evacuated_mib << 20, ..Options::new(folder, listen) };
         Some(Options {
@@ -95,8 +94,8 @@ fn disk(root: &mut Section<'_>) -> DiskOptions {
     // A frame of the log must fit into what is kept.
     root.about("Disk space, in MiB, reserved for essential writes when the disk is full");
     let reserve_mib = root.number("disk_reserve_mib", reserve_bytes >> 20, 1..=DISK_MIB_MAX);
-    root.about("Flush time, in milliseconds, above which a leader transfers leadership");
-    let stuck_ms = root.number("disk_stuck_ms", stuck_ms, 100..=60_000);
+    root.about("Flush time above which a leader transfers leadership");
+    let stuck_ms = root.duration_ms("disk_stuck_ms", stuck_ms, 100..=60_000);
     DiskOptions { stuck_ms, floor_bytes: floor_mib << 20, reserve_bytes: reserve_mib << 20 }
 }
 

@@ -117,9 +117,7 @@ pub(crate) async fn drain(
     Drain { reason, deadline }: Drain,
 ) -> Result<Outcome> {
     let parse = |text: &str| {
-        let invalid = |_| {
-            WebError::invalid(format!("invalid deadline {text:?}"), "write a duration such as 30m")
-        };
+        let invalid = |fix: String| WebError::invalid(format!("invalid deadline {text:?}"), &fix);
         text.parse().map(DurationMs::ms).map_err(invalid)
     };
     let deadline_ms = deadline.as_deref().map(parse).transpose()?;

@@ -147,8 +147,8 @@ impl Config {
         let coordinators = root.list("coordinators", MEMBERS_MAX, "\"host:port\"");
         root.about("File with a token from `yard service add`, for the first start");
         let token_file = root.optional("token_file", "a path");
-        root.about("Time limit of each driver call, in milliseconds");
-        let call_timeout_ms = root.number("call_timeout_ms", CALL_TIMEOUT_MS, 100..=600_000);
+        root.about("Time limit of each driver call");
+        let call_timeout_ms = root.duration_ms("call_timeout_ms", CALL_TIMEOUT_MS, 100..=600_000);
         let found = DRIVERS.iter().find(|(known, _)| Some(*known) == name.as_deref());
         let Some(&(driver, read)) = found else {
             // One of these tables is probably right.

@@ -31,7 +31,9 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 use yard_common::ErrorCode;
 use yard_common::decode::{self, LookAlike, NoText};
+use yard_common::format_duration;
 use yard_common::spec::problem::{Problem, shown};
+use yard_common::spec::time::DurationMs;
 use yard_common::spec::tree::{At, Origin};
 
 /// Why a configuration cannot be used.
@@ -364,6 +366,40 @@ impl<'a> Section<'a> {
         Some(list.iter().filter_map(|entry| self.parse_string(key, entry, expected)).collect())
     }
 
+    /// Reads a duration within `range`: a string such as `"30s"`, or an integer of milliseconds.
+    /// Returns `default` if the key is absent.
+    pub fn duration_ms(
+        &mut self,
+        key: &'static str,
+        default: u64,
+        range: RangeInclusive<u64>,
+    ) -> u64 {
+        let min = format_duration(*range.start());
+        let max = format_duration(*range.end());
+        let expected =
+            format!("a duration from \"{min}\" to \"{max}\", or a number of milliseconds");
+        self.record_setting(key, &expected, Some(default.to_string()));
+        let Some(value) = self.take(key) else { return default };
+        let (text, parsed) = if let Some(number) = value.get_ref().as_integer() {
+            (number.as_str(), u64::from_str_radix(number.as_str(), number.radix()).ok())
+        } else if let Some(text) = value.get_ref().as_str() {
+            let Some(duration) = self.parse_string::<DurationMs>(key, value, &expected) else {
+                return default;
+            };
+            (text, Some(duration.ms()))
+        } else {
+            self.report_wrong_type(key, value, &expected);
+            return default;
+        };
+        parsed.filter(|ms| range.contains(ms)).unwrap_or_else(|| {
+            let at = position_of(self.text, value.span().start);
+            let message = "the value is out of range";
+            let fix = format!("write {expected}");
+            self.report_problem(ErrorCode::OutOfRange, at, key, text, message, &fix);
+            default
+        })
+    }
+
     /// Reads an integer within `range`, or returns `default` if the key is absent.
     pub fn number(&mut self, key: &'static str, default: u64, range: RangeInclusive<u64>) -> u64 {
         let expected = format!("a whole number from {} to {}", range.start(), range.end());
@@ -562,7 +598,6 @@ impl<'a> Section<'a> {
 mod tests {
     use super::*;
     use std::net::SocketAddr;
-    use yard_common::spec::time::DurationMs;
 
     #[derive(Debug, PartialEq)]
     struct Settings {
@@ -590,6 +625,21 @@ mod tests {
                 .named("contexts", 2, |name, table| (name.to_string(), table.optional("ca", "x")));
             Some(Settings { listen: listen?, data, peers, lease_ms, retries, strict, contexts })
         })
+    }
+
+    #[test]
+    fn a_duration_is_a_string_or_a_number_of_milliseconds() {
+        let read = |value: &str| {
+            let text = format!("wait_ms = {value}");
+            parse(&text, "yard.toml", |root| Some(root.duration_ms("wait_ms", 5, 100..=120_000)))
+        };
+        for value in ["90_000", "'90s'", "'1m30s'"] {
+            assert_eq!(read(value).unwrap(), 90_000, "{value}");
+        }
+        for value in ["90", "-1", "'3m'", "'90'", "'soon'", "1.5"] {
+            let error = read(value).unwrap_err().to_string();
+            assert!(error.contains("from \"100ms\" to \"2m\""), "{error}");
+        }
     }
 
     #[test]

@@ -6,6 +6,8 @@ use std::io::IsTerminal as _;
 use std::io::Read as _;
 use std::process::ExitCode;
 use std::time::Instant;
+use yard_common::format_duration;
+use yard_common::spec::time::DurationMs;
 use yard_sim::coverage::{Coverage, POINTS};
 use yard_sim::cuts;
 use yard_sim::mutants::{self, MUTANTS, Verdict};
@@ -46,15 +48,14 @@ enum What {
     Replay {
         #[command(flatten)]
         options: traces::Options,
-        /// The time from the order of a machine until it accepts jobs, in seconds.
-        #[arg(long, default_value_t = 180, value_parser = clap::value_parser!(u64).range(..=3_600))]
-        #[arg(conflicts_with = "trace")]
-        boot_s: u64,
-        /// The idle time after which a machine is removed, in seconds.
-        #[arg(long, default_value_t = 600)]
-        #[arg(value_parser = clap::value_parser!(u64).range(..=86_400))]
-        #[arg(conflicts_with = "trace")]
-        idle_s: u64,
+        /// The time from the order of a machine until it accepts jobs: seconds, or such as 3m.
+        #[arg(long = "boot-s", default_value = "3m", conflicts_with = "trace")]
+        #[arg(value_parser = |text: &str| duration_up_to(text, 3_600_000))]
+        boot: DurationMs,
+        /// The idle time after which a machine is removed: seconds, or such as 10m.
+        #[arg(long = "idle-s", default_value = "10m", conflicts_with = "trace")]
+        #[arg(value_parser = |text: &str| duration_up_to(text, 86_400_000))]
+        idle: DurationMs,
     },
     /// Times one decision of the autoscaler on large states.
     TimeAutoscaler,
@@ -78,6 +79,15 @@ enum What {
         #[arg(long, conflicts_with = "only")]
         record: bool,
     },
+}
+
+/// Parses a duration of at most `max_ms`. A bare number is in seconds.
+fn duration_up_to(text: &str, max_ms: u64) -> Result<DurationMs, String> {
+    let duration = DurationMs::parse_with_default_unit(text, "s")?;
+    if duration.ms() > max_ms {
+        return Err(format!("the maximum is {}", format_duration(max_ms)));
+    }
+    Ok(duration)
 }
 
 #[derive(Debug, Args)]
@@ -139,7 +149,7 @@ fn main() -> ExitCode {
         What::Pools(run) => run_schedules("pools", pools::run_seed, pools::COVERAGE, &run),
         What::Shared(run) => run_schedules("shared", shared::run_seed, shared::COVERAGE, &run),
         What::Replay { options, .. } if options.trace.is_some() => replay_trace(&options),
-        What::Replay { boot_s, idle_s, .. } => run_replay(boot_s * 1_000, idle_s * 1_000),
+        What::Replay { boot, idle, .. } => run_replay(boot.ms(), idle.ms()),
         What::TimeAutoscaler => {
             for (name, time) in replay::time_decisions() {
                 println!("decide_{name} {} us", time.as_micros());

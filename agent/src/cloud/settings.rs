@@ -46,8 +46,8 @@ impl Settings {
         root.about("Address of the cloud's metadata service");
         let expected = "an address and port such as \"[fd00:ec2::254]:80\"";
         let endpoint = root.value("cloud_endpoint", SocketAddr::from(DEFAULT_ENDPOINT), expected);
-        root.about("How long before an announced event jobs are stopped, in milliseconds");
-        let lead_ms = root.number("cloud_lead_ms", DEFAULT_LEAD_MS, LEAD_MS_RANGE);
+        root.about("How long before an announced event jobs are stopped");
+        let lead_ms = root.duration_ms("cloud_lead_ms", DEFAULT_LEAD_MS, LEAD_MS_RANGE);
         root.about("Whether Azure may begin an event early once the node is empty");
         let approves = root.flag("cloud_approve", true);
         provider.map(|provider| Settings { provider, endpoint, lead_ms, approves })

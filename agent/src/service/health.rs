@@ -36,11 +36,12 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     let expected = "the path of libnvidia-ml.so.1";
     section.about("Path of the NVML library; default: the system's library search path");
     options.library = section.optional::<PathBuf>("nvml", expected);
-    section.about("Interval between GPU health checks, in milliseconds");
+    section.about("Interval between GPU health checks");
     let every_ms = u64::try_from(options.probe_interval.as_millis()).unwrap_or(u64::MAX);
-    options.probe_interval = Duration::from_millis(section.number("every_ms", every_ms, EVERY_MS));
-    section.about("Timeout for NVML calls, in milliseconds");
-    let timeout_ms = section.number("timeout_ms", GPU_PROBE_MS, TIMEOUT_MS);
+    options.probe_interval =
+        Duration::from_millis(section.duration_ms("every_ms", every_ms, EVERY_MS));
+    section.about("Timeout for NVML calls");
+    let timeout_ms = section.duration_ms("timeout_ms", GPU_PROBE_MS, TIMEOUT_MS);
     options.hang_timeout = Duration::from_millis(timeout_ms);
     section.about("Whether GPUs are checked before each job that uses them");
     options.before_jobs = section.flag("before_jobs", true);

@@ -229,9 +229,9 @@ impl Options {
             REFUSED_ADDRESSES_MAX,
             "\"169.254.169.254\"",
         );
-        root.about("How long the agent may be down after a planned stop, in milliseconds");
+        root.about("How long the agent may be down after a planned stop");
         let range = 1_000..=MAINTENANCE_MS_MAX;
-        options.maintenance_ms = root.number("maintenance_ms", MAINTENANCE_MS, range);
+        options.maintenance_ms = root.duration_ms("maintenance_ms", MAINTENANCE_MS, range);
         root.about("Disk space for cached images, packages and inputs; default: a quarter");
         options.cache_size = root.optional("cache_size", "an amount such as \"200GiB\"");
         options.offered = read_offered(root, options.cpus_bound);

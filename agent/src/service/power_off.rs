@@ -46,6 +46,7 @@ impl Options {
         root.about("Command that powers off an idle node without coordinators; default: none");
         let command = root.list("power_off_command", REBOOT_ARGUMENTS_MAX, "\"argument\"");
         root.about("How long the coordinators must be unreachable before that, in milliseconds");
+        // Only a number: the first-boot script of a VM reads this setting too, in Python.
         let after_ms = root.number("power_off_after_ms", AFTER_MS, 1_000..=POWER_OFF_AFTER_MS_MAX);
         Options { command, after_ms }
     }

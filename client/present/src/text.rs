@@ -32,19 +32,7 @@ pub fn quoted(word: &str) -> String {
 
 /// A duration in its two largest units: `3d4h`, `12m5s`, `0s`.
 pub fn duration(ms: u64) -> String {
-    let seconds = ms / 1_000;
-    let units = [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)];
-    let first = units.iter().position(|(_, size)| seconds >= *size);
-    let Some(first) = first else { return "0s".into() };
-    let mut rest = seconds;
-    let mut text = String::new();
-    for (unit, size) in units.iter().skip(first).take(2) {
-        if rest / size > 0 {
-            text.push_str(&format!("{}{unit}", rest / size));
-        }
-        rest %= size;
-    }
-    text
+    yard_common::format_rounded_duration(ms)
 }
 
 /// A duration to the hundredth or tenth of a second while it is short: `0.04s`, `12.3s`, `2m5s`.

@@ -1,7 +1,11 @@
-//! Times: durations with units, and points in time.
+//! The parser and the printer of all durations and points in time that people write or read.
 //!
 //! Both are whole milliseconds. The calendar is the proleptic Gregorian one, by the day counts
 //! of Howard Hinnant, "chrono-compatible low-level date algorithms" (2013).
+
+mod point;
+
+pub use point::{Day, Direction, Time};
 
 use super::json::Json;
 use super::problem::Issue;
@@ -66,6 +70,17 @@ impl DurationMs {
         self.0
     }
 
+    /// Parses the value of an option in which a bare number has a unit, such as `s`.
+    ///
+    /// # Errors
+    /// What is wrong, and the fix.
+    pub fn parse_with_default_unit(text: &str, unit: &str) -> Result<DurationMs, String> {
+        match text.parse::<u64>() {
+            Ok(count) => format!("{count}{unit}").parse(),
+            Err(_) => text.parse(),
+        }
+    }
+
     pub(crate) const fn seconds(count: u64) -> DurationMs {
         DurationMs(count * SECOND_MS)
     }
@@ -79,19 +94,38 @@ impl DurationMs {
     }
 }
 
+/// Formats milliseconds exactly: `2d`, `1h30m`, `1s500ms`. The parser reads the result back.
+#[must_use]
+pub fn format_duration(ms: impl Into<u128>) -> String {
+    let mut rest = ms.into();
+    if rest == 0 {
+        return "0s".into();
+    }
+    let mut text = String::new();
+    for (unit, size) in UNITS {
+        let count = rest / u128::from(size);
+        if count > 0 {
+            text.push_str(&format!("{count}{unit}"));
+        }
+        rest %= u128::from(size);
+    }
+    text
+}
+
+/// Formats a measured time, rounded down to whole seconds and to its two largest units: `3d4h`.
+#[must_use]
+pub fn format_rounded_duration(ms: u64) -> String {
+    let precision_ms = match ms {
+        DAY_MS.. => HOUR_MS,
+        HOUR_MS.. => MINUTE_MS,
+        _ => SECOND_MS,
+    };
+    format_duration(ms - ms % precision_ms)
+}
+
 impl fmt::Display for DurationMs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0 == 0 {
-            return f.write_str("0s");
-        }
-        let mut rest = self.0;
-        for (unit, size) in UNITS {
-            if rest / size > 0 {
-                write!(f, "{}{unit}", rest / size)?;
-            }
-            rest %= size;
-        }
-        Ok(())
+        f.write_str(&format_duration(self.0))
     }
 }
 
@@ -334,19 +368,13 @@ impl Scalar for NotBefore {
 
     /// A time with its offset, or a delay: `+2h`, `in 2 hours`, `now`.
     fn parse(text: &str) -> Result<NotBefore, Issue> {
-        let rest = text.strip_prefix("now").map_or(text, str::trim_start);
-        if rest.is_empty() && !text.is_empty() {
-            return Ok(NotBefore::After(DurationMs(0)));
-        }
-        if let Some(delay) = rest.strip_prefix('+').or_else(|| rest.strip_prefix("in ")) {
-            return DurationMs::parse(delay.trim_start()).map(NotBefore::After);
-        }
-        // `08:30:00` is a time of day to most, and no delay.
-        match parse_units(text) {
-            Ok(delay) if text != "0" => {
-                DurationMs::new(delay).map(NotBefore::After).ok_or_else(too_long)
+        match Time::read(text, Direction::Future)? {
+            Time::At(wall_ms) => Ok(NotBefore::At(wall_ms)),
+            Time::After(delay) => Ok(NotBefore::After(delay)),
+            // A job file has no time zone. The strict form reports which part is missing.
+            Time::Civil(_) | Time::OfDay { .. } | Time::Ago(_) => {
+                parse_rfc3339(text).map(NotBefore::At)
             }
-            _ => parse_rfc3339(text).map(NotBefore::At),
         }
     }
 

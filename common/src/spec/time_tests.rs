@@ -88,6 +88,45 @@ fn points_in_time_are_exact() {
     assert_eq!(NotBefore::parse("+2h"), Ok(NotBefore::After(delay)));
 }
 
+#[test]
+fn the_direction_decides_the_meaning_of_ambiguous_times() {
+    let noon = Time::OfDay { day: Day::Next, clock_ms: 12 * HOUR_MS };
+    for (text, past, future) in [
+        ("2h", Time::Ago(2 * HOUR_MS), Time::After(DurationMs(2 * HOUR_MS))),
+        ("12:00:00", Time::Ago(12 * HOUR_MS), noon),
+        ("now", Time::After(DurationMs(0)), Time::After(DurationMs(0))),
+        ("1970-01-02", Time::Civil(DAY_MS), Time::Civil(DAY_MS)),
+        ("1970-01-02 01:00+01:00", Time::At(DAY_MS), Time::At(DAY_MS)),
+    ] {
+        assert_eq!(Time::parse(text, Direction::Past), Ok(past), "{text}");
+        assert_eq!(Time::parse(text, Direction::Future), Ok(future), "{text}");
+    }
+    for direction in [Direction::Past, Direction::Future] {
+        assert_eq!(Time::parse("soon", direction), Err(direction.accepted_forms().into()));
+    }
+}
+
+#[test]
+fn a_job_file_refuses_times_that_need_a_time_zone() {
+    for text in ["2027-01-31 08:00", "2027-01-31", "2027-01", "mon 09:00", "08:30:00"] {
+        assert!(Time::parse(text, Direction::Future).is_ok(), "{text}");
+        assert!(NotBefore::parse(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn only_a_bare_number_gets_the_default_unit() {
+    for text in ["180", "3m"] {
+        assert_eq!(DurationMs::parse_with_default_unit(text, "s"), Ok(DurationMs(180_000)));
+    }
+}
+
+#[test]
+fn durations_beyond_the_limit_are_formatted_too() {
+    assert_eq!(format_duration(500 * DAY_MS + 1), "500d1ms");
+    assert_eq!(format_rounded_duration(500 * DAY_MS + 61 * MINUTE_MS), "500d1h");
+}
+
 proptest! {
     #[test]
     fn durations_read_back(ms in 0..=DURATION_MS_MAX) {
@@ -112,6 +151,7 @@ proptest! {
         for text in [text, any] {
             let _ = DurationMs::parse(&text);
             let _ = NotBefore::parse(&text);
+            let _ = Time::parse(&text, Direction::Past);
         }
     }
 }

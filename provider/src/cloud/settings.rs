@@ -226,10 +226,10 @@ impl<T: Clone + Default> PerPool<T> {
 }
 
 pub(crate) fn polling(section: &mut Section<'_>, visibility_ms: u64) -> reconcile::Settings {
-    section.about("How long the cloud may take to show a new VM, in milliseconds");
-    let visibility_ms = section.number("visibility_ms", visibility_ms, 0..=3_600_000);
-    section.about("Time between two lists of the cluster's VMs, in milliseconds");
-    let list_interval_ms = section.number("list_interval_ms", 60_000, 100..=3_600_000);
+    section.about("How long the cloud may take to show a new VM");
+    let visibility_ms = section.duration_ms("visibility_ms", visibility_ms, 0..=3_600_000);
+    section.about("Time between two lists of the cluster's VMs");
+    let list_interval_ms = section.duration_ms("list_interval_ms", 60_000, 100..=3_600_000);
     reconcile::Settings { visibility_ms, list_interval_ms }
 }
 

@@ -54,10 +54,10 @@ pub fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
         let fix = format!("write one line of 1 to {ACCOUNT_BYTES_MAX} bytes");
         section.refuse("account", account, "invalid account name", &fix);
     }
-    section.about("How long `get` may still miss a new VM, in milliseconds");
-    let visibility_ms = section.number("visibility_ms", 60_000, 0..=3_600_000);
-    section.about("Interval between `list` calls, in milliseconds");
-    let list_interval_ms = section.number("list_interval_ms", 60_000, 100..=3_600_000);
+    section.about("How long `get` may still miss a new VM");
+    let visibility_ms = section.duration_ms("visibility_ms", 60_000, 0..=3_600_000);
+    section.about("Interval between `list` calls");
+    let list_interval_ms = section.duration_ms("list_interval_ms", 60_000, 100..=3_600_000);
     Some(Box::new(Command {
         program: Program { path: path?, arguments, directory: "/".into() },
         account: account?,

@@ -3,7 +3,7 @@
 use super::{ProvisioningArgs, ScaleArgs, StopPoolsArgs};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
-use yard_common::spec::time::{DurationMs, read_rfc3339};
+use yard_common::spec::time::{Direction, DurationMs, Time};
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
@@ -87,10 +87,10 @@ pub struct DrainArgs {
     /// Start the drain after this delay, e.g. 2h [default: now]
     #[arg(long = "in", value_name = "DURATION")]
     pub after: Option<DurationMs>,
-    /// Start the drain at this time, e.g. 2027-01-31T08:00+01:00; until then, only jobs that will
-    /// finish in time start
-    #[arg(long, value_name = "TIME", conflicts_with = "after", value_parser = moment)]
-    pub at: Option<u64>,
+    /// Start the drain at this time, e.g. 2027-01-31T08:00+01:00, or "mon 09:00" in your time
+    /// zone; until then, only jobs that will finish in time start
+    #[arg(long, value_name = "TIME", conflicts_with = "after", value_parser = start_time)]
+    pub at: Option<Time>,
     /// Evict jobs that still run this long after the drain starts [default: let them finish]
     #[arg(long, value_name = "DURATION")]
     pub deadline: Option<DurationMs>,
@@ -102,12 +102,9 @@ pub struct DrainArgs {
     pub wait: bool,
 }
 
-/// Parses a time into milliseconds since the Unix epoch.
-fn moment(text: &str) -> Result<u64, &'static str> {
-    read_rfc3339(text).ok_or(
-        "write date, time and offset from UTC, such as 2027-01-31T08:00Z or \
-         2027-01-31T09:00+01:00; or a delay: --in 2h",
-    )
+/// Parses the time at which something starts.
+pub(crate) fn start_time(text: &str) -> Result<Time, String> {
+    Time::parse(&text.to_lowercase(), Direction::Future)
 }
 
 #[derive(Debug, Subcommand)]
@@ -525,25 +522,25 @@ pub struct SnapshotSaveArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// List the stored cluster settings
-    Ls,
-    /// Change a cluster setting (this version defines none)
-    Set {
-        /// Setting name
-        name: String,
-        /// New value of the setting
-        value: String,
-    },
-    /// Delete a stored cluster setting
-    Unset {
-        /// Setting name
-        name: String,
-    },
     /// List the contexts (saved cluster logins) on this machine
     Contexts,
     /// Switch the current context
     Use {
         /// Context name, from `yard config contexts`
         context: String,
+    },
+    /// Deprecated: list the stored cluster settings, which have no effect
+    Ls,
+    /// Deprecated: refuses every name, because cluster settings have no effect
+    Set {
+        /// Setting name
+        name: String,
+        /// New value of the setting
+        value: String,
+    },
+    /// Deprecated: delete a stored cluster setting
+    Unset {
+        /// Setting name
+        name: String,
     },
 }

@@ -3,9 +3,9 @@
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use std::str::FromStr;
-use yard_common::spec::time::{DurationMs, read_rfc3339};
+use yard_common::spec::time::{Direction, Time};
 
-/// A time in the past.
+/// A time in the past. A date or a time without an offset is in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PastTime {
     /// In milliseconds before now.
@@ -27,31 +27,12 @@ impl FromStr for PastTime {
     type Err = String;
 
     fn from_str(text: &str) -> Result<PastTime, String> {
-        let text = text.trim();
-        let time = ["", "Z", "T00:00:00Z", "-01T00:00:00Z"]
-            .iter()
-            .find_map(|end| read_rfc3339(&format!("{text}{end}")));
-        if let Some(wall_ms) = time {
-            return Ok(PastTime::At(wall_ms));
+        match Time::parse(text, Direction::Past)? {
+            Time::At(wall_ms) | Time::Civil(wall_ms) => Ok(PastTime::At(wall_ms)),
+            Time::Ago(ms) => Ok(PastTime::Ago(ms)),
+            Time::After(delay) if delay.ms() == 0 => Ok(PastTime::Ago(0)),
+            Time::After(_) | Time::OfDay { .. } => Err(Direction::Past.accepted_forms().into()),
         }
-        let fix = "write a valid date such as 2027-01-31, or a duration such as 10m or 7d";
-        match age_ms(text.strip_suffix(" ago").unwrap_or(text)) {
-            Ok(ms) => Ok(PastTime::Ago(ms)),
-            Err(_) if text.contains('-') || !text.starts_with(char::is_numeric) => Err(fix.into()),
-            Err(problem) => Err(problem),
-        }
-    }
-}
-
-/// Reads a duration. Unlike that of a job, it may exceed 400 days if it is one number with a unit.
-fn age_ms(text: &str) -> Result<u64, String> {
-    let parse = |text: &str| text.parse().map(DurationMs::ms);
-    let unit = text.trim_start_matches(|digit: char| digit.is_ascii_digit());
-    let count = text[..text.len() - unit.len()].parse::<u64>();
-    let is_unit = unit.trim_start().chars().all(|letter| letter.is_ascii_alphabetic());
-    match (count, parse(&format!("1{unit}"))) {
-        (Ok(count), Ok(unit_ms)) if is_unit => Ok(count.saturating_mul(unit_ms)),
-        _ => parse(text),
     }
 }
 

@@ -406,7 +406,7 @@ pub struct LogsArgs {
     pub tail: Option<u32>,
     /// Show only logs newer than a duration or a time, e.g. 10m or 2027-01-31T08:00:00Z
     #[arg(long, value_name = "WHEN")]
-    pub since: Option<String>,
+    pub since: Option<PastTime>,
     /// Prefix each line with its time in UTC, accurate to about a second
     #[arg(long, short, conflicts_with = "raw")]
     pub timestamps: bool,

@@ -1,7 +1,7 @@
 //! The arguments for scheduling policies.
 
 use clap::{Args, Subcommand, value_parser};
-use yard_common::spec::time::DurationMs;
+use yard_common::spec::time::{DurationMs, Time};
 
 #[derive(Debug, Args)]
 pub struct PolicyArgs {
@@ -64,8 +64,8 @@ pub struct ReserveArgs {
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub nodes: u32,
     /// Start in your time zone: "mon 09:00", "tomorrow 9:00", "2027-01-31 09:00", +2h or now
-    #[arg(long, value_name = "TIME")]
-    pub from: String,
+    #[arg(long, value_name = "TIME", value_parser = super::start_time)]
+    pub from: Time,
     /// Length, such as 4h
     #[arg(long = "for", value_name = "DURATION", value_parser = period)]
     pub length: DurationMs,

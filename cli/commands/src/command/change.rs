@@ -244,7 +244,8 @@ fn new_limit(text: &str, present: Option<u64>) -> Result<u64, Failure> {
     }
     let sign = text.chars().next().filter(|sign| matches!(sign, '+' | '-'));
     let read = |text: &str| {
-        text.parse::<DurationMs>().map_err(|why| Failure::usage(format!("--time-limit: {why}"), ""))
+        text.parse::<DurationMs>()
+            .map_err(|why| Failure::usage(format!("--time-limit {text:?}: {why}"), ""))
     };
     let Some(sign) = sign else { return Ok(read(text)?.ms()) };
     let change = read(&text[1..])?.ms();

@@ -1,12 +1,13 @@
 //! `node drain` and `node undrain`.
 
-use super::file_servers;
 use super::nodes::only_copies;
+use super::{file_servers, local_time};
 use crate::args::DrainArgs;
 use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::session::Session;
 use std::time::Duration;
+use yard_common::spec::time::Time;
 use yard_present::{text, view};
 use yard_proto::v1;
 
@@ -15,9 +16,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Drains nodes, and says what becomes of their jobs.
 pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Failure> {
+    let now = jiff::ZonedDateTime::now();
     for node in &args.nodes {
         let in_ms = match args.at {
-            Some(at_ms) => until(at_ms, &get(session, node).await?.now.unwrap_or_default())?,
+            Some(Time::After(delay)) => delay.ms(),
+            Some(time) => {
+                let at_ms = local_time::wall_ms(&local_time::resolve("--at", time, &now)?);
+                until(at_ms, &get(session, node).await?.now.unwrap_or_default())?
+            }
             None => args.after.map_or(0, |after| after.ms()),
         };
         let deadline_ms = args.deadline.map(|deadline| deadline.ms()).or(args.evict.then_some(0));

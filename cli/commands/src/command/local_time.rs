@@ -1,43 +1,62 @@
-//! Times as people write them, in their own time zone.
+//! Times in the user's time zone.
 
-use jiff::civil::{Date, Time};
+use crate::failure::Failure;
+use jiff::civil::{Date, Time as ClockTime};
+use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ZonedDateTime};
-use yard_common::spec::time::{DurationMs, read_rfc3339};
+use yard_common::spec::time::{Day, Time};
 
-/// Parses `now`, `+2h`, RFC 3339, or an optional day and a time. Without a date, it is the next
-/// such time.
-pub(super) fn parse(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
-    if let Some(wall_ms) = read_rfc3339(text.trim()) {
-        return Some(at(wall_ms)?.to_zoned_datetime(now.time_zone().clone()));
-    }
-    let text = text.trim().to_lowercase();
-    if let Some(delay) = text.strip_prefix('+') {
-        let delay_ms = i64::try_from(delay.parse::<DurationMs>().ok()?.ms()).ok()?;
-        return now.checked_add(SignedDuration::from_millis(delay_ms)).ok();
-    }
-    if text == "now" {
-        return Some(now.clone());
-    }
-    let (day, time) = text.rsplit_once([' ', 't']).unwrap_or(("", &text));
-    let time = ["%H:%M", "%H:%M:%S"].iter().find_map(|form| Time::strptime(form, time).ok())?;
-    let on = |date: Date| date.to_datetime(time).to_zoned_datetime(now.time_zone().clone()).ok();
-    match day.trim() {
-        "today" => on(now.date()),
-        "tomorrow" => on(now.date().tomorrow().ok()?),
-        day if day.contains('-') => on(day.parse().ok()?),
-        day if (1..3).contains(&day.len()) => None,
-        day => {
-            let week = std::iter::successors(Some(now.date()), |date| date.tomorrow().ok()).take(8);
-            let is_it =
-                |date: &Date| date.strftime("%A").to_string().to_lowercase().starts_with(day);
-            week.filter(is_it).filter_map(on).find(|start| start > now)
+/// The moment that the value of `flag` means in the time zone of `now`.
+pub(super) fn resolve(
+    flag: &str,
+    time: Time,
+    now: &ZonedDateTime,
+) -> Result<ZonedDateTime, Failure> {
+    moment(time, now).ok_or_else(|| {
+        Failure::usage(format!("{flag} is too far in the future"), "write an earlier time")
+    })
+}
+
+fn moment(time: Time, now: &ZonedDateTime) -> Option<ZonedDateTime> {
+    let zone = now.time_zone().clone();
+    match time {
+        Time::At(wall_ms) => Some(at(wall_ms)?.to_zoned_datetime(zone)),
+        Time::Civil(ms) => {
+            at(ms)?.to_zoned_datetime(TimeZone::UTC).datetime().to_zoned_datetime(zone).ok()
+        }
+        Time::After(delay) => now.checked_add(duration(delay.ms())?).ok(),
+        Time::Ago(ms) => now.checked_sub(duration(ms)?).ok(),
+        Time::OfDay { day, clock_ms } => {
+            on_day(day, ClockTime::midnight().checked_add(duration(clock_ms)?).ok()?, now)
         }
     }
 }
 
+fn on_day(day: Day, clock: ClockTime, now: &ZonedDateTime) -> Option<ZonedDateTime> {
+    let on = |date: Date| date.to_datetime(clock).to_zoned_datetime(now.time_zone().clone()).ok();
+    let week = std::iter::successors(Some(now.date()), |date| date.tomorrow().ok()).take(8);
+    let mut upcoming = week.filter_map(on).filter(|start| start > now);
+    match day {
+        Day::Today => on(now.date()),
+        Day::Tomorrow => on(now.date().tomorrow().ok()?),
+        Day::Next => upcoming.next(),
+        Day::Weekday(weekday) => upcoming
+            .find(|start| usize::try_from(start.weekday().to_monday_zero_offset()) == Ok(weekday)),
+    }
+}
+
+/// A moment in milliseconds since 1970. Never 0, which requests use for "now".
+pub(super) fn wall_ms(moment: &ZonedDateTime) -> u64 {
+    moment.timestamp().as_millisecond().max(1).unsigned_abs()
+}
+
+fn duration(ms: u64) -> Option<SignedDuration> {
+    Some(SignedDuration::from_millis(ms.try_into().ok()?))
+}
+
 /// A time in the local time zone, such as `Mon 2027-01-04 09:00 CET`.
 pub(super) fn format(wall_ms: u64) -> String {
-    let local = at(wall_ms).unwrap_or_default().to_zoned_datetime(jiff::tz::TimeZone::system());
+    let local = at(wall_ms).unwrap_or_default().to_zoned_datetime(TimeZone::system());
     local.strftime("%a %F %H:%M %Z").to_string()
 }
 
@@ -48,11 +67,12 @@ fn at(wall_ms: u64) -> Option<Timestamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::start_time;
 
     #[test]
     fn times_are_local_and_follow_daylight_saving() {
         // A Friday, two days before the clocks change.
-        let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let now = "2027-03-26T11:00Z".parse::<Timestamp>().unwrap().to_zoned_datetime(zone);
         for (text, utc) in [
             ("mon 09:00", "03-29 07:00"),
@@ -62,13 +82,17 @@ mod tests {
             ("tomorrow 14:00", "03-27 13:00"),
             ("2027-06-01T09:00", "06-01 07:00"),
             ("2027-06-01T09:00Z", "06-01 09:00"),
+            ("2027-06-01 9:00:30", "06-01 07:00"),
+            ("today 8:00", "03-26 07:00"),
             ("+2h", "03-26 13:00"),
+            ("+5M", "03-26 11:05"),
+            ("Now", "03-26 11:00"),
         ] {
-            let found = parse(text, &now).expect(text).timestamp();
+            let found = moment(start_time(text).expect(text), &now).expect(text).timestamp();
             assert_eq!(found.strftime("%m-%d %H:%M").to_string(), utc, "{text}");
         }
         for text in ["mon", "s 09:00", "mon 25:00", "2027-02-30 09:00", "someday 09:00", ""] {
-            assert_eq!(parse(text, &now), None, "{text}");
+            assert!(start_time(text).is_err(), "{text}");
         }
     }
 }

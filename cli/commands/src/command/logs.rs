@@ -1,7 +1,7 @@
 //! What ranks wrote, of one attempt after the other if they are followed.
 
 use super::printer::{PrintOptions, Printer};
-use crate::args::LogsArgs;
+use crate::args::{LogsArgs, PastTime};
 use crate::failure::{Failure, exit};
 use crate::output::say;
 use crate::output_writer::Pipe;
@@ -27,7 +27,7 @@ enum Retries {
 
 /// Prints what ranks wrote.
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failure> {
-    let since_wall_ms = args.since.as_deref().map(parse_since).transpose()?.unwrap_or(0);
+    let since_wall_ms = args.since.map_or(0, PastTime::wall_ms);
     let chosen = resolve_one(session, &args.job).await?;
     let Ok(task) = chosen.only_task() else {
         return logs_of_tasks(session, args, &chosen, since_wall_ms).await;
@@ -266,13 +266,6 @@ fn parse_ranks(list: &str) -> Result<Vec<u32>, Failure> {
     }
 }
 
-/// A moment, or how long ago.
-fn parse_since(text: &str) -> Result<u64, Failure> {
-    let invalid =
-        |fix: String| Failure::usage(format!("--since {text:?} is not a valid time"), fix);
-    text.parse().map(crate::args::PastTime::wall_ms).map_err(invalid)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -290,14 +283,5 @@ mod tests {
         for bad in ["", "x", "0,", "-1", &vec!["1"; RANKS_MAX + 1].join(",")] {
             assert_eq!(parse_ranks(bad).unwrap_err().exit, 64, "{bad}");
         }
-    }
-
-    #[test]
-    fn a_beginning_is_a_duration_or_a_time() {
-        assert_eq!(parse_since("1970-01-01T00:00:09Z").unwrap(), 9_000);
-        let since = parse_since("10m").unwrap();
-        let ago = now_wall_ms() - since;
-        assert!((600_000..660_000).contains(&ago), "{ago}");
-        assert_eq!(parse_since("yesterday").unwrap_err().exit, 64);
     }
 }

@@ -8,7 +8,6 @@ use crate::session::Session;
 use yard_common::gpu::GPU_PARTS;
 use yard_present::view::scheduling as view;
 use yard_proto::v1;
-use yard_sdk::Error;
 
 async fn read(session: &Session) -> Result<v1::GetSchedulingResponse, Failure> {
     Ok(session.client.scheduling(v1::GetSchedulingRequest {}).await?)
@@ -76,15 +75,12 @@ pub(super) async fn share(session: &Session, command: &ShareCommand) -> Result<u
 
 pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8, Failure> {
     let now = jiff::ZonedDateTime::now();
-    let from = local_time::parse(&args.from, &now).ok_or_else(|| {
-        let fix = "write \"mon 09:00\", \"tomorrow 14:30\", \"2027-01-31 09:00\", +2h or now";
-        Error::invalid(format!("--from {:?} is not a time", args.from), fix)
-    })?;
+    let from = local_time::resolve("--from", args.from, &now)?;
     let name = args
         .name
         .clone()
         .unwrap_or_else(|| format!("{:.40}-{}", args.workspace, from.strftime("%m%d-%H%M")));
-    let from_wall_ms = from.timestamp().as_millisecond().max(1).unsigned_abs();
+    let from_wall_ms = local_time::wall_ms(&from);
     let request = v1::CreateReservationRequest {
         name: name.clone(),
         workspace: args.workspace.clone(),

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use yard_common::environment::BATCH_AI_MOUNT_ROOT;
 use yard_common::spec::confidential::is_confidential;
+use yard_common::spec::time::DurationMs;
 use yard_present::text::quoted;
 
 /// An output needs an absolute path, so its volume is also mounted below this one.
@@ -27,7 +28,8 @@ pub(super) fn translate(
     out.set("priority", priority.map(String::from).or_else(|| job.get("priority").text()));
     let limit = job.get("constraints.maxWallClockTime");
     let seconds = limit.text().map(|it| {
-        seconds(&it).ok_or_else(|| limit.invalid("a duration such as PT2H or 1.12:00:00"))
+        seconds(&it)
+            .ok_or_else(|| limit.invalid("a duration of at most 400d, such as PT2H or 1.12:00:00"))
     });
     out.set("time_limit", seconds.transpose()?.map(|it| format!("{it}s")));
     // Shell lines for what a job file cannot express.
@@ -232,30 +234,18 @@ fn docker_size(text: &str) -> Option<String> {
     }
 }
 
-/// Parses `P1DT2H` (ISO 8601), `1.02:00:00` (.NET) or `1 day, 2:00:00` (Azure's CLI).
+/// Reads `P1DT2H` (ISO 8601), `1.02:00:00` (.NET) or `1 day, 2:00:00` (Azure's CLI).
 pub(super) fn seconds(text: &str) -> Option<u64> {
-    let number = |text: &str| text.parse::<u32>().ok().map(u64::from);
-    let Some(iso) = text.strip_prefix('P') else {
-        let parts = text.rsplit([':', '.', ' ']).filter(|it| !it.starts_with("day"));
-        let parts: Vec<u64> = parts.map(number).collect::<Option<_>>()?;
-        let is_whole = text.rfind('.') < text.find(':') && (3..=4).contains(&parts.len());
-        return is_whole.then(|| {
-            parts.iter().zip([1, 60, 3_600, 86_400]).map(|(count, unit)| count * unit).sum()
-        });
+    // A job file has no `.` after the days, and limits each field. ISO 8601 has neither problem.
+    let has_no_fraction = text.rfind('.') < text.find(':');
+    let fields: Vec<&str> =
+        text.split([':', '.', ' ']).filter(|field| !field.starts_with("day")).collect();
+    let text = match fields[..] {
+        [days, hours, minutes, seconds] if has_no_fraction => {
+            format!("P{days}DT{hours}H{minutes}M{seconds}S")
+        }
+        [hours, minutes, seconds] if has_no_fraction => format!("PT{hours}H{minutes}M{seconds}S"),
+        _ => text.into(),
     };
-    let (date, time) = iso.split_once('T').unwrap_or((iso, ""));
-    let sum = |text: &str, units: &[(char, u64)]| -> Option<u64> {
-        let parts = text.split_inclusive(char::is_alphabetic);
-        parts
-            .map(|it| {
-                units
-                    .iter()
-                    .find_map(|(letter, unit)| Some(number(it.strip_suffix(*letter)?)? * unit))
-            })
-            .sum()
-    };
-    Some(
-        sum(date, &[('W', 604_800), ('D', 86_400)])?
-            + sum(time, &[('H', 3_600), ('M', 60), ('S', 1)])?,
-    )
+    Some(text.parse::<DurationMs>().ok()?.ms().div_ceil(1_000))
 }

@@ -83,10 +83,10 @@ fn every_setting_is_translated_or_noted_and_no_secret_is_printed() {
 
 #[test]
 fn durations_have_three_formats() {
-    for text in ["P1DT2H3M", "PT1563M", "1.02:03:00", "26:03:00", "1 day, 2:03:00"] {
+    for text in ["P1DT2H3M", "PT1563M", "1.02:03:00", "26:03:00", "0:1563:00", "1 day, 2:03:00"] {
         assert_eq!(job::seconds(text), Some(93_780), "{text}");
     }
-    for text in ["P1M", "2h", "10", "01:00:00.5", "PT5"] {
+    for text in ["P1M", "P401D", "10", "01:00:00.5", "PT5"] {
         assert_eq!(job::seconds(text), None, "{text}");
     }
 }

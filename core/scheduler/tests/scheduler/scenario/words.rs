@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use yard_common::Bytes;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuRequest};
 use yard_common::id::TaskRange;
+use yard_common::spec::time::DurationMs;
 
 pub(crate) struct Args<'t> {
     pub(crate) plain: Vec<&'t str>,
@@ -67,16 +68,7 @@ impl<'t> Args<'t> {
 
 /// `500ms`, `10s`, `5m`, `2h`
 pub(crate) fn duration_ms(text: &str) -> u64 {
-    let split = text.find(|c: char| !c.is_ascii_digit()).expect("a unit of time");
-    let count: u64 = text[..split].parse().expect(text);
-    count
-        * match &text[split..] {
-            "ms" => 1,
-            "s" => 1_000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            unit => panic!("unit {unit}"),
-        }
+    text.parse::<DurationMs>().expect(text).ms()
 }
 
 /// `8`, `0.5`, `h100:8`, `h100/a100:0.5`, `mig-1g.10gb:2`
