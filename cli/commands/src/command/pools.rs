@@ -66,8 +66,8 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
                 return Err(with_emptying_hint(session, pool, failure).await);
             }
             say(&format!("pool {pool} removed"));
-            if had_budget {
-                say("note: its budget was removed too, and will not apply to a new pool");
+            if let Some(note) = super::spending::removed_budget_note(had_budget) {
+                say(&note);
             }
             if let Some(settings) = managed.and_then(|managed| managed.settings) {
                 unknown_vms::warn(session, &settings.provider).await;

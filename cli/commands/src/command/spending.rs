@@ -5,10 +5,14 @@ use crate::args::{
     BudgetCommand, BudgetPeriod, BudgetScopeArgs, BudgetSetArgs, CostArgs, CostGroup, OverBudget,
 };
 use crate::failure::{Failure, exit};
-use crate::output::say;
+use crate::output::{say, warn};
 use crate::session::Session;
+use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::view::{budget, cost};
 use yard_proto::v1;
+
+/// The feature level that introduced budgets.
+const BUDGETS_LEVEL: u32 = 18;
 
 /// Runs `yard cost`.
 pub(super) async fn cost(session: &Session, args: &CostArgs) -> Result<u8, Failure> {
@@ -34,11 +38,9 @@ pub(super) async fn cost(session: &Session, args: &CostArgs) -> Result<u8, Failu
     let report = session.client.costs(request).await?;
     session.list(&cost::listing(&groups, &report.rows, session.format))?;
     cost::notes(&report).iter().for_each(|note| say(note));
-    // The report is still useful to a user who may not list services.
-    let services = session.client.services(v1::ListServicesRequest {}).await.unwrap_or_default();
-    if services.services.iter().any(|service| !service.unknown_machines.is_empty()) {
-        say("warning: the cost omits VMs that the cluster has no record of; see `yard doctor`");
-    }
+    // The report is still useful if this call fails, for example for lack of permission.
+    let services = session.client.services(v1::ListServicesRequest {}).await;
+    warn(&unknown_vms_warning(services.map_err(Failure::from)));
     Ok(0)
 }
 
@@ -49,6 +51,11 @@ pub(super) async fn budget(session: &Session, command: &BudgetCommand) -> Result
             let answer = list(session).await?;
             session.list(&budget::listing(&answer.budgets, session.format))?;
             answer.budgets.iter().for_each(|one| print_findings(one, &answer));
+            if answer.budgets.is_empty() {
+                let status = session.client.status(v1::StatusRequest::default()).await;
+                let level = status.map(|status| status.feature_level).map_err(Failure::from);
+                warn(&level_warning(level));
+            }
         }
         BudgetCommand::Set(args) => set(session, args).await?,
         BudgetCommand::Rm { scope, period } => remove(session, scope, *period).await?,
@@ -113,10 +120,54 @@ async fn list(session: &Session) -> Result<v1::ListBudgetsResponse, Failure> {
     Ok(session.client.budgets(v1::ListBudgetsRequest {}).await?)
 }
 
-/// Whether a pool has a budget. Coordinators that cannot list budgets have none.
-pub(super) async fn has_budget(session: &Session, pool: &str) -> bool {
-    let budgets = list(session).await.unwrap_or_default().budgets;
-    budgets.iter().any(|budget| budget.key.as_ref().is_some_and(|key| key.pool == pool))
+/// Whether a pool has a budget. Coordinators that do not know budgets have none.
+pub(super) async fn has_budget(session: &Session, pool: &str) -> Result<bool, Failure> {
+    let budgets = match session.client.budgets(v1::ListBudgetsRequest {}).await {
+        Ok(answer) => answer.budgets,
+        Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => Vec::new(),
+        Err(error) => return Err(error.into()),
+    };
+    Ok(budgets.iter().any(|budget| budget.key.as_ref().is_some_and(|key| key.pool == pool)))
+}
+
+/// What to print about the budget of a removed pool, given the result of [`has_budget`].
+pub(super) fn removed_budget_note(had_budget: Result<bool, Failure>) -> Option<String> {
+    match had_budget {
+        Ok(had_budget) => had_budget
+            .then(|| "note: its budget was removed too, and will not apply to a new pool".into()),
+        Err(Failure { message, .. }) => Some(format!(
+            "warning: cannot check whether the pool had a budget, which is removed with it: \
+             {message}"
+        )),
+    }
+}
+
+/// A warning if a cost report omits VMs, or may do so.
+fn unknown_vms_warning(services: Result<v1::ListServicesResponse, Failure>) -> Option<String> {
+    match services {
+        Ok(answer) => {
+            let exist = answer.services.iter().any(|service| !service.unknown_machines.is_empty());
+            let text = "the cost omits VMs that the cluster has no record of; see `yard doctor`";
+            exist.then(|| text.into())
+        }
+        Err(Failure { message, .. }) => Some(format!(
+            "cannot check whether the cost omits VMs that the cluster has no record of: {message}"
+        )),
+    }
+}
+
+/// A warning if the cluster's feature level is too low for budgets, or may be.
+fn level_warning(feature_level: Result<u32, Failure>) -> Option<String> {
+    match feature_level {
+        Ok(BUDGETS_LEVEL..) => None,
+        Ok(level) => Some(format!(
+            "budgets need feature level {BUDGETS_LEVEL}, and the cluster is at level {level}\n  \
+             fix: upgrade all coordinators, then run `yard cluster raise-level`"
+        )),
+        Err(Failure { message, .. }) => {
+            Some(format!("cannot check whether the cluster supports budgets: {message}"))
+        }
+    }
 }
 
 async fn change(
@@ -214,6 +265,29 @@ fn cost_group(group: CostGroup) -> v1::CostGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_check_that_fails_is_reported_with_its_cause() {
+        let failure = || Failure::new(exit::UNREACHABLE, "no coordinator answers", "");
+        for warning in [
+            removed_budget_note(Err(failure())),
+            unknown_vms_warning(Err(failure())),
+            level_warning(Err(failure())),
+        ] {
+            let text = warning.unwrap();
+            assert!(text.contains("cannot check") && text.ends_with("no coordinator answers"));
+        }
+        assert_eq!(removed_budget_note(Ok(false)), None);
+        assert_eq!(unknown_vms_warning(Ok(v1::ListServicesResponse::default())), None);
+    }
+
+    #[test]
+    fn an_empty_list_of_budgets_is_explained_below_their_feature_level() {
+        assert!(
+            level_warning(Ok(17)).unwrap().contains("level 18, and the cluster is at level 17")
+        );
+        assert_eq!(level_warning(Ok(18)), None);
+    }
 
     #[test]
     fn a_limit_is_read_as_people_write_it() {
