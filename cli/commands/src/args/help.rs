@@ -1,6 +1,21 @@
-//! The parts of the help that clap does not derive: command groups and examples.
+//! The parts of the help that clap does not derive: the first page, command groups and examples.
 
 use clap::Command;
+use std::ffi::OsString;
+
+/// The commands of daily work, which `yard` and `yard -h` list.
+const COMMON_COMMANDS: [&str; 12] = [
+    "run", "submit", "ls", "show", "why", "logs", "top", "exec", "cancel", "files", "login", "dev",
+];
+
+const FIRST_PAGE_FOOTER: &str = "\
+Example: yard run --gpus 1 --code . -- python3 train.py
+
+`yard --help` lists all commands and the global options.
+`yard help COMMAND` shows the flags and examples of a command.";
+
+/// A group without examples of its own shows one for each of this many subcommands.
+const GROUP_EXAMPLES_MAX: usize = 3;
 
 /// The top-level commands by audience, in the order of the help.
 pub(super) const GROUPS: [(&str, &str); 6] = [
@@ -40,15 +55,27 @@ Select a job by id (812), name, `last` or `@2` (your second-latest), and array t
 Exit codes: 0 success, 1 rejected, 64 usage error or invalid job file, 66 not found,
 69 no coordinator reachable, 77 permission denied. `run` and `wait` exit with the job's code.";
 
-/// The definition of all commands, with the complete help.
-pub(super) fn documented() -> Command {
-    let root = super::command();
-    let template = format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\nCommands:\n{}\n\
-         Options:\n{{options}}{{after-help}}",
-        overview(&root)
-    );
-    root.help_template(template).after_help(FOOTER).mut_subcommands(|it| with_examples(it, ""))
+/// The definition of all commands with their help, for a command line that prints help.
+/// `--help` and `help` list all commands. Otherwise the top-level help is the first page.
+pub(super) fn documented(arguments: &[OsString]) -> Command {
+    let root = super::command().mut_subcommands(|command| with_examples(command, ""));
+    let heading = "{about-with-newline}\n{usage-heading} {usage}\n";
+    if arguments.iter().any(|argument| argument == "--help" || argument == "help") {
+        let commands = overview(&root);
+        let template =
+            format!("{heading}\nCommands:\n{commands}\nOptions:\n{{options}}{{after-help}}");
+        root.help_template(template).after_help(FOOTER)
+    } else {
+        let commands = common_commands(&root);
+        root.help_template(format!("{heading}\nCommon commands:\n{commands}\n{FIRST_PAGE_FOOTER}"))
+    }
+}
+
+fn common_commands(root: &Command) -> String {
+    let commands = COMMON_COMMANDS.iter().filter_map(|name| root.find_subcommand(name));
+    let rows =
+        commands.map(|command| format!("  {:<7} {}\n", command.get_name(), summary(command)));
+    rows.collect::<Vec<_>>().concat()
 }
 
 /// The grouped list of commands. Scripts find commands in it as in clap's own list: it has no
@@ -75,11 +102,23 @@ pub(super) fn summary(command: &Command) -> String {
 fn with_examples(command: Command, parent: &str) -> Command {
     let path = format!("{parent} {}", command.get_name());
     let path = path.trim_start();
-    let command = command.mut_subcommands(|it| with_examples(it, path));
-    match examples(path) {
-        Some(text) => command.after_help(format!("Examples:\n  {}", text.replace('\n', "\n  "))),
-        None => command,
+    let text = examples(path).map_or_else(|| group_examples(&command, path), String::from);
+    command
+        .mut_subcommands(|subcommand| with_examples(subcommand, path))
+        .after_help(format!("Examples:\n  {}", text.replace('\n', "\n  ")))
+}
+
+/// The first example of each of a group's first subcommands, with its comment.
+fn group_examples(group: &Command, path: &str) -> String {
+    let sections = group
+        .get_subcommands()
+        .filter_map(|subcommand| examples(&format!("{path} {}", subcommand.get_name())));
+    let mut lines = Vec::new();
+    for section in sections.take(GROUP_EXAMPLES_MAX) {
+        let comments = section.lines().take_while(|line| line.starts_with('#')).count();
+        lines.extend(section.lines().take(comments + 1));
     }
+    lines.join("\n")
 }
 
 /// The examples of the command with this path, such as `node drain`.
@@ -109,7 +148,6 @@ mod tests {
     use super::*;
     use crate::args::{Cli, command};
     use clap::error::ErrorKind;
-    use std::ffi::OsString;
 
     fn printed(line: &str) -> clap::Error {
         Cli::of("1", "1", line.split(' ').map(OsString::from)).unwrap_err()
@@ -154,24 +192,38 @@ mod tests {
     }
 
     #[test]
-    fn every_leaf_command_has_examples() {
-        let root = documented();
-        for (path, command) in descendants(&root, "") {
-            let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-            assert!(command.has_subcommands() || text.starts_with("Examples:\n"), "yard {path}");
+    fn every_command_shows_examples_that_the_parser_accepts() {
+        let root = documented(&[]);
+        for (path, command) in descendants(&root, "").into_iter().skip(1) {
+            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            let text = help.strip_prefix("Examples:\n").unwrap_or_default();
+            let lines = text.lines().map(str::trim);
+            let lines: Vec<&str> =
+                lines.filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+            assert!(!lines.is_empty(), "yard {path} has no example");
+            for line in lines {
+                let runs_command = |arguments: &Vec<String>| {
+                    format!("{} ", selected(arguments)).starts_with(&format!("{path} "))
+                };
+                let count = invocations(line).into_iter().filter(runs_command).count();
+                assert!(count > 0, "not an example of {path}: {line}");
+            }
         }
     }
 
     #[test]
-    fn the_parser_accepts_every_example() {
+    fn each_section_of_the_examples_belongs_to_one_command() {
         assert_eq!(sections().count(), EXAMPLES.split("\n\n").count(), "a section has no header");
+        let root = command();
+        let commands = descendants(&root, "");
         for (path, text) in sections() {
             assert_eq!(examples(path), Some(text), "yard {path} has two sections");
-            for line in text.lines().filter(|line| !line.starts_with('#')) {
-                let paths: Vec<String> = invocations(line).iter().map(|it| selected(it)).collect();
-                assert!(paths.iter().any(|it| it == path), "not an example of {path}: {line}");
-            }
+            assert!(commands.iter().any(|(known, _)| known == path), "no command yard {path}");
         }
+    }
+
+    #[test]
+    fn the_parser_accepts_the_examples_of_the_overview() {
         for arguments in FOOTER.lines().flat_map(|line| invocations(line.trim_start())) {
             if let Err(error) = command().try_get_matches_from(arguments) {
                 assert_eq!(error.kind(), ErrorKind::DisplayHelp, "{error}");
@@ -205,8 +257,26 @@ mod tests {
     }
 
     #[test]
+    fn the_first_page_fits_one_screen_and_points_to_the_complete_list() {
+        for (line, is_error) in [("yard", true), ("yard -h", false)] {
+            let error = printed(line);
+            assert_eq!(error.use_stderr(), is_error, "{line}");
+            let help = error.to_string();
+            // The command line and the next prompt take two of the 24 rows.
+            assert!(help.lines().count() <= 22, "{help}");
+            assert!(help.lines().all(|row| row.len() < 80), "{help}");
+            let rows = help.lines().filter_map(|row| row.strip_prefix("  "));
+            let listed: Vec<&str> = rows.filter_map(|row| row.split(' ').next()).collect();
+            assert_eq!(listed, COMMON_COMMANDS);
+            assert!(help.contains("`yard --help`"), "{help}");
+            let example = help.lines().find_map(|row| row.strip_prefix("Example: ")).unwrap();
+            assert_eq!(selected(&invocations(example)[0]), "run");
+        }
+    }
+
+    #[test]
     fn the_overview_lists_every_command_in_one_block() {
-        for line in ["yard", "yard -h", "yard --help", "yard help"] {
+        for line in ["yard --help", "yard help"] {
             let help = printed(line).to_string();
             let (_, rest) = help.split_once("\nCommands:\n").unwrap();
             let (block, options) = rest.split_once("\n\n").unwrap();

@@ -74,7 +74,7 @@ impl Cli {
         // The examples and the command groups are added only when help is about to be printed.
         let found = parse(command()).or_else(|error| match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-                parse(help::documented())
+                parse(help::documented(&words))
             }
             _ => Err(error),
         })?;
@@ -254,7 +254,7 @@ pub enum Command {
         #[arg(value_name = "CODE")]
         code: String,
     },
-    /// List and switch contexts; manage cluster settings
+    /// List and switch contexts (saved cluster logins)
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Print or follow the cluster's events

@@ -9,6 +9,8 @@ use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::pages::Rows;
 
+const NO_EFFECT: &str = "cluster settings are deprecated and have no effect";
+
 /// Settings of the cluster.
 pub(crate) async fn config(
     session: &Session,
@@ -24,6 +26,7 @@ pub(crate) async fn config(
             })
             .await?;
             session.list(&view::admin::settings(&settings))?;
+            say(&format!("warning: {NO_EFFECT}"));
         }
         ConfigCommand::Set { name, value } => {
             check_name(name, valid)?;
@@ -32,7 +35,7 @@ pub(crate) async fn config(
         }
         ConfigCommand::Unset { name } => {
             set_setting(session, name, None).await?;
-            say(&format!("{name} reset to its default"));
+            say(&format!("{name} removed; {NO_EFFECT}"));
         }
         // Of this machine; answered before a cluster is asked.
         ConfigCommand::Contexts | ConfigCommand::Use { .. } => {}
@@ -51,10 +54,9 @@ fn check_name(name: &str, valid: &[&str]) -> Result<(), Failure> {
     if valid.contains(&name) {
         return Ok(());
     }
-    let list = if valid.is_empty() { "none in this version".into() } else { valid.join(", ") };
     let hint = "use `yard pool set`, `yard queue set`, `yard workspace set`, or the configuration \
                 file of the daemon";
-    Err(Failure::usage(format!("unknown setting {name:?}; valid settings: {list}"), hint))
+    Err(Failure::usage(format!("cannot set {name:?}: {NO_EFFECT}"), hint))
 }
 
 #[cfg(test)]
@@ -62,11 +64,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_setting_is_refused_with_the_valid_ones() {
-        assert_eq!(check_name("a", &["a", "b"]), Ok(()));
-        let failure = check_name("c", &["a", "b"]).unwrap_err();
+    fn a_setting_that_nothing_reads_is_refused_with_the_alternatives() {
+        assert_eq!(check_name("a", &["a"]), Ok(()));
+        let failure = check_name("c", &[]).unwrap_err();
         assert_eq!(failure.exit, 64);
-        assert_eq!(failure.message, "unknown setting \"c\"; valid settings: a, b");
-        assert!(check_name("c", &[]).unwrap_err().message.ends_with("none in this version"));
+        assert!(failure.message.contains("\"c\"") && failure.message.ends_with("have no effect"));
+        assert!(failure.hint.contains("yard pool set"));
     }
 }
