@@ -11,6 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use yard_common::format_duration;
 use yard_common::id::PrincipalId;
 use yard_core::provision::Instance;
 use yard_proto::instance::{QUERIES_MAX, TIMEOUT};
@@ -154,7 +155,8 @@ impl Instances {
         for entries in registry.services.values_mut() {
             for entry in entries.extract_if(.., |entry| entry.deadline <= now) {
                 tracing::warn!(host = &*entry.instance.host, "a service instance timed out");
-                let why = format!("no heartbeat was received for {} s", TIMEOUT.as_secs());
+                let limit = format_duration(TIMEOUT.as_millis());
+                let why = format!("no heartbeat was received for {limit}");
                 let _ = entry.close.send(Close::Redirect(why));
             }
         }

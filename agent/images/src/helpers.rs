@@ -21,6 +21,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::time::timeout;
+use yard_common::format_duration;
 use yard_common::image::{DOCKER_HUB, Remote, registry_host};
 use yard_runtime::config::Section;
 
@@ -134,7 +135,7 @@ impl Helper {
         let server = if host == DOCKER_HUB { DOCKER_HUB_SERVER } else { host };
         let limit = Duration::from_millis(HELPER_TIMEOUT_MS);
         let login = match timeout(limit, run(self.command(), server)).await {
-            Err(_) => Err(format!("timed out after {} s", limit.as_secs())),
+            Err(_) => Err(format!("timed out after {}", format_duration(HELPER_TIMEOUT_MS))),
             Ok(Err(error)) => Err(format!("cannot be run ({error})")),
             Ok(Ok((status, output))) if !status.success() => {
                 Err(match error_message(&output, &self.env) {

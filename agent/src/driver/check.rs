@@ -14,6 +14,7 @@ use yard_agent_shim::launch::Orders;
 use yard_agent_sys::{boot_ms, wall_ms};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
+use yard_common::format_rounded_duration;
 use yard_common::gpu::GPU_PARTS;
 use yard_core::agent::{AssignmentId, Ending, Input, Order, ShimEvent, Stop};
 
@@ -175,8 +176,8 @@ impl EventLoop {
         let timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
         let (step, since_ms) =
             step.filter(|_| stop.is_some_and(|stop| stop.cause == timeout_cause))?;
-        let seconds = wall_ms().saturating_sub(since_ms) / 1_000;
-        Some(format!("{step}: not ready after {seconds} s; raise prepare_timeout"))
+        let elapsed = format_rounded_duration(wall_ms().saturating_sub(since_ms));
+        Some(format!("{step}: not ready after {elapsed}; raise prepare_timeout"))
     }
 
     /// Reports a GPU fault to the automaton, for each assignment that uses one of the devices.

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use yard_agent_base::tree::{IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending};
 use yard_agent_sys::wall_ms;
+use yard_common::format_duration;
 
 /// How long to wait for the sweep process to exit after a kill. A hung one is abandoned.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -297,8 +298,8 @@ impl Supervisor {
         let Some(mut running) = self.running.take() else { return };
         let _ = running.child.kill();
         self.failed = running.failed;
-        let seconds = SWEEP_HANG_MS / 1_000;
-        self.on_process_failure(&format!("its removal has hung for {seconds} s"));
+        let limit = format_duration(SWEEP_HANG_MS);
+        self.on_process_failure(&format!("its removal has hung for {limit}"));
         // Reap it on another thread, since the wait may block forever.
         let builder = std::thread::Builder::new().name("yard-sweep-end".into());
         let _ = builder.spawn(move || running.child.wait());

@@ -12,6 +12,7 @@ use tokio::io::AsyncReadExt;
 use tokio::process::{self, Child};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
+use yard_common::format_duration;
 
 /// How long a success is cached, so that a burst of jobs does not run the check once per job.
 const SUCCESS_TTL: Duration = Duration::from_millis(CHECK_VALID_MS);
@@ -80,7 +81,7 @@ async fn run_with_timeout(argv: &[String], time_limit: Duration) -> Result<(), S
         Err(_) => {
             // The child was killed, so this wait is short.
             let _ = child.wait().await;
-            Err(format!("{program}: timed out after {} ms", time_limit.as_millis()))
+            Err(format!("{program}: timed out after {}", format_duration(time_limit.as_millis())))
         }
     }
 }
@@ -158,7 +159,7 @@ mod tests {
         let file = temp_dir.path().join("pid");
         let script = format!("sleep 1000 & echo $! > {}; wait", file.display());
         let why = run_with_timeout(&shell(&script), Duration::from_millis(300)).await.unwrap_err();
-        assert!(why.ends_with("timed out after 300 ms"), "{why}");
+        assert!(why.ends_with("timed out after 300ms"), "{why}");
         let pid = std::fs::read_to_string(&file).unwrap();
         // The kill is asynchronous, and the orphan remains a zombie until its new parent reaps it.
         let is_alive = || {

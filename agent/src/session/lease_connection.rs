@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
+use yard_common::format_duration;
 use yard_common::id::MemberId;
 use yard_convert::wire::{Payload, PayloadError};
 use yard_core::lease::{Ack, Refusal, Renewal};
@@ -85,7 +86,7 @@ pub(super) struct LeaseConnection {
 enum RenewError {
     #[error("invalid coordinator address")]
     Address(#[from] yard_runtime::tls::ConnectError),
-    #[error("no response within {} ms", .0.as_millis())]
+    #[error("no response within {}", format_duration(.0.as_millis()))]
     TimedOut(Duration),
     #[error("{}", link::describe_status(.0))]
     Status(Box<tonic::Status>),

@@ -34,6 +34,7 @@ use yard_agent_shim::launch::Assignment;
 use yard_agent_sys::wall_ms;
 use yard_common::ErrorCode;
 use yard_common::condition::ConditionKind;
+use yard_common::format_rounded_duration;
 use yard_common::id::{FeatureLevel, Incarnation, MemberId, Sequence};
 use yard_convert::wire::{Payload, PayloadError};
 use yard_convert::{ToProto, file_server_told, setup_told};
@@ -430,7 +431,8 @@ impl Stream<'_> {
     fn compare_clocks(&self, coordinator_wall_ms: u64) {
         let off_ms = wall_ms().abs_diff(coordinator_wall_ms);
         let is_off = coordinator_wall_ms > 0 && off_ms > CLOCK_SKEW_MS;
-        let why = format!("the clock differs from the coordinator's by {} s", off_ms / 1_000);
+        let offset = format_rounded_duration(off_ms);
+        let why = format!("the clock differs from the coordinator's by {offset}");
         health::set_finding(&self.shared.findings, ConditionKind::ClockOff, is_off.then_some(why));
     }
 

@@ -20,6 +20,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
+use yard_common::format_duration;
 use yard_common::spec::interpreter::plain_text;
 use yard_core::command::Setup;
 
@@ -135,7 +136,7 @@ impl Run<'_> {
             Some(Ok(Ok(status))) => Some(failed(describe_exit(status), status.code())),
             Some(Ok(Err(error))) => Some(Failure::of(format!("an unknown exit status: {error}"))),
             Some(Err(_)) => {
-                let how = format!("a timeout after {} s", self.setup.timeout_ms / 1_000);
+                let how = format!("a timeout after {}", format_duration(self.setup.timeout_ms));
                 Some(failed(how, None))
             }
             None => {

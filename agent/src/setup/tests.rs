@@ -226,7 +226,7 @@ async fn a_replaced_or_timed_out_run_is_killed_with_its_children() {
     let run = Run { context: &context, number: 9, setup: &setup, pool: "gpu" };
     let outcome = run.finish(std::future::pending()).await;
     let Outcome::Failed(failure) = outcome else { panic!("{outcome:?}") };
-    assert_eq!(failure.how, "a timeout after 0 s");
+    assert_eq!(failure.how, "a timeout after 300ms");
     assert!(!is_alive(&fs::read_to_string(&pid).unwrap()));
 }
 

@@ -29,6 +29,7 @@ use yard_agent_volumes::mounts::{
     UNRESPONSIVE, client_errors, mount, release, run_helper_with, table,
 };
 use yard_agent_volumes::proxy::Proxy;
+use yard_common::format_duration;
 use yard_core::agent::AssignmentId;
 use yard_core::launch::MountSpec;
 use yard_runtime::shutdown::CancellationToken;
@@ -117,8 +118,9 @@ impl Volumes {
             last_mount.is_done = true;
             last_mount.timed_out = mounted.is_none();
         }
-        let timeout_error =
-            || Err(format!("no answer within {} s", MOUNT_TIMEOUT.as_secs()).into());
+        let timeout_error = || {
+            Err(format!("no answer within {}", format_duration(MOUNT_TIMEOUT.as_millis())).into())
+        };
         mounted.unwrap_or_else(timeout_error)
     }
 

@@ -91,7 +91,7 @@ async fn a_prepare_that_times_out_is_killed_with_its_children() {
                 prepare_timeout: 1s";
     assert_eq!(node.run_to_exit(1, yaml).await, FAILED);
     let text = node.output(0, Writer::Prepare, Kind::Err);
-    assert_eq!(text, "the prepare command took longer than its prepare_timeout of 1 s\n");
+    assert_eq!(text, "the prepare command took longer than its prepare_timeout of 1s\n");
     let orphan = node.output(0, Writer::Prepare, Kind::Out).trim().parse().unwrap();
     assert!(!is_alive(orphan), "process {orphan} was left behind");
 }

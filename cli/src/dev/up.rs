@@ -13,6 +13,7 @@ use yard_cli::failure::{Failure, exit};
 use yard_cli::output::say;
 use yard_cli::session::on_wait;
 use yard_client::Client;
+use yard_common::format_duration;
 use yard_common::limits::LEASE_MS;
 use yard_common::name::is_user_name;
 use yard_coordinator::Build;
@@ -310,7 +311,7 @@ pub(super) fn check(layout: &Layout, part: &str, end: Instant) -> Result<(), Fai
     let what = if ended {
         format!("{part} exited during startup")
     } else {
-        format!("{part} is not up after {} s", PATIENCE.as_secs())
+        format!("{part} is not up after {}", format_duration(PATIENCE.as_millis()))
     };
     let message = format!("{what}; its log ends with\n{}", layout.last_lines(part, 8));
     Err(Failure::new(exit::REFUSED, message, format!("see {}", layout.log(part).display())))

@@ -11,6 +11,7 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
+use yard_common::format_duration;
 use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
 use yard_proto::instance::{HEARTBEAT, TIMEOUT};
 use yard_proto::internal::instance_service_client::InstanceServiceClient;
@@ -150,7 +151,7 @@ pub(super) fn send(stream: &mpsc::Sender<InstanceMessage>, what: instance_messag
 }
 
 fn timed_out() -> End {
-    End::Lost(format!("no message for {} s", TIMEOUT.as_secs()))
+    End::Lost(format!("no message for {}", format_duration(TIMEOUT.as_millis())))
 }
 
 fn failed(status: &Status) -> End {

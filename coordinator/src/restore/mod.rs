@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use thiserror::Error;
+use yard_common::format_rounded_duration;
 use yard_common::id::{ClusterId, Incarnation, JobId, LogIndex, MemberId};
 use yard_core::command::{Cluster, Command, Rejection};
 use yard_core::state::State;
@@ -82,8 +83,9 @@ pub enum RestoreError {
     Address(#[source] ConnectError),
     /// The clock is wrong.
     #[error(
-        "the system clock is {behind_s} s behind the time of the backup; set it first: the \
-         new cluster incarnation is derived from it"
+        "the system clock is {} behind the time of the backup; set it first: the \
+         new cluster incarnation is derived from it",
+        format_rounded_duration(.behind_s.saturating_mul(1_000))
     )]
     Clock {
         /// How far.

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
+use yard_common::format_duration;
 use yard_common::id::{BootId, FeatureLevel, LeaseId, MemberId, NodeId};
 use yard_convert::detail::messages;
 use yard_convert::wire::Payload;
@@ -242,7 +243,7 @@ impl Session {
                 Ok(())
             }
             () = sleep_until(silent) => {
-                Err(format!("no message was received for {SESSION_SILENT_MS} ms"))
+                Err(format!("no message was received for {}", format_duration(SESSION_SILENT_MS)))
             }
         }
     }

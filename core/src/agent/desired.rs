@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use thiserror::Error;
 use yard_common::ExitCause;
+use yard_common::format_duration;
 use yard_common::id::{AllocationId, Generation, Incarnation, JobId, LeaseId};
 use yard_common::limits::{CHAIN_TASKS_MAX, DURATION_MS_MAX, NODE_ASSIGNMENTS_MAX};
 
@@ -193,7 +194,11 @@ pub enum DesiredError {
         len: u32,
     },
     /// A duration exceeds the limit.
-    #[error("{field}: {found} ms for assignment {id}; give at most {DURATION_MS_MAX}")]
+    #[error(
+        "{field}: {} for assignment {id}; give at most {}",
+        format_duration(*.found),
+        format_duration(DURATION_MS_MAX)
+    )]
     TooLong {
         /// The name of the field.
         field: &'static str,
@@ -317,7 +322,8 @@ mod tests {
         long.assignments[0].phase =
             DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: u64::MAX };
         assert!(
-            error_text(&long).starts_with("grace_ms: 18446744073709551615 ms for assignment 0/2;")
+            error_text(&long)
+                .starts_with("grace_ms: 213503982334d14h25m51s615ms for assignment 0/2;")
         );
     }
 

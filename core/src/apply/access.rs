@@ -4,7 +4,9 @@
 //! again. Every invalid token gets the same rejection, whatever is wrong with it.
 
 use super::Context;
-use super::validation::{at_most_bytes, between, check_capacity, check_name, check_plain_name};
+use super::validation::{
+    at_most_bytes, between, check_capacity, check_name, check_plain_name, duration_between,
+};
 use crate::command::{Access, Actor, Grant, Object, Rejection, Reply, Role, Scope};
 use crate::detail;
 use crate::feature;
@@ -264,7 +266,7 @@ impl State {
         scope: Scope,
         life_ms: u64,
     ) -> Result<Reply, Rejection> {
-        between("life_ms", life_ms, 1, limits::TOKEN_LIFE_MS_MAX)?;
+        duration_between("life_ms", life_ms, 1, limits::TOKEN_LIFE_MS_MAX)?;
         self.check_token_scope(scope)?;
         if self.tokens.contains(&id) {
             return Err(Rejection::AlreadyExists(Object::Token(id)));

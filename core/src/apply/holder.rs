@@ -6,7 +6,7 @@
 use super::Context;
 use super::cluster::DEFAULT;
 use super::image::check_images;
-use super::validation::{at_most_bytes, between, check_capacity, check_name};
+use super::validation::{at_most_bytes, between, check_capacity, check_name, duration_between};
 use crate::command::{
     Holder, HolderLimit, LimitScope, Object, PoolChange, PoolMount, QueueChange, Rejection, Reply,
     Scope, Setup, SetupId, capability, check_needs,
@@ -237,12 +237,12 @@ impl State {
         }
         check_images(set)?;
         if let Some(fence_ms) = set.fence_ms.filter(|ms| *ms > 0) {
-            between("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
+            duration_between("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
         }
         if set.lease_ms == 0 {
             return Ok(());
         }
-        between("lease_ms", set.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
+        duration_between("lease_ms", set.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
     }
 
     /// The pools that mount a volume for all of their jobs.
@@ -384,8 +384,13 @@ impl State {
         let job_max = set.job_priority_max;
         between("job_priority_max", job_max, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
         let max_ms = set.time_limit_max_ms.unwrap_or(DURATION_MS_MAX);
-        between("time_limit_max_ms", max_ms, 1, DURATION_MS_MAX)?;
-        between("time_limit_default_ms", set.time_limit_default_ms.unwrap_or(1), 1, max_ms)?;
+        duration_between("time_limit_max_ms", max_ms, 1, DURATION_MS_MAX)?;
+        duration_between(
+            "time_limit_default_ms",
+            set.time_limit_default_ms.unwrap_or(1),
+            1,
+            max_ms,
+        )?;
         between("pools", set.pools.len(), 0, HOLDERS_MAX)?;
         let mut pools = set.pools.clone();
         pools.sort_unstable();

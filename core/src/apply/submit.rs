@@ -1,7 +1,7 @@
 //! Submission of jobs, and replacement of jobs that have not started.
 
 use super::Context;
-use super::validation::{between, check_name, limit_reached};
+use super::validation::{between, check_name, duration_between, limit_reached};
 use crate::batch::WorkQueue;
 use crate::command::{Actor, Object, Rejection, Reply, Submit};
 use crate::detail;
@@ -414,7 +414,7 @@ fn check_field_limits(level: FeatureLevel, submit: &Submit) -> Result<(), Reject
         let group = plan.shape.groups.get(usize::from(sizing.group));
         let group = group.ok_or_else(|| Rejection::invalid("spares", detail::no_such_role()))?;
         between("spares", sizing.spares, 0, group.nodes_min.saturating_sub(1))?;
-        between("regrow_after", sizing.regrow_after_ms, 0, limits::REGROW_AFTER_MS_MAX)?;
+        duration_between("regrow_after", sizing.regrow_after_ms, 0, limits::REGROW_AFTER_MS_MAX)?;
     }
     if let Some(array) = &plan.array {
         between("array", array.tasks.len, 1, limits::ARRAY_TASKS_MAX)?;
@@ -427,12 +427,12 @@ fn check_field_limits(level: FeatureLevel, submit: &Submit) -> Result<(), Reject
 
 fn check_durations(plan: &JobPlan) -> Result<(), Rejection> {
     let max_ms = limits::DURATION_MS_MAX;
-    between("stop.grace", plan.grace_ms, 0, max_ms)?;
-    between("prepare_timeout", plan.prepare_ms, 0, max_ms)?;
-    between("isolation.lease", plan.isolation.lease_ms.unwrap_or(1), 1, max_ms)?;
-    between("retry.backoff", plan.retry.backoff_max_ms, 0, max_ms)?;
-    between("retry.healthy", plan.retry.healthy_ms.unwrap_or(0), 0, max_ms)?;
-    between("retry.backoff", plan.retry.backoff_min_ms, 0, plan.retry.backoff_max_ms)
+    duration_between("stop.grace", plan.grace_ms, 0, max_ms)?;
+    duration_between("prepare_timeout", plan.prepare_ms, 0, max_ms)?;
+    duration_between("isolation.lease", plan.isolation.lease_ms.unwrap_or(1), 1, max_ms)?;
+    duration_between("retry.backoff", plan.retry.backoff_max_ms, 0, max_ms)?;
+    duration_between("retry.healthy", plan.retry.healthy_ms.unwrap_or(0), 0, max_ms)?;
+    duration_between("retry.backoff", plan.retry.backoff_min_ms, 0, plan.retry.backoff_max_ms)
 }
 
 fn check_group(level: FeatureLevel, group: &Group) -> Result<(), Rejection> {

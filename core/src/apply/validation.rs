@@ -37,6 +37,19 @@ pub(super) fn between<T: Ord + detail::KeyPart>(
     Err(Rejection::invalid(field, detail::out_of_range(value, min, max)))
 }
 
+/// Checks that `min_ms <= ms <= max_ms`.
+pub(super) fn duration_between(
+    field: &str,
+    ms: u64,
+    min_ms: u64,
+    max_ms: u64,
+) -> Result<(), Rejection> {
+    if (min_ms..=max_ms).contains(&ms) {
+        return Ok(());
+    }
+    Err(Rejection::invalid(field, detail::duration_out_of_range(ms, min_ms, max_ms)))
+}
+
 /// Checks that a text has at most `max` bytes.
 pub(super) fn at_most_bytes(field: &str, text: &[u8], max: usize) -> Result<(), Rejection> {
     if text.len() <= max {

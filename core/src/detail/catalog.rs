@@ -5,21 +5,58 @@
 //! key. A message completes the sentence that `Rejection` starts for the variant that carries it.
 
 use super::{Detail, KeyPart};
+use yard_common::format_duration;
 
 /// Defines one function per entry. Both texts are format strings over the parameters.
+///
+/// The parameters of the entries in `durations` are milliseconds. A key has them as plain numbers,
+/// and a message has them with units, such as `2d`.
 macro_rules! catalog {
-    ($($name:ident($($part:ident),*) key $key:literal message $message:literal;)*) => {
+    (
+        durations {$(
+            $timed:ident($($ms:ident),*) key $timed_key:literal message $timed_message:literal;
+        )*}
+        $($name:ident($($part:ident),*) key $key:literal message $message:literal;)*
+    ) => {
+        $(pub(crate) fn $timed($($ms: u64),*) -> Detail {
+            let key = format!($timed_key);
+            $(let $ms = format_duration($ms);)*
+            Detail::new(format_args!("{key}"), format_args!($timed_message))
+        })*
+
         $(pub(crate) fn $name($($part: impl KeyPart),*) -> Detail {
             Detail::new(format_args!($key), format_args!($message))
         })*
 
         /// The name and key of every entry.
         #[cfg(test)]
-        pub(super) const KEYS: &[(&str, &str)] = &[$((stringify!($name), $key)),*];
+        pub(super) const KEYS: &[(&str, &str)] =
+            &[$((stringify!($timed), $timed_key),)* $((stringify!($name), $key)),*];
     };
 }
 
 catalog! {
+    durations {
+        // Shares its key with `out_of_range`, which released coordinators use for durations too.
+        duration_out_of_range(value, min, max)
+            key "{value} is outside {min} to {max}"
+            message "{value} is out of range; use a duration from {min} to {max}";
+        duration_too_long(ms, max)
+            key "{ms} ms; at most {max}"
+            message "{ms} is too long; the maximum is {max}";
+        setup_timeout_out_of_range(ms, min, max)
+            key "{ms} ms; {min} to {max}"
+            message "{ms} is out of range; use a timeout from {min} to {max}";
+        time_limit_too_long(limit_ms, allowed_ms)
+            key "{limit_ms} ms; the queue allows {allowed_ms} ms"
+            message "{limit_ms} exceeds the queue's maximum of {allowed_ms}; lower it or use \
+                     another queue";
+        time_limit_required(allowed_ms)
+            key "missing; the queue needs one of at most {allowed_ms} ms"
+            message "the queue requires a time limit of at most {allowed_ms}; set one with \
+                     --time-limit";
+    }
+
     // Any field.
     out_of_range(value, min, max)
         key "{value} is outside {min} to {max}"
@@ -36,9 +73,6 @@ catalog! {
     too_many(count, max)
         key "{count}; at most {max}"
         message "{count} entries are too many; the maximum is {max}";
-    duration_too_long(ms, max)
-        key "{ms} ms; at most {max}"
-        message "{ms} ms is too long; the maximum is {max} ms";
     invalid_name(max)
         key "not a legal name: 1 to {max} of a-z, 0-9, - and single _, the first of them a letter \
              or a digit"
@@ -253,9 +287,6 @@ catalog! {
     invalid_setup_command()
         key "a text for bash, without a zero byte"
         message "the command must be a non-empty bash script without NUL bytes";
-    setup_timeout_out_of_range(ms, min, max)
-        key "{ms} ms; {min} to {max}"
-        message "{ms} ms is out of range; use a timeout from {min} to {max} ms";
     variables_unsorted()
         key "sorted by name, each once"
         message "variables must be sorted by name and unique";
@@ -290,7 +321,7 @@ catalog! {
         message "in maintenance, and cannot be marked Lost until the maintenance window ends";
     zero_shutdown_time()
         key "0 ms; how long it may take to stop"
-        message "the time to stop jobs must be more than 0 ms";
+        message "the time to stop jobs must be more than 0s";
     not_drained()
         key "neither drained nor cordoned"
         message "neither drained nor cordoned";
@@ -379,14 +410,6 @@ catalog! {
     zero_time_limit()
         key "0 leaves no time; leave it out"
         message "the time limit must be more than 0; omit it for no limit";
-    time_limit_too_long(limit_ms, allowed_ms)
-        key "{limit_ms} ms; the queue allows {allowed_ms} ms"
-        message "{limit_ms} ms exceeds the queue's maximum of {allowed_ms} ms; lower it or use \
-                 another queue";
-    time_limit_required(allowed_ms)
-        key "missing; the queue needs one of at most {allowed_ms} ms"
-        message "the queue requires a time limit of at most {allowed_ms} ms; set one with \
-                 --time-limit";
     labels_unsorted()
         key "not sorted by key"
         message "labels must be sorted by key";

@@ -125,6 +125,16 @@ fn apply_hashes_a_rejection_as_released() {
 }
 
 #[test]
+fn durations_have_units_in_messages_and_stay_milliseconds_in_keys() {
+    let detail = time_limit_too_long(172_800_000, 5_400_000);
+    assert_eq!(detail.key(), "172800000 ms; the queue allows 5400000 ms");
+    assert!(detail.to_string().starts_with("2d exceeds the queue's maximum of 1h30m;"), "{detail}");
+    let detail = duration_out_of_range(500, 1_000, 60_000);
+    assert_eq!(bytes_of(&detail), bytes_of(&out_of_range(500_u64, 1_000_u64, 60_000_u64)));
+    assert_eq!(detail.to_string(), "500ms is out of range; use a duration from 1s to 1m");
+}
+
+#[test]
 fn released_keys_are_unchanged() {
     let released = include_str!("released_keys.txt").lines();
     let released: Vec<_> = released.map(|line| line.split_once(": ").unwrap()).collect();

@@ -8,6 +8,7 @@
 use super::membership::Membership;
 use crate::limits::{DURATION_MS_MAX, FENCE_ALONE_MS, FENCE_GRACE_MS_MAX, FENCE_MS, TOLERANCE_MS};
 use thiserror::Error;
+use yard_common::format_duration;
 
 /// The largest tolerated rate error of a machine's boot clock, in parts per million: 0.1 %. Crystal
 /// clocks drift by less than 100 ppm; a larger error means a broken machine.
@@ -51,7 +52,7 @@ pub struct LeaseTimes {
 pub enum TimesError {
     /// The lease is too short or too long.
     #[error(
-        "lease_ms is {lease_ms}; use a value from {LEASE_MS_MIN} to {LEASE_MS_MAX} milliseconds"
+        "lease_ms is {}", out_of_range(*.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
     )]
     Lease {
         /// The refused value.
@@ -59,7 +60,7 @@ pub enum TimesError {
     },
     /// Renewals are too rare to tolerate a lost one, or too frequent to be remembered.
     #[error(
-        "renew_ms is {renew_ms}; use a value from {min_ms} to {max_ms} milliseconds for this lease"
+        "renew_ms is {} for this lease", out_of_range(*.renew_ms, *.min_ms, *.max_ms)
     )]
     Renew {
         /// The refused value.
@@ -70,7 +71,7 @@ pub enum TimesError {
         max_ms: u64,
     },
     /// The time for a kill is zero, or too long for the clock slack of this lease to cover.
-    #[error("kill_ms is {kill_ms}; use a value from 1 to {max_ms} milliseconds for this lease")]
+    #[error("kill_ms is {} for this lease", out_of_range(*.kill_ms, 1, *.max_ms))]
     Kill {
         /// The refused value.
         kill_ms: u64,
@@ -79,8 +80,8 @@ pub enum TimesError {
     },
     /// The self-kill times are not in order.
     #[error(
-        "{field} is {value_ms}; use a value from {min_ms} to {DURATION_MS_MAX} milliseconds: \
-         lease, fenced, and fenced alone or tolerant must not shrink in this order"
+        "{field} is {}: lease, fenced, and fenced alone or tolerant must not shrink in this order",
+        out_of_range(*.value_ms, *.min_ms, DURATION_MS_MAX)
     )]
     SelfKill {
         /// The field.
@@ -90,6 +91,13 @@ pub enum TimesError {
         /// The shortest valid time.
         min_ms: u64,
     },
+}
+
+/// A refused value and the valid range, for a message.
+fn out_of_range(value_ms: u64, min_ms: u64, max_ms: u64) -> String {
+    let min = format_duration(min_ms);
+    let max = format_duration(max_ms);
+    format!("{}; use a duration from {min} to {max}", format_duration(value_ms))
 }
 
 impl LeaseTimes {
@@ -299,16 +307,19 @@ mod tests {
     #[test]
     fn errors_for_invalid_times_name_the_fix() {
         let cases = [
-            (LeaseTimes::new(999, 300, 200), "lease_ms is 999; use a value from 1000 to 60000"),
-            (LeaseTimes::new(60_001, 300, 200), "lease_ms is 60001"),
-            (LeaseTimes::new(3_000, 1_001, 200), "renew_ms is 1001; use a value from 47 to 1000"),
-            (LeaseTimes::new(3_000, 46, 200), "renew_ms is 46"),
-            (LeaseTimes::new(3_000, 500, 0), "kill_ms is 0; use a value from 1 to 2993"),
-            (LeaseTimes::new(3_000, 500, 2_994), "kill_ms is 2994"),
-            (LeaseTimes::DEFAULT.with_self_kill(2_999, 9_000, 9_000), "fenced_ms is 2999"),
-            (LeaseTimes::DEFAULT.with_self_kill(9_000, 8_999, 9_000), "fenced_alone_ms is 8999"),
-            (LeaseTimes::DEFAULT.with_self_kill(9_000, 9_000, 8_999), "tolerant_ms is 8999"),
-            (LeaseTimes::DEFAULT.with_self_kill(9_000, 9_000, u64::MAX), "tolerant_ms is 1844674"),
+            (LeaseTimes::new(999, 300, 200), "lease_ms is 999ms; use a duration from 1s to 1m"),
+            (LeaseTimes::new(60_001, 300, 200), "lease_ms is 1m1ms"),
+            (
+                LeaseTimes::new(3_000, 1_001, 200),
+                "renew_ms is 1s1ms; use a duration from 47ms to 1s",
+            ),
+            (LeaseTimes::new(3_000, 46, 200), "renew_ms is 46ms"),
+            (LeaseTimes::new(3_000, 500, 0), "kill_ms is 0s; use a duration from 1ms to 2s993ms"),
+            (LeaseTimes::new(3_000, 500, 2_994), "kill_ms is 2s994ms"),
+            (LeaseTimes::DEFAULT.with_self_kill(2_999, 9_000, 9_000), "fenced_ms is 2s999ms"),
+            (LeaseTimes::DEFAULT.with_self_kill(9_000, 8_999, 9_000), "fenced_alone_ms is 8s999ms"),
+            (LeaseTimes::DEFAULT.with_self_kill(9_000, 9_000, 8_999), "tolerant_ms is 8s999ms"),
+            (LeaseTimes::DEFAULT.with_self_kill(9_000, 9_000, u64::MAX), "tolerant_ms is 2135039"),
         ];
         for (result, text) in cases {
             let error = result.unwrap_err().to_string();

@@ -98,7 +98,7 @@ fn packages_that_take_too_long_are_told_with_what_to_raise_and_not_tried_again()
     let ran = cluster.yard(&[&["run"][..], &RUN, &short].concat()).run();
     assert_ne!(ran.code, 0);
     let why = cluster.yard(&["why", "last"]).ok().out;
-    let line = "not installed within the job's prepare_timeout of 1 s; raise it";
+    let line = "not installed within the job's prepare_timeout of 1s; raise it";
     assert!(why.contains(line) && why.contains("PrepareFailed(Setup)"), "{why}");
 }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep};
+use yard_common::format_duration;
 use yard_core::provision::{ErrorKind, ProviderError};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,7 +64,8 @@ impl Http {
     ) -> Result<Response, ProviderError> {
         while let Some(left) = self.pause(operation, Duration::ZERO) {
             if left > WAIT_MAX {
-                let message = format!("{operation} is throttled for another {} s", left.as_secs());
+                let left = format_duration(left.as_secs() * 1_000);
+                let message = format!("{operation} is throttled for another {left}");
                 return Err(ProviderError { kind: ErrorKind::Throttled, message: message.into() });
             }
             sleep(left).await;

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use yard_autoscaler::reconcile::{Action, Call, Reconciler, Reply, VmRef};
+use yard_common::format_duration;
 use yard_convert::wire::{Payload, PayloadError};
 use yard_core::limits::{BOOT_LOG_BYTES_MAX, OBSERVATIONS_MAX, PROVIDER_MESSAGE_BYTES_MAX};
 use yard_core::provision::{
@@ -162,8 +163,8 @@ impl Caller {
             tracing::info!(call = action, "driver call started");
         }
         let result = timeout(self.limit, self.dispatch(call)).await.unwrap_or_else(|_| {
-            let limit_ms = self.limit.as_millis();
-            Err(transient(format!("{action} timed out after {limit_ms} ms (call_timeout_ms)")))
+            let limit = format_duration(self.limit.as_millis());
+            Err(transient(format!("{action} timed out after {limit} (call_timeout_ms)")))
         });
         let result = result.map_err(clean);
         let elapsed_ms = started.elapsed().as_millis();

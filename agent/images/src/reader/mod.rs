@@ -32,6 +32,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 use yard_agent_base::cgroup::{CgroupSupport, GroupLimits};
 use yard_agent_base::wire::frame;
+use yard_common::format_duration;
 
 /// The cgroup of all readers.
 const CGROUP: &str = "images";
@@ -272,8 +273,10 @@ impl Answer {
     /// The next bytes, which are empty for a keepalive. Returns `None` at the end of the answer.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         while let Some(reader) = &mut self.reader {
-            let seconds = READ_TIMEOUT.as_secs();
-            let timed_out = |_| Failure::of_source(format!("no data received for {seconds} s"));
+            let timed_out = |_| {
+                let limit = format_duration(READ_TIMEOUT.as_millis());
+                Failure::of_source(format!("no data received for {limit}"))
+            };
             match timeout(READ_TIMEOUT, reader.reply())
                 .await
                 .map_err(timed_out)?

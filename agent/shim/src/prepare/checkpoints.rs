@@ -6,6 +6,7 @@ use crate::launch::Sandbox;
 use crate::limits::CHECKPOINT_DIR_MS;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 use yard_core::launch::Checkpoint;
 
 pub(super) struct Checkpoints;
@@ -57,8 +58,8 @@ impl Step for ChooseResume {
             name: "checkpoint selection",
             timeout_ms,
             timeout_message: format!(
-                "scanning checkpoint.dir timed out after {} s",
-                timeout_ms / 1_000
+                "scanning checkpoint.dir timed out after {}",
+                format_duration(timeout_ms)
             ),
             step: PrepareStep::Mount,
             prints_own_error: true,

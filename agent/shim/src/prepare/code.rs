@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::CODE_BUNDLE;
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 
 /// The timeout for unpacking.
 const TIMEOUT_MS: u64 = 5 * 60 * 1_000;
@@ -39,8 +40,8 @@ impl Step for Code {
             name: "the code unpacker",
             timeout_ms: TIMEOUT_MS,
             timeout_message: format!(
-                "unpacking the job's code timed out after {} s",
-                TIMEOUT_MS / 1_000
+                "unpacking the job's code timed out after {}",
+                format_duration(TIMEOUT_MS)
             ),
             step: PrepareStep::Code,
             prints_own_error: true,

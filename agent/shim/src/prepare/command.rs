@@ -4,6 +4,7 @@ use super::{Step, StepProgram};
 use crate::launch::Sandbox;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 
 pub(super) struct Command;
 
@@ -15,13 +16,13 @@ impl Step for Command {
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let Some(process) = sandbox.preparation()? else { return Ok(None) };
         let timeout_ms = sandbox.launch.prepare.as_ref().map_or(0, |prepare| prepare.timeout_ms);
-        let limit_s = timeout_ms / 1_000;
+        let limit = format_duration(timeout_ms);
         Ok(Some(StepProgram {
             process,
             name: "the prepare command",
             timeout_ms,
             timeout_message: format!(
-                "the prepare command took longer than its prepare_timeout of {limit_s} s"
+                "the prepare command took longer than its prepare_timeout of {limit}"
             ),
             step: PrepareStep::Setup,
             prints_own_error: false,

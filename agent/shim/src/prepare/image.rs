@@ -16,6 +16,7 @@ use yard_agent_base::secret_files::SecretDirectory;
 use yard_agent_base::shim_dir::{STAGED_IMAGE, WRITABLE_LAYER};
 use yard_agent_images::root::{Gpus, ImageWorkdir, Root, RootRequest, StagedImage, User};
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 use yard_core::launch::{ImageSpec, SHARED_TEMP};
 
 /// Generous, since a bind-mounted path may be on a slow share, and GPU hooks take time.
@@ -58,8 +59,8 @@ impl Step for Mount {
             name: "container setup",
             timeout_ms: TIMEOUT_MS,
             timeout_message: format!(
-                "image: mounting the image timed out after {} s",
-                TIMEOUT_MS / 1_000
+                "image: mounting the image timed out after {}",
+                format_duration(TIMEOUT_MS)
             ),
             step: PrepareStep::Image,
             prints_own_error: true,

@@ -18,6 +18,7 @@ use yard_agent_data::inputs::{
 };
 use yard_agent_volumes::mounts::{BINDS, Binds, ROOT, Source};
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 use yard_common::limits::CACHE_DISK_PERCENT;
 use yard_core::launch::{InputSpec, MountSpec};
 use yard_core::locality::LocalityKey;
@@ -53,8 +54,8 @@ impl Step for Find {
             name: "the input check",
             timeout_ms: TIMEOUT_MS,
             timeout_message: format!(
-                "inputs: checking the paths timed out after {} s",
-                TIMEOUT_MS / 1_000
+                "inputs: checking the paths timed out after {}",
+                format_duration(TIMEOUT_MS)
             ),
             step: PrepareStep::Mount,
             prints_own_error: true,

@@ -6,6 +6,7 @@ use crate::launch::Sandbox;
 use crate::limits::LOG_EXPORT_DIR_MS;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 
 pub(super) struct OutputDirectory;
 
@@ -21,8 +22,8 @@ impl Step for OutputDirectory {
             name: "the creation of logs.dir",
             timeout_ms: LOG_EXPORT_DIR_MS,
             timeout_message: format!(
-                "logs.dir did not respond within {} s",
-                LOG_EXPORT_DIR_MS / 1_000
+                "logs.dir did not respond within {}",
+                format_duration(LOG_EXPORT_DIR_MS)
             ),
             step: PrepareStep::LogDir,
             prints_own_error: true,

@@ -43,6 +43,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_agent_base::shim_dir::log;
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 use yard_core::locality::LocalityKey;
 
 /// The steps, in execution order.
@@ -175,7 +176,10 @@ fn create_directory(
         process: sandbox.tool(&["/bin/sh", "-c", &line, path])?,
         name: "mkdir",
         timeout_ms: CHECKPOINT_DIR_MS,
-        timeout_message: format!("{field} did not respond within {} s", CHECKPOINT_DIR_MS / 1_000),
+        timeout_message: format!(
+            "{field} did not respond within {}",
+            format_duration(CHECKPOINT_DIR_MS)
+        ),
         step: PrepareStep::Mount,
         prints_own_error: true,
     })

@@ -6,6 +6,7 @@ use std::fs::File;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_volumes::mounts::{BINDS, ROOT};
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 
 /// The timeout for mounting. A source directory may be on a share that does not respond.
 const TIMEOUT_MS: u64 = 30_000;
@@ -40,8 +41,8 @@ impl Step for Mounts {
             name: "the volume mount helper",
             timeout_ms: TIMEOUT_MS,
             timeout_message: format!(
-                "mounts: mounting the volumes timed out after {} s",
-                TIMEOUT_MS / 1_000
+                "mounts: mounting the volumes timed out after {}",
+                format_duration(TIMEOUT_MS)
             ),
             step: PrepareStep::Mount,
             prints_own_error: true,

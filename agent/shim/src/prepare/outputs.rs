@@ -7,6 +7,7 @@ use std::path::Path;
 use yard_agent_base::prepare_error::{EXIT_JOB_ERROR, PrepareError};
 use yard_agent_base::task_files::make_dir;
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 use yard_core::launch::OutputPlace;
 
 /// The timeout for creating the directories.
@@ -97,8 +98,8 @@ impl Step for Outputs {
             name: "mkdir for the output directories",
             timeout_ms: TIMEOUT_MS,
             timeout_message: format!(
-                "creating the output directories timed out after {} s",
-                TIMEOUT_MS / 1_000
+                "creating the output directories timed out after {}",
+                format_duration(TIMEOUT_MS)
             ),
             step: PrepareStep::Mount,
             prints_own_error: true,

@@ -9,6 +9,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_data::packages::{Activation, ENVIRONMENT, EnvironmentRequest};
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 
 pub(super) struct Packages;
 
@@ -33,14 +34,14 @@ impl Step for Packages {
             options: sandbox.launch.python.as_deref().cloned().unwrap_or_default(),
         };
         let order = cache::write_request(&sandbox.shim_dir, Kind::Packages, &order)?;
-        let limit_s = sandbox.launch.prepare_ms.unwrap_or(0) / 1_000;
+        let limit = format_duration(sandbox.launch.prepare_ms.unwrap_or(0));
         Ok(Some(StepProgram {
             process: sandbox.job_helper("python-packages", order, c_string(&code)?)?,
             name: "the Python package installer",
             timeout_ms: sandbox.remaining_prepare_ms(),
             timeout_message: format!(
                 "python: the packages were not installed within the job's prepare_timeout of \
-                 {limit_s} s; raise it"
+                 {limit}; raise it"
             ),
             step: PrepareStep::Code,
             prints_own_error: true,

@@ -9,6 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 use yard_core::launch::SHARED_TEMP;
 
 /// The name by which log filters select this module.
@@ -52,8 +53,8 @@ impl Step for Shared {
             name: "the creation of YARD_SHARED_TEMP",
             timeout_ms: LOG_EXPORT_DIR_MS,
             timeout_message: format!(
-                "shared_dir did not respond within {} s",
-                LOG_EXPORT_DIR_MS / 1_000
+                "shared_dir did not respond within {}",
+                format_duration(LOG_EXPORT_DIR_MS)
             ),
             step: PrepareStep::Mount,
             prints_own_error: true,

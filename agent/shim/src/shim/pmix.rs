@@ -20,6 +20,7 @@ use yard_agent_base::process;
 use yard_agent_base::wire::{Wire, WireError};
 use yard_agent_sys as sys;
 use yard_agent_sys::{Namespace, StartError, StartStep, WaitStatus};
+use yard_common::format_duration;
 
 /// How long the server may take to become ready. Its library may be on a slow share.
 const READY_TIMEOUT_MS: u64 = 60_000;
@@ -304,7 +305,7 @@ impl Shim {
         if let Some(server) = self.rank_server.as_mut().and_then(RankServer::pmix) {
             if matches!(server.state, State::Starting) && server.kill_if_overdue() {
                 server.state =
-                    State::Failed(format!("not ready after {} s", READY_TIMEOUT_MS / 1_000));
+                    State::Failed(format!("not ready after {}", format_duration(READY_TIMEOUT_MS)));
             }
             match &server.state {
                 State::Starting => return Ok(false),

@@ -20,6 +20,7 @@ use yard_agent_sys as sys;
 use yard_agent_sys::{StartError, StartStep, WaitResult, WaitStatus};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
 
 /// Steps that take longer than this are reported to the agent and logged.
 pub(super) const SLOW_STEP_MS: u64 = 500;
@@ -328,7 +329,8 @@ fn failed_step(
 fn log_if_slow(step_index: usize, since_ms: u64) {
     let took_ms = sys::boot_ms().saturating_sub(since_ms);
     if took_ms >= SLOW_STEP_MS {
-        log(format_args!("preparing: {} took {took_ms} ms", STEPS[step_index].name()));
+        let took = format_duration(took_ms);
+        log(format_args!("preparing: {} took {took}", STEPS[step_index].name()));
     }
 }
 

@@ -20,6 +20,7 @@ use yard_agent_base::shim_dir::log;
 use yard_agent_base::wire::Wire;
 use yard_agent_sys as sys;
 use yard_agent_volumes::mounts::Uploads;
+use yard_common::format_duration;
 use yard_core::agent::CheckpointReport;
 
 /// Progress is sent at most this many times per notice period, which keeps the period from
@@ -190,9 +191,8 @@ impl Shim {
             if self.running.is_none() || upload.uploads.are_done() {
                 self.accept_report(upload.wire, &upload.report);
             } else if now_ms >= upload.until_ms {
-                let minutes = CHECKPOINT_WAIT_MS_MAX / 60_000;
-                let problem =
-                    format!("uploading the files to the volume timed out after {minutes} minutes");
+                let limit = format_duration(CHECKPOINT_WAIT_MS_MAX);
+                let problem = format!("uploading the files to the volume timed out after {limit}");
                 refuse(upload.wire, problem);
             } else {
                 // A stop waits for the upload as it does for the save.

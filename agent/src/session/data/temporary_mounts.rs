@@ -24,6 +24,7 @@ use yard_agent_base::account::{Account, AccountPolicy, account_of};
 use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_volumes::mounts::{failed_uploads, flush, kind_of, release};
 use yard_agent_volumes::temporary_mounts::{VolumeSource, volume_for};
+use yard_common::format_duration;
 use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
 use yard_core::launch::MountSpec;
 use yard_proto::internal::member_data::What as Request;
@@ -192,7 +193,9 @@ async fn flush_to_server(program: &Path, directory: &str) -> Result<(), DataErro
             }
         }
     };
-    let timed_out = |_| Err(format!("the flush timed out after {} s", STORE_TIMEOUT.as_secs()));
+    let timed_out = |_| {
+        Err(format!("the flush timed out after {}", format_duration(STORE_TIMEOUT.as_millis())))
+    };
     let result = tokio::select! {
         flushed = timeout(STORE_TIMEOUT, flush(program, directory)) => {
             flushed.unwrap_or_else(timed_out)

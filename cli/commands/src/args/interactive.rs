@@ -44,8 +44,8 @@ impl FromStr for IdleLimit {
         match limit.ms() {
             0 => Ok(IdleLimit(None)),
             1..IDLE_LIMIT_MS_MIN => Err(format!(
-                "the minimum is {}s; write none for no limit",
-                IDLE_LIMIT_MS_MIN / 1_000
+                "the minimum is {}; write none for no limit",
+                yard_common::format_duration(IDLE_LIMIT_MS_MIN)
             )),
             _ => Ok(IdleLimit(Some(limit))),
         }

@@ -2,6 +2,7 @@
 
 use super::doctor::{Finding, finding};
 use crate::text;
+use yard_common::format_duration;
 use yard_proto::v1;
 
 /// A finding if the `longest_lease_ms` of a coordinator is below the lease of a pool.
@@ -18,7 +19,8 @@ pub fn refused(pool: &str, lease_ms: u64, members: &[v1::Member]) -> Option<Find
     );
     let fix = format!(
         "set longest_lease_ms = {lease_ms} or more on every coordinator and restart them in turn, \
-         or run `yard pool set {pool} --lease {longest_ms}ms`"
+         or run `yard pool set {pool} --lease {}`",
+        format_duration(longest_ms)
     );
     Some(finding(problem, fix))
 }

@@ -3,6 +3,7 @@
 use crate::output::{Format, Item};
 use serde_json::{Value, json};
 use yard_common::capability::version_numbers;
+use yard_common::format_duration;
 use yard_common::spec::volume::kinds::Abilities;
 use yard_common::spec::volume::{VolumeKind, bucket};
 use yard_proto::v1;
@@ -122,7 +123,7 @@ fn describe(abilities: &Abilities) -> String {
     let seen = match seen_after_s {
         None => "never: each node has its own".into(),
         Some(0) => "immediately".into(),
-        Some(seconds) => format!("within {seconds} s"),
+        Some(seconds) => format!("within {}", format_duration(u64::from(seconds) * 1_000)),
     };
     format!(
         "rename           {}\nappend           {}\noverwrite        {}\nlocks            {}\n\

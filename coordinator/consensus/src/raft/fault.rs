@@ -6,6 +6,7 @@ use std::sync::Arc;
 use thiserror::Error;
 use tokio::sync::watch;
 use yard_common::ErrorCode;
+use yard_common::format_duration;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
 
 /// Why a member had to stop. Whoever runs it ends the process with this.
@@ -94,7 +95,10 @@ pub enum FatalError {
     #[error("Raft stopped: {0}")]
     Consensus(String),
     /// The disk does not answer, and nobody took the lead over.
-    #[error("the disk has not finished a flush for {0} ms, and no other coordinator took over")]
+    #[error(
+        "the disk has not finished a flush for {}, and no other coordinator took over",
+        format_duration(*.0)
+    )]
     StuckDisk(u64),
 }
 

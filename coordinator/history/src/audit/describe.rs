@@ -1,6 +1,7 @@
 //! Words a command for the audit log. It names fields one by one, so that no secret gets in.
 
 use crate::limits::AUDIT_TEXT_BYTES_MAX;
+use yard_common::format_duration;
 use yard_common::id::{JobId, WorkspaceId};
 use yard_core::command::{
     Access, Actor, Adjust, Cluster, Command, Envelope, Grant, Holder, Interaction, JobCommand,
@@ -83,7 +84,7 @@ fn job(command: &JobCommand, reply: Option<&Reply>) -> AuditRecord {
         JobCommand::Adjust { job, change: Adjust { priority, time_limit_ms, running_max } } => {
             let changes = [
                 priority.map(|it| format!("priority: {it}")),
-                time_limit_ms.map(|ms| format!("time limit: {}s", ms / 1_000)),
+                time_limit_ms.map(|ms| format!("time limit: {}", format_duration(ms))),
                 running_max.map(|it| format!("max running: {it}")),
             ];
             on("set", job, &changes.into_iter().flatten().collect::<Vec<_>>().join(", "))

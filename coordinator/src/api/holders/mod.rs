@@ -12,6 +12,7 @@ use crate::api::shared::read::{View, page_of};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use std::collections::BTreeMap;
+use yard_common::format_duration;
 use yard_common::id::PoolId;
 use yard_convert::{FromProto, FromProtoEnum, SetupCounts, ToProto};
 use yard_core::command::{Command, Holder, HolderLimit, PoolChange, QueueChange, Role};
@@ -183,9 +184,10 @@ impl Api {
         let longest_ms = self.leases.longest().lease_ms();
         if change.lease_ms > longest_ms {
             let problem = format!(
-                "{} ms exceeds the longest lease that the coordinators allow, {longest_ms} ms; \
+                "{} exceeds the longest lease that the coordinators allow, {}; \
                  first raise longest_lease_ms in the configuration of every coordinator",
-                change.lease_ms
+                format_duration(change.lease_ms),
+                format_duration(longest_ms)
             );
             return Err(Refusal::invalid("settings.lease_ms", &problem));
         }

@@ -11,6 +11,7 @@ use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use tonic::Code;
 use yard_common::ErrorCode;
+use yard_common::format_duration;
 use yard_common::id::{LogIndex, PrincipalId};
 use yard_core::command::{Access, Actor, Command, Object, Reply, Role, Scope};
 use yard_proto::convert::page;
@@ -141,7 +142,8 @@ impl Api {
         request: v1::CreateCredentialRequest,
     ) -> Result<v1::CertificateResponse, Refusal> {
         if !CREDENTIAL_LIFE_MS.contains(&request.life_ms) {
-            let problem = format!("{} ms is not between one minute and 365 days", request.life_ms);
+            let lifetime = format_duration(request.life_ms);
+            let problem = format!("{lifetime} is not between one minute and 365 days");
             return Err(Refusal::invalid("life_ms", &problem));
         }
         let id = self.user_to_admit(who, &request.user).await?;

@@ -5,6 +5,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::ErrorCode;
+use yard_common::format_duration;
 use yard_common::id::PrincipalId;
 use yard_common::limits::SESSION_LIFE_MS;
 use yard_core::command::Scope;
@@ -38,7 +39,8 @@ impl Api {
         life_ms: u64,
     ) -> Result<v1::SessionToken, Refusal> {
         if !SESSION_LIFE_MS.contains(&life_ms) {
-            let problem = format!("{life_ms} ms is not between one minute and 30 days");
+            let lifetime = format_duration(life_ms);
+            let problem = format!("{lifetime} is not between one minute and 30 days");
             return Err(Refusal::invalid("life_ms", &problem));
         }
         let what = (TokenKind::Login, Scope::Session { user, life_ms });

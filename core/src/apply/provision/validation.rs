@@ -1,7 +1,7 @@
 //! Limits on the fields of provisioning commands. User input beyond a limit is rejected; a
 //! provider's text is truncated, so that its observation still takes effect.
 
-use crate::apply::validation::{at_most_bytes, between};
+use crate::apply::validation::{at_most_bytes, between, duration_between};
 use crate::command::Rejection;
 use crate::detail;
 use crate::limits::{
@@ -31,9 +31,14 @@ pub(super) fn check_settings(settings: &Provisioning) -> Result<(), Rejection> {
     if min > max {
         return Err(Rejection::invalid("min", detail::above_max(min, max)));
     }
-    between("idle_ms", settings.idle_ms, 0, DURATION_MS_MAX)?;
-    between("boot_timeout_ms", settings.boot_timeout_ms, BOOT_TIMEOUT_MS_MIN, BOOT_TIMEOUT_MS_MAX)?;
-    between("keep_ms_max", settings.keep_ms_max.unwrap_or(0), 0, DURATION_MS_MAX)?;
+    duration_between("idle_ms", settings.idle_ms, 0, DURATION_MS_MAX)?;
+    duration_between(
+        "boot_timeout_ms",
+        settings.boot_timeout_ms,
+        BOOT_TIMEOUT_MS_MIN,
+        BOOT_TIMEOUT_MS_MAX,
+    )?;
+    duration_between("keep_ms_max", settings.keep_ms_max.unwrap_or(0), 0, DURATION_MS_MAX)?;
     let image = settings.vm_image.as_deref();
     image.map_or(Ok(()), |image| check_identifier("vm_image", image, VM_IMAGE_BYTES_MAX))
 }

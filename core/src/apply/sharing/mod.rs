@@ -4,7 +4,7 @@ mod preemption;
 mod reservation;
 
 use super::Context;
-use super::validation::between;
+use super::validation::{between, duration_between};
 use crate::command::{Object, Rejection, Reply};
 use crate::limits::{
     BACKFILL_DEPTH_MAX, DURATION_MS_MAX, LABEL_BYTES_MAX, TOPOLOGY_LEVELS_MAX, WEIGHT_MAX,
@@ -21,12 +21,12 @@ const IDLE_REASON: &str = "its GPUs were idle for longer than its queue allows";
 /// Checks a queue's scheduling settings.
 pub(super) fn check_policy(policy: &QueuePolicy) -> Result<(), Rejection> {
     between("backfill_depth", policy.backfill_depth, 1, BACKFILL_DEPTH_MAX)?;
-    between("aging_ms", policy.aging_ms.unwrap_or(0), 0, DURATION_MS_MAX)?;
-    between("min_run_ms", policy.min_run_ms, 0, DURATION_MS_MAX)?;
+    duration_between("aging_ms", policy.aging_ms.unwrap_or(0), 0, DURATION_MS_MAX)?;
+    duration_between("min_run_ms", policy.min_run_ms, 0, DURATION_MS_MAX)?;
     let idle = policy.idle_gpus;
     between("idle_gpu_below_percent", idle.below_percent, 1, 100)?;
-    between("idle_gpu_stop_ms", idle.stop_ms, 0, DURATION_MS_MAX)?;
-    between("idle_gpu_warn_ms", idle.warn_ms, 0, DURATION_MS_MAX)?;
+    duration_between("idle_gpu_stop_ms", idle.stop_ms, 0, DURATION_MS_MAX)?;
+    duration_between("idle_gpu_warn_ms", idle.warn_ms, 0, DURATION_MS_MAX)?;
     if idle.stop_ms > 0 && idle.warn_ms >= idle.stop_ms {
         return Err(Rejection::invalid("idle_gpu_warn", crate::detail::warning_after_stop()));
     }
@@ -69,7 +69,7 @@ impl State {
         context: &mut Context,
         settings: &SchedulerSettings,
     ) -> Result<(), Rejection> {
-        between("half_life_ms", settings.half_life_ms, 1_000, DURATION_MS_MAX)?;
+        duration_between("half_life_ms", settings.half_life_ms, 1_000, DURATION_MS_MAX)?;
         between("topology levels", settings.topology.len(), 0, TOPOLOGY_LEVELS_MAX)?;
         for level in &settings.topology {
             between("length of a topology level", level.len(), 1, LABEL_BYTES_MAX)?;

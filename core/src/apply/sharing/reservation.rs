@@ -1,7 +1,7 @@
 //! Creates, starts and expires reservations.
 
 use crate::apply::Context;
-use crate::apply::validation::{between, check_capacity, check_name};
+use crate::apply::validation::{between, check_capacity, check_name, duration_between};
 use crate::command::{Object, Rejection};
 use crate::event::Event;
 use crate::limits::{DURATION_MS_MAX, GANG_NODES_MAX, LABELS_MAX, RESERVATIONS_MAX};
@@ -22,7 +22,7 @@ impl State {
         self.pools.get(request.pool).ok_or(Rejection::NotFound(Object::Pool(request.pool)))?;
         between("nodes", request.nodes, 1, GANG_NODES_MAX)?;
         between("labels", request.labels.len(), 0, LABELS_MAX)?;
-        between("for_ms", request.for_ms, 1_000, DURATION_MS_MAX)?;
+        duration_between("for_ms", request.for_ms, 1_000, DURATION_MS_MAX)?;
         let from_wall_ms = request.from_wall_ms.max(context.wall_ms);
         if from_wall_ms - context.wall_ms > DURATION_MS_MAX {
             return Err(Rejection::invalid("from", detail::reservation_too_late()));

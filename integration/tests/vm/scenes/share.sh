@@ -67,7 +67,7 @@ says "cannot write logs to $dir: the file system does not respond" yard logs "$f
 scene "a job that starts now is told that its directory does not answer"
 late="$(submit true)"
 ends "$late" 125
-says "logs.dir did not respond within 30 s" yard logs "$late" --prepare
+says "logs.dir did not respond within 30s" yard logs "$late" --prepare
 
 scene "the agent is started again, and killed"
 began=$SECONDS

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_agent_base::process;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
+use yard_common::format_rounded_duration;
 use yard_core::launch::{Finding, Program};
 
 /// The shortest and the longest pause between two attempts to deliver, in milliseconds.
@@ -84,7 +85,7 @@ impl CheckpointSignal {
         }
         let cleared = Finding::UNHANDLED_SIGNAL.cleared;
         std::mem::take(&mut self.has_warned)
-            .then(|| format!("{cleared} after {} s", age_ms / 1_000))
+            .then(|| format!("{cleared} after {}", format_rounded_duration(age_ms)))
     }
 
     /// A warning for the user, if any, once the task has exited with this status.

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::task_files::open_stream;
+use yard_common::format_duration;
 
 const NOTE: &str = "yard: some metrics of this attempt are lost: no coordinator stored them before \
                     the machine was removed; see yard doctor\n";
@@ -40,9 +41,9 @@ pub(super) fn are_overdue(written: SystemTime, now: SystemTime) -> bool {
 pub(super) fn problem(attempt: Attempt) -> Problem {
     let why = format!(
         "no coordinator has stored the metrics of job {}; see yard doctor. They keep the machine \
-         for at most {} minutes after the job",
+         for at most {} after the job",
         attempt.job,
-        UNSENT_METRICS_MS / 60_000
+        format_duration(UNSENT_METRICS_MS)
     );
     Problem::temporary(Some(attempt.job), 0, why)
 }
