@@ -30,7 +30,7 @@ fn a_job_has_the_isolation_that_it_names_or_that_of_its_pool() {
     let refused = cluster.yard(&[&strict[..], &["--", "true"]].concat()).run();
     refused.says(&["this cluster has only one", "lease: 1m"]);
     cluster.yard(&[&strict[..], &["--set", "isolation.lease=1m", "--", "true"]].concat()).ok();
-    cluster.yard(&["pool", "set", "default", "--fence", "1s"]).run().says(&["fence_ms", "10000"]);
+    cluster.yard(&["pool", "set", "default", "--fence", "1s"]).run().says(&["fence_ms", "10s"]);
 }
 
 #[test]

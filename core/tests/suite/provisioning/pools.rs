@@ -128,7 +128,7 @@ fn bad_settings_are_refused_with_field_and_value() {
         (|settings| settings.vm_image = Some("a\nb".into()), "vm_image: \"a\\nb\" is not valid"),
         (
             |settings| settings.boot_timeout_ms = BOOT_TIMEOUT_MS_MIN - 1,
-            "boot_timeout_ms: 999 is out of",
+            "boot_timeout_ms: 999ms is out of",
         ),
         (|settings| settings.provider = PrincipalId(0), "service root-admin does not exist"),
     ];
