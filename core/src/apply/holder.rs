@@ -5,7 +5,7 @@
 
 use super::cluster::DEFAULT;
 use super::image::check_images;
-use super::validation::{at_most_bytes, between, check_capacity, check_name};
+use super::validation::{at_most_bytes, between, check_capacity, check_name, duration_between};
 use super::{Context, QUOTED_CHARS_MAX};
 use crate::command::{
     Holder, HolderLimit, LimitScope, Object, PoolChange, PoolMount, QueueChange, Rejection, Reply,
@@ -252,12 +252,12 @@ impl State {
         }
         check_images(settings)?;
         if let Some(fence_ms) = settings.fence_ms.filter(|duration_ms| *duration_ms > 0) {
-            between("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
+            duration_between("fence_ms", fence_ms, FENCE_MS_MIN, FENCE_MS_MAX)?;
         }
         if settings.lease_ms == 0 {
             return Ok(());
         }
-        between("lease_ms", settings.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
+        duration_between("lease_ms", settings.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
     }
 
     /// The pools that mount a volume for all of their jobs.
@@ -403,9 +403,9 @@ impl State {
         let job_priority_max = settings.job_priority_max;
         between("job_priority_max", job_priority_max, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
         let time_limit_max_ms = settings.time_limit_max_ms.unwrap_or(DURATION_MS_MAX);
-        between("time_limit_max_ms", time_limit_max_ms, 1, DURATION_MS_MAX)?;
+        duration_between("time_limit_max_ms", time_limit_max_ms, 1, DURATION_MS_MAX)?;
         let time_limit_default_ms = settings.time_limit_default_ms.unwrap_or(1);
-        between("time_limit_default_ms", time_limit_default_ms, 1, time_limit_max_ms)?;
+        duration_between("time_limit_default_ms", time_limit_default_ms, 1, time_limit_max_ms)?;
         between("pools", settings.pools.len(), 0, HOLDERS_MAX)?;
         let mut pools = settings.pools.clone();
         pools.sort_unstable();

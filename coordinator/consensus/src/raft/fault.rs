@@ -6,6 +6,7 @@ use std::sync::Arc;
 use thiserror::Error;
 use tokio::sync::watch;
 use yard_common::ErrorCode;
+use yard_common::format_duration;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
 
 /// Why a member had to stop. The process exits with this error.
@@ -96,7 +97,10 @@ pub enum FatalError {
     Consensus(String),
     /// A flush has been stuck for this many milliseconds, and no other member has taken over the
     /// leadership.
-    #[error("the disk has not finished a flush for {0} ms, and no other coordinator took over")]
+    #[error(
+        "the disk has not finished a flush for {}, and no other coordinator took over",
+        format_duration(*.0)
+    )]
     StuckDisk(u64),
 }
 

@@ -2,6 +2,7 @@
 //! secret reaches the audit log.
 
 use crate::limits::AUDIT_TEXT_BYTES_MAX;
+use yard_common::format_duration;
 use yard_common::id::{JobId, WorkspaceId};
 use yard_core::command::{
     Access, Actor, Adjust, Cluster, Command, Envelope, Grant, Holder, Interaction, JobCommand,
@@ -89,7 +90,7 @@ fn job(command: &JobCommand, reply: Option<&Reply>) -> AuditRecord {
         JobCommand::Adjust { job, change: Adjust { priority, time_limit_ms, running_max } } => {
             let changes = [
                 priority.map(|priority| format!("priority: {priority}")),
-                time_limit_ms.map(|limit_ms| format!("time limit: {}s", limit_ms / 1_000)),
+                time_limit_ms.map(|limit_ms| format!("time limit: {}", format_duration(limit_ms))),
                 running_max.map(|running_max| format!("max running: {running_max}")),
             ];
             job_record("set", job, &changes.into_iter().flatten().collect::<Vec<_>>().join(", "))

@@ -5,6 +5,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::ErrorCode;
+use yard_common::format_duration;
 use yard_common::id::PrincipalId;
 use yard_common::limits::SESSION_LIFE_MS;
 use yard_core::command::Scope;
@@ -39,7 +40,8 @@ impl Api {
         session_lifetime_ms: u64,
     ) -> Result<v1::SessionToken, Refusal> {
         if !SESSION_LIFE_MS.contains(&session_lifetime_ms) {
-            let problem = format!("{session_lifetime_ms} ms is not between one minute and 30 days");
+            let lifetime = format_duration(session_lifetime_ms);
+            let problem = format!("{lifetime} is not between one minute and 30 days");
             return Err(Refusal::invalid("life_ms", &problem));
         }
         let purpose = (TokenKind::Login, Scope::Session { user, life_ms: session_lifetime_ms });

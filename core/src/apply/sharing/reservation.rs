@@ -1,7 +1,7 @@
 //! Creates, starts and expires reservations: nodes on which only one workspace runs for a period.
 
 use crate::apply::Context;
-use crate::apply::validation::{between, check_capacity, check_name};
+use crate::apply::validation::{between, check_capacity, check_name, duration_between};
 use crate::command::{Object, Rejection};
 use crate::event::Event;
 use crate::limits::{DURATION_MS_MAX, GANG_NODES_MAX, LABELS_MAX, RESERVATIONS_MAX};
@@ -24,7 +24,7 @@ impl State {
         between("nodes", request.nodes, 1, GANG_NODES_MAX)?;
         between("labels", request.labels.len(), 0, LABELS_MAX)?;
         let duration_ms_min = 1_000;
-        between("for_ms", request.for_ms, duration_ms_min, DURATION_MS_MAX)?;
+        duration_between("for_ms", request.for_ms, duration_ms_min, DURATION_MS_MAX)?;
         let from_wall_ms = request.from_wall_ms.max(context.wall_ms);
         if from_wall_ms - context.wall_ms > DURATION_MS_MAX {
             return Err(Rejection::invalid("from", detail::reservation_too_late()));
