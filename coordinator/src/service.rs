@@ -1,6 +1,5 @@
 //! Starts, runs and stops a coordinator: `Options -> Service -> Handle`.
 
-use crate::address_changes;
 use crate::api::{self, AuthLayer};
 use crate::certificate::{Certificate, ReplaceError};
 use crate::data_dir::{DataDir, IncarnationError, certify, owner, read_incarnation};

@@ -74,7 +74,7 @@ pub(crate) async fn plan(
         if let Err(error) = replication::merge_attempts(member, *id).await {
             tracing::debug!(%id, %error, "cannot fetch the attempt history for a backup");
         }
-        if let Err(error) = crate::history::pull(member, *id).await {
+        if let Err(error) = crate::history::pull(member.as_ref(), *id).await {
             tracing::debug!(%id, error, "cannot fetch the job history for a backup");
         }
     }

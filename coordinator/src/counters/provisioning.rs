@@ -1,6 +1,5 @@
 //! The counters of managed pools.
 
-use super::provider::machines;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;

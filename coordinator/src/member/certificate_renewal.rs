@@ -5,7 +5,6 @@ use crate::data_dir::certify;
 use crate::member::Member;
 use std::sync::Arc;
 use std::time::Duration;
-use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 
 /// How often to check whether a renewal is due. Polling notices a correction of the wall clock.

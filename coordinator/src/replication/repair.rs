@@ -261,7 +261,7 @@ async fn repair(
     let scope = if request.required_only { Scope::Required } else { Scope::All };
     let mut survey = survey_within(member, scope, member.timeouts.search()).await?;
     if let Some(leaving) = leaving.filter(|_| request.verify) {
-        crate::history::pull(member, leaving).await.map_err(ReplicationError::Remote)?;
+        crate::history::pull(member.as_ref(), leaving).await.map_err(ReplicationError::Remote)?;
         let is_intact = verify(member, &survey, leaving).await?;
         *is_verified = true;
         if !is_intact {

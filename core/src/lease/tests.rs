@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::lease::holder::MEMBERSHIPS_KEPT_MAX;
-use crate::lease::*;
 use std::collections::BTreeSet;
 use yard_common::id::{LeaseId, LogIndex, MemberId, NodeId};
 

@@ -31,7 +31,7 @@ fn golden_files() -> Vec<PathBuf> {
 /// The nodes of a job's gang at its minimum size.
 fn gang(spec: &JobSpec) -> Vec<GangNode<'static>> {
     let plan = compile::compile(spec, &Context::NONE);
-    let node = |(group, requested): (usize, &job::Group)| {
+    let node = |(group, requested): (usize, &yard_core::job::Group)| {
         let group = u8::try_from(group).unwrap();
         let node = GangNode { group, address: "", ranks: requested.ranks_per_node };
         std::iter::repeat_n(node, requested.nodes_min as usize)

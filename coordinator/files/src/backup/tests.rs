@@ -283,7 +283,7 @@ async fn a_directory_is_restored_and_extracted_past_a_damaged_file() {
     assert!(unidentified_losses[0].ends_with("output-9.pack is damaged"));
     assert!(stores(&new_dir).code.list(trees[1]).await.unwrap().is_some());
     let copy = stores(&new_dir).outputs.describe(label(2, "model")).await.unwrap();
-    let (_, stored_pin) = copy.unwrap();
+    let (_, stored_pin, _) = copy.unwrap();
     assert_eq!(stored_pin, Some(pin()));
     assert_eq!(std::fs::read(&bundle_path).unwrap(), bytes, "the source is only read");
 
