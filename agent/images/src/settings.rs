@@ -1,4 +1,4 @@
-//! The section `[images]` of an agent's settings.
+//! The `[images]` section of an agent's configuration.
 
 use crate::devices::{self, DevicePattern, GPU_DEVICES};
 use crate::helpers::{self, Helper};
@@ -7,7 +7,7 @@ use yard_common::image::{Remote, registry_host};
 use yard_common::spec::text::AbsPath;
 use yard_runtime::config::Section;
 
-/// Entries of a list.
+/// The maximum number of entries in each list setting.
 const LIST_MAX: usize = 64;
 /// The directories in which Docker and podman keep a registry's CA certificates, in a subdirectory
 /// per host.
@@ -18,7 +18,7 @@ const CDI: [&str; 2] = ["/etc/cdi", "/run/cdi"];
 /// How a node pulls images, and which devices containers get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// CA certificates for registries, in addition to the system's.
+    /// A file with CA certificates for registries, in addition to the system's.
     pub ca: Option<PathBuf>,
     /// The proxy for registries. If `None`, the agent's environment applies.
     pub proxy: Option<String>,
@@ -26,7 +26,7 @@ pub struct Settings {
     pub no_proxy: Option<String>,
     /// The registries that are accessed without TLS.
     pub plain_http: Vec<String>,
-    /// Directories with files of the Container Device Interface.
+    /// Directories with specs of the Container Device Interface (CDI).
     pub cdi_dirs: Vec<String>,
     /// Additional devices that containers get if the node has them.
     devices: Vec<DevicePattern>,
@@ -52,7 +52,7 @@ impl Settings {
     /// Reads the section.
     pub fn read(section: &mut Section<'_>) -> Settings {
         section.about("CA certificates for registries, in addition to the system's");
-        let ca = section.optional::<AbsPath>("ca", "an absolute path");
+        let ca_file = section.optional::<AbsPath>("ca", "an absolute path");
         section.about("Proxy for registries; defaults to the agent's HTTPS_PROXY");
         let proxy: Option<String> =
             section.optional("proxy", "a URL such as \"http://proxy.example:3128\"");
@@ -60,13 +60,15 @@ impl Settings {
         let no_proxy: Option<String> =
             section.optional("no_proxy", "hosts such as \".example.org,10.0.0.0/8\"");
         section.about("Registries to access over plain HTTP, without TLS");
-        let plain = section.list::<Host>("plain_http", LIST_MAX, "\"registry.example:5000\"");
+        let plain_http_hosts =
+            section.list::<Host>("plain_http", LIST_MAX, "\"registry.example:5000\"");
         section.about("Directories with Container Device Interface (CDI) specs");
-        let defaults = CDI.iter().filter_map(|directory| directory.parse().ok()).collect();
-        let cdi_dirs = section.list_or::<AbsPath>("cdi_dirs", defaults, LIST_MAX, "\"/etc/cdi\"");
+        let default_cdi_dirs = CDI.iter().filter_map(|directory| directory.parse().ok()).collect();
+        let cdi_dirs =
+            section.list_or::<AbsPath>("cdi_dirs", default_cdi_dirs, LIST_MAX, "\"/etc/cdi\"");
         section.about("Additional devices that containers get if the node has them");
-        let defaults = Settings::default().devices;
-        let devices = section.list_or("devices", defaults, LIST_MAX, "\"/dev/nvidia-fs*\"");
+        let default_devices = Settings::default().devices;
+        let devices = section.list_or("devices", default_devices, LIST_MAX, "\"/dev/nvidia-fs*\"");
         let helpers = section.named("helpers", LIST_MAX, Helper::read);
         let mut helpers: Vec<Helper> = helpers.into_iter().flatten().collect();
         for (name, value) in [("HTTPS_PROXY", &proxy), ("NO_PROXY", &no_proxy)] {
@@ -75,18 +77,18 @@ impl Settings {
             }
         }
         Settings {
-            ca: ca.map(|path| path.as_str().into()),
+            ca: ca_file.map(|path| path.as_str().into()),
             proxy,
             no_proxy,
-            plain_http: plain.into_iter().map(|host| host.0).collect(),
+            plain_http: plain_http_hosts.into_iter().map(|Host(host)| host).collect(),
             cdi_dirs: cdi_dirs.iter().map(ToString::to_string).collect(),
             devices,
             helpers,
         }
     }
 
-    /// The credential helper for an image and a workspace; without a workspace, one that serves
-    /// all.
+    /// The credential helper for an image and a workspace. If `workspace` is `None`, only a helper
+    /// that serves all workspaces is returned.
     #[must_use]
     pub fn helper(&self, image: &Remote, workspace: Option<&str>) -> Option<&Helper> {
         helpers::choose(&self.helpers, image, workspace)
@@ -98,17 +100,18 @@ impl Settings {
         self.helpers.iter().any(|helper| helper.covers(image))
     }
 
-    /// The additional devices that the node has now for a container with or without GPUs.
+    /// The paths of the additional devices that a container gets, among those that the node has
+    /// now.
     #[must_use]
     pub fn devices(&self, has_gpus: bool) -> Vec<String> {
         devices::matching(&self.devices, Path::new("/dev"), has_gpus)
     }
 
-    /// The additional CA certificates for a registry, as PEM texts. Blocks.
+    /// Reads the additional CA certificates for a registry, as PEM texts. Blocks.
     pub(crate) fn authorities(&self, host: &str) -> Result<Vec<String>, String> {
-        let listed =
+        let listings =
             CERTIFICATES.iter().flat_map(|directory| Path::new(directory).join(host).read_dir());
-        let files = listed.flatten().flatten().map(|entry| entry.path());
+        let files = listings.flatten().flatten().map(|entry| entry.path());
         let files =
             files.filter(|path| path.extension().is_some_and(|extension| extension == "crt"));
         let read = |path: PathBuf| {

@@ -1,4 +1,4 @@
-//! The sources of an image's bytes: another node of the gang, a registry, or a file.
+//! The sources of an image's bytes: a peer (another node of the gang), a registry, or a file.
 
 use crate::manifest::Blob;
 use crate::reader::{Answer, OnVolume, RegistryAccess, Request, Setup};
@@ -20,7 +20,8 @@ use yard_runtime::backoff::Backoff;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::images::source";
 
-/// The uid and gid of a registry reader: `nobody`, rather than any job's user.
+/// The uid and gid of a reader process that accesses a registry: `nobody`, rather than any job's
+/// user.
 const NOBODY: u32 = 65_534;
 /// How long to wait for a peer's next message. A peer sends at least one per second.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,10 +34,12 @@ const BACKOFF_MAX_MS: u64 = 3_000;
 
 /// The requester of an image: its identity, credentials and pull policy.
 pub struct Requester<'a> {
-    /// The name of the login or the account in the node's records.
+    /// The name under which the node's image records list the requester: that of its registry
+    /// credentials, or of its account.
     pub name: String,
     /// The name of the job's workspace in those records, if the job has no credentials of its own.
-    /// Another node may then have used a credential helper, which serves only that workspace.
+    /// Access that a peer obtained is recorded under this name, since the peer may have used a
+    /// credential helper that serves only this workspace.
     pub workspace: Option<String>,
     /// Fetches the credentials. It is called only if the registry is contacted.
     pub login: Box<dyn Fn() -> BoxFuture<'a, Result<Option<Login>, Failure>> + Send + Sync + 'a>,
@@ -51,13 +54,14 @@ pub struct Requester<'a> {
 }
 
 impl Requester<'_> {
-    /// The node itself, with credentials that all jobs may use, if there are any.
-    pub(crate) fn of_node(login: Option<Login>, pull: Pull) -> Self {
-        let name = crate::Pull::SHARED_LOGIN_NAMES[usize::from(login.is_some())].to_string();
+    /// The node itself as a requester. `credentials`, if given, are ones that all jobs may use.
+    pub(crate) fn of_node(credentials: Option<Login>, pull: Pull) -> Self {
+        let [anonymous_name, shared_credentials_name] = crate::Pull::SHARED_LOGIN_NAMES;
+        let name = if credentials.is_some() { shared_credentials_name } else { anonymous_name };
         Requester {
-            name,
+            name: name.to_string(),
             workspace: None,
-            login: Box::new(move || Box::pin(std::future::ready(Ok(login.clone())))),
+            login: Box::new(move || Box::pin(std::future::ready(Ok(credentials.clone())))),
             identity: None,
             volume: None,
             pull,
@@ -65,18 +69,18 @@ impl Requester<'_> {
         }
     }
 
-    /// The names under which its grants are recorded, that of its login first.
+    /// The names under which the requester's access to images is recorded, `grantee_name` first.
     pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.name).chain(&self.workspace)
     }
 }
 
-/// Reads from a node that fetches the same image for the same gang: opens the blob with this cache
-/// key at this offset. Errors are text for the log.
+/// Opens a blob on a peer that fetches the same image for the same gang. The arguments are the
+/// blob's cache key and the offset to start at. Errors are text for the log.
 pub type PeerSource =
     Box<dyn Fn(String, u64) -> BoxFuture<'static, Result<BlobStream, String>> + Send + Sync>;
 
-/// A blob as another node sends it.
+/// A blob as a peer sends it.
 pub type BlobStream =
     Pin<Box<dyn futures_util::Stream<Item = Result<BlobPiece, String>> + Send + Sync>>;
 
@@ -94,7 +98,8 @@ pub(crate) struct Source<'a> {
     pub(crate) reference: Reference,
     pub(crate) requester: Requester<'a>,
     setup: OnceCell<Setup>,
-    /// Whether peer downloads are off, because there is no parent or it has failed.
+    /// Whether peer downloads are off, because there is no peer, the peer has failed, or the image
+    /// is a file.
     peers_disabled: AtomicBool,
 }
 
@@ -107,31 +112,35 @@ pub(crate) enum Part {
     Layer,
 }
 
-/// An open blob: from a peer, with its size once that is known, or from a reader process.
+/// An open blob.
 pub(crate) enum Stream {
+    /// From a peer, with the blob's total size once that is known.
     Node(BlobStream, Option<u64>),
+    /// From a reader process.
     Reader(Box<Answer>),
 }
 
 /// A limited number of retries, with backoff.
-pub(crate) struct RetryBudget(Backoff);
+pub(crate) struct RetryBudget {
+    backoff: Backoff,
+}
 
 impl RetryBudget {
     pub(crate) fn new() -> RetryBudget {
-        RetryBudget(Backoff::new(BACKOFF_MIN_MS, BACKOFF_MAX_MS))
+        RetryBudget { backoff: Backoff::new(BACKOFF_MIN_MS, BACKOFF_MAX_MS) }
     }
 
     /// Waits before the next try. Returns the failure if it is permanent, or no tries remain.
     pub(crate) async fn wait_or_fail(&mut self, failure: Failure) -> Result<(), Failure> {
-        if failure.blame != Blame::Source || self.0.tries() + 1 >= TRIES_MAX {
+        if failure.blame != Blame::Source || self.backoff.tries() + 1 >= TRIES_MAX {
             return Err(failure);
         }
-        sleep(self.0.next(rand::random())).await;
+        sleep(self.backoff.next(rand::random())).await;
         Ok(())
     }
 }
 
-/// The setup of a reader that reads files as this user.
+/// The setup of a reader process that reads files as this user.
 pub(crate) fn as_user(identity: Option<&Identity>) -> Setup {
     let identity = identity.map(|user| (user.uid, user.gid, user.groups.clone()));
     Setup { identity, registry: None, volume: None }
@@ -156,7 +165,8 @@ impl<'a> Source<'a> {
         is_remote(&self.reference)
     }
 
-    /// The scope of its cache keys: the registry's host, or the account that reads the file.
+    /// The scope of the image's cache keys: the registry's host, or the account that reads the
+    /// file.
     pub(crate) fn scope(&self) -> &str {
         match &self.reference {
             Reference::Registry(remote) => &remote.host,
@@ -164,126 +174,137 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The cache key of a blob. Documents and layers have distinct keys: otherwise an image that
-    /// names a layer as its configuration would mark that layer complete, without its files.
-    pub(crate) fn key(&self, part: Part, digest: Digest) -> String {
-        match part {
+    /// The cache key of a blob. Manifests and configurations have other keys than layers: otherwise
+    /// an image that names a layer as its configuration would mark that layer complete, without its
+    /// files.
+    pub(crate) fn key(&self, role: Part, digest: Digest) -> String {
+        match role {
             Part::Layer => store::key(self.scope(), digest),
             Part::Manifest | Part::Config => store::key(&format!("{}\n", self.scope()), digest),
         }
     }
 
-    /// The setup of this source's readers, computed on first use.
+    /// The setup of this source's reader processes, computed on first use.
     pub(crate) async fn setup(&self) -> Result<&Setup, Failure> {
-        let make = async || {
+        let create_setup = async || {
             let Reference::Registry(remote) = &self.reference else {
                 let volume = self.requester.volume.clone();
                 return Ok(Setup { volume, ..as_user(self.requester.identity.as_ref()) });
             };
             if self.requester.pull == Pull::Never {
-                let why = "the image is not cached on the node, and image.pull is never; run `yard \
-                     image pull`, or add the image to the pool's --preload";
-                return Err(Failure::of_job(why));
+                let message = "the image is not cached on the node, and image.pull is never; \
+                     run `yard image pull`, or add the image to the pool's --preload";
+                return Err(Failure::of_job(message));
             }
-            let login = (self.requester.login)().await?;
+            let credentials = (self.requester.login)().await?;
             let settings = self.images().settings.clone();
             let host = remote.host.clone();
-            let access = move || {
-                let authorities = settings.authorities(&host).map_err(Failure::of_node)?;
-                let is_plain = settings.plain_http.contains(&host);
+            let load_registry_access = move || {
+                let ca_certificates = settings.authorities(&host).map_err(Failure::of_node)?;
+                let is_plain_http = settings.plain_http.contains(&host);
                 let proxy = (settings.proxy, settings.no_proxy);
-                Ok(RegistryAccess { host, login, authorities, proxy, is_plain })
+                Ok(RegistryAccess {
+                    host,
+                    login: credentials,
+                    authorities: ca_certificates,
+                    proxy,
+                    is_plain: is_plain_http,
+                })
             };
             let identity = nix::unistd::geteuid().is_root().then(|| (NOBODY, NOBODY, Vec::new()));
-            Ok(Setup { identity, registry: Some(blocking(access).await?), volume: None })
+            Ok(Setup {
+                identity,
+                registry: Some(blocking(load_registry_access).await?),
+                volume: None,
+            })
         };
-        self.setup.get_or_try_init(make).await
+        self.setup.get_or_try_init(create_setup).await
     }
 
-    /// Sends a request to a reader.
+    /// Sends a request to a reader process.
     pub(crate) async fn ask(&self, request: &Request) -> Result<Answer, Failure> {
         self.images().readers.ask(self.setup().await?, request).await
     }
 
-    /// Opens a blob at `offset`, from the parent if possible. The offset is 0 for files and
+    /// Opens a blob at `offset`, from the peer if possible. The offset is 0 for files and
     /// manifests.
     pub(crate) async fn open(
         &self,
         blob: &Blob,
-        part: Part,
+        role: Part,
         offset: u64,
     ) -> Result<Stream, Failure> {
-        if let Some(parent) = self.parent() {
-            match parent(self.key(part, blob.digest), offset).await {
+        if let Some(open_on_peer) = self.parent() {
+            match open_on_peer(self.key(role, blob.digest), offset).await {
                 Ok(pieces) => return Ok(Stream::Node(pieces, None)),
-                Err(why) => self.disable_peers(&why),
+                Err(error) => self.disable_peers(&error),
             }
         }
-        self.open_direct(blob, part, offset).await
+        self.open_direct(blob, role, offset).await
     }
 
-    /// Like [`Source::open`], but never from another node.
+    /// Like [`Source::open`], but never from a peer.
     pub(crate) async fn open_direct(
         &self,
         blob: &Blob,
-        part: Part,
+        role: Part,
         offset: u64,
     ) -> Result<Stream, Failure> {
         let digest = blob.digest.to_string();
         let request = match &self.reference {
-            Reference::Registry(remote) if part == Part::Manifest => {
+            Reference::Registry(remote) if role == Part::Manifest => {
                 Request::Manifest(remote.repository.clone(), digest)
             }
             Reference::Registry(remote) => Request::Blob(remote.repository.clone(), digest, offset),
             Reference::File(file) => {
                 let layout_path = || format!("blobs/sha256/{}", blob.digest.hex());
-                Request::File(
-                    file.path.clone(),
-                    Some(blob.member.clone().unwrap_or_else(layout_path)),
-                )
+                let path_in_archive = blob.member.clone().unwrap_or_else(layout_path);
+                Request::File(file.path.clone(), Some(path_in_archive))
             }
         };
         Ok(Stream::Reader(Box::new(self.ask(&request).await?)))
     }
 
-    /// The peer to download from, unless there is none or it has failed.
+    /// The peer to download from, unless peer downloads are off.
     pub(crate) fn parent(&self) -> Option<&PeerSource> {
         self.requester.peer.as_ref().filter(|_| !self.peers_disabled.load(Ordering::Relaxed))
     }
 
     /// Disables peer downloads, so that all remaining blobs come from the registry.
-    pub(crate) fn disable_peers(&self, why: &str) {
+    pub(crate) fn disable_peers(&self, reason: &str) {
         if !self.peers_disabled.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 target: LOG_TARGET,
                 image = %self.reference,
-                why,
+                why = reason,
                 "peer download disabled for this image pull"
             );
         }
     }
 
-    /// The next bytes of a stream, which are empty for a keepalive. Returns `None` at its end.
+    /// Reads the next bytes of a blob, which are empty for a keepalive. Returns `None` at its end.
     pub(crate) async fn next(&self, stream: &mut Stream) -> Result<Option<Bytes>, Failure> {
         match stream {
             Stream::Reader(answer) => Ok(answer.next().await?.map(Bytes::from)),
-            Stream::Node(pieces, size) => {
-                let piece = timeout(PEER_TIMEOUT, pieces.next()).await;
-                let piece =
-                    piece.map_err(|_| "timed out waiting for data from the peer node".to_string());
-                let piece = piece.and_then(Option::transpose);
-                let piece = piece.inspect_err(|why| self.disable_peers(why));
-                Ok(piece.map_err(Failure::of_source)?.map(|piece| {
-                    *size = Some(piece.size_bytes).filter(|bytes| *bytes > 0).or(*size);
-                    piece.data
-                }))
+            Stream::Node(pieces, total_size) => {
+                let received = match timeout(PEER_TIMEOUT, pieces.next()).await {
+                    Ok(message) => message.transpose(),
+                    Err(_) => Err("timed out waiting for data from the peer node".to_string()),
+                };
+                let received = received.inspect_err(|error| self.disable_peers(error));
+                let Some(piece) = received.map_err(Failure::of_source)? else { return Ok(None) };
+                if piece.size_bytes > 0 {
+                    *total_size = Some(piece.size_bytes);
+                }
+                Ok(Some(piece.data))
             }
         }
     }
 }
 
 impl Stream {
-    /// The total size, if the source has reported it. It arrives with the first bytes.
+    /// The blob's total size in bytes, if the source has reported it. The size arrives with the
+    /// first bytes.
     pub(crate) fn size(&self) -> Option<u64> {
         match self {
             Stream::Node(_, size) => *size,

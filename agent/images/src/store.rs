@@ -1,5 +1,5 @@
-//! The on-disk store of layers and documents. Each is an entry of `yard_agent_base::cache`, which
-//! evicts the least recently used ones.
+//! The on-disk store of layers and documents (indexes, manifests and configurations). Each is an
+//! entry of `yard_agent_base::cache`, which evicts the least recently used ones.
 //!
 //! ```text
 //! cache/images/0/<key>/   accessible only to root, since layers contain setuid programs
@@ -26,6 +26,7 @@ use yard_agent_base::tree::{Removed, remove};
 use yard_common::image::Digest;
 use yard_runtime::digest::{Sha256, hex};
 
+/// The file with the downloaded bytes, within its entry.
 const BLOB: &str = "blob";
 /// The directory of the unpacked layer, within its entry.
 pub(crate) const ROOT: &str = "root";
@@ -37,6 +38,7 @@ const FLUSHED: &str = "flushed";
 pub(crate) struct Store {
     directory: PathBuf,
     boot: String,
+    /// Held while a flush rewrites completion markers.
     marking: Arc<Mutex<()>>,
 }
 
@@ -45,10 +47,11 @@ pub(crate) struct Store {
 pub(crate) struct Entry {
     path: PathBuf,
     boot: String,
+    /// The entry's directory, on which the file lock is held.
     lock: File,
 }
 
-/// The cache key of a blob. `scope` identifies its source.
+/// The cache key of a blob. `scope` identifies the blob's source, such as its registry.
 pub(crate) fn key(scope: &str, digest: Digest) -> String {
     let mut hash = Sha256::default();
     hash.update(&digest.0);
@@ -64,8 +67,9 @@ pub(crate) fn directory(paths: &Paths) -> PathBuf {
 impl Store {
     pub(crate) fn new(paths: &Paths) -> Store {
         // The fallback is unused in practice: an agent that cannot read the boot id does not start.
-        let boot = process::boot_id().map_or_else(|_| "boot".into(), |boot| boot.to_string());
-        Store { directory: directory(paths), boot, marking: Arc::default() }
+        let boot_id =
+            process::boot_id().map_or_else(|_| "boot".into(), |boot_id| boot_id.to_string());
+        Store { directory: directory(paths), boot: boot_id, marking: Arc::default() }
     }
 
     pub(crate) fn path(&self, key: &str) -> PathBuf {
@@ -77,11 +81,12 @@ impl Store {
         valid_marker(&self.path(key), &self.boot).is_some()
     }
 
-    /// Whether an entry is complete, and if so records its use. An entry that an assignment claimed
-    /// before this call is not evicted.
+    /// Returns whether an entry is complete, and if so updates its last-use time. An entry that an
+    /// assignment claimed before this call is then safe from eviction.
     pub(crate) fn touch_if_complete(&self, key: &str) -> bool {
         let path = self.path(key);
-        // Eviction holds this lock exclusively, and checks the claims while it does.
+        // Eviction locks the entry exclusively and then checks the claims. So with a shared lock,
+        // either the entry is already gone, or a later eviction sees the claim.
         let Ok(lock) = File::open(&path) else { return false };
         let marker = lock.try_lock_shared().ok().and_then(|()| valid_marker(&path, &self.boot));
         marker.is_some_and(|marker| marker.set_modified(SystemTime::now()).is_ok())
@@ -121,18 +126,18 @@ impl Store {
 }
 
 /// Opens the completion marker of an entry, if it is valid in this boot.
-fn valid_marker(entry: &Path, boot: &str) -> Option<File> {
-    let mut file = File::open(entry.join(COMPLETE_MARKER)).ok()?;
+fn valid_marker(entry_path: &Path, boot_id: &str) -> Option<File> {
+    let mut file = File::open(entry_path.join(COMPLETE_MARKER)).ok()?;
     let mut text = String::new();
     file.read_to_string(&mut text).ok()?;
-    (text == FLUSHED || text == boot).then_some(file)
+    (text == FLUSHED || text == boot_id).then_some(file)
 }
 
 /// Writes the completion marker of an entry atomically.
-fn write_marker(entry: &Path, text: &str) -> io::Result<()> {
-    let temporary = entry.join(COMPLETE_MARKER).with_extension("new");
-    fs::write(&temporary, text)?;
-    fs::rename(temporary, entry.join(COMPLETE_MARKER))
+fn write_marker(entry_path: &Path, text: &str) -> io::Result<()> {
+    let temporary_path = entry_path.join(COMPLETE_MARKER).with_extension("new");
+    fs::write(&temporary_path, text)?;
+    fs::rename(temporary_path, entry_path.join(COMPLETE_MARKER))
 }
 
 impl Entry {
@@ -147,9 +152,9 @@ impl Entry {
         for child in fs::read_dir(&self.path)? {
             let child = child?;
             if !(keeps_blob && child.file_name() == BLOB)
-                && let Removed::Failed(why) = remove(&child.path(), &mut || true)
+                && let Removed::Failed(message) = remove(&child.path(), &mut || true)
             {
-                return Err(io::Error::other(why));
+                return Err(io::Error::other(message));
             }
         }
         Ok(())
@@ -174,9 +179,16 @@ impl Entry {
         fs::create_dir(&path).map(|()| path)
     }
 
-    /// Marks the entry complete and unlocks it. For a layer, `part` is the unpacked directory.
-    pub(crate) fn finish(&self, part: Option<&Path>, keeps_blob: bool) -> io::Result<()> {
-        part.map_or(Ok(()), |part| fs::rename(part, self.path.join(ROOT)))?;
+    /// Marks the entry complete and unlocks it. For a layer, `unpack_directory` holds its files.
+    /// The downloaded blob is removed unless `keeps_blob` is set.
+    pub(crate) fn finish(
+        &self,
+        unpack_directory: Option<&Path>,
+        keeps_blob: bool,
+    ) -> io::Result<()> {
+        if let Some(unpack_directory) = unpack_directory {
+            fs::rename(unpack_directory, self.path.join(ROOT))?;
+        }
         if !keeps_blob {
             let _ = fs::remove_file(self.path.join(BLOB));
         }
@@ -186,8 +198,9 @@ impl Entry {
 }
 
 impl Store {
-    /// Blocks flushes from rewriting markers. An entry whose marker is being rewritten appears to
-    /// be in use, and would not be removed.
+    /// Keeps flushes from rewriting markers while the guard is held. Take it before removing
+    /// entries: an entry whose marker is being rewritten appears to be in use, and would not be
+    /// removed.
     pub(crate) fn marking(&self) -> MutexGuard<'_, ()> {
         self.marking.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -214,9 +227,9 @@ impl Store {
         let unflushed =
             keys.iter().filter(is_unflushed).map(|key| Ok((key, File::open(self.path(key))?)));
         let unflushed: Vec<(&String, File)> = unflushed.collect::<io::Result<_>>()?;
-        let Some((_, first)) = unflushed.first() else { return Ok(()) };
-        nix::unistd::syncfs(first)?;
-        let _marking = self.marking();
+        let Some((_, first_entry)) = unflushed.first() else { return Ok(()) };
+        nix::unistd::syncfs(first_entry)?;
+        let _rewrite_guard = self.marking();
         for (key, entry) in unflushed {
             // Skip an entry that was removed and re-created in the meantime.
             let path = self.path(key);
@@ -239,17 +252,21 @@ mod tests {
     fn an_unflushed_entry_is_valid_only_in_its_own_boot() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::new(&Paths::new(directory.path()));
-        let later = Store { boot: "another".into(), ..store.clone() };
+        let next_boot_store = Store { boot: "another".into(), ..store.clone() };
         let keys = [key("a", Digest([1; 32])), key("b", Digest([1; 32]))];
         for key in &keys {
             let entry = store.take(key).unwrap();
             assert!(!entry.is_complete());
-            entry.finish(Some(&entry.part().unwrap()), true).unwrap();
+            let keeps_blob = true;
+            entry.finish(Some(&entry.part().unwrap()), keeps_blob).unwrap();
         }
         store.flush(&keys[..1]).unwrap();
         assert!(store.touch_if_complete(&keys[0]) && store.touch_if_complete(&keys[1]));
-        assert!(later.touch_if_complete(&keys[0]) && !later.touch_if_complete(&keys[1]));
+        assert!(
+            next_boot_store.touch_if_complete(&keys[0])
+                && !next_boot_store.touch_if_complete(&keys[1])
+        );
         store.flush(&store.keys()).unwrap();
-        assert!(later.touch_if_complete(&keys[1]));
+        assert!(next_boot_store.touch_if_complete(&keys[1]));
     }
 }

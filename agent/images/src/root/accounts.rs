@@ -8,66 +8,88 @@ use std::path::Path;
 
 /// Files that are copied from the node, since ranks use its network.
 const NETWORK_FILES: [&str; 3] = ["/etc/resolv.conf", "/etc/hosts", "/etc/hostname"];
-/// How many of the user's groups get a name. Each may need a query to a directory service.
+/// How many of the user's groups are written to `/etc/group`. Looking up each name may need a query
+/// to a directory service.
 const GROUPS_MAX: usize = 32;
 /// The size limit of `/etc/environment` in a squashfs image.
 const ENVIRONMENT_BYTES_MAX: usize = 32 * 1024;
+/// The column of the name in `passwd` and `group` files.
+pub(super) const NAME_COLUMN: usize = 0;
+/// The column of the uid or gid in `passwd` and `group` files.
+pub(super) const ID_COLUMN: usize = 2;
 
-/// Writes the network and account files. Records the image's shell, and the variables of a
-/// squashfs, in `info`.
-pub(super) fn write(tree: &Tree, order: &RootRequest, info: &mut RootInfo) -> Result<(), Failure> {
+/// Writes the network and account files. Stores the image's shell in `info`, and for a squashfs
+/// image also its environment variables.
+pub(super) fn write(
+    tree: &Tree,
+    request: &RootRequest,
+    info: &mut RootInfo,
+) -> Result<(), Failure> {
     info.shell = if tree.has("/bin/bash") { "/bin/bash" } else { "/bin/sh" }.into();
     for path in NETWORK_FILES.map(Path::new) {
-        std::fs::read(path).map_or(Ok(()), |bytes| tree.write(path, &bytes))?;
+        if let Ok(bytes) = std::fs::read(path) {
+            tree.write(path, &bytes)?;
+        }
     }
-    let (name, (uid, gid), groups) = match &order.user {
-        _ if order.as_root => ("root", (0, 0), &[0][..]),
-        user => (&*user.name, user.ids, &*user.groups),
+    let user = &request.user;
+    let (user_name, (uid, gid), group_ids) = if request.as_root {
+        ("root", (0, 0), &[0][..])
+    } else {
+        (&*user.name, user.ids, &*user.groups)
     };
-    let line = format!("{name}:x:{uid}:{gid}::{}:{}", home(order), info.shell);
-    let users = with_entries(&tree.read("/etc/passwd"), &[line]);
-    tree.write(Path::new("/etc/passwd"), users.as_bytes())?;
+    let passwd_line = format!("{user_name}:x:{uid}:{gid}::{}:{}", home(request), info.shell);
+    let passwd_text = with_entries(&tree.read("/etc/passwd"), &[passwd_line]);
+    tree.write(Path::new("/etc/passwd"), passwd_text.as_bytes())?;
     let group_line = |gid: &u32| {
-        let group =
+        let group_name =
             if *gid == 0 { "root".into() } else { Group::from_gid(Gid::from(*gid)).ok()??.name };
-        Some(format!("{group}:x:{gid}:{name}"))
+        Some(format!("{group_name}:x:{gid}:{user_name}"))
     };
-    let lines: Vec<String> = groups.iter().take(GROUPS_MAX).filter_map(group_line).collect();
-    tree.write(Path::new("/etc/group"), with_entries(&tree.read("/etc/group"), &lines).as_bytes())?;
-    if order.is_squashed {
+    let group_lines: Vec<String> =
+        group_ids.iter().take(GROUPS_MAX).filter_map(group_line).collect();
+    let group_text = with_entries(&tree.read("/etc/group"), &group_lines);
+    tree.write(Path::new("/etc/group"), group_text.as_bytes())?;
+    if request.is_squashed {
         info.env = variables(&tree.read("/etc/environment"));
     }
     Ok(())
 }
 
 /// The user's home directory in the container.
-pub(super) fn home(order: &RootRequest) -> &str {
-    if order.as_root { "/root" } else { &order.user.home }
+pub(super) fn home(request: &RootRequest) -> &str {
+    if request.as_root { "/root" } else { &request.user.home }
 }
 
-/// Adds `lines` to a `passwd` or `group` file, replacing the entries with the same name or id.
-fn with_entries(list: &str, lines: &[String]) -> String {
+/// Returns the text of a `passwd` or `group` file with `new_lines` appended, and without the old
+/// entries that have the same name or id.
+fn with_entries(file_text: &str, new_lines: &[String]) -> String {
     let field = |line: &'_ str, column| line.split(':').nth(column).map(str::to_string);
-    let is_replaced = |old: &&str| {
-        lines
-            .iter()
-            .any(|new| [0, 2].into_iter().any(|column| field(old, column) == field(new, column)))
+    let is_replaced = |old_line: &&str| {
+        new_lines.iter().any(|new_line| {
+            let is_equal_in = |column: usize| field(old_line, column) == field(new_line, column);
+            is_equal_in(NAME_COLUMN) || is_equal_in(ID_COLUMN)
+        })
     };
-    let kept = list.lines().filter(|old| !is_replaced(old));
-    kept.chain(lines.iter().map(String::as_str)).flat_map(|line| [line, "\n"]).collect()
+    let retained_lines = file_text.lines().filter(|old_line| !is_replaced(old_line));
+    let merged_lines = retained_lines.chain(new_lines.iter().map(String::as_str));
+    merged_lines.flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Parses the `ENV` of an image, as enroot writes it to `/etc/environment`.
 fn variables(text: &str) -> Vec<(String, String)> {
-    let is_name = |name: &str| {
+    let is_valid_name = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     };
-    let lines =
-        text.lines().filter(|_| text.len() <= ENVIRONMENT_BYTES_MAX && !text.contains('\0'));
-    let pairs = lines.filter_map(|line| line.split_once('=')).filter(|(name, _)| is_name(name));
+    if text.len() > ENVIRONMENT_BYTES_MAX || text.contains('\0') {
+        return Vec::new();
+    }
+    let pairs = text
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .filter(|(name, _)| is_valid_name(name));
     let unquote = |value: &str| {
-        let inner = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
-        inner('"').or(inner('\'')).unwrap_or(value).to_string()
+        let strip_quotes = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
+        strip_quotes('"').or(strip_quotes('\'')).unwrap_or(value).to_string()
     };
     pairs.map(|(name, value)| (name.into(), unquote(value))).collect()
 }
@@ -78,18 +100,19 @@ mod tests {
 
     #[test]
     fn the_user_replaces_entries_with_the_same_name_or_id() {
-        let list = "root:x:0:0::/root:/bin/sh\nubuntu:x:1000:1000::/:/bin/sh\nann:x:5:5::/:/bin/sh";
+        let passwd_text =
+            "root:x:0:0::/root:/bin/sh\nubuntu:x:1000:1000::/:/bin/sh\nann:x:5:5::/:/bin/sh";
         let entry = "ann:x:1000:7::/home/ann:/bin/sh".to_string();
         assert_eq!(
-            with_entries(list, std::slice::from_ref(&entry)),
+            with_entries(passwd_text, std::slice::from_ref(&entry)),
             format!("root:x:0:0::/root:/bin/sh\n{entry}\n")
         );
     }
 
     #[test]
     fn variables_of_a_squashfs_are_read_with_and_without_quotes() {
-        let found = variables("# a=b\nPATH=\"/opt/bin:/bin\"\nFLAGS=-a=1 -b\n");
-        let found: Vec<_> = found.iter().map(|(name, value)| format!("{name} {value}")).collect();
-        assert_eq!(found, ["PATH /opt/bin:/bin", "FLAGS -a=1 -b"]);
+        let parsed = variables("# a=b\nPATH=\"/opt/bin:/bin\"\nFLAGS=-a=1 -b\n");
+        let parsed: Vec<_> = parsed.iter().map(|(name, value)| format!("{name} {value}")).collect();
+        assert_eq!(parsed, ["PATH /opt/bin:/bin", "FLAGS -a=1 -b"]);
     }
 }

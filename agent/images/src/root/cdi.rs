@@ -10,15 +10,19 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The CDI kind of the devices that are supported.
+/// The only CDI `kind` that is supported.
 const KIND: &str = "nvidia.com/gpu";
 /// The hook stages that run before `pivot_root`.
 const BEFORE_PIVOT: [&str; 3] = ["prestart", "createRuntime", "createContainer"];
-/// Hooks that are skipped. The first does not check whether the GPU model supports forward
-/// compatibility; `gpus` decides that. The second fails without `/proc`, which hooks do not get,
-/// and only keeps the driver's libraries from creating devices, which ranks cannot do anyway.
+/// Hooks of NVIDIA's toolkit that are skipped:
+///
+/// - `enable-cuda-compat` does not check whether the GPU model supports forward compatibility. The
+///   `compat` module makes that decision instead.
+/// - `disable-device-node-modification` fails without `/proc`, which is not mounted while hooks
+///   run. It only keeps the driver's libraries from creating devices, which ranks cannot do anyway.
 const SKIPPED_HOOKS: [&str; 2] = ["enable-cuda-compat", "disable-device-node-modification"];
 
+/// A CDI spec file, reduced to the fields that are used.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Spec {
@@ -63,6 +67,7 @@ struct Mount {
 /// A program on the node that completes the setup of a container.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct Hook {
+    /// The stage of the container's lifecycle at which the hook runs, such as `createContainer`.
     #[serde(rename = "hookName")]
     name: String,
     path: String,
@@ -72,40 +77,61 @@ pub(super) struct Hook {
     env: Vec<String>,
 }
 
-/// The files, variables and hooks to add to a container.
+/// A file, directory or device of the node to bind-mount in the container.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct FileMount {
+    /// The path on the node.
+    pub(super) source: PathBuf,
+    /// The path in the container.
+    pub(super) target: PathBuf,
+    pub(super) is_read_only: bool,
+}
+
+/// The files, variables and hooks to add to a container, merged from the [`ContainerEdits`] of a
+/// spec or found without one.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Edits {
-    /// The path on the node, the path in the container, and whether the mount is read-only.
-    pub(super) files: Vec<(PathBuf, PathBuf, bool)>,
+    pub(super) files: Vec<FileMount>,
     pub(super) env: Vec<(String, String)>,
     pub(super) hooks: Vec<Hook>,
 }
 
-/// Reads the GPU specs in these directories. Specs of later directories come first.
+/// Reads the GPU specs in these directories, and returns each with its path. Specs of later
+/// directories come first. A spec that cannot be parsed is returned as an error message.
 pub(super) fn read(directories: &[String]) -> Vec<(PathBuf, Result<Spec, String>)> {
-    let files = directories.iter().rev().flat_map(|directory| {
+    let paths = directories.iter().rev().flat_map(|directory| {
         let entries = fs::read_dir(directory).into_iter().flatten().flatten();
         let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
         paths.sort();
         paths
     });
-    let is_spec = |path: &PathBuf| {
+    let has_spec_extension = |path: &PathBuf| {
         path.extension().is_some_and(|extension| extension == "json" || extension == "yaml")
     };
-    let texts =
-        files.filter(is_spec).filter_map(|path| Some((fs::read_to_string(&path).ok()?, path)));
-    let specs =
-        texts.filter(|(text, _)| text.contains(KIND)).map(|(text, path)| (path, parse(&text)));
-    specs.filter(|(_, spec)| !spec.as_ref().is_ok_and(|spec| spec.kind != KIND)).collect()
+    let mut specs = Vec::new();
+    for path in paths.filter(has_spec_extension) {
+        let Ok(text) = fs::read_to_string(&path) else { continue };
+        if !text.contains(KIND) {
+            continue;
+        }
+        let spec = parse(&text);
+        let is_other_kind = spec.as_ref().is_ok_and(|spec| spec.kind != KIND);
+        if !is_other_kind {
+            specs.push((path, spec));
+        }
+    }
+    specs
 }
 
 /// Parses a spec as YAML, which includes JSON. Only strings are needed, so every scalar is read as
-/// one.
+/// a string.
 fn parse(text: &str) -> Result<Spec, String> {
-    // The stack of open collections. A mapping also has the key that awaits its value.
+    // The stack of open collections; the bottom one collects the file's documents. A mapping is
+    // paired with its latest key, until that key's value has been parsed.
     let mut stack: Vec<(Value, Option<String>)> = vec![(json!([]), None)];
     for event in Parser::new_from_str(text) {
-        let value = match event.map_err(|error| error.to_string())?.0 {
+        let (event, _span) = event.map_err(|error| error.to_string())?;
+        let value = match event {
             Event::Scalar(text, ..) => Value::String(text.into_owned()),
             Event::SequenceStart(..) => {
                 stack.push((json!([]), None));
@@ -115,36 +141,41 @@ fn parse(text: &str) -> Result<Spec, String> {
                 stack.push((json!({}), None));
                 continue;
             }
-            Event::SequenceEnd | Event::MappingEnd => stack.pop().unwrap_or_default().0,
+            Event::SequenceEnd | Event::MappingEnd => {
+                let (collection, _) = stack.pop().unwrap_or_default();
+                collection
+            }
             _ => continue,
         };
         match stack.last_mut() {
             Some((Value::Array(items), _)) => items.push(value),
-            Some((Value::Object(fields), key)) => match key.take() {
+            Some((Value::Object(fields), pending_key)) => match pending_key.take() {
                 Some(_) if value == "null" => {}
                 Some(key) => drop(fields.insert(key, value)),
-                None => *key = Some(value.as_str().unwrap_or_default().into()),
+                None => *pending_key = Some(value.as_str().unwrap_or_default().into()),
             },
             _ => {}
         }
     }
-    let first = stack.pop().unwrap_or_default().0.get_mut(0).map(Value::take);
-    serde_json::from_value(first.unwrap_or_default()).map_err(|error| error.to_string())
+    let (mut documents, _) = stack.pop().unwrap_or_default();
+    let first_document = documents.get_mut(0).map(Value::take);
+    serde_json::from_value(first_document.unwrap_or_default()).map_err(|error| error.to_string())
 }
 
 impl Spec {
-    /// The edits for exactly these GPUs, or `None` if the spec lacks one of them. A GPU is matched
-    /// by its UUID or by the minor number of its device file, since index names change with the bus
+    /// The edits for exactly these GPUs, or `None` if the spec lacks one of them. Each GPU is given
+    /// as its UUID and the minor number of its device file, and is matched by either. Devices that
+    /// the spec names by index are not matched by that name, since indexes change with the bus
     /// order.
     pub(super) fn edits(&self, gpus: &[(&str, Option<u32>)]) -> Option<Edits> {
-        let find = |(uuid, minor): &(&str, Option<u32>)| {
-            let by_name = self.devices.iter().find(|device| device.name == *uuid);
-            by_name.or_else(|| {
+        let find_device = |(uuid, minor): &(&str, Option<u32>)| {
+            let by_uuid = self.devices.iter().find(|device| device.name == *uuid);
+            by_uuid.or_else(|| {
                 let gpu_file = PathBuf::from(format!("/dev/nvidia{}", (*minor)?));
                 self.devices.iter().find(|device| device.is_whole_gpu(&gpu_file))
             })
         };
-        let devices = gpus.iter().map(find).collect::<Option<Vec<_>>>()?;
+        let devices = gpus.iter().map(find_device).collect::<Option<Vec<_>>>()?;
         let mut edits = Edits::default();
         edits.add(&self.container_edits);
         devices.iter().for_each(|device| edits.add(&device.container_edits));
@@ -162,63 +193,75 @@ impl Device {
 }
 
 impl Edits {
-    fn add(&mut self, listed: &ContainerEdits) {
-        let devices = listed.device_nodes.iter().map(|DeviceNode { path, host_path }| {
-            (host_path.as_ref().unwrap_or(path).clone(), path.clone(), false)
-        });
-        let mounts = listed.mounts.iter().map(|Mount { host_path, container_path, options }| {
-            (host_path.clone(), container_path.clone(), options.iter().any(|option| option == "ro"))
-        });
+    /// Adds the edits of a spec or of one of its devices. The first mount for each target wins.
+    fn add(&mut self, spec_edits: &ContainerEdits) {
+        let devices =
+            spec_edits.device_nodes.iter().map(|DeviceNode { path, host_path }| FileMount {
+                source: host_path.as_ref().unwrap_or(path).clone(),
+                target: path.clone(),
+                is_read_only: false,
+            });
+        let mounts =
+            spec_edits.mounts.iter().map(|Mount { host_path, container_path, options }| {
+                FileMount {
+                    source: host_path.clone(),
+                    target: container_path.clone(),
+                    is_read_only: options.iter().any(|option| option == "ro"),
+                }
+            });
         for file in devices.chain(mounts) {
-            if self.files.iter().all(|known| known.1 != file.1) {
+            if self.files.iter().all(|existing| existing.target != file.target) {
                 self.files.push(file);
             }
         }
-        let env = listed.env.iter().filter_map(|variable| variable.split_once('='));
+        let env = spec_edits.env.iter().filter_map(|variable| variable.split_once('='));
         self.env.extend(env.map(|(name, value)| (name.into(), value.into())));
         let should_run = |hook: &&Hook| {
             BEFORE_PIVOT.contains(&&*hook.name)
                 && hook.args.iter().all(|argument| !SKIPPED_HOOKS.contains(&&**argument))
         };
-        self.hooks.extend(listed.hooks.iter().filter(should_run).cloned());
+        self.hooks.extend(spec_edits.hooks.iter().filter(should_run).cloned());
     }
 
-    /// Opens the files as binds that are ready to be mounted.
+    /// Opens the files as detached bind mounts.
     pub(super) fn binds(&self) -> Result<Vec<Bind>, Failure> {
-        let bind = |(source, target, is_read_only): &(PathBuf, PathBuf, bool)| {
+        let open_bind = |FileMount { source, target, is_read_only }: &FileMount| {
             let action = format!(
                 "open {} (after a driver upgrade, run `nvidia-ctk cdi generate`)",
                 source.display()
             );
             Bind::of(source, target, *is_read_only).map_err(step(&action))
         };
-        self.files.iter().map(bind).collect()
+        self.files.iter().map(open_bind).collect()
     }
 }
 
 impl Hook {
-    /// Runs the hook for the container at `root`. It gets only the variables from its spec, and
-    /// starts outside the image: otherwise an image's `LD_PRELOAD` would run as root
-    /// (CVE-2025-23266).
-    pub(super) fn run(&self, bundle: &Path, root: &Path) -> Result<(), Failure> {
+    /// Runs the hook for the container at `root`. The OCI configuration and state that the hook
+    /// reads are written to the directory `oci_bundle`.
+    ///
+    /// The hook gets only the variables from its spec, and starts outside the image: otherwise an
+    /// image's `LD_PRELOAD` would run as root (CVE-2025-23266).
+    pub(super) fn run(&self, oci_bundle: &Path, root: &Path) -> Result<(), Failure> {
         let action = format!("run the CDI hook {}", self.path);
-        let version = "1.0.2";
+        let oci_version = "1.0.2";
         let config =
-            json!({"ociVersion": version, "root": {"path": root}, "process": {"cwd": "/"}});
-        let id = bundle.to_string_lossy();
+            json!({"ociVersion": oci_version, "root": {"path": root}, "process": {"cwd": "/"}});
+        let id = oci_bundle.to_string_lossy();
         let pid = std::process::id();
         let state = json!({
-            "ociVersion": version, "id": id, "status": "creating", "pid": pid, "bundle": bundle,
+            "ociVersion": oci_version, "id": id, "status": "creating", "pid": pid,
+            "bundle": oci_bundle,
         });
-        let input = fs::write(bundle.join("config.json"), config.to_string())
-            .and_then(|()| fs::write(bundle.join("state.json"), state.to_string()))
-            .and_then(|()| File::open(bundle.join("state.json")));
+        let state_file = fs::write(oci_bundle.join("config.json"), config.to_string())
+            .and_then(|()| fs::write(oci_bundle.join("state.json"), state.to_string()))
+            .and_then(|()| File::open(oci_bundle.join("state.json")));
         let mut command = Command::new(&self.path);
-        if let Some((name, arguments)) = self.args.split_first() {
-            std::os::unix::process::CommandExt::arg0(&mut command, name).args(arguments);
+        if let Some((program_name, arguments)) = self.args.split_first() {
+            std::os::unix::process::CommandExt::arg0(&mut command, program_name).args(arguments);
         }
         command.env_clear().envs(self.env.iter().filter_map(|variable| variable.split_once('=')));
-        command.current_dir("/").stdin(input.map_err(step(&action))?).stdout(Stdio::null());
+        command.current_dir("/").stdin(state_file.map_err(step(&action))?).stdout(Stdio::null());
         match command.status().map_err(step(&action))? {
             status if status.success() => Ok(()),
             status => Err(Failure::of_node(format!("the node cannot {action}: {status}"))),
@@ -254,25 +297,28 @@ devices:
   containerEdits: {deviceNodes: [{path: /dev/nvidia2}, {path: /dev/nvidia-caps/nvidia-cap21}]}
 ";
 
-    fn files(gpus: &[(&str, Option<u32>)]) -> Option<String> {
+    /// The file names that `SPEC` mounts for these GPUs, without those that every container gets.
+    fn gpu_file_names(gpus: &[(&str, Option<u32>)]) -> Option<String> {
+        let common_file_count = 2;
         let edits = parse(SPEC).unwrap().edits(gpus)?;
-        let names = edits.files.iter().map(|file| file.1.file_name().unwrap().to_str().unwrap());
-        Some(names.skip(2).collect::<Vec<_>>().join(" "))
+        let names =
+            edits.files.iter().map(|file| file.target.file_name().unwrap().to_str().unwrap());
+        Some(names.skip(common_file_count).collect::<Vec<_>>().join(" "))
     }
 
     #[test]
     fn a_container_gets_the_devices_of_its_gpus_and_no_others() {
-        assert_eq!(files(&[("GPU-b", Some(1))]).unwrap(), "nvidia1 card1");
-        assert_eq!(files(&[("MIG-a", None)]).unwrap(), "nvidia2 nvidia-cap21");
-        assert_eq!(files(&[("GPU-b", Some(1)), ("GPU-c", Some(2))]), None);
+        assert_eq!(gpu_file_names(&[("GPU-b", Some(1))]).unwrap(), "nvidia1 card1");
+        assert_eq!(gpu_file_names(&[("MIG-a", None)]).unwrap(), "nvidia2 nvidia-cap21");
+        assert_eq!(gpu_file_names(&[("GPU-b", Some(1)), ("GPU-c", Some(2))]), None);
         let edits = parse(SPEC).unwrap().edits(&[("MIG-a", None)]).unwrap();
-        assert_eq!(
-            edits.files[1],
-            ("/host/libcuda.so.570.1".into(), "/lib/libcuda.so.570.1".into(), true)
-        );
-        assert_eq!(
-            edits.hooks.iter().map(|hook| &*hook.args[1]).collect::<Vec<_>>(),
-            ["update-ldcache"]
-        );
+        let libcuda = FileMount {
+            source: "/host/libcuda.so.570.1".into(),
+            target: "/lib/libcuda.so.570.1".into(),
+            is_read_only: true,
+        };
+        assert_eq!(edits.files[1], libcuda);
+        let hook_subcommands: Vec<&str> = edits.hooks.iter().map(|hook| &*hook.args[1]).collect();
+        assert_eq!(hook_subcommands, ["update-ldcache"]);
     }
 }

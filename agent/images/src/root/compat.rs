@@ -12,16 +12,18 @@ use yard_agent_base::elf;
 const DIRECTORIES: [&str; 2] = ["/usr/local/cuda/compat", "/usr/local/cuda/compat/lib.real"];
 /// GPU models without forward compatibility: CUDA fails on them with error 804.
 const CONSUMER: [&str; 4] = ["GeForce", "TITAN", "Quadro", "RTX"];
-/// The section in which the library lists the driver branches that it supports.
+/// The ELF section in which the library lists the driver branches that it supports.
 const NOTE: &str = ".note.cuda.fwd_compatibility";
+/// The size of the header of an ELF note.
+const NOTE_HEADER_BYTES: usize = 12;
 
 /// The compatibility library of an image.
 #[derive(Debug)]
 pub(super) struct Library {
     directory: &'static str,
-    /// The driver branch that it is from, such as 575.
+    /// The driver branch that the library belongs to, such as 575.
     branch: u32,
-    /// The driver branches that it supports; `None` if the library predates the note.
+    /// The driver branches that the library supports; `None` if it predates the note.
     drivers: Option<Vec<u32>>,
 }
 
@@ -32,10 +34,11 @@ pub(super) enum Choice {
     Node,
     /// The image's, in this directory.
     Image(&'static str),
-    /// The node's, although the image's is newer, for this reason.
+    /// The node's, although the image's is newer. Holds the reason why the image's cannot be used.
     Unsupported(String),
 }
 
+/// The JSON in the library's ELF note.
 #[derive(Deserialize)]
 struct Note {
     #[serde(rename = "driver", alias = "Driver")]
@@ -48,20 +51,20 @@ impl Library {
         let files = DIRECTORIES.into_iter().rev().flat_map(|directory| {
             tree.list(directory).into_iter().map(move |name| (directory, name))
         });
-        let versions = files.filter_map(|(directory, name)| {
+        let candidates = files.filter_map(|(directory, name)| {
             Some((branch(name.strip_prefix("libcuda.so.")?)?, directory, name))
         });
-        let (branch, directory, name) = versions.max_by_key(|(branch, ..)| *branch)?;
+        let (branch, directory, name) = candidates.max_by_key(|(branch, ..)| *branch)?;
         let file = tree.open_file(&format!("{directory}/{name}"));
         let note = file.and_then(|file| elf::section(file, NOTE));
         Some(Library { directory, branch, drivers: note.and_then(|note| drivers(&note)) })
     }
 
-    /// Selects the `libcuda` to use. `driver` is the text of `/proc/driver/nvidia/version`, and
-    /// `models` are those of the job's GPUs.
-    pub(super) fn choose(&self, driver: &str, models: &[&str]) -> Choice {
-        let driver = driver.split_whitespace().find_map(branch);
-        let Some(driver) = driver.filter(|driver| *driver < self.branch) else {
+    /// Selects the `libcuda` to use. `version_text` is the text of `/proc/driver/nvidia/version`,
+    /// and `models` are the model names of the job's GPUs.
+    pub(super) fn choose(&self, version_text: &str, models: &[&str]) -> Choice {
+        let node_branch = version_text.split_whitespace().find_map(branch);
+        let Some(node_branch) = node_branch.filter(|node_branch| *node_branch < self.branch) else {
             return Choice::Node;
         };
         let is_consumer = |model: &&&str| CONSUMER.iter().any(|word| model.contains(word));
@@ -71,11 +74,12 @@ impl Library {
             ));
         }
         match &self.drivers {
-            Some(drivers) if !drivers.contains(&driver) => {
-                let drivers: Vec<String> = drivers.iter().map(u32::to_string).collect();
+            Some(supported_branches) if !supported_branches.contains(&node_branch) => {
+                let supported_branches: Vec<String> =
+                    supported_branches.iter().map(u32::to_string).collect();
                 Choice::Unsupported(format!(
-                    "its compatibility library supports the drivers {}, but not {driver}",
-                    drivers.join(", ")
+                    "its compatibility library supports the drivers {}, but not {node_branch}",
+                    supported_branches.join(", ")
                 ))
             }
             Some(_) | None => Choice::Image(self.directory),
@@ -83,17 +87,19 @@ impl Library {
     }
 }
 
-/// The 575 of `575.57.08`.
+/// The driver branch of a version: 575 for `575.57.08`.
 fn branch(version: &str) -> Option<u32> {
-    version.split_once('.')?.0.parse().ok()
+    let (major, _) = version.split_once('.')?;
+    major.parse().ok()
 }
 
-/// The driver branches in a note: a header of 12 bytes, the vendor's name, padding, and JSON.
+/// Parses the driver branches in an ELF note, which consists of a header, the vendor's name,
+/// padding, and JSON.
 fn drivers(note: &[u8]) -> Option<Vec<u32>> {
-    let text = String::from_utf8_lossy(note.get(12..)?);
+    let text = String::from_utf8_lossy(note.get(NOTE_HEADER_BYTES..)?);
     let json = text.strip_prefix("NVIDIA Corporation")?.trim_matches('\0');
     let note: Note = serde_json::from_str(json).ok()?;
-    Some(note.drivers).filter(|drivers| !drivers.is_empty())
+    Some(note.drivers).filter(|branches| !branches.is_empty())
 }
 
 #[cfg(test)]
@@ -104,37 +110,50 @@ mod tests {
     const JSON: &str = r#"{"format":1,"CUDA version":"12.9","driver":[535,550,560,565,570,575],
         "device":[1,2,7,8,9,10,11,12,13,14]}"#;
 
-    /// An image with the layout of NVIDIA's, whose library is an ELF file with this note.
+    /// Creates an image with the layout of NVIDIA's, whose library is an ELF file with this note,
+    /// and finds the library in it.
     fn find_in_image(note: &[u8]) -> Library {
         let image = tempfile::tempdir().unwrap();
-        let local = image.path().join("usr/local");
-        std::fs::create_dir_all(local.join("cuda-12.9/compat")).unwrap();
-        std::os::unix::fs::symlink("/usr/local/cuda-12.9", local.join("cuda")).unwrap();
-        std::fs::write(local.join("note"), note).unwrap();
-        let copied = std::process::Command::new("objcopy")
+        let usr_local = image.path().join("usr/local");
+        std::fs::create_dir_all(usr_local.join("cuda-12.9/compat")).unwrap();
+        std::os::unix::fs::symlink("/usr/local/cuda-12.9", usr_local.join("cuda")).unwrap();
+        std::fs::write(usr_local.join("note"), note).unwrap();
+        let objcopy_status = std::process::Command::new("objcopy")
             .args(["--add-section", &format!("{NOTE}=note"), "/bin/sh"])
             .arg("cuda-12.9/compat/libcuda.so.575.57.08")
-            .current_dir(local)
+            .current_dir(usr_local)
             .status();
-        assert!(copied.unwrap().success());
+        assert!(objcopy_status.unwrap().success());
         Library::find(&Tree::of_directory(image.path())).unwrap()
     }
 
-    fn choice(json: &str, version: &str, model: &str) -> Choice {
-        let note = [&[b'{'; 12][..], b"NVIDIA Corporation\0\0", json.as_bytes(), b"\0\0"].concat();
+    fn choice(note_json: &str, driver_version: &str, model: &str) -> Choice {
+        let note = [
+            &[b'{'; NOTE_HEADER_BYTES][..],
+            b"NVIDIA Corporation\0\0",
+            note_json.as_bytes(),
+            b"\0\0",
+        ]
+        .concat();
         let library = find_in_image(&note);
-        let driver = format!("NVRM version: NVIDIA UNIX x86_64 Kernel Module  {version}  Tue");
-        library.choose(&driver, &[model])
+        let version_text =
+            format!("NVRM version: NVIDIA UNIX x86_64 Kernel Module  {driver_version}  Tue");
+        library.choose(&version_text, &[model])
     }
 
     #[test]
     fn the_compat_library_is_used_only_on_older_drivers_that_it_lists() {
-        let on = |version| choice(JSON, version, "NVIDIA H100");
-        assert_eq!(on("550.54.15"), Choice::Image(DIRECTORIES[0]));
-        assert_eq!([on("575.51.03"), on("580.65.06"), on("")], [const { Choice::Node }; 3]);
+        let choice_on_driver = |version| choice(JSON, version, "NVIDIA H100");
+        assert_eq!(choice_on_driver("550.54.15"), Choice::Image(DIRECTORIES[0]));
+        assert_eq!(
+            [choice_on_driver("575.51.03"), choice_on_driver("580.65.06"), choice_on_driver("")],
+            [const { Choice::Node }; 3]
+        );
         for version in ["525.60.13", "545.23.06", "555.42.06"] {
-            let Choice::Unsupported(why) = on(version) else { panic!("{version}") };
-            assert!(why.ends_with(&format!("570, 575, but not {}", &version[..3])), "{why}");
+            let Choice::Unsupported(reason) = choice_on_driver(version) else {
+                panic!("{version}")
+            };
+            assert!(reason.ends_with(&format!("570, 575, but not {}", &version[..3])), "{reason}");
         }
         assert!(matches!(choice(JSON, "550.1", "GeForce RTX 4090"), Choice::Unsupported(_)));
     }

@@ -1,7 +1,7 @@
 //! GPU access for containers: the device files, and the node's driver libraries, which images do
 //! not include.
 
-use super::cdi::{self, Edits};
+use super::cdi::{self, Edits, FileMount};
 use super::compat::{self, Choice};
 use super::tree::Tree;
 use super::{Failure, RootInfo};
@@ -44,6 +44,7 @@ const CONTROL_DEVICES: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/n
 const GRAPHICS_DEVICES: [&str; 2] = ["/dev/nvidia-modeset", "/dev/dri"];
 /// The node's files that cuFile reads, if there is a device for GPUDirect Storage.
 const GDS_FILES: [&str; 2] = ["/run/udev", "/etc/cufile.json"];
+/// The command that regenerates the node's CDI spec, for error messages.
 const GENERATE_COMMAND: &str = "nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml";
 
 /// The GPUs of an assignment.
@@ -55,13 +56,14 @@ pub struct Gpus {
     /// The GPU device files of the node.
     #[n(1)]
     pub nodes: GpuDeviceFiles,
-    /// Directories with files of the Container Device Interface.
+    /// Directories with specs of the Container Device Interface (CDI).
     #[n(2)]
     pub cdi_dirs: Vec<String>,
 }
 
 impl Gpus {
-    /// The edits that give a container these GPUs.
+    /// Returns the edits that give a container these GPUs. Adds the choice of `libcuda` and notes
+    /// for the user to `info`.
     pub(super) fn edits(&self, tree: &Tree, info: &mut RootInfo) -> Result<Edits, Failure> {
         self.choose_libcuda(tree, info);
         let mut edits = self.driver_edits(tree, info)?;
@@ -71,16 +73,17 @@ impl Gpus {
 
     fn choose_libcuda(&self, tree: &Tree, info: &mut RootInfo) {
         let Some(library) = compat::Library::find(tree) else { return };
-        let version = std::fs::read_to_string(Path::new(&self.nodes.directory).join("../version"));
+        let version_text =
+            std::fs::read_to_string(Path::new(&self.nodes.directory).join("../version"));
         // MIG instances are not listed here, but no consumer model supports MIG.
         let node_gpus = self.nodes.list();
-        let granted = node_gpus.iter().filter(|gpu| self.uuids.contains(&gpu.uuid));
-        let models: Vec<&str> = granted.map(|gpu| gpu.model.as_str()).collect();
-        match library.choose(version.as_deref().unwrap_or_default(), &models) {
+        let granted_gpus = node_gpus.iter().filter(|gpu| self.uuids.contains(&gpu.uuid));
+        let models: Vec<&str> = granted_gpus.map(|gpu| gpu.model.as_str()).collect();
+        match library.choose(version_text.as_deref().unwrap_or_default(), &models) {
             Choice::Node => {}
             Choice::Image(directory) => info.libraries = Some(directory.into()),
-            Choice::Unsupported(why) => info.notes.push(format!(
-                "image: the image's CUDA is newer than the node's driver, and {why}; ranks use \
+            Choice::Unsupported(reason) => info.notes.push(format!(
+                "image: the image's CUDA is newer than the node's driver, and {reason}; ranks use \
                  the node's libcuda, so if CUDA fails, use an older image"
             )),
         }
@@ -89,11 +92,12 @@ impl Gpus {
     /// The devices and driver files, from a CDI spec or else located by name.
     fn driver_edits(&self, tree: &Tree, info: &mut RootInfo) -> Result<Edits, Failure> {
         let node_gpus = self.nodes.list();
-        let minor = |uuid: &str| node_gpus.iter().find(|gpu| gpu.uuid == uuid).map(|gpu| gpu.minor);
-        let gpus: Vec<_> = self.uuids.iter().map(|uuid| (&**uuid, minor(uuid))).collect();
-        let mut why = "the node has no CDI spec".to_string();
+        let minor_of =
+            |uuid: &str| node_gpus.iter().find(|gpu| gpu.uuid == uuid).map(|gpu| gpu.minor);
+        let gpus: Vec<_> = self.uuids.iter().map(|uuid| (&**uuid, minor_of(uuid))).collect();
+        let mut no_spec_reason = "the node has no CDI spec".to_string();
         for (path, spec) in cdi::read(&self.cdi_dirs) {
-            why = match spec.map(|spec| spec.edits(&gpus)) {
+            no_spec_reason = match spec.map(|spec| spec.edits(&gpus)) {
                 Ok(Some(edits)) => return Ok(edits),
                 Ok(None) => format!("the CDI spec {} does not list the job's GPUs", path.display()),
                 Err(error) => format!("cannot read the CDI spec {}: {error}", path.display()),
@@ -101,19 +105,22 @@ impl Gpus {
         }
         if node_gpus.is_empty() {
             info.notes.push(format!(
-                "image: {why}, and no GPU driver was found, so the container has no GPU \
+                "image: {no_spec_reason}, and no GPU driver was found, so the container has no GPU \
                  devices"
             ));
             return Ok(Edits::default());
         }
+        // A MIG instance has no minor number of its own.
         let minors = gpus.iter().map(|(_, minor)| *minor).collect::<Option<Vec<u32>>>();
-        let no_spec_for_mig = || {
+        let mig_failure = || {
             Failure::of_node(format!(
-                "{why}; MIG requires a valid CDI spec: ask an operator to run `{GENERATE_COMMAND}`"
+                "{no_spec_reason}; MIG requires a valid CDI spec: ask an operator to run \
+                 `{GENERATE_COMMAND}`"
             ))
         };
-        let edits = edits_without_cdi(&minors.ok_or_else(no_spec_for_mig)?, tree);
-        info.notes.push(format!("image: {why}, so the driver libraries were located by name"));
+        let edits = edits_without_cdi(&minors.ok_or_else(mig_failure)?, tree);
+        info.notes
+            .push(format!("image: {no_spec_reason}, so the driver libraries were located by name"));
         Ok(edits)
     }
 }
@@ -126,10 +133,12 @@ pub(super) fn add_devices(edits: &mut Edits, devices: &[String]) {
     }
 }
 
-/// Adds a file of the node at the same path, unless the container has one there already.
+/// Mounts a file of the node at the same path, unless the edits already have a mount there. Only
+/// devices are writable.
 fn add(edits: &mut Edits, path: &str) {
-    if edits.files.iter().all(|(_, target, _)| target != Path::new(path)) {
-        edits.files.push((path.into(), path.into(), !path.starts_with("/dev/")));
+    if edits.files.iter().all(|file| file.target != Path::new(path)) {
+        let is_read_only = !path.starts_with("/dev/");
+        edits.files.push(FileMount { source: path.into(), target: path.into(), is_read_only });
     }
 }
 
@@ -141,12 +150,12 @@ fn match_devices(
     notes: &mut Vec<String>,
 ) -> Result<(), Failure> {
     CONTROL_DEVICES.iter().filter(|path| exists(Path::new(path))).for_each(|path| add(edits, path));
-    let sources = edits.files.iter().map(|(source, ..)| source.clone());
-    let missing: Vec<_> =
+    let sources = edits.files.iter().map(|file| file.source.clone());
+    let missing_devices: Vec<_> =
         sources.filter(|source| source.starts_with("/dev") && !exists(source)).collect();
-    for device in &missing {
+    for device in &missing_devices {
         let name = device.display();
-        if !GRAPHICS_DEVICES.iter().any(|graphics| device.starts_with(graphics)) {
+        if !GRAPHICS_DEVICES.iter().any(|graphics_path| device.starts_with(graphics_path)) {
             return Err(Failure::of_node(format!(
                 "the device {name} does not exist on the node; an operator can create the GPU \
                  devices with `nvidia-smi && nvidia-modprobe -u -c 0`, and after a hardware or \
@@ -155,7 +164,7 @@ fn match_devices(
         }
         notes.push(format!("image: the node lacks the graphics device {name} of its CDI spec"));
     }
-    edits.files.retain(|(source, ..)| !missing.contains(source));
+    edits.files.retain(|file| !missing_devices.contains(&file.source));
     Ok(())
 }
 
@@ -167,31 +176,39 @@ fn edits_without_cdi(minors: &[u32], tree: &Tree) -> Edits {
         .into_iter()
         .find(|directory| tree.has(directory))
         .unwrap_or("/usr/lib");
-    let cache = Command::new("/sbin/ldconfig").arg("-p").env_clear().output();
-    let cache = cache.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-    let libraries = libraries(cache.as_deref().unwrap_or_default()).into_iter();
-    let mut files: Vec<_> =
-        libraries.map(|(name, source)| (source, Path::new(directory).join(name), true)).collect();
+    let ldconfig_output = Command::new("/sbin/ldconfig").arg("-p").env_clear().output();
+    let listing =
+        ldconfig_output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+    let mut files = Vec::new();
+    for (name, source) in libraries(listing.as_deref().unwrap_or_default()) {
+        files.push(FileMount {
+            source,
+            target: Path::new(directory).join(name),
+            is_read_only: true,
+        });
+    }
     let devices = minors.iter().map(|minor| PathBuf::from(format!("/dev/nvidia{minor}")));
     for path in PROGRAMS.iter().map(PathBuf::from).filter(|path| path.exists()).chain(devices) {
-        files.push((path.clone(), path.clone(), !path.starts_with("/dev")));
+        let is_read_only = !path.starts_with("/dev");
+        files.push(FileMount { source: path.clone(), target: path, is_read_only });
     }
-    // Triton, and so `torch.compile`, searches the loader's cache, which no hook has updated.
+    // Triton, and therefore `torch.compile`, searches the loader's cache for `libcuda`. No hook has
+    // updated that cache, so name the directory explicitly.
     let env = vec![("TRITON_LIBCUDA_PATH".into(), directory.into())];
     Edits { files, env, ..Edits::default() }
 }
 
 /// The driver's libraries in the output of `ldconfig -p`: each name, and its path on the node.
-fn libraries(cache: &str) -> Vec<(&str, PathBuf)> {
+fn libraries(listing: &str) -> Vec<(&str, PathBuf)> {
     let mut driver_libraries: Vec<(&str, PathBuf)> = Vec::new();
-    for (description, path) in cache.lines().filter_map(|line| line.trim().split_once(" => ")) {
-        let (name, kind) = description.split_once(' ').unwrap_or_default();
+    for (description, path) in listing.lines().filter_map(|line| line.trim().split_once(" => ")) {
+        let (name, abi) = description.split_once(' ').unwrap_or_default();
         // The CUDA toolkit's stubs are only for linking, and its compat libraries are not the
         // driver's.
-        let is_real =
-            kind.contains("64") && !path.contains("/stubs/") && !path.contains("/compat/");
-        let is_new = driver_libraries.iter().all(|(known, _)| *known != name);
-        if is_real && is_new && LIBRARIES.iter().any(|known| name.starts_with(known)) {
+        let is_driver_file =
+            abi.contains("64") && !path.contains("/stubs/") && !path.contains("/compat/");
+        let is_new = driver_libraries.iter().all(|(listed_name, _)| *listed_name != name);
+        if is_driver_file && is_new && LIBRARIES.iter().any(|prefix| name.starts_with(prefix)) {
             driver_libraries.push((name, path.into()));
         }
     }
@@ -202,31 +219,37 @@ fn libraries(cache: &str) -> Vec<(&str, PathBuf)> {
 mod tests {
     use super::*;
 
-    /// The targets and the notes for a spec with some files, on a mock node with others.
-    fn matched(listed: &[&str], present: &[&str]) -> Result<String, Failure> {
-        let files = listed.iter().map(|path| (path.into(), path.into(), false)).collect();
+    /// Adapts a spec that lists `spec_paths` to a mock node that has `node_paths`. Returns the
+    /// mount targets followed by the notes.
+    fn matched(spec_paths: &[&str], node_paths: &[&str]) -> Result<String, Failure> {
+        let to_mount = |path: &&str| FileMount {
+            source: path.into(),
+            target: path.into(),
+            is_read_only: false,
+        };
+        let files = spec_paths.iter().map(to_mount).collect();
         let mut edits = Edits { files, ..Edits::default() };
         let mut notes = Vec::new();
-        let exists = |path: &Path| present.iter().any(|existing| path == Path::new(existing));
+        let exists = |path: &Path| node_paths.iter().any(|existing| path == Path::new(existing));
         match_devices(&mut edits, &exists, &mut notes)?;
-        let targets = edits.files.iter().map(|file| file.1.display().to_string());
+        let targets = edits.files.iter().map(|file| file.target.display().to_string());
         Ok(targets.chain(notes).collect::<Vec<_>>().join(" "))
     }
 
     #[test]
     fn a_spec_from_another_boot_is_matched_to_the_devices_that_exist() {
-        let present = ["/dev/nvidiactl", "/dev/nvidia-uvm"];
-        assert_eq!(matched(&present[..1], &present).unwrap(), present.join(" "));
-        let found = matched(&["/dev/nvidia-modeset", "/dev/nvidia-uvm"], &present).unwrap();
-        assert!(found.starts_with("/dev/nvidia-uvm /dev/nvidiactl image: "), "{found}");
-        assert!(found.contains("/dev/nvidia-modeset"), "{found}");
-        let failure = matched(&present, &present[..1]).unwrap_err();
+        let node_paths = ["/dev/nvidiactl", "/dev/nvidia-uvm"];
+        assert_eq!(matched(&node_paths[..1], &node_paths).unwrap(), node_paths.join(" "));
+        let adapted = matched(&["/dev/nvidia-modeset", "/dev/nvidia-uvm"], &node_paths).unwrap();
+        assert!(adapted.starts_with("/dev/nvidia-uvm /dev/nvidiactl image: "), "{adapted}");
+        assert!(adapted.contains("/dev/nvidia-modeset"), "{adapted}");
+        let failure = matched(&node_paths, &node_paths[..1]).unwrap_err();
         assert!(failure.why.contains("nvidia-modprobe -u -c 0"), "{}", failure.why);
     }
 
     #[test]
     fn without_cdi_the_libraries_of_the_driver_are_found_by_their_names() {
-        let cache = "5 libs found in cache `/etc/ld.so.cache'
+        let listing = "5 libs found in cache `/etc/ld.so.cache'
             libcudart.so.12 (libc6,x86-64) => /usr/local/cuda/lib64/libcudart.so.12
             libcuda.so.1 (libc6) => /lib/i386-linux-gnu/libcuda.so.1
             libcuda.so.1 (libc6,x86-64) => /lib/x86_64-linux-gnu/libcuda.so.1
@@ -236,6 +259,6 @@ mod tests {
             ("libcuda.so.1", "/lib/x86_64-linux-gnu/libcuda.so.1".into()),
             ("libnvidia-ml.so.1", "/lib/libnvidia-ml.so.1".into()),
         ];
-        assert_eq!(libraries(cache), expected);
+        assert_eq!(libraries(listing), expected);
     }
 }

@@ -1,4 +1,5 @@
-//! The paths of the node that a job sees in its image, and the directory in which its ranks start.
+//! Host paths, the paths of the node that a job sees in its container, and the directory in which
+//! its ranks start.
 //!
 //! A path that cannot be opened is the job's fault only if it would fail on every node. Otherwise
 //! one node with a broken share would fail each job that is placed on it, without a retry.
@@ -23,24 +24,24 @@ pub(super) struct HostPaths {
     pub(super) workdir: Workdir,
 }
 
-/// The job's working directory on the node.
+/// Whether the job's working directory on the node is mounted in the container.
 pub(super) enum Workdir {
     /// The directory is among the binds.
     Mounted,
     /// The directory is not mounted, because it would hide a part of the image or expose the home
     /// directory.
     Skipped,
-    /// The node lacks it, or has it in a private directory of another account.
+    /// The node lacks the directory, or has it in a private directory of another account.
     Absent(io::Error),
-    /// The node cannot open it for any other reason.
+    /// The node cannot open the directory for any other reason.
     Broken(io::Error),
 }
 
 impl HostPaths {
     /// Opens the paths in the mount namespace of the calling thread.
-    pub(super) fn open(order: &RootRequest) -> Result<HostPaths, SetupError> {
+    pub(super) fn open(request: &RootRequest) -> Result<HostPaths, SetupError> {
         let mut binds = Vec::new();
-        for path in order.host_paths.iter().map(Path::new) {
+        for path in request.host_paths.iter().map(Path::new) {
             if is_shared(path) {
                 return Err(SetupError::Other(Failure::of_job(format!(
                     "the host path {} would hide the same directory in the image; mount a \
@@ -48,58 +49,63 @@ impl HostPaths {
                     path.display()
                 ))));
             }
-            let opened = Bind::as_user(path, order.user.ids);
-            binds.extend(opened.map_err(|error| unusable_path(order, path, &error))?);
+            let path_binds = Bind::as_user(path, request.user.ids);
+            binds.extend(path_binds.map_err(|error| unusable_path(request, path, &error))?);
         }
-        let path = Path::new(&order.workdir);
-        // A home is mounted only on request, or as the directory in which ranks start.
-        let starts_elsewhere = matches!(order.default_workdir, Some(ImageWorkdir(Some(_))));
-        let is_skipped = belongs_to_image(path)
-            || starts_elsewhere && Path::new(&order.user.home).starts_with(path);
-        let workdir = match (!is_skipped).then(|| Bind::as_user(path, order.user.ids)) {
-            None => Workdir::Skipped,
-            Some(Err(error)) => Workdir::from_open_error(path, order.user.ids, error),
-            Some(Ok(workdir_binds)) => {
-                binds.extend(workdir_binds);
-                Workdir::Mounted
+        let workdir_path = Path::new(&request.workdir);
+        // A home directory is mounted only on request, or as the directory in which ranks start.
+        let starts_in_image_workdir =
+            matches!(request.default_workdir, Some(ImageWorkdir(Some(_))));
+        let is_skipped = belongs_to_image(workdir_path)
+            || starts_in_image_workdir && Path::new(&request.user.home).starts_with(workdir_path);
+        let workdir = if is_skipped {
+            Workdir::Skipped
+        } else {
+            match Bind::as_user(workdir_path, request.user.ids) {
+                Err(error) => Workdir::from_open_error(workdir_path, request.user.ids, error),
+                Ok(workdir_binds) => {
+                    binds.extend(workdir_binds);
+                    Workdir::Mounted
+                }
             }
         };
         binds.retain(|bind| !is_shared(&bind.target));
         binds.sort_by(|first, second| first.target.cmp(&second.target));
-        // A directory includes everything below it.
+        // Drop binds below another bind, which already includes them.
         binds.dedup_by(|below, above| below.target.starts_with(&above.target));
         Ok(HostPaths { binds, workdir })
     }
 }
 
 impl Workdir {
-    /// Classifies the error that `user` got when opening the working directory. A job may be
-    /// submitted from a directory that no node has, or name one of its image, such as one in root's
-    /// home.
-    fn from_open_error(path: &Path, user: (u32, u32), error: io::Error) -> Workdir {
+    /// Classifies the error that the user got when opening the working directory. An absent
+    /// directory is no fault of the node: a job may be submitted from a directory that no node has,
+    /// or may name a directory of its image, such as one under `/root`.
+    fn from_open_error(path: &Path, user_ids: (u32, u32), error: io::Error) -> Workdir {
         match Errno::from_io_error(&error) {
             Some(Errno::NOENT) => Workdir::Absent(error),
-            Some(Errno::ACCESS) if is_private(path, user) => Workdir::Absent(error),
+            Some(Errno::ACCESS) if is_private(path, user_ids) => Workdir::Absent(error),
             _ => Workdir::Broken(error),
         }
     }
 
-    /// The directory in which ranks start. Call it before the job's home is created in the image:
-    /// an empty home must not replace one that the node lacks.
+    /// Chooses the directory in which ranks start, and creates it if it is the image's `WORKDIR`.
+    /// Call this before the job's home directory is created in the image: otherwise that empty
+    /// directory could stand in for a working directory that the node lacks.
     pub(super) fn choose(
         &self,
         tree: &Tree,
-        order: &RootRequest,
+        request: &RootRequest,
         binds: &[Bind],
         notes: &mut Vec<String>,
     ) -> Result<String, SetupError> {
-        let workdir = &order.workdir;
-        let is_mount_point = |bind: &Bind| bind.target.starts_with(workdir);
-        match (&order.default_workdir, self) {
+        let workdir = &request.workdir;
+        let is_in_workdir = |bind: &Bind| bind.target.starts_with(workdir);
+        match (&request.default_workdir, self) {
             (Some(ImageWorkdir(Some(image_workdir))), _) => {
                 tree.make_directory(Path::new(image_workdir))?;
                 match self {
-                    Workdir::Mounted if !order.host_paths.contains(workdir) => notes.push(format!(
+                    Workdir::Mounted if !request.host_paths.contains(workdir) => notes.push(format!(
                         "image: ranks start in {image_workdir}, the image's WORKDIR; to start in \
                          {workdir}, pass `--workdir .`"
                     )),
@@ -111,9 +117,9 @@ impl Workdir {
                 Ok(image_workdir.clone())
             }
             (_, Workdir::Mounted) => {
-                let home = accounts::home(order);
+                let home = accounts::home(request);
                 if Path::new(home).starts_with(workdir)
-                    && order.host_paths.iter().all(|shown_path| shown_path != home)
+                    && request.host_paths.iter().all(|host_path| host_path != home)
                 {
                     let note = "image: ranks start in your home directory, so it is mounted: \
                                 packages in ~/.local override those in the image";
@@ -133,10 +139,12 @@ impl Workdir {
                 }
                 Ok("/".into())
             }
-            (None, _) if tree.has(workdir) || binds.iter().any(is_mount_point) => {
+            (None, _) if tree.has(workdir) || binds.iter().any(is_in_workdir) => {
                 Ok(workdir.clone())
             }
-            (None, _) if order.as_root && workdir == accounts::home(order) => Ok(workdir.clone()),
+            (None, _) if request.as_root && workdir == accounts::home(request) => {
+                Ok(workdir.clone())
+            }
             (None, Workdir::Absent(error)) if !is_missing(error) => Err(SetupError::Workdir(
                 format!("cannot enter the working directory {workdir}: {error}"),
             )),
@@ -144,7 +152,7 @@ impl Workdir {
                 "the working directory {workdir} does not exist on the node or in the image; set \
                  workdir"
             ))),
-            // The node's directory would not be used, so no other node can help.
+            // A skipped directory is not mounted on any node, so a retry elsewhere cannot help.
             (None, Workdir::Skipped) => Err(SetupError::Other(Failure::of_job(format!(
                 "the working directory {workdir} does not exist in the image, and system \
                  directories of the node are not mounted; set workdir"
@@ -154,17 +162,17 @@ impl Workdir {
 }
 
 /// Assigns the blame for a path that cannot be opened.
-fn unusable_path(order: &RootRequest, path: &Path, error: &io::Error) -> SetupError {
-    let why = cannot_mount(path, error);
+fn unusable_path(request: &RootRequest, path: &Path, error: &io::Error) -> SetupError {
+    let message = cannot_mount(path, error);
     // The job does not choose its home: if that is missing, the account is not set up on this node.
-    let lacks_home = is_missing(error) && path == Path::new(&order.user.home);
-    if is_missing(error) && Path::new(&order.workdir).starts_with(path) {
+    let lacks_home = is_missing(error) && path == Path::new(&request.user.home);
+    if is_missing(error) && Path::new(&request.workdir).starts_with(path) {
         // The coordinator checks whether other nodes have the working directory.
-        SetupError::Workdir(why)
+        SetupError::Workdir(message)
     } else if lacks_home || is_node_fault(error) {
-        Failure::of_node(why).into()
+        Failure::of_node(message).into()
     } else {
-        Failure::of_job(why).into()
+        Failure::of_job(message).into()
     }
 }
 
@@ -172,33 +180,42 @@ fn cannot_mount(path: &Path, error: &io::Error) -> String {
     format!("the host path {} cannot be mounted in the container: {error}", path.display())
 }
 
-/// Whether a private directory of another account keeps the user from a path. Access is also denied
-/// by a file server that rejects the node, and by an unmounted mount point with mode 0.
-fn is_private(path: &Path, user: (u32, u32)) -> bool {
-    let fs_identity = FsIdentityGuard::switch_to(user);
-    // In the user namespace of a non-root agent, owners are not those of the node.
-    let is_own = |uid: u32| fs_identity.is_some() && uid == user.0;
-    let last_reached = path.ancestors().find_map(|directory| directory.metadata().ok());
-    last_reached.is_some_and(|metadata| !is_own(metadata.uid()) && metadata.mode() & 0o101 == 0o100)
+/// Whether a private directory of another account keeps the user from reaching `path`. This tells
+/// that case from other causes of `EACCES`: a file server that rejects the node, and an unmounted
+/// mount point with mode 0.
+fn is_private(path: &Path, user_ids: (u32, u32)) -> bool {
+    let (user_uid, _) = user_ids;
+    let fs_identity = FsIdentityGuard::switch_to(user_ids);
+    // Compare uids only if the agent is root: in the user namespace of a non-root agent, file
+    // owners differ from those on the node.
+    let is_job_user = |uid: u32| fs_identity.is_some() && uid == user_uid;
+    let only_owner_can_enter = |mode: u32| mode & 0o101 == 0o100;
+    let deepest_reachable = path.ancestors().find_map(|directory| directory.metadata().ok());
+    deepest_reachable.is_some_and(|metadata| {
+        !is_job_user(metadata.uid()) && only_owner_can_enter(metadata.mode())
+    })
 }
 
 fn is_missing(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR))
 }
 
-/// Whether an error comes from the file system and not from the path, as `ESTALE` and `EIO` do.
+/// Whether an error comes from the file system, such as `ESTALE` or `EIO`, rather than from the
+/// path.
 fn is_node_fault(error: &io::Error) -> bool {
     let path_errors = [Errno::ACCESS, Errno::PERM, Errno::LOOP, Errno::NAMETOOLONG];
     !is_missing(error)
         && !Errno::from_io_error(error).is_some_and(|errno| path_errors.contains(&errno))
 }
 
+/// Whether the container shows the image's version of `path`, even if it is the working directory.
 fn belongs_to_image(path: &Path) -> bool {
     SYSTEM.iter().any(|system| path.starts_with(system)) || is_shared(path)
 }
 
+/// Whether mounting the node's `path` would hide a standard directory of the image.
 fn is_shared(path: &Path) -> bool {
-    SHARED.iter().chain(&SYSTEM).any(|shared| path == Path::new(shared))
+    SHARED.iter().chain(&SYSTEM).any(|directory| path == Path::new(directory))
 }
 
 #[cfg(test)]
@@ -222,9 +239,9 @@ mod tests {
         fs::write(path_of("file"), "").unwrap();
         let is_broken = |name: &str| {
             let path = path_of(name).join("project");
-            let user = (60_001, 60_001);
-            let error = Bind::as_user(&path, user).err().unwrap();
-            matches!(Workdir::from_open_error(&path, user, error), Workdir::Broken(_))
+            let user_ids = (60_001, 60_001);
+            let error = Bind::as_user(&path, user_ids).err().unwrap();
+            matches!(Workdir::from_open_error(&path, user_ids, error), Workdir::Broken(_))
         };
         assert_eq!(["missing", "private"].map(is_broken), [false; 2]);
         assert_eq!(["unmounted", "loop", "file"].map(is_broken), [true; 3]);
@@ -233,13 +250,14 @@ mod tests {
     #[test]
     fn a_path_is_the_fault_of_the_job_only_if_no_node_could_open_it() {
         let user = User { home: "/home/ann".into(), ..User::default() };
+        // `None` stands for a working directory error, whose blame the coordinator decides.
         let blame = |workdir: &str, path: &str, errno: Errno| {
-            let order = RootRequest {
+            let request = RootRequest {
                 user: user.clone(),
                 workdir: workdir.into(),
                 ..RootRequest::default()
             };
-            match unusable_path(&order, Path::new(path), &errno.into()) {
+            match unusable_path(&request, Path::new(path), &errno.into()) {
                 SetupError::Workdir(_) => None,
                 SetupError::Other(failure) => Some(failure.blame),
             }

@@ -1,5 +1,5 @@
-//! The root file system of an attempt. `yard image-root ORDER` builds a mount namespace from the
-//! layers, passes it to the shim over the socket on its standard input, and exits. Every rank
+//! The root file system of an attempt. `yard image-root REQUEST_FILE` builds a mount namespace from
+//! the layers, passes it to the shim over the socket on its standard input, and exits. Every rank
 //! enters that namespace; the shim never does. The namespace disappears with its last process, and
 //! leaves no mount behind.
 //!
@@ -8,8 +8,8 @@
 //! `gpus` and `cdi` add devices and their drivers, and `probe` checks whether a node supports all
 //! this.
 //!
-//! **Invariants.** Files of the node (the order, layers, accounts, CDI files and hooks) are opened
-//! in the node's mount namespace. Paths that a job names are opened as its user in the job's
+//! **Invariants.** Files of the node (the request, layers, accounts, CDI files and hooks) are
+//! opened in the node's mount namespace. Paths that a job names are opened as its user in the job's
 //! namespace, and mounted through those descriptors. Paths of the image are resolved by descriptor,
 //! with the image as their root. All files in the image are created before any of the node's paths
 //! is mounted there, so no symlink of an image can redirect a write outside.
@@ -48,7 +48,8 @@ use yard_agent_sys::JobMounts;
 const ROOT_INFO_BYTES_MAX: usize = 128 * 1024;
 /// The directories of the image that the job's own temporary directory replaces.
 const TEMPORARY: [&str; 2] = ["/var/tmp", "/tmp"];
-/// How many hidden files a note lists.
+/// How many of the image's files in a replaced temporary directory are named in the note to the
+/// user.
 const HIDDEN_NAMES_MAX: usize = 4;
 /// The exit code of `image-root` if the job's working directory is missing or cannot be entered.
 pub const EXIT_NO_WORKDIR: u8 = 66;
@@ -56,13 +57,13 @@ pub const EXIT_NO_WORKDIR: u8 = 66;
 /// The result of staging an image, which the agent passes to the shim.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct StagedImage {
-    /// The image.
+    /// The pulled image.
     #[n(0)]
     pub image: Pulled,
     /// A note for the user about the pull.
     #[n(1)]
     pub note: Option<String>,
-    /// Directories with files of the Container Device Interface.
+    /// Directories with specs of the Container Device Interface (CDI).
     #[n(2)]
     pub cdi_dirs: Vec<String>,
     /// The node's additional devices that the container gets.
@@ -77,7 +78,7 @@ pub struct RootRequest {
     /// The directory that contains all layers.
     #[n(0)]
     pub store: String,
-    /// The layers' directories, relative to `store`, the lowest first.
+    /// The layers' directories, relative to `store_directory`, the lowest first.
     #[n(1)]
     pub layers: Vec<String>,
     /// Whether the image is a squashfs: its files belong to the user, and its variables are in
@@ -105,8 +106,8 @@ pub struct RootRequest {
     /// The job's working directory: the node's directory if it exists, otherwise the image's.
     #[n(9)]
     pub workdir: String,
-    /// Present if the job did not set its working directory explicitly. Holds the image's
-    /// `WORKDIR`, in which ranks then start.
+    /// `Some` if the job did not set its working directory explicitly. Ranks then start in the
+    /// image's `WORKDIR`, if it has one.
     #[n(10)]
     pub default_workdir: Option<ImageWorkdir>,
     /// The GPUs of the assignment, if it has any.
@@ -127,14 +128,14 @@ pub struct RootRequest {
     pub image_user: String,
 }
 
-/// The `WORKDIR` of the image, for a job that names no directory.
+/// The `WORKDIR` of an image; `None` if the image sets none.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct ImageWorkdir(#[n(0)] pub Option<String>);
 
 /// The account of the job.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct User {
-    /// The login.
+    /// The user name.
     #[n(0)]
     pub name: String,
     /// The home directory.
@@ -148,7 +149,7 @@ pub struct User {
     pub groups: Vec<u32>,
 }
 
-/// The facts about a finished root file system that are needed to start ranks in it.
+/// The information about a built root file system that the shim needs to start ranks in it.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct RootInfo {
     /// The directory in which ranks start.
@@ -168,7 +169,8 @@ pub struct RootInfo {
     pub notes: Vec<String>,
 }
 
-/// The namespaces of an attempt, as the shim holds them.
+/// The root file system of an attempt's container and its namespaces, as descriptors that the shim
+/// holds.
 #[derive(Debug)]
 pub struct Root {
     /// The information that `yard image-root` reported.
@@ -196,7 +198,7 @@ impl From<Failure> for SetupError {
 }
 
 impl RootRequest {
-    /// An order for an image in the node's store, with defaults for all other fields.
+    /// A request for an image in the node's store, with defaults for all other fields.
     pub fn of(paths: &Paths, image: &Pulled) -> RootRequest {
         RootRequest {
             store: store::directory(paths).to_string_lossy().into(),
@@ -212,22 +214,23 @@ impl Root {
     /// Receives the namespaces from `yard image-root`, after that process has exited.
     pub fn receive(socket: BorrowedFd<'_>) -> io::Result<Root> {
         let mut bytes = vec![0; ROOT_INFO_BYTES_MAX];
-        let (len, files) = sys::receive_files(socket, &mut bytes)?;
+        let (len, descriptors) = sys::receive_files(socket, &mut bytes)?;
         let info = minicbor::decode(&bytes[..len]).map_err(io::Error::other)?;
-        let mut files = files.into_iter();
+        let mut descriptors = descriptors.into_iter();
         let (directory, mount_namespace) =
-            files.next().zip(files.next()).ok_or(io::ErrorKind::InvalidData)?;
-        Ok(Root { info, directory, mount_namespace, user_namespace: files.next() })
+            descriptors.next().zip(descriptors.next()).ok_or(io::ErrorKind::InvalidData)?;
+        Ok(Root { info, directory, mount_namespace, user_namespace: descriptors.next() })
     }
 
+    /// Sends the information and the descriptors to the shim, over the socket on standard input.
     fn send(&self) -> io::Result<()> {
         let bytes = minicbor::to_vec(&self.info).map_err(io::Error::other)?;
-        let files =
+        let descriptors =
             [&self.directory, &self.mount_namespace].into_iter().chain(&self.user_namespace);
-        let files: Vec<_> = files.map(AsRawFd::as_raw_fd).collect();
-        let parts = [IoSlice::new(&bytes)];
-        let files = [ControlMessage::ScmRights(&files)];
-        sendmsg::<()>(io::stdin().as_raw_fd(), &parts, &files, MsgFlags::MSG_DONTWAIT, None)?;
+        let raw_fds: Vec<_> = descriptors.map(AsRawFd::as_raw_fd).collect();
+        let payload = [IoSlice::new(&bytes)];
+        let control = [ControlMessage::ScmRights(&raw_fds)];
+        sendmsg::<()>(io::stdin().as_raw_fd(), &payload, &control, MsgFlags::MSG_DONTWAIT, None)?;
         Ok(())
     }
 }
@@ -239,20 +242,20 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(path) = arguments.next() else { return namespaces::hold_user_namespace() };
     // The job's own umask applies only to the files that its ranks create.
     umask(Mode::from_bits_truncate(0o022));
-    let order =
+    let request =
         std::fs::read(path).and_then(|bytes| minicbor::decode(&bytes).map_err(io::Error::other));
-    let run = || -> Result<(), SetupError> {
-        let root = build_root(&order.map_err(step("read the container configuration"))?)?;
+    let build_and_send = || -> Result<(), SetupError> {
+        let root = build_root(&request.map_err(step("read the container configuration"))?)?;
         Ok(root.send().map_err(step("send the container root to the shim"))?)
     };
-    let (code, why) = match run() {
+    let (exit_code, message) = match build_and_send() {
         Ok(()) => return ExitCode::SUCCESS,
-        Err(SetupError::Workdir(why)) => (EXIT_NO_WORKDIR, why),
+        Err(SetupError::Workdir(message)) => (EXIT_NO_WORKDIR, message),
         Err(SetupError::Other(Failure { blame: Blame::Job, why })) => (EXIT_JOB_ERROR, why),
         Err(SetupError::Other(Failure { why, .. })) => (1, why),
     };
-    eprintln!("image: {why}");
-    ExitCode::from(code)
+    eprintln!("image: {message}");
+    ExitCode::from(exit_code)
 }
 
 /// Returns a function that converts an error into the node's failure to perform `action`.
@@ -260,56 +263,60 @@ fn step<E: Into<io::Error>>(action: &str) -> impl Fn(E) -> Failure {
     move |error| Failure::of_node(format!("the node cannot {action}: {}", error.into()))
 }
 
-/// The note about the files that the image has in a temporary directory; none if it has none.
+/// The note that tells the user about `names`, the image's files in a temporary directory that the
+/// job's own hides. Returns `None` if there are no such files.
 fn hidden_note(directory: &str, mut names: Vec<String>) -> Option<String> {
     names.sort_unstable();
-    let shown = names.iter().take(HIDDEN_NAMES_MAX).map(|name| name.escape_debug().to_string());
-    let shown = shown.reduce(|list, name| format!("{list}, {name}"))?;
+    let listed_names =
+        names.iter().take(HIDDEN_NAMES_MAX).map(|name| name.escape_debug().to_string());
+    let listed_names = listed_names.reduce(|list, name| format!("{list}, {name}"))?;
     let ellipsis = if names.len() > HIDDEN_NAMES_MAX { ", ..." } else { "" };
     Some(format!(
         "image: the job has its own empty {directory}, which hides the image's files there \
-         ({shown}{ellipsis}); if the job needs them, move them to another directory of the image"
+         ({listed_names}{ellipsis}); if the job needs them, move them to another directory of \
+         the image"
     ))
 }
 
-fn build_root(order: &RootRequest) -> Result<Root, SetupError> {
+fn build_root(request: &RootRequest) -> Result<Root, SetupError> {
     let is_rootless = !geteuid().is_root();
     if !is_rootless {
-        let groups: Vec<Gid> = order.user.groups.iter().copied().map(Gid::from_raw).collect();
+        let groups: Vec<Gid> = request.user.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups).map_err(step("set the user's supplementary groups"))?;
     }
-    let job_mounts = order.has_job_mounts.then(JobMounts::take).transpose();
+    let job_mounts = request.has_job_mounts.then(JobMounts::take).transpose();
     let job_mounts = job_mounts.map_err(step("open the job's mount namespace"))?;
-    let image_user = ImageUser::of(order);
-    let (mount_namespace, user_namespace) = namespaces::enter(order)?;
-    // Open these before mounting anything, or their recursive binds would include the new mounts.
-    let open = || HostPaths::open(order);
+    let image_user = ImageUser::of(request);
+    let (mount_namespace, user_namespace) = namespaces::enter(request)?;
+    // Open the host paths before mounting anything, or their recursive binds would include the new
+    // mounts.
+    let open_host_paths = || HostPaths::open(request);
     let HostPaths { binds: job_binds, workdir } = match job_mounts {
-        Some(job_mounts) => {
-            job_mounts.within(open).map_err(step("enter the job's mount namespace"))??
-        }
-        None => open()?,
+        Some(job_mounts) => job_mounts
+            .within(open_host_paths)
+            .map_err(step("enter the job's mount namespace"))??,
+        None => open_host_paths()?,
     };
     let mut info = RootInfo::default();
-    let tree = owners::mount(order, image_user.as_ref(), is_rootless, &mut info.notes)?;
-    accounts::write(&tree, order, &mut info)?;
-    // The job's own directories are about to cover these.
+    let tree = owners::mount(request, image_user.as_ref(), is_rootless, &mut info.notes)?;
+    accounts::write(&tree, request, &mut info)?;
+    // The job's own temporary directories are about to hide the image's.
     info.notes.extend(TEMPORARY.iter().filter_map(|path| hidden_note(path, tree.list(path))));
-    let system_binds = tree.mount_private(order)?;
-    info.directory = workdir.choose(&tree, order, &job_binds, &mut info.notes)?;
-    // The home may be in `/tmp`, which is only now mounted. Ignore errors: some accounts have a
-    // home that cannot be created, such as `/dev/null`.
-    let _ = tree.make_home(Path::new(accounts::home(order)));
-    let edits = order.gpus.as_ref().map(|gpus| gpus.edits(&tree, &mut info)).transpose()?;
+    let system_binds = tree.mount_private(request)?;
+    info.directory = workdir.choose(&tree, request, &job_binds, &mut info.notes)?;
+    // The home directory may be in `/tmp`, which is only now mounted. Ignore errors: some accounts
+    // have a home directory that cannot be created, such as `/dev/null`.
+    let _ = tree.make_home(Path::new(accounts::home(request)));
+    let edits = request.gpus.as_ref().map(|gpus| gpus.edits(&tree, &mut info)).transpose()?;
     let mut edits = edits.unwrap_or_default();
-    gpus::add_devices(&mut edits, &order.devices);
+    gpus::add_devices(&mut edits, &request.devices);
     let gpu_binds = edits.binds()?;
     let hooks = edits.hooks;
     info.env.extend(edits.env);
     let system_binds = tree.create_mount_points(system_binds)?;
     let job_binds = tree.create_mount_points(job_binds)?;
     let gpu_binds = tree.create_mount_points(gpu_binds)?;
-    let (proc_bind, system_binds) =
+    let (proc_binds, system_binds) =
         system_binds.into_iter().partition(|(bind, _)| bind.target == Path::new("/proc"));
     tree::attach(system_binds)?;
     tree::attach(gpu_binds)?;
@@ -318,8 +325,8 @@ fn build_root(order: &RootRequest) -> Result<Root, SetupError> {
     }
     // Hooks run as root and follow the image's symlinks. Mount `/proc` only afterwards, since links
     // through it would lead to the node.
-    hooks.iter().try_for_each(|hook| hook.run(Path::new(&order.writable_layer), tree.path()))?;
-    tree::attach(proc_bind)?;
+    hooks.iter().try_for_each(|hook| hook.run(Path::new(&request.writable_layer), tree.path()))?;
+    tree::attach(proc_binds)?;
     tree::attach(job_binds)?;
     Ok(Root { info, directory: tree.become_root()?, mount_namespace, user_namespace })
 }

@@ -14,59 +14,64 @@ use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::process::{Command, ExitCode, Stdio};
 
-/// Enters a new mount namespace. Returns it, and the user namespace of the ranks if they need one:
-/// because the agent is not root, or because they run as root in the container.
-pub(super) fn enter(order: &RootRequest) -> Result<(OwnedFd, Option<OwnedFd>), Failure> {
-    let (uid, gid) = order.user.ids;
-    let inside = if order.as_root { (0, 0) } else { (uid, gid) };
-    let users = if !geteuid().is_root() {
+/// Enters a new mount namespace. Returns that namespace, and the ranks' user namespace if they need
+/// one: because the agent is not root, or because they run as root in the container.
+pub(super) fn enter(request: &RootRequest) -> Result<(OwnedFd, Option<OwnedFd>), Failure> {
+    let (uid, gid) = request.user.ids;
+    let (container_uid, container_gid) = if request.as_root { (0, 0) } else { (uid, gid) };
+    let user_namespace = if !geteuid().is_root() {
+        let id_maps = (map_line(container_uid, uid), map_line(container_gid, gid));
         unshare(CloneFlags::CLONE_NEWUSER)
             .map_err(io::Error::from)
-            .and_then(|()| {
-                write_id_maps("self", (map_line(inside.0, uid), map_line(inside.1, gid)))
-            })
+            .and_then(|()| write_id_maps("self", id_maps))
             .map(Some)
-    } else if inside.0 == uid {
+    } else if container_uid == uid {
         Ok(None)
     } else {
         create_user_namespace((map_line(0, uid), map_line(0, gid))).map(Some)
     };
-    let users = users.map_err(step("create a user namespace (run the agent as root)"))?;
-    let failed = step("create a mount namespace (run the agent outside a container)");
-    unshare(CloneFlags::CLONE_NEWNS).map_err(|errno| failed(io::Error::from(errno)))?;
+    let user_namespace =
+        user_namespace.map_err(step("create a user namespace (run the agent as root)"))?;
+    let to_failure = step("create a mount namespace (run the agent outside a container)");
+    unshare(CloneFlags::CLONE_NEWNS).map_err(|errno| to_failure(io::Error::from(errno)))?;
     // Later mounts on the node propagate into this namespace, but none propagate out of it.
-    let downstream = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
-    mount_change("/", downstream).map_err(|errno| failed(errno.into()))?;
-    Ok((File::open("/proc/self/ns/mnt").map_err(failed)?.into(), users))
+    let propagation = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
+    mount_change("/", propagation).map_err(|errno| to_failure(errno.into()))?;
+    let mount_namespace = File::open("/proc/self/ns/mnt").map_err(to_failure)?;
+    Ok((mount_namespace.into(), user_namespace))
 }
 
-/// A user namespace for an ID-mapped mount, which swaps the owners `a` and `b`, each a uid and a
-/// gid. All other ids stay mapped: nothing can be created in a directory with an unmapped owner.
-pub(super) fn swapped(a: (u32, u32), b: (u32, u32)) -> io::Result<OwnedFd> {
-    create_user_namespace((swap(a.0, b.0), swap(a.1, b.1)))
+/// Creates a user namespace for an ID-mapped mount that swaps two owners, each a uid and a gid. All
+/// other ids stay mapped, because nothing can be created in a directory with an unmapped owner.
+pub(super) fn swapped(
+    (uid_a, gid_a): (u32, u32),
+    (uid_b, gid_b): (u32, u32),
+) -> io::Result<OwnedFd> {
+    create_user_namespace((swap(uid_a, uid_b), swap(gid_a, gid_b)))
 }
 
-/// The ID map that exchanges two ids.
-fn swap(a: u32, b: u32) -> String {
-    let identity_range = |from: u32, below: u32| match below.saturating_sub(from) {
+/// The text of an ID map that exchanges two ids, and maps every other id to itself.
+fn swap(id_a: u32, id_b: u32) -> String {
+    let identity_range = |start: u32, end: u32| match end.saturating_sub(start) {
         0 => String::new(),
-        count => format!("{from} {from} {count}\n"),
+        count => format!("{start} {start} {count}\n"),
     };
-    let low = a.min(b);
-    let high = a.max(b);
-    let back = if a == b { String::new() } else { map_line(high, low) };
-    let above = |id: u32| id.saturating_add(1);
+    let low = id_a.min(id_b);
+    let high = id_a.max(id_b);
+    let high_to_low = if id_a == id_b { String::new() } else { map_line(high, low) };
+    let successor = |id: u32| id.saturating_add(1);
     [
         identity_range(0, low),
         map_line(low, high),
-        identity_range(above(low), high),
-        back,
-        identity_range(above(high), u32::MAX),
+        identity_range(successor(low), high),
+        high_to_low,
+        identity_range(successor(high), u32::MAX),
     ]
     .concat()
 }
 
-/// Passes this process's capabilities on to the programs that it starts.
+/// Makes this process's Linux capabilities ambient, so that the programs that it starts inherit
+/// them.
 ///
 /// A non-root agent has them only within its own user namespace, and would lose them at `exec`
 /// unless its uid there is 0. NVIDIA's `update-ldcache` hook needs them to create namespaces and to
@@ -85,37 +90,40 @@ fn map_line(inside: u32, outside: u32) -> String {
     format!("{inside} {outside} 1\n")
 }
 
-/// Writes the uid and gid maps of a process's user namespace, and opens that namespace.
-fn write_id_maps(process: &str, (users, groups): (String, String)) -> io::Result<OwnedFd> {
+/// Writes the uid and gid maps of a process's user namespace, and opens that namespace. `process`
+/// is a pid or `self`.
+fn write_id_maps(process: &str, (uid_map, gid_map): (String, String)) -> io::Result<OwnedFd> {
     let write = |name: &str, text: &str| fs::write(format!("/proc/{process}/{name}"), text);
     write("setgroups", "deny")?;
-    write("uid_map", &users)?;
-    write("gid_map", &groups)?;
+    write("uid_map", &uid_map)?;
+    write("gid_map", &gid_map)?;
     Ok(File::open(format!("/proc/{process}/ns/user"))?.into())
 }
 
-/// Creates a user namespace without entering it, which takes a child process.
-fn create_user_namespace(maps: (String, String)) -> io::Result<OwnedFd> {
+/// Creates a user namespace with these uid and gid maps, without entering it. That requires a child
+/// process.
+fn create_user_namespace(id_maps: (String, String)) -> io::Result<OwnedFd> {
     let mut command = Command::new("/proc/self/exe");
     let mut child =
         command.arg("image-root").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let is_ready = child.stdout.take().is_some_and(|mut out| out.read_exact(&mut [0]).is_ok());
-    let users = if is_ready {
-        write_id_maps(&child.id().to_string(), maps)
+    let is_ready =
+        child.stdout.take().is_some_and(|mut stdout| stdout.read_exact(&mut [0]).is_ok());
+    let user_namespace = if is_ready {
+        write_id_maps(&child.id().to_string(), id_maps)
     } else {
         Err(io::ErrorKind::Unsupported.into())
     };
     // `wait` closes the child's standard input, which makes it exit.
     child.wait()?;
-    users
+    user_namespace
 }
 
 /// The child process of [`create_user_namespace`]: creates a user namespace, signals that on
 /// standard output, and exits when its standard input closes.
 pub(super) fn hold_user_namespace() -> ExitCode {
-    let created = unshare(CloneFlags::CLONE_NEWUSER).map_err(io::Error::from);
-    let signaled = created.and_then(|()| io::stdout().write_all(b"\n"));
-    match signaled.and_then(|()| io::stdin().read(&mut [0])) {
+    let unshare_result = unshare(CloneFlags::CLONE_NEWUSER).map_err(io::Error::from);
+    let signal_result = unshare_result.and_then(|()| io::stdout().write_all(b"\n"));
+    match signal_result.and_then(|()| io::stdin().read(&mut [0])) {
         Ok(_) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }

@@ -1,13 +1,19 @@
 //! Which files of an image the job owns: those of the image's `USER`, or with `image.root` those of
 //! root (docs/adr/0070).
 //!
-//! Ranks always run as the job's account. An ID-mapped mount exchanges that account with the
-//! image's as the owner of files, in the image's layers only.
+//! Ranks always run as the job's account. An ID-mapped mount swaps the file ownership of that
+//! account and the image's account, in the image's layers only.
 
+use super::accounts::{ID_COLUMN, NAME_COLUMN};
 use super::tree::{TEXT_BYTES_MAX, Tree};
 use super::{Failure, ImageWorkdir, RootRequest, namespaces, step};
 use crate::unpack::Stack;
 use std::path::{Path, PathBuf};
+
+/// The column of the primary gid in a `passwd` file.
+const PRIMARY_GID_COLUMN: usize = 3;
+/// The column of the home directory in a `passwd` file.
+const HOME_COLUMN: usize = 5;
 
 /// The account that an image's `USER` names, if that is not root.
 #[derive(Debug, PartialEq, Eq)]
@@ -19,69 +25,76 @@ pub(super) struct ImageUser {
 
 impl ImageUser {
     /// Looks the `USER` up in the image's account files.
-    pub(super) fn of(order: &RootRequest) -> Option<ImageUser> {
-        named_user(order)?;
-        let layers = order.layers.iter().map(|layer| Path::new(&order.store).join(layer));
+    pub(super) fn of(request: &RootRequest) -> Option<ImageUser> {
+        // Skip reading the account files if `USER` is absent or root.
+        named_user(request)?;
+        let layers = request.layers.iter().map(|layer| Path::new(&request.store).join(layer));
         let stack = Stack(layers.collect());
         let read = |path: &str| stack.read(Path::new(path), TEXT_BYTES_MAX).unwrap_or_default();
-        ImageUser::parse(&order.image_user, &read("/etc/passwd"), &read("/etc/group"))
+        ImageUser::parse(&request.image_user, &read("/etc/passwd"), &read("/etc/group"))
     }
 
     /// Resolves `user` or `user:group`, each a name or a number, as the OCI image specification
     /// describes. A user without an entry in `passwd` has group 0.
-    fn parse(text: &str, passwd: &str, groups: &str) -> Option<ImageUser> {
+    fn parse(text: &str, passwd_text: &str, group_text: &str) -> Option<ImageUser> {
         let (user, group) = text.split_once(':').unwrap_or((text, ""));
-        let account = entry(passwd, user);
-        let uid = id(user).or_else(|| id(account.get(2)?)).filter(|uid| *uid != 0)?;
+        let account = entry(passwd_text, user);
+        let uid = id(user).or_else(|| id(account.get(ID_COLUMN)?)).filter(|uid| *uid != 0)?;
         let gid = match group {
-            "" => account.get(3).and_then(|gid| id(gid)),
-            group => id(group).or_else(|| id(entry(groups, group).get(2)?)),
+            "" => account.get(PRIMARY_GID_COLUMN).and_then(|gid| id(gid)),
+            group => id(group).or_else(|| id(entry(group_text, group).get(ID_COLUMN)?)),
         };
-        Some(ImageUser { ids: (uid, gid.unwrap_or(0)), home: account.get(5).map(PathBuf::from) })
+        let home = account.get(HOME_COLUMN).map(PathBuf::from);
+        Some(ImageUser { ids: (uid, gid.unwrap_or(0)), home })
     }
 }
 
 /// Mounts the image with the file ownership that the job should see.
 pub(super) fn mount(
-    order: &RootRequest,
-    user: Option<&ImageUser>,
+    request: &RootRequest,
+    image_user: Option<&ImageUser>,
     is_rootless: bool,
     notes: &mut Vec<String>,
 ) -> Result<Tree, Failure> {
-    let job_ids = order.user.ids;
-    let mount_unmapped = || Tree::mount(order, None, is_rootless);
-    let mount_swapped = |ids: (u32, u32)| -> Result<Tree, Failure> {
-        let map = namespaces::swapped(ids, job_ids).map_err(step("create a user namespace"))?;
-        Tree::mount(order, Some(&map), is_rootless)
+    let job_ids = request.user.ids;
+    let (job_uid, _) = job_ids;
+    let mount_unmapped = || Tree::mount(request, None, is_rootless);
+    let mount_swapped = |image_ids: (u32, u32)| -> Result<Tree, Failure> {
+        let idmap_namespace =
+            namespaces::swapped(image_ids, job_ids).map_err(step("create a user namespace"))?;
+        Tree::mount(request, Some(&idmap_namespace), is_rootless)
     };
-    let mut note = |detail: &str| {
-        let user = named_user(order).unwrap_or_default();
-        let name = &order.user.name;
-        notes.push(format!("image: USER {user} is ignored; ranks run as {name}{detail}"));
+    let mut add_note = |suffix: &str| {
+        let user = named_user(request).unwrap_or_default();
+        let name = &request.user.name;
+        notes.push(format!("image: USER {user} is ignored; ranks run as {name}{suffix}"));
     };
-    let names_other_user = named_user(order).is_some_and(|name| name != order.user.name);
-    let (tree, detail) = match user {
+    let image_names_other_user = named_user(request).is_some_and(|name| name != request.user.name);
+    let (tree, note_suffix) = match image_user {
         // The job's user unpacked these layers, and owns all files.
-        _ if is_rootless || order.is_squashed => (mount_unmapped()?, ""),
-        _ if order.as_root => {
-            let tree = if job_ids.0 == 0 { mount_unmapped()? } else { mount_swapped((0, 0))? };
-            if let Some(user) = user {
-                let shown_uid = if user.ids.0 == job_ids.0 { 0 } else { user.ids.0 };
-                take_over_directories(&tree, order, user, shown_uid)?;
+        _ if is_rootless || request.is_squashed => (mount_unmapped()?, ""),
+        _ if request.as_root => {
+            let tree = if job_uid == 0 { mount_unmapped()? } else { mount_swapped((0, 0))? };
+            if let Some(image_user) = image_user {
+                let (image_uid, _) = image_user.ids;
+                let mapped_image_uid = if image_uid == job_uid { 0 } else { image_uid };
+                take_over_directories(&tree, request, image_user, mapped_image_uid)?;
             }
             (tree, "")
         }
-        Some(user) if user.ids != job_ids => match mount_swapped(user.ids) {
+        Some(image_user) if image_user.ids != job_ids => match mount_swapped(image_user.ids) {
             Ok(tree) => {
-                if job_ids.0 == 0 {
-                    take_over_directories(&tree, order, user, user.ids.0)?;
+                if job_uid == 0 {
+                    // After the swap, root's directories appear to belong to the image's user.
+                    let (image_uid, _) = image_user.ids;
+                    take_over_directories(&tree, request, image_user, image_uid)?;
                 }
                 (tree, " and own that user's files in the image")
             }
             // Continue without the ID map: most images work without access to that user's files.
             Err(Failure { why, .. }) => {
                 let tree = mount_unmapped()?;
-                note(&format!(
+                add_note(&format!(
                     " and cannot access that user's private files, which requires Linux 5.19 \
                      ({why})"
                 ));
@@ -90,47 +103,50 @@ pub(super) fn mount(
         },
         Some(_) | None => (mount_unmapped()?, ""),
     };
-    if names_other_user {
-        note(detail);
+    if image_names_other_user {
+        add_note(note_suffix);
     }
     Ok(tree)
 }
 
-/// A job with UID 0 expects the access of both root and `USER`, but an ID map can give it the files
-/// of only one. So it is also given the other's home and working directories, whose owner appears
-/// as `uid`.
+/// Gives the job's user the home and working directories that appear to belong to `owner_uid`.
+///
+/// A job with uid 0 expects the access of both root and `USER`, but an ID map can give it the files
+/// of only one of them. This covers the most important directories of the other.
 fn take_over_directories(
     tree: &Tree,
-    order: &RootRequest,
-    user: &ImageUser,
-    uid: u32,
+    request: &RootRequest,
+    image_user: &ImageUser,
+    owner_uid: u32,
 ) -> Result<(), Failure> {
-    let workdir = match &order.default_workdir {
+    let workdir = match &request.default_workdir {
         Some(ImageWorkdir(Some(image_workdir))) => image_workdir,
-        Some(ImageWorkdir(None)) | None => &order.workdir,
+        Some(ImageWorkdir(None)) | None => &request.workdir,
     };
     let homes = tree.list("/home").into_iter().map(|name| Path::new("/home").join(name));
-    let paths = homes.chain(user.home.clone()).chain([PathBuf::from("/root"), workdir.into()]);
+    let paths =
+        homes.chain(image_user.home.clone()).chain([PathBuf::from("/root"), workdir.into()]);
     for path in paths {
-        path.ancestors().try_for_each(|directory| tree.take_over(directory, uid))?;
+        path.ancestors().try_for_each(|directory| tree.take_over(directory, owner_uid))?;
     }
     Ok(())
 }
 
 /// The user part of `USER`, unless it is absent or root.
-fn named_user(order: &RootRequest) -> Option<&str> {
-    order.image_user.split(':').next().filter(|user| !["", "0", "root"].contains(user))
+fn named_user(request: &RootRequest) -> Option<&str> {
+    request.image_user.split(':').next().filter(|user| !["", "0", "root"].contains(user))
 }
 
+/// Parses a uid or gid. `u32::MAX` is not a valid id.
 fn id(text: &str) -> Option<u32> {
     text.parse().ok().filter(|id| *id != u32::MAX)
 }
 
 /// The fields of the `passwd` or `group` entry with this id or name; empty if there is none.
-fn entry<'a>(list: &'a str, key: &str) -> Vec<&'a str> {
-    let column = if id(key).is_some() { 2 } else { 0 };
-    let mut lines = list.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    lines.find(|fields| fields.get(column).is_some_and(|field| *field == key)).unwrap_or_default()
+fn entry<'a>(file_text: &'a str, key: &str) -> Vec<&'a str> {
+    let column = if id(key).is_some() { ID_COLUMN } else { NAME_COLUMN };
+    let mut entries = file_text.lines().map(|line| line.split(':').collect::<Vec<_>>());
+    entries.find(|fields| fields.get(column).is_some_and(|field| *field == key)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -24,58 +24,83 @@ use yard_core::command::{Capability, capability};
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The user and group that the probe uses if the agent is root.
 const NOBODY: (u32, u32) = (65_534, 65_534);
+/// Why images are unavailable if this binary does not embed the standalone helper program.
 const NO_HELPER: &str =
     "this yard binary was built without a static C library; install one and rebuild";
 
-/// Why the node cannot run images, and why it cannot run them as root; `None` if it can.
-type ProbeResult = [Option<String>; 2];
+/// The outcome of probing a node.
+#[derive(Clone)]
+struct ProbeResult {
+    probed_at: Instant,
+    /// Why the node cannot run images; `None` if it can.
+    image_error: Option<String>,
+    /// Why ranks cannot be root in an image; `None` if they can.
+    as_root_error: Option<String>,
+}
 
-/// The latest probe result and its time, for each agent data directory.
-static PROBE_RESULTS: Mutex<BTreeMap<PathBuf, (Instant, ProbeResult)>> =
-    Mutex::new(BTreeMap::new());
+impl ProbeResult {
+    /// Whether the result can be reused. A success never expires.
+    fn is_fresh(&self) -> bool {
+        let has_succeeded = self.image_error.is_none() && self.as_root_error.is_none();
+        has_succeeded || self.probed_at.elapsed() < RETRY_INTERVAL
+    }
+}
 
-/// The image capabilities of the node whose agent has this data directory and executable.
-pub fn capabilities(root: &Path, program: &Path) -> [Capability; 3] {
-    let cached = lock(&PROBE_RESULTS).get(root).cloned();
-    let is_fresh = |(probed_at, lacks): &(Instant, ProbeResult)| {
-        *lacks == [None, None] || probed_at.elapsed() < RETRY_INTERVAL
-    };
-    let [image, as_root] = cached.filter(is_fresh).map(|(_, lacks)| lacks).unwrap_or_else(|| {
-        let probe = |as_root| {
-            run_probe(root, program, as_root).unwrap_or_else(|error| Some(error.to_string()))
-        };
-        // Running as root requires everything that a plain image does, so probe that first.
-        let as_root = if PROGRAM.is_empty() { Some(NO_HELPER.into()) } else { probe(true) };
-        let image = as_root
-            .clone()
-            .and_then(|why| if PROGRAM.is_empty() { Some(why) } else { probe(false) });
-        lock(&PROBE_RESULTS)
-            .insert(root.into(), (Instant::now(), [image.clone(), as_root.clone()]));
-        [image, as_root]
+/// The latest probe result for each agent data directory.
+static PROBE_RESULTS: Mutex<BTreeMap<PathBuf, ProbeResult>> = Mutex::new(BTreeMap::new());
+
+/// The image capabilities of the node whose agent has this data directory and executable. Probes
+/// the node, unless a fresh result is cached.
+pub fn capabilities(data_directory: &Path, program: &Path) -> [Capability; 3] {
+    let cached_result = lock(&PROBE_RESULTS).get(data_directory).cloned();
+    let result = cached_result.filter(ProbeResult::is_fresh).unwrap_or_else(|| {
+        let result = probe_node(data_directory, program);
+        lock(&PROBE_RESULTS).insert(data_directory.into(), result.clone());
+        result
     });
-    let new_capability = |name: &str, found: Option<String>, lacks: Option<String>| Capability {
+    let new_capability = |name: &str, detail: Option<String>, error: Option<String>| Capability {
         name: name.into(),
-        found: found.unwrap_or_default().into(),
-        lacks: lacks.map(|why| why[..why.floor_char_boundary(LABEL_BYTES_MAX)].into()),
+        found: detail.unwrap_or_default().into(),
+        lacks: error.map(|error| error[..error.floor_char_boundary(LABEL_BYTES_MAX)].into()),
     };
-    let program = unsquashfs();
-    let lacks = program.is_none().then(|| "unsquashfs not found: install squashfs-tools".into());
+    let unsquashfs_path = unsquashfs();
+    let squashfs_error =
+        unsquashfs_path.is_none().then(|| "unsquashfs not found: install squashfs-tools".into());
     [
-        new_capability(capability::IMAGE, None, image),
-        new_capability(capability::IMAGE_ROOT, None, as_root),
-        new_capability(capability::IMAGE_SQUASHFS, program, lacks),
+        new_capability(capability::IMAGE, None, result.image_error),
+        new_capability(capability::IMAGE_ROOT, None, result.as_root_error),
+        new_capability(capability::IMAGE_SQUASHFS, unsquashfs_path, squashfs_error),
     ]
 }
 
+fn probe_node(data_directory: &Path, program: &Path) -> ProbeResult {
+    if PROGRAM.is_empty() {
+        let error = Some(NO_HELPER.to_string());
+        return ProbeResult {
+            probed_at: Instant::now(),
+            image_error: error.clone(),
+            as_root_error: error,
+        };
+    }
+    let probe_error = |as_root: bool| {
+        run_probe(data_directory, program, as_root).unwrap_or_else(|error| Some(error.to_string()))
+    };
+    // Running as root requires everything that a plain image does. If that probe succeeds, the
+    // plain one is unnecessary.
+    let as_root_error = probe_error(true);
+    let image_error = if as_root_error.is_some() { probe_error(false) } else { None };
+    ProbeResult { probed_at: Instant::now(), image_error, as_root_error }
+}
+
 /// Builds the root of an empty image. Returns the reason if that fails.
-fn run_probe(root: &Path, program: &Path, as_root: bool) -> io::Result<Option<String>> {
-    let directory = Paths::new(root).images().join("probe");
+fn run_probe(data_directory: &Path, program: &Path, as_root: bool) -> io::Result<Option<String>> {
+    let directory = Paths::new(data_directory).images().join("probe");
     let _ = remove(&directory, &mut || true);
     DirBuilder::new().recursive(true).mode(0o700).create(directory.join("store/layer"))?;
     let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
     fs::create_dir(path("tmp"))?;
     let ids = if geteuid().is_root() { NOBODY } else { (geteuid().as_raw(), getegid().as_raw()) };
-    let order = RootRequest {
+    let request = RootRequest {
         store: path("store"),
         layers: vec!["layer".into()],
         writable_layer: path("top"),
@@ -85,19 +110,20 @@ fn run_probe(root: &Path, program: &Path, as_root: bool) -> io::Result<Option<St
         as_root,
         ..RootRequest::default()
     };
-    fs::write(path("order"), minicbor::to_vec(order).map_err(io::Error::other)?)?;
-    let (ours, theirs) = UnixDatagram::pair()?;
+    fs::write(path("order"), minicbor::to_vec(request).map_err(io::Error::other)?)?;
+    let (receiving_socket, child_socket) = UnixDatagram::pair()?;
     let mut command = Command::new(program);
     let output =
-        command.args(["image-root", &path("order")]).stdin(OwnedFd::from(theirs)).output()?;
+        command.args(["image-root", &path("order")]).stdin(OwnedFd::from(child_socket)).output()?;
     // Closing the sockets destroys the namespace.
-    drop((ours, command));
+    drop((receiving_socket, command));
     let _ = remove(&directory, &mut || true);
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let why = stderr.trim().trim_start_matches("image: ");
-    Ok((!output.status.success()).then(|| match why {
-        _ if why.contains("os error 38") => "images need Linux 5.12 or later".into(),
+    let reason = stderr.trim().trim_start_matches("image: ");
+    Ok((!output.status.success()).then(|| match reason {
+        // Error 38 is `ENOSYS`: the kernel lacks one of the mount system calls.
+        _ if reason.contains("os error 38") => "images need Linux 5.12 or later".into(),
         "" => format!("the container setup check failed ({})", output.status),
-        why => why.to_string(),
+        reason => reason.to_string(),
     }))
 }

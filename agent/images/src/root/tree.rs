@@ -37,18 +37,24 @@ const KERNEL_SETTINGS: [&str; 5] =
     ["/proc/sys", "/proc/sysrq-trigger", "/proc/irq", "/proc/bus", "/proc/fs"];
 const PTS: &str = "/dev/pts";
 const RDMA: &str = "/dev/infiniband";
-/// How many symlinks are followed when a directory is created.
+/// How many dangling symlinks are followed when a directory is created.
 const LINKS_MAX: u32 = 8;
 /// How many bytes are read from a text file of the image.
 pub(super) const TEXT_BYTES_MAX: u64 = 1 << 20;
 /// How many names are read from a directory of the image.
 const NAMES_MAX: usize = 4_096;
+/// The device number of `/dev/ptmx`.
+const PTMX_MAJOR: u32 = 5;
+const PTMX_MINOR: u32 = 2;
+/// The mode bits that let the group and others enter a directory.
+const GROUP_AND_OTHER_EXECUTE: u32 = 0o011;
 
-/// A mounted image.
+/// The directory tree of a mounted image.
 pub(super) struct Tree {
     path: PathBuf,
     root: OwnedFd,
-    /// The owner of the files that are created in the image. If `None`, this process owns them.
+    /// The uid and gid that own the files that are created in the image. If `None`, this process
+    /// owns them.
     owner: Option<(u32, u32)>,
 }
 
@@ -59,7 +65,7 @@ pub(super) struct Bind {
 }
 
 impl Bind {
-    /// Binds a trusted path of the node to `target`.
+    /// Creates a bind of a trusted path of the node, to be attached at `target`.
     pub(super) fn of(source: &Path, target: &Path, is_read_only: bool) -> io::Result<Bind> {
         let mount = clone_mount(&open(source, PATH_ONLY, Mode::empty())?)?;
         if is_read_only {
@@ -68,17 +74,19 @@ impl Bind {
         Ok(Bind { mount, target: target.into() })
     }
 
-    /// Binds a path that a job names, opened as its user. If symlinks lead elsewhere, the resolved
-    /// path gets a second bind.
-    pub(super) fn as_user(path: &Path, user: (u32, u32)) -> io::Result<Vec<Bind>> {
-        let fs_identity = FsIdentityGuard::switch_to(user);
-        // Root could follow the magic links in `/proc` into other users' directories.
+    /// Creates a bind of a path that a job names, which is opened as the job's user. If symlinks
+    /// lead elsewhere, the resolved path gets a second bind.
+    pub(super) fn as_user(path: &Path, user_ids: (u32, u32)) -> io::Result<Vec<Bind>> {
+        let fs_identity = FsIdentityGuard::switch_to(user_ids);
+        // Refuse the magic links in `/proc`, through which root could reach other users'
+        // directories.
         let open = |flags| openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS);
-        // Only `O_DIRECTORY` triggers the automounter.
+        // Try `O_DIRECTORY` first, since only that flag triggers the automounter.
         let source = open(DIRECTORY).or_else(|_| open(PATH_ONLY))?;
         drop(fs_identity);
-        let real = fs::read_link(path_of(&source))?;
-        let targets = std::iter::once(path.into()).chain(Some(real).filter(|real| real != path));
+        let resolved_path = fs::read_link(path_of(&source))?;
+        let second_target = (resolved_path != path).then_some(resolved_path);
+        let targets = std::iter::once(path.into()).chain(second_target);
         targets.map(|target| Ok(Bind { mount: clone_mount(&source)?, target })).collect()
     }
 }
@@ -102,7 +110,8 @@ pub(super) fn attach(binds: Vec<(Bind, OwnedFd)>) -> Result<(), Failure> {
     })
 }
 
-/// Converts an error in creating `path`. A conflicting file in the image is the job's fault.
+/// Returns a function that converts an error in creating `path` into a failure. A conflicting file
+/// in the image is the job's fault.
 fn create_failure(path: &Path) -> impl Fn(Errno) -> Failure {
     move |errno| match errno {
         Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::EXIST | Errno::INVAL => {
@@ -115,28 +124,28 @@ fn create_failure(path: &Path) -> impl Fn(Errno) -> Failure {
     }
 }
 
-/// Opens the layers, the highest first. `users` is the user namespace for an ID-mapped mount.
-fn open_layers(order: &RootRequest, users: Option<&OwnedFd>) -> Result<Vec<OwnedFd>, Failure> {
+/// Opens the layers, the highest first. With `idmap_namespace`, a user namespace, they are opened
+/// through an ID-mapped mount.
+fn open_layers(
+    request: &RootRequest,
+    idmap_namespace: Option<&OwnedFd>,
+) -> Result<Vec<OwnedFd>, Failure> {
     let mut store =
-        open(&order.store, DIRECTORY, Mode::empty()).map_err(step("open the image layers"))?;
-    if let Some(users) = users {
-        let failed = step("create an ID-mapped mount of the image (requires Linux 5.19)");
-        store = clone_mount(&store).map_err(&failed)?;
-        sys::map_ids(store.as_fd(), users.as_fd()).map_err(&failed)?;
+        open(&request.store, DIRECTORY, Mode::empty()).map_err(step("open the image layers"))?;
+    if let Some(idmap_namespace) = idmap_namespace {
+        let to_failure = step("create an ID-mapped mount of the image (requires Linux 5.19)");
+        store = clone_mount(&store).map_err(&to_failure)?;
+        sys::map_ids(store.as_fd(), idmap_namespace.as_fd()).map_err(&to_failure)?;
         // overlayfs accepts only mounts that are attached.
-        let mount_point = Path::new(&order.writable_layer).join("layers");
-        let moved =
+        let mount_point = Path::new(&request.writable_layer).join("layers");
+        let move_result =
             move_mount(&store, "", CWD, mount_point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
-        moved.map_err(|errno| failed(errno.into()))?;
+        move_result.map_err(|errno| to_failure(errno.into()))?;
     }
-    let open = |layer: &String| openat(&store, layer, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
-    order
-        .layers
-        .iter()
-        .rev()
-        .map(open)
-        .collect::<Result<_, _>>()
-        .map_err(step("open the image layers"))
+    let open_layer =
+        |layer: &String| openat(&store, layer, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+    let layers: Result<Vec<OwnedFd>, Errno> = request.layers.iter().rev().map(open_layer).collect();
+    layers.map_err(step("open the image layers"))
 }
 
 impl Tree {
@@ -148,48 +157,51 @@ impl Tree {
 
     /// Mounts the layers, with an empty writable layer on top.
     ///
-    /// `users` is the user namespace that maps the owners of their files. `is_rootless` is whether
-    /// this process is in a user namespace with a single user.
+    /// `idmap_namespace` is the user namespace that maps the owners of the layers' files.
+    /// `is_rootless` is whether this process is in a user namespace with a single user.
     pub(super) fn mount(
-        order: &RootRequest,
-        users: Option<&OwnedFd>,
+        request: &RootRequest,
+        idmap_namespace: Option<&OwnedFd>,
         is_rootless: bool,
     ) -> Result<Tree, Failure> {
-        let top = Path::new(&order.writable_layer);
-        // A failed mount leaves a mark in `work` that would fail the next one.
-        let _ = fs::remove_dir_all(top.join("work"));
+        let writable_layer = Path::new(&request.writable_layer);
+        // A failed mount leaves a marker in `work` that would make the next mount fail.
+        let _ = fs::remove_dir_all(writable_layer.join("work"));
         let mut builder = DirBuilder::new();
-        let created = builder.recursive(true).mode(0o700).create(top).and_then(|()| {
-            ["upper", "work", "root", "layers"]
-                .iter()
-                .try_for_each(|name| fs::create_dir_all(top.join(name)))
-        });
-        created.map_err(step("create the writable layer"))?;
-        let owner = Some(order.user.ids).filter(|_| !is_rootless);
-        if order.as_root || order.is_squashed {
+        let create_result =
+            builder.recursive(true).mode(0o700).create(writable_layer).and_then(|()| {
+                ["upper", "work", "root", "layers"]
+                    .iter()
+                    .try_for_each(|name| fs::create_dir_all(writable_layer.join(name)))
+            });
+        create_result.map_err(step("create the writable layer"))?;
+        let owner = Some(request.user.ids).filter(|_| !is_rootless);
+        if request.as_root || request.is_squashed {
             let (uid, gid) = owner.unzip();
-            std::os::unix::fs::chown(top.join("upper"), uid, gid)
+            std::os::unix::fs::chown(writable_layer.join("upper"), uid, gid)
                 .map_err(step("change the owner of the writable layer"))?;
         }
-        let layers = open_layers(order, users)?;
-        let open = |name: &str| open(top.join(name), DIRECTORY, Mode::empty());
-        let writable = open("upper").and_then(|upper| Ok([upper, open("work")?]));
-        let writable = writable.map_err(step("open the writable layer"))?;
+        let layers = open_layers(request, idmap_namespace)?;
+        let open_subdirectory =
+            |name: &str| open(writable_layer.join(name), DIRECTORY, Mode::empty());
+        let upper_and_work =
+            open_subdirectory("upper").and_then(|upper| Ok([upper, open_subdirectory("work")?]));
+        let upper_and_work = upper_and_work.map_err(step("open the writable layer"))?;
         // Mount options are limited to one page and have no quoting, so directories are named by
         // their descriptor numbers.
         std::env::set_current_dir("/proc/self/fd").map_err(step("enter /proc"))?;
         let lower: Vec<String> = layers.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
         let lower = lower.join(":");
-        let [upper, work] = writable.each_ref().map(AsRawFd::as_raw_fd);
+        let [upper, work] = upper_and_work.each_ref().map(AsRawFd::as_raw_fd);
         // Without `volatile`, unmounting after each attempt would flush the node's whole disk.
         let mut options = format!("lowerdir={lower},upperdir={upper},workdir={work},volatile");
         options.push_str(if is_rootless { ",userxattr" } else { ",index=off" });
-        let path = top.join("root");
+        let path = writable_layer.join("root");
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some("overlay"), &path, Some("overlay"), flags, Some(&*options)).map_err(step(
             "mount an overlay (the agent's directory must be on ext4, XFS, Btrfs or tmpfs)",
         ))?;
-        Ok(Tree { root: open("root").map_err(step("open the overlay"))?, path, owner })
+        Ok(Tree { root: open_subdirectory("root").map_err(step("open the overlay"))?, path, owner })
     }
 
     /// The mount point of the image, until it becomes the root.
@@ -253,8 +265,8 @@ impl Tree {
         self.create_directory_all(path, LINKS_MAX).map_err(create_failure(path))
     }
 
-    /// Creates the home directory. An existing one in `/home` is given to the user, whatever its
-    /// uid.
+    /// Creates the home directory. An existing one in `/home` is given to the user, whoever owns it
+    /// in the image.
     pub(super) fn make_home(&self, path: &Path) -> Result<(), Failure> {
         let home = self.make_directory(path)?;
         if path.parent() == Some(Path::new("/home")) {
@@ -263,10 +275,10 @@ impl Tree {
         self.allow_traversal(path)
     }
 
-    /// Gives a directory of the image to the user, if it exists and has this owner.
-    pub(super) fn take_over(&self, path: &Path, owner: u32) -> Result<(), Failure> {
+    /// Gives a directory of the image to the user, if it exists and belongs to `owner_uid`.
+    pub(super) fn take_over(&self, path: &Path, owner_uid: u32) -> Result<(), Failure> {
         let Ok(directory) = open_in(&self.root, path, DIRECTORY) else { return Ok(()) };
-        if fstat(&directory).map_err(create_failure(path))?.st_uid != owner {
+        if fstat(&directory).map_err(create_failure(path))?.st_uid != owner_uid {
             return Ok(());
         }
         self.chown_to_user(&directory, OsStr::new(".")).map_err(create_failure(path))
@@ -280,32 +292,36 @@ impl Tree {
             let directory =
                 open_in(&self.root, ancestor, DIRECTORY).map_err(create_failure(ancestor))?;
             let stat = fstat(&directory).map_err(create_failure(ancestor))?;
-            if stat.st_uid == uid || stat.st_mode & 0o011 == 0o011 {
+            if stat.st_uid == uid
+                || stat.st_mode & GROUP_AND_OTHER_EXECUTE == GROUP_AND_OTHER_EXECUTE
+            {
                 return Ok(());
             }
-            chmod(path_of(&directory), Mode::from_raw_mode(stat.st_mode | 0o011))
+            chmod(path_of(&directory), Mode::from_raw_mode(stat.st_mode | GROUP_AND_OTHER_EXECUTE))
                 .map_err(create_failure(ancestor))
         })
     }
 
-    /// Creates a directory and its parents. Follows at most `links` dangling symlinks, and creates
-    /// their targets.
-    fn create_directory_all(&self, path: &Path, links: u32) -> Result<OwnedFd, Errno> {
-        let opened = open_in(&self.root, path, DIRECTORY);
-        let (Err(Errno::NOENT), Some(parent)) = (&opened, path.parent()) else { return opened };
-        let parent_fd = self.create_directory_all(parent, links)?;
-        match path
-            .file_name()
-            .map(|name| (name, mkdirat(&parent_fd, name, Mode::from_raw_mode(0o755))))
-        {
-            Some((name, Ok(()))) => self.chown_to_user(&parent_fd, name)?,
-            Some((name, Err(Errno::EXIST))) => {
-                let target = readlinkat(&parent_fd, name, Vec::new())?;
-                let target = parent.join(OsStr::from_bytes(target.as_bytes()));
-                self.create_directory_all(&target, links.checked_sub(1).ok_or(Errno::LOOP)?)?;
+    /// Creates a directory and its parents. Follows at most `symlinks_max` dangling symlinks, and
+    /// creates their targets.
+    fn create_directory_all(&self, path: &Path, symlinks_max: u32) -> Result<OwnedFd, Errno> {
+        let open_result = open_in(&self.root, path, DIRECTORY);
+        let (Err(Errno::NOENT), Some(parent)) = (&open_result, path.parent()) else {
+            return open_result;
+        };
+        let parent_fd = self.create_directory_all(parent, symlinks_max)?;
+        if let Some(name) = path.file_name() {
+            match mkdirat(&parent_fd, name, Mode::from_raw_mode(0o755)) {
+                Ok(()) => self.chown_to_user(&parent_fd, name)?,
+                // The name exists but could not be opened, so it is a dangling symlink.
+                Err(Errno::EXIST) => {
+                    let target = readlinkat(&parent_fd, name, Vec::new())?;
+                    let target = parent.join(OsStr::from_bytes(target.as_bytes()));
+                    let symlinks_left = symlinks_max.checked_sub(1).ok_or(Errno::LOOP)?;
+                    self.create_directory_all(&target, symlinks_left)?;
+                }
+                Err(errno) => return Err(errno),
             }
-            Some((_, Err(errno))) => return Err(errno),
-            None => {}
         }
         open_in(&self.root, path, DIRECTORY)
     }
@@ -335,62 +351,68 @@ impl Tree {
 
     /// Mounts the attempt's private `/dev`, `/dev/shm` and temporary directories. Returns the binds
     /// for the node's standard devices, `/proc` and `/sys`.
-    pub(super) fn mount_private(&self, order: &RootRequest) -> Result<Vec<Bind>, Failure> {
-        let shm = order.shm_bytes.map_or(String::new(), |bytes| format!(",size={bytes}"));
+    pub(super) fn mount_private(&self, request: &RootRequest) -> Result<Vec<Bind>, Failure> {
+        let shm = request.shm_bytes.map_or(String::new(), |bytes| format!(",size={bytes}"));
         let with_devices = MsFlags::MS_NOSUID;
         let without_devices = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        for (path, kind, flags, options) in [
+        for (path, fs_type, flags, options) in [
             ("/dev", "tmpfs", with_devices, "mode=755,size=1m"),
             ("/dev/shm", "tmpfs", without_devices, &format!("mode=1777{shm}")),
         ] {
             let mount_point = self.make_directory(Path::new(path))?;
-            let mounted =
-                mount(Some(kind), &*path_of(&mount_point), Some(kind), flags, Some(options));
-            mounted.map_err(step(&format!("mount {path}")))?;
+            let mount_result =
+                mount(Some(fs_type), &*path_of(&mount_point), Some(fs_type), flags, Some(options));
+            mount_result.map_err(step(&format!("mount {path}")))?;
         }
         let dev = self.make_directory(Path::new("/dev"))?;
-        let link = |(name, target): &(&str, &str)| symlinkat(*target, &dev, *name);
-        LINKS.iter().try_for_each(link).map_err(step("create symlinks in /dev"))?;
-        let terminals = self.terminals(&dev)?;
-        let failed = step("mount devices and kernel file systems in the container");
-        // The parent directory belongs to the user, who could have replaced this one with a
-        // symlink.
-        let tmp = open(&order.tmp, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+        let create_symlink = |(name, target): &(&str, &str)| symlinkat(*target, &dev, *name);
+        LINKS.iter().try_for_each(create_symlink).map_err(step("create symlinks in /dev"))?;
+        let node_pts = self.terminals(&dev)?;
+        let to_failure = step("mount devices and kernel file systems in the container");
+        // Do not follow a symlink: the user owns the parent directory, and could have replaced the
+        // job's temporary directory with one.
+        let tmp = open(&request.tmp, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
         let tmp = tmp.map_err(step("open the job's /tmp"))?;
         let bind_tmp = |path: &str| Ok(Bind { mount: clone_mount(&tmp)?, target: path.into() });
-        let tmp = TEMPORARY.into_iter().map(bind_tmp).collect::<io::Result<_>>();
-        attach(self.create_mount_points(tmp.map_err(&failed)?)?)?;
+        let tmp_binds = TEMPORARY.into_iter().map(bind_tmp).collect::<io::Result<_>>();
+        attach(self.create_mount_points(tmp_binds.map_err(&to_failure)?)?)?;
         let mut paths: Vec<PathBuf> =
             DEVICES.iter().map(|name| Path::new("/dev").join(name)).collect();
-        let others = ["/proc", "/sys"].into_iter().chain(order.rdma.then_some(RDMA));
-        paths.extend(others.chain(terminals).map(Into::into));
+        let other_paths = ["/proc", "/sys"].into_iter().chain(request.rdma.then_some(RDMA));
+        paths.extend(other_paths.chain(node_pts).map(Into::into));
         paths.retain(|path| path.exists());
-        let bind_in_place = |path: PathBuf| Bind::of(&path, &path, path == Path::new("/sys"));
-        paths.into_iter().map(bind_in_place).collect::<io::Result<_>>().map_err(failed)
+        let bind_in_place = |path: PathBuf| {
+            let is_read_only = path == Path::new("/sys");
+            Bind::of(&path, &path, is_read_only)
+        };
+        paths.into_iter().map(bind_in_place).collect::<io::Result<_>>().map_err(to_failure)
     }
 
     /// Sets up `/dev/ptmx`. Returns the node's `/dev/pts` if it is to be mounted, so that the
     /// terminal of `yard exec` has a name in the container.
     fn terminals(&self, dev: &OwnedFd) -> Result<Option<&'static str>, Failure> {
         let mode = Mode::from_raw_mode(0o666);
-        let failed = step("set up /dev/ptmx");
-        if mknodat(dev, "ptmx", FileType::CharacterDevice, mode, makedev(5, 2)).is_ok() {
+        let to_failure = step("set up /dev/ptmx");
+        if mknodat(dev, "ptmx", FileType::CharacterDevice, mode, makedev(PTMX_MAJOR, PTMX_MINOR))
+            .is_ok()
+        {
             return chmodat(dev, "ptmx", mode, AtFlags::empty())
                 .map(|()| Some(PTS))
-                .map_err(failed);
+                .map_err(to_failure);
         }
         // An unprivileged process cannot create devices, and the node's `ptmx` does not work at
-        // another path.
-        symlinkat("pts/ptmx", dev, "ptmx").map_err(failed)?;
+        // another path. So the container gets a devpts instance of its own.
+        symlinkat("pts/ptmx", dev, "ptmx").map_err(to_failure)?;
         let mount_point = self.make_directory(Path::new(PTS))?;
-        let kind = Some("devpts");
+        let fs_type = Some("devpts");
         let options = Some("newinstance,ptmxmode=0666,mode=0620");
-        let mounted = mount(kind, &*path_of(&mount_point), kind, MsFlags::MS_NOSUID, options);
-        mounted.map(|()| None).map_err(step("mount /dev/pts"))
+        let mount_result =
+            mount(fs_type, &*path_of(&mount_point), fs_type, MsFlags::MS_NOSUID, options);
+        mount_result.map(|()| None).map_err(step("mount /dev/pts"))
     }
 
-    /// Makes the image the root of the mount namespace, and detaches the old root. Returns the new
-    /// one.
+    /// Makes the kernel settings read-only, makes the image the root of the mount namespace, and
+    /// detaches the old root. Returns the new root directory.
     pub(super) fn become_root(self) -> Result<OwnedFd, Failure> {
         for path in KERNEL_SETTINGS.map(Path::new) {
             let Ok(mount_point) = open_in(&self.root, path, PATH_ONLY) else { continue };
@@ -400,10 +422,10 @@ impl Tree {
                 mount.map_err(step("make the kernel settings read-only in the container"))?;
             attach(vec![(Bind { mount, target: path.into() }, mount_point)])?;
         }
-        let changed = fchdir(&self.root)
+        let pivot_result = fchdir(&self.root)
             .and_then(|()| pivot_root(".", "."))
             .and_then(|()| umount2(".", MntFlags::MNT_DETACH));
-        changed.map_err(step("pivot_root (the node must not run from its initramfs)"))?;
+        pivot_result.map_err(step("pivot_root (the node must not run from its initramfs)"))?;
         Ok(self.root)
     }
 }

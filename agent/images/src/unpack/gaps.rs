@@ -1,4 +1,4 @@
-//! The parts of a layer that depend on the layers below it.
+//! Gaps: the parts of a layer that depend on the layers below it.
 //!
 //! Layers are unpacked in parallel and shared between images, so these parts are only recorded, in
 //! a file next to the layer's directory. `patch` resolves them for each image.
@@ -9,7 +9,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Holds three NUL-terminated fields per record: its kind, a path, and a link target.
+/// The name of the file that stores a layer's gaps. Each gap has three NUL-terminated fields: its
+/// kind, a path, and a link target.
 const FILE: &str = "gaps";
 
 /// The gaps of one layer. All paths are relative to the layer's root.
@@ -19,7 +20,7 @@ pub(super) struct Gaps {
     pub(super) implicit: BTreeSet<PathBuf>,
     /// Directories that contain whiteouts.
     pub(super) with_whiteouts: BTreeSet<PathBuf>,
-    /// Hard links whose target is not in the layer, with that target.
+    /// Hard links whose target is not in the layer: a map from the link's path to its target.
     pub(super) links: BTreeMap<PathBuf, PathBuf>,
 }
 
@@ -34,15 +35,15 @@ impl Gaps {
             return Ok(());
         }
         let mut bytes = Vec::new();
-        let mut record = |kind: &[u8], path: &Path, target: &Path| {
+        let mut append_gap = |kind: &[u8], path: &Path, target: &Path| {
             for field in [kind, path.as_os_str().as_bytes(), target.as_os_str().as_bytes()] {
                 bytes.extend_from_slice(field);
                 bytes.push(0);
             }
         };
-        self.implicit.iter().for_each(|path| record(b"i", path, Path::new("")));
-        self.with_whiteouts.iter().for_each(|path| record(b"w", path, Path::new("")));
-        self.links.iter().for_each(|(path, target)| record(b"l", path, target));
+        self.implicit.iter().for_each(|path| append_gap(b"i", path, Path::new("")));
+        self.with_whiteouts.iter().for_each(|path| append_gap(b"w", path, Path::new("")));
+        self.links.iter().for_each(|(path, target)| append_gap(b"l", path, target));
         fs::write(layer.with_file_name(FILE), bytes)
     }
 

@@ -1,11 +1,12 @@
 //! Unpacks the archive of a layer into a directory that overlayfs reads.
 //!
-//! Each layer is unpacked without the others. `gaps` records what depends on them, and `patch`
-//! supplies it once all layers of an image are unpacked; `stack` looks paths up in those.
+//! Each layer is unpacked without the others. `gaps` records the parts that depend on lower layers,
+//! and `patch` completes those parts once all layers of an image are unpacked. `stack` looks paths
+//! up in unpacked layers.
 //!
-//! **Invariants:** the agent may be root, and the archive is untrusted. So each name is looked up
-//! with the directory as its root, and its last component is never followed. Whiteouts and opaque
-//! marks are the only devices and overlayfs attributes that are created.
+//! **Invariants:** the agent may be root, and the archive is untrusted. So each name is resolved
+//! with the layer's directory as its root, and its last component is never followed. Whiteouts are
+//! the only devices that are created, and opaque marks the only overlayfs attributes.
 
 mod gaps;
 mod patch;
@@ -36,7 +37,7 @@ use tar::EntryType;
 use yard_agent_base::disk;
 use yard_agent_base::tree::{self, Removed};
 
-/// A file with this prefix deletes the rest of its name from the lower layers.
+/// An archive entry named `.wh.NAME` deletes `NAME` from the lower layers.
 const WHITEOUT: &[u8] = b".wh.";
 /// A file with this name hides the contents of its directory in the lower layers.
 const OPAQUE: &[u8] = b".wh..wh..opq";
@@ -46,17 +47,24 @@ const BUFFER_BYTES: usize = 256 * 1024;
 const DISK_CHECK_BYTES: u64 = 4 << 20;
 /// The disk space that each entry counts as, in addition to its contents.
 const BLOCK_BYTES: u64 = 4_096;
-/// Memory for the paths that are remembered until the end of a layer: about a million directories.
+/// The memory limit for the paths that are kept until a layer is fully unpacked: enough for about a
+/// million directories.
 const REMEMBERED_BYTES_MAX: usize = 256 << 20;
 /// The memory that such a path takes in addition to its text.
 const PATH_OVERHEAD_BYTES: usize = 128;
+/// How often `open_in` tries to open a path.
+const OPEN_TRIES_MAX: usize = 1_000;
+/// How many characters of a path an error message shows.
+const MESSAGE_PATH_CHARS_MAX: usize = 200;
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// The file attributes of an archive entry.
 struct Attributes {
     mode: u32,
-    owner: (u32, u32),
+    uid: u32,
+    gid: u32,
     modified_s: i64,
+    /// The names and values of the extended attributes.
     extended: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -69,17 +77,20 @@ struct Layer<'a> {
     is_root: bool,
     /// The parent of the last entry, as the archive names it. The next entry is usually there too.
     last_parent: Option<(PathBuf, Parent)>,
-    /// Modes and times of directories, which are set after their contents.
+    /// The mode and the mtime, in seconds, of each directory. They are applied last, after the
+    /// directory's contents are written.
     directories: BTreeMap<PathBuf, (u32, i64)>,
     gaps: Gaps,
+    /// The memory that the paths in `deferred_attributes` and `gaps` take.
     remembered_bytes: usize,
+    /// Bytes written since the last check of the free disk space.
     unchecked_bytes: u64,
     buffer: Vec<u8>,
 }
 
 /// An open directory of the layer.
 struct Parent {
-    /// Its path without symlinks.
+    /// The directory's path in the layer, without symlinks.
     path: PathBuf,
     dir_fd: OwnedFd,
 }
@@ -88,6 +99,7 @@ struct Parent {
 enum ExtractError {
     /// The archive cannot be read.
     Read(io::Error),
+    /// The entry cannot be written to the layer.
     Write(io::Error),
 }
 
@@ -104,20 +116,24 @@ impl From<io::Error> for ExtractError {
 }
 
 /// A reader that fails after a byte limit, because the tar library buffers names of any length.
-struct LimitedReader<'a, R>(R, &'a Cell<u64>);
+struct LimitedReader<'a, R> {
+    inner: R,
+    remaining_bytes: &'a Cell<u64>,
+}
 
 impl<R: Read> Read for LimitedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.0.read(buffer)?;
-        let remaining = self.1.get().checked_sub(count as u64);
-        self.1.set(remaining.ok_or_else(|| io::Error::other("a tar header is too long"))?);
+        let count = self.inner.read(buffer)?;
+        let remaining = self.remaining_bytes.get().checked_sub(count as u64);
+        self.remaining_bytes
+            .set(remaining.ok_or_else(|| io::Error::other("a tar header is too long"))?);
         Ok(count)
     }
 }
 
 /// Unpacks an archive into an empty directory, and stores its `Gaps` next to that directory.
 pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Failure> {
-    let damaged =
+    let corrupt_layer =
         |error| Failure::of_job(format!("a layer is corrupt ({error}); rebuild the image"));
     let mut layer = Layer {
         path: destination,
@@ -131,13 +147,15 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Failu
         buffer: vec![0; BUFFER_BYTES],
     };
     let read_limit = Cell::new(IMAGE_HEADER_BYTES_MAX);
-    let mut archive = tar::Archive::new(LimitedReader(archive, &read_limit));
-    for entry in archive.entries().map_err(damaged)? {
-        let mut entry = entry.map_err(damaged)?;
+    let mut archive =
+        tar::Archive::new(LimitedReader { inner: archive, remaining_bytes: &read_limit });
+    for entry in archive.entries().map_err(corrupt_layer)? {
+        let mut entry = entry.map_err(corrupt_layer)?;
+        // Only headers are limited, not the contents of a file.
         read_limit.set(u64::MAX);
         let path = confine(OsStr::from_bytes(&entry.path_bytes()).as_ref());
-        layer.add(&path, &mut entry).map_err(|fault| match fault {
-            ExtractError::Read(error) => damaged(error),
+        layer.add(&path, &mut entry).map_err(|extract_error| match extract_error {
+            ExtractError::Read(error) => corrupt_layer(error),
             ExtractError::Write(error) => failure(&path, error),
         })?;
         if layer.remembered_bytes > REMEMBERED_BYTES_MAX {
@@ -146,7 +164,7 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Failu
                 REMEMBERED_BYTES_MAX >> 20
             )));
         }
-        io::copy(&mut entry, &mut io::sink()).map_err(damaged)?;
+        io::copy(&mut entry, &mut io::sink()).map_err(corrupt_layer)?;
         read_limit.set(IMAGE_HEADER_BYTES_MAX);
     }
     Ok(layer.finish()?)
@@ -157,20 +175,21 @@ fn failure(path: &Path, error: io::Error) -> Failure {
     let structure_errors = [Errno::NOENT, Errno::NOTDIR, Errno::ISDIR, Errno::LOOP, Errno::EXIST];
     let name_errors = [Errno::NAMETOOLONG, Errno::INVAL, Errno::NOTEMPTY, Errno::PERM];
     let errno = Errno::from_io_error(&error);
-    if !errno.is_some_and(|errno| structure_errors.contains(&errno) || name_errors.contains(&errno))
-    {
+    let is_image_fault = errno
+        .is_some_and(|errno| structure_errors.contains(&errno) || name_errors.contains(&errno));
+    if !is_image_fault {
         return error.into();
     }
-    let path: String = path.to_string_lossy().chars().take(200).collect();
+    let path: String = path.to_string_lossy().chars().take(MESSAGE_PATH_CHARS_MAX).collect();
     Failure::of_job(format!("cannot extract {path:?} from a layer: {error}; rebuild the image"))
 }
 
 /// Normalizes a name from an archive into a relative path that cannot escape its root.
 pub(crate) fn confine(name: &Path) -> PathBuf {
     let mut path = PathBuf::new();
-    for part in name.components() {
-        match part {
-            Component::Normal(part) => path.push(part),
+    for component in name.components() {
+        match component {
+            Component::Normal(component) => path.push(component),
             Component::ParentDir => drop(path.pop()),
             Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
         }
@@ -181,20 +200,24 @@ pub(crate) fn confine(name: &Path) -> PathBuf {
 /// Opens a path with `root` as the root directory, as after `chroot`.
 pub(crate) fn open_in(root: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    // The kernel fails `..` with `EAGAIN` if any rename or mount happened concurrently.
-    let open = |_| openat2(&root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve);
-    let mut tries = (0..1_000).map(open);
-    tries.find(|opened| !matches!(opened, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
+    let resolve_flags = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    // Retry, since the kernel fails `..` with `EAGAIN` if any rename or mount happened
+    // concurrently.
+    let try_open = |_| openat2(&root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve_flags);
+    let mut results = (0..OPEN_TRIES_MAX).map(try_open);
+    results.find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
 }
 
 fn attributes<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Attributes> {
     let header = entry.header();
-    let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok());
-    let id = |read| id(read).filter(|id| *id != u32::MAX).unwrap_or(0);
+    let id_or_root = |header_id: io::Result<u64>| {
+        let id = header_id.ok().and_then(|id| u32::try_from(id).ok());
+        id.filter(|id| *id != u32::MAX).unwrap_or(0)
+    };
     let mut parsed = Attributes {
         mode: header.mode().unwrap_or(0o755) & 0o7777,
-        owner: (id(header.uid()), id(header.gid())),
+        uid: id_or_root(header.uid()),
+        gid: id_or_root(header.gid()),
         modified_s: header.mtime().ok().and_then(|time| time.try_into().ok()).unwrap_or(0),
         extended: Vec::new(),
     };
@@ -207,14 +230,15 @@ fn attributes<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Attributes> 
     Ok(parsed)
 }
 
-/// Whether an extended attribute belongs to the file. Others could instruct overlayfs.
+/// Whether an extended attribute is copied from the archive. Only those that describe the file
+/// itself are: others could control overlayfs.
 fn is_kept_attribute(name: &[u8]) -> bool {
     let is_user_attribute = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
     is_user_attribute || name == b"security.capability" || name.starts_with(b"system.posix_acl_")
 }
 
-fn times(modified_s: i64) -> Timestamps {
-    let time = Timespec { tv_sec: modified_s, tv_nsec: 0 };
+fn times(mtime_s: i64) -> Timestamps {
+    let time = Timespec { tv_sec: mtime_s, tv_nsec: 0 };
     Timestamps { last_access: time, last_modification: time }
 }
 
@@ -268,7 +292,7 @@ impl Layer<'_> {
         Ok(())
     }
 
-    /// Counts a path that is kept in memory, and returns it.
+    /// Counts `path` toward the memory limit for paths, and returns an owned copy.
     fn remember(&mut self, path: &Path) -> PathBuf {
         self.remembered_bytes += path.as_os_str().len() + PATH_OVERHEAD_BYTES;
         path.into()
@@ -280,7 +304,8 @@ impl Layer<'_> {
         openat2(&self.root, Path::new(".").join(path), DIRECTORY, Mode::empty(), flags)
     }
 
-    /// Follows the layer's own symlinks, even to a path that only a lower layer has.
+    /// Resolves the layer's own symlinks in `path`, even if the result exists only in a lower
+    /// layer.
     fn real_path(&self, path: &Path) -> io::Result<PathBuf> {
         resolve(path, |prefix| match readlinkat(&self.root, prefix, Vec::new()) {
             Ok(target) => Ok(Some(OsStr::from_bytes(target.as_bytes()).into())),
@@ -303,6 +328,7 @@ impl Layer<'_> {
                     self.gaps.implicit.insert(path);
                     new_directory(&parent.dir_fd, name)?
                 }
+                // The only character devices in a layer are whiteouts.
                 Some(FileType::CharacterDevice) => new_directory(&parent.dir_fd, name)?,
                 Some(_) => {
                     openat(&parent.dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?
@@ -318,8 +344,8 @@ impl Layer<'_> {
         name: &OsStr,
         attributes: &Attributes,
     ) -> io::Result<()> {
-        let opened = openat(&parent.dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
-        let directory = opened.or_else(|_| new_directory(&parent.dir_fd, name))?;
+        let open_result = openat(&parent.dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+        let directory = open_result.or_else(|_| new_directory(&parent.dir_fd, name))?;
         self.set_owner(&directory, attributes)?;
         let path = self.remember(&parent.path.join(name));
         self.gaps.implicit.remove(&path);
@@ -335,18 +361,19 @@ impl Layer<'_> {
             Ok(target_dir) => (target_parent.to_path_buf(), Some(target_dir)),
             Err(_) => self
                 .real_path(target_parent)
-                .map(|real| (real.clone(), self.open_real(&real).ok()))?,
+                .map(|resolved| (resolved.clone(), self.open_real(&resolved).ok()))?,
         };
         let target = target_parent.join(target_name);
+        let is_whiteout = |kind: FileType| kind == FileType::CharacterDevice;
         if let Some(target_dir) = target_dir
-            && kind_of(&target_dir, target_name)?
-                .is_some_and(|kind| kind != FileType::CharacterDevice)
+            && kind_of(&target_dir, target_name)?.is_some_and(|kind| !is_whiteout(kind))
         {
             let dir_fd = &parent.dir_fd;
             return replace(dir_fd, name, || {
                 linkat(&target_dir, target_name, dir_fd, name, AtFlags::empty())
             });
         }
+        // If the target is itself a recorded link, use that link's target.
         let target = self.gaps.links.get(&target).cloned().unwrap_or(target);
         let path = self.remember(&parent.path.join(name));
         let target = self.remember(&target);
@@ -374,7 +401,8 @@ impl Layer<'_> {
         }
         // Set the owner first, since `chown` clears the setuid bits.
         self.set_owner(&file, attributes)?;
-        fchmod(&file, Mode::from_raw_mode(attributes.mode | if self.is_root { 0 } else { 0o400 }))?;
+        let agent_access_bits = if self.is_root { 0 } else { 0o400 };
+        fchmod(&file, Mode::from_raw_mode(attributes.mode | agent_access_bits))?;
         Ok(futimens(&file, &times(attributes.modified_s))?)
     }
 
@@ -382,8 +410,8 @@ impl Layer<'_> {
         if self.is_root {
             fchown(
                 &file,
-                Some(Uid::from_raw(attributes.owner.0)),
-                Some(Gid::from_raw(attributes.owner.1)),
+                Some(Uid::from_raw(attributes.uid)),
+                Some(Gid::from_raw(attributes.gid)),
             )?;
         }
         for (name, value) in &attributes.extended {
@@ -402,26 +430,27 @@ impl Layer<'_> {
         attributes: &Attributes,
     ) -> Result<(), Errno> {
         if self.is_root {
-            let uid = Uid::from_raw(attributes.owner.0);
-            let gid = Gid::from_raw(attributes.owner.1);
+            let uid = Uid::from_raw(attributes.uid);
+            let gid = Gid::from_raw(attributes.gid);
             chownat(dir_fd, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         }
         utimensat(dir_fd, name, &times(attributes.modified_s), AtFlags::SYMLINK_NOFOLLOW)
     }
 
-    /// Applies a whiteout entry.
-    fn apply_whiteout(&mut self, parent: &Parent, mark: &OsStr) -> Result<(), Errno> {
-        if mark.as_bytes() == OPAQUE {
+    /// Applies an archive entry whose name starts with `.wh.`.
+    fn apply_whiteout(&mut self, parent: &Parent, entry_name: &OsStr) -> Result<(), Errno> {
+        if entry_name.as_bytes() == OPAQUE {
             return make_opaque(&parent.dir_fd);
         }
-        let name = OsStr::from_bytes(&mark.as_bytes()[WHITEOUT.len()..]);
+        let name = OsStr::from_bytes(&entry_name.as_bytes()[WHITEOUT.len()..]);
         if matches!(name.as_bytes(), b"" | b"." | b"..") {
             return Err(Errno::INVAL);
         }
         self.make_whiteout(parent, name)
     }
 
-    /// Hides a name of the lower layers. The layer's own file of that name stays.
+    /// Hides `name` in the lower layers. If this layer already has a file of that name, the file
+    /// stays, and a directory becomes opaque.
     fn make_whiteout(&mut self, parent: &Parent, name: &OsStr) -> Result<(), Errno> {
         match mknodat(&parent.dir_fd, name, FileType::CharacterDevice, Mode::empty(), 0) {
             Err(Errno::EXIST) => {
@@ -439,23 +468,25 @@ impl Layer<'_> {
         }
     }
 
-    /// Counts written bytes, and fails if the disk is nearly full. The remaining space is reserved
-    /// for running jobs, and a small archive can expand to any size.
+    /// Counts written bytes, and fails if the disk is nearly full: a small archive can expand to
+    /// any size, and the last free space is reserved for running jobs.
     fn count_written(&mut self, bytes: u64) -> Result<(), Errno> {
         self.unchecked_bytes += bytes;
         if self.unchecked_bytes < DISK_CHECK_BYTES {
             return Ok(());
         }
         self.unchecked_bytes = 0;
-        disk::shortage(self.path).map_or(Ok(()), |_| Err(Errno::NOSPC))
+        disk::shortage(self.path).map_or(Ok(()), |_shortage| Err(Errno::NOSPC))
     }
 
+    /// Applies the deferred attributes of directories, and saves the gaps.
     fn finish(self) -> io::Result<()> {
-        for (path, (mode, modified_s)) in &self.directories {
+        for (path, (mode, mtime_s)) in &self.directories {
             // A later entry may have replaced the directory.
             let Ok(directory) = self.open_real(path) else { continue };
-            let mode = Mode::from_raw_mode(mode | if self.is_root { 0 } else { 0o700 });
-            let _ = fchmod(&directory, mode).and(futimens(&directory, &times(*modified_s)));
+            let agent_access_bits = if self.is_root { 0 } else { 0o700 };
+            let mode = Mode::from_raw_mode(mode | agent_access_bits);
+            let _ = fchmod(&directory, mode).and(futimens(&directory, &times(*mtime_s)));
         }
         self.gaps.save(self.path)
     }
@@ -469,15 +500,16 @@ fn kind_of(dir_fd: &OwnedFd, name: &OsStr) -> Result<Option<FileType>, Errno> {
     }
 }
 
-/// Creates a directory. If it replaces a file or a whiteout, it too hides the lower layers.
+/// Creates a directory. If it replaces a file or a whiteout, it is made opaque, so that the lower
+/// layers stay hidden.
 fn new_directory(dir_fd: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
-    let is_new = mkdirat(dir_fd, name, Mode::RWXU).is_ok();
-    if !is_new {
+    let was_name_free = mkdirat(dir_fd, name, Mode::RWXU).is_ok();
+    if !was_name_free {
         replace(dir_fd, name, || mkdirat(dir_fd, name, Mode::RWXU))?;
     }
     let directory = openat(dir_fd, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?;
     fchmod(&directory, Mode::from_raw_mode(0o755))?;
-    if !is_new {
+    if !was_name_free {
         make_opaque(&directory)?;
     }
     Ok(directory)
@@ -505,7 +537,7 @@ fn replace<T>(
 /// Removes a file or a whole directory, if it exists. A symlink is removed, not followed.
 fn remove_tree(path: &Path) -> io::Result<()> {
     match tree::remove(path, &mut || true) {
-        Removed::Failed(why) => Err(io::Error::other(why)),
+        Removed::Failed(message) => Err(io::Error::other(message)),
         Removed::All | Removed::Interrupted => Ok(()),
     }
 }

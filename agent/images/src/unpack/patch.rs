@@ -1,11 +1,11 @@
-//! Patch layers, which make overlayfs show what applying the archives in order would produce
-//! (docs/adr/0070).
+//! Patch layers, with which overlayfs shows the same files as extracting the layers' archives in
+//! order would (docs/adr/0070).
 //!
 //! A patch is mounted directly above the layer whose `Gaps` it fills. It contains only directories
-//! and hard links, and is cached under a key that names all layers up to that one.
+//! and hard links, and is cached under a key that is derived from all layers up to that one.
 //!
-//! **Invariant:** a path in the patch is used only after `Patch::directory` has made each of its
-//! parents a real directory, so no symlink of an image leads a write outside.
+//! **Invariant:** a path in the patch is used only after `Patch::ensure_directory` has made each of
+//! its parents a real directory, so no symlink of an image can redirect a write outside.
 
 use super::gaps::Gaps;
 use super::stack::{Stack, VisibleFile, is_opaque, make_opaque};
@@ -23,73 +23,87 @@ use yard_runtime::digest::Sha256;
 
 /// The number of lower directories that overlayfs accepts.
 const STACK_LAYERS_MAX: usize = 500;
-/// The longest value of an extended attribute, and the longest list of their names, in Linux.
+/// Linux's size limit for the value of an extended attribute, and for the list of their names.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 
-/// The cache key of each layer's patch, should it need one. `layers` lists the lowest first.
-pub(crate) fn patch_keys(layers: &[String]) -> Vec<String> {
-    let mut chain = String::new();
-    let next = |layer: &String| {
+/// The cache key of each layer's patch, whether or not the layer needs one. `layer_keys` lists the
+/// lowest layer first.
+pub(crate) fn patch_keys(layer_keys: &[String]) -> Vec<String> {
+    let mut latest_key = String::new();
+    let next_patch_key = |layer_key: &String| {
         let mut hash = Sha256::default();
-        hash.update(chain.as_bytes());
-        hash.update(layer.as_bytes());
-        chain = store::key("patch", Digest(hash.finish()));
-        chain.clone()
+        hash.update(latest_key.as_bytes());
+        hash.update(layer_key.as_bytes());
+        latest_key = store::key("patch", Digest(hash.finish()));
+        latest_key.clone()
     };
-    layers.iter().map(next).collect()
+    layer_keys.iter().map(next_patch_key).collect()
 }
 
 /// Creates the patches that these unpacked layers need. Returns the keys of the entries to mount,
 /// the lowest first. Blocks.
-pub(crate) fn patch_layers(store: &Store, layers: &[String]) -> Result<Vec<String>, Failure> {
-    let root = |key: &String| store.path(key).join(ROOT);
-    let mut keys: Vec<String> = Vec::new();
-    for (key, patch_key) in layers.iter().zip(patch_keys(layers)) {
-        let layer = root(key);
-        // overlayfs ignores this mark on the root of a layer.
+pub(crate) fn patch_layers(store: &Store, layer_keys: &[String]) -> Result<Vec<String>, Failure> {
+    let layer_directory = |layer_key: &String| store.path(layer_key).join(ROOT);
+    let mut mount_keys: Vec<String> = Vec::new();
+    for (layer_key, patch_key) in layer_keys.iter().zip(patch_keys(layer_keys)) {
+        let layer = layer_directory(layer_key);
+        // overlayfs ignores an opaque mark on a layer's root, so drop the lower layers here.
         if is_opaque(&layer) {
-            keys.clear();
+            mount_keys.clear();
         }
-        let lower = Stack(keys.iter().map(root).collect());
-        keys.push(key.clone());
+        let lower = Stack(mount_keys.iter().map(layer_directory).collect());
+        mount_keys.push(layer_key.clone());
         let gaps = Gaps::load(&layer)?;
         if gaps.is_empty() {
             continue;
         }
         let entry = store.take(&patch_key)?;
         if !entry.is_complete() {
-            let part = entry.clear(false).and_then(|()| entry.part())?;
-            let filled = fill(&lower, &layer, &gaps, &part).inspect_err(|_| entry.discard());
-            if !filled? {
+            let keeps_blob = false;
+            let patch_directory = entry.clear(keeps_blob).and_then(|()| entry.part())?;
+            let has_content =
+                fill(&lower, &layer, &gaps, &patch_directory).inspect_err(|_| entry.discard())?;
+            if !has_content {
                 entry.discard();
                 continue;
             }
-            entry.finish(Some(&part), false)?;
+            entry.finish(Some(&patch_directory), keeps_blob)?;
         }
-        keys.push(patch_key);
+        mount_keys.push(patch_key);
     }
-    if keys.len() > STACK_LAYERS_MAX {
+    if mount_keys.len() > STACK_LAYERS_MAX {
         return Err(Failure::of_job(format!(
             "the image needs {} overlayfs layers, and the limit is {STACK_LAYERS_MAX}; rebuild \
              it with fewer layers",
-            keys.len()
+            mount_keys.len()
         )));
     }
-    Ok(keys)
+    Ok(mount_keys)
 }
 
 /// Writes the patch of a layer into an empty directory. Returns whether it has any content.
-fn fill(lower: &Stack, layer: &Path, gaps: &Gaps, root: &Path) -> Result<bool, Failure> {
-    let view = Stack([lower.0.clone(), vec![layer.into(), root.into()]].concat());
-    let mut patch = Patch { root, lower, layer, gaps, view, directories: BTreeMap::new() };
-    let mut redirected = Vec::new();
+fn fill(lower: &Stack, layer: &Path, gaps: &Gaps, patch_directory: &Path) -> Result<bool, Failure> {
+    let Stack(lower_directories) = lower;
+    let merged =
+        Stack([lower_directories.clone(), vec![layer.into(), patch_directory.into()]].concat());
+    let mut patch = Patch {
+        root: patch_directory,
+        lower,
+        layer,
+        gaps,
+        view: merged,
+        directories: BTreeMap::new(),
+    };
+    let mut restored_symlinks = Vec::new();
     for path in &gaps.implicit {
-        if patch.inherit(path).map_err(|error| failure(path, error))? {
-            redirected.push(path);
+        let is_symlink_restored = patch.inherit(path).map_err(|error| failure(path, error))?;
+        if is_symlink_restored {
+            restored_symlinks.push(path);
         }
     }
-    // After all symlinks are restored, because one may lead to another.
-    for path in redirected {
+    // Redirect contents only after all symlinks are restored, because one symlink may lead to
+    // another.
+    for path in restored_symlinks {
         patch.redirect(path).map_err(|error| failure(path, error))?;
     }
     for (path, target) in &gaps.links {
@@ -99,52 +113,59 @@ fn fill(lower: &Stack, layer: &Path, gaps: &Gaps, root: &Path) -> Result<bool, F
         patch.hide_whiteouts(path).map_err(|error| failure(path, error))?;
     }
     for (path, source) in &patch.directories {
-        copy_attributes(source.as_deref(), &root.join(path))?;
+        copy_attributes(source.as_deref(), &patch_directory.join(path))?;
     }
-    Ok(fs::read_dir(root)?.next().is_some())
+    Ok(fs::read_dir(patch_directory)?.next().is_some())
 }
 
+/// A patch layer that is being written.
 struct Patch<'a> {
+    /// The directory that the patch is written to.
     root: &'a Path,
     /// The layers below `layer`, with their patches.
     lower: &'a Stack,
+    /// The directory of the layer that is being patched.
     layer: &'a Path,
     gaps: &'a Gaps,
-    /// `lower`, `layer`, and this patch.
+    /// The stack of `lower`, `layer`, and this patch.
     view: Stack,
-    /// The patch's directories, and the directories on the node whose attributes they get.
+    /// For each directory of the patch, the path on the node from which it gets its attributes;
+    /// `None` for default attributes.
     directories: BTreeMap<PathBuf, Option<PathBuf>>,
 }
 
 impl Patch<'_> {
-    /// Restores what an implicit directory hides: the attributes of a lower directory, or a symlink
-    /// to a directory. Returns whether it was a symlink.
+    /// An implicit directory wrongly hides the lower layers' entry at `path`. Restores that entry:
+    /// the attributes of a directory, or a symlink to a directory. Returns whether a symlink was
+    /// restored.
     fn inherit(&mut self, path: &Path) -> io::Result<bool> {
-        let Some(lower) = self.lower.find(path)? else { return Ok(false) };
-        let upper = Stack(vec![self.layer.into()]).find(path)?;
-        let Some(upper) = upper.filter(|upper| upper.metadata.is_dir()) else { return Ok(false) };
+        let Some(lower_file) = self.lower.find(path)? else { return Ok(false) };
+        let upper_file = Stack(vec![self.layer.into()]).find(path)?;
+        let Some(upper_file) = upper_file.filter(|upper_file| upper_file.metadata.is_dir()) else {
+            return Ok(false);
+        };
         if path.ancestors().skip(1).any(|parent| is_opaque(&self.layer.join(parent))) {
             return Ok(false);
         }
-        if lower.metadata.is_dir() {
-            if !has_same_attributes(&upper, &lower) {
+        if lower_file.metadata.is_dir() {
+            if !has_same_attributes(&upper_file, &lower_file) {
                 self.directory(path)?;
-                self.directories.insert(path.into(), Some(lower.path));
+                self.directories.insert(path.into(), Some(lower_file.path));
             }
             return Ok(false);
         }
-        let target = self.lower.resolve(path).and_then(|real| self.lower.find(&real));
-        if !matches!(target, Ok(Some(found)) if found.metadata.is_dir()) {
+        let target = self.lower.resolve(path).and_then(|resolved| self.lower.find(&resolved));
+        if !matches!(target, Ok(Some(file)) if file.metadata.is_dir()) {
             return Ok(false);
         }
-        self.link(&lower.path, path).map(|()| true)
+        self.link(&lower_file.path, path).map(|()| true)
     }
 
     /// Moves the contents of an implicit directory to the target of the restored symlink, by hard
     /// links.
     fn redirect(&mut self, path: &Path) -> io::Result<()> {
-        let mut remaining = vec![(path.to_path_buf(), path.to_path_buf())];
-        while let Some((from, to)) = remaining.pop() {
+        let mut pending_directories = vec![(path.to_path_buf(), path.to_path_buf())];
+        while let Some((from, to)) = pending_directories.pop() {
             let source = self.layer.join(&from);
             let is_implicit = self.gaps.implicit.contains(&from);
             let to = if is_implicit { self.view.resolve(&to)? } else { to };
@@ -156,7 +177,7 @@ impl Patch<'_> {
                 let entry = entry?;
                 let name = entry.file_name();
                 if entry.file_type()?.is_dir() {
-                    remaining.push((from.join(&name), to.join(&name)));
+                    pending_directories.push((from.join(&name), to.join(&name)));
                 } else {
                     self.link(&entry.path(), &to.join(&name))?;
                 }
@@ -168,33 +189,36 @@ impl Patch<'_> {
         Ok(())
     }
 
+    /// Creates the hard link `path` to the file `target` of a lower layer.
     fn link_to_lower(&mut self, path: &Path, target: &Path) -> io::Result<()> {
-        let found = self.lower.find(&self.lower.resolve_parent(target)?)?;
-        let file = found.filter(|found| !found.metadata.is_dir());
+        let file = self.lower.find(&self.lower.resolve_parent(target)?)?;
+        let file = file.filter(|file| !file.metadata.is_dir());
         let file = file.ok_or(rustix::io::Errno::NOENT)?;
         let path = self.view.resolve_parent(path)?;
         self.link(&file.path, &path)
     }
 
-    /// overlayfs exposes the whiteouts of a directory that only one layer has, so this adds the
-    /// directory to the patch too.
+    /// Adds a directory with whiteouts to the patch if only one layer has it. overlayfs would
+    /// otherwise list the whiteouts as files.
     fn hide_whiteouts(&mut self, path: &Path) -> io::Result<()> {
-        if self.view.find(path)?.is_some_and(|found| found.layers == 1) {
+        if self.view.find(path)?.is_some_and(|file| file.layers == 1) {
             self.directory(path)?;
         }
         Ok(())
     }
 
-    /// Creates a directory and its parents, which keep their attributes. Returns its full path.
+    /// Creates a directory and its parents in the patch, if they are missing. Each is to get the
+    /// attributes of the directory that is visible at its path. Returns the directory's path on the
+    /// node.
     fn directory(&mut self, path: &Path) -> io::Result<PathBuf> {
         let mut prefix = PathBuf::new();
         for name in path {
             prefix.push(name);
             if !self.directories.contains_key(&prefix) {
-                let source = self.view.find(&prefix)?.filter(|found| found.metadata.is_dir());
-                let full = self.root.join(&prefix);
-                remove_tree(&full).and_then(|()| fs::create_dir(&full))?;
-                self.directories.insert(prefix.clone(), source.map(|found| found.path));
+                let source = self.view.find(&prefix)?.filter(|file| file.metadata.is_dir());
+                let full_path = self.root.join(&prefix);
+                remove_tree(&full_path).and_then(|()| fs::create_dir(&full_path))?;
+                self.directories.insert(prefix.clone(), source.map(|file| file.path));
             }
         }
         Ok(self.root.join(path))
@@ -206,16 +230,17 @@ impl Patch<'_> {
         if self.directories.contains_key(path) {
             self.directories.retain(|directory, _| !directory.starts_with(path));
         }
-        let full = self.root.join(path);
-        remove_tree(&full).and_then(|()| fs::hard_link(source, &full))
+        let full_path = self.root.join(path);
+        remove_tree(&full_path).and_then(|()| fs::hard_link(source, &full_path))
     }
 }
 
-fn has_same_attributes(a: &VisibleFile, b: &VisibleFile) -> bool {
-    let access = |VisibleFile { metadata, .. }: &VisibleFile| {
+fn has_same_attributes(first: &VisibleFile, second: &VisibleFile) -> bool {
+    let mode_and_owner = |VisibleFile { metadata, .. }: &VisibleFile| {
         (metadata.mode(), metadata.uid(), metadata.gid())
     };
-    access(a) == access(b) && extended_attributes(&a.path) == extended_attributes(&b.path)
+    mode_and_owner(first) == mode_and_owner(second)
+        && extended_attributes(&first.path) == extended_attributes(&second.path)
 }
 
 /// The extended attributes that are preserved; empty on a file system that has none.

@@ -12,17 +12,17 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
-/// Symlinks that are followed in one path, as in Linux.
+/// How many symlinks are followed in one path, as in Linux.
 const LINKS_MAX: usize = 40;
 
 /// The directories of layers, the lowest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stack(pub(crate) Vec<PathBuf>);
 
-/// The visible file at a path.
+/// The file or directory that overlayfs would show at a path.
 #[derive(Debug)]
 pub(super) struct VisibleFile {
-    /// Its path on the node, in the highest layer that has it.
+    /// The path on the node, in the highest layer that has the file.
     pub(super) path: PathBuf,
     pub(super) metadata: Metadata,
     /// For a directory: how many layers contribute entries.
@@ -32,15 +32,17 @@ pub(super) struct VisibleFile {
 impl Stack {
     /// Looks up a relative path without following any symlink.
     pub(super) fn find(&self, path: &Path) -> io::Result<Option<VisibleFile>> {
-        let mut layers: Vec<&PathBuf> = self.0.iter().rev().collect();
+        let Stack(all_layers) = self;
+        // The layers that contribute to the directory `prefix`, the highest first.
+        let mut layers: Vec<&PathBuf> = all_layers.iter().rev().collect();
         let mut prefix = PathBuf::new();
-        let mut top = None;
+        let mut visible = None;
         for name in path {
             if layers.is_empty() {
                 return Ok(None);
             }
             prefix.push(name);
-            top = None;
+            visible = None;
             for layer in std::mem::take(&mut layers) {
                 let path = layer.join(&prefix);
                 let metadata = match path.symlink_metadata() {
@@ -50,22 +52,22 @@ impl Stack {
                 let hides_lower = !metadata.is_dir() || is_opaque(&path);
                 layers.extend(metadata.is_dir().then_some(layer));
                 // The only devices in a layer are whiteouts.
-                if top.is_none() && !metadata.file_type().is_char_device() {
-                    top = Some((path, metadata));
+                if visible.is_none() && !metadata.file_type().is_char_device() {
+                    visible = Some((path, metadata));
                 }
                 if hides_lower {
                     break;
                 }
             }
         }
-        Ok(top.map(|(path, metadata)| VisibleFile { path, metadata, layers: layers.len() }))
+        Ok(visible.map(|(path, metadata)| VisibleFile { path, metadata, layers: layers.len() }))
     }
 
-    /// The relative path without symlinks that a path leads to. It need not exist.
+    /// Resolves the symlinks in `path`, and returns a relative path. The result need not exist.
     pub(super) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         resolve(path, |prefix| {
-            let link = self.find(prefix)?.filter(|found| found.metadata.is_symlink());
-            link.map(|found| fs::read_link(found.path)).transpose()
+            let link = self.find(prefix)?.filter(|file| file.metadata.is_symlink());
+            link.map(|file| fs::read_link(file.path)).transpose()
         })
     }
 
@@ -77,8 +79,9 @@ impl Stack {
 
     /// Reads at most `bytes_max` bytes of a regular file. Returns `None` if there is no such file.
     pub(crate) fn read(&self, path: &Path, bytes_max: u64) -> Option<String> {
-        let found = self.find(&self.resolve(path).ok()?).ok()?;
-        let file = File::open(found.filter(|found| found.metadata.is_file())?.path).ok()?;
+        let visible = self.find(&self.resolve(path).ok()?).ok()?;
+        let regular_file = visible.filter(|visible| visible.metadata.is_file())?;
+        let file = File::open(regular_file.path).ok()?;
         let mut bytes = Vec::new();
         file.take(bytes_max).read_to_end(&mut bytes).ok()?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
@@ -86,31 +89,32 @@ impl Stack {
 }
 
 /// Follows the symlinks of a path, with `..` and `/` confined to the root. `read_link` receives
-/// relative paths whose parents are not symlinks.
+/// relative paths whose parents are not symlinks, and returns `None` if the path is not a symlink.
 pub(super) fn resolve(
     path: &Path,
     read_link: impl Fn(&Path) -> io::Result<Option<PathBuf>>,
 ) -> io::Result<PathBuf> {
-    let parts = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
-    let mut real = PathBuf::new();
-    let mut remaining = parts(path);
-    let mut links = 0;
-    while let Some(name) = remaining.pop() {
+    let reversed_components =
+        |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
+    let mut resolved = PathBuf::new();
+    let mut pending_components = reversed_components(path);
+    let mut symlink_count = 0;
+    while let Some(name) = pending_components.pop() {
         match name.as_encoded_bytes() {
-            b"/" => real.clear(),
+            b"/" => resolved.clear(),
             b"." => {}
-            b".." => drop(real.pop()),
-            _ => match read_link(&real.join(&name))? {
-                Some(_) if links == LINKS_MAX => return Err(Errno::LOOP.into()),
+            b".." => drop(resolved.pop()),
+            _ => match read_link(&resolved.join(&name))? {
+                Some(_) if symlink_count == LINKS_MAX => return Err(Errno::LOOP.into()),
                 Some(target) => {
-                    links += 1;
-                    remaining.extend(parts(&target));
+                    symlink_count += 1;
+                    pending_components.extend(reversed_components(&target));
                 }
-                None => real.push(name),
+                None => resolved.push(name),
             },
         }
     }
-    Ok(real)
+    Ok(resolved)
 }
 
 /// The attribute that marks an opaque directory. A non-root agent mounts with `userxattr`.

@@ -27,6 +27,7 @@ fn add(archive: &mut Builder<Vec<u8>>, kind: EntryType, name: &str, text: &str) 
     archive.append(&header, content.as_bytes()).unwrap();
 }
 
+/// Archive entries: the type, the name, and the content or link target.
 type Entries<'a> = &'a [(EntryType, &'a str, &'a str)];
 
 fn archive_of(entries: Entries<'_>) -> Vec<u8> {
@@ -35,6 +36,7 @@ fn archive_of(entries: Entries<'_>) -> Vec<u8> {
     archive.into_inner().unwrap()
 }
 
+/// Returns a temporary directory, the layer's directory in it, and the result of unpacking.
 fn unpacked(entries: Entries<'_>) -> (TempDir, PathBuf, Result<(), Failure>) {
     unpack_bytes(&archive_of(entries))
 }
@@ -48,9 +50,10 @@ fn image(directory: &TempDir, layers: &[Entries<'_>]) -> Result<Stack, Failure> 
         let key = crc32fast::hash(&archive).to_string();
         let entry = store.take(&key)?;
         if !entry.is_complete() {
-            let part = entry.part()?;
-            unpack(&archive[..], &part)?;
-            entry.finish(Some(&part), false)?;
+            let unpack_directory = entry.part()?;
+            unpack(&archive[..], &unpack_directory)?;
+            let keeps_blob = false;
+            entry.finish(Some(&unpack_directory), keeps_blob)?;
         }
         keys.push(key);
     }
@@ -87,10 +90,10 @@ fn is_opaque(path: &Path) -> bool {
 
 #[test]
 fn files_have_their_names_links_modes_and_times_as_root() {
-    let long = format!("usr/{}/{}", "d".repeat(200), "f".repeat(250));
+    let long_path = format!("usr/{}/{}", "d".repeat(200), "f".repeat(250));
     let (_directory, root, outcome) = unpacked(&[
         (EntryType::Directory, "./usr/", ""),
-        (EntryType::Regular, &long, "long"),
+        (EntryType::Regular, &long_path, "long"),
         (EntryType::Regular, "usr/a", "first"),
         (EntryType::Regular, "usr/a", "second"),
         (EntryType::Link, "usr/b", "./usr/a"),
@@ -100,7 +103,7 @@ fn files_have_their_names_links_modes_and_times_as_root() {
     ]);
     outcome.unwrap();
     let text = |path: &str| fs::read_to_string(root.join(path)).unwrap();
-    assert_eq!([text(&long), text("usr/b"), text("usr/c")], ["long", "second", "by a link"]);
+    assert_eq!([text(&long_path), text("usr/b"), text("usr/c")], ["long", "second", "by a link"]);
     let file = root.join("usr/a").metadata().unwrap();
     let directory = root.join("usr").metadata();
     assert_eq!((file.mode() & 0o7777, file.nlink(), file.mtime()), (0o4750, 2, 1_000_000));
@@ -122,10 +125,10 @@ fn deletions_become_overlayfs_whiteouts_and_opaque_marks() {
         (EntryType::Regular, ".wh.d", ""),
     ]);
     outcome.unwrap();
-    let gone = root.join("a/gone").symlink_metadata().unwrap();
-    assert!(gone.file_type().is_char_device() && gone.rdev() == 0);
-    let opaque = ["a", "b", "c", "d"].map(|name| is_opaque(&root.join(name)));
-    assert_eq!(opaque, [false, true, true, true]);
+    let whiteout = root.join("a/gone").symlink_metadata().unwrap();
+    assert!(whiteout.file_type().is_char_device() && whiteout.rdev() == 0);
+    let opaque_flags = ["a", "b", "c", "d"].map(|name| is_opaque(&root.join(name)));
+    assert_eq!(opaque_flags, [false, true, true, true]);
     assert_eq!(fs::read_dir(root.join("b")).unwrap().count(), 0);
 }
 
@@ -141,8 +144,8 @@ fn extended_attributes_are_kept_except_those_of_overlayfs() {
     archive.append_data(&mut header, "file", io::empty()).unwrap();
     let (_directory, root, outcome) = unpack_bytes(&archive.into_inner().unwrap());
     outcome.unwrap();
-    let found = names.map(|name| attribute(&root.join("file"), name));
-    assert_eq!(found, [Some(b"/etc".to_vec()), None, None]);
+    let values = names.map(|name| attribute(&root.join("file"), name));
+    assert_eq!(values, [Some(b"/etc".to_vec()), None, None]);
 }
 
 #[test]
@@ -159,15 +162,15 @@ fn no_name_and_no_link_leads_out_of_the_layer() {
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     assert!(["a", "b", "c"].iter().all(|name| root.join(name).symlink_metadata().is_ok()));
 
-    let outside = tempfile::NamedTempFile::new().unwrap();
-    let path = outside.path().to_str().unwrap();
-    let by_symlink = format!("host{path}");
-    for target in [path, by_symlink.as_str()] {
+    let outside_file = tempfile::NamedTempFile::new().unwrap();
+    let path = outside_file.path().to_str().unwrap();
+    let path_through_symlink = format!("host{path}");
+    for target in [path, path_through_symlink.as_str()] {
         let layers: [Entries<'_>; 2] =
             [&[(EntryType::Symlink, "host", "/")], &[(EntryType::Link, "a", target)]];
         assert_eq!(image(&directory, &layers).unwrap_err().blame, Blame::Job);
     }
-    assert_eq!(outside.path().metadata().unwrap().nlink(), 1);
+    assert_eq!(outside_file.path().metadata().unwrap().nlink(), 1);
 }
 
 #[test]
@@ -188,13 +191,15 @@ fn a_directory_without_an_entry_keeps_the_attributes_of_the_lower_layer() {
     let patched = image(&store, &[&lower, &upper, &highest]).unwrap();
     let modes = directories.map(|name| metadata_in(&patched, name).mode() & 0o7077);
     assert_eq!(modes, [0o1050, 0o1050, 0o1050, 0o055, 0o055]);
-    let original = patched.0[0].join("a/b").metadata().unwrap();
+    let Stack(layer_directories) = &patched;
+    let original = layer_directories[0].join("a/b").metadata().unwrap();
     assert_eq!(metadata_in(&patched, "a/b").uid(), original.uid());
     assert_eq!(text_in(&patched, "a/b/x").unwrap(), "upper");
 
     // The same layer in another image inherits nothing from this one, and needs no patch.
-    let other = image(&store, &[&[(EntryType::Regular, "other", "")], &upper]).unwrap();
-    assert_eq!((metadata_in(&other, "a").mode() & 0o7777, other.0.len()), (0o755, 2));
+    let other_image = image(&store, &[&[(EntryType::Regular, "other", "")], &upper]).unwrap();
+    let Stack(other_layers) = &other_image;
+    assert_eq!((metadata_in(&other_image, "a").mode() & 0o7777, other_layers.len()), (0o755, 2));
 }
 
 #[test]
@@ -264,6 +269,7 @@ fn an_entry_replaces_a_file_of_any_type() {
     let texts = ["device", "tree/old", "kept", "file"].map(|path| text_in(&patched, path));
     assert_eq!(texts, [None, None, Some("lower".into()), Some("upper".into())]);
     assert_eq!(metadata_in(&patched, "fifo").mode() & 0o7777, 0o4750);
-    let emptied = image(&store, &[&lower, &[(EntryType::Regular, ".wh..wh..opq", "")]]).unwrap();
-    assert_eq!(emptied.0.len(), 1);
+    let opaque_root = [(EntryType::Regular, ".wh..wh..opq", "")];
+    let Stack(visible_layers) = image(&store, &[&lower, &opaque_root]).unwrap();
+    assert_eq!(visible_layers.len(), 1);
 }
