@@ -8,6 +8,9 @@ use rustix::fs::{Statx, StatxFlags, statvfs};
 use std::ops::ControlFlow;
 use std::path::Path;
 
+/// The unit of the block counts that `stat` and `statx` report.
+pub(crate) const STAT_BLOCK_BYTES: u64 = 512;
+
 /// The resource that a disk is running out of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shortage {
@@ -26,8 +29,8 @@ impl std::fmt::Display for Shortage {
     }
 }
 
-/// The resource whose free share is below `DISK_RESERVE_PERCENT`, in which case the disk must take
-/// no new data. `None` if there is no shortage, or if the disk cannot be queried.
+/// The resource of which less than `DISK_RESERVE_PERCENT` is free, in which case the disk must
+/// accept no new data. `None` if there is no shortage, or if the disk cannot be queried.
 pub fn shortage(path: &Path) -> Option<Shortage> {
     shortage_below(path, DISK_RESERVE_PERCENT)
 }
@@ -45,17 +48,18 @@ pub fn percent_of_capacity(path: &Path, percent: u64) -> u64 {
 
 /// The free bytes in excess of a reserve of `percent` of the disk.
 pub fn free_above_reserve(path: &Path, percent: u32) -> u64 {
-    let free = statvfs(path).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
-    free.saturating_sub(percent_of_capacity(path, percent.into()))
+    let free_bytes = statvfs(path).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
+    free_bytes.saturating_sub(percent_of_capacity(path, percent.into()))
 }
 
 fn shortage_below(path: &Path, percent: u32) -> Option<Shortage> {
     let stat = statvfs(path).ok()?;
     // Blocks reserved for root are not available to jobs.
-    let usable = stat.f_blocks.saturating_sub(stat.f_bfree - stat.f_bavail.min(stat.f_bfree));
+    let root_reserved_blocks = stat.f_bfree - stat.f_bavail.min(stat.f_bfree);
+    let usable_blocks = stat.f_blocks.saturating_sub(root_reserved_blocks);
     let percent = u64::from(percent);
     let is_low = |free: u64, total: u64| free.saturating_mul(100) < total.saturating_mul(percent);
-    if is_low(stat.f_bavail, usable) {
+    if is_low(stat.f_bavail, usable_blocks) {
         Some(Shortage::Bytes)
     } else if is_low(stat.f_favail, stat.f_files) {
         Some(Shortage::Inodes)
@@ -64,35 +68,35 @@ fn shortage_below(path: &Path, percent: u32) -> Option<Shortage> {
     }
 }
 
-/// The disk usage of a directory's contents, in bytes. Counting stops once the sum exceeds
+/// The disk usage of a directory's contents, in bytes. Counting stops once the total exceeds
 /// `bytes_max`. Unreadable entries and deleted files, even open ones, are not counted. A file with
 /// two hard links counts twice. A tree deeper than `DISK_DEPTH_MAX` yields `u64::MAX`.
 pub fn usage(path: &Path, bytes_max: u64) -> u64 {
     let Ok(directory) = Root::of(path).and_then(|root| root.entry().enter()) else { return 0 };
-    let mut sum = 0u64;
-    let mut count = |Entry { parent, name }: Entry<'_>, event| {
+    let mut total_bytes = 0u64;
+    let mut count_entry = |Entry { parent, name }: Entry<'_>, event| {
         match event {
             WalkEvent::Directory | WalkEvent::Other => {
                 let bytes =
                     stat_at(parent, name, StatxFlags::BLOCKS).map_or(0, |stat| entry_bytes(&stat));
-                sum = sum.saturating_add(bytes);
+                total_bytes = total_bytes.saturating_add(bytes);
             }
-            WalkEvent::TooDeep => sum = u64::MAX,
+            WalkEvent::TooDeep => total_bytes = u64::MAX,
             WalkEvent::DirectoryEnd | WalkEvent::Unreadable(_) => {}
         }
-        if sum > bytes_max || event == WalkEvent::TooDeep {
+        if total_bytes > bytes_max || event == WalkEvent::TooDeep {
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
     };
-    // The sum is the result even if the walk stops early.
-    let _ = walk(directory, DISK_DEPTH_MAX, &mut count);
-    sum
+    // The total is the result even if the walk stops early.
+    let _ = walk(directory, DISK_DEPTH_MAX, &mut count_entry);
+    total_bytes
 }
 
 /// The disk usage of one directory entry.
 fn entry_bytes(stat: &Statx) -> u64 {
-    stat.stx_blocks.saturating_mul(512).max(DISK_ENTRY_BYTES)
+    stat.stx_blocks.saturating_mul(STAT_BLOCK_BYTES).max(DISK_ENTRY_BYTES)
 }
 
 #[cfg(test)]
@@ -107,13 +111,16 @@ mod tests {
         assert_eq!(usage(root, u64::MAX), 0);
         fs::create_dir_all(root.join("a/b")).unwrap();
         fs::write(root.join("a/b/file"), vec![1; 100_000]).unwrap();
-        let before = usage(root, u64::MAX);
-        assert!((100_000..200_000).contains(&before), "{before}");
+        let bytes_before = usage(root, u64::MAX);
+        assert!((100_000..200_000).contains(&bytes_before), "{bytes_before}");
         std::os::unix::fs::symlink("/usr", root.join("link")).unwrap();
         std::os::unix::fs::symlink("..", root.join("a/b/up")).unwrap();
         fs::File::create(root.join("hole")).unwrap().set_len(1 << 40).unwrap();
-        let after = usage(root, u64::MAX);
-        assert!((before..before + 3 * 8_192).contains(&after), "{after} after {before}");
+        let bytes_after = usage(root, u64::MAX);
+        assert!(
+            (bytes_before..bytes_before + 3 * 8_192).contains(&bytes_after),
+            "{bytes_after} after {bytes_before}"
+        );
         assert_eq!(usage(&root.join("link"), u64::MAX), 0);
         assert_eq!(usage(&root.join("missing"), u64::MAX), 0);
     }
@@ -125,9 +132,12 @@ mod tests {
             fs::write(directory.path().join(name.to_string()), "").unwrap();
         }
         assert!(usage(directory.path(), u64::MAX) >= 100 * DISK_ENTRY_BYTES);
-        let limit = 10 * DISK_ENTRY_BYTES;
-        let counted = usage(directory.path(), limit);
-        assert!((limit..limit + 8_192 + DISK_ENTRY_BYTES).contains(&counted), "{counted}");
+        let bytes_max = 10 * DISK_ENTRY_BYTES;
+        let counted_bytes = usage(directory.path(), bytes_max);
+        assert!(
+            (bytes_max..bytes_max + 8_192 + DISK_ENTRY_BYTES).contains(&counted_bytes),
+            "{counted_bytes}"
+        );
     }
 
     #[test]

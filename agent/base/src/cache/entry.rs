@@ -17,11 +17,12 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The non-blocking and the blocking function that acquire one kind of lock.
 type LockFns<'a> = (fn(&File) -> Result<(), fs::TryLockError>, &'a dyn Fn(&File) -> io::Result<()>);
 
-/// An entry that this process has locked. Child processes inherit the lock, so after a crash it is
-/// released only when no process remains that could still write.
+/// A cache entry that this process has locked. Child processes inherit the lock, so after a crash
+/// it is released only when no process remains that could still write.
 #[derive(Debug)]
 pub struct Entry {
     path: PathBuf,
+    /// The open directory of the entry, on which the lock is held.
     lock: File,
 }
 
@@ -32,14 +33,15 @@ impl Entry {
         Entry::open(directory, key, (File::try_lock, &File::lock), on_wait)
     }
 
-    /// Like [`Entry::lock`], but fails with `TimedOut` if the lock is still held at `deadline`.
+    /// Like [`LockedEntry::lock`], but fails with `TimedOut` if the lock is still held at
+    /// `deadline`.
     pub fn lock_until(
         directory: &Path,
         key: &str,
         deadline: Instant,
         on_wait: impl FnMut(),
     ) -> io::Result<Entry> {
-        let lock = |file: &File| {
+        let poll_lock = |file: &File| {
             loop {
                 match file.try_lock() {
                     Ok(()) => return Ok(()),
@@ -51,11 +53,11 @@ impl Entry {
                 }
             }
         };
-        Entry::open(directory, key, (File::try_lock, &lock), on_wait)
+        Entry::open(directory, key, (File::try_lock, &poll_lock), on_wait)
     }
 
-    /// Like [`Entry::lock`], but with a shared lock, for entries that several processes may fill
-    /// concurrently.
+    /// Like [`LockedEntry::lock`], but with a shared lock, for entries that several processes may
+    /// fill concurrently.
     pub fn lock_shared(directory: &Path, key: &str) -> io::Result<Entry> {
         Entry::open(directory, key, (File::try_lock_shared, &File::lock_shared), || {})
     }
@@ -63,7 +65,7 @@ impl Entry {
     fn open(
         directory: &Path,
         key: &str,
-        (try_lock, lock): LockFns<'_>,
+        (try_lock, blocking_lock): LockFns<'_>,
         mut on_wait: impl FnMut(),
     ) -> io::Result<Entry> {
         let path = directory.join(key);
@@ -82,8 +84,9 @@ impl Entry {
                     fs::TryLockError::WouldBlock => on_wait(),
                     fs::TryLockError::Error(error) => return Err(error),
                 }
-                lock(&file)?;
+                blocking_lock(&file)?;
             }
+            // Clear close-on-exec, so that child processes inherit the lock.
             fcntl(&file, FcntlArg::F_SETFD(FdFlag::empty()))?;
             // The agent may have evicted the entry while this process waited for the lock.
             let locked_inode = file.metadata()?.ino();
@@ -111,8 +114,8 @@ impl Entry {
 
     /// Removes the contents of the entry.
     pub fn clear(&self) -> io::Result<()> {
-        for entry in fs::read_dir(&self.path)? {
-            if let Removed::Failed(reason) = remove(&entry?.path(), &mut || true) {
+        for child in fs::read_dir(&self.path)? {
+            if let Removed::Failed(reason) = remove(&child?.path(), &mut || true) {
                 return Err(io::Error::other(reason));
             }
         }
@@ -135,12 +138,12 @@ mod tests {
     #[test]
     fn the_lock_is_exclusive_and_only_finish_completes_an_entry() {
         let directory = tempfile::tempdir().unwrap();
-        let first = Entry::lock(directory.path(), "a", || panic!("nobody has it")).unwrap();
+        let first = Entry::lock(directory.path(), "a", || panic!("the lock must be free")).unwrap();
         fs::create_dir(first.path().join("env")).unwrap();
         assert!(!first.is_complete());
         let (waiting_tx, waiting_rx) = mpsc::channel();
         std::thread::scope(|scope| {
-            let second = scope.spawn(|| {
+            let waiter = scope.spawn(|| {
                 let second =
                     Entry::lock(directory.path(), "a", || waiting_tx.send(()).unwrap()).unwrap();
                 second.is_complete()
@@ -148,7 +151,7 @@ mod tests {
             waiting_rx.recv().unwrap();
             first.finish().unwrap();
             drop(first);
-            assert!(second.join().unwrap());
+            assert!(waiter.join().unwrap());
         });
     }
 
@@ -182,7 +185,7 @@ mod tests {
         first.finish().unwrap();
         let (waiting_tx, waiting_rx) = mpsc::channel();
         std::thread::scope(|scope| {
-            let second = scope.spawn(|| {
+            let waiter = scope.spawn(|| {
                 let second =
                     Entry::lock(directory.path(), "a", || waiting_tx.send(()).unwrap()).unwrap();
                 (second.is_complete(), second.path().exists())
@@ -190,7 +193,8 @@ mod tests {
             waiting_rx.recv().unwrap();
             fs::rename(first.path(), directory.path().join("trash")).unwrap();
             drop(first);
-            assert_eq!(second.join().unwrap(), (false, true));
+            let (is_complete, exists) = waiter.join().unwrap();
+            assert!(exists && !is_complete);
         });
     }
 }

@@ -3,7 +3,7 @@
 
 use super::entry::COMPLETE_MARKER;
 use super::request::in_use;
-use super::{is_key, locality};
+use super::{DIGEST_HEX_LEN, is_key, locality};
 use crate::disk;
 use crate::limits::{
     CACHE_DISK_PERCENT, CACHE_SPARED_PERCENT, DISK_DEPTH_MAX, DISK_ENTRY_BYTES, LOCALITY_BYTES_MIN,
@@ -24,7 +24,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use yard_core::locality::{Kept, LocalityKey};
 use yard_runtime::shutdown::CancellationToken;
 
-/// The name by which log filters select this module.
+/// The target of this module's log lines. Log filters select it by this name.
 const LOG_TARGET: &str = "yard_agent::cache::keeper";
 
 /// How often the free disk space is checked.
@@ -36,21 +36,30 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct CacheManager {
     paths: Paths,
-    /// The budget in bytes; `None` means `CACHE_DISK_PERCENT` of the disk.
+    /// The size limit of the cache; `None` means `CACHE_DISK_PERCENT` of the disk.
     bytes_max: Option<u64>,
     state: Mutex<State>,
-    /// The cache contents that are reported to the leader.
+    /// The locality keys and sizes of the cached data, as reported to the leader.
     kept: watch::Sender<Vec<Kept>>,
 }
 
+/// The results of earlier scans, which spare later scans some work.
 #[derive(Debug, Default)]
 struct State {
-    /// Cached entry sizes by path, as `((inode, last use), bytes)`. A size is measured again when
-    /// the inode or the time differs. The time is 0 for immutable entries.
-    sizes: BTreeMap<PathBuf, ((u64, i64), u64)>,
+    /// The measured sizes of the complete entries, by path.
+    sizes: BTreeMap<PathBuf, MeasuredSize>,
     last_scan_at: Option<Instant>,
     /// The modification time of the locality directory at the last scan.
     last_locality_mtime: Option<SystemTime>,
+}
+
+/// The size of a complete cache entry, as of its last measurement.
+#[derive(Debug)]
+struct MeasuredSize {
+    /// The entry's inode and the time of its last use, which is 0 for an immutable entry. The entry
+    /// is measured again when either changes.
+    version: (u64, i64),
+    bytes: u64,
 }
 
 /// A cache entry found by a scan. Entries sort in eviction order.
@@ -62,10 +71,11 @@ struct ScannedEntry {
     bytes: u64,
 }
 
-/// Evicts entries until it is stopped. `spared` lists the entries that must stay, and may block.
+/// Evicts entries periodically until `stop` is cancelled. `protected_paths` returns the entries
+/// that must not be evicted, and may block.
 pub async fn enforce_budget(
     manager: Arc<CacheManager>,
-    spared: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
+    protected_paths: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
     stop: CancellationToken,
 ) {
     let mut ticks = interval(SPACE_CHECK_INTERVAL);
@@ -76,9 +86,9 @@ pub async fn enforce_budget(
             _ = ticks.tick() => {}
         }
         let manager = manager.clone();
-        let spared = spared.clone();
+        let protected_paths = protected_paths.clone();
         let stop = stop.clone();
-        let enforce = move || manager.enforce_budget(&spared, &|| !stop.is_cancelled());
+        let enforce = move || manager.enforce_budget(&protected_paths, &|| !stop.is_cancelled());
         if let Err(error) = tokio::task::spawn_blocking(enforce).await {
             tracing::error!(target: LOG_TARGET, %error, "cannot enforce the cache size limit");
         }
@@ -86,11 +96,14 @@ pub async fn enforce_budget(
 }
 
 impl CacheManager {
-    /// Creates the manager. Without `bytes_max`, the budget is a percentage of the disk.
-    pub fn new(paths: &Paths, bytes_max: Option<u64>) -> CacheManager {
-        let state = Mutex::default();
-        let kept = watch::Sender::default();
-        CacheManager { paths: paths.clone(), bytes_max, state, kept }
+    /// Creates the manager. Without `budget_bytes`, the budget is a percentage of the disk.
+    pub fn new(paths: &Paths, budget_bytes: Option<u64>) -> CacheManager {
+        CacheManager {
+            paths: paths.clone(),
+            bytes_max: budget_bytes,
+            state: Mutex::default(),
+            kept: watch::Sender::default(),
+        }
     }
 
     /// Subscribes to the cache contents that are reported to the leader.
@@ -104,65 +117,69 @@ impl CacheManager {
         state.scan_entry(path.into()).map_or(0, |entry| entry.bytes)
     }
 
-    /// Evicts entries other than the `spared` ones while the cache exceeds its budget or the disk
+    /// Evicts entries other than `protected_paths` while the cache exceeds its budget or the disk
     /// is low on space. Stops early if `should_continue` returns false. Blocks.
     fn enforce_budget(
         &self,
-        spared: &dyn Fn() -> Vec<PathBuf>,
+        protected_paths: &dyn Fn() -> Vec<PathBuf>,
         should_continue: &dyn Fn() -> bool,
     ) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         // The cache may be on a separate disk.
-        let cache = self.paths.cache();
-        let is_low_on_space = || disk::is_short_of(&cache, CACHE_SPARED_PERCENT);
+        let cache_dir = self.paths.cache();
+        let is_low_on_space = || disk::is_short_of(&cache_dir, CACHE_SPARED_PERCENT);
         let locality_mtime =
             || fs::metadata(self.paths.locality()).and_then(|metadata| metadata.modified()).ok();
-        let is_due = state.last_scan_at.is_none_or(|time| time.elapsed() >= SCAN_INTERVAL)
-            || state.last_locality_mtime != locality_mtime();
-        if !(is_due || cache.exists() && is_low_on_space()) {
+        let is_scan_due =
+            state.last_scan_at.is_none_or(|scanned_at| scanned_at.elapsed() >= SCAN_INTERVAL)
+                || state.last_locality_mtime != locality_mtime();
+        if !(is_scan_due || (cache_dir.exists() && is_low_on_space())) {
             return;
         }
         state.last_scan_at = Some(Instant::now());
         // Read the keys before the entries: a key recorded later may refer to an entry that the
         // scan missed, and would be discarded.
         let recorded_keys = locality::noted(&self.paths);
-        let entries = state.list(&cache);
+        let entries = state.list(&cache_dir);
         self.publish_locality(recorded_keys, &entries);
         state.last_locality_mtime = locality_mtime();
         if entries.is_empty() {
             return;
         }
-        let default_budget = || disk::percent_of_capacity(&cache, CACHE_DISK_PERCENT);
-        let bytes_max = self.bytes_max.unwrap_or_else(default_budget);
-        let spared = spared();
-        let (spared_entries, entries): (Vec<_>, _) =
-            entries.into_iter().partition(|entry| spared.contains(&entry.path));
-        let bytes_max =
-            bytes_max.saturating_sub(spared_entries.iter().map(|entry| entry.bytes).sum());
-        self.shrink(entries, &|bytes| bytes > bytes_max || is_low_on_space(), should_continue);
+        let default_budget = || disk::percent_of_capacity(&cache_dir, CACHE_DISK_PERCENT);
+        let budget_bytes = self.bytes_max.unwrap_or_else(default_budget);
+        let protected_paths = protected_paths();
+        let (protected_entries, evictable_entries): (Vec<_>, _) =
+            entries.into_iter().partition(|entry| protected_paths.contains(&entry.path));
+        let protected_bytes: u64 = protected_entries.iter().map(|entry| entry.bytes).sum();
+        let evictable_bytes_max = budget_bytes.saturating_sub(protected_bytes);
+        let must_evict = |bytes: u64| bytes > evictable_bytes_max || is_low_on_space();
+        self.shrink(evictable_entries, &must_evict, should_continue);
     }
 
     /// Publishes the locality keys of the largest cache entries and code bundles.
     fn publish_locality(&self, recorded_keys: locality::Noted, entries: &[ScannedEntry]) {
-        let complete = entries.iter().filter(|entry| entry.last_used_s > 0);
-        let bytes = complete.map(|entry| (&*entry.path, entry.bytes)).collect();
+        let complete_entries = entries.iter().filter(|entry| entry.last_used_s > 0);
+        let bytes_by_path = complete_entries.map(|entry| (&*entry.path, entry.bytes)).collect();
         let limits = (LOCALITY_BYTES_MIN, LOCALITY_KEPT_MAX);
-        let mut kept = locality::largest_entries(&self.paths, recorded_keys, &bytes, limits);
+        let mut contents =
+            locality::largest_entries(&self.paths, recorded_keys, &bytes_by_path, limits);
         // Code bundles are stored in one directory per boot.
-        let trees = list(&self.paths.code_bundles()).into_iter().flat_map(|boot| list(&boot));
-        let trees = trees.filter_map(|path| {
+        let boot_dirs = list(&self.paths.code_bundles());
+        let bundle_paths = boot_dirs.into_iter().flat_map(|boot_dir| list(&boot_dir));
+        let bundles = bundle_paths.filter_map(|path| {
             let name = path.file_name()?.to_str()?;
-            // A bundle with any other name is incomplete.
-            let digits = Some(name).filter(|name| name.len() == 64)?;
-            Some(Kept { key: LocalityKey::of_code(digits)?, bytes: path.metadata().ok()?.len() })
+            // A complete bundle is named after its digest; any other file is still incomplete.
+            let digest = Some(name).filter(|name| name.len() == DIGEST_HEX_LEN)?;
+            Some(Kept { key: LocalityKey::of_code(digest)?, bytes: path.metadata().ok()?.len() })
         });
-        let large = trees.filter(|tree| tree.bytes >= LOCALITY_BYTES_MIN);
-        kept.extend(large.take(LOCALITY_KEPT_MAX - kept.len()));
-        kept.sort_unstable_by_key(|kept| kept.key);
+        let large_bundles = bundles.filter(|bundle| bundle.bytes >= LOCALITY_BYTES_MIN);
+        contents.extend(large_bundles.take(LOCALITY_KEPT_MAX - contents.len()));
+        contents.sort_unstable_by_key(|item| item.key);
         self.kept.send_if_modified(|published| {
-            let changed = *published != kept;
-            *published = kept;
-            changed
+            let has_changed = *published != contents;
+            *published = contents;
+            has_changed
         });
     }
 
@@ -175,14 +192,15 @@ impl CacheManager {
         should_continue: &dyn Fn() -> bool,
     ) {
         entries.sort();
-        let mut bytes = entries.iter().fold(0, |sum: u64, entry| sum.saturating_add(entry.bytes));
+        let mut remaining_bytes =
+            entries.iter().fold(0, |sum: u64, entry| sum.saturating_add(entry.bytes));
         for entry in entries {
-            if !should_continue() || !must_evict(bytes) {
+            if !should_continue() || !must_evict(remaining_bytes) {
                 return;
             }
             match self.evict(&entry.path, should_continue) {
                 Ok(true) => {
-                    bytes -= entry.bytes;
+                    remaining_bytes -= entry.bytes;
                     tracing::info!(
                         target: LOG_TARGET,
                         path = %entry.path.display(),
@@ -205,62 +223,61 @@ impl CacheManager {
 
     /// Removes an entry, unless it is locked or in use. Returns whether the entry was evicted.
     pub fn evict(&self, path: &Path, should_continue: &dyn Fn() -> bool) -> io::Result<bool> {
-        let entry = enter(path)?;
-        if flock(&entry, FlockOperation::NonBlockingLockExclusive).is_err() {
+        let entry_fd = enter(path)?;
+        if flock(&entry_fd, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Ok(false);
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if in_use(&self.paths)?.contains(&*name) {
             return Ok(false);
         }
-        // Renaming frees the path immediately. If the removal is interrupted, the next agent
-        // finishes it.
-        let unique = format!("{:016x}", rand::random::<u64>());
-        let mut trash = self.paths.trash().join(&unique);
-        if let Err(error) = fs::rename(path, &trash) {
+        // Renaming frees the path immediately. If the removal is interrupted, the agent finishes it
+        // after its restart.
+        let trash_name = format!("{:016x}", rand::random::<u64>());
+        let mut trash_path = self.paths.trash().join(&trash_name);
+        if let Err(error) = fs::rename(path, &trash_path) {
             if error.kind() != io::ErrorKind::CrossesDevices {
                 return Err(error);
             }
             // The cache is on a separate disk. Leftovers in this trash directory are scanned and
             // evicted like entries.
-            let cache_trash = self.paths.cache().join("trash/0");
-            fs::create_dir_all(&cache_trash)?;
-            trash = cache_trash.join(unique);
-            fs::rename(path, &trash)?;
+            let cache_trash_dir = self.paths.cache().join("trash/0");
+            fs::create_dir_all(&cache_trash_dir)?;
+            trash_path = cache_trash_dir.join(trash_name);
+            fs::rename(path, &trash_path)?;
         }
-        drop(entry);
-        remove(&trash, &mut || should_continue());
+        drop(entry_fd);
+        remove(&trash_path, &mut || should_continue());
         Ok(true)
     }
 }
 
 impl State {
     /// Scans the entries of all accounts.
-    fn list(&mut self, cache: &Path) -> Vec<ScannedEntry> {
-        let accounts = list(cache).into_iter().flat_map(|kind| list(&kind));
-        let paths: Vec<PathBuf> = accounts.flat_map(|account| list(&account)).collect();
+    fn list(&mut self, cache_dir: &Path) -> Vec<ScannedEntry> {
+        let account_dirs = list(cache_dir).into_iter().flat_map(|kind_dir| list(&kind_dir));
+        let paths: Vec<PathBuf> = account_dirs.flat_map(|account_dir| list(&account_dir)).collect();
         self.sizes.retain(|path, _| paths.contains(path));
         paths.into_iter().filter_map(|path| self.scan_entry(path)).collect()
     }
 
     fn scan_entry(&mut self, path: PathBuf) -> Option<ScannedEntry> {
-        let entry = enter(&path).ok()?;
+        let entry_fd = enter(&path).ok()?;
         let marker =
-            statx(&entry, COMPLETE_MARKER, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MTIME).ok();
-        let last_used_s = marker.map_or(0, |marker| marker.stx_mtime.tv_sec);
-        let inode = fstat(&entry).ok()?.st_ino;
+            statx(&entry_fd, COMPLETE_MARKER, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MTIME).ok();
+        let last_used_at_s = marker.map_or(0, |marker| marker.stx_mtime.tv_sec);
+        let inode = fstat(&entry_fd).ok()?.st_ino;
         // A complete entry that is named by a key is immutable. Others may grow with each use.
         let is_immutable = path.file_name().is_some_and(|name| is_key(&name.to_string_lossy()));
-        let version = (inode, if is_immutable { 0 } else { last_used_s });
-        let cached = self
-            .sizes
-            .get(&path)
-            .filter(|(cached_version, _)| *cached_version == version && last_used_s > 0);
-        let bytes = cached.map_or_else(|| size(entry), |(_, bytes)| *bytes);
-        if last_used_s > 0 {
-            self.sizes.insert(path.clone(), (version, bytes));
+        let version = (inode, if is_immutable { 0 } else { last_used_at_s });
+        let is_complete = last_used_at_s > 0;
+        let known_size =
+            self.sizes.get(&path).filter(|known| known.version == version && is_complete);
+        let bytes = known_size.map_or_else(|| size(entry_fd), |known| known.bytes);
+        if is_complete {
+            self.sizes.insert(path.clone(), MeasuredSize { version, bytes });
         }
-        Some(ScannedEntry { last_used_s, path, bytes })
+        Some(ScannedEntry { last_used_s: last_used_at_s, path, bytes })
     }
 }
 
@@ -278,20 +295,21 @@ fn enter(path: &Path) -> io::Result<OwnedFd> {
 
 /// The disk usage of an entry. A file's size is divided among its hard links, since virtual
 /// environments may share most of their files.
-fn size(entry: OwnedFd) -> u64 {
-    let mut sum = 0u64;
+fn size(entry_fd: OwnedFd) -> u64 {
+    let mut total_bytes = 0u64;
     let fields = StatxFlags::BLOCKS | StatxFlags::NLINK;
-    let _ = walk(entry, DISK_DEPTH_MAX, &mut |entry, event| {
+    let _ = walk(entry_fd, DISK_DEPTH_MAX, &mut |entry, event| {
         if matches!(event, WalkEvent::Directory | WalkEvent::Other)
             && let Ok(stat) = stat_at(entry.parent, entry.name, fields)
         {
             let link_count = if event == WalkEvent::Other { stat.stx_nlink.max(1) } else { 1 };
-            let file_bytes = stat.stx_blocks.saturating_mul(512).max(DISK_ENTRY_BYTES);
-            sum = sum.saturating_add(file_bytes / u64::from(link_count));
+            let file_bytes =
+                stat.stx_blocks.saturating_mul(disk::STAT_BLOCK_BYTES).max(DISK_ENTRY_BYTES);
+            total_bytes = total_bytes.saturating_add(file_bytes / u64::from(link_count));
         }
         ControlFlow::Continue(())
     });
-    sum
+    total_bytes
 }
 
 #[cfg(test)]
@@ -306,28 +324,28 @@ mod tests {
     fn eviction_is_least_recently_used_first_and_skips_entries_in_use() {
         let temp_dir = tempfile::tempdir().unwrap();
         let paths = Paths::new(temp_dir.path());
-        let account = paths.cache().join("packages/1000");
-        for directory in [&account, &paths.trash(), &paths.shims().join("57-0")] {
+        let account_dir = paths.cache().join("packages/1000");
+        for directory in [&account_dir, &paths.trash(), &paths.shims().join("57-0")] {
             fs::create_dir_all(directory).unwrap();
         }
         let keys = ["a", "b", "c", "d"].map(|name| key([name.as_bytes()]));
-        for (age, key) in keys.iter().enumerate() {
-            let entry = Entry::lock(&account, key, || {}).unwrap();
+        for (index, key) in keys.iter().enumerate() {
+            let entry = Entry::lock(&account_dir, key, || {}).unwrap();
             fs::write(entry.path().join("file"), vec![1; 100_000]).unwrap();
             entry.finish().unwrap();
-            let last_used = SystemTime::now() - Duration::from_secs(100 - age as u64);
+            let last_used_at = SystemTime::now() - Duration::from_secs(100 - index as u64);
             let marker =
                 fs::File::options().write(true).open(entry.path().join(COMPLETE_MARKER)).unwrap();
-            marker.set_modified(last_used).unwrap();
+            marker.set_modified(last_used_at).unwrap();
         }
         // An assignment uses the first entry, and another process has locked the second.
         let mut response_file = write_request(&paths.shim(id(57)), Kind::Packages, &1u8).unwrap();
         response_file.rewind().unwrap();
         response_file.write_all(format!("{}\n", keys[0]).as_bytes()).unwrap();
-        let second = Entry::lock(&account, &keys[1], || {}).unwrap();
-        let existing = || keys.each_ref().map(|key| account.join(key).exists());
+        let locked_entry = Entry::lock(&account_dir, &keys[1], || {}).unwrap();
+        let entries_exist = || keys.each_ref().map(|key| account_dir.join(key).exists());
         let manager = CacheManager::new(&paths, None);
-        let shrink = |bytes_max| {
+        let shrink_to = |bytes_max| {
             let entries = manager.state.lock().unwrap().list(&paths.cache());
             assert!(
                 entries.iter().all(|entry| (100_000..110_000).contains(&entry.bytes)),
@@ -335,13 +353,14 @@ mod tests {
             );
             manager.shrink(entries, &|bytes| bytes > bytes_max, &|| true);
         };
-        shrink(350_000);
-        assert_eq!(existing(), [true, true, false, true]);
-        shrink(0);
-        assert_eq!(existing(), [true, true, false, false]);
-        drop((second, fs::remove_dir_all(paths.shims())));
-        shrink(0);
-        assert_eq!(existing(), [false; 4]);
+        shrink_to(350_000);
+        assert_eq!(entries_exist(), [true, true, false, true]);
+        shrink_to(0);
+        assert_eq!(entries_exist(), [true, true, false, false]);
+        let _ = fs::remove_dir_all(paths.shims());
+        drop(locked_entry);
+        shrink_to(0);
+        assert_eq!(entries_exist(), [false; 4]);
         assert_eq!(fs::read_dir(paths.trash()).unwrap().count(), 0);
     }
 
@@ -349,11 +368,11 @@ mod tests {
     fn an_entry_scanned_while_incomplete_is_measured_again_and_can_be_spared() {
         let temp_dir = tempfile::tempdir().unwrap();
         let paths = Paths::new(temp_dir.path());
-        let account = paths.cache().join("packages/1000");
-        for directory in [&account, &paths.trash()] {
+        let account_dir = paths.cache().join("packages/1000");
+        for directory in [&account_dir, &paths.trash()] {
             fs::create_dir_all(directory).unwrap();
         }
-        let entry = Entry::lock(&account, &key([&b"a"[..]]), || {}).unwrap();
+        let entry = Entry::lock(&account_dir, &key([&b"a"[..]]), || {}).unwrap();
         let path = entry.path().to_path_buf();
         let manager = CacheManager::new(&paths, Some(0));
         assert!(manager.bytes_of(&path) < 100_000);
@@ -371,10 +390,10 @@ mod tests {
     fn a_large_code_bundle_is_reported_even_if_the_cache_is_empty() {
         let temp_dir = tempfile::tempdir().unwrap();
         let paths = Paths::new(temp_dir.path());
-        let boot = paths.code_bundles().join("boot");
-        fs::create_dir_all(&boot).unwrap();
+        let boot_dir = paths.code_bundles().join("boot");
+        fs::create_dir_all(&boot_dir).unwrap();
         for (name, bytes) in [("ab".repeat(32), LOCALITY_BYTES_MIN), ("cd".repeat(32), 7)] {
-            fs::File::create(boot.join(name)).unwrap().set_len(bytes).unwrap();
+            fs::File::create(boot_dir.join(name)).unwrap().set_len(bytes).unwrap();
         }
         let manager = CacheManager::new(&paths, None);
         manager.enforce_budget(&Vec::new, &|| true);
@@ -389,13 +408,13 @@ mod tests {
     fn nothing_is_evicted_if_the_entries_in_use_cannot_be_read() {
         let temp_dir = tempfile::tempdir().unwrap();
         let paths = Paths::new(temp_dir.path());
-        let account = paths.cache().join("packages/1000");
-        for directory in [&account, &paths.trash()] {
+        let account_dir = paths.cache().join("packages/1000");
+        for directory in [&account_dir, &paths.trash()] {
             fs::create_dir_all(directory).unwrap();
         }
         let key = key([&b"a"[..]]);
-        drop(Entry::lock(&account, &key, || {}).unwrap());
-        let path = account.join(&key);
+        drop(Entry::lock(&account_dir, &key, || {}).unwrap());
+        let path = account_dir.join(&key);
         let manager = CacheManager::new(&paths, None);
         // A directory can be opened, but reading it as a file fails.
         fs::create_dir_all(paths.shim(id(57)).join(Kind::Packages.name())).unwrap();
@@ -407,19 +426,18 @@ mod tests {
     #[test]
     fn eviction_works_for_a_cache_on_a_separate_disk() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let disk = tempfile::tempdir_in("/dev/shm");
+        let cache_disk = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = Paths::new(temp_dir.path());
-        let disk = disk.unwrap();
-        std::os::unix::fs::symlink(disk.path(), paths.cache()).unwrap();
-        let account = paths.cache().join("packages/1000");
-        for directory in [&account, &paths.trash()] {
+        std::os::unix::fs::symlink(cache_disk.path(), paths.cache()).unwrap();
+        let account_dir = paths.cache().join("packages/1000");
+        for directory in [&account_dir, &paths.trash()] {
             fs::create_dir_all(directory).unwrap();
         }
         let key = key([&b"a"[..]]);
-        drop(Entry::lock(&account, &key, || {}).unwrap());
-        let path = account.join(&key);
+        drop(Entry::lock(&account_dir, &key, || {}).unwrap());
+        let path = account_dir.join(&key);
         assert!(CacheManager::new(&paths, None).evict(&path, &|| true).unwrap() && !path.exists());
-        assert_eq!(fs::read_dir(disk.path().join("trash/0")).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(cache_disk.path().join("trash/0")).unwrap().count(), 0);
     }
 
     fn id(allocation: u64) -> yard_core::agent::AssignmentId {

@@ -25,19 +25,19 @@ pub(super) type Noted = Vec<(LocalityKey, PathBuf)>;
 
 /// Records the locality key of an entry. Without the record, the scheduler cannot prefer this node
 /// for jobs that need the entry.
-pub fn record_locality_key(paths: &Paths, key: LocalityKey, entry: &Path) -> io::Result<()> {
+pub fn record_locality_key(paths: &Paths, key: LocalityKey, entry_path: &Path) -> io::Result<()> {
     let directory = paths.locality();
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-    let relative = entry.strip_prefix(paths.cache()).map_err(io::Error::other)?;
+    let relative_path = entry_path.strip_prefix(paths.cache()).map_err(io::Error::other)?;
     let key_file = directory.join(format!("{:016x}", key.0));
-    let text = relative.as_os_str().as_encoded_bytes();
-    if fs::read(&key_file).is_ok_and(|stored| stored == text) {
+    let content = relative_path.as_os_str().as_encoded_bytes();
+    if fs::read(&key_file).is_ok_and(|stored| stored == content) {
         // Skip the write, since any change makes the agent scan the whole cache.
         return Ok(());
     }
     // The shims of two jobs may record the same key concurrently.
     let temporary = key_file.with_extension(format!("{:08x}", rand::random::<u32>()));
-    fs::write(&temporary, text)?;
+    fs::write(&temporary, content)?;
     fs::rename(temporary, key_file)
 }
 
@@ -48,33 +48,36 @@ pub(super) fn noted(paths: &Paths) -> Noted {
         let Ok(key) = u64::from_str_radix(file.file_name().to_str()?, 16) else {
             // A temporary file, possibly left by a shim that was killed.
             let age = file.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default();
-            let _ = (age > ABANDONED_AFTER).then(|| fs::remove_file(file.path()));
+            if age > ABANDONED_AFTER {
+                let _ = fs::remove_file(file.path());
+            }
             return None;
         };
-        let relative = fs::read_to_string(file.path()).ok()?;
-        Some((LocalityKey(key), paths.cache().join(relative)))
+        let relative_path = fs::read_to_string(file.path()).ok()?;
+        Some((LocalityKey(key), paths.cache().join(relative_path)))
     });
     keys.collect()
 }
 
-/// Selects the keys to report: those of the `kept_max` largest entries with at least `bytes_min`
-/// bytes. Deletes all other keys. `bytes` has the sizes of the complete entries.
+/// Keeps the keys of the `keys_max` largest entries with at least `bytes_min` bytes, and returns
+/// them for the report. Deletes all other keys. `bytes_by_path` has the sizes of the complete
+/// entries.
 pub(super) fn largest_entries(
     paths: &Paths,
-    noted: Noted,
-    bytes: &BTreeMap<&Path, u64>,
-    (bytes_min, kept_max): (u64, usize),
+    recorded_keys: Noted,
+    bytes_by_path: &BTreeMap<&Path, u64>,
+    (bytes_min, keys_max): (u64, usize),
 ) -> Vec<Kept> {
-    let entries = noted.into_iter().map(|(key, entry)| {
-        let bytes = bytes.get(&*entry).copied().unwrap_or(0);
+    let entries = recorded_keys.into_iter().map(|(key, entry_path)| {
+        let bytes = bytes_by_path.get(&*entry_path).copied().unwrap_or(0);
         Kept { key, bytes }
     });
     let mut entries: Vec<Kept> = entries.collect();
-    entries.sort_unstable_by_key(|kept| (std::cmp::Reverse(kept.bytes), kept.key));
-    let is_reported = |(index, kept): (usize, &Kept)| index < kept_max && kept.bytes >= bytes_min;
-    let count = entries.iter().enumerate().take_while(|candidate| is_reported(*candidate)).count();
-    for kept in entries.drain(count..) {
-        let _ = fs::remove_file(paths.locality().join(format!("{:016x}", kept.key.0)));
+    entries.sort_unstable_by_key(|entry| (std::cmp::Reverse(entry.bytes), entry.key));
+    let reported_count =
+        entries.iter().take(keys_max).take_while(|entry| entry.bytes >= bytes_min).count();
+    for unreported in entries.drain(reported_count..) {
+        let _ = fs::remove_file(paths.locality().join(format!("{:016x}", unreported.key.0)));
     }
     entries
 }
@@ -87,20 +90,24 @@ mod tests {
     fn only_the_largest_existing_entries_are_reported_and_other_keys_are_deleted() {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
-        let entry = |name: &str| paths.cache().join("inputs/1000").join(name);
+        let entry_path = |name: &str| paths.cache().join("inputs/1000").join(name);
         for (key, name) in [(1, "a"), (2, "b"), (3, "gone"), (4, "small"), (0xfe, "a")] {
-            record_locality_key(&paths, LocalityKey(key), &entry(name)).unwrap();
+            record_locality_key(&paths, LocalityKey(key), &entry_path(name)).unwrap();
         }
-        record_locality_key(&paths, LocalityKey(2), &entry("c")).unwrap();
-        let existing = [entry("a"), entry("b"), entry("c"), entry("small")];
-        let bytes = existing.iter().map(PathBuf::as_path).zip([300, 100, 200, 7]).collect();
-        let reported = |limits| {
-            let entries = largest_entries(&paths, noted(&paths), &bytes, limits).into_iter();
-            entries.map(|kept| (kept.key.0, kept.bytes)).collect::<Vec<_>>()
+        record_locality_key(&paths, LocalityKey(2), &entry_path("c")).unwrap();
+        let existing_paths =
+            [entry_path("a"), entry_path("b"), entry_path("c"), entry_path("small")];
+        let bytes_by_path =
+            existing_paths.iter().map(PathBuf::as_path).zip([300, 100, 200, 7]).collect();
+        let report_largest = |keys_max: usize| {
+            let bytes_min = 10;
+            let entries =
+                largest_entries(&paths, noted(&paths), &bytes_by_path, (bytes_min, keys_max));
+            entries.into_iter().map(|entry| (entry.key.0, entry.bytes)).collect::<Vec<_>>()
         };
-        assert_eq!(reported((10, 9)), [(1, 300), (0xfe, 300), (2, 200)]);
+        assert_eq!(report_largest(9), [(1, 300), (0xfe, 300), (2, 200)]);
         assert_eq!(fs::read_dir(paths.locality()).unwrap().count(), 3);
-        assert_eq!(reported((10, 1)), [(1, 300)]);
-        assert_eq!(reported((10, 9)), [(1, 300)]);
+        assert_eq!(report_largest(1), [(1, 300)]);
+        assert_eq!(report_largest(9), [(1, 300)], "the other keys were deleted");
     }
 }

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! - `entry`: locking and filling an entry, for programs that run as the job's user.
-//! - `request`: a prepare step's request to its program, and the response that lists the entries in
-//!   use.
+//! - `request`: a prepare step's request to the program that fills the entries, and that program's
+//!   response, which lists the entries in use.
 //! - `eviction`: the agent's eviction of the least recently used entries.
 //! - `locality`: the keys by which the cache contents are reported to the leader.
 //!
@@ -45,7 +45,7 @@ pub enum Kind {
     Packages,
     /// Copies of inputs.
     Inputs,
-    /// Copies of inputs for all accounts.
+    /// Copies of inputs that all accounts may read.
     Public,
     /// Image layers and metadata.
     Images,
@@ -54,7 +54,7 @@ pub enum Kind {
 impl Kind {
     const ALL: [Kind; 4] = [Kind::Packages, Kind::Inputs, Kind::Public, Kind::Images];
 
-    /// The name of its directory in the cache, and of its file in a shim's directory.
+    /// The name of this kind's directory in the cache, and of its file in a shim's directory.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Packages => "packages",
@@ -76,6 +76,8 @@ impl Kind {
 
 /// The length of a key, in hex digits.
 const KEY_LEN: usize = 20;
+/// The length of a full SHA-256 digest, in hex digits.
+const DIGEST_HEX_LEN: usize = 64;
 
 /// Hashes everything that determines an entry's content into the entry's key.
 pub fn key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
@@ -91,7 +93,7 @@ pub fn key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
 /// Whether a text has the format of an entry's key.
 pub fn is_key(text: &str) -> bool {
     // Image keys are full digests, so that an attacker cannot find two layers with the same key.
-    [KEY_LEN, 64].contains(&text.len())
+    [KEY_LEN, DIGEST_HEX_LEN].contains(&text.len())
         && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 

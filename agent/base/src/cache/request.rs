@@ -1,6 +1,6 @@
-//! The request (order) of a prepare step to its program, and the program's response (answer). Both
-//! use one file in the shim's directory, which the program receives as its standard input. The job
-//! has no other access to that file.
+//! The request of a prepare step to the program that fills cache entries as the job's user, and
+//! that program's response. Both use one file in the shim's directory, which the program receives
+//! as its standard input. The job has no other access to that file.
 
 use super::{Kind, is_key};
 use crate::paths::Paths;
@@ -13,21 +13,21 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// The most bytes that are read of a response: far more than one key per input needs.
+/// The size limit for reading a response; far more than one key per input needs.
 const ANSWER_BYTES_MAX: u64 = 256 * 1024;
 
 /// Writes a request into a shim's directory. Returns the file for the program's standard input.
 pub fn write_request(
     shim_dir: &Path,
     kind: Kind,
-    order: &impl Encode<()>,
+    request: &impl Encode<()>,
 ) -> Result<File, PrepareError> {
     let path = shim_dir.join(kind.name());
-    let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
+    let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
-    let written = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
-    written.map_err(|source| PrepareError::Scratch { path, source })
+    let write_result = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
+    write_result.map_err(|source| PrepareError::Scratch { path, source })
 }
 
 /// Reads this program's request from standard input. Also returns the writer for the response.
@@ -36,14 +36,15 @@ pub fn read_request<T: for<'b> Decode<'b, ()>>() -> io::Result<(T, ResponseWrite
     let mut bytes = Vec::new();
     file.rewind()?;
     file.read_to_end(&mut bytes)?;
-    let order = minicbor::decode(&bytes).map_err(io::Error::other)?;
-    Ok((order, ResponseWriter { file, is_empty: true }))
+    let request = minicbor::decode(&bytes).map_err(io::Error::other)?;
+    Ok((request, ResponseWriter { file, is_empty: true }))
 }
 
 /// Writes a program's response, line by line. The first line overwrites the request.
 #[derive(Debug)]
 pub struct ResponseWriter {
     file: File,
+    /// Whether no line has been written yet, so that the file still contains the request.
     is_empty: bool,
 }
 
@@ -65,14 +66,14 @@ pub fn read_response(shim_dir: &Path, kind: Kind) -> Vec<String> {
 }
 
 fn read(shim_dir: &Path, kind: Kind) -> io::Result<Vec<String>> {
-    let mut text = Vec::new();
+    let mut bytes = Vec::new();
     match File::open(shim_dir.join(kind.name())) {
-        Ok(file) => drop(file.take(ANSWER_BYTES_MAX).read_to_end(&mut text)?),
+        Ok(file) => drop(file.take(ANSWER_BYTES_MAX).read_to_end(&mut bytes)?),
         Err(error) if is_missing(&error) => {}
         Err(error) => return Err(error),
     }
-    // The file may still contain the binary request.
-    let text = String::from_utf8(text).unwrap_or_default();
+    // The file may still contain the binary request, which counts as an empty response.
+    let text = String::from_utf8(bytes).unwrap_or_default();
     Ok(text.lines().map(str::to_string).collect())
 }
 
@@ -104,13 +105,13 @@ mod tests {
     #[test]
     fn a_request_is_not_mistaken_for_a_response() {
         let shim_dir = tempfile::tempdir().unwrap();
-        let order = ("/cache/packages/1000", vec![200u8; 32]);
-        let file = write_request(shim_dir.path(), Kind::Packages, &order).unwrap();
+        let request = ("/cache/packages/1000", vec![200u8; 32]);
+        let file = write_request(shim_dir.path(), Kind::Packages, &request).unwrap();
         assert!(!read_response(shim_dir.path(), Kind::Packages).iter().any(|line| is_key(line)));
-        let mut answer = ResponseWriter { file, is_empty: true };
+        let mut response = ResponseWriter { file, is_empty: true };
         let key = super::super::key([&b"a"[..]]);
-        answer.add(&key).unwrap();
-        answer.add("../../../etc").unwrap();
+        response.add(&key).unwrap();
+        response.add("../../../etc").unwrap();
         assert_eq!(read_response(shim_dir.path(), Kind::Packages), [&*key, "../../../etc"]);
         assert!(is_key(&key) && !is_key("../../../etc"));
         assert_eq!(read_response(shim_dir.path(), Kind::Inputs), [""; 0]);

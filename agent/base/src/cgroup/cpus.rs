@@ -44,9 +44,9 @@ impl CpuList {
     /// The CPUs that this process may use.
     pub fn of_this_process() -> CpuList {
         use nix::sched::{CpuSet, sched_getaffinity};
-        let set =
+        let affinity =
             sched_getaffinity(nix::unistd::Pid::from_raw(0)).unwrap_or_else(|_| CpuSet::new());
-        let is_allowed = |cpu: &u32| set.is_set(*cpu as usize).unwrap_or(false);
+        let is_allowed = |cpu: &u32| affinity.is_set(*cpu as usize).unwrap_or(false);
         CpuList((0..CpuSet::count() as u32).filter(is_allowed).collect())
     }
 }
@@ -55,18 +55,19 @@ impl FromStr for CpuList {
     type Err = CpuListError;
 
     fn from_str(text: &str) -> Result<CpuList, CpuListError> {
-        let mut list = BTreeSet::new();
-        let number = |text: &str| text.parse::<u32>().map_err(|_| CpuListError);
-        for part in text.trim().split(',').filter(|part| !part.is_empty()) {
-            let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let first = number(first)?;
-            let last = number(last)?;
-            if u64::from(last) >= NODE_CPU_MILLI_MAX / 1_000 {
+        let mut cpus = BTreeSet::new();
+        let parse_cpu = |text: &str| text.parse::<u32>().map_err(|_| CpuListError);
+        for range in text.trim().split(',').filter(|range| !range.is_empty()) {
+            let (first, last) = range.split_once('-').unwrap_or((range, range));
+            let first = parse_cpu(first)?;
+            let last = parse_cpu(last)?;
+            let cpu_count_max = NODE_CPU_MILLI_MAX / 1_000;
+            if u64::from(last) >= cpu_count_max {
                 return Err(CpuListError);
             }
-            list.extend(first..=last);
+            cpus.extend(first..=last);
         }
-        Ok(CpuList(list))
+        Ok(CpuList(cpus))
     }
 }
 
@@ -100,38 +101,42 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// Reads the topology of the `usable` CPUs from `devices`, normally `/sys/devices/system`.
-    pub fn read(devices: &Path, usable: &CpuList) -> Topology {
-        let list = |path: &Path| -> Option<CpuList> {
-            let list: CpuList = std::fs::read_to_string(path).ok()?.parse().ok()?;
-            Some(CpuList(list.0.intersection(&usable.0).copied().collect()))
+    /// Reads the topology of the `usable` CPUs from `system_dir`, normally `/sys/devices/system`.
+    pub fn read(system_dir: &Path, usable: &CpuList) -> Topology {
+        let read_usable_cpus = |path: &Path| -> Option<CpuList> {
+            let listed: CpuList = std::fs::read_to_string(path).ok()?.parse().ok()?;
+            Some(CpuList(listed.0.intersection(&usable.0).copied().collect()))
         };
-        let online = std::fs::read_to_string(devices.join("node/online")).unwrap_or_default();
-        let online: CpuList = online.parse().unwrap_or_default();
-        let cpus_of_node = |node: &u32| list(&devices.join(format!("node/node{node}/cpulist")));
-        let nodes = online.0.iter().filter_map(cpus_of_node);
-        let mut nodes: Vec<CpuList> = nodes.filter(|cpus| !cpus.is_empty()).collect();
-        if nodes.is_empty() {
-            nodes.push(usable.clone());
+        let online_text =
+            std::fs::read_to_string(system_dir.join("node/online")).unwrap_or_default();
+        // The list of NUMA nodes has the same format as a list of CPUs.
+        let online_nodes: CpuList = online_text.parse().unwrap_or_default();
+        let cpus_of_node =
+            |node: &u32| read_usable_cpus(&system_dir.join(format!("node/node{node}/cpulist")));
+        let numa_nodes = online_nodes.0.iter().filter_map(cpus_of_node);
+        let mut numa_nodes: Vec<CpuList> = numa_nodes.filter(|cpus| !cpus.is_empty()).collect();
+        if numa_nodes.is_empty() {
+            numa_nodes.push(usable.clone());
         }
         let mut cores = Vec::new();
-        let mut seen = BTreeSet::new();
+        // A core is identified by its first CPU.
+        let mut seen_cores = BTreeSet::new();
         for cpu in &usable.0 {
-            let path = devices.join(format!("cpu/cpu{cpu}/topology/thread_siblings_list"));
-            let core = list(&path).unwrap_or_else(|| CpuList(BTreeSet::from([*cpu])));
-            if seen.insert(core.0.first().copied()) {
+            let path = system_dir.join(format!("cpu/cpu{cpu}/topology/thread_siblings_list"));
+            let core = read_usable_cpus(&path).unwrap_or_else(|| CpuList(BTreeSet::from([*cpu])));
+            if seen_cores.insert(core.0.first().copied()) {
                 cores.push(core);
             }
         }
-        Topology { nodes, cores }
+        Topology { nodes: numa_nodes, cores }
     }
 
     /// Selects `count` CPUs that are not `taken`; `None` if too few are free or `count` is 0.
     pub fn choose(&self, taken: &CpuList, count: usize) -> Option<CpuList> {
-        let free = |node: &CpuList| -> BTreeSet<u32> { &node.0 - &taken.0 };
-        let free_by_node: Vec<BTreeSet<u32>> = self.nodes.iter().map(free).collect();
-        let fitting = free_by_node.iter().filter(|cpus| cpus.len() >= count);
-        let candidates = match fitting.min_by_key(|cpus| cpus.len()) {
+        let free_cpus_of = |numa_node: &CpuList| -> BTreeSet<u32> { &numa_node.0 - &taken.0 };
+        let free_by_node: Vec<BTreeSet<u32>> = self.nodes.iter().map(free_cpus_of).collect();
+        let fitting_nodes = free_by_node.iter().filter(|cpus| cpus.len() >= count);
+        let candidates = match fitting_nodes.min_by_key(|cpus| cpus.len()) {
             Some(cpus) => cpus.clone(),
             None => free_by_node.iter().flatten().copied().collect(),
         };
@@ -140,19 +145,21 @@ impl Topology {
         }
         // Prefer entirely free cores, since two jobs on one core slow each other down. Then take
         // the free threads of partly used cores, and split a free core only as a last resort.
-        let is_whole = |core: &&CpuList| core.0.is_subset(&candidates);
-        let (whole, partial): (Vec<&CpuList>, Vec<&CpuList>) =
-            self.cores.iter().partition(is_whole);
+        let is_entirely_free = |core: &&CpuList| core.0.is_subset(&candidates);
+        let (free_cores, other_cores): (Vec<&CpuList>, Vec<&CpuList>) =
+            self.cores.iter().partition(is_entirely_free);
         let mut chosen: Vec<u32> = Vec::new();
-        for core in whole {
+        for core in free_cores {
             if chosen.len() + core.len() <= count {
                 chosen.extend(&core.0);
             }
         }
-        let partial =
-            partial.into_iter().flat_map(|core| &core.0).filter(|cpu| candidates.contains(*cpu));
-        let rest: Vec<u32> = partial.chain(&candidates).copied().collect();
-        for cpu in rest {
+        let leftover_threads = other_cores
+            .into_iter()
+            .flat_map(|core| &core.0)
+            .filter(|cpu| candidates.contains(*cpu));
+        let fallback_cpus: Vec<u32> = leftover_threads.chain(&candidates).copied().collect();
+        for cpu in fallback_cpus {
             if !chosen.contains(&cpu) {
                 chosen.push(cpu);
             }
@@ -205,7 +212,7 @@ mod tests {
         ] {
             let chosen = machine().choose(&list(taken), count);
             let expected = (expected != "none").then(|| list(expected));
-            assert_eq!(chosen, expected, "{count} beside {taken:?}");
+            assert_eq!(chosen, expected, "{count} CPUs, with {taken:?} taken");
         }
     }
 
@@ -213,8 +220,11 @@ mod tests {
     fn this_machine_has_a_topology() {
         let usable = CpuList::of_this_process();
         let topology = Topology::read(Path::new("/sys/devices/system"), &usable);
-        let sum = |lists: &[CpuList]| lists.iter().map(CpuList::len).sum::<usize>();
-        assert_eq!((sum(&topology.nodes), sum(&topology.cores)), (usable.len(), usable.len()));
+        let cpu_count = |lists: &[CpuList]| lists.iter().map(CpuList::len).sum::<usize>();
+        assert_eq!(
+            (cpu_count(&topology.nodes), cpu_count(&topology.cores)),
+            (usable.len(), usable.len())
+        );
         assert_eq!(topology.choose(&CpuList::default(), usable.len()), Some(usable));
         let fallback = Topology::read(Path::new("/nowhere"), &list("2-3"));
         assert_eq!(fallback.choose(&list("2"), 1), Some(list("3")));

@@ -44,32 +44,35 @@ impl GpuDeviceFiles {
     /// Lists the GPUs that the driver reports.
     pub fn list(&self) -> Vec<GpuNode> {
         let entries = fs::read_dir(Path::new(&self.directory)).into_iter().flatten().flatten();
-        let read = |entry: fs::DirEntry| {
+        let read_gpu = |entry: fs::DirEntry| {
             let text = fs::read_to_string(entry.path().join("information")).ok()?;
-            let value = |name: &str| {
+            let field_value = |name: &str| {
                 let line = text.lines().find_map(|line| line.strip_prefix(name))?;
                 Some(line.trim_start_matches(':').trim().to_string())
             };
-            let uuid = value("GPU UUID")?;
-            let minor = value("Device Minor")?.parse().ok()?;
-            Some(GpuNode { uuid, minor, model: value("Model").unwrap_or_default() })
+            let uuid = field_value("GPU UUID")?;
+            let minor = field_value("Device Minor")?.parse().ok()?;
+            Some(GpuNode { uuid, minor, model: field_value("Model").unwrap_or_default() })
         };
-        entries.take(NODE_DEVICES_MAX).filter_map(read).collect()
+        entries.take(NODE_DEVICES_MAX).filter_map(read_gpu).collect()
     }
 
-    /// The device rule for an assignment with these GPUs. `None` if the driver reports no GPUs, or
-    /// does not report a granted one. That is the case for MIG instances, which share the device
-    /// file of their physical GPU.
+    /// The device rule for an assignment with the `granted` GPUs. `None` if the driver reports no
+    /// GPUs, or does not report a granted one. The driver does not report MIG instances, which
+    /// share the device file of their physical GPU.
     pub fn rule(&self, granted: &[GrantedGpu]) -> Option<DeviceRule> {
-        let gpus = self.list();
-        let minor = |gpu: &GrantedGpu| {
-            gpus.iter().find(|node| node.uuid == gpu.uuid).map(|node| node.minor)
+        let physical_gpus = self.list();
+        let minor_of = |granted_gpu: &GrantedGpu| {
+            physical_gpus
+                .iter()
+                .find(|physical| physical.uuid == granted_gpu.uuid)
+                .map(|physical| physical.minor)
         };
-        let mut allowed = granted.iter().map(minor).collect::<Option<Vec<u32>>>()?;
+        let mut allowed = granted.iter().map(minor_of).collect::<Option<Vec<u32>>>()?;
         allowed.extend(&self.control_minors);
-        let present = gpus.iter().map(|node| node.minor).collect();
+        let present = physical_gpus.iter().map(|physical| physical.minor).collect();
         let rule = DeviceRule { major: self.major, allowed, present };
-        (!gpus.is_empty()).then_some(rule)
+        (!physical_gpus.is_empty()).then_some(rule)
     }
 }
 
@@ -81,21 +84,21 @@ impl Cgroup {
     /// If the rule cannot be applied.
     pub fn allow_devices(&self, rule: &DeviceRule, use_bpf: bool) -> Result<(), CgroupError> {
         if let Some(path) = self.v2().filter(|_| use_bpf) {
-            let failed = |source| CgroupError {
+            let attach_error = |source| CgroupError {
                 path: path.clone(),
                 operation: "attach the device filter",
                 source,
             };
-            let group = fs::File::open(path).map_err(failed)?;
-            return filter_devices(group.as_fd(), rule).map_err(failed);
+            let cgroup_dir = fs::File::open(path).map_err(attach_error)?;
+            return filter_devices(cgroup_dir.as_fd(), rule).map_err(attach_error);
         }
         let Some(directory) = self.controller("devices") else { return Ok(()) };
         let path = directory.join("devices.deny");
         for minor in rule.present.iter().filter(|minor| !rule.allowed.contains(minor)) {
             // Deny each device separately, since a wildcard denial could not be narrowed
             // afterwards.
-            let denied = fs::write(&path, format!("c {}:{minor} rwm", rule.major));
-            denied.map_err(|source| CgroupError {
+            let write_result = fs::write(&path, format!("c {}:{minor} rwm", rule.major));
+            write_result.map_err(|source| CgroupError {
                 path: path.clone(),
                 operation: "deny access to a device",
                 source,
@@ -108,10 +111,10 @@ impl Cgroup {
 /// A GPU that an assignment may use.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GrantedGpu {
-    /// NVML's UUID.
+    /// The GPU's UUID, as NVML reports it.
     #[n(0)]
     pub uuid: String,
-    /// Position in the node's inventory.
+    /// The GPU's index in the node's inventory.
     #[n(1)]
     pub index: u32,
 }
@@ -141,12 +144,12 @@ mod tests {
 
     #[test]
     fn a_rule_allows_the_minor_numbers_that_the_driver_reports() {
-        let (_directory, nodes) = machine();
-        let rule = nodes.rule(&[gpu("GPU-b")]).unwrap();
+        let (_directory, device_files) = machine();
+        let rule = device_files.rule(&[gpu("GPU-b")]).unwrap();
         assert_eq!((rule.major, rule.allowed), (195, vec![1, 254, 255]));
-        assert_eq!(nodes.rule(&[]).unwrap().allowed, [254, 255]);
-        assert_eq!(nodes.rule(&[gpu("GPU-b"), gpu("MIG-c")]), None);
-        let without_driver = GpuDeviceFiles { directory: "/nowhere".into(), ..nodes };
+        assert_eq!(device_files.rule(&[]).unwrap().allowed, [254, 255]);
+        assert_eq!(device_files.rule(&[gpu("GPU-b"), gpu("MIG-c")]), None);
+        let without_driver = GpuDeviceFiles { directory: "/nowhere".into(), ..device_files };
         assert_eq!(without_driver.rule(&[]), None);
     }
 }

@@ -34,28 +34,29 @@ const PERIOD_US: u64 = 100_000;
 
 impl Cgroup {
     /// This cgroup's directory in the hierarchy of a v1 controller.
-    pub(super) fn controller(&self, name: &str) -> Option<&PathBuf> {
-        self.v1.iter().find(|(controller, _)| controller == name).map(|(_, path)| path)
+    pub(super) fn controller(&self, controller_name: &str) -> Option<&PathBuf> {
+        self.v1.iter().find(|(controller, _)| controller == controller_name).map(|(_, path)| path)
     }
 
     pub(super) fn limit(&self, limits: &GroupLimits) -> Result<(), CgroupError> {
         if let Some(bytes) = limits.memory_bytes {
             self.limit_memory(bytes)?;
         }
-        if let Some(pids) = limits.pids {
+        if let Some(pids_max) = limits.pids {
             if let Some(path) = self.v2_file("pids.max") {
-                set(path, pids)?;
+                set(path, pids_max)?;
             } else if let Some(directory) = self.controller("pids") {
-                // In cgroup v1, the shim counts toward the limit.
-                set(directory.join("pids.max"), pids.saturating_add(1))?;
+                // In cgroup v1, the shim counts toward the limit, so allow one more.
+                set(directory.join("pids.max"), pids_max.saturating_add(1))?;
             }
         }
-        if let Some(milli) = limits.cpu_milli {
-            // In both versions, one CPU maps to the default weight.
+        if let Some(cpu_milli) = limits.cpu_milli {
+            // One CPU maps to the default: a weight of 100 in v2, and 1,024 shares in v1. The
+            // result is clamped to the range that the kernel accepts.
             if let Some(path) = self.v2_file("cpu.weight") {
-                set(path, (milli / 10).clamp(1, 10_000))?;
+                set(path, (cpu_milli / 10).clamp(1, 10_000))?;
             } else if let Some(directory) = self.controller("cpu") {
-                let shares = milli.saturating_mul(1_024) / 1_000;
+                let shares = cpu_milli.saturating_mul(1_024) / 1_000;
                 set(directory.join("cpu.shares"), shares.clamp(2, 262_144))?;
             }
         }
@@ -85,8 +86,9 @@ impl Cgroup {
         Ok(())
     }
 
-    fn set_cpu_quota(&self, milli: u64) -> Result<(), CgroupError> {
-        let quota_us = (milli.saturating_mul(PERIOD_US) / 1_000).max(1_000);
+    fn set_cpu_quota(&self, cpu_milli: u64) -> Result<(), CgroupError> {
+        // The kernel accepts no quota below one millisecond.
+        let quota_us = (cpu_milli.saturating_mul(PERIOD_US) / 1_000).max(1_000);
         if let Some(path) = self.v2_file("cpu.max") {
             return set(path, format!("{quota_us} {PERIOD_US}"));
         }
@@ -99,14 +101,15 @@ impl Cgroup {
     }
 
     fn pin(&self, cpus: &CpuList) -> Result<(), CgroupError> {
-        let v1 = self.controller("cpuset").map(|directory| directory.join("cpuset.cpus"));
-        match self.v2_file("cpuset.cpus").or(v1) {
+        let v1_file = self.controller("cpuset").map(|directory| directory.join("cpuset.cpus"));
+        match self.v2_file("cpuset.cpus").or(v1_file) {
             Some(path) => set(path, cpus),
             None => Ok(()),
         }
     }
 
-    /// Lets the OOM killer kill one process rather than all, for a job that restarts it.
+    /// Makes an OOM kill affect one process instead of the whole cgroup, for a job that restarts
+    /// killed processes itself.
     ///
     /// # Errors
     /// If the setting cannot be written.
@@ -114,8 +117,8 @@ impl Cgroup {
         self.v2_file("memory.oom.group").map_or(Ok(()), |path| set(path, 0))
     }
 
-    /// Whether the cgroup supports `memory.oom.group`, with which an OOM kill takes all its
-    /// processes.
+    /// Whether the cgroup supports `memory.oom.group`, which makes the OOM killer kill all its
+    /// processes together.
     #[must_use]
     pub fn has_oom_group(&self) -> bool {
         self.v2_file("memory.oom.group").is_some()
@@ -123,10 +126,7 @@ impl Cgroup {
 
     /// The path of a cgroup v2 control file; `None` if its controller is not enabled.
     fn v2_file(&self, name: &str) -> Option<PathBuf> {
-        self.v2
-            .as_ref()
-            .map(|directory| directory.join(name))
-            .filter(|directory| directory.exists())
+        self.v2.as_ref().map(|directory| directory.join(name)).filter(|path| path.exists())
     }
 }
 
@@ -142,7 +142,8 @@ mod tests {
     use super::*;
     use crate::cgroup::CgroupSupport;
 
-    /// Applies limits to a fake cgroup with these control files. Returns a reader for them.
+    /// Applies limits to a fake cgroup with these control files. Returns a function that reads a
+    /// control file by its name.
     fn apply_limits(files: &[&str], limits: &GroupLimits) -> impl Fn(&str) -> String {
         let root = tempfile::tempdir().unwrap();
         let cgroup = root.path().join("57-0");
@@ -184,11 +185,11 @@ mod tests {
 
     #[test]
     fn fractional_cpus_become_a_cpu_quota() {
-        for (milli, expected) in
+        for (cpu_milli, expected) in
             [(500, "50000 100000"), (2_500, "250000 100000"), (1, "1000 100000")]
         {
             let cpus = CpuLimit::Quota;
-            let limits = GroupLimits { cpu_milli: Some(milli), cpus, ..GroupLimits::default() };
+            let limits = GroupLimits { cpu_milli: Some(cpu_milli), cpus, ..GroupLimits::default() };
             assert_eq!(apply_limits(&["cpu.max", "cpuset.cpus"], &limits)("cpu.max"), expected);
         }
     }

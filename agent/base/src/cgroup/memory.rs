@@ -24,11 +24,11 @@ pub enum OomCause {
 }
 
 impl OomCounters {
-    /// The cause of the OOM kills since `before`; `None` if there were none.
+    /// The cause of the OOM kills since the `earlier` reading; `None` if there were none.
     #[must_use]
-    pub fn since(self, before: OomCounters) -> Option<OomCause> {
-        let cause = if self.at_limit > before.at_limit { OomCause::Limit } else { OomCause::Node };
-        (self.kills > before.kills).then_some(cause)
+    pub fn since(self, earlier: OomCounters) -> Option<OomCause> {
+        let cause = if self.at_limit > earlier.at_limit { OomCause::Limit } else { OomCause::Node };
+        (self.kills > earlier.kills).then_some(cause)
     }
 }
 
@@ -36,21 +36,22 @@ impl CgroupSupport {
     /// The sum of the memory limits of this agent's cgroups: memory that is granted and not yet
     /// released.
     pub fn granted_memory_bytes(&self) -> u64 {
-        let v1 = self.v1.iter().find(|(name, _)| name == "memory").map(|(_, path)| path);
-        let roots = [(self.v2.as_ref(), "memory.max"), (v1, "memory.limit_in_bytes")];
-        let promised = roots.into_iter().map(|(root, file)| {
-            let groups = root.and_then(|root| fs::read_dir(root).ok()).into_iter().flatten();
-            // Most entries are the control files of the root itself.
-            let groups =
-                groups.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-            let limit = |group: fs::DirEntry| -> Option<u64> {
-                fs::read_to_string(group.path().join(file)).ok()?.trim().parse().ok()
+        let v1_root = self.v1.iter().find(|(name, _)| name == "memory").map(|(_, path)| path);
+        let roots = [(self.v2.as_ref(), "memory.max"), (v1_root, "memory.limit_in_bytes")];
+        let sums_by_hierarchy = roots.into_iter().map(|(root, limit_file)| {
+            let cgroups = root.and_then(|root| fs::read_dir(root).ok()).into_iter().flatten();
+            // Skip the control files of the parent cgroup, which are most of its entries.
+            let cgroups = cgroups
+                .flatten()
+                .filter(|entry| entry.file_type().is_ok_and(|file_type| file_type.is_dir()));
+            let read_limit = |cgroup: fs::DirEntry| -> Option<u64> {
+                fs::read_to_string(cgroup.path().join(limit_file)).ok()?.trim().parse().ok()
             };
             // Cgroup v1 represents "no limit" as a huge number.
-            let limits = groups.filter_map(limit).filter(|bytes| *bytes <= NODE_BYTES_MAX);
+            let limits = cgroups.filter_map(read_limit).filter(|bytes| *bytes <= NODE_BYTES_MAX);
             limits.fold(0, u64::saturating_add)
         });
-        promised.max().unwrap_or(0)
+        sums_by_hierarchy.max().unwrap_or(0)
     }
 }
 
@@ -59,10 +60,9 @@ impl Cgroup {
     #[must_use]
     pub fn out_of_memory(&self) -> OomCounters {
         let read = |path: PathBuf| crate::process::read_kernel_file(path).unwrap_or_default();
-        if let Some(events) =
-            self.v2().map(|path| path.join("memory.events")).filter(|path| path.exists())
-        {
-            let events = read(events);
+        let v2_events_path = self.v2().map(|path| path.join("memory.events"));
+        if let Some(events_path) = v2_events_path.filter(|path| path.exists()) {
+            let events = read(events_path);
             let count = |name: &str| field(&events, name).unwrap_or(0);
             return OomCounters { kills: count("oom_kill "), at_limit: count("oom ") };
         }
@@ -72,13 +72,14 @@ impl Cgroup {
             return OomCounters::default();
         }
         // Cgroup v1 does not count limit hits (`memory.failcnt` stays 0 on newer kernels), so use
-        // the peak usage. If in doubt, blame the cgroup's own limit.
-        let bytes = |file: &str| field(&read(path.join(file)), "").unwrap_or(0);
-        let peak = bytes("memory.max_usage_in_bytes");
-        let limit = bytes("memory.limit_in_bytes");
-        let was_at_limit = peak.saturating_add(limit / 64) >= limit;
-        let at_limit = if was_at_limit { kills } else { 0 };
-        OomCounters { kills, at_limit }
+        // the peak usage. If in doubt, blame the cgroup's own limit: a peak within 1/64 of it
+        // counts as a hit.
+        let read_bytes = |file: &str| field(&read(path.join(file)), "").unwrap_or(0);
+        let peak_bytes = read_bytes("memory.max_usage_in_bytes");
+        let limit_bytes = read_bytes("memory.limit_in_bytes");
+        let was_at_limit = peak_bytes.saturating_add(limit_bytes / 64) >= limit_bytes;
+        let limit_hits = if was_at_limit { kills } else { 0 };
+        OomCounters { kills, at_limit: limit_hits }
     }
 }
 
@@ -88,15 +89,15 @@ mod tests {
 
     #[test]
     fn an_oom_kill_below_the_limit_is_blamed_on_the_node() {
-        let before = OomCounters { kills: 1, at_limit: 4 };
-        for (kills, at_limit, cause) in [
+        let earlier = OomCounters { kills: 1, at_limit: 4 };
+        for (kills, limit_hits, cause) in [
             (1, 4, None),
             // The cgroup reached its limit, but no process was killed.
             (1, 9, None),
             (2, 5, Some(OomCause::Limit)),
             (2, 4, Some(OomCause::Node)),
         ] {
-            assert_eq!(OomCounters { kills, at_limit }.since(before), cause);
+            assert_eq!(OomCounters { kills, at_limit: limit_hits }.since(earlier), cause);
         }
     }
 
@@ -116,7 +117,7 @@ mod tests {
         }
         let counters = support.find("57-0").out_of_memory();
         assert_eq!(counters.since(OomCounters::default()), Some(OomCause::Node));
-        assert_eq!(support.granted_memory_bytes(), 0, "it has no limit");
+        assert_eq!(support.granted_memory_bytes(), 0, "the cgroup has no limit");
         fs::write(cgroup.join("memory.limit_in_bytes"), "50294784\n").unwrap();
         let counters = support.find("57-0").out_of_memory();
         assert_eq!(counters.since(OomCounters::default()), Some(OomCause::Limit));
@@ -127,8 +128,8 @@ mod tests {
     fn oom_kills_are_counted_and_limits_add_up() {
         let directory = tempfile::tempdir().unwrap();
         let support = CgroupSupport { v2: Some(directory.path().into()), ..CgroupSupport::none() };
-        for (group, limit) in [("57-0", "4096\n"), ("58-0", "max\n"), ("59-0", "1000\n")] {
-            let cgroup = directory.path().join(group);
+        for (name, limit) in [("57-0", "4096\n"), ("58-0", "max\n"), ("59-0", "1000\n")] {
+            let cgroup = directory.path().join(name);
             fs::create_dir(&cgroup).unwrap();
             fs::write(cgroup.join("memory.events"), "low 0\noom 3\noom_kill 2\n").unwrap();
             fs::write(cgroup.join("memory.max"), limit).unwrap();

@@ -23,7 +23,7 @@ use thiserror::Error;
 use yard_agent_sys as sys;
 use yard_agent_sys::CgroupHandle;
 
-/// The name by which log filters select this module.
+/// The target of this module's log lines. Log filters select it by this name.
 const LOG_TARGET: &str = "yard_agent::cgroup";
 
 /// The controllers that are used, from whichever cgroup version has them.
@@ -64,7 +64,9 @@ pub struct CgroupSupport {
 /// The cgroup of one assignment's ranks, in all hierarchies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cgroup {
+    /// The directory in the v2 hierarchy.
     v2: Option<PathBuf>,
+    /// The v1 controllers, each with the directory in its hierarchy.
     v1: Vec<(String, PathBuf)>,
 }
 
@@ -96,30 +98,31 @@ impl CgroupSupport {
     /// `name` separates this agent's cgroups from those of other agents on the machine.
     #[must_use]
     pub fn detect(name: &str) -> CgroupSupport {
-        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        CgroupSupport::from_mounts(&mounts, name)
+        let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+        CgroupSupport::from_mounts(&mountinfo, name)
     }
 
-    fn from_mounts(mounts: &str, name: &str) -> CgroupSupport {
+    fn from_mounts(mountinfo: &str, name: &str) -> CgroupSupport {
         let mut support = CgroupSupport::default();
-        for line in mounts.lines() {
-            let Some((left, right)) = line.split_once(" - ") else { continue };
-            let mut left = left.split(' ');
-            let mut right = right.split(' ');
-            let (Some(mount_point), Some(kind)) = (left.nth(4), right.next()) else { continue };
-            let group = Path::new(mount_point).join(name);
-            if kind == "cgroup2" && support.v2.is_none() && create_if_writable(&group) {
-                support.controllers = enable_controllers(Path::new(mount_point), &group);
-                support.v2 = Some(group);
-            } else if kind == "cgroup" {
-                let options: Vec<&str> = right.nth(1).unwrap_or_default().split(',').collect();
-                let mut wanted = CONTROLLERS.iter().chain([&DEVICES]);
-                let wanted = wanted.find(|controller| options.contains(*controller));
-                if let Some(controller) = wanted.filter(|_| create_if_writable(&group))
-                    && (*controller != CPUSET
-                        || init_cpuset(Path::new(mount_point), &group).is_ok())
+        for line in mountinfo.lines() {
+            // The format is `ID PARENT DEVICE ROOT MOUNT_POINT ... - TYPE SOURCE OPTIONS`.
+            let Some((mount_part, fs_part)) = line.split_once(" - ") else { continue };
+            let mut fs_fields = fs_part.split(' ');
+            let Some(mount_point) = mount_part.split(' ').nth(4) else { continue };
+            let Some(fs_type) = fs_fields.next() else { continue };
+            let mount_point = Path::new(mount_point);
+            let root = mount_point.join(name);
+            if fs_type == "cgroup2" && support.v2.is_none() && create_if_writable(&root) {
+                support.controllers = enable_controllers(mount_point, &root);
+                support.v2 = Some(root);
+            } else if fs_type == "cgroup" {
+                let options: Vec<&str> = fs_fields.nth(1).unwrap_or_default().split(',').collect();
+                let mut used_controllers = CONTROLLERS.iter().chain([&DEVICES]);
+                if let Some(controller) = used_controllers.find(|used| options.contains(*used))
+                    && create_if_writable(&root)
+                    && (*controller != CPUSET || init_cpuset(mount_point, &root).is_ok())
                 {
-                    support.v1.push(((*controller).to_string(), group));
+                    support.v1.push(((*controller).to_string(), root));
                 }
             }
         }
@@ -138,17 +141,16 @@ impl CgroupSupport {
 
     fn disable_v1_controller(&mut self, controller: &str) {
         let disabled = self.v1.extract_if(.., |(name, _)| name == controller);
-        // Removal fails if the cgroup is in use, which means that another agent shares it.
-        disabled.for_each(|(_, group)| drop(fs::remove_dir(group)));
+        // The removal fails harmlessly if the cgroup is in use by another agent that shares it.
+        disabled.for_each(|(_, root)| drop(fs::remove_dir(root)));
     }
 
     /// Blocks these addresses for all cgroups of this agent. Replaces any earlier blocklist.
     pub fn block_addresses(&mut self, addresses: &[IpAddr]) {
         let result = match &self.v2 {
-            Some(path) => fs::File::open(path).and_then(|group| {
-                // Cgroup v1 has no equivalent.
-                sys::block_addresses(group.as_fd(), addresses)
-            }),
+            Some(root) => fs::File::open(root)
+                .and_then(|root_dir| sys::block_addresses(root_dir.as_fd(), addresses)),
+            // Cgroup v1 cannot block addresses.
             None => Err(io::ErrorKind::Unsupported.into()),
         };
         if let Err(error) = &result
@@ -166,8 +168,8 @@ impl CgroupSupport {
 
     /// Whether a job can get exclusive CPUs.
     pub fn has_cpusets(&self) -> bool {
-        let v2 = self.controllers.iter().any(|name| name == CPUSET);
-        v2 || self.v1.iter().any(|(name, _)| name == CPUSET)
+        let has_v2_cpusets = self.controllers.iter().any(|name| name == CPUSET);
+        has_v2_cpusets || self.v1.iter().any(|(name, _)| name == CPUSET)
     }
 
     /// Whether a job can be denied access to other jobs' GPUs.
@@ -178,22 +180,22 @@ impl CgroupSupport {
     /// A human-readable summary of the features in use.
     #[must_use]
     pub fn describe(&self) -> String {
-        let gpus = if self.isolates_gpus() { "" } else { "; GPUs not isolated" };
-        let addresses = if self.blocks_addresses { "" } else { "; no addresses blocked" };
-        format!("{}{gpus}{addresses}", self.describe_limits())
+        let gpu_note = if self.isolates_gpus() { "" } else { "; GPUs not isolated" };
+        let address_note = if self.blocks_addresses { "" } else { "; no addresses blocked" };
+        format!("{}{gpu_note}{address_note}", self.describe_limits())
     }
 
     fn describe_limits(&self) -> String {
-        let v1: Vec<&str> = self.v1.iter().map(|(name, _)| name.as_str()).collect();
-        match (&self.v2, v1.is_empty()) {
+        let v1_controllers: Vec<&str> = self.v1.iter().map(|(name, _)| name.as_str()).collect();
+        match (&self.v2, v1_controllers.is_empty()) {
             (Some(_), _) if !self.controllers.is_empty() => {
                 format!("v2 ({})", self.controllers.join(", "))
             }
             (Some(_), true) => "v2 without controllers: no limits".to_string(),
             (Some(_), false) => {
-                format!("v1 ({}), v2 for killing and tracking processes", v1.join(", "))
+                format!("v1 ({}), v2 for killing and tracking processes", v1_controllers.join(", "))
             }
-            (None, false) => format!("v1 ({})", v1.join(", ")),
+            (None, false) => format!("v1 ({})", v1_controllers.join(", ")),
             (None, true) => "none: process groups and /proc".to_string(),
         }
     }
@@ -211,6 +213,7 @@ impl CgroupSupport {
         self.roots().next().is_some()
     }
 
+    /// The parent directory of this agent's cgroups in each hierarchy.
     fn roots(&self) -> impl Iterator<Item = &PathBuf> {
         self.v2.iter().chain(self.v1.iter().map(|(_, path)| path))
     }
@@ -218,36 +221,36 @@ impl CgroupSupport {
     /// The names of this agent's cgroups in its first hierarchy.
     pub fn names(&self) -> impl Iterator<Item = String> {
         let entries = self.roots().take(1).flat_map(fs::read_dir).flatten().filter_map(Result::ok);
-        let groups = entries.filter(|entry| entry.path().is_dir());
-        groups.map(|entry| entry.file_name().to_string_lossy().into_owned())
+        let cgroups = entries.filter(|entry| entry.path().is_dir());
+        cgroups.map(|entry| entry.file_name().to_string_lossy().into_owned())
     }
 
-    /// The processes in all cgroups of this agent, including shims.
+    /// The PIDs in all cgroups of this agent, including those of shims.
     pub fn members(&self) -> Vec<i32> {
         self.names().flat_map(|name| self.find(&name).members()).collect()
     }
 
-    /// Creates an assignment's cgroup if it is missing, and applies the limits.
+    /// Creates the cgroup with this name if it is missing, and applies the limits.
     ///
     /// # Errors
     /// If a directory cannot be created or a limit cannot be set.
-    pub fn group(&self, tag: &str, limits: &GroupLimits) -> Result<Cgroup, CgroupError> {
-        let group = self.find(tag);
-        for path in group.v2.iter().chain(group.v1.iter().map(|(_, path)| path)) {
+    pub fn group(&self, name: &str, limits: &GroupLimits) -> Result<Cgroup, CgroupError> {
+        let cgroup = self.find(name);
+        for path in cgroup.v2.iter().chain(cgroup.v1.iter().map(|(_, path)| path)) {
             create_cgroup(path)?;
         }
-        group.limit(limits)?;
-        Ok(group)
+        cgroup.limit(limits)?;
+        Ok(cgroup)
     }
 
     /// Creates only the v1 cgroups, without limits.
     ///
     /// # Errors
     /// If a directory cannot be created.
-    pub fn group_v1(&self, tag: &str) -> Result<Cgroup, CgroupError> {
-        let group = self.find(tag);
-        group.v1().try_for_each(|path| create_cgroup(path))?;
-        Ok(group)
+    pub fn group_v1(&self, name: &str) -> Result<Cgroup, CgroupError> {
+        let cgroup = self.find(name);
+        cgroup.v1().try_for_each(|path| create_cgroup(path))?;
+        Ok(cgroup)
     }
 
     /// Removes the empty cgroups whose names match.
@@ -261,32 +264,37 @@ impl CgroupSupport {
         }
     }
 
-    /// The cgroup of an assignment, whether or not it exists.
+    /// The cgroup with this name, whether or not it exists. An assignment's cgroup is named like
+    /// its directories, such as `57-0`.
     #[must_use]
-    pub fn find(&self, tag: &str) -> Cgroup {
+    pub fn find(&self, cgroup_name: &str) -> Cgroup {
         Cgroup {
-            v2: self.v2.as_ref().map(|path| path.join(tag)),
-            v1: self.v1.iter().map(|(name, path)| (name.clone(), path.join(tag))).collect(),
+            v2: self.v2.as_ref().map(|path| path.join(cgroup_name)),
+            v1: self
+                .v1
+                .iter()
+                .map(|(controller, path)| (controller.clone(), path.join(cgroup_name)))
+                .collect(),
         }
     }
 }
 
 /// Creates a cgroup, and returns whether this process may move processes into it.
-fn create_if_writable(group: &Path) -> bool {
-    let exists = fs::create_dir_all(group).is_ok();
-    exists && fs::OpenOptions::new().write(true).open(group.join("cgroup.procs")).is_ok()
+fn create_if_writable(cgroup: &Path) -> bool {
+    let exists = fs::create_dir_all(cgroup).is_ok();
+    exists && fs::OpenOptions::new().write(true).open(cgroup.join("cgroup.procs")).is_ok()
 }
 
 /// Enables controllers for the cgroups of assignments, where permitted. Returns the enabled ones.
-fn enable_controllers(root: &Path, group: &Path) -> Vec<String> {
+fn enable_controllers(mount_point: &Path, agent_root: &Path) -> Vec<String> {
     let enable = |path: &Path| {
         for controller in CONTROLLERS {
             let _ = fs::write(path.join("cgroup.subtree_control"), format!("+{controller}"));
         }
     };
-    enable(root);
-    enable(group);
-    let enabled = fs::read_to_string(group.join("cgroup.subtree_control")).unwrap_or_default();
+    enable(mount_point);
+    enable(agent_root);
+    let enabled = fs::read_to_string(agent_root.join("cgroup.subtree_control")).unwrap_or_default();
     let enabled: Vec<&str> = enabled.split_whitespace().collect();
     let enabled = CONTROLLERS.iter().filter(|name| enabled.contains(*name));
     enabled.map(|name| (*name).to_string()).collect()
@@ -294,11 +302,11 @@ fn enable_controllers(root: &Path, group: &Path) -> Vec<String> {
 
 /// Copies the parent's CPUs and memory nodes to a v1 cpuset, and makes its children inherit them.
 /// No process can enter a cpuset without CPUs.
-fn init_cpuset(root: &Path, group: &Path) -> io::Result<()> {
+fn init_cpuset(mount_point: &Path, agent_root: &Path) -> io::Result<()> {
     for file in ["cpuset.cpus", "cpuset.mems"] {
-        fs::write(group.join(file), fs::read_to_string(root.join(file))?)?;
+        fs::write(agent_root.join(file), fs::read_to_string(mount_point.join(file))?)?;
     }
-    fs::write(group.join("cgroup.clone_children"), "1")
+    fs::write(agent_root.join("cgroup.clone_children"), "1")
 }
 
 /// The number after `name` on the first line that starts with `name`.
@@ -343,19 +351,23 @@ impl Cgroup {
     ///
     /// # Errors
     /// If a rename fails. Earlier renames are not undone.
-    pub fn rename_v1(&self, to: &Cgroup) -> Result<(), CgroupError> {
-        self.v1.iter().zip(&to.v1).try_for_each(|((_, from), (_, to))| {
-            let failed = |source| CgroupError { path: from.clone(), operation: "rename", source };
-            fs::rename(from, to).map_err(failed)
+    pub fn rename_v1(&self, target: &Cgroup) -> Result<(), CgroupError> {
+        self.v1().zip(target.v1()).try_for_each(|(old_path, new_path)| {
+            let rename_error =
+                |source| CgroupError { path: old_path.clone(), operation: "rename", source };
+            fs::rename(old_path, new_path).map_err(rename_error)
         })
     }
 
-    /// Moves this process into the v2 cgroup, unless that is listed in `entered`.
+    /// Moves this process into the v2 cgroup, unless its directory is among `already_entered`.
     ///
     /// # Errors
     /// If the cgroup cannot be entered.
-    pub fn enter_v2(&self, entered: &[PathBuf]) -> Result<(), CgroupError> {
-        self.v2.iter().filter(|path| !entered.contains(path)).try_for_each(|path| enter(path))
+    pub fn enter_v2(&self, already_entered: &[PathBuf]) -> Result<(), CgroupError> {
+        self.v2
+            .iter()
+            .filter(|path| !already_entered.contains(path))
+            .try_for_each(|path| enter(path))
     }
 
     /// Opens the v2 cgroup, so that processes can be started in it.
@@ -364,24 +376,28 @@ impl Cgroup {
     /// If the cgroup cannot be opened.
     pub fn open_v2(&self) -> Result<Option<CgroupHandle>, CgroupError> {
         let Some(path) = &self.v2 else { return Ok(None) };
-        let failed = |path: PathBuf| move |source| CgroupError { path, operation: "open", source };
-        let procs = path.join("cgroup.procs");
-        let directory = Some(fs::File::open(path).map_err(failed(path.clone()))?.into());
-        let opened = fs::OpenOptions::new().write(true).open(&procs);
-        Ok(Some(CgroupHandle { directory, procs: opened.map_err(failed(procs))?.into() }))
+        let open_error =
+            |path: PathBuf| move |source| CgroupError { path, operation: "open", source };
+        let procs_path = path.join("cgroup.procs");
+        let directory = Some(fs::File::open(path).map_err(open_error(path.clone()))?.into());
+        let procs_file = fs::OpenOptions::new().write(true).open(&procs_path);
+        Ok(Some(CgroupHandle {
+            directory,
+            procs: procs_file.map_err(open_error(procs_path))?.into(),
+        }))
     }
 
     fn directories(&self) -> impl Iterator<Item = &PathBuf> {
         self.v2.iter().chain(self.v1.iter().map(|(_, path)| path))
     }
 
-    /// The processes in the cgroup, except this one. Whether zombies are listed depends on the
-    /// kernel.
+    /// The PIDs in the cgroup, except that of the calling process. Whether zombies are listed
+    /// depends on the kernel.
     #[must_use]
     pub fn members(&self) -> Vec<i32> {
         let Some(path) = self.directories().next() else { return Vec::new() };
         let text = crate::process::read_kernel_file(path.join("cgroup.procs")).unwrap_or_default();
-        // A shim is itself a member of the v1 cgroups.
+        // The caller may be the shim, which is itself in the v1 cgroups.
         let own_pid = std::process::id() as i32;
         text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid != own_pid).collect()
     }
@@ -393,12 +409,12 @@ impl Cgroup {
     }
 
     /// Like [`Cgroup::kill`], but spares the shim, which shares the v1 cgroups of its ranks.
-    pub fn kill_except(&self, shim: Option<i32>) {
+    pub fn kill_except(&self, shim_pid: Option<i32>) {
         let kill_result = self.v2.as_ref().map(|path| fs::write(path.join("cgroup.kill"), "1"));
         if !matches!(kill_result, Some(Ok(()))) {
-            let mut members = self.members();
-            members.retain(|pid| Some(*pid) != shim);
-            crate::process::kill_all(&members);
+            let mut pids = self.members();
+            pids.retain(|pid| Some(*pid) != shim_pid);
+            crate::process::kill_all(&pids);
         }
     }
 
@@ -408,41 +424,42 @@ impl Cgroup {
         self.directories().next().is_some()
     }
 
-    /// The usage of the cgroup, whose processes are `members`, as far as the kernel accounts for
-    /// it. With cgroup v2, the CPU time includes processes that have exited.
+    /// The resource usage of the cgroup, as far as the kernel accounts for it. `pids` are the
+    /// cgroup's processes. With cgroup v2, the CPU time includes processes that have exited.
     #[must_use]
-    pub fn usage(&self, members: &[i32]) -> Usage {
-        let v1 = |name: &str| self.v1.iter().find(|(v1, _)| v1 == name).map(|(_, path)| path);
+    pub fn usage(&self, pids: &[i32]) -> Usage {
         let read = |path: Option<&PathBuf>, file: &str| fs::read_to_string(path?.join(file)).ok();
-        let number =
+        let read_number =
             |path: Option<&PathBuf>, file: &str| read(path, file)?.trim().parse::<u64>().ok();
-        let v2 = self.v2.as_ref();
-        let memory = v1("memory");
-        let cgroup_cpu_us = read(v2, "cpu.stat").and_then(|text| field(&text, "usage_usec "));
-        let io_stat = read(v2, "io.stat");
-        let disk = |name: &str| io_stat.as_deref().map(|text| sum_of(text, name));
+        let v2_dir = self.v2.as_ref();
+        let v1_memory_dir = self.controller("memory");
+        let cgroup_cpu_us = read(v2_dir, "cpu.stat").and_then(|text| field(&text, "usage_usec "));
+        let io_stat = read(v2_dir, "io.stat");
+        let disk_bytes = |name: &str| io_stat.as_deref().map(|text| sum_of(text, name));
         Usage {
             cpu_us: cgroup_cpu_us
-                .unwrap_or_else(|| members.iter().map(|pid| crate::process::cpu_us(*pid)).sum()),
-            memory_bytes: number(v2, "memory.current")
-                .or_else(|| number(memory, "memory.usage_in_bytes")),
-            memory_peak_bytes: number(v2, "memory.peak")
-                .or_else(|| number(memory, "memory.max_usage_in_bytes")),
-            read_bytes: disk("rbytes="),
-            written_bytes: disk("wbytes="),
-            processes: u32::try_from(members.len()).unwrap_or(u32::MAX),
+                .unwrap_or_else(|| pids.iter().map(|pid| crate::process::cpu_us(*pid)).sum()),
+            memory_bytes: read_number(v2_dir, "memory.current")
+                .or_else(|| read_number(v1_memory_dir, "memory.usage_in_bytes")),
+            memory_peak_bytes: read_number(v2_dir, "memory.peak")
+                .or_else(|| read_number(v1_memory_dir, "memory.max_usage_in_bytes")),
+            read_bytes: disk_bytes("rbytes="),
+            written_bytes: disk_bytes("wbytes="),
+            processes: u32::try_from(pids.len()).unwrap_or(u32::MAX),
         }
     }
 
     /// Removes the cgroup, and returns whether all its directories are gone. A directory that still
     /// has processes remains.
     pub fn remove(&self) -> bool {
-        let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
+        let mut is_all_removed = true;
         // Try every directory, even if an earlier one fails.
-        let remaining = self
-            .directories()
-            .filter(|path| !fs::remove_dir(path).map_or_else(is_missing, |()| true));
-        remaining.count() == 0
+        for path in self.directories() {
+            if fs::remove_dir(path).is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
+                is_all_removed = false;
+            }
+        }
+        is_all_removed
     }
 }
 
@@ -497,18 +514,18 @@ mod tests {
     fn usage_is_read_from_the_control_files() {
         let directory = tempfile::tempdir().unwrap();
         let support = CgroupSupport { v2: Some(directory.path().into()), ..CgroupSupport::none() };
-        let cgroup = directory.path().join("57-0");
-        fs::create_dir(&cgroup).unwrap();
-        let io = "8:0 rbytes=10 wbytes=20 rios=1\n8:16 rbytes=5 wbytes=0 rios=1\n";
+        let cgroup_dir = directory.path().join("57-0");
+        fs::create_dir(&cgroup_dir).unwrap();
+        let io_stat = "8:0 rbytes=10 wbytes=20 rios=1\n8:16 rbytes=5 wbytes=0 rios=1\n";
         let files = [
             ("cpu.stat", "usage_usec 1500\nuser_usec 1000\n"),
             ("memory.current", "4096\n"),
             ("memory.peak", "8192\n"),
-            ("io.stat", io),
+            ("io.stat", io_stat),
             ("cgroup.procs", "1\n2\n"),
         ];
         for (file, text) in files {
-            fs::write(cgroup.join(file), text).unwrap();
+            fs::write(cgroup_dir.join(file), text).unwrap();
         }
         let expected = Usage {
             cpu_us: 1_500,
@@ -518,8 +535,8 @@ mod tests {
             written_bytes: Some(20),
             processes: 2,
         };
-        let group = support.find("57-0");
-        assert_eq!(group.usage(&group.members()), expected);
+        let cgroup = support.find("57-0");
+        assert_eq!(cgroup.usage(&cgroup.members()), expected);
         assert_eq!(CgroupSupport::none().find("57-0").usage(&[]), Usage::default());
     }
 }
