@@ -8,7 +8,7 @@ use std::process::Command;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=src/helper");
-    let program = Path::new(&var("OUT_DIR")?).join("helper");
+    let helper_path = Path::new(&var("OUT_DIR")?).join("helper");
     let mut rustc = Command::new(var("RUSTC")?);
     rustc.args(["src/helper/main.rs", "--edition=2024", "--target", &var("TARGET")?]);
     rustc.args([
@@ -18,16 +18,17 @@ fn main() -> Result<(), Box<dyn Error>> {
         "-Cstrip=symbols",
     ]);
     rustc.args(var("RUSTC_LINKER").ok().map(|linker| format!("-Clinker={linker}")));
-    let output = rustc.arg("-o").arg(&program).output()?;
+    let output = rustc.arg("-o").arg(&helper_path).output()?;
     if output.status.success() {
         return Ok(());
     }
-    let errors = String::from_utf8_lossy(&output.stderr);
-    if !errors.contains("linking with") {
-        return Err(errors.into());
+    let compiler_errors = String::from_utf8_lossy(&output.stderr);
+    if !compiler_errors.contains("linking with") {
+        return Err(compiler_errors.into());
     }
-    // Some distributions ship the static C library in a separate package.
+    // Only the link failed, because some distributions ship the static C library in a separate
+    // package. Embed an empty helper, so that the rest of `yard` still builds.
     println!("cargo::warning=no static C library (glibc-static): this yard runs no images");
-    std::fs::write(program, "")?;
+    std::fs::write(helper_path, "")?;
     Ok(())
 }

@@ -13,14 +13,22 @@ use std::process::ExitCode;
 
 /// Linux's `O_PATH`, which has this value on all supported architectures.
 const O_PATH: i32 = 0o10_000_000;
-/// The most bytes that are read of a reply.
+/// The size limit for reading a reply.
 const REPLY_BYTES_MAX: u64 = 1 << 20;
+/// The exit code with which `ssh` reports that the remote program did not run.
+const SSH_FAILURE_EXIT_CODE: u8 = 255;
 /// CBOR major types, and the encodings of `false` and `null`.
 const NUMBER: u8 = 0;
 const TEXT: u8 = 3;
 const LIST: u8 = 4;
 const FALSE: u8 = 0xf4;
 const NULL: u8 = 0xf6;
+/// The first byte of a CBOR item has the major type in its high three bits. The other five hold a
+/// number below 24 directly; 24 to 27 mean that a number of 1, 2, 4 or 8 bytes follows.
+const CBOR_TYPE_SHIFT: u8 = 5;
+const CBOR_INFO_MASK: u8 = 0b1_1111;
+const CBOR_ONE_BYTE_FOLLOWS: u8 = 24;
+const CBOR_EIGHT_BYTES_FOLLOW: u8 = 27;
 
 /// A job's checkpoint report.
 #[derive(Clone, Copy, Debug)]
@@ -45,13 +53,13 @@ pub struct ReportError {
 }
 
 impl ReportError {
-    /// The command line is wrong.
+    /// The exit code for an invalid command line.
     pub const USAGE: u8 = 64;
-    /// The checkpoint does not exist.
+    /// The exit code for a checkpoint that does not exist.
     pub const NOT_FOUND: u8 = 66;
-    /// The shim does not answer.
+    /// The exit code for a shim that cannot be reached.
     pub const UNREACHABLE: u8 = 69;
-    /// The shim rejected the report.
+    /// The exit code for a report that the shim rejected.
     pub const REFUSED: u8 = 1;
 
     pub(super) fn unreachable(socket: &Path, error: &io::Error) -> ReportError {
@@ -64,36 +72,40 @@ impl ReportError {
     }
 }
 
-/// A replacement for `ssh`, with the arguments `HOST ARG...`. Returns the exit code of the remote
-/// program.
+/// The `shim-dial HOST ARG...` command, a replacement for `ssh`: asks the shim to run a program on
+/// a node of the gang. Returns the exit code of that program.
 #[must_use]
 pub fn dial(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(host) = arguments.next() else {
         eprintln!("usage: shim-dial HOST ARG...");
-        return ExitCode::from(255);
+        return ExitCode::from(SSH_FAILURE_EXIT_CODE);
     };
     let request = dial_request(&host, &arguments.collect::<Vec<_>>());
     let socket = std::env::var_os("YARD_SOCKET");
     let socket = socket.ok_or_else(|| io::Error::other("YARD_SOCKET is not set"));
     match socket.and_then(|socket| send_request(Path::new(&socket), &request)) {
-        Ok((code, problem)) => {
-            problem.iter().for_each(|problem| eprintln!("{host}: {problem}"));
-            ExitCode::from(code)
+        Ok((exit_code, error_message)) => {
+            if let Some(error_message) = error_message {
+                eprintln!("{host}: {error_message}");
+            }
+            ExitCode::from(exit_code)
         }
         Err(error) => {
             eprintln!("cannot reach the shim on this node: {error}");
-            ExitCode::from(255)
+            ExitCode::from(SSH_FAILURE_EXIT_CODE)
         }
     }
 }
 
-/// Sends a report to the shim.
+/// Sends a report to the shim. If the shim accepts a checkpoint, also records it on the job's
+/// storage.
 ///
 /// # Errors
 /// If the report is invalid or rejected, or the shim is unreachable.
 pub fn report(report: Report<'_>) -> Result<(), ReportError> {
-    let variable = |name| std::env::var_os(name).map(PathBuf::from);
-    let Some((socket, directory)) = variable("YARD_SOCKET").zip(variable("YARD_CHECKPOINT_DIR"))
+    let path_from_env = |name| std::env::var_os(name).map(PathBuf::from);
+    let Some((socket, checkpoint_dir)) =
+        path_from_env("YARD_SOCKET").zip(path_from_env("YARD_CHECKPOINT_DIR"))
     else {
         return Err(ReportError {
             exit: ReportError::USAGE,
@@ -103,14 +115,16 @@ pub fn report(report: Report<'_>) -> Result<(), ReportError> {
             hint: "call it in the command of a job that has checkpoint: { dir: /path }",
         });
     };
-    let uri = report.checkpoint.map(|(uri, _)| resolve_checkpoint(uri, &directory)).transpose()?;
+    let uri =
+        report.checkpoint.map(|(uri, _)| resolve_checkpoint(uri, &checkpoint_dir)).transpose()?;
     let checkpoint = uri.as_deref().zip(report.checkpoint.map(|(_, step)| step));
     match send_request(&socket, &report_request(Report { checkpoint, ..report })) {
         Ok((_, None)) => {
-            let add = |(uri, step): (&str, u64)| {
-                record::add(&directory, (uri.into(), step), |name| std::env::var(name).ok())
-            };
-            if let Some(Err(error)) = checkpoint.map(add) {
+            if let Some((uri, step)) = checkpoint
+                && let Err(error) = record::add(&checkpoint_dir, (uri.into(), step), |name| {
+                    std::env::var(name).ok()
+                })
+            {
                 eprintln!(
                     "warning: cannot record the checkpoint in checkpoint.dir: {error}; after a \
                      restore of the cluster, the job may resume from an older one"
@@ -127,11 +141,11 @@ pub fn report(report: Report<'_>) -> Result<(), ReportError> {
 
 /// The checkpoint location for the next attempt: a URI is unchanged, and a path is made absolute.
 /// The path must exist, or a typo would be noticed only when the checkpoint is needed.
-fn resolve_checkpoint(uri: &str, directory: &Path) -> Result<String, ReportError> {
+fn resolve_checkpoint(uri: &str, checkpoint_dir: &Path) -> Result<String, ReportError> {
     if uri.contains("://") || uri.is_empty() {
         return Ok(uri.into());
     }
-    let path: PathBuf = directory.join(uri).components().collect();
+    let path: PathBuf = checkpoint_dir.join(uri).components().collect();
     match std::fs::symlink_metadata(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Err(ReportError {
             exit: ReportError::NOT_FOUND,
@@ -144,8 +158,9 @@ fn resolve_checkpoint(uri: &str, directory: &Path) -> Result<String, ReportError
 }
 
 /// Encodes the head of a CBOR item, in its 8-byte form.
-fn head(kind: u8, number: u64) -> Vec<u8> {
-    [&[kind << 5 | 27][..], &number.to_be_bytes()].concat()
+fn head(major_type: u8, number: u64) -> Vec<u8> {
+    let first_byte = major_type << CBOR_TYPE_SHIFT | CBOR_EIGHT_BYTES_FOLLOW;
+    [&[first_byte][..], &number.to_be_bytes()].concat()
 }
 
 fn text(text: &str) -> Vec<u8> {
@@ -156,44 +171,54 @@ fn list(items: &[Vec<u8>]) -> Vec<u8> {
     [head(LIST, items.len() as u64), items.concat()].concat()
 }
 
+/// Encodes a `JobSocketRequest` that runs a program on `host`.
 pub(crate) fn dial_request(host: &str, arguments: &[String]) -> Vec<u8> {
-    list(&[text(host), list(&arguments.iter().map(|argument| text(argument)).collect::<Vec<_>>())])
+    let encoded_arguments: Vec<_> = arguments.iter().map(|argument| text(argument)).collect();
+    list(&[text(host), list(&encoded_arguments)])
 }
 
+/// Encodes a `JobSocketRequest` that carries a report.
 pub(crate) fn report_request(
     Report { checkpoint, progress, wait_for_publish }: Report<'_>,
 ) -> Vec<u8> {
     let checkpoint = checkpoint.map(|(uri, step)| list(&[text(uri), head(NUMBER, step)]));
-    let flag = |is_set: bool| vec![FALSE + u8::from(is_set)];
-    let report = list(&[checkpoint.unwrap_or(vec![NULL]), flag(progress), flag(wait_for_publish)]);
-    list(&[vec![NULL], list(&[]), report])
+    let encode_bool = |is_set: bool| vec![FALSE + u8::from(is_set)];
+    let report = list(&[
+        checkpoint.unwrap_or(vec![NULL]),
+        encode_bool(progress),
+        encode_bool(wait_for_publish),
+    ]);
+    let no_host = vec![NULL];
+    let no_arguments = list(&[]);
+    list(&[no_host, no_arguments, report])
 }
 
-/// Consumes the head of a CBOR item, and returns its major type and its argument.
+/// Consumes the head of a CBOR item, and returns its major type and its number: a value or a
+/// length.
 fn take_head(bytes: &mut &[u8]) -> Option<(u8, u64)> {
-    let (first, rest) = bytes.split_first()?;
-    let len = match first & 31 {
-        short @ 0..24 => {
-            *bytes = rest;
-            return Some((first >> 5, short.into()));
-        }
-        long => 1 << (long - 24),
-    };
-    let (number, rest) = rest.split_at_checked(len)?;
+    let (first_byte, rest) = bytes.split_first()?;
+    let major_type = first_byte >> CBOR_TYPE_SHIFT;
+    let info = first_byte & CBOR_INFO_MASK;
+    if info < CBOR_ONE_BYTE_FOLLOWS {
+        *bytes = rest;
+        return Some((major_type, info.into()));
+    }
+    let number_len: usize = 1 << (info - CBOR_ONE_BYTE_FOLLOWS);
+    let (number_bytes, rest) = rest.split_at_checked(number_len)?;
     *bytes = rest;
-    Some((first >> 5, number.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte))))
+    let number = number_bytes.iter().fold(0u64, |number, byte| number << 8 | u64::from(*byte));
+    Some((major_type, number))
 }
 
 /// Decodes a reply into its exit code and error message.
 fn decode_reply(mut bytes: &[u8]) -> Option<(u8, Option<String>)> {
-    take_head(&mut bytes).filter(|(kind, _)| *kind == LIST)?;
-    let (kind, code) = take_head(&mut bytes)?;
-    let code = u8::try_from(code).ok().filter(|_| kind == NUMBER).unwrap_or(255);
-    let len = take_head(&mut bytes).filter(|(kind, _)| *kind == TEXT).map(|(_, len)| len as usize);
-    Some((
-        code,
-        len.and_then(|len| bytes.get(..len)).map(|message| String::from_utf8_lossy(message).into()),
-    ))
+    take_head(&mut bytes).filter(|(major_type, _)| *major_type == LIST)?;
+    let (code_type, code) = take_head(&mut bytes)?;
+    let exit_code =
+        u8::try_from(code).ok().filter(|_| code_type == NUMBER).unwrap_or(SSH_FAILURE_EXIT_CODE);
+    let message_head = take_head(&mut bytes).filter(|(major_type, _)| *major_type == TEXT);
+    let message_bytes = message_head.and_then(|(_, len)| bytes.get(..len as usize));
+    Some((exit_code, message_bytes.map(|message| String::from_utf8_lossy(message).into())))
 }
 
 fn send_request(path: &Path, request: &[u8]) -> io::Result<(u8, Option<String>)> {
@@ -212,16 +237,19 @@ pub fn connect(path: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(short_path)
 }
 
+/// Sends a request with its length prefix, and returns the reply's exit code and error message.
 pub(crate) fn exchange(mut stream: UnixStream, request: &[u8]) -> io::Result<(u8, Option<String>)> {
-    let len = u32::try_from(request.len()).unwrap_or(u32::MAX);
-    let sent = stream.write_all(&[&len.to_le_bytes(), request].concat());
+    let request_len = u32::try_from(request.len()).unwrap_or(u32::MAX);
+    let send_result = stream.write_all(&[&request_len.to_le_bytes(), request].concat());
     // A shim may reject a request and close the socket before it has read everything. So read the
     // reply even if the write failed.
-    let mut len = [0; 4];
+    let mut reply_len = [0; 4];
     let mut body = Vec::new();
-    let read = stream.read_exact(&mut len).and_then(|()| {
-        stream.take(REPLY_BYTES_MAX.min(u32::from_le_bytes(len).into())).read_to_end(&mut body)
+    let read_result = stream.read_exact(&mut reply_len).and_then(|()| {
+        stream
+            .take(REPLY_BYTES_MAX.min(u32::from_le_bytes(reply_len).into()))
+            .read_to_end(&mut body)
     });
-    read.map_err(|error| sent.err().unwrap_or(error))?;
+    read_result.map_err(|error| send_result.err().unwrap_or(error))?;
     decode_reply(&body).ok_or_else(|| ErrorKind::InvalidData.into())
 }

@@ -6,7 +6,7 @@ mod call;
 mod metrics;
 mod record;
 
-use call::{ReportError, Report};
+use call::{Report, ReportError};
 use std::process::ExitCode;
 
 const USAGE: &str = "yard report [NAME=VALUE...] [--step N] [--total-steps N] \
@@ -15,61 +15,68 @@ const USAGE: &str = "yard report [NAME=VALUE...] [--step N] [--total-steps N] \
 fn main() -> ExitCode {
     let mut arguments =
         std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
-    let reported = match arguments.next().as_deref() {
+    let report_result = match arguments.next().as_deref() {
         Some("shim-dial") => return call::dial(arguments),
         Some("run-batches") => return batch::main(arguments),
         Some("report") => report(arguments),
-        _ => Err(usage("inside an image, the only available command is yard report".into())),
+        _ => Err(usage_error("inside an image, the only available command is yard report".into())),
     };
-    let Err(ReportError { exit, message, hint }) = reported else { return ExitCode::SUCCESS };
+    let Err(ReportError { exit: exit_code, message, hint }) = report_result else {
+        return ExitCode::SUCCESS;
+    };
     eprintln!("error: {message}");
     if !hint.is_empty() {
         eprintln!("  fix: {hint}");
     }
-    exit.into()
+    exit_code.into()
 }
 
-fn usage(message: String) -> ReportError {
+fn usage_error(message: String) -> ReportError {
     ReportError { exit: ReportError::USAGE, message, hint: USAGE }
 }
 
 fn report(mut arguments: impl Iterator<Item = String>) -> Result<(), ReportError> {
     let mut uri = None;
     let mut step = None;
-    let mut progress = false;
+    let mut is_progress_report = false;
     let mut wait_for_publish = false;
-    let mut values = Vec::new();
+    let mut metric_pairs = Vec::new();
     let mut total_steps = None;
     while let Some(argument) = arguments.next() {
-        let (flag, inline_value) =
-            argument.split_once('=').map_or((&*argument, None), |(name, text)| (name, Some(text)));
-        let mut value = || {
-            let value = inline_value.map(str::to_string).or_else(|| arguments.next());
-            value.ok_or_else(|| usage(format!("{flag} requires a value")))
+        let (flag, inline_value) = match argument.split_once('=') {
+            Some((flag, inline_value)) => (flag, Some(inline_value)),
+            None => (&*argument, None),
         };
-        let number = |text: String| {
-            text.parse().map_err(|_| usage(format!("{flag} {text} is not a valid number")))
+        let mut take_value = || {
+            let value = inline_value.map(str::to_string).or_else(|| arguments.next());
+            value.ok_or_else(|| usage_error(format!("{flag} requires a value")))
+        };
+        let parse_number = |text: String| {
+            text.parse().map_err(|_| usage_error(format!("{flag} {text} is not a valid number")))
         };
         match flag {
-            "--checkpoint" => uri = Some(value()?),
-            "--step" => step = Some(number(value()?)?),
-            "--total-steps" => total_steps = Some(number(value()?)?),
-            "--progress" => progress = true,
+            "--checkpoint" => uri = Some(take_value()?),
+            "--step" => step = Some(parse_number(take_value()?)?),
+            "--total-steps" => total_steps = Some(parse_number(take_value()?)?),
+            "--progress" => is_progress_report = true,
             "--wait" => wait_for_publish = true,
-            _ if !argument.starts_with('-') => values.push(argument.clone()),
-            _ => return Err(usage(format!("unknown argument {argument} for yard report"))),
+            _ if !argument.starts_with('-') => metric_pairs.push(argument.clone()),
+            _ => return Err(usage_error(format!("unknown argument {argument} for yard report"))),
         }
     }
     let checkpoint = uri.as_deref().zip(step);
-    let has_metrics = !values.is_empty() || total_steps.is_some();
-    let has_checkpoint_report = uri.is_some() || progress;
-    if uri.is_some() && (progress || step.is_none()) || !has_checkpoint_report && !has_metrics {
-        return Err(usage("pass NAME=VALUE, --checkpoint with --step, or --progress".into()));
+    let has_metrics = !metric_pairs.is_empty() || total_steps.is_some();
+    let has_checkpoint_report = uri.is_some() || is_progress_report;
+    let is_checkpoint_invalid = uri.is_some() && (is_progress_report || step.is_none());
+    let has_nothing_to_report = !has_checkpoint_report && !has_metrics;
+    if is_checkpoint_invalid || has_nothing_to_report {
+        return Err(usage_error("pass NAME=VALUE, --checkpoint with --step, or --progress".into()));
     }
-    // A rejected value must not cost the job its checkpoint.
-    let reported = if has_metrics { metrics::report(&values, step, total_steps) } else { Ok(()) };
+    // Report the checkpoint even if a metric is rejected, so that the job does not lose it.
+    let metrics_result =
+        if has_metrics { metrics::report(&metric_pairs, step, total_steps) } else { Ok(()) };
     if has_checkpoint_report {
-        call::report(Report { checkpoint, progress, wait_for_publish })?;
+        call::report(Report { checkpoint, progress: is_progress_report, wait_for_publish })?;
     }
-    reported
+    metrics_result
 }

@@ -1,4 +1,5 @@
-//! The messages of `call` as the shim decodes and encodes them.
+//! The messages between a job's processes and their shim, as the shim decodes and encodes them. The
+//! job's side is [`super::call`].
 
 use minicbor::{Decode, Encode};
 
@@ -31,7 +32,7 @@ pub struct JobReport {
     pub wait_for_publish: bool,
 }
 
-/// The program's exit code, or the reason why the request failed.
+/// The shim's reply: the program's exit code, or the reason why the request failed.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RshReply {
     /// The exit code; 255, as with `ssh`, if the program did not run.

@@ -18,7 +18,7 @@ pub fn report(
     total_steps: Option<u64>,
 ) -> Result<(), ReportError> {
     let mut fields = pairs.iter().map(|pair| field(pair)).collect::<Result<Vec<_>, _>>()?;
-    // A launcher such as torchrun numbers the processes that it starts itself.
+    // Prefer `RANK`, since a launcher such as torchrun numbers the processes that it starts itself.
     let rank = ["RANK", "YARD_RANK"].iter().find_map(|name| std::env::var(name).ok()?.parse().ok());
     for (key, number) in [("step", step), ("total_steps", total_steps), ("_rank", rank)] {
         fields.extend(number.map(|number| format!("\"{key}\":{number}")));
@@ -40,24 +40,26 @@ pub fn report(
     }
 }
 
+/// Converts a `NAME=VALUE` argument to a member of a JSON object.
 fn field(pair: &str) -> Result<String, ReportError> {
-    let usage = |message| ReportError {
+    let usage_error = |message| ReportError {
         exit: ReportError::USAGE,
         message,
         hint: "write a name and a number, as in: yard report loss=0.31 --step 400",
     };
     let (name, value) =
-        pair.rsplit_once('=').ok_or_else(|| usage(format!("{pair:?} is not NAME=VALUE")))?;
+        pair.rsplit_once('=').ok_or_else(|| usage_error(format!("{pair:?} is not NAME=VALUE")))?;
     let not_a_number =
-        |_| usage(format!("the value of {name} is {value:?}, which is not a number"));
+        |_| usage_error(format!("the value of {name} is {value:?}, which is not a number"));
     let number: f64 = value.trim().parse().map_err(not_a_number)?;
-    let escape = |c: char| match c {
-        '"' | '\\' | '\0'..' ' => format!("\\u{:04x}", u32::from(c)),
-        _ => c.into(),
+    let escape = |character: char| match character {
+        '"' | '\\' | '\0'..' ' => format!("\\u{:04x}", u32::from(character)),
+        _ => character.into(),
     };
     Ok(format!("\"{}\":{number:?}", name.trim().chars().map(escape).collect::<String>()))
 }
 
+/// Sends a line to the shim. Returns its error messages, which are empty if it accepted the line.
 fn exchange(socket: &Path, line: &str) -> io::Result<String> {
     let mut stream = connect(socket)?;
     stream.write_all(line.as_bytes())?;

@@ -24,30 +24,37 @@ mod tests {
 
     #[test]
     fn the_shim_decodes_the_hand_encoded_requests() {
-        let words: Vec<String> = [0, 23, 24, 256, 70_000].map(|len| "é".repeat(len)).into();
-        let dial = RshRequest { host: Some("n1".into()), arguments: words.clone(), report: None };
-        assert_eq!(minicbor::decode::<RshRequest>(&dial_request("n1", &words)).unwrap(), dial);
+        let arguments: Vec<String> = [0, 23, 24, 256, 70_000].map(|len| "é".repeat(len)).into();
+        let dial_message =
+            RshRequest { host: Some("n1".into()), arguments: arguments.clone(), report: None };
+        assert_eq!(
+            minicbor::decode::<RshRequest>(&dial_request("n1", &arguments)).unwrap(),
+            dial_message
+        );
         for checkpoint in [None, Some(("s3://a", u64::MAX))] {
             let report =
                 Report { checkpoint, progress: checkpoint.is_none(), wait_for_publish: true };
             let decoded: RshRequest = minicbor::decode(&report_request(report)).unwrap();
             let checkpoint = checkpoint.map(|(uri, step)| (uri.into(), step));
-            let sent = JobReport { checkpoint, progress: report.progress, wait_for_publish: true };
-            assert_eq!((decoded.host, decoded.report), (None, Some(sent)));
+            let expected =
+                JobReport { checkpoint, progress: report.progress, wait_for_publish: true };
+            assert_eq!((decoded.host, decoded.report), (None, Some(expected)));
         }
     }
 
     #[test]
     fn a_reply_is_received_even_if_the_request_was_not_fully_sent() {
-        for (code, problem) in [(255, Some("too long".repeat(40))), (0, None), (-1, None)] {
+        for (exit_code, error_message) in
+            [(255, Some("too long".repeat(40))), (0, None), (-1, None)]
+        {
             let (client, mut shim) = UnixStream::pair().unwrap();
-            let reply = wire::frame(&RshReply { code, problem: problem.clone() });
+            let reply = wire::frame(&RshReply { code: exit_code, problem: error_message.clone() });
             let shim_thread = std::thread::spawn(move || {
                 shim.read_exact(&mut [0; 4]).unwrap();
                 shim.write_all(&reply).unwrap();
             });
-            let code = u8::try_from(code).unwrap_or(255);
-            assert_eq!(exchange(client, &vec![0; 4 << 20]).unwrap(), (code, problem));
+            let exit_code = u8::try_from(exit_code).unwrap_or(255);
+            assert_eq!(exchange(client, &vec![0; 4 << 20]).unwrap(), (exit_code, error_message));
             shim_thread.join().unwrap();
         }
     }
@@ -58,15 +65,22 @@ mod tests {
         let path = directory.path().join("yard");
         // Copy in another process: a file cannot be executed while any thread or fork of this
         // process has it open for writing.
-        let from = concat!(env!("OUT_DIR"), "/helper");
-        assert!(std::process::Command::new("cp").arg(from).arg(&path).status().unwrap().success());
+        let built_helper = concat!(env!("OUT_DIR"), "/helper");
+        assert!(
+            std::process::Command::new("cp")
+                .arg(built_helper)
+                .arg(&path)
+                .status()
+                .unwrap()
+                .success()
+        );
         assert_eq!(crate::elf::needed(&path), Vec::<String>::new());
         let run = |arguments: &[&str]| {
             let mut command = std::process::Command::new(&path);
             command.env("YARD_SOCKET", "/none/sock").env("YARD_CHECKPOINT_DIR", directory.path());
             command.args(arguments).output().unwrap().status.code()
         };
-        for (arguments, code) in [
+        for (arguments, exit_code) in [
             (
                 &["report", "--checkpoint", "yard", "--step=3", "--wait"][..],
                 ReportError::UNREACHABLE,
@@ -75,7 +89,7 @@ mod tests {
             (&["report", "--checkpoint", "yard"], ReportError::USAGE),
             (&["ls"], ReportError::USAGE),
         ] {
-            assert_eq!(run(arguments), Some(code.into()), "{arguments:?}");
+            assert_eq!(run(arguments), Some(exit_code.into()), "{arguments:?}");
         }
     }
 }

@@ -3,105 +3,128 @@
 
 use super::cannot;
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
 
-/// One search of a directory tree.
+/// The state of one search of a directory tree.
 pub(super) struct Glob<'a> {
-    /// The pattern, by path component.
+    /// The pattern, split into its path components.
     pub(super) pattern: Vec<&'a str>,
-    /// A directory that is left out, as a canonical path.
+    /// A directory that is not searched, as a canonical path.
     pub(super) excluded: PathBuf,
-    /// The hidden entries, special files and symlinks to directories that were left out.
+    /// The number of hidden entries, special files and symlinks to directories that were skipped.
     pub(super) skipped: u64,
     /// Called with each matching file.
     pub(super) on_match: &'a mut dyn FnMut(&Path) -> io::Result<()>,
 }
 
 impl Glob<'_> {
-    /// Searches a directory whose entries may match the components at these positions. Each
-    /// directory is read once, so no file is found twice.
+    /// Searches a directory. `positions` are the indexes of the pattern components that its entries
+    /// may match; with `**` there can be several. Each directory is read once, so no file is found
+    /// twice.
     pub(super) fn search(
         &mut self,
         directory: &Path,
         mut positions: BTreeSet<usize>,
     ) -> io::Result<()> {
-        for (position, part) in self.pattern.iter().enumerate() {
-            if *part == "**" && positions.contains(&position) {
+        // `**` may match no directory at all, so the component after it applies here too.
+        for (position, component) in self.pattern.iter().enumerate() {
+            if *component == "**" && positions.contains(&position) {
                 positions.insert(position + 1);
             }
         }
-        let listing = fs::read_dir(Path::new(".").join(directory)).and_then(|entries| {
-            entries
-                .map(|entry| entry.and_then(|entry| Ok((entry.file_name(), entry.file_type()?))))
-                .collect()
-        });
-        let mut entries: Vec<_> = listing.map_err(cannot("list", directory))?;
-        entries.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        for (name, kind) in entries {
+        let mut entries = list_directory(directory).map_err(cannot("list", directory))?;
+        entries.sort_unstable_by(|(left_name, _), (right_name, _)| left_name.cmp(right_name));
+        for (name, file_type) in entries {
             let path = directory.join(&name);
             let name = name.to_string_lossy();
-            let is_directory = kind.is_dir() || kind.is_symlink() && path.is_dir();
-            let mut next = BTreeSet::new();
+            let is_directory = file_type.is_dir() || (file_type.is_symlink() && path.is_dir());
+            let mut next_positions = BTreeSet::new();
             let mut is_skipped = false;
             for &position in &positions {
-                let Some(&part) = self.pattern.get(position).filter(|part| matches(part, &name))
-                else {
+                let Some(&component) = self.pattern.get(position) else { continue };
+                if !matches(component, &name) {
                     continue;
-                };
-                let after = position + usize::from(part != "**");
-                let is_usable = (!name.starts_with('.') || part.starts_with('.'))
-                    && (kind.is_file() || kind.is_dir() || kind.is_symlink() && part != "**");
-                if is_directory == (after < self.pattern.len()) {
-                    is_skipped |= !is_usable;
-                    next.extend(is_usable.then_some(after));
+                }
+                let is_recursive = component == "**";
+                let next_position = if is_recursive { position } else { position + 1 };
+                let is_hidden = name.starts_with('.') && !component.starts_with('.');
+                let is_allowed_type = file_type.is_file()
+                    || file_type.is_dir()
+                    || (file_type.is_symlink() && !is_recursive);
+                // A file must match the last component, and a directory an earlier one.
+                let needs_directory = next_position < self.pattern.len();
+                if is_directory != needs_directory {
+                    continue;
+                }
+                if is_allowed_type && !is_hidden {
+                    next_positions.insert(next_position);
+                } else {
+                    is_skipped = true;
                 }
             }
-            if next.is_empty() {
+            if next_positions.is_empty() {
                 self.skipped += u64::from(is_skipped);
             } else if !is_directory {
                 (self.on_match)(&path)?;
             } else if fs::canonicalize(&path)? != self.excluded {
-                self.search(&path, next)?;
+                self.search(&path, next_positions)?;
             }
         }
         Ok(())
     }
 }
 
+/// The names and types of a directory's entries. An empty path stands for the working directory.
+fn list_directory(directory: &Path) -> io::Result<Vec<(OsString, fs::FileType)>> {
+    let mut entries = Vec::new();
+    for entry in fs::read_dir(Path::new(".").join(directory))? {
+        let entry = entry?;
+        entries.push((entry.file_name(), entry.file_type()?));
+    }
+    Ok(entries)
+}
+
 /// Whether a name matches one component of a pattern.
 pub(super) fn matches(mut pattern: &str, mut name: &str) -> bool {
-    // After a mismatch, the last star takes one more character.
-    let mut star = None;
-    while let Some(c) = name.chars().next() {
-        if let Some(rest) = pattern.strip_prefix('*') {
-            (pattern, star) = (rest, Some((rest, name)));
-        } else if let Some(rest) = match_one(pattern, c) {
-            (pattern, name) = (rest, &name[c.len_utf8()..]);
+    // The pattern after the last `*`, and the part of the name that this `*` has not consumed.
+    let mut last_star = None;
+    while let Some(character) = name.chars().next() {
+        if let Some(pattern_after_star) = pattern.strip_prefix('*') {
+            pattern = pattern_after_star;
+            last_star = Some((pattern, name));
+        } else if let Some(remaining_pattern) = match_one(pattern, character) {
+            pattern = remaining_pattern;
+            name = &name[character.len_utf8()..];
         } else {
-            let Some((rest, from)) = star else { return false };
-            (pattern, name) = (rest, &from[from.ceil_char_boundary(1)..]);
-            star = Some((pattern, name));
+            // Backtrack: the last `*` consumes one more character.
+            let Some((pattern_after_star, name_after_star)) = last_star else { return false };
+            pattern = pattern_after_star;
+            name = &name_after_star[name_after_star.ceil_char_boundary(1)..];
+            last_star = Some((pattern, name));
         }
     }
     pattern.bytes().all(|byte| byte == b'*')
 }
 
-/// If the first element of a pattern matches `c`, returns the rest of the pattern.
-fn match_one(pattern: &str, c: char) -> Option<&str> {
+/// If the first element of a pattern (a literal, `?` or a `[...]` class) matches `character`,
+/// returns the rest of the pattern.
+fn match_one(pattern: &str, character: char) -> Option<&str> {
     let Some((class, rest)) = pattern.strip_prefix('[').and_then(|tail| tail.split_once(']'))
     else {
-        return pattern.strip_prefix(['?', c]);
+        return pattern.strip_prefix(['?', character]);
     };
-    let negated = class.strip_prefix(['!', '^']);
-    let mut members = negated.unwrap_or(class).chars();
+    let negated_class = class.strip_prefix(['!', '^']);
+    let mut members = negated_class.unwrap_or(class).chars();
     let mut is_member = false;
     while let Some(low) = members.next() {
         let is_range = members.as_str().len() > 1 && members.as_str().starts_with('-');
-        is_member |= (low..=if is_range { members.nth(1)? } else { low }).contains(&c);
+        let high = if is_range { members.nth(1)? } else { low };
+        is_member |= (low..=high).contains(&character);
     }
-    (is_member != negated.is_some()).then_some(rest)
+    (is_member != negated_class.is_some()).then_some(rest)
 }

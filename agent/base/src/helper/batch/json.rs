@@ -1,5 +1,5 @@
-//! Validates JSON and splits it into its parts, which are passed on as text. Like Python, it
-//! accepts `NaN` and `Infinity`.
+//! Validates JSON text, and splits it into its top-level members or elements without decoding them.
+//! Like Python, it accepts `NaN` and `Infinity`.
 
 const DEPTH_MAX: usize = 128;
 const SPACE: [char; 4] = [' ', '\t', '\r', '\n'];
@@ -10,7 +10,8 @@ pub(super) struct Part<'a> {
     pub(super) value: &'a str,
 }
 
-/// The parts of an object or array; a scalar has none. `None` if the text is not valid JSON.
+/// The top-level parts of an object or array; empty for a scalar. `None` if the text is not valid
+/// JSON.
 pub(super) fn parts(text: &str) -> Option<Vec<Part<'_>>> {
     let mut rest = text;
     let mut parts = Vec::new();
@@ -18,68 +19,78 @@ pub(super) fn parts(text: &str) -> Option<Vec<Part<'_>>> {
     rest.trim_start_matches(SPACE).is_empty().then_some(parts)
 }
 
-/// Whether a valid text has a number that strict parsers reject.
+/// Whether valid JSON text contains `NaN` or an infinity, which strict parsers reject.
 pub(super) fn has_non_finite(text: &str) -> bool {
-    (text.contains("NaN") || text.contains("Infinity"))
-        && (text.starts_with(['N', 'I', '-'])
-            || parts(text).into_iter().flatten().any(|part| has_non_finite(part.value)))
+    if !text.contains("NaN") && !text.contains("Infinity") {
+        return false;
+    }
+    // The match may be inside a string, so search for it as a bare value.
+    let is_bare_number = text.starts_with(['N', 'I', '-']);
+    is_bare_number || parts(text).into_iter().flatten().any(|part| has_non_finite(part.value))
 }
 
 /// Encodes a text as a JSON string.
 pub(super) fn quote(text: &str) -> String {
     let mut json = String::with_capacity(text.len() + 2);
     json.push('"');
-    for c in text.chars() {
-        match c {
-            '"' | '\\' => json.extend(['\\', c]),
-            // Some readers treat the last three as line breaks.
+    for character in text.chars() {
+        match character {
+            '"' | '\\' => json.extend(['\\', character]),
+            // Escape control characters, and three more that some readers treat as line breaks.
             '\0'..' ' | '\u{85}' | '\u{2028}' | '\u{2029}' => {
-                json.push_str(&format!("\\u{:04x}", u32::from(c)))
+                json.push_str(&format!("\\u{:04x}", u32::from(character)))
             }
-            _ => json.push(c),
+            _ => json.push(character),
         }
     }
     json + "\""
 }
 
-/// Consumes one value, and returns its text.
+/// Consumes one value from `rest`, and returns its text. At depth 0, adds the value's members or
+/// elements to `parts`.
 fn value<'a>(rest: &mut &'a str, depth: usize, parts: &mut Vec<Part<'a>>) -> Option<&'a str> {
-    let start = rest.trim_start_matches(SPACE);
-    let close = match start.bytes().next()? {
+    let text = rest.trim_start_matches(SPACE);
+    let closing_bracket = match text.bytes().next()? {
         b'{' if depth < DEPTH_MAX => '}',
         b'[' if depth < DEPTH_MAX => ']',
-        first => {
-            let len = if first == b'"' { string_len(start) } else { literal_len(start) }?;
-            *rest = &start[len..];
-            return Some(&start[..len]);
+        first_byte => {
+            let len = if first_byte == b'"' { string_len(text) } else { literal_len(text) }?;
+            *rest = &text[len..];
+            return Some(&text[..len]);
         }
     };
-    *rest = &start[1..];
+    *rest = &text[1..];
     let mut is_first = true;
-    while consume(rest, close).is_none() {
+    while consume(rest, closing_bracket).is_none() {
         if !std::mem::take(&mut is_first) {
             consume(rest, ',')?;
         }
         let mut key = "";
-        if close == '}' {
+        if closing_bracket == '}' {
+            // A key must be a string; `DEPTH_MAX` rules out objects and arrays.
             key = value(rest, DEPTH_MAX, parts).filter(|key| key.starts_with('"'))?;
             consume(rest, ':')?;
         }
         let value = value(rest, depth + 1, parts)?;
-        parts.extend((depth == 0).then_some(Part { key, value }));
+        if depth == 0 {
+            parts.push(Part { key, value });
+        }
     }
-    Some(&start[..start.len() - rest.len()])
+    Some(&text[..text.len() - rest.len()])
 }
 
+/// Consumes whitespace and `token`; `None` if the token does not come next.
 fn consume(rest: &mut &str, token: char) -> Option<()> {
-    rest.trim_start_matches(SPACE).strip_prefix(token).map(|after| *rest = after)
+    rest.trim_start_matches(SPACE).strip_prefix(token).map(|after_token| *rest = after_token)
 }
 
+/// The length of the JSON string that `text` starts with, including its quotes; `None` if it is
+/// invalid.
 fn string_len(text: &str) -> Option<usize> {
-    let mut at = 1;
+    let mut offset = 1;
     loop {
-        at += match &text.as_bytes()[at..] {
-            [b'"', ..] => return Some(at + 1),
+        offset += match &text.as_bytes()[offset..] {
+            [b'"', ..] => return Some(offset + 1),
             [b'\\', b'u', hex @ ..] if hex.get(..4)?.iter().all(u8::is_ascii_hexdigit) => 6,
             [b'\\', escaped, ..] if br#""\/bfnrt"#.contains(escaped) => 2,
             [] | [b'\\' | 0..0x20, ..] => return None,
@@ -88,6 +99,7 @@ fn string_len(text: &str) -> Option<usize> {
     }
 }
 
+/// The length of the number or keyword that `text` starts with; `None` if it is invalid.
 fn literal_len(text: &str) -> Option<usize> {
     let len = text
         .bytes()
@@ -97,11 +109,11 @@ fn literal_len(text: &str) -> Option<usize> {
     let unsigned = literal.strip_prefix('-').unwrap_or(literal);
     let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
     let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
-    let groups = [integer, fraction, exponent.strip_prefix(['+', '-']).unwrap_or(exponent)];
-    let is_number = groups
-        .iter()
-        .all(|digits| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()))
-        && (integer == "0" || !integer.starts_with('0'));
-    (is_number || unsigned == "Infinity" || ["true", "false", "null", "NaN"].contains(&literal))
-        .then_some(len)
+    let digit_groups = [integer, fraction, exponent.strip_prefix(['+', '-']).unwrap_or(exponent)];
+    let is_digits =
+        |group: &&str| !group.is_empty() && group.bytes().all(|byte| byte.is_ascii_digit());
+    let has_leading_zero = integer != "0" && integer.starts_with('0');
+    let is_number = digit_groups.iter().all(is_digits) && !has_leading_zero;
+    let is_keyword = unsigned == "Infinity" || ["true", "false", "null", "NaN"].contains(&literal);
+    (is_number || is_keyword).then_some(len)
 }

@@ -27,14 +27,17 @@ use store::Store;
 struct Settings {
     socket: PathBuf,
     job: u64,
+    /// The job's `batch.items`: a directory, a glob pattern or a manifest.
     items: String,
     output: PathBuf,
     size: u32,
+    /// How often an item that fails on its own is tried again.
     retries: u32,
+    /// How long the program may take to reply to one request.
     timeout: Duration,
 }
 
-/// Runs the program with the arguments after its name.
+/// Runs the worker with the arguments that follow `run-batches`.
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let outcome =
         parse_settings(&mut arguments).and_then(|settings| work(&settings, arguments.collect()));
@@ -56,32 +59,28 @@ fn parse_settings(arguments: &mut impl Iterator<Item = String>) -> io::Result<Se
 }
 
 /// The worker's main loop. Sends the shim `LISTED FAILED`, the counts of listed and failed items,
-/// and receives `LIST UNIT`, the list's id and the next unit of work. Returns when the unit is
-/// `exit`.
+/// and receives `LIST UNIT`, the id of the item list and the next unit of work. A unit is `list`,
+/// `merge`, the number of a batch, or `exit`, which ends the loop.
 fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let shim = connect(&settings.socket)?;
-    let mut grants = BufReader::new(&shim).lines();
+    let mut shim_lines = BufReader::new(&shim).lines();
     // Start the program first, so that it loads its model while the items are listed.
     let mut program = Program::start(command, settings.timeout)?;
     let mut scorer = Scorer::new(settings.retries, |items: &[String]| program.score(items));
-    let mut listed = 0;
-    let mut failed = 0;
-    let mut has_warned = false;
+    let mut listed_count = 0;
+    let mut failed_count = 0;
+    let mut has_warned_of_non_finite = false;
     loop {
-        let sent = (&shim).write_all(format!("{listed} {failed}\n").as_bytes());
-        let line = sent.ok().and_then(|()| grants.next()?.ok()).unwrap_or_default();
-        let (list, unit) =
+        let send_result = (&shim).write_all(format!("{listed_count} {failed_count}\n").as_bytes());
+        let line = send_result.ok().and_then(|()| shim_lines.next()?.ok()).unwrap_or_default();
+        let (list_id, unit) =
             line.split_once(' ').ok_or_else(|| error("the worker is being stopped"))?;
-        let store = Store::new(&settings.output, settings.job, list, settings.size);
-        let mut score = |batch| {
+        let store = Store::new(&settings.output, settings.job, list_id, settings.size);
+        let mut score_batch = |batch| {
             let outcomes = scorer.score(&store.items(batch)?, &|| store.samples())?;
-            if !has_warned
-                && outcomes
-                    .iter()
-                    .flat_map(|outcome| &outcome.result)
-                    .any(|result| json::has_non_finite(result))
-            {
-                has_warned = true;
+            let mut results = outcomes.iter().flat_map(|outcome| &outcome.result);
+            if !has_warned_of_non_finite && results.any(|result| json::has_non_finite(result)) {
+                has_warned_of_non_finite = true;
                 warn(
                     "batch: some results contain NaN or Infinity, which strict JSON parsers reject",
                 );
@@ -90,9 +89,9 @@ fn work(settings: &Settings, command: Vec<String>) -> io::Result<()> {
         };
         match unit {
             "exit" => break,
-            "list" => listed = store.list(&settings.items)?,
-            "merge" => failed = store.merge(&mut score)?,
-            batch => failed += score(parse(Some(batch.into()))?)?,
+            "list" => listed_count = store.list(&settings.items)?,
+            "merge" => failed_count = store.merge(&mut score_batch)?,
+            batch => failed_count += score_batch(parse(Some(batch.into()))?)?,
         }
     }
     program.finish();
@@ -121,12 +120,13 @@ fn error(text: impl Into<String>) -> io::Error {
     io::Error::other(text.into())
 }
 
-/// Adds the operation and the path to an error.
+/// Returns a function that rewrites an error as "cannot VERB PATH: CAUSE".
 fn cannot<'a>(verb: &'a str, path: &'a Path) -> impl Fn(io::Error) -> io::Error + 'a {
     move |cause| io::Error::new(cause.kind(), format!("cannot {verb} {}: {cause}", path.display()))
 }
 
 /// The beginning of a text, for a message.
 fn excerpt(text: &str) -> &str {
-    &text[..text.floor_char_boundary(300)]
+    const EXCERPT_BYTES_MAX: usize = 300;
+    &text[..text.floor_char_boundary(EXCERPT_BYTES_MAX)]
 }

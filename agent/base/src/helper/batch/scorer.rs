@@ -1,4 +1,4 @@
-//! Isolates the bad items of a batch by bisection.
+//! Scores a batch, and isolates its bad items by bisection.
 //!
 //! **Invariant:** an item is listed as failed only if the program then scores another one. So a
 //! broken program or node fails the worker, instead of marking all items as failed.
@@ -7,7 +7,7 @@ use super::program::Reply;
 use super::{error, excerpt, log};
 use std::io;
 
-/// An item with its result, or with the reason for its failure. All are JSON.
+/// An item with its result, or with the reason for its failure. Each string is JSON.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Outcome {
     pub(super) item: String,
@@ -18,26 +18,28 @@ pub(super) struct Outcome {
 type Samples<'a> = dyn Fn() -> io::Result<Vec<String>> + 'a;
 
 pub(super) struct Scorer<F> {
+    /// How often an item that fails on its own is tried again.
     retries: u32,
+    /// Sends items to the program, and returns its reply.
     program: F,
-    /// An item that this worker has scored.
+    /// An item that the program has scored successfully. It tests whether the program still works.
     known_good: Option<String>,
 }
 
 impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
-    pub(super) fn new(retries: u32, program: F) -> Scorer<F> {
-        Scorer { retries, program, known_good: None }
+    pub(super) fn new(retries: u32, call_program: F) -> Scorer<F> {
+        Scorer { retries, program: call_program, known_good: None }
     }
 
     /// Scores items, and returns one outcome per item, in order.
     pub(super) fn score(
         &mut self,
         items: &[String],
-        samples: &Samples<'_>,
+        sample_items: &Samples<'_>,
     ) -> io::Result<Vec<Outcome>> {
         let mut reply = (self.program)(items)?;
         if let (Err(reason), None) = (&reply, &self.known_good) {
-            self.check_program(reason, samples)?;
+            self.check_program(reason, sample_items)?;
         }
         for _ in 0..self.retries {
             if reply.is_err() && items.len() == 1 {
@@ -51,28 +53,32 @@ impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
                 Ok(pairs.map(|(item, result)| Outcome { item, result: Ok(result) }).collect())
             }
             (Err(reason), [item]) => {
-                self.check_program(&reason, samples)?;
+                self.check_program(&reason, sample_items)?;
                 log(format_args!("item {} failed: {}", excerpt(item), excerpt(&reason)));
                 Ok(vec![Outcome { item: item.clone(), result: Err(reason) }])
             }
             (Err(reason), _) => {
                 log(format_args!("retrying {} items in halves: {}", items.len(), excerpt(&reason)));
-                let (first, second) = items.split_at(items.len() / 2);
-                let mut outcomes = self.score(first, samples)?;
-                outcomes.extend(self.score(second, samples)?);
+                let (first_half, second_half) = items.split_at(items.len() / 2);
+                let mut outcomes = self.score(first_half, sample_items)?;
+                outcomes.extend(self.score(second_half, sample_items)?);
                 Ok(outcomes)
             }
         }
     }
 
-    fn check_program(&mut self, reason: &str, samples: &Samples<'_>) -> io::Result<()> {
-        let known = Vec::from_iter(self.known_good.take());
-        if self.scores_any(known)? || self.scores_any(samples()?)? {
+    /// Fails unless the program can still score some item: the known good one, or a sample.
+    /// `reason` is the failure that prompted the check.
+    fn check_program(&mut self, reason: &str, sample_items: &Samples<'_>) -> io::Result<()> {
+        let known_good_items = Vec::from_iter(self.known_good.take());
+        if self.scores_any(known_good_items)? || self.scores_any(sample_items()?)? {
             return Ok(());
         }
         Err(error(format!("the program fails on every item that was tried: {}", excerpt(reason))))
     }
 
+    /// Tries the items one at a time until one succeeds, and stores it as the known good item.
+    /// Returns whether one succeeded.
     fn scores_any(&mut self, items: Vec<String>) -> io::Result<bool> {
         for item in items {
             if (self.program)(std::slice::from_ref(&item))?.is_ok() {

@@ -1,15 +1,16 @@
-//! The files of a batch scoring job, below its output directory:
+//! The files of a batch scoring job, below its output directory. `JOB` is the job's id, and `LIST`
+//! the id of its item list:
 //!
 //! ```text
-//! .yard-JOB/LIST/items      an item per line
-//! .yard-JOB/LIST/index      the number of items, then the offset of each batch in that file
+//! .yard-JOB/LIST/items      one item per line
+//! .yard-JOB/LIST/index      the number of items, then the offset of each batch in `items`
 //! .yard-JOB/LIST/K/BATCH    the results of a batch; K is BATCH / 1000
-//! .yard-JOB/LIST/merging    marks results.jsonl as this job's
+//! .yard-JOB/LIST/merging    shows that this job, and no other, wrote results.jsonl
 //! results.jsonl, failed.jsonl
 //! ```
 //!
 //! **Invariant:** the merge checks each batch, and scores it again if it is missing or incomplete.
-//! So the result depends neither on locks nor on what a lost node had uploaded.
+//! So the result depends neither on locks nor on which of a lost node's writes reached the storage.
 
 use super::scorer::Outcome;
 use super::{cannot, error, items, json, log};
@@ -21,20 +22,22 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const ITEMS_MAX: u32 = 10_000_000;
-/// Each batch is a file, and an entry in the cluster's log.
+/// Limits the cost of a job: each batch takes a file, and an entry in the cluster's Raft log.
 const BATCHES_MAX: u32 = 1_000_000;
 const BATCH_BYTES_MAX: u64 = 256 << 20;
-/// Items that are tried before a program counts as broken.
+/// The number of items that are tried before a program counts as broken.
 const SAMPLES: u32 = 8;
-/// How long a file of another node may take to appear. NFS caches directories for up to a minute.
+/// How long a file that another node wrote may take to appear. NFS caches directories for up to a
+/// minute.
 const VISIBILITY: Duration = Duration::from_secs(90);
+/// The start of a result line for a failed item.
 const FAILED: &str = "{\"error\":";
 
 pub(super) struct Store {
     results: PathBuf,
-    /// The job's hidden directory.
+    /// The job's hidden directory, `.yard-JOB`.
     root: PathBuf,
-    /// The directory of its list of items.
+    /// The directory of the job's item list.
     list: PathBuf,
     size: u32,
     /// The deadline for files from other nodes to appear.
@@ -42,29 +45,42 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn new(output: &Path, job: u64, list: &str, size: u32) -> Store {
-        let root = output.join(format!(".yard-{job}"));
-        let results = output.join("results.jsonl");
-        Store { results, list: root.join(list), root, size, deadline: Instant::now() + VISIBILITY }
+    pub(super) fn new(output_dir: &Path, job_id: u64, list_id: &str, batch_size: u32) -> Store {
+        let job_dir = output_dir.join(format!(".yard-{job_id}"));
+        let results_path = output_dir.join("results.jsonl");
+        Store {
+            results: results_path,
+            list: job_dir.join(list_id),
+            root: job_dir,
+            size: batch_size,
+            deadline: Instant::now() + VISIBILITY,
+        }
     }
 
-    /// Lists the items, and returns their number.
+    /// Reads the items of `source`, and writes the `items` and `index` files. Returns the number of
+    /// items.
     pub(super) fn list(&self, source: &str) -> io::Result<u32> {
         self.check_no_results()?;
         // A job of another cluster may have had the same job and list ids.
         let _ = fs::remove_dir_all(&self.list);
-        let mut offsets = vec![0];
-        let mut end = 0;
-        let mut count = 0;
+        // The first entry of the index is a placeholder for the number of items.
+        let mut index_entries = vec![0];
+        let mut items_bytes = 0u64;
+        let mut count = 0u32;
         self.write(&self.list.join("items"), |file| {
-            items::read(source, &self.results.with_file_name(""), &mut |item| {
-                offsets.extend((count % self.size == 0).then_some(end));
-                (end, count) = (end + item.len() as u64 + 1, count + 1);
+            items::read(source, &self.output_dir(), &mut |item| {
+                let starts_batch = count % self.size == 0;
+                if starts_batch {
+                    index_entries.push(items_bytes);
+                }
+                items_bytes += item.len() as u64 + 1;
+                count += 1;
+                let batch_offset = index_entries[index_entries.len() - 1];
                 if count > ITEMS_MAX {
                     Err(error(format!("{source} has over {ITEMS_MAX} items; use several jobs")))
                 } else if count.div_ceil(self.size) > BATCHES_MAX {
                     Err(error(format!("{source} has over {BATCHES_MAX} batches; raise batch.size")))
-                } else if end - offsets[offsets.len() - 1] > BATCH_BYTES_MAX {
+                } else if items_bytes - batch_offset > BATCH_BYTES_MAX {
                     Err(error("a batch exceeds 256 MiB; lower batch.size"))
                 } else {
                     writeln!(file, "{item}")
@@ -72,13 +88,13 @@ impl Store {
             })
         })?;
         if count == 0 {
-            let fix =
+            let hint =
                 if source.contains('{') { "patterns cannot have braces" } else { "check the path" };
-            return Err(error(format!("batch.items, {source}, has no items; {fix}")));
+            return Err(error(format!("batch.items, {source}, has no items; {hint}")));
         }
-        offsets[0] = count.into();
+        index_entries[0] = count.into();
         self.write(&self.list.join("index"), |file| {
-            offsets.iter().try_for_each(|offset| file.write_all(&offset.to_le_bytes()))
+            index_entries.iter().try_for_each(|entry| file.write_all(&entry.to_le_bytes()))
         })?;
         Ok(count)
     }
@@ -87,21 +103,24 @@ impl Store {
     pub(super) fn items(&self, batch: u32) -> io::Result<Vec<String>> {
         let mut file = self.open("items")?;
         let len = self.len(batch, self.count()?);
+        // The index starts with the number of items, so the offset of a batch is one entry later.
         file.seek(SeekFrom::Start(self.index(batch + 1)?))?;
         let items: Vec<_> = BufReader::new(file).lines().take(len).collect::<io::Result<_>>()?;
-        let truncated = || error(format!("the list in {} is truncated", self.list.display()));
-        Some(items).filter(|items| items.len() == len).ok_or_else(truncated)
+        if items.len() != len {
+            return Err(error(format!("the list in {} is truncated", self.list.display())));
+        }
+        Ok(items)
     }
 
-    /// Sample items from across the whole list.
+    /// Up to `SAMPLE_COUNT` items, spread evenly over the whole list.
     pub(super) fn samples(&self) -> io::Result<Vec<String>> {
         let count = self.count()?;
         let positions = (0..count).rev().step_by(count.div_ceil(SAMPLES) as usize);
-        positions
-            .map(|position| {
-                Ok(self.items(position / self.size)?.swap_remove((position % self.size) as usize))
-            })
-            .collect()
+        let item_at = |position: u32| -> io::Result<String> {
+            let mut batch_items = self.items(position / self.size)?;
+            Ok(batch_items.swap_remove((position % self.size) as usize))
+        };
+        positions.map(item_at).collect()
     }
 
     /// Stores the outcomes of a batch. Returns the number of failed items.
@@ -115,77 +134,88 @@ impl Store {
         Ok(outcomes.iter().filter(|outcome| outcome.result.is_err()).count() as u32)
     }
 
-    /// Writes the final files, and deletes the others. Returns the number of failed items.
-    pub(super) fn merge(&self, score: &mut dyn FnMut(u32) -> io::Result<u32>) -> io::Result<u32> {
-        let marker = self.list.join("merging");
-        let index = self.list.join("index");
-        // An earlier attempt may have been lost after its merge.
-        let is_merged = self.results.exists() && (marker.exists() || !index.exists());
+    /// Merges the batches into `results.jsonl` and `failed.jsonl`, and deletes the job's hidden
+    /// directory. `score_batch` scores a batch again. Returns the number of failed items.
+    pub(super) fn merge(
+        &self,
+        score_batch: &mut dyn FnMut(u32) -> io::Result<u32>,
+    ) -> io::Result<u32> {
+        let marker_path = self.list.join("merging");
+        let index_path = self.list.join("index");
+        // An earlier attempt may have finished the merge, and been lost before it could report
+        // that.
+        let is_merged = self.results.exists() && (marker_path.exists() || !index_path.exists());
         if !is_merged {
             let count = self.count()?;
             self.write(&self.results, |file| {
                 for batch in 0..count.div_ceil(self.size) {
-                    file.write_all(&self.read_batch_results(batch, count, score)?)?;
+                    file.write_all(&self.read_batch_results(batch, count, score_batch)?)?;
                 }
                 self.check_no_results()?;
-                fs::write(&marker, "")
+                fs::write(&marker_path, "")
             })?;
         }
-        let mut failed = 0;
+        let mut failed_count = 0;
         self.write(&self.results.with_file_name("failed.jsonl"), |file| {
             for line in BufReader::new(File::open(&self.results)?).lines() {
                 let line = line?;
-                if let Some([_, item]) =
-                    line.starts_with(FAILED).then(|| json::parts(&line)).flatten().as_deref()
+                if line.starts_with(FAILED)
+                    && let Some([_error, item]) = json::parts(&line).as_deref()
                 {
                     writeln!(file, "{}", item.value)?;
-                    failed += 1;
+                    failed_count += 1;
                 }
             }
             Ok(())
         })?;
-        // Some FUSE file systems cannot flush a directory.
-        let _ =
-            File::open(self.results.with_file_name("")).and_then(|directory| directory.sync_all());
-        let _ = fs::remove_file(index);
+        // Errors are ignored, since some FUSE file systems cannot flush a directory.
+        let _ = File::open(self.output_dir()).and_then(|directory| directory.sync_all());
+        let _ = fs::remove_file(index_path);
         let _ = fs::remove_dir_all(&self.root).map_err(cannot("delete", &self.root)).map_err(log);
-        Ok(failed)
+        Ok(failed_count)
     }
 
+    /// Reads the result lines of a batch. If they are missing or incomplete, scores the batch
+    /// first.
     fn read_batch_results(
         &self,
         batch: u32,
-        count: u32,
-        score: &mut dyn FnMut(u32) -> io::Result<u32>,
+        item_count: u32,
+        score_batch: &mut dyn FnMut(u32) -> io::Result<u32>,
     ) -> io::Result<Vec<u8>> {
         let path = self.batch_path(batch);
         let is_complete = |bytes: &Vec<u8>| {
-            bytes.iter().filter(|byte| **byte == b'\n').count() == self.len(batch, count)
-                && !bytes.contains(&0)
+            let line_count = bytes.iter().filter(|byte| **byte == b'\n').count();
+            // A lost write can leave zeros in the file.
+            line_count == self.len(batch, item_count) && !bytes.contains(&0)
         };
         if let Some(bytes) = self.retry_until_visible(|| fs::read(&path)).ok().filter(is_complete) {
             return Ok(bytes);
         }
         log(format_args!("scoring batch {batch} again: its results are missing or incomplete"));
-        score(batch)?;
+        score_batch(batch)?;
         fs::read(&path).map_err(cannot("read", &path))
     }
 
     fn check_no_results(&self) -> io::Result<()> {
-        let fix = "move it away, or choose another batch.output";
+        let hint = "move it away, or choose another batch.output";
         if self.results.exists() {
-            return Err(error(format!("{} already exists; {fix}", self.results.display())));
+            return Err(error(format!("{} already exists; {hint}", self.results.display())));
         }
         Ok(())
+    }
+
+    fn output_dir(&self) -> PathBuf {
+        self.results.with_file_name("")
     }
 
     fn batch_path(&self, batch: u32) -> PathBuf {
         self.list.join(format!("{}/{batch}", batch / 1_000))
     }
 
-    /// The number of items in a batch, if the list has `count` items.
-    fn len(&self, batch: u32, count: u32) -> usize {
-        self.size.min(count.saturating_sub(batch * self.size)) as usize
+    /// The number of items in a batch, if the list has `item_count` items.
+    fn len(&self, batch: u32, item_count: u32) -> usize {
+        self.size.min(item_count.saturating_sub(batch * self.size)) as usize
     }
 
     fn count(&self) -> io::Result<u32> {
@@ -207,12 +237,13 @@ impl Store {
                 self.results.display()
             )));
         }
-        let fix = "batch.output must be on a volume or share that all nodes mount";
-        let opened = self.retry_until_visible(|| File::open(&path)).map_err(cannot("read", &path));
-        opened.map_err(|cause| error(format!("{cause}; {fix}")))
+        let hint = "batch.output must be on a volume or share that all nodes mount";
+        let open_result =
+            self.retry_until_visible(|| File::open(&path)).map_err(cannot("read", &path));
+        open_result.map_err(|cause| error(format!("{cause}; {hint}")))
     }
 
-    /// Retries while a file does not exist.
+    /// Retries `read` while its file does not exist, until the visibility deadline.
     fn retry_until_visible<T>(&self, read: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
             match read() {
@@ -227,14 +258,15 @@ impl Store {
         }
     }
 
-    /// Writes a file under a unique name and renames it, since a replaced attempt may write it too.
+    /// Writes a file under a unique name and then renames it, since a superseded attempt may still
+    /// be writing the same file.
     fn write(
         &self,
         path: &Path,
         fill: impl FnOnce(&mut BufWriter<File>) -> io::Result<()>,
     ) -> io::Result<()> {
         let temporary = self.root.join(format!("{:x}.tmp", RandomState::new().hash_one(path)));
-        let write = || {
+        let write_and_rename = || {
             fs::create_dir_all(&self.root)?;
             fs::create_dir_all(path.with_file_name(""))?;
             let mut file = BufWriter::with_capacity(1 << 16, File::create(&temporary)?);
@@ -242,8 +274,9 @@ impl Store {
             file.into_inner()?.sync_all()?;
             fs::rename(&temporary, path)
         };
-        write().map_err(|cause| {
+        write_and_rename().map_err(|cause| {
             let _ = fs::remove_file(&temporary);
+            // Errors from `fill` that are not OS errors already have a complete message.
             if cause.raw_os_error().is_some() { cannot("write", path)(cause) } else { cause }
         })
     }

@@ -9,27 +9,30 @@ fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
     range.map(|number| number.to_string()).collect()
 }
 
+/// The items of `source` below `root`, joined by spaces, with paths relative to `root`.
 fn list(root: &Path, source: &str) -> Result<String, String> {
-    let mut listed = Vec::new();
+    let mut listed_items = Vec::new();
     let prefix = format!("{}/", root.display());
     fs::create_dir_all(root.join("out")).unwrap();
-    let read = items::read(&format!("{prefix}{source}"), &root.join("out"), &mut |item| {
-        listed.push(item.replace(&prefix, ""));
+    let read_result = items::read(&format!("{prefix}{source}"), &root.join("out"), &mut |item| {
+        listed_items.push(item.replace(&prefix, ""));
         Ok(())
     });
-    read.map(|()| listed.join(" ")).map_err(|error| error.to_string())
+    read_result.map(|()| listed_items.join(" ")).map_err(|error| error.to_string())
 }
 
 #[test]
 fn json_validation_agrees_with_serde() {
     let tokens =
         ["{", "}", "[", "]", ",", "\"é\":", "\"", "\\", "0", "1", "-", ".", "e", "null", " "];
-    for mut code in 0..tokens.len().pow(5) / 7 {
-        code *= 7;
-        let text: String =
-            (0..5).map(|at| tokens[code / tokens.len().pow(at) % tokens.len()]).collect();
-        let expected = serde_json::from_str::<serde_json::Value>(&text).is_ok();
-        assert_eq!(json::parts(&text).is_some(), expected, "{text}");
+    // Every seventh sequence of five tokens. Each digit of its number selects a token.
+    for sample in 0..tokens.len().pow(5) / 7 {
+        let sequence_number = sample * 7;
+        let token_at =
+            |position: u32| tokens[sequence_number / tokens.len().pow(position) % tokens.len()];
+        let text: String = (0..5).map(token_at).collect();
+        let is_valid = serde_json::from_str::<serde_json::Value>(&text).is_ok();
+        assert_eq!(json::parts(&text).is_some(), is_valid, "{text}");
     }
     let parts = json::parts(r#"[NaN, "],\u00e9" ,{"a":[1,2]}]"#).unwrap();
     assert!(parts.iter().map(|part| part.value).eq(["NaN", r#""],\u00e9""#, r#"{"a":[1,2]}"#]));
@@ -57,31 +60,34 @@ fn directories_and_patterns_list_each_file_once() {
     ] {
         assert_eq!(list(root.path(), pattern).unwrap().replace('"', ""), expected, "{pattern}");
     }
+    // A pattern with many stars must not take exponential time.
     assert!(!glob::matches(&"*a".repeat(50), &("a".repeat(200) + "b")));
 }
 
 #[test]
 fn manifests_accept_common_encodings_and_reject_invalid_lines() {
     let root = tempfile::tempdir().unwrap();
-    let read = |name, bytes: &[u8]| {
+    let read_manifest = |name, bytes: &[u8]| {
         fs::write(root.path().join(name), bytes).unwrap();
         list(root.path(), name)
     };
-    assert_eq!(read("a.txt", b"\xef\xbb\xbfa\"\r\n\r\n1").unwrap(), r#""a\"" "1""#);
-    assert_eq!(read("a.JSONL", b"{\"a\": 1}\r\n2\n").unwrap(), r#"{"a": 1} 2"#);
-    assert!(read("a.jsonl", b"1\n{a}").unwrap_err().contains("line 2 is not valid JSON"));
-    assert!(read("a.txt", b"a\0\n\0").unwrap_err().contains("line 1 is not UTF-8"));
-    assert!(read("a.txt", &vec![b'a'; 2 << 20]).unwrap_err().contains("exceeds 1 MiB"));
-    assert!(read("a.csv", b"path\na").unwrap_err().contains("convert it to .jsonl"));
+    assert_eq!(read_manifest("a.txt", b"\xef\xbb\xbfa\"\r\n\r\n1").unwrap(), r#""a\"" "1""#);
+    assert_eq!(read_manifest("a.JSONL", b"{\"a\": 1}\r\n2\n").unwrap(), r#"{"a": 1} 2"#);
+    assert!(read_manifest("a.jsonl", b"1\n{a}").unwrap_err().contains("line 2 is not valid JSON"));
+    assert!(read_manifest("a.txt", b"a\0\n\0").unwrap_err().contains("line 1 is not UTF-8"));
+    assert!(read_manifest("a.txt", &vec![b'a'; 2 << 20]).unwrap_err().contains("exceeds 1 MiB"));
+    assert!(read_manifest("a.csv", b"path\na").unwrap_err().contains("convert it to .jsonl"));
 }
 
 #[test]
 fn bad_items_are_isolated_and_retried() {
-    let mut flaky = 0;
+    // Items 0 and 7 always fail. Item 5 fails until its third try on its own.
+    let mut flaky_item_tries = 0;
     let mut scorer = Scorer::new(2, |items: &[String]| {
-        flaky += u32::from(items == ["5"]);
-        let is_bad =
-            items.iter().any(|item| item == "0" || item == "7" || item == "5" && flaky < 3);
+        flaky_item_tries += u32::from(items == ["5"]);
+        let is_bad = items
+            .iter()
+            .any(|item| item == "0" || item == "7" || (item == "5" && flaky_item_tries < 3));
         Ok(if is_bad { Err("bad".into()) } else { Ok(items.to_vec()) })
     });
     let expected = numbers(0..10).into_iter().map(|item| {
@@ -133,8 +139,11 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     let source = root.path().join("in.jsonl");
     let output = root.path().join("out");
     fs::write(&source, numbers(0..5).join("\n")).unwrap();
-    let [mut store, mut rival] = [7, 8].map(|job| Store::new(&output, job, "1", 2));
-    for job_store in [&mut store, &mut rival] {
+    let list_id = "1";
+    let batch_size = 2;
+    let mut store = Store::new(&output, 7, list_id, batch_size);
+    let mut other_job_store = Store::new(&output, 8, list_id, batch_size);
+    for job_store in [&mut store, &mut other_job_store] {
         job_store.deadline = Instant::now();
         assert_eq!(job_store.list(source.to_str().unwrap()).unwrap(), 5);
     }
@@ -146,15 +155,13 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
         store.save(batch, &Vec::from_iter(store.items(batch)?.into_iter().map(outcome)))
     };
     score(&store, 0).unwrap();
+    // Batch 1 is incomplete, and batch 2 is missing.
     fs::write(output.join(".yard-7/1/0/1"), "{\"item\":2,\"result\":9}\n{").unwrap();
     let mut rescored = Vec::new();
     for _ in 0..2 {
-        assert_eq!(
-            store
-                .merge(&mut |batch| score(&store, batch).inspect(|_| rescored.push(batch)))
-                .unwrap(),
-            1
-        );
+        let mut rescore = |batch| score(&store, batch).inspect(|_| rescored.push(batch));
+        let failed_count = store.merge(&mut rescore).unwrap();
+        assert_eq!(failed_count, 1);
     }
     assert_eq!(rescored, [1, 2]);
     let results = fs::read_to_string(output.join("results.jsonl")).unwrap();
@@ -163,6 +170,7 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     assert_eq!(fs::read_to_string(output.join("failed.jsonl")).unwrap(), "3\n");
     assert!(!output.join(".yard-7").exists());
     assert!(store.items(0).unwrap_err().to_string().contains("had already finished"));
-    let refused = rival.merge(&mut |batch| score(&rival, batch)).unwrap_err();
-    assert!(refused.to_string().contains("already exists"));
+    let merge_error =
+        other_job_store.merge(&mut |batch| score(&other_job_store, batch)).unwrap_err();
+    assert!(merge_error.to_string().contains("already exists"));
 }
