@@ -1,6 +1,7 @@
-//! The logs of ranks: lists an attempt's streams on this node, and reads them by offset. The shim,
-//! which receives the ranks' writes, only appends to the files. So an offset stays valid for the
-//! lifetime of the file, even across agent restarts.
+//! The logs of ranks: lists an attempt's streams on this node, and reads them by offset. A *stream*
+//! is the stdout or stderr of one writer, such as a rank. The shim, which receives the ranks'
+//! writes, only appends to the files. So an offset stays valid for the lifetime of the file, even
+//! across agent restarts.
 //!
 //! A file's size is limited by punching a hole in its middle (`size_limit`), and a sidecar file
 //! records the missing range (`stream_layout`). On file systems without holes, a stream is split
@@ -40,18 +41,19 @@ use yard_agent_sys as sys;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX};
 
-/// The file of an attempt's findings ([`yard_core::launch::Finding`]). It is not a stream, so users
-/// do not see it: a finding on a single node may not justify a warning.
+/// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). It is not a
+/// stream, so users do not see it in the logs: a finding on a single node may not justify a
+/// warning.
 pub const FINDINGS: &str = "findings";
 
-/// The source of a stream.
+/// Identifies the writer of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Writer {
     /// A rank, by its global number in the gang.
     Rank(u32),
     /// The program that started the ranks.
     Launcher,
-    /// The messages from preparing the attempt, such as why that failed.
+    /// The prepare steps, whose messages explain, for example, why preparation failed.
     Prepare,
 }
 
@@ -64,10 +66,10 @@ pub enum Kind {
     Err,
 }
 
-/// One stream of an attempt on this node.
+/// The identity and the size of one stream of an attempt on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stream {
-    /// The stream's source.
+    /// The stream's writer.
     pub writer: Writer,
     /// Standard output or standard error.
     pub kind: Kind,
@@ -76,7 +78,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// The name of its file.
+    /// The name of the stream's file.
     fn name(&self) -> String {
         name(self.writer, self.kind)
     }
@@ -87,8 +89,8 @@ impl Stream {
 pub enum Piece {
     /// Data; empty at the end of the stream.
     Bytes(Vec<u8>),
-    /// The bytes up to `upto` are missing. If `upto` equals the requested offset, the number of
-    /// missing bytes is unknown.
+    /// The bytes from the requested offset to `resume_offset` are missing. If the two are equal,
+    /// the number of missing bytes is unknown.
     Gap {
         /// The offset at which the stream resumes.
         upto: u64,
@@ -141,22 +143,23 @@ impl AttemptLogs {
     /// If the attempt has no log directory on this node, or it cannot be read.
     pub fn streams(&self) -> Result<Vec<Stream>, LogError> {
         let mut streams = Vec::new();
-        let mut segmented = BTreeSet::new();
+        let mut segmented_names = BTreeSet::new();
         for entry in std::fs::read_dir(&self.directory)? {
             let entry = entry?;
             let name = entry.file_name();
             let name = name.to_str().unwrap_or_default();
             let Some((writer, kind)) = parse_name(name) else {
-                segmented.extend(name.strip_suffix(segments::SUFFIX).map(str::to_string));
+                segmented_names.extend(name.strip_suffix(segments::SUFFIX).map(str::to_string));
                 continue;
             };
-            let base = StreamLayout::read(&entry.path())?.base;
-            let size = base.saturating_add(entry.metadata()?.len());
+            let base_offset = StreamLayout::read(&entry.path())?.base;
+            let size = base_offset.saturating_add(entry.metadata()?.len());
             streams.push(Stream { writer, kind, size });
         }
-        for stream in streams.iter_mut().filter(|stream| segmented.contains(&stream.name())) {
-            let end = segments::end(&self.path(stream.writer, stream.kind));
-            stream.size = end.map_or(stream.size, |(end, _)| end.max(stream.size));
+        for stream in streams.iter_mut().filter(|stream| segmented_names.contains(&stream.name())) {
+            if let Some((end_offset, _)) = segments::end(&self.path(stream.writer, stream.kind)) {
+                stream.size = stream.size.max(end_offset);
+            }
         }
         streams.sort_unstable();
         streams.truncate(LOG_STREAMS_MAX);
@@ -173,7 +176,7 @@ impl AttemptLogs {
         Ok(Reader { file, path })
     }
 
-    /// Opens the findings for reading; none: there are none.
+    /// Opens the attempt's findings for reading; `None` if there are none.
     pub fn findings(&self) -> Option<Reader> {
         let path = self.directory.join(FINDINGS);
         let file = open_plain(&path, OpenOptions::new().read(true)).ok()?;
@@ -185,10 +188,10 @@ impl AttemptLogs {
         self.directory.join(name(writer, kind))
     }
 
-    /// Records that the job truncated a stream which had reached `known` bytes. The file's contents
-    /// then continue the stream at that offset.
-    pub fn rebase(&self, stream: Stream, known: u64) -> io::Result<()> {
-        rebase(&self.path(stream.writer, stream.kind), known)
+    /// Records that the job truncated a stream which had reached `known_size` bytes. The file's
+    /// contents then continue the stream at that offset.
+    pub fn rebase(&self, stream: Stream, known_size: u64) -> io::Result<()> {
+        rebase(&self.path(stream.writer, stream.kind), known_size)
     }
 }
 
@@ -205,9 +208,10 @@ impl Reader {
     /// # Errors
     /// If an I/O operation fails.
     pub fn size(&self) -> Result<u64, LogError> {
-        let base = StreamLayout::read(&self.path)?.base;
-        let size = base.saturating_add(self.file.metadata()?.len());
-        Ok(segments::end(&self.path).map_or(size, |(end, _)| end.max(size)))
+        let base_offset = StreamLayout::read(&self.path)?.base;
+        let main_file_end = base_offset.saturating_add(self.file.metadata()?.len());
+        Ok(segments::end(&self.path)
+            .map_or(main_file_end, |(segments_end, _)| segments_end.max(main_file_end)))
     }
 
     /// The time of the last write, in milliseconds since 1970.
@@ -222,9 +226,9 @@ impl Reader {
 
     /// The stream's timestamps, refined by the write order of all streams of the attempt.
     pub fn times(&self) -> Times {
-        let times = Times::read(&self.path);
-        let Some((directory, stream)) = stream_of(&self.path) else { return times };
-        times.refined(&WriteOrder::read(&directory), stream)
+        let timestamps = Times::read(&self.path);
+        let Some((attempt_dir, stream)) = stream_of(&self.path) else { return timestamps };
+        timestamps.refined(&WriteOrder::read(&attempt_dir), stream)
     }
 
     /// Reads from an offset, at most `bytes_max` bytes and never more than `LOG_READ_BYTES_MAX`.
@@ -236,17 +240,18 @@ impl Reader {
         let mut layout = StreamLayout::read(&self.path)?;
         loop {
             let piece = self.read_with_layout(offset, bytes_max, layout)?;
-            // This read detected a truncation, and changed the layout itself.
-            if matches!(piece, Piece::Gap { upto, .. } if upto == offset) {
+            // An empty gap means that this read detected a truncation and changed the layout
+            // itself, so it must not be retried.
+            if matches!(piece, Piece::Gap { upto: resume_offset, .. } if resume_offset == offset) {
                 return Ok(piece);
             }
             // A hole that was punched during the read appears as zeros, so retry if the layout
             // changed.
-            let current = StreamLayout::read(&self.path)?;
-            if current == layout {
+            let current_layout = StreamLayout::read(&self.path)?;
+            if current_layout == layout {
                 return Ok(piece);
             }
-            layout = current;
+            layout = current_layout;
         }
     }
 
@@ -266,7 +271,9 @@ impl Reader {
             });
         }
         let mut len = bytes_max.min(LOG_READ_BYTES_MAX);
-        if file_offset < layout.from && layout.upto > layout.from {
+        let has_hole = layout.upto > layout.from;
+        if has_hole && file_offset < layout.from {
+            // Stop before the hole.
             len = len.min(usize::try_from(layout.from - file_offset).unwrap_or(len));
         }
         let bytes = self.bytes(file_offset, len)?;
@@ -275,6 +282,7 @@ impl Reader {
         {
             return Ok(piece);
         }
+        // The file is shorter than an offset that was valid earlier, so the job has truncated it.
         if bytes.is_empty() && self.file.metadata()?.len() < file_offset {
             rebase(&self.path, offset)?;
             return Ok(Piece::Gap { upto: offset, reason: TRUNCATED });
@@ -282,25 +290,26 @@ impl Reader {
         Ok(Piece::Bytes(bytes))
     }
 
+    /// Reads `len` bytes of the main file, or fewer at its end.
     fn bytes(&self, file_offset: u64, len: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; len];
-        let mut len = 0;
-        while len < bytes.len() {
-            match self.file.read_at(&mut bytes[len..], file_offset + len as u64) {
+        let mut filled_len = 0;
+        while filled_len < bytes.len() {
+            match self.file.read_at(&mut bytes[filled_len..], file_offset + filled_len as u64) {
                 Ok(0) => break,
-                Ok(count) => len += count,
+                Ok(count) => filled_len += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        bytes.truncate(len);
+        bytes.truncate(filled_len);
         Ok(bytes)
     }
 }
 
-/// Opens a regular file, and rejects a symlink or special file in its place. Hard links are
-/// harmless: only the agent can change this directory entry, and a job may link to files that it
-/// owns.
+/// Opens a regular file, and rejects a symlink or special file in its place. Hard links need no
+/// check: only the agent can change this directory entry, and a job may create further links to the
+/// log files that it owns.
 fn open_plain(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     // Opening a FIFO must not block.
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;
@@ -308,25 +317,26 @@ fn open_plain(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
 }
 
-/// Maps the file's first byte to stream offset `known`, unless the truncation is already recorded.
-fn rebase(path: &Path, known: u64) -> io::Result<()> {
-    let len = std::fs::symlink_metadata(path)?.len();
+/// Maps the file's first byte to stream offset `known_size`, unless the truncation is already
+/// recorded.
+fn rebase(path: &Path, known_size: u64) -> io::Result<()> {
+    let file_len = std::fs::symlink_metadata(path)?.len();
     StreamLayout::change(path, |layout| {
-        let is_shorter = layout.base.saturating_add(len) < known;
-        is_shorter.then_some(StreamLayout { base: known, from: 0, upto: 0 })
+        let is_truncated = layout.base.saturating_add(file_len) < known_size;
+        is_truncated.then_some(StreamLayout { base: known_size, from: 0, upto: 0 })
     })?;
     Ok(())
 }
 
 fn name(writer: Writer, kind: Kind) -> String {
-    let kind = match kind {
+    let extension = match kind {
         Kind::Out => "out",
         Kind::Err => "err",
     };
     match writer {
-        Writer::Rank(rank) => format!("{rank}.{kind}"),
-        Writer::Launcher => format!("launcher.{kind}"),
-        Writer::Prepare => format!("prepare.{kind}"),
+        Writer::Rank(rank) => format!("{rank}.{extension}"),
+        Writer::Launcher => format!("launcher.{extension}"),
+        Writer::Prepare => format!("prepare.{extension}"),
     }
 }
 
@@ -416,14 +426,16 @@ mod tests {
                     assert_eq!(bytes, text[offset..offset + bytes.len()], "at {offset}");
                     offset += bytes.len();
                 }
-                Piece::Gap { upto, .. } => {
-                    gaps.push((offset as u64, upto));
-                    offset = upto as usize;
+                Piece::Gap { upto: resume_offset, .. } => {
+                    gaps.push((offset as u64, resume_offset));
+                    offset = resume_offset as usize;
                 }
             }
         }
-        let expected = (1 << 18, (text.len() as u64 - (1 << 19)) / 4_096 * 4_096);
-        assert_eq!(gaps, [expected]);
+        // The head keeps a quarter of the limit and the tail half of it, rounded to a block.
+        let gap_start = 1 << 18;
+        let gap_end = (text.len() as u64 - (1 << 19)) / 4_096 * 4_096;
+        assert_eq!(gaps, [(gap_start, gap_end)]);
         assert_eq!(reader.size().unwrap(), text.len() as u64);
     }
 
@@ -437,11 +449,8 @@ mod tests {
         OpenOptions::new().write(true).truncate(true).open(&path).unwrap();
         let gap = Piece::Gap { upto: 10, reason: TRUNCATED };
         assert_eq!(reader.read(10, 100).unwrap(), gap);
-        std::io::Write::write_all(
-            &mut OpenOptions::new().append(true).open(&path).unwrap(),
-            b"new",
-        )
-        .unwrap();
+        let mut log_file = OpenOptions::new().append(true).open(&path).unwrap();
+        std::io::Write::write_all(&mut log_file, b"new").unwrap();
         assert_eq!(bytes(&reader, 10, 100), b"new");
         assert_eq!(reader.size().unwrap(), 13);
         // A later reader gets a gap for the truncated bytes.

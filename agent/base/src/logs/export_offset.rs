@@ -1,7 +1,8 @@
 //! How much of a stream has been exported to the job's log directory, stored in a sidecar file.
 //!
-//! The size of the exported file shows how much has arrived, and the sidecar maps that size to a
-//! stream offset. The mapping changes at each gap, where a marker line replaces the missing bytes.
+//! The length of the exported file shows how much has been exported, and the sidecar maps that
+//! length to a stream offset. The mapping changes at each gap, where a marker line replaces the
+//! missing bytes.
 
 use minicbor::{Decode, Encode};
 use std::io;
@@ -25,8 +26,8 @@ pub struct ExportOffset {
 
 impl ExportOffset {
     /// Reads the sidecar of a stream; `None` if nothing has been exported yet.
-    pub fn read(stream: &Path) -> Option<ExportOffset> {
-        let bytes = files::read(&sidecar_path(stream), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
+    pub fn read(stream_path: &Path) -> Option<ExportOffset> {
+        let bytes = files::read(&sidecar_path(stream_path), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()
     }
 
@@ -34,22 +35,22 @@ impl ExportOffset {
     ///
     /// # Errors
     /// If a file operation fails.
-    pub fn save(&self, stream: &Path) -> io::Result<()> {
+    pub fn save(&self, stream_path: &Path) -> io::Result<()> {
         let bytes = minicbor::to_vec(self).map_err(io::Error::other)?;
-        let temporary = sidecar_path(stream).with_extension("sent-new");
+        let temporary = sidecar_path(stream_path).with_extension("sent-new");
         std::fs::write(&temporary, bytes)?;
-        std::fs::rename(temporary, sidecar_path(stream))
+        std::fs::rename(temporary, sidecar_path(stream_path))
     }
 
     /// The stream offset to export next, given the exported file's length. `None` if that file was
     /// truncated.
-    pub fn next(&self, target_len: u64) -> Option<u64> {
-        Some(self.stream_at.saturating_add(target_len.checked_sub(self.target_at)?))
+    pub fn next(&self, exported_len: u64) -> Option<u64> {
+        Some(self.stream_at.saturating_add(exported_len.checked_sub(self.target_at)?))
     }
 }
 
-fn sidecar_path(stream: &Path) -> PathBuf {
-    let mut name = stream.as_os_str().to_os_string();
+fn sidecar_path(stream_path: &Path) -> PathBuf {
+    let mut name = stream_path.as_os_str().to_os_string();
     name.push(".sent");
     PathBuf::from(name)
 }
@@ -61,12 +62,12 @@ mod tests {
     #[test]
     fn the_exported_length_determines_the_next_offset() {
         let directory = tempfile::tempdir().unwrap();
-        let stream = directory.path().join("0.out");
-        assert_eq!(ExportOffset::read(&stream), None);
+        let stream_path = directory.path().join("0.out");
+        assert_eq!(ExportOffset::read(&stream_path), None);
         let offset =
             ExportOffset { stream_at: 1_000, target_at: 30, marker: "some are missing".into() };
-        offset.save(&stream).unwrap();
-        assert_eq!(ExportOffset::read(&stream), Some(offset.clone()));
+        offset.save(&stream_path).unwrap();
+        assert_eq!(ExportOffset::read(&stream_path), Some(offset.clone()));
         assert_eq!([29, 30, 37].map(|len| offset.next(len)), [None, Some(1_000), Some(1_007)]);
     }
 }

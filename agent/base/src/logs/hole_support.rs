@@ -1,4 +1,4 @@
-//! Whether a file system can punch holes in files.
+//! Tests whether a file system can punch holes in files.
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs::{self, OpenOptions};
@@ -20,10 +20,10 @@ pub fn supports_holes(directory: &Path) -> io::Result<bool> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
     let mut file = options.open(&path)?;
-    let written = file.write_all(&[1; 2 * BLOCK_BYTES]);
+    let write_result = file.write_all(&[1; 2 * BLOCK_BYTES]);
     let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-    let punched = fallocate(&file, flags, 0, BLOCK_BYTES as i64);
+    let punch_result = fallocate(&file, flags, 0, BLOCK_BYTES as i64);
     fs::remove_file(&path)?;
-    written?;
-    Ok(punched.is_ok())
+    write_result?;
+    Ok(punch_result.is_ok())
 }

@@ -1,15 +1,16 @@
 //! Retention of logs and outputs on a node.
 //!
-//! A node is not informed when a job finishes. A job with an assignment on this node has a scratch
-//! directory, which is removed with its last assignment. All other jobs have only finished attempts
-//! here. Their directories expire at the time in their [`Record`], or else `logs.keep` after their
-//! last write. When the disk fills up, attempts that have only logs are removed early, oldest
-//! first.
+//! A node is not informed when a job finishes, so it treats every job without an assignment on this
+//! node as *finished*. A job with an assignment here has a scratch directory, which is removed with
+//! its last assignment. The directories of a finished job's attempts expire at the time in their
+//! [`OutputRecord`], or else `logs.keep` after their last write. When the disk fills up, attempts
+//! that have only logs are removed early, oldest first.
 //!
-//! **Invariants:** no files are removed of a job that has an assignment on this node. Outputs and
-//! undeclared files are never removed before they expire, except by `yard rm`. A directory is
-//! renamed before it is removed, so that readers never see half of an attempt.
+//! **Invariants:** while a job has an assignment on this node, none of its files are removed.
+//! Outputs and undeclared files are never removed before they expire, except by `yard rm`. A
+//! directory is renamed before it is removed, so that readers never see half of an attempt.
 
+use crate::disk::STAT_BLOCK_BYTES;
 use crate::limits::{
     ENDED_LIFE_MS, FILE_ENTRIES_SCAN_MAX, LOG_DISK_PERCENT_MAX, LOG_SPARED_PERCENT,
     LOGS_REMOVED_MAX,
@@ -34,7 +35,7 @@ use yard_runtime::reserved_space::is_full;
 
 /// The file with a job's log retention time, in milliseconds. It is absent for the default.
 const KEEP_FILE: &str = "keep";
-/// The size limit of that file, which contains one number.
+/// The size limit of `RETENTION_FILE`, which contains one number.
 const KEEP_BYTES_MAX: usize = 32;
 /// The depth to which an attempt's directory is measured, including log segments and outputs.
 const SCAN_DEPTH_MAX: usize = 16;
@@ -48,7 +49,7 @@ pub struct Freed {
     pub attempts: u64,
     /// The disk space that was freed, in bytes.
     pub bytes: u64,
-    /// Files and directories, each of which takes an inode.
+    /// The number of removed files and directories, each of which frees an inode.
     pub files: u64,
 }
 
@@ -79,12 +80,12 @@ impl Retention {
     ///
     /// # Errors
     /// If a file operation fails.
-    pub fn record_keep_time(&self, job: JobId, keep_ms: u64) -> io::Result<()> {
+    pub fn record_keep_time(&self, job: JobId, retention_ms: u64) -> io::Result<()> {
         let path = self.paths.logs().join(job.to_string()).join(KEEP_FILE);
-        if keep_ms == Logs::DEFAULT.keep.ms() || path.exists() {
+        if retention_ms == Logs::DEFAULT.keep.ms() || path.exists() {
             return Ok(());
         }
-        fs::write(path, keep_ms.to_string())
+        fs::write(path, retention_ms.to_string())
     }
 
     /// Removes expired logs and outputs.
@@ -93,47 +94,51 @@ impl Retention {
     /// If the log directory cannot be listed.
     pub fn remove_expired(&self, now: SystemTime) -> io::Result<Freed> {
         let mut freed = Freed::default();
-        for job in self.finished_jobs()? {
-            // The guarantee ends when the cluster may have forgotten the job, and `yard rm` fails.
-            let unguaranteed_ms = keep_ms(&job).saturating_sub(ENDED_LIFE_MS);
-            for attempt in attempt_paths(&job) {
-                let record = Record::read(&attempt);
-                let until_ms = until_wall_ms(&attempt, record.as_ref());
-                if until_ms.saturating_add(unguaranteed_ms) < wall_ms(now) {
-                    self.remove(&scan_attempt(attempt), &mut freed);
-                } else if let Some(files) = record.and_then(|record| record.undeclared)
-                    && files.until_wall_ms < wall_ms(now)
+        for job_dir in self.finished_jobs()? {
+            // Outputs are guaranteed only while the cluster remembers the job, since `yard rm`
+            // fails afterwards. If `logs.keep` is longer, they stay for the excess too, but may be
+            // removed early when the disk fills up.
+            let unguaranteed_ms = keep_ms(&job_dir).saturating_sub(ENDED_LIFE_MS);
+            for attempt_dir in attempt_paths(&job_dir) {
+                let record = Record::read(&attempt_dir);
+                let guarantee_end_wall_ms = until_wall_ms(&attempt_dir, record.as_ref());
+                if guarantee_end_wall_ms.saturating_add(unguaranteed_ms) < wall_ms(now) {
+                    self.remove(&scan_attempt(attempt_dir), &mut freed);
+                } else if let Some(undeclared) = record.and_then(|record| record.undeclared)
+                    && undeclared.until_wall_ms < wall_ms(now)
                 {
-                    self.discard(&attempt.join(OUTPUTS).join(files.name));
+                    self.discard(&attempt_dir.join(OUTPUTS).join(undeclared.name));
                 }
             }
-            self.remove_empty_job(&job, now);
+            self.remove_empty_job(&job_dir, now);
         }
         Ok(freed)
     }
 
     /// Removes the oldest logs while more than `LOG_DISK_PERCENT_MAX` of the disk's space or inodes
-    /// is used. Stops once the logs use at most `LOG_SPARED_PERCENT`, since removing those would
-    /// not help.
+    /// is used. Stops once the logs use at most `LOG_GUARANTEED_DISK_PERCENT`, since removing the
+    /// rest would not help.
     ///
     /// # Errors
     /// If the disk cannot be queried, or the log directory cannot be listed.
     pub fn remove_for_space(&self) -> io::Result<Freed> {
-        let needs_cleanup =
-            |bytes, files| Disk::of(self.paths.root()).map(|disk| disk.needs_cleanup(bytes, files));
+        let needs_cleanup = |log_bytes, log_inodes| {
+            Disk::of(self.paths.root()).map(|disk| disk.needs_cleanup(log_bytes, log_inodes))
+        };
+        // Skip the scan if the disk would need no cleanup even with logs of any size.
         if !needs_cleanup(u64::MAX, u64::MAX)? {
             return Ok(Freed::default());
         }
-        let mut bytes = 0u64;
-        let mut files = 0u64;
-        for attempt in self.finished_jobs()?.iter().flat_map(|job| expendable(job)) {
-            bytes = bytes.saturating_add(attempt.bytes);
-            files = files.saturating_add(attempt.files);
+        let mut log_bytes = 0u64;
+        let mut log_inodes = 0u64;
+        for attempt in self.finished_jobs()?.iter().flat_map(|job_dir| expendable(job_dir)) {
+            log_bytes = log_bytes.saturating_add(attempt.bytes);
+            log_inodes = log_inodes.saturating_add(attempt.files);
         }
         self.remove_oldest_until(|freed| {
-            let bytes = bytes.saturating_sub(freed.bytes);
-            let files = files.saturating_sub(freed.files);
-            Ok(!needs_cleanup(bytes, files)?)
+            let remaining_bytes = log_bytes.saturating_sub(freed.bytes);
+            let remaining_inodes = log_inodes.saturating_sub(freed.files);
+            Ok(!needs_cleanup(remaining_bytes, remaining_inodes)?)
         })
     }
 
@@ -148,25 +153,25 @@ impl Retention {
     ) -> io::Result<Freed> {
         let mut freed = Freed::default();
         while !is_enough(freed)? {
-            let before = freed;
+            let freed_before = freed;
             for attempt in self.oldest()? {
                 if is_enough(freed)? {
                     return Ok(freed);
                 }
                 self.remove(&attempt, &mut freed);
             }
-            if freed == before {
+            if freed == freed_before {
                 break;
             }
         }
         Ok(freed)
     }
 
-    /// The oldest removable attempts, at most `LOGS_REMOVED_MAX`.
+    /// The oldest removable attempts, at most `LOG_REMOVAL_BATCH_MAX`.
     fn oldest(&self) -> io::Result<BTreeSet<FinishedAttempt>> {
         let mut oldest = BTreeSet::new();
-        for job in self.finished_jobs()? {
-            for attempt in expendable(&job) {
+        for job_dir in self.finished_jobs()? {
+            for attempt in expendable(&job_dir) {
                 oldest.insert(attempt);
                 if oldest.len() > LOGS_REMOVED_MAX {
                     oldest.pop_last();
@@ -183,14 +188,14 @@ impl Retention {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
-        let mut jobs = Vec::new();
+        let mut job_dirs = Vec::new();
         for entry in entries {
             let entry = entry?;
             if job_of(&entry.path()).is_some_and(|job| !self.has_assignment(job)) {
-                jobs.push(entry.path());
+                job_dirs.push(entry.path());
             }
         }
-        Ok(jobs)
+        Ok(job_dirs)
     }
 
     /// The attempts with logs on this node, of the jobs that have no assignment here.
@@ -198,7 +203,7 @@ impl Retention {
     /// # Errors
     /// If the log directory cannot be listed.
     pub fn ended_attempts(&self) -> io::Result<Vec<(JobId, TaskIndex, AttemptNumber)>> {
-        let jobs = self.finished_jobs()?.into_iter().filter_map(|job| job_of(&job));
+        let jobs = self.finished_jobs()?.into_iter().filter_map(|job_dir| job_of(&job_dir));
         let job_attempts = |job| {
             let attempts = self.attempts_of(job).into_iter();
             attempts.map(move |(task, attempt)| (job, task, attempt))
@@ -208,12 +213,12 @@ impl Retention {
 
     /// The attempts of a job that have a directory here, sorted.
     pub fn attempts_of(&self, job: JobId) -> Vec<(TaskIndex, AttemptNumber)> {
-        let numbers = |path: PathBuf| {
+        let parse_dir_name = |path: PathBuf| {
             let (task, attempt) = path.file_name()?.to_str()?.split_once('.')?;
             Some((task.parse().ok()?, AttemptNumber(attempt.parse().ok()?)))
         };
-        let paths = attempt_paths(&self.paths.logs().join(job.to_string()));
-        let mut attempts: Vec<_> = paths.filter_map(numbers).collect();
+        let attempt_dirs = attempt_paths(&self.paths.logs().join(job.to_string()));
+        let mut attempts: Vec<_> = attempt_dirs.filter_map(parse_dir_name).collect();
         attempts.sort_unstable();
         attempts
     }
@@ -227,13 +232,15 @@ impl Retention {
         if self.has_assignment(job) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
-        let from = self.paths.logs().join(job.to_string());
+        let job_dir = self.paths.logs().join(job.to_string());
         let trash_path = self.trash_path();
-        match fs::create_dir_all(self.paths.trash()).and_then(|()| fs::rename(&from, &trash_path)) {
+        match fs::create_dir_all(self.paths.trash())
+            .and_then(|()| fs::rename(&job_dir, &trash_path))
+        {
             Ok(()) => Ok(Some(trash_path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             // The disk is too full even for a rename, so the directory is removed in place.
-            Err(error) if is_full(&error) => Ok(Some(from)),
+            Err(error) if is_full(&error) => Ok(Some(job_dir)),
             Err(error) => Err(error),
         }
     }
@@ -244,20 +251,20 @@ impl Retention {
         until_wall_ms(&path, Record::read(&path).as_ref())
     }
 
-    /// The jobs that have ended and have outputs here, with their bytes; the largest come first.
+    /// The finished jobs that have outputs here, with their total size in bytes, largest first.
     pub fn jobs_with_outputs(&self) -> Vec<(JobId, u64)> {
-        let with_size = |job: &PathBuf| {
-            let output_paths = attempt_paths(job).flat_map(|attempt| outputs(&attempt));
+        let job_with_output_bytes = |job_dir: &PathBuf| {
+            let output_paths = attempt_paths(job_dir).flat_map(|attempt_dir| outputs(&attempt_dir));
             let sizes = output_paths.map(|output| size_of(&output)).filter(|size| size.files > 0);
-            Some((job_of(job)?, sizes.map(|size| size.bytes).reduce(u64::saturating_add)?))
+            Some((job_of(job_dir)?, sizes.map(|size| size.bytes).reduce(u64::saturating_add)?))
         };
         let mut jobs: Vec<_> =
-            self.finished_jobs().iter().flatten().filter_map(with_size).collect();
+            self.finished_jobs().iter().flatten().filter_map(job_with_output_bytes).collect();
         jobs.sort_by_key(|(job, bytes)| (Reverse(*bytes), *job));
         jobs
     }
 
-    /// A new name in the trash.
+    /// A new, unique path in the trash.
     fn trash_path(&self) -> PathBuf {
         self.paths.trash().join(format!("logs-{:016x}", rand::random::<u64>()))
     }
@@ -278,7 +285,7 @@ impl Retention {
             Ok(()) => trash_path.as_path(),
             // The disk is too full even for a rename, so the directory is removed in place.
             Err(error) if is_full(&error) => path,
-            // The next round tries again.
+            // The next cleanup tries again.
             Err(_) => return false,
         };
         // Leftovers in the trash are removed when the agent next starts.
@@ -293,62 +300,65 @@ impl Retention {
         freed.bytes = freed.bytes.saturating_add(attempt.bytes);
         freed.files = freed.files.saturating_add(attempt.files);
         // The job's directory uses an inode too, so remove it with its last attempt.
-        let Some(job) = attempt.path.parent() else { return };
-        if attempt_paths(job).next().is_none()
-            && job_of(job).is_some_and(|id| !self.has_assignment(id))
+        let Some(job_dir) = attempt.path.parent() else { return };
+        if attempt_paths(job_dir).next().is_none()
+            && job_of(job_dir).is_some_and(|job| !self.has_assignment(job))
         {
-            let _ = fs::remove_file(job.join(KEEP_FILE));
-            let _ = fs::remove_dir(job);
+            let _ = fs::remove_file(job_dir.join(KEEP_FILE));
+            let _ = fs::remove_dir(job_dir);
         }
     }
 
     /// Removes the directory of a job that has no attempts left, including its metadata files.
-    fn remove_empty_job(&self, job: &Path, now: SystemTime) {
+    fn remove_empty_job(&self, job_dir: &Path, now: SystemTime) {
         let is_idle = |path: &Path| {
             let modified = path.metadata().and_then(|metadata| metadata.modified());
-            modified.is_ok_and(|time| now.duration_since(time).is_ok_and(|age| age > IDLE_AFTER))
+            modified.is_ok_and(|modified_at| {
+                now.duration_since(modified_at).is_ok_and(|age| age > IDLE_AFTER)
+            })
         };
-        if attempt_paths(job).next().is_some() || !is_idle(job) {
+        if attempt_paths(job_dir).next().is_some() || !is_idle(job_dir) {
             return;
         }
-        let entries = fs::read_dir(job).into_iter().flatten().flatten();
+        let entries = fs::read_dir(job_dir).into_iter().flatten().flatten();
         entries.for_each(|entry| drop(fs::remove_file(entry.path())));
-        let _ = fs::remove_dir(job);
+        let _ = fs::remove_dir(job_dir);
     }
 }
 
 /// The job that a log directory belongs to.
-fn job_of(path: &Path) -> Option<JobId> {
-    path.file_name()?.to_str()?.parse().ok().map(JobId)
+fn job_of(job_dir: &Path) -> Option<JobId> {
+    job_dir.file_name()?.to_str()?.parse().ok().map(JobId)
 }
 
 /// The directories of a job's attempts.
-fn attempt_paths(job: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = fs::read_dir(job).into_iter().flatten().flatten();
-    let is_attempt = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
+fn attempt_paths(job_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(job_dir).into_iter().flatten().flatten();
+    let is_attempt = |entry: &DirEntry| entry.file_type().is_ok_and(|file_type| file_type.is_dir());
     entries.filter(is_attempt).map(|entry| entry.path())
 }
 
+/// Measures an attempt's directory, and finds the time of its last write.
 fn scan_attempt(path: PathBuf) -> FinishedAttempt {
     let modified = path.metadata().and_then(|metadata| metadata.modified());
     let mut last_write_at = modified.unwrap_or(UNIX_EPOCH);
     let mut bytes = 0u64;
-    let mut files = 1;
-    let mut count = |Entry { parent, name }: Entry<'_>, event| {
+    let mut inodes = 1;
+    let mut count_entry = |Entry { parent, name }: Entry<'_>, event| {
         let fields = StatxFlags::BLOCKS | StatxFlags::MTIME;
         // A directory, such as that of a stream's segments, counts once, in addition to its
         // contents.
         if matches!(event, WalkEvent::Directory | WalkEvent::Other)
             && let Ok(stat) = stat_at(parent, name, fields)
         {
-            bytes = bytes.saturating_add(stat.stx_blocks.saturating_mul(512));
-            files += 1;
+            bytes = bytes.saturating_add(stat.stx_blocks.saturating_mul(STAT_BLOCK_BYTES));
+            inodes += 1;
             let seconds = u64::try_from(stat.stx_mtime.tv_sec).unwrap_or(0);
             let mtime = UNIX_EPOCH.checked_add(Duration::new(seconds, stat.stx_mtime.tv_nsec));
             last_write_at = last_write_at.max(mtime.unwrap_or(UNIX_EPOCH));
         }
         // Limit the scan: jobs that run as the agent's account can create files here too.
-        if files < FILE_ENTRIES_SCAN_MAX as u64 {
+        if inodes < FILE_ENTRIES_SCAN_MAX as u64 {
             ControlFlow::Continue(())
         } else {
             ControlFlow::Break(())
@@ -356,51 +366,58 @@ fn scan_attempt(path: PathBuf) -> FinishedAttempt {
     };
     if let Ok(directory) = Root::of(&path).and_then(|root| root.entry().enter()) {
         // The totals are the result even if the walk stops early.
-        let _ = walk(directory, SCAN_DEPTH_MAX, &mut count);
+        let _ = walk(directory, SCAN_DEPTH_MAX, &mut count_entry);
     }
-    FinishedAttempt { last_write_at, path, bytes, files }
+    FinishedAttempt { last_write_at, path, bytes, files: inodes }
 }
 
 /// Whether an attempt has outputs or undeclared files.
-fn has_outputs(attempt: &Path) -> bool {
-    outputs(attempt).any(|output| !is_empty(&output))
+fn has_outputs(attempt_dir: &Path) -> bool {
+    outputs(attempt_dir).any(|output| !is_empty(&output))
 }
 
-fn outputs(attempt: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(attempt.join(OUTPUTS)).into_iter().flatten().flatten().map(|entry| entry.path())
+fn outputs(attempt_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(attempt_dir.join(OUTPUTS))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
 }
 
-/// The attempts of a job that may be removed early.
-fn expendable(job: &Path) -> impl Iterator<Item = FinishedAttempt> {
-    let now_ms = wall_ms(SystemTime::now());
-    let is_expendable = move |attempt: &PathBuf| {
-        !has_outputs(attempt) || until_wall_ms(attempt, Record::read(attempt).as_ref()) < now_ms
+/// The attempts of a job that may be removed early: those without outputs, or whose guarantee has
+/// expired.
+fn expendable(job_dir: &Path) -> impl Iterator<Item = FinishedAttempt> {
+    let now_wall_ms = wall_ms(SystemTime::now());
+    let is_removable = move |attempt_dir: &PathBuf| {
+        !has_outputs(attempt_dir)
+            || until_wall_ms(attempt_dir, Record::read(attempt_dir).as_ref()) < now_wall_ms
     };
-    attempt_paths(job).filter(is_expendable).map(scan_attempt)
+    attempt_paths(job_dir).filter(is_removable).map(scan_attempt)
 }
 
 /// Until when an attempt's outputs are guaranteed to stay, in milliseconds since 1970.
-fn until_wall_ms(attempt: &Path, record: Option<&Record>) -> u64 {
-    let by_last_byte = || {
-        let keep_ms = attempt.parent().map_or(0, keep_ms).min(ENDED_LIFE_MS);
-        wall_ms(scan_attempt(attempt.into()).last_write_at).saturating_add(keep_ms)
+fn until_wall_ms(attempt_dir: &Path, record: Option<&Record>) -> u64 {
+    let from_last_write = || {
+        let guaranteed_ms = attempt_dir.parent().map_or(0, keep_ms).min(ENDED_LIFE_MS);
+        wall_ms(scan_attempt(attempt_dir.into()).last_write_at).saturating_add(guaranteed_ms)
     };
-    record.map_or_else(by_last_byte, |record| record.until_wall_ms)
+    record.map_or_else(from_last_write, |record| record.until_wall_ms)
 }
 
 fn wall_ms(time: SystemTime) -> u64 {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn keep_ms(job: &Path) -> u64 {
-    let text = files::read_text(&job.join(KEEP_FILE), KEEP_BYTES_MAX);
-    let recorded = text.ok().and_then(|text| text.trim().parse().ok());
-    recorded.unwrap_or(Logs::DEFAULT.keep.ms())
+/// The job's `logs.keep`, as recorded in its directory.
+fn keep_ms(job_dir: &Path) -> u64 {
+    let text = files::read_text(&job_dir.join(KEEP_FILE), KEEP_BYTES_MAX);
+    let recorded_ms = text.ok().and_then(|text| text.trim().parse().ok());
+    recorded_ms.unwrap_or(Logs::DEFAULT.keep.ms())
 }
 
 /// The capacity of the disk that holds the logs. File systems without a fixed number of inodes
-/// report 0 `files`.
+/// report 0 `total_inodes`.
 #[derive(Clone, Copy, Debug)]
 struct Disk {
     bytes: u64,
@@ -414,18 +431,24 @@ impl Disk {
         let stat = statvfs(path)?;
         let block_bytes = stat.fragment_size();
         let to_bytes = |blocks: u64| blocks.saturating_mul(block_bytes);
-        let bytes = to_bytes(stat.blocks());
-        let free = to_bytes(stat.blocks_available());
-        Ok(Disk { bytes, free, files: stat.files(), free_files: stat.files_available() })
+        let total_bytes = to_bytes(stat.blocks());
+        let free_bytes = to_bytes(stat.blocks_available());
+        Ok(Disk {
+            bytes: total_bytes,
+            free: free_bytes,
+            files: stat.files(),
+            free_files: stat.files_available(),
+        })
     }
 
-    /// Whether the disk is too full, and logs of this size and file count are worth removing.
-    fn needs_cleanup(self, bytes: u64, files: u64) -> bool {
-        let exceeds = |total: u64, free: u64, used_by_logs: u64| {
+    /// Whether the disk is too full, and logs that use this much of it are worth removing.
+    fn needs_cleanup(self, log_bytes: u64, log_inodes: u64) -> bool {
+        let is_over_limit = |total: u64, free: u64, used_by_logs: u64| {
             used_percent(total, free) > LOG_DISK_PERCENT_MAX
                 && used_by_logs > total / 100 * LOG_SPARED_PERCENT
         };
-        exceeds(self.bytes, self.free, bytes) || exceeds(self.files, self.free_files, files)
+        is_over_limit(self.bytes, self.free, log_bytes)
+            || is_over_limit(self.files, self.free_files, log_inodes)
     }
 }
 
@@ -469,6 +492,7 @@ mod tests {
             path
         }
 
+        /// Creates a scratch directory, so that the job counts as having an assignment.
         fn scratch(&self, job: u64) -> PathBuf {
             let id = AssignmentId { allocation: AllocationId(7), group: 0 };
             let path = self.paths.scratch(JobId(job), id);
@@ -480,10 +504,10 @@ mod tests {
     #[test]
     fn logs_are_removed_only_after_they_expire() {
         let node = node();
-        let old = node.logs(8, 1, 15 * DAY);
-        let new = node.logs(8, 2, 13 * DAY);
+        let expired = node.logs(8, 1, 15 * DAY);
+        let unexpired = node.logs(8, 2, 13 * DAY);
         let freed = node.retention.remove_expired(node.now).unwrap();
-        assert_eq!((freed.attempts, old.exists(), new.exists()), (1, false, true));
+        assert_eq!((freed.attempts, expired.exists(), unexpired.exists()), (1, false, true));
         assert!(freed.bytes >= 8_192, "{freed:?}");
         assert_eq!(node.retention.remove_expired(node.now).unwrap(), Freed::default());
     }
@@ -491,26 +515,26 @@ mod tests {
     #[test]
     fn a_job_can_set_its_retention_time() {
         let node = node();
-        let short = node.logs(8, 1, 2 * DAY);
-        let usual = node.logs(9, 1, 2 * DAY);
+        let short_retention = node.logs(8, 1, 2 * DAY);
+        let default_retention = node.logs(9, 1, 2 * DAY);
         node.retention.record_keep_time(JobId(8), DAY.as_millis() as u64).unwrap();
         node.retention.record_keep_time(JobId(9), Logs::DEFAULT.keep.ms()).unwrap();
         node.retention.remove_expired(node.now).unwrap();
-        assert_eq!((short.exists(), usual.exists()), (false, true));
+        assert_eq!((short_retention.exists(), default_retention.exists()), (false, true));
     }
 
     #[test]
     fn the_directory_of_a_job_without_logs_is_removed() {
         let node = node();
         let path = node.logs(8, 1, 15 * DAY);
-        let job = path.parent().unwrap();
-        fs::write(job.join("7-0.first"), "3").unwrap();
+        let job_dir = path.parent().unwrap();
+        fs::write(job_dir.join("7-0.first"), "3").unwrap();
         // The directory changed recently, so an assignment may still be starting.
         node.retention.remove_expired(node.now).unwrap();
-        assert!(job.exists());
-        fs::File::open(job).unwrap().set_modified(node.now - DAY).unwrap();
+        assert!(job_dir.exists());
+        fs::File::open(job_dir).unwrap().set_modified(node.now - DAY).unwrap();
         node.retention.remove_expired(node.now).unwrap();
-        assert!(!job.exists());
+        assert!(!job_dir.exists());
     }
 
     #[test]
@@ -528,13 +552,13 @@ mod tests {
     #[test]
     fn outputs_are_not_removed_for_space() {
         let node = node();
-        let trained = node.logs(8, 1, 9 * DAY);
-        let idle = node.logs(9, 1, DAY);
-        fs::create_dir_all(trained.join("outputs/model")).unwrap();
-        fs::write(trained.join("outputs/model/w"), [0; 5_000]).unwrap();
-        fs::create_dir_all(idle.join("outputs/model")).unwrap();
+        let with_output = node.logs(8, 1, 9 * DAY);
+        let with_empty_output = node.logs(9, 1, DAY);
+        fs::create_dir_all(with_output.join("outputs/model")).unwrap();
+        fs::write(with_output.join("outputs/model/w"), [0; 5_000]).unwrap();
+        fs::create_dir_all(with_empty_output.join("outputs/model")).unwrap();
         node.retention.remove_oldest_until(|_| Ok(false)).unwrap();
-        assert_eq!((trained.exists(), idle.exists()), (true, false));
+        assert_eq!((with_output.exists(), with_empty_output.exists()), (true, false));
         assert_eq!(node.retention.jobs_with_outputs(), [(JobId(8), 5_000)]);
     }
 
@@ -544,39 +568,47 @@ mod tests {
         let path = node.logs(8, 1, 20 * DAY);
         let [model, workdir] = ["model", "workdir"].map(|name| path.join("outputs").join(name));
         [&model, &workdir].iter().for_each(|path| fs::create_dir_all(path.join("a")).unwrap());
-        let day = |days: u32| node.now + days * DAY;
+        let in_days = |days: u32| node.now + days * DAY;
         let name = "workdir".into();
         let note = String::new();
         let record = Record {
-            until_wall_ms: wall_ms(day(20)),
+            until_wall_ms: wall_ms(in_days(20)),
             assignment: AssignmentId { allocation: AllocationId(7), group: 0 },
             login: None,
             outputs: Vec::new(),
-            undeclared: Some(Undeclared { name, note, until_wall_ms: wall_ms(day(3)) }),
+            undeclared: Some(Undeclared { name, note, until_wall_ms: wall_ms(in_days(3)) }),
         };
         Record::update(&path, |_| record).unwrap();
-        assert_eq!(node.retention.until_wall_ms(JobId(8), 0, AttemptNumber(1)), wall_ms(day(20)));
-        let exist_after = |days| {
-            node.retention.remove_expired(day(days)).unwrap();
+        assert_eq!(
+            node.retention.until_wall_ms(JobId(8), 0, AttemptNumber(1)),
+            wall_ms(in_days(20))
+        );
+        let exist_after_days = |days| {
+            node.retention.remove_expired(in_days(days)).unwrap();
             (model.exists(), workdir.exists())
         };
         let expected = [(true, true), (true, false), (true, false), (false, false)];
-        assert_eq!([3, 4, 20, 21].map(exist_after), expected);
+        assert_eq!([3, 4, 20, 21].map(exist_after_days), expected);
     }
 
     #[test]
     fn set_aside_moves_all_logs_of_a_finished_job_to_the_trash() {
         let node = node();
-        let first = node.logs(8, 1, DAY);
-        let second = node.logs(8, 2, DAY);
-        let other = node.logs(9, 1, DAY);
+        let first_attempt = node.logs(8, 1, DAY);
+        let second_attempt = node.logs(8, 2, DAY);
+        let other_job = node.logs(9, 1, DAY);
         let scratch = node.scratch(8);
-        let busy = node.retention.move_to_trash(JobId(8)).unwrap_err();
-        assert_eq!((busy.kind(), first.exists()), (io::ErrorKind::ResourceBusy, true));
+        let busy_error = node.retention.move_to_trash(JobId(8)).unwrap_err();
+        assert_eq!(
+            (busy_error.kind(), first_attempt.exists()),
+            (io::ErrorKind::ResourceBusy, true)
+        );
         fs::remove_dir(scratch).unwrap();
-        let aside = node.retention.move_to_trash(JobId(8)).unwrap().unwrap();
-        assert!(aside.starts_with(node.paths.trash()) && aside.join("0.2/0.out").exists());
-        assert!(!first.exists() && !second.exists() && other.exists());
+        let trash_path = node.retention.move_to_trash(JobId(8)).unwrap().unwrap();
+        assert!(
+            trash_path.starts_with(node.paths.trash()) && trash_path.join("0.2/0.out").exists()
+        );
+        assert!(!first_attempt.exists() && !second_attempt.exists() && other_job.exists());
         assert_eq!(node.retention.move_to_trash(JobId(8)).unwrap(), None);
     }
 
@@ -584,28 +616,28 @@ mod tests {
     fn the_oldest_logs_are_removed_first_and_only_as_needed() {
         let node = node();
         let attempts: Vec<PathBuf> = [(8, 3), (9, 5), (10, 1), (11, 4)]
-            .map(|(job, age)| node.logs(job, 1, age * DAY))
+            .map(|(job, age_days)| node.logs(job, 1, age_days * DAY))
             .into();
         node.retention.remove_oldest_until(|freed| Ok(freed.attempts == 2)).unwrap();
-        let exist: Vec<bool> = attempts.iter().map(|path| path.exists()).collect();
-        assert_eq!(exist, [true, false, true, false]);
+        let still_exist: Vec<bool> = attempts.iter().map(|path| path.exists()).collect();
+        assert_eq!(still_exist, [true, false, true, false]);
     }
 
     #[test]
     fn small_logs_are_kept_even_on_a_full_disk() {
         let node = node();
         let path = node.logs(8, 1, DAY);
-        // A few kilobytes are less than the share that is spared, however full this disk is.
+        // A few kilobytes are below `LOG_GUARANTEED_DISK_PERCENT`, however full this disk is.
         node.retention.remove_for_space().unwrap();
         assert!(path.exists());
     }
 
     #[test]
     fn used_percent_rounds_down_and_does_not_overflow() {
-        for (bytes, free, percent) in
+        for (total, free, percent) in
             [(0, 0, 0), (100, 100, 0), (1_000, 199, 80), (u64::MAX, 0, 100)]
         {
-            assert_eq!(used_percent(bytes, free), percent);
+            assert_eq!(used_percent(total, free), percent);
         }
     }
 }

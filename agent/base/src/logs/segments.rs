@@ -16,12 +16,13 @@ use std::path::{Path, PathBuf};
 pub(super) const SUFFIX: &str = ".parts";
 /// The number of tail segments that are kept.
 const SEGMENTS_KEPT: usize = 2;
-/// How often a read is tried if its segment is deleted concurrently.
+/// The most tries of a read whose segment is deleted concurrently.
 const READ_TRIES: u32 = 100;
 
 /// Writes a segmented stream.
 #[derive(Debug)]
 pub struct SegmentWriter {
+    /// The path of the stream's main file.
     stream: PathBuf,
     /// The UID and GID of the files' owner.
     owner: (u32, u32),
@@ -29,7 +30,8 @@ pub struct SegmentWriter {
     segment_bytes_max: u64,
     /// The bytes written so far, including dropped ones.
     len: u64,
-    /// The current file, and the stream offset at which it is full.
+    /// The file that is being written, and the stream offset at which it is full. `None` after a
+    /// failure.
     open: Option<(File, u64)>,
     /// The start offsets of the existing tail segments.
     segments: Vec<u64>,
@@ -37,15 +39,15 @@ pub struct SegmentWriter {
 
 impl SegmentWriter {
     /// Starts an empty stream.
-    pub fn new(stream: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<SegmentWriter> {
+    pub fn new(stream_path: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<SegmentWriter> {
         let segment_bytes_max = bytes_max.max(LOG_LIMIT_BYTES_MIN) / 4;
-        let open = Some((open_owned_stream(stream, owner)?, segment_bytes_max));
+        let current_file = Some((open_owned_stream(stream_path, owner)?, segment_bytes_max));
         Ok(SegmentWriter {
-            stream: stream.into(),
+            stream: stream_path.into(),
             owner,
             segment_bytes_max,
             len: 0,
-            open,
+            open: current_file,
             segments: Vec::new(),
         })
     }
@@ -59,14 +61,14 @@ impl SegmentWriter {
     /// Appends bytes, or drops them if they cannot be written.
     pub fn write(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
-            if self.open.as_ref().is_none_or(|(_, end)| *end <= self.len) {
+            if self.open.as_ref().is_none_or(|(_, end_offset)| *end_offset <= self.len) {
                 self.open = self.start_segment().ok();
             }
-            let Some((file, end)) = &mut self.open else {
+            let Some((file, end_offset)) = &mut self.open else {
                 self.len += data.len() as u64;
                 return;
             };
-            let capacity = usize::try_from(*end - self.len).unwrap_or(usize::MAX);
+            let capacity = usize::try_from(*end_offset - self.len).unwrap_or(usize::MAX);
             match file.write(&data[..data.len().min(capacity)]) {
                 Ok(count) if count > 0 => {
                     self.len += count as u64;
@@ -83,13 +85,14 @@ impl SegmentWriter {
         }
     }
 
+    /// Creates the next tail segment. Returns it with the stream offset at which it is full.
     fn start_segment(&mut self) -> io::Result<(File, u64)> {
         let directory = segment_directory(&self.stream);
         fs::create_dir_all(&directory)?;
         while self.segments.len() >= SEGMENTS_KEPT {
-            let oldest = self.segments.remove(0);
+            let oldest_start = self.segments.remove(0);
             // If this fails, the segment is removed later with the attempt's logs.
-            let _ = fs::remove_file(directory.join(name(oldest)));
+            let _ = fs::remove_file(directory.join(name(oldest_start)));
         }
         let file = open_owned_stream(&directory.join(name(self.len)), self.owner)?;
         self.segments.push(self.len);
@@ -98,21 +101,28 @@ impl SegmentWriter {
 }
 
 /// Reads at an offset beyond the stream's main file; `None` if the stream has no segments.
-pub(super) fn piece(stream: &Path, offset: u64, bytes_max: usize) -> io::Result<Option<Piece>> {
+pub(super) fn piece(
+    stream_path: &Path,
+    offset: u64,
+    bytes_max: usize,
+) -> io::Result<Option<Piece>> {
     for _ in 0..READ_TRIES {
-        let segments = list(stream)?;
+        let segments = list(stream_path)?;
         let next_index = segments.partition_point(|(start, _)| *start <= offset);
-        let next = segments.get(next_index).map(|(start, _)| *start);
-        let gap = next.map(|upto| Piece::Gap { upto, reason: super::SIZE_LIMIT_REASON });
+        let next_start = segments.get(next_index).map(|(start, _)| *start);
+        let gap_to_next = next_start.map(|resume_offset| Piece::Gap {
+            upto: resume_offset,
+            reason: super::SIZE_LIMIT_REASON,
+        });
         let Some((start, path)) = next_index.checked_sub(1).and_then(|index| segments.get(index))
         else {
-            return Ok(gap);
+            return Ok(gap_to_next);
         };
         let mut bytes = vec![0; bytes_max.min(LOG_READ_BYTES_MAX)];
-        let open = super::open_plain(path, OpenOptions::new().read(true));
-        let read = open.and_then(|file| file.read_at(&mut bytes, offset - start));
-        match read {
-            Ok(0) => return Ok(gap.or(Some(Piece::Bytes(Vec::new())))),
+        let open_result = super::open_plain(path, OpenOptions::new().read(true));
+        let read_result = open_result.and_then(|file| file.read_at(&mut bytes, offset - start));
+        match read_result {
+            Ok(0) => return Ok(gap_to_next.or(Some(Piece::Bytes(Vec::new())))),
             Ok(len) => {
                 bytes.truncate(len);
                 return Ok(Some(Piece::Bytes(bytes)));
@@ -126,16 +136,16 @@ pub(super) fn piece(stream: &Path, offset: u64, bytes_max: usize) -> io::Result<
 }
 
 /// The end offset of a segmented stream, and the metadata of its last segment.
-pub(super) fn end(stream: &Path) -> Option<(u64, Metadata)> {
-    let segments = list(stream).ok()?;
+pub(super) fn end(stream_path: &Path) -> Option<(u64, Metadata)> {
+    let segments = list(stream_path).ok()?;
     let (start, path) = segments.last()?;
     let metadata = path.metadata().ok()?;
     Some((start.saturating_add(metadata.len()), metadata))
 }
 
 /// The segments in order, each with its start offset.
-fn list(stream: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let entries = match fs::read_dir(segment_directory(stream)) {
+fn list(stream_path: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+    let entries = match fs::read_dir(segment_directory(stream_path)) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
@@ -155,8 +165,8 @@ fn name(start: u64) -> String {
 }
 
 /// The directory of a stream's segments.
-pub(super) fn segment_directory(stream: &Path) -> PathBuf {
-    let mut name = stream.as_os_str().to_os_string();
+pub(super) fn segment_directory(stream_path: &Path) -> PathBuf {
+    let mut name = stream_path.as_os_str().to_os_string();
     name.push(SUFFIX);
     PathBuf::from(name)
 }
@@ -189,8 +199,9 @@ mod tests {
         (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
     }
 
-    fn text(from: u64, upto: u64) -> Vec<u8> {
-        (from..upto).map(|offset| (offset % 251) as u8).collect()
+    /// The test stream's bytes in a range of offsets.
+    fn text(start: u64, end: u64) -> Vec<u8> {
+        (start..end).map(|offset| (offset % 251) as u8).collect()
     }
 
     impl Node {
@@ -205,15 +216,15 @@ mod tests {
                     Piece::Bytes(bytes) => {
                         let end = offset + bytes.len() as u64;
                         assert_eq!(bytes, text(offset, end), "at {offset}");
-                        match ranges.last_mut().filter(|last| last.1 == offset) {
-                            Some(last) => last.1 = end,
+                        match ranges.last_mut().filter(|(_, last_end)| *last_end == offset) {
+                            Some((_, last_end)) => *last_end = end,
                             None => ranges.push((offset, end)),
                         }
                         offset = end;
                     }
-                    Piece::Gap { upto, .. } => {
-                        assert!(upto > offset);
-                        offset = upto;
+                    Piece::Gap { upto: resume_offset, .. } => {
+                        assert!(resume_offset > offset);
+                        offset = resume_offset;
                     }
                 }
             }
@@ -226,39 +237,41 @@ mod tests {
     #[test]
     fn a_segmented_stream_keeps_its_head_and_tail() {
         let node = node();
-        let mut stream = SegmentWriter::new(&node.path, MAX, own_ids()).unwrap();
+        let mut writer = SegmentWriter::new(&node.path, MAX, own_ids()).unwrap();
         assert_eq!(node.present_ranges(), []);
         let mut len = 0;
-        let step = 33_333;
-        let mut grow = |upto: u64| {
-            while len < upto {
-                stream.write(&text(len, len + step));
-                len += step;
+        let write_bytes = 33_333;
+        let mut grow_to = |len_min: u64| {
+            while len < len_min {
+                writer.write(&text(len, len + write_bytes));
+                len += write_bytes;
             }
             len
         };
-        let end = grow(MAX / 8);
+        let end = grow_to(MAX / 8);
         assert_eq!(node.present_ranges(), [(0, end)]);
-        let end = grow(MAX / 2);
+        let end = grow_to(MAX / 2);
         assert_eq!(node.present_ranges(), [(0, end)], "nothing is missing yet");
-        let end = grow(10 * MAX);
+        let end = grow_to(10 * MAX);
         let ranges = node.present_ranges();
         assert_eq!(ranges.len(), 2);
-        assert_eq!((ranges[0], ranges[1].1), ((0, MAX / 4), end));
-        let kept = ranges[1].1 - ranges[1].0;
-        assert!((MAX / 4..=MAX / 2).contains(&kept), "{kept}");
+        assert_eq!(ranges[0], (0, MAX / 4));
+        let (tail_start, tail_end) = ranges[1];
+        assert_eq!(tail_end, end);
+        let tail_bytes = tail_end - tail_start;
+        assert!((MAX / 4..=MAX / 2).contains(&tail_bytes), "{tail_bytes}");
     }
 
     #[test]
     fn bytes_that_cannot_be_written_become_a_gap() {
         let node = node();
-        let mut stream = SegmentWriter::new(&node.path, MAX, own_ids()).unwrap();
-        stream.write(&text(0, MAX / 4));
+        let mut writer = SegmentWriter::new(&node.path, MAX, own_ids()).unwrap();
+        writer.write(&text(0, MAX / 4));
         // A file in place of the segment directory makes creating a segment fail.
         fs::write(segment_directory(&node.path), "").unwrap();
-        stream.write(&text(MAX / 4, MAX / 4 + 1_000));
+        writer.write(&text(MAX / 4, MAX / 4 + 1_000));
         fs::remove_file(segment_directory(&node.path)).unwrap();
-        stream.write(&text(MAX / 4 + 1_000, MAX / 4 + 3_000));
+        writer.write(&text(MAX / 4 + 1_000, MAX / 4 + 3_000));
         assert_eq!(node.present_ranges(), [(0, MAX / 4), (MAX / 4 + 1_000, MAX / 4 + 3_000)]);
     }
 }

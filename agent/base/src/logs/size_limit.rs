@@ -12,48 +12,60 @@ use std::path::Path;
 
 /// The alignment of holes, since file systems deallocate only whole blocks.
 const BLOCK: u64 = 4_096;
+/// An export offset that lets a hole cover any bytes, as if all had been exported.
+const ALL_EXPORTED: u64 = u64::MAX;
 
 /// Punches a hole in a file that exceeds its size limit. Returns whether it did.
 ///
 /// # Errors
 /// If a file operation fails; `Unsupported` if the file system has no holes. The file is then
 /// unchanged.
-pub fn enforce_limit(stream: &Path, bytes_max: u64) -> io::Result<bool> {
-    punch_hole(stream, bytes_max, u64::MAX)
+pub fn enforce_limit(stream_path: &Path, bytes_max: u64) -> io::Result<bool> {
+    punch_hole(stream_path, bytes_max, ALL_EXPORTED)
 }
 
-/// Like `enforce_limit`, but keeps the bytes after stream offset `exported`, unless the file then
-/// exceeds its limit by more than `LOG_EXPORT_LAG_BYTES_MAX`.
+/// Like [`enforce_size_limit`], but keeps the bytes after `exported_offset` in the stream, unless
+/// the file then exceeds its limit by more than `LOG_EXPORT_LAG_BYTES_MAX`.
 ///
 /// # Errors
-/// As for `enforce_limit`.
+/// As for [`enforce_size_limit`].
 pub fn enforce_limit_after_export(
-    stream: &Path,
+    stream_path: &Path,
     bytes_max: u64,
-    exported: u64,
+    exported_offset: u64,
 ) -> io::Result<bool> {
-    let punched = punch_hole(stream, bytes_max, exported)?;
-    let hard_limit = bytes_max.max(LOG_LIMIT_BYTES_MIN).saturating_add(LOG_EXPORT_LAG_BYTES_MAX);
-    Ok(punch_hole(stream, hard_limit, u64::MAX)? || punched)
+    let has_punched = punch_hole(stream_path, bytes_max, exported_offset)?;
+    let hard_limit_bytes =
+        bytes_max.max(LOG_LIMIT_BYTES_MIN).saturating_add(LOG_EXPORT_LAG_BYTES_MAX);
+    Ok(punch_hole(stream_path, hard_limit_bytes, ALL_EXPORTED)? || has_punched)
 }
 
-fn punch_hole(stream: &Path, bytes_max: u64, exported: u64) -> io::Result<bool> {
-    let file = open_plain(stream, OpenOptions::new().read(true).write(true))?;
+fn punch_hole(stream_path: &Path, bytes_max: u64, exported_offset: u64) -> io::Result<bool> {
+    let file = open_plain(stream_path, OpenOptions::new().read(true).write(true))?;
     let size = file.metadata()?.len();
-    let layout = StreamLayout::read(stream)?;
-    let Some(hole) = plan_hole(layout, size, bytes_max.max(LOG_LIMIT_BYTES_MIN), exported) else {
+    let layout = StreamLayout::read(stream_path)?;
+    let Some(new_layout) =
+        plan_hole(layout, size, bytes_max.max(LOG_LIMIT_BYTES_MIN), exported_offset)
+    else {
         return Ok(false);
     };
     // Record the hole first, so that a concurrent reader does not mistake its zeros for log data.
-    let recorded = StreamLayout::change(stream, |before| (before == layout).then_some(hole))?;
-    if recorded != hole {
+    let recorded_layout =
+        StreamLayout::change(stream_path, |current| (current == layout).then_some(new_layout))?;
+    if recorded_layout != new_layout {
         return Ok(false);
     }
     let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-    let offset = |position: u64| i64::try_from(position).map_err(io::Error::other);
-    let punched = fallocate(&file, flags, offset(hole.from)?, offset(hole.upto - hole.from)?);
-    if let Err(errno) = punched {
-        StreamLayout::change(stream, |current| (current == hole).then_some(layout))?;
+    let to_off_t = |position: u64| i64::try_from(position).map_err(io::Error::other);
+    let punch_result = fallocate(
+        &file,
+        flags,
+        to_off_t(new_layout.from)?,
+        to_off_t(new_layout.upto - new_layout.from)?,
+    );
+    if let Err(errno) = punch_result {
+        // Undo the record, since the bytes are still there.
+        StreamLayout::change(stream_path, |current| (current == new_layout).then_some(layout))?;
         let is_unsupported = errno == Errno::EOPNOTSUPP || errno == Errno::ENOSYS;
         return Err(if is_unsupported { io::ErrorKind::Unsupported.into() } else { errno.into() });
     }
@@ -61,45 +73,50 @@ fn punch_hole(stream: &Path, bytes_max: u64, exported: u64) -> io::Result<bool> 
 }
 
 /// The size limit of `streams[index]`. A rank's two streams, which are adjacent in the sorted list,
-/// share the per-rank limit `bytes_max`.
+/// share the per-rank limit `bytes_max`: each may use what the other leaves, and at least half.
 pub fn stream_limit(streams: &[Stream], index: usize, bytes_max: u64) -> u64 {
-    let neighbours = [index.checked_sub(1), index.checked_add(1)];
-    let neighbours = neighbours.iter().flatten().filter_map(|index| streams.get(*index));
+    let neighbor_indexes = [index.checked_sub(1), index.checked_add(1)];
+    let neighbors = neighbor_indexes.iter().flatten().filter_map(|index| streams.get(*index));
     let writer = streams.get(index).map(|stream| stream.writer);
-    let other =
-        neighbours.filter(|other| Some(other.writer) == writer).map(|other| other.size).max();
-    bytes_max - other.unwrap_or(0).min(bytes_max / 2)
+    let siblings = neighbors.filter(|neighbor| Some(neighbor.writer) == writer);
+    let sibling_bytes = siblings.map(|sibling| sibling.size).max().unwrap_or(0);
+    bytes_max - sibling_bytes.min(bytes_max / 2)
 }
 
 /// Applies the size limit to all streams of an attempt, and ignores errors.
 pub fn enforce_limits(logs: &AttemptLogs, bytes_max: u64) {
     let streams = logs.streams().unwrap_or_default();
     for (index, stream) in streams.iter().enumerate() {
-        let stream_limit = stream_limit(&streams, index, bytes_max);
-        if stream.size > stream_limit {
-            let _ = enforce_limit(&logs.path(stream.writer, stream.kind), stream_limit);
+        let limit_bytes = stream_limit(&streams, index, bytes_max);
+        if stream.size > limit_bytes {
+            let _ = enforce_limit(&logs.path(stream.writer, stream.kind), limit_bytes);
         }
     }
 }
 
-/// The new layout for a file of this size; `None` if the file is within its limit, or no more of it
-/// has been exported. The result is well below the limit, so that the next hole is not needed
-/// immediately.
+/// The layout with a larger hole, for a file of this size. `None` if the file is within its limit,
+/// or if the hole would have to cover bytes that are not exported yet. The head keeps a quarter of
+/// the limit and the tail half of it, so that the hole need not grow again immediately.
 fn plan_hole(
     layout: StreamLayout,
-    size: u64,
+    file_bytes: u64,
     bytes_max: u64,
-    exported: u64,
+    exported_offset: u64,
 ) -> Option<StreamLayout> {
     let hole_bytes = layout.upto.saturating_sub(layout.from);
-    if size.saturating_sub(hole_bytes) <= bytes_max {
+    if file_bytes.saturating_sub(hole_bytes) <= bytes_max {
         return None;
     }
     let align_down = |offset: u64| offset / BLOCK * BLOCK;
-    let from = if hole_bytes > 0 { layout.from } else { align_down(bytes_max / 4) };
-    let upto = size.saturating_sub(bytes_max / 2).min(exported.saturating_sub(layout.base));
-    let upto = align_down(upto);
-    (upto > layout.upto.max(from)).then_some(StreamLayout { base: layout.base, from, upto })
+    let hole_start = if hole_bytes > 0 { layout.from } else { align_down(bytes_max / 4) };
+    let hole_end =
+        file_bytes.saturating_sub(bytes_max / 2).min(exported_offset.saturating_sub(layout.base));
+    let hole_end = align_down(hole_end);
+    (hole_end > layout.upto.max(hole_start)).then_some(StreamLayout {
+        base: layout.base,
+        from: hole_start,
+        upto: hole_end,
+    })
 }
 
 #[cfg(test)]
@@ -110,32 +127,32 @@ mod tests {
     const MAX: u64 = 1 << 20;
 
     fn hole(layout: StreamLayout, size: u64, bytes_max: u64) -> Option<StreamLayout> {
-        super::plan_hole(layout, size, bytes_max, u64::MAX)
+        super::plan_hole(layout, size, bytes_max, ALL_EXPORTED)
     }
 
     #[test]
     fn bytes_that_are_not_exported_yet_are_kept() {
         let no_hole = StreamLayout::default();
-        for (base, exported, upto) in [
+        for (base_offset, exported_offset, expected_hole_end) in [
             (0, 0, None),
             (0, MAX / 4, None),
             (0, MAX / 2 + 1, Some(MAX / 2)),
             (0, 9 * MAX, Some(7 * MAX / 2)),
             (MAX, MAX + MAX / 2, Some(MAX / 2)),
         ] {
-            let layout = StreamLayout { base, ..no_hole };
+            let layout = StreamLayout { base: base_offset, ..no_hole };
             let hole_end =
-                super::plan_hole(layout, 4 * MAX, MAX, exported).map(|layout| layout.upto);
-            assert_eq!(hole_end, upto, "{base} {exported}");
+                super::plan_hole(layout, 4 * MAX, MAX, exported_offset).map(|layout| layout.upto);
+            assert_eq!(hole_end, expected_hole_end, "{base_offset} {exported_offset}");
         }
         let directory = tempfile::tempdir().unwrap();
-        let stream = directory.path().join("0.out");
-        let file = std::fs::File::create(&stream).unwrap();
+        let stream_path = directory.path().join("0.out");
+        let file = std::fs::File::create(&stream_path).unwrap();
         file.set_len(MAX + LOG_EXPORT_LAG_BYTES_MAX).unwrap();
-        assert!(!enforce_limit_after_export(&stream, MAX, 0).unwrap());
+        assert!(!enforce_limit_after_export(&stream_path, MAX, 0).unwrap());
         file.set_len(MAX + LOG_EXPORT_LAG_BYTES_MAX + 1).unwrap();
         assert!(
-            enforce_limit_after_export(&stream, MAX, 0).unwrap(),
+            enforce_limit_after_export(&stream_path, MAX, 0).unwrap(),
             "the export lag exceeds its limit"
         );
     }
@@ -151,26 +168,26 @@ mod tests {
         let second = hole(first, MAX + MAX / 4 + 1, MAX).unwrap();
         assert_eq!(second.from, first.from);
         assert_eq!(second.upto, (MAX / 4 + MAX / 2 + 1) / BLOCK * BLOCK);
-        let retained = 100 * MAX - (hole(second, 100 * MAX, MAX).unwrap().upto - second.from);
-        assert!(retained <= MAX, "{retained}");
+        let retained_bytes = 100 * MAX - (hole(second, 100 * MAX, MAX).unwrap().upto - second.from);
+        assert!(retained_bytes <= MAX, "{retained_bytes}");
     }
 
     #[test]
     fn punching_a_hole_frees_blocks_and_keeps_offsets() {
         let directory = tempfile::tempdir().unwrap();
-        let stream = directory.path().join("0.out");
-        std::fs::write(&stream, vec![b'x'; 4 << 20]).unwrap();
-        let before = std::fs::metadata(&stream).unwrap();
-        assert!(enforce_limit(&stream, MAX).unwrap());
-        let after = std::fs::metadata(&stream).unwrap();
-        assert_eq!(after.len(), before.len(), "offsets stay");
-        assert!(after.blocks() * 512 <= MAX, "{} blocks", after.blocks());
-        assert!(!enforce_limit(&stream, MAX).unwrap());
-        let layout = StreamLayout::read(&stream).unwrap();
-        let bytes = std::fs::read(&stream).unwrap();
-        let from = layout.from as usize;
-        let upto = layout.upto as usize;
-        assert!(bytes[..from].iter().chain(&bytes[upto..]).all(|byte| *byte == b'x'));
-        assert!(bytes[from..upto].iter().all(|byte| *byte == 0));
+        let stream_path = directory.path().join("0.out");
+        std::fs::write(&stream_path, vec![b'x'; 4 << 20]).unwrap();
+        let metadata_before = std::fs::metadata(&stream_path).unwrap();
+        assert!(enforce_limit(&stream_path, MAX).unwrap());
+        let metadata_after = std::fs::metadata(&stream_path).unwrap();
+        assert_eq!(metadata_after.len(), metadata_before.len(), "the length is unchanged");
+        assert!(metadata_after.blocks() * 512 <= MAX, "{} blocks", metadata_after.blocks());
+        assert!(!enforce_limit(&stream_path, MAX).unwrap());
+        let layout = StreamLayout::read(&stream_path).unwrap();
+        let bytes = std::fs::read(&stream_path).unwrap();
+        let hole_start = layout.from as usize;
+        let hole_end = layout.upto as usize;
+        assert!(bytes[..hole_start].iter().chain(&bytes[hole_end..]).all(|byte| *byte == b'x'));
+        assert!(bytes[hole_start..hole_end].iter().all(|byte| *byte == 0));
     }
 }

@@ -15,30 +15,31 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Three `u64` values and their checksum.
+/// The size of the sidecar's record: three `u64` values and their checksum.
 const RECORD_BYTES: usize = 28;
-/// How often a read that overlaps a write is tried.
+const CHECKSUM_OFFSET: usize = RECORD_BYTES - 4;
+/// The most tries of a read that overlaps a write.
 const READ_TRIES: u32 = 100;
 
 /// The missing ranges of one log file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamLayout {
-    /// The offset in the stream of the first byte of the file.
+    /// The stream offset of the file's first byte; 0 unless the job has truncated the file.
     pub(crate) base: u64,
     /// The file offset at which the hole starts.
     pub(crate) from: u64,
-    /// The file offset at which the hole ends; equal to `from` if there is no hole.
+    /// The file offset at which the hole ends; equal to `hole_start` if there is no hole.
     pub(crate) upto: u64,
 }
 
 impl StreamLayout {
     /// Reads the sidecar of a stream. If a power loss has damaged it, the hole is recovered from
-    /// the log file itself, and only `base` is lost.
+    /// the log file itself, and only `base_offset` is lost.
     ///
     /// # Errors
     /// If the sidecar cannot be read. A missing sidecar is not an error.
-    pub(crate) fn read(stream: &Path) -> io::Result<StreamLayout> {
-        let file = match File::open(sidecar_path(stream)) {
+    pub(crate) fn read(stream_path: &Path) -> io::Result<StreamLayout> {
+        let file = match File::open(sidecar_path(stream_path)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(StreamLayout::default());
@@ -51,26 +52,30 @@ impl StreamLayout {
             }
             std::thread::yield_now();
         }
-        StreamLayout::recover_from_file(stream)
+        StreamLayout::recover_from_file(stream_path)
     }
 
     /// Derives the layout from the first hole in the log file.
-    fn recover_from_file(stream: &Path) -> io::Result<StreamLayout> {
-        let file = super::open_plain(stream, OpenOptions::new().read(true))?;
+    fn recover_from_file(stream_path: &Path) -> io::Result<StreamLayout> {
+        let file = super::open_plain(stream_path, OpenOptions::new().read(true))?;
         let size = i64::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
-        let from = match lseek(&file, 0, Whence::SeekHole) {
-            Ok(from) if from < size => from,
+        let hole_start = match lseek(&file, 0, Whence::SeekHole) {
+            Ok(hole_start) if hole_start < size => hole_start,
             // `SEEK_HOLE` treats the end of a file as a hole, and fails with `ENXIO` on an empty
             // file.
             Ok(_) | Err(Errno::ENXIO) => return Ok(StreamLayout::default()),
             Err(errno) => return Err(errno.into()),
         };
-        let upto = match lseek(&file, from, Whence::SeekData) {
-            Ok(upto) => upto,
+        let hole_end = match lseek(&file, hole_start, Whence::SeekData) {
+            Ok(hole_end) => hole_end,
             Err(Errno::ENXIO) => size,
             Err(errno) => return Err(errno.into()),
         };
-        Ok(StreamLayout { base: 0, from: from.cast_unsigned(), upto: upto.cast_unsigned() })
+        Ok(StreamLayout {
+            base: 0,
+            from: hole_start.cast_unsigned(),
+            upto: hole_end.cast_unsigned(),
+        })
     }
 
     /// Updates the sidecar under its lock, unless `change` returns `None`. Returns the resulting
@@ -79,24 +84,24 @@ impl StreamLayout {
     /// # Errors
     /// If the sidecar cannot be read or written.
     pub(crate) fn change(
-        stream: &Path,
+        stream_path: &Path,
         change: impl FnOnce(StreamLayout) -> Option<StreamLayout>,
     ) -> io::Result<StreamLayout> {
         let mut options = OpenOptions::new();
         // World-readable: it holds only offsets, which the job's metrics reader needs.
         options.read(true).write(true).create(true).truncate(false).mode(0o644);
-        let file = options.custom_flags(nix::libc::O_NOFOLLOW).open(sidecar_path(stream))?;
+        let file = options.custom_flags(nix::libc::O_NOFOLLOW).open(sidecar_path(stream_path))?;
         // The lock is released when the file is closed.
         file.lock()?;
-        let before = match read_record(&file)? {
-            Some(before) => before,
+        let old_layout = match read_record(&file)? {
+            Some(old_layout) => old_layout,
             None if file.metadata()?.len() == 0 => StreamLayout::default(),
             // The lock excludes other writers, so the record is damaged.
-            None => StreamLayout::recover_from_file(stream)?,
+            None => StreamLayout::recover_from_file(stream_path)?,
         };
-        let Some(after) = change(before) else { return Ok(before) };
-        file.write_all_at(&after.bytes(), 0)?;
-        Ok(after)
+        let Some(new_layout) = change(old_layout) else { return Ok(old_layout) };
+        file.write_all_at(&new_layout.bytes(), 0)?;
+        Ok(new_layout)
     }
 
     fn bytes(self) -> [u8; RECORD_BYTES] {
@@ -104,8 +109,8 @@ impl StreamLayout {
         for (index, number) in [self.base, self.from, self.upto].into_iter().enumerate() {
             bytes[8 * index..8 * (index + 1)].copy_from_slice(&number.to_le_bytes());
         }
-        let checksum = crc32fast::hash(&bytes[..24]);
-        bytes[24..].copy_from_slice(&checksum.to_le_bytes());
+        let checksum = crc32fast::hash(&bytes[..CHECKSUM_OFFSET]);
+        bytes[CHECKSUM_OFFSET..].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
@@ -136,8 +141,8 @@ fn read_record(file: &File) -> io::Result<Option<StreamLayout>> {
     Ok(StreamLayout::decode(&bytes))
 }
 
-fn sidecar_path(stream: &Path) -> PathBuf {
-    let mut name = stream.as_os_str().to_os_string();
+fn sidecar_path(stream_path: &Path) -> PathBuf {
+    let mut name = stream_path.as_os_str().to_os_string();
     name.push(".cut");
     PathBuf::from(name)
 }
@@ -149,33 +154,38 @@ mod tests {
     #[test]
     fn the_layout_is_stored_in_a_sidecar() {
         let directory = tempfile::tempdir().unwrap();
-        let stream = directory.path().join("0.out");
-        assert_eq!(StreamLayout::read(&stream).unwrap(), StreamLayout::default());
-        let first = StreamLayout { base: 7, from: 4_096, upto: 8_192 };
-        assert_eq!(StreamLayout::change(&stream, |_| Some(first)).unwrap(), first);
+        let stream_path = directory.path().join("0.out");
+        assert_eq!(StreamLayout::read(&stream_path).unwrap(), StreamLayout::default());
+        let layout = StreamLayout { base: 7, from: 4_096, upto: 8_192 };
+        assert_eq!(StreamLayout::change(&stream_path, |_| Some(layout)).unwrap(), layout);
         assert_eq!(
-            StreamLayout::change(&stream, |before| (before != first).then_some(first)).unwrap(),
-            first
+            StreamLayout::change(&stream_path, |current| (current != layout).then_some(layout))
+                .unwrap(),
+            layout
         );
-        assert_eq!(StreamLayout::read(&stream).unwrap(), first);
+        assert_eq!(StreamLayout::read(&stream_path).unwrap(), layout);
     }
 
     #[test]
     fn a_damaged_sidecar_is_recovered_from_the_log_file() {
         let directory = tempfile::tempdir().unwrap();
-        let stream = directory.path().join("0.out");
-        std::fs::write(&stream, vec![b'x'; 4 << 20]).unwrap();
-        super::super::enforce_limit(&stream, 1 << 20).unwrap();
-        let layout = StreamLayout::read(&stream).unwrap();
+        let stream_path = directory.path().join("0.out");
+        std::fs::write(&stream_path, vec![b'x'; 4 << 20]).unwrap();
+        super::super::enforce_limit(&stream_path, 1 << 20).unwrap();
+        let layout = StreamLayout::read(&stream_path).unwrap();
         assert!(layout.upto > layout.from, "{layout:?}");
-        let mut bytes = std::fs::read(sidecar_path(&stream)).unwrap();
+        let mut bytes = std::fs::read(sidecar_path(&stream_path)).unwrap();
         bytes[9] ^= 1;
-        std::fs::write(sidecar_path(&stream), bytes).unwrap();
-        assert_eq!(StreamLayout::read(&stream).unwrap(), layout);
-        assert_eq!(StreamLayout::change(&stream, Some).unwrap(), layout);
-        assert_eq!(std::fs::read(sidecar_path(&stream)).unwrap(), layout.bytes(), "repaired");
+        std::fs::write(sidecar_path(&stream_path), bytes).unwrap();
+        assert_eq!(StreamLayout::read(&stream_path).unwrap(), layout);
+        assert_eq!(StreamLayout::change(&stream_path, Some).unwrap(), layout);
+        assert_eq!(
+            std::fs::read(sidecar_path(&stream_path)).unwrap(),
+            layout.bytes(),
+            "the update repairs the sidecar"
+        );
         // A sidecar that was created but not yet written means that there is no hole.
-        std::fs::write(sidecar_path(&stream), "").unwrap();
-        assert_eq!(StreamLayout::change(&stream, |_| None).unwrap(), StreamLayout::default());
+        std::fs::write(sidecar_path(&stream_path), "").unwrap();
+        assert_eq!(StreamLayout::change(&stream_path, |_| None).unwrap(), StreamLayout::default());
     }
 }

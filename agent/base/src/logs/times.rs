@@ -1,9 +1,9 @@
 //! Log timestamps, accurate to about a second. The agent polls the file sizes and records marks in
 //! a sidecar file, so ranks are not slowed down.
 //!
-//! A mark gives the time by which the stream had reached a length. When there are more than
+//! A *mark* gives the time by which the stream had reached a length. When there are more than
 //! `LOG_MARKS_MAX`, every second mark of the older half is dropped. So the last half hour of a busy
-//! stream is accurate to the second, and data that is weeks old to minutes.
+//! stream is accurate to the second, and data that is weeks old is accurate to minutes.
 
 use super::{Kind, WriteOrder, Writer};
 use crate::limits::LOG_MARKS_MAX;
@@ -13,7 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use yard_runtime::files;
 
-/// Two `u64` values.
+/// The size of an encoded mark: two `u64` values.
 const MARK_BYTES: usize = 16;
 
 /// The length of a stream at a point in time.
@@ -31,14 +31,17 @@ pub struct Times(Vec<Mark>);
 
 impl Times {
     /// Reads the sidecar of a stream; empty if it cannot be read.
-    pub fn read(stream: &Path) -> Times {
-        let bytes =
-            files::read(&sidecar_path(stream), 2 * LOG_MARKS_MAX * MARK_BYTES).unwrap_or_default();
+    pub fn read(stream_path: &Path) -> Times {
+        let bytes = files::read(&sidecar_path(stream_path), 2 * LOG_MARKS_MAX * MARK_BYTES)
+            .unwrap_or_default();
         let mut marks: Vec<Mark> = Vec::new();
         for record in bytes.chunks_exact(MARK_BYTES) {
-            let Some((upto, wall)) = record.split_first_chunk::<8>() else { continue };
-            let Some(wall) = wall.first_chunk::<8>() else { continue };
-            let mark = Mark { upto: u64::from_le_bytes(*upto), wall_ms: u64::from_le_bytes(*wall) };
+            let Some((len_bytes, time_bytes)) = record.split_first_chunk::<8>() else { continue };
+            let Some(time_bytes) = time_bytes.first_chunk::<8>() else { continue };
+            let mark = Mark {
+                upto: u64::from_le_bytes(*len_bytes),
+                wall_ms: u64::from_le_bytes(*time_bytes),
+            };
             // Skip out-of-order marks, which an interrupted write may leave.
             if marks.last().is_none_or(|last| is_in_order(last, &mark)) {
                 marks.push(mark);
@@ -48,28 +51,31 @@ impl Times {
     }
 
     /// Refines the marks with the write order of all streams of the attempt.
-    pub(super) fn refined(self, turns: &WriteOrder, stream: (Writer, Kind)) -> Times {
-        Times(turns.refine(stream, self.0))
+    pub(super) fn refined(self, write_order: &WriteOrder, stream: (Writer, Kind)) -> Times {
+        Times(write_order.refine(stream, self.0))
     }
 
     /// Records the stream's current length, if it has grown.
     ///
     /// # Errors
     /// If a file operation fails.
-    pub fn record(&mut self, stream: &Path, upto: u64, wall_ms: u64) -> io::Result<()> {
+    pub fn record(&mut self, stream_path: &Path, stream_len: u64, wall_ms: u64) -> io::Result<()> {
         let last = self.0.last();
-        if upto <= last.map_or(0, |last| last.upto) {
+        if stream_len <= last.map_or(0, |last| last.upto) {
             return Ok(());
         }
         // Keep the times monotonic even if the clock is set back.
-        let mark = Mark { upto, wall_ms: last.map_or(wall_ms, |last| last.wall_ms.max(wall_ms)) };
+        let mark = Mark {
+            upto: stream_len,
+            wall_ms: last.map_or(wall_ms, |last| last.wall_ms.max(wall_ms)),
+        };
         self.0.push(mark);
         let options = || {
             let mut options = OpenOptions::new();
             options.create(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
             options
         };
-        let mut file = options().append(true).open(sidecar_path(stream))?;
+        let mut file = options().append(true).open(sidecar_path(stream_path))?;
         // Append if possible. Rewrite the file after an interrupted write, or if there are too many
         // marks.
         let is_intact = file.metadata()?.len() == ((self.0.len() - 1) * MARK_BYTES) as u64;
@@ -79,10 +85,10 @@ impl Times {
         if self.0.len() > LOG_MARKS_MAX {
             self.thin_out();
         }
-        let temporary = sidecar_path(stream).with_extension("times-new");
+        let temporary = sidecar_path(stream_path).with_extension("times-new");
         let mut file = options().write(true).truncate(true).open(&temporary)?;
         file.write_all(&bytes(&self.0))?;
-        std::fs::rename(temporary, sidecar_path(stream))
+        std::fs::rename(temporary, sidecar_path(stream_path))
     }
 
     fn thin_out(&mut self) {
@@ -98,18 +104,19 @@ impl Times {
     /// The offset of the first byte that may have been written at or after `wall_ms`; `None` if
     /// there are no marks.
     pub fn since(&self, wall_ms: u64) -> Option<u64> {
-        let first = self.0.partition_point(|mark| mark.wall_ms < wall_ms);
-        match first {
+        let earlier_count = self.0.partition_point(|mark| mark.wall_ms < wall_ms);
+        match earlier_count {
             0 if self.0.is_empty() => None,
             0 => Some(0),
-            first => Some(self.0[first - 1].upto),
+            earlier_count => Some(self.0[earlier_count - 1].upto),
         }
     }
 
-    /// The end of the bytes from `offset` on that were written by `wall_ms`.
+    /// The end offset of the bytes from `offset` on that had been written by `wall_ms`; `offset`
+    /// itself if there are none.
     pub fn end_written_by(&self, offset: u64, wall_ms: u64) -> u64 {
-        let first = self.0.partition_point(|mark| mark.upto <= offset);
-        let marks = self.0.iter().skip(first).take_while(|mark| mark.wall_ms <= wall_ms);
+        let first_index = self.0.partition_point(|mark| mark.upto <= offset);
+        let marks = self.0.iter().skip(first_index).take_while(|mark| mark.wall_ms <= wall_ms);
         marks.last().map_or(offset, |mark| mark.upto)
     }
 
@@ -128,8 +135,8 @@ fn bytes(marks: &[Mark]) -> Vec<u8> {
     marks.iter().flat_map(encode).collect()
 }
 
-fn sidecar_path(stream: &Path) -> PathBuf {
-    let mut name = stream.as_os_str().to_os_string();
+fn sidecar_path(stream_path: &Path) -> PathBuf {
+    let mut name = stream_path.as_os_str().to_os_string();
     name.push(".times");
     PathBuf::from(name)
 }
@@ -141,23 +148,23 @@ mod tests {
     #[test]
     fn times_map_to_offsets_and_offsets_to_times() {
         let directory = tempfile::tempdir().unwrap();
-        let stream = directory.path().join("0.out");
-        let mut times = Times::read(&stream);
-        assert_eq!((times.since(5), times.mark_at(0)), (None, None));
+        let stream_path = directory.path().join("0.out");
+        let mut timestamps = Times::read(&stream_path);
+        assert_eq!((timestamps.since(5), timestamps.mark_at(0)), (None, None));
         // No mark is added if the stream has not grown, and times never decrease.
-        for (upto, wall_ms) in [(10, 1_000), (10, 2_000), (30, 3_000), (40, 2_500)] {
-            times.record(&stream, upto, wall_ms).unwrap();
+        for (stream_len, wall_ms) in [(10, 1_000), (10, 2_000), (30, 3_000), (40, 2_500)] {
+            timestamps.record(&stream_path, stream_len, wall_ms).unwrap();
         }
-        assert_eq!(Times::read(&stream), times);
+        assert_eq!(Times::read(&stream_path), timestamps);
         for (wall_ms, offset) in [(0, 0), (1_000, 0), (1_001, 10), (3_000, 10), (3_001, 40)] {
-            assert_eq!(times.since(wall_ms), Some(offset), "{wall_ms}");
+            assert_eq!(timestamps.since(wall_ms), Some(offset), "{wall_ms}");
         }
-        for (offset, mark) in
+        for (offset, expected_mark) in
             [(0, Some((10, 1_000))), (10, Some((30, 3_000))), (39, Some((40, 3_000))), (40, None)]
         {
             assert_eq!(
-                times.mark_at(offset).map(|mark| (mark.upto, mark.wall_ms)),
-                mark,
+                timestamps.mark_at(offset).map(|mark| (mark.upto, mark.wall_ms)),
+                expected_mark,
                 "{offset}"
             );
         }
@@ -166,20 +173,20 @@ mod tests {
     #[test]
     fn marks_are_limited_and_the_newest_are_kept() {
         let directory = tempfile::tempdir().unwrap();
-        let stream = directory.path().join("0.out");
+        let stream_path = directory.path().join("0.out");
         let count = 3 * LOG_MARKS_MAX as u64;
-        let mut times = Times::default();
+        let mut timestamps = Times::default();
         for length in 1..=count {
-            times.record(&stream, length, 1_000 * length).unwrap();
-            assert!(times.0.len() <= LOG_MARKS_MAX);
+            timestamps.record(&stream_path, length, 1_000 * length).unwrap();
+            assert!(timestamps.0.len() <= LOG_MARKS_MAX);
         }
-        assert_eq!(Times::read(&stream), times);
+        assert_eq!(Times::read(&stream_path), timestamps);
         let newest: Vec<u64> =
-            times.0.iter().rev().take(LOG_MARKS_MAX / 4).map(|mark| mark.upto).collect();
-        let expected = (0..newest.len() as u64).map(|back| count - back);
-        assert!(newest.into_iter().eq(expected), "the newest are all there");
+            timestamps.0.iter().rev().take(LOG_MARKS_MAX / 4).map(|mark| mark.upto).collect();
+        let expected = (0..newest.len() as u64).map(|age_index| count - age_index);
+        assert!(newest.into_iter().eq(expected), "none of the newest marks is dropped");
         assert!(
-            times.mark_at(0).is_some_and(|mark| mark.upto < count / 2),
+            timestamps.mark_at(0).is_some_and(|mark| mark.upto < count / 2),
             "old bytes have a mark too"
         );
     }
@@ -187,15 +194,15 @@ mod tests {
     #[test]
     fn a_partial_mark_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
-        let stream = directory.path().join("0.out");
-        let mut times = Times::default();
-        times.record(&stream, 10, 1_000).unwrap();
-        let mut bytes = std::fs::read(sidecar_path(&stream)).unwrap();
+        let stream_path = directory.path().join("0.out");
+        let mut timestamps = Times::default();
+        timestamps.record(&stream_path, 10, 1_000).unwrap();
+        let mut bytes = std::fs::read(sidecar_path(&stream_path)).unwrap();
         bytes.extend_from_slice(&[1; 7]);
-        std::fs::write(sidecar_path(&stream), bytes).unwrap();
-        assert_eq!(Times::read(&stream), times);
+        std::fs::write(sidecar_path(&stream_path), bytes).unwrap();
+        assert_eq!(Times::read(&stream_path), timestamps);
         // The partial mark must not misalign the next one.
-        times.record(&stream, 20, 2_000).unwrap();
-        assert_eq!(Times::read(&stream), times);
+        timestamps.record(&stream_path, 20, 2_000).unwrap();
+        assert_eq!(Times::read(&stream_path), timestamps);
     }
 }

@@ -1,5 +1,6 @@
-//! The order in which an attempt's streams were written. A turn is a run of writes to one stream.
-//! The shim appends a record to one file per attempt whenever the writes switch to another stream.
+//! The order in which an attempt's streams were written. A *turn* is a run of consecutive writes to
+//! one stream. The shim appends a record to one file per attempt whenever the writes switch to
+//! another stream.
 //!
 //! A record gives the stream's length at the end of its turn. When there are more than
 //! `LOG_TURNS_MAX`, every second record of the older half is dropped. The bytes of a dropped turn
@@ -14,11 +15,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use yard_runtime::files;
 
-/// The file in the directory of an attempt.
+/// The name of the file in an attempt's directory.
 const FILE_NAME: &str = "turns";
-/// Three `u64` values.
+/// The size of an encoded turn: three `u64` values.
 const TURN_BYTES: usize = 24;
-/// The encoding of `Writer::Launcher`. Writers other than ranks are numbered after all ranks.
+/// The number that encodes `WriterId::Launcher`; the next one encodes `WriterId::Prepare`. Both are
+/// above all rank numbers.
 const LAUNCHER: u64 = 1 << 32;
 
 /// A run of consecutive writes to one stream.
@@ -35,32 +37,33 @@ pub struct Turn {
 impl Turn {
     fn bytes(&self) -> [u8; TURN_BYTES] {
         let (writer, kind) = self.stream;
-        let writer = match writer {
+        let writer_number = match writer {
             Writer::Rank(rank) => rank.into(),
             Writer::Launcher => LAUNCHER,
             Writer::Prepare => LAUNCHER + 1,
         };
-        let stream = 2 * writer + u64::from(kind == Kind::Err);
+        let stream_number = 2 * writer_number + u64::from(kind == Kind::Err);
         let mut bytes = [0; TURN_BYTES];
-        for (index, number) in [stream, self.upto, self.wall_ms].into_iter().enumerate() {
+        for (index, number) in [stream_number, self.upto, self.wall_ms].into_iter().enumerate() {
             bytes[8 * index..8 * (index + 1)].copy_from_slice(&number.to_le_bytes());
         }
         bytes
     }
 
     fn decode(bytes: &[u8; TURN_BYTES]) -> Turn {
-        let number =
+        let field =
             |index: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[8 * index + byte]));
-        let stream = number(0);
-        let upto = number(1);
-        let wall_ms = number(2);
-        let writer = match (stream / 2, u32::try_from(stream / 2)) {
-            (_, Ok(rank)) => Writer::Rank(rank),
-            (LAUNCHER, _) => Writer::Launcher,
-            _ => Writer::Prepare,
+        let stream_number = field(0);
+        let stream_len = field(1);
+        let end_wall_ms = field(2);
+        let writer_number = stream_number / 2;
+        let writer = match u32::try_from(writer_number) {
+            Ok(rank) => Writer::Rank(rank),
+            Err(_) if writer_number == LAUNCHER => Writer::Launcher,
+            Err(_) => Writer::Prepare,
         };
-        let kind = if stream % 2 == 1 { Kind::Err } else { Kind::Out };
-        Turn { stream: (writer, kind), upto, wall_ms }
+        let kind = if stream_number % 2 == 1 { Kind::Err } else { Kind::Out };
+        Turn { stream: (writer, kind), upto: stream_len, wall_ms: end_wall_ms }
     }
 }
 
@@ -106,9 +109,9 @@ impl WriteOrder {
             options.create(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
             options
         };
-        let bytes = |turns: &[Turn]| turns.iter().flat_map(Turn::bytes).collect::<Vec<u8>>();
+        let encode_turns = |turns: &[Turn]| turns.iter().flat_map(Turn::bytes).collect::<Vec<u8>>();
         if self.0.len() <= LOG_TURNS_MAX {
-            return options().append(true).open(path)?.write_all(&bytes(new_turns));
+            return options().append(true).open(path)?.write_all(&encode_turns(new_turns));
         }
         let older_count = self.0.len() / 2;
         let mut position = 0;
@@ -117,7 +120,7 @@ impl WriteOrder {
             position > older_count || position % 2 == 0
         });
         let temporary = path.with_extension("new");
-        options().write(true).truncate(true).open(&temporary)?.write_all(&bytes(&self.0))?;
+        options().write(true).truncate(true).open(&temporary)?.write_all(&encode_turns(&self.0))?;
         std::fs::rename(temporary, path)
     }
 
@@ -129,22 +132,24 @@ impl WriteOrder {
         }
         let mut refined: Vec<Mark> = Vec::new();
         let mut marks = marks.into_iter().peekable();
-        let mut previous_end_ms = 0;
+        let mut previous_end_wall_ms = 0;
         for turn in &self.0 {
             if turn.stream == stream {
                 // The agent reads all sizes under one timestamp, so a mark may include bytes that
-                // were written after its time.
+                // were written after its time. Clamp the time to the turn that wrote them.
                 while let Some(mark) = marks.next_if(|mark| mark.upto <= turn.upto) {
-                    let wall_ms = mark.wall_ms.clamp(previous_end_ms + 1, turn.wall_ms);
-                    refined.extend((mark.upto < turn.upto).then_some(Mark { wall_ms, ..mark }));
+                    let wall_ms = mark.wall_ms.clamp(previous_end_wall_ms + 1, turn.wall_ms);
+                    if mark.upto < turn.upto {
+                        refined.push(Mark { wall_ms, ..mark });
+                    }
                 }
                 refined.push(Mark { upto: turn.upto, wall_ms: turn.wall_ms });
             }
-            previous_end_ms = turn.wall_ms;
+            previous_end_wall_ms = turn.wall_ms;
         }
-        let rest =
-            marks.map(|mark| Mark { wall_ms: mark.wall_ms.max(previous_end_ms + 1), ..mark });
-        refined.extend(rest);
+        let marks_after_last_turn =
+            marks.map(|mark| Mark { wall_ms: mark.wall_ms.max(previous_end_wall_ms + 1), ..mark });
+        refined.extend(marks_after_last_turn);
         refined
     }
 }
@@ -168,35 +173,41 @@ mod tests {
     const OUT: (Writer, Kind) = (Writer::Rank(0), Kind::Out);
     const ERR: (Writer, Kind) = (Writer::Rank(0), Kind::Err);
 
-    fn turn(stream: (Writer, Kind), upto: u64, wall_ms: u64) -> Turn {
-        Turn { stream, upto, wall_ms }
+    fn turn(stream: (Writer, Kind), stream_len: u64, end_wall_ms: u64) -> Turn {
+        Turn { stream, upto: stream_len, wall_ms: end_wall_ms }
     }
 
     #[test]
     fn turns_are_kept_and_thinned_out() {
         let directory = tempfile::tempdir().unwrap();
-        let mut turns = WriteOrder::default();
-        let others = [(Writer::Launcher, Kind::Err), (Writer::Prepare, Kind::Out)];
-        let first =
-            [turn(OUT, 4, 1), turn(ERR, 9, 2), turn(others[0], 1, 3), turn(others[1], 1, 5)];
-        turns.append(directory.path(), &first).unwrap();
-        assert_eq!(WriteOrder::read(directory.path()), WriteOrder(first.into()));
+        let mut write_order = WriteOrder::default();
+        let launcher_stderr = (Writer::Launcher, Kind::Err);
+        let prepare_stdout = (Writer::Prepare, Kind::Out);
+        let first_turns = [
+            turn(OUT, 4, 1),
+            turn(ERR, 9, 2),
+            turn(launcher_stderr, 1, 3),
+            turn(prepare_stdout, 1, 5),
+        ];
+        write_order.append(directory.path(), &first_turns).unwrap();
+        assert_eq!(WriteOrder::read(directory.path()), WriteOrder(first_turns.into()));
         for time in 10..10 + LOG_TURNS_MAX as u64 {
-            turns.append(directory.path(), &[turn(OUT, time, time)]).unwrap();
+            write_order.append(directory.path(), &[turn(OUT, time, time)]).unwrap();
         }
-        assert!(turns.0.len() <= LOG_TURNS_MAX && turns.0.len() > LOG_TURNS_MAX / 2);
-        assert_eq!(WriteOrder::read(directory.path()), turns);
+        assert!(write_order.0.len() <= LOG_TURNS_MAX && write_order.0.len() > LOG_TURNS_MAX / 2);
+        assert_eq!(WriteOrder::read(directory.path()), write_order);
     }
 
     #[test]
     fn marks_are_clamped_to_their_turn() {
-        let turns = WriteOrder(vec![turn(OUT, 10, 100), turn(ERR, 5, 110), turn(OUT, 30, 200)]);
-        let mark = |upto, wall_ms| Mark { upto, wall_ms };
+        let write_order =
+            WriteOrder(vec![turn(OUT, 10, 100), turn(ERR, 5, 110), turn(OUT, 30, 200)]);
+        let mark = |stream_len, wall_ms| Mark { upto: stream_len, wall_ms };
         // The second mark includes bytes written after the stderr turn, but has an earlier time.
         let marks = vec![mark(10, 105), mark(20, 106), mark(30, 250), mark(40, 190)];
         let expected = [mark(10, 100), mark(20, 111), mark(30, 200), mark(40, 201)];
-        assert_eq!(turns.refine(OUT, marks), expected);
-        assert_eq!(turns.refine(ERR, Vec::new()), [mark(5, 110)]);
+        assert_eq!(write_order.refine(OUT, marks), expected);
+        assert_eq!(write_order.refine(ERR, Vec::new()), [mark(5, 110)]);
         let unrefined = vec![mark(10, 105)];
         assert_eq!(WriteOrder::default().refine(OUT, unrefined.clone()), unrefined);
     }
