@@ -1,4 +1,4 @@
-//! The account that ranks run as.
+//! Resolves the Unix account that ranks run as, and checks it against the node's policy.
 
 use crate::dropped_groups::Membership;
 use crate::prepare_error::PrepareError;
@@ -7,8 +7,9 @@ use std::ffi::CString;
 use std::path::Path;
 use yard_agent_sys::Identity;
 
-/// The UID and GID that create the public input copies, which all accounts share. No account has
-/// this id, so it has only world permissions. systemd and distributions leave it unassigned.
+/// The UID and GID that own the public input copies: cached inputs that all accounts may read. No
+/// account has this id, so it has only world permissions. systemd and distributions leave it
+/// unassigned.
 pub const PUBLIC_CACHE_ID: u32 = 65_533;
 
 /// A Unix account, resolved through the node's name service.
@@ -33,13 +34,10 @@ pub struct Account {
 impl Account {
     /// The pseudo-account that creates the public input copies.
     pub fn public_cache_owner() -> Account {
-        let name = String::new();
-        let home = "/".into();
-        let shell = "/bin/false".into();
         Account {
-            name,
-            home,
-            shell,
+            name: String::new(),
+            home: "/".into(),
+            shell: "/bin/false".into(),
             uid: PUBLIC_CACHE_ID,
             gid: PUBLIC_CACHE_ID,
             identity: None,
@@ -57,7 +55,7 @@ impl Account {
             .map_err(|source| PrepareError::Scratch { path: path.into(), source })
     }
 
-    /// For tests: an unprivileged account if this process is root, or else its own.
+    /// For tests: the account `nobody` if this process is root, or else this process's own ids.
     #[doc(hidden)]
     pub fn nobody() -> Account {
         let (uid, gid) = match User::from_name("nobody").ok().flatten() {
@@ -71,12 +69,12 @@ impl Account {
     }
 }
 
-/// A node's rules for the accounts that its jobs run as.
+/// The borrowed form of [`AccountPolicy`].
 pub struct Policy<'a> {
     /// The node's name.
     pub node: &'a str,
-    /// Whether a job owner without a login gets the agent's account. If set, jobs may run as the
-    /// agent's account even if that is root.
+    /// Whether jobs may run as the agent's account even if that is root. A job whose owner has no
+    /// login then gets that account.
     pub as_agent: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: &'a [String],
@@ -84,12 +82,13 @@ pub struct Policy<'a> {
     pub dropped_groups: &'a [String],
 }
 
-/// The owned form of [`Policy`].
+/// A node's rules for the accounts that its jobs run as.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccountPolicy {
     /// The node's name.
     pub node: String,
-    /// Whether an owner without a login gets the agent's account.
+    /// Whether jobs may run as the agent's account even if that is root. A job whose owner has no
+    /// login then gets that account.
     pub as_agent: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
@@ -102,41 +101,47 @@ pub struct AccountPolicy {
 /// # Errors
 /// If the account does not exist, or jobs may not run as it.
 pub fn account_of(login: Option<&str>, policy: &AccountPolicy) -> Result<Account, PrepareError> {
-    let AccountPolicy { node, as_agent, root_logins, dropped_groups } = policy;
-    resolve(login, &Policy { node, as_agent: *as_agent, root_logins, dropped_groups })
+    let AccountPolicy { node, as_agent: allows_agent_account, root_logins, dropped_groups } =
+        policy;
+    resolve(login, &Policy { node, as_agent: *allows_agent_account, root_logins, dropped_groups })
 }
 
-/// Resolves the account of a job's owner on this node, and checks it against the policy.
+/// Resolves the account of a job's owner on this node, and checks it against the policy. `login` is
+/// `None` if the owner has no Unix login.
 pub fn resolve(login: Option<&str>, policy: &Policy<'_>) -> Result<Account, PrepareError> {
-    let Policy { node, as_agent, root_logins, dropped_groups } = *policy;
+    let Policy { node, as_agent: allows_agent_account, root_logins, dropped_groups } = *policy;
     let agent_uid = geteuid();
     let user = match login {
         Some(login) => by_name(login)?.ok_or_else(|| PrepareError::NoAccount {
             login: login.to_string(),
             node: node.to_string(),
         })?,
-        None if agent_uid.is_root() && !as_agent => return Err(PrepareError::NoLogin),
+        None if agent_uid.is_root() && !allows_agent_account => return Err(PrepareError::NoLogin),
         None => by_uid(agent_uid, node)?,
     };
     if !agent_uid.is_root() && user.uid != agent_uid {
-        let own = by_uid(agent_uid, node)?.name;
-        return Err(PrepareError::OtherAccount { login: user.name, own, node: node.to_string() });
+        let agent_login = by_uid(agent_uid, node)?.name;
+        return Err(PrepareError::OtherAccount {
+            login: user.name,
+            own: agent_login,
+            node: node.to_string(),
+        });
     }
-    let is_agent_account = as_agent && user.uid == agent_uid;
+    let is_agent_account = allows_agent_account && user.uid == agent_uid;
     if user.uid.is_root() && !is_agent_account && !root_logins.contains(&user.name) {
         return Err(PrepareError::Root { login: user.name, node: node.to_string() });
     }
-    // System calls interpret `u32::MAX` as "no change". A job that ran as `PUBLIC_CACHE_ID` could
-    // modify the public input copies that other users' jobs read.
+    // Refuse reserved ids. System calls interpret `u32::MAX` as "no change", and a job that ran as
+    // `PUBLIC_CACHE_ID` could modify the public input copies that other users' jobs read.
     if [u32::MAX, PUBLIC_CACHE_ID].contains(&user.uid.as_raw()) || user.gid.as_raw() == u32::MAX {
         return Err(PrepareError::NoAccount { login: user.name, node: node.to_string() });
     }
     let (identity, dropped_groups) = if agent_uid.is_root() && !user.uid.is_root() {
-        let mut groups = Membership { primary: user.gid.as_raw(), all: groups(&user)? };
+        let mut membership = Membership { primary: user.gid.as_raw(), all: groups(&user)? };
         let lookup_error = |errno| PrepareError::Lookup { login: user.name.clone(), errno };
-        let dropped = groups.remove(dropped_groups).map_err(lookup_error)?;
+        let removed_groups = membership.remove(dropped_groups).map_err(lookup_error)?;
         let uid = user.uid.as_raw();
-        (Some(Identity { uid, gid: groups.primary, groups: groups.all }), dropped)
+        (Some(Identity { uid, gid: membership.primary, groups: membership.all }), removed_groups)
     } else {
         (None, Vec::new())
     };
@@ -165,14 +170,15 @@ pub fn identity_of(
     Ok(resolve(Some(login), &policy)?.identity)
 }
 
-/// The argument that names the account of a helper program: `LOGIN[:DROPPED_GROUP]...`. An empty
-/// login stands for the agent's own account.
+/// Encodes an account as a command-line argument, `LOGIN[:DROPPED_GROUP]...`, for a child process
+/// that accesses files as that account. An empty login stands for the agent's own account.
 #[must_use]
 pub fn helper_argument(login: &str, dropped_groups: &[String]) -> String {
     dropped_groups.iter().fold(login.to_string(), |argument, group| argument + ":" + group)
 }
 
-/// The identity that a [`helper_argument`] names; none: this process already has it.
+/// Resolves the result of [`encode_account_argument`] to the identity that this process must switch
+/// to; `None` if no switch is needed.
 ///
 /// # Errors
 /// As for [`identity_of`].
@@ -180,7 +186,10 @@ pub fn helper_identity(argument: &str) -> Result<Option<Identity>, PrepareError>
     let mut parts = argument.split(':');
     match parts.next() {
         None | Some("") => Ok(None),
-        Some(login) => identity_of(login, &parts.map(String::from).collect::<Vec<_>>()),
+        Some(login) => {
+            let dropped_groups: Vec<String> = parts.map(String::from).collect();
+            identity_of(login, &dropped_groups)
+        }
     }
 }
 
@@ -207,8 +216,8 @@ fn groups(user: &User) -> Result<Vec<u32>, PrepareError> {
     let lookup_error = |errno| PrepareError::Lookup { login: user.name.clone(), errno };
     let name =
         CString::new(user.name.as_str()).map_err(|_| PrepareError::Nul(user.name.clone()))?;
-    let groups = getgrouplist(&name, user.gid).map_err(lookup_error)?;
-    Ok(groups.into_iter().map(|gid| gid.as_raw()).collect())
+    let gids = getgrouplist(&name, user.gid).map_err(lookup_error)?;
+    Ok(gids.into_iter().map(|gid| gid.as_raw()).collect())
 }
 
 #[cfg(test)]
@@ -217,14 +226,20 @@ mod tests {
 
     #[test]
     fn the_error_for_an_unknown_login_names_the_node() {
-        let error = resolve(Some("no-such-login"), &policy(false, &[])).unwrap_err();
+        let error = resolve(Some("no-such-login"), &strict_policy(&[])).unwrap_err();
         assert_eq!(error.step(), yard_common::cause::PrepareStep::Account);
         let text = error.to_string();
         assert!(text.starts_with("there is no account no-such-login on node n1;"), "{text}");
     }
 
-    fn policy(as_agent: bool, root_logins: &[String]) -> Policy<'_> {
-        Policy { node: "n1", as_agent, root_logins, dropped_groups: &[] }
+    /// A policy under which jobs may run as root only with one of `root_logins`.
+    fn strict_policy(root_logins: &[String]) -> Policy<'_> {
+        Policy { node: "n1", as_agent: false, root_logins, dropped_groups: &[] }
+    }
+
+    /// A policy under which jobs may run as the agent's account.
+    fn agent_account_policy() -> Policy<'static> {
+        Policy { as_agent: true, ..strict_policy(&[]) }
     }
 
     #[test]
@@ -232,40 +247,45 @@ mod tests {
         let own_uid = geteuid();
         let login = User::from_uid(own_uid).unwrap().unwrap().name;
         let root_logins = [login.clone()];
-        assert_eq!(resolve(Some(&login), &policy(false, &root_logins)).unwrap().identity, None);
+        assert_eq!(resolve(Some(&login), &strict_policy(&root_logins)).unwrap().identity, None);
         if own_uid.is_root() {
-            let nobody = resolve(Some("nobody"), &policy(true, &[])).unwrap();
+            let nobody = resolve(Some("nobody"), &agent_account_policy()).unwrap();
             assert_eq!(nobody.identity.unwrap().uid, nobody.uid);
-            let error = resolve(None, &policy(false, &[])).unwrap_err();
+            let error = resolve(None, &strict_policy(&[])).unwrap_err();
             // A retry would fail in the same way on any node.
             assert_eq!(error.step().fault(), yard_common::cause::Fault::User);
             assert!(error.to_string().contains("yard user set NAME --unix LOGIN"), "{error}");
-            assert_eq!(resolve(None, &policy(true, &[])).unwrap().name, login);
+            assert_eq!(resolve(None, &agent_account_policy()).unwrap().name, login);
         } else {
-            let error = resolve(Some("root"), &policy(false, &root_logins)).unwrap_err();
+            let error = resolve(Some("root"), &strict_policy(&root_logins)).unwrap_err();
             assert!(matches!(error, PrepareError::OtherAccount { .. }), "{error}");
-            assert_eq!(resolve(None, &policy(false, &[])).unwrap().name, login);
+            assert_eq!(resolve(None, &strict_policy(&[])).unwrap().name, login);
         }
     }
 
     #[test]
     fn helper_programs_drop_the_same_groups() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
-        let plain = helper_identity(&helper_argument("daemon", &[])).unwrap().unwrap();
-        let dropped = ["docker".to_string(), plain.gid.to_string()];
-        let reduced = helper_identity(&helper_argument("daemon", &dropped)).unwrap().unwrap();
-        assert!(reduced.gid != plain.gid && !reduced.groups.contains(&plain.gid), "{reduced:?}");
-        assert_eq!(helper_identity(&helper_argument("", &dropped)).unwrap(), None);
+        let full_identity = helper_identity(&helper_argument("daemon", &[])).unwrap().unwrap();
+        let dropped_groups = ["docker".to_string(), full_identity.gid.to_string()];
+        let reduced_identity =
+            helper_identity(&helper_argument("daemon", &dropped_groups)).unwrap().unwrap();
+        assert!(
+            reduced_identity.gid != full_identity.gid
+                && !reduced_identity.groups.contains(&full_identity.gid),
+            "{reduced_identity:?}"
+        );
+        assert_eq!(helper_identity(&helper_argument("", &dropped_groups)).unwrap(), None);
     }
 
     #[test]
     fn jobs_run_as_root_only_if_the_policy_allows_it() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
-        let error = resolve(Some("root"), &policy(false, &["toor".into()])).unwrap_err();
+        let error = resolve(Some("root"), &strict_policy(&["toor".into()])).unwrap_err();
         assert!(matches!(error, PrepareError::Root { .. }), "{error}");
         assert_eq!(error.step(), yard_common::cause::PrepareStep::Account);
         let root_logins = ["root".to_string()];
-        assert_eq!(resolve(Some("root"), &policy(false, &root_logins)).unwrap().uid, 0);
-        assert_eq!(resolve(Some("root"), &policy(true, &[])).unwrap().uid, 0);
+        assert_eq!(resolve(Some("root"), &strict_policy(&root_logins)).unwrap().uid, 0);
+        assert_eq!(resolve(Some("root"), &agent_account_policy()).unwrap().uid, 0);
     }
 }

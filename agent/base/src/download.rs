@@ -9,7 +9,7 @@ use tokio::sync::watch;
 pub struct Progress {
     /// The bytes downloaded so far.
     pub downloaded: u64,
-    /// The total size in bytes; 0 if it is not known yet.
+    /// The size of the complete file; 0 if it is not known yet.
     pub size: u64,
 }
 

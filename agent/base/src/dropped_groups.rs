@@ -1,13 +1,14 @@
 //! The groups that a job's processes do not get, although their account is a member.
 //!
-//! `no_new_privs` stops `sudo`, but not a job that may open the socket of Docker or a raw disk.
+//! Some groups are equivalent to root. `no_new_privs` blocks `sudo`, but does not stop a job whose
+//! groups let it open Docker's socket or a raw disk.
 //!
 //! **Invariant:** groups are compared by GID, so a second name for a dropped group grants nothing.
 
 use nix::errno::Errno;
 use nix::unistd::Group;
 
-/// The groups that are equivalent to root on common images. Machines of managed pools drop them
+/// The groups that are equivalent to root on common VM images. Machines of managed pools drop them
 /// by default.
 pub const ROOT_EQUIVALENT: [&str; 16] = [
     "admin",
@@ -51,6 +52,7 @@ impl Membership {
         Ok(removed)
     }
 
+    /// Returns whether the process was a member of the group.
     fn remove_gid(&mut self, gid: u32) -> bool {
         let was_member = self.all.contains(&gid);
         self.all.retain(|other| *other != gid);
@@ -80,9 +82,9 @@ mod tests {
 
     #[test]
     fn groups_are_removed_by_name_or_gid_even_if_they_are_primary() {
-        let mut groups = Membership { primary: 0, all: vec![0, 44, 999] };
+        let mut membership = Membership { primary: 0, all: vec![0, 44, 999] };
         let dropped = ["no-such-group", "999", "998", "root"].map(String::from);
-        assert_eq!(groups.remove(&dropped).unwrap(), ["999", "root"]);
-        assert_eq!(groups, Membership { primary: NO_GROUP, all: vec![44] });
+        assert_eq!(membership.remove(&dropped).unwrap(), ["999", "root"]);
+        assert_eq!(membership, Membership { primary: NO_GROUP, all: vec![44] });
     }
 }

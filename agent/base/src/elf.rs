@@ -7,21 +7,22 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The longest string that is read. No relevant library name is longer.
+/// The length limit for reading a string. No relevant library name is longer.
 const NAME_BYTES_MAX: usize = 256;
-/// The most entries that are read of a table. Only a damaged file has more.
+/// The limit on the entries that are read from a table. Only a damaged file has more.
 const ENTRIES_MAX: u64 = 4_096;
 
-/// The longest section that is read.
+/// The size limit for reading a section.
 const SECTION_BYTES_MAX: u64 = 64 << 10;
 
-/// Kinds of segments, `PT_LOAD` and `PT_DYNAMIC`.
+/// Segment types, as named in elf(5).
 const LOAD: u64 = 1;
 const DYNAMIC: u64 = 2;
-/// Tags of the dynamic section, `DT_NULL`, `DT_NEEDED`, `DT_STRTAB`, `DT_RPATH` and `DT_RUNPATH`.
+/// Tags of the dynamic section's entries, as named in elf(5).
 const END: u64 = 0;
 const NEEDED: u64 = 1;
 const STRINGS: u64 = 5;
+/// `DT_RPATH` and `DT_RUNPATH`.
 const RUN_PATHS: [u64; 2] = [15, 29];
 
 /// The names of the libraries that a file depends on directly; empty if it is not a supported ELF
@@ -31,18 +32,19 @@ pub fn needed(path: &Path) -> Vec<String> {
 }
 
 /// The directories in a program's `RPATH` and `RUNPATH`. `$ORIGIN` expands to the directory of
-/// `program`; `file` is the path at which this process can read the program.
-pub fn run_path(program: &Path, file: &Path) -> Vec<PathBuf> {
+/// `program`; `readable_path` is where this process can read the program.
+pub fn run_path(program: &Path, readable_path: &Path) -> Vec<PathBuf> {
     let origin = program.parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
-    let run_paths = dynamic_strings(file, &RUN_PATHS);
-    // A program has one entry of each kind. Thousands would expand to hundreds of megabytes.
-    let parts = run_paths.iter().take(RUN_PATHS.len()).flat_map(|path| path.split(':'));
-    let parts =
-        parts.map(|directory| directory.replace("$ORIGIN", &origin).replace("${ORIGIN}", &origin));
-    parts.filter(|directory| directory.starts_with('/')).map(PathBuf::from).collect()
+    let run_paths = dynamic_strings(readable_path, &RUN_PATHS);
+    // A valid program has at most one entry per tag. Ignore any others, since thousands could
+    // expand to hundreds of megabytes.
+    let directories = run_paths.iter().take(RUN_PATHS.len()).flat_map(|path| path.split(':'));
+    let directories = directories
+        .map(|directory| directory.replace("$ORIGIN", &origin).replace("${ORIGIN}", &origin));
+    directories.filter(|directory| directory.starts_with('/')).map(PathBuf::from).collect()
 }
 
-/// The content of a small section; none if the file has no such section, or is damaged.
+/// The content of a small section; `None` if the file has no such section, or is damaged.
 pub fn section(file: File, name: &str) -> Option<Vec<u8>> {
     ElfFile(file).section(name)
 }
@@ -58,6 +60,41 @@ fn dynamic_strings(path: &Path, tags: &[u64]) -> Vec<String> {
 
 struct ElfFile(File);
 
+/// An integer field of an ELF structure.
+#[derive(Clone, Copy)]
+struct Field {
+    /// The field's offset from the start of the structure.
+    offset: u64,
+    bytes: usize,
+}
+
+// The fields of the file header, as named in elf(5): the offset, the entry size and the entry count
+// of the program header table and of the section header table, and the index of the section that
+// holds the section names.
+const E_PHOFF: Field = Field { offset: 32, bytes: 8 };
+const E_PHENTSIZE: Field = Field { offset: 54, bytes: 2 };
+const E_PHNUM: Field = Field { offset: 56, bytes: 2 };
+const E_SHOFF: Field = Field { offset: 40, bytes: 8 };
+const E_SHENTSIZE: Field = Field { offset: 58, bytes: 2 };
+const E_SHNUM: Field = Field { offset: 60, bytes: 2 };
+const E_SHSTRNDX: Field = Field { offset: 62, bytes: 2 };
+
+// The fields of a program header, which describes a segment.
+const P_TYPE: Field = Field { offset: 0, bytes: 4 };
+const P_OFFSET: Field = Field { offset: 8, bytes: 8 };
+const P_VADDR: Field = Field { offset: 16, bytes: 8 };
+const P_FILESZ: Field = Field { offset: 32, bytes: 8 };
+
+// The fields of a section header.
+const SH_NAME: Field = Field { offset: 0, bytes: 4 };
+const SH_OFFSET: Field = Field { offset: 24, bytes: 8 };
+const SH_SIZE: Field = Field { offset: 32, bytes: 8 };
+
+// The fields and the size of an entry of the dynamic section.
+const D_TAG: Field = Field { offset: 0, bytes: 8 };
+const D_VAL: Field = Field { offset: 8, bytes: 8 };
+const DYNAMIC_ENTRY_BYTES: u64 = 16;
+
 /// A part of the file that is mapped into memory.
 #[derive(Clone, Copy)]
 struct Segment {
@@ -68,35 +105,43 @@ struct Segment {
 }
 
 impl ElfFile {
-    /// Reads a little-endian integer that is `bytes` long, at file offset `at`.
-    fn number(&self, at: u64, bytes: usize) -> Option<u64> {
-        let mut number = [0; 8];
-        self.0.read_exact_at(number.get_mut(..bytes)?, at).ok()?;
-        Some(u64::from_le_bytes(number))
+    /// Reads a little-endian field of the structure that starts at file offset `start`.
+    fn read_field(&self, start: u64, field: Field) -> Option<u64> {
+        let mut bytes = [0; 8];
+        self.0
+            .read_exact_at(bytes.get_mut(..field.bytes)?, start.checked_add(field.offset)?)
+            .ok()?;
+        Some(u64::from_le_bytes(bytes))
+    }
+
+    fn read_header_field(&self, field: Field) -> Option<u64> {
+        self.read_field(0, field)
     }
 
     /// Whether the header has the ELF magic number, and declares 64 bits and little-endian.
     fn is_supported(&self) -> bool {
-        self.number(0, 6) == Some(u64::from_le_bytes(*b"\x7fELF\x02\x01\0\0"))
+        let identification = self.read_header_field(Field { offset: 0, bytes: 6 });
+        identification == Some(u64::from_le_bytes(*b"\x7fELF\x02\x01\0\0"))
     }
 
     fn section(&self, name: &str) -> Option<Vec<u8>> {
         if !self.is_supported() {
             return None;
         }
-        let table_offset = self.number(40, 8)?;
-        let entry_bytes = self.number(58, 2)?;
-        let count = self.number(60, 2)?;
-        let field = |index: u64, offset: u64, bytes| {
-            self.number(table_offset.checked_add(index * entry_bytes + offset)?, bytes)
+        let table_offset = self.read_header_field(E_SHOFF)?;
+        let entry_bytes = self.read_header_field(E_SHENTSIZE)?;
+        let section_count = self.read_header_field(E_SHNUM)?;
+        let section_field = |index: u64, field: Field| {
+            self.read_field(table_offset.checked_add(index * entry_bytes)?, field)
         };
-        let names = field(self.number(62, 2)?, 24, 8)?;
-        let name_of = |index| self.string_at(names.checked_add(field(index, 0, 4)?)?);
-        let index =
-            (0..count.min(ENTRIES_MAX)).find(|index| name_of(*index).as_deref() == Some(name))?;
-        let len = field(index, 32, 8).filter(|len| *len <= SECTION_BYTES_MAX)?;
+        let names_offset = section_field(self.read_header_field(E_SHSTRNDX)?, SH_OFFSET)?;
+        let name_of =
+            |index| self.string_at(names_offset.checked_add(section_field(index, SH_NAME)?)?);
+        let index = (0..section_count.min(ENTRIES_MAX))
+            .find(|index| name_of(*index).as_deref() == Some(name))?;
+        let len = section_field(index, SH_SIZE).filter(|len| *len <= SECTION_BYTES_MAX)?;
         let mut bytes = vec![0; usize::try_from(len).ok()?];
-        self.0.read_exact_at(&mut bytes, field(index, 24, 8)?).ok()?;
+        self.0.read_exact_at(&mut bytes, section_field(index, SH_OFFSET)?).ok()?;
         Some(bytes)
     }
 
@@ -106,49 +151,51 @@ impl ElfFile {
         }
         let segments = self.segments()?;
         let dynamic = segments.iter().find(|segment| segment.kind == DYNAMIC)?;
-        let mut names = Vec::new();
-        let mut strings = None;
-        for entry in 0..(dynamic.bytes / 16).min(ENTRIES_MAX) {
-            let at = dynamic.offset.checked_add(entry * 16)?;
-            let value = self.number(at.checked_add(8)?, 8)?;
-            match self.number(at, 8)? {
+        let mut string_offsets = Vec::new();
+        let mut string_table_address = None;
+        for index in 0..(dynamic.bytes / DYNAMIC_ENTRY_BYTES).min(ENTRIES_MAX) {
+            let entry_offset = dynamic.offset.checked_add(index * DYNAMIC_ENTRY_BYTES)?;
+            let value = self.read_field(entry_offset, D_VAL)?;
+            match self.read_field(entry_offset, D_TAG)? {
                 END => break,
-                STRINGS => strings = Some(value),
-                tag if tags.contains(&tag) => names.push(value),
+                STRINGS => string_table_address = Some(value),
+                tag if tags.contains(&tag) => string_offsets.push(value),
                 _ => {}
             }
         }
-        // The string table's location is given as a virtual address.
-        let address = strings?;
-        let contains_address = |segment: &&Segment| {
-            let relative = address.checked_sub(segment.address);
-            segment.kind == LOAD && relative.is_some_and(|relative| relative < segment.bytes)
+        // The string table's location is a virtual address, so convert it to a file offset.
+        let table_address = string_table_address?;
+        let contains_table = |segment: &&Segment| {
+            let offset_in_segment = table_address.checked_sub(segment.address);
+            segment.kind == LOAD && offset_in_segment.is_some_and(|offset| offset < segment.bytes)
         };
-        let segment = segments.iter().find(contains_address)?;
-        let table_offset = segment.offset.checked_add(address - segment.address)?;
-        let name = |at: u64| self.string_at(table_offset.checked_add(at)?);
-        Some(names.into_iter().filter_map(name).collect())
+        let segment = segments.iter().find(contains_table)?;
+        let table_offset = segment.offset.checked_add(table_address - segment.address)?;
+        let read_string = |offset: u64| self.string_at(table_offset.checked_add(offset)?);
+        Some(string_offsets.into_iter().filter_map(read_string).collect())
     }
 
     fn segments(&self) -> Option<Vec<Segment>> {
-        let table_offset = self.number(32, 8)?;
-        let entry_bytes = self.number(54, 2)?;
-        let count = self.number(56, 2)?;
-        let segment = |number: u64| {
-            let at = table_offset.checked_add(number * entry_bytes)?;
-            let field = |offset: u64, bytes| self.number(at.checked_add(offset)?, bytes);
-            let kind = field(0, 4)?;
-            let offset = field(8, 8)?;
-            Some(Segment { kind, offset, address: field(16, 8)?, bytes: field(32, 8)? })
+        let table_offset = self.read_header_field(E_PHOFF)?;
+        let entry_bytes = self.read_header_field(E_PHENTSIZE)?;
+        let segment_count = self.read_header_field(E_PHNUM)?;
+        let read_segment = |index: u64| {
+            let entry_offset = table_offset.checked_add(index * entry_bytes)?;
+            Some(Segment {
+                kind: self.read_field(entry_offset, P_TYPE)?,
+                offset: self.read_field(entry_offset, P_OFFSET)?,
+                address: self.read_field(entry_offset, P_VADDR)?,
+                bytes: self.read_field(entry_offset, P_FILESZ)?,
+            })
         };
-        (0..count.min(ENTRIES_MAX)).map(segment).collect()
+        (0..segment_count.min(ENTRIES_MAX)).map(read_segment).collect()
     }
 
     /// Reads a NUL-terminated string.
-    fn string_at(&self, at: u64) -> Option<String> {
+    fn string_at(&self, offset: u64) -> Option<String> {
         let mut bytes = [0; NAME_BYTES_MAX];
-        let read = self.0.read_at(&mut bytes, at).ok()?;
-        let len = bytes[..read].iter().position(|byte| *byte == 0)?;
+        let read_len = self.0.read_at(&mut bytes, offset).ok()?;
+        let len = bytes[..read_len].iter().position(|byte| *byte == 0)?;
         Some(String::from_utf8_lossy(&bytes[..len]).into_owned())
     }
 }

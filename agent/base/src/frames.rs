@@ -4,8 +4,8 @@
 //! previous frame's checksum, so a frame missing from the middle is detected. Readers skip unknown
 //! kinds, so that a newer release can add kinds without changing the version.
 //!
-//! A torn tail, which a crash leaves, is distinguished from damage: an invalid frame that is
-//! followed by a valid one.
+//! A crash may leave an incomplete last frame, a *torn tail*. That is distinguished from *damage*:
+//! an invalid frame that is followed by a valid one.
 
 use crate::limits::RECORD_BYTES_MAX;
 use std::ops::Range;
@@ -27,7 +27,7 @@ pub enum FrameError {
     Version {
         /// The version of the file.
         found: u32,
-        /// The highest version that is understood.
+        /// The highest version that this release supports.
         known: u32,
     },
 }
@@ -60,7 +60,8 @@ pub struct Scan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chain(u32);
 
-/// The header of a new file, and the checksum state for its first frame.
+/// Encodes the header of a new file: the magic number, the version, and a checksum of both. Also
+/// returns the checksum state for the first frame.
 #[must_use]
 pub fn header(magic: [u8; 8], version: u32) -> ([u8; HEADER_LEN], Chain) {
     let mut bytes = [0; HEADER_LEN];
@@ -76,30 +77,30 @@ impl Chain {
     ///
     /// # Panics
     /// If the body is longer than `RECORD_BYTES_MAX`. Callers must stay within that limit.
-    pub fn push(&mut self, kind: u16, body: &[u8], out: &mut Vec<u8>) {
+    pub fn push(&mut self, kind: u16, body: &[u8], buffer: &mut Vec<u8>) {
         assert!(body.len() <= RECORD_BYTES_MAX, "a record of {} bytes is too long", body.len());
         let len = body.len() as u32;
         self.0 = checksum(self.0, len, kind, body);
-        out.extend_from_slice(&len.to_le_bytes());
-        out.extend_from_slice(&kind.to_le_bytes());
-        out.extend_from_slice(&self.0.to_le_bytes());
-        out.extend_from_slice(body);
+        buffer.extend_from_slice(&len.to_le_bytes());
+        buffer.extend_from_slice(&kind.to_le_bytes());
+        buffer.extend_from_slice(&self.0.to_le_bytes());
+        buffer.extend_from_slice(body);
     }
 }
 
 /// Parses the contents of a file.
 ///
 /// # Errors
-/// If the header does not have this magic number, or its version is higher than `known`.
-pub fn scan(bytes: &[u8], magic: [u8; 8], known: u32) -> Result<Scan, FrameError> {
-    let head = bytes.get(..HEADER_LEN).ok_or(FrameError::Header)?;
-    let found = u32_at(head, 8).ok_or(FrameError::Header)?;
-    let (expected, mut chain) = header(magic, found);
-    if head != expected {
+/// If the header does not have this magic number, or its version is higher than `version_max`.
+pub fn scan(bytes: &[u8], magic: [u8; 8], version_max: u32) -> Result<Scan, FrameError> {
+    let file_header = bytes.get(..HEADER_LEN).ok_or(FrameError::Header)?;
+    let file_version = u32_at(file_header, 8).ok_or(FrameError::Header)?;
+    let (expected_header, mut chain) = header(magic, file_version);
+    if file_header != expected_header {
         return Err(FrameError::Header);
     }
-    if found > known {
-        return Err(FrameError::Version { found, known });
+    if file_version > version_max {
+        return Err(FrameError::Version { found: file_version, known: version_max });
     }
     let mut frames = Vec::new();
     let mut offset = HEADER_LEN;
@@ -108,7 +109,8 @@ pub fn scan(bytes: &[u8], magic: [u8; 8], known: u32) -> Result<Scan, FrameError
             let end = if valid_frame_follows(bytes, offset) { End::Damaged } else { End::Torn };
             return Ok(Scan { frames, end, len: offset, chain });
         };
-        (offset, chain) = (body.end, Chain(crc));
+        offset = body.end;
+        chain = Chain(crc);
         frames.push((kind, body));
     }
     Ok(Scan { frames, end: End::Clean, len: offset, chain })
@@ -129,6 +131,7 @@ fn valid_frame_follows(bytes: &[u8], offset: usize) -> bool {
     frame_at(bytes, offset + FRAME_LEN + len, Chain(crc)).is_some()
 }
 
+/// The body length, kind and checksum in the frame header at `offset`.
 fn frame_header_at(bytes: &[u8], offset: usize) -> Option<(usize, u16, u32)> {
     let len = u32_at(bytes, offset)? as usize;
     let kind = u16::from_le_bytes(bytes.get(offset + 4..offset + 6)?.try_into().ok()?);
@@ -139,9 +142,9 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(offset..offset + 4)?.try_into().ok()?))
 }
 
-fn checksum(previous: u32, len: u32, kind: u16, body: &[u8]) -> u32 {
+fn checksum(previous_crc: u32, len: u32, kind: u16, body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&previous.to_le_bytes());
+    hasher.update(&previous_crc.to_le_bytes());
     hasher.update(&len.to_le_bytes());
     hasher.update(&kind.to_le_bytes());
     hasher.update(body);
@@ -153,71 +156,73 @@ mod tests {
     use super::*;
 
     const MAGIC: [u8; 8] = *b"yardtest";
+    const VERSION: u32 = 3;
 
-    /// A file of `count` frames, and where each of them ends.
+    /// The bytes of a file with `count` frames, and the end offset of each frame.
     fn file(count: u16) -> (Vec<u8>, Vec<usize>) {
-        let (head, mut chain) = header(MAGIC, 3);
-        let mut bytes = head.to_vec();
-        let mut ends = Vec::new();
+        let (file_header, mut chain) = header(MAGIC, VERSION);
+        let mut bytes = file_header.to_vec();
+        let mut frame_ends = Vec::new();
         for kind in 0..count {
             chain.push(kind, &vec![kind as u8; 5 + kind as usize], &mut bytes);
-            ends.push(bytes.len());
+            frame_ends.push(bytes.len());
         }
-        (bytes, ends)
+        (bytes, frame_ends)
     }
 
     #[test]
     fn frames_round_trip() {
         let (bytes, _) = file(4);
-        let scan = scan(&bytes, MAGIC, 3).unwrap();
-        assert_eq!((scan.end, scan.len), (End::Clean, bytes.len()));
-        let kinds: Vec<u16> = scan.frames.iter().map(|(kind, _)| *kind).collect();
+        let parsed = scan(&bytes, MAGIC, VERSION).unwrap();
+        assert_eq!((parsed.end, parsed.len), (End::Clean, bytes.len()));
+        let kinds: Vec<u16> = parsed.frames.iter().map(|(kind, _)| *kind).collect();
         assert_eq!(kinds, [0, 1, 2, 3]);
-        assert_eq!(bytes[scan.frames[2].1.clone()], [2; 7]);
+        let (_, third_body) = parsed.frames[2].clone();
+        assert_eq!(bytes[third_body], [2; 7]);
     }
 
     #[test]
     fn a_truncated_file_keeps_its_complete_frames() {
-        let (bytes, ends) = file(4);
+        let (bytes, frame_ends) = file(4);
         for len in HEADER_LEN..bytes.len() {
-            let complete = ends.iter().filter(|end| **end <= len).count();
-            let scan = scan(&bytes[..len], MAGIC, 3).unwrap();
-            assert_eq!(scan.frames.len(), complete, "{len}");
-            let clean = len == HEADER_LEN || ends.contains(&len);
-            assert_eq!(scan.end, if clean { End::Clean } else { End::Torn }, "{len}");
+            let complete_count = frame_ends.iter().filter(|end| **end <= len).count();
+            let parsed = scan(&bytes[..len], MAGIC, VERSION).unwrap();
+            assert_eq!(parsed.frames.len(), complete_count, "{len}");
+            let is_clean = len == HEADER_LEN || frame_ends.contains(&len);
+            assert_eq!(parsed.end, if is_clean { End::Clean } else { End::Torn }, "{len}");
         }
-        assert_eq!(scan(&bytes[..9], MAGIC, 3).unwrap_err(), FrameError::Header);
+        assert_eq!(scan(&bytes[..9], MAGIC, VERSION).unwrap_err(), FrameError::Header);
     }
 
     #[test]
     fn a_flipped_bit_is_damage_if_a_valid_frame_follows() {
-        let (bytes, ends) = file(4);
+        let (bytes, frame_ends) = file(4);
         for bit in HEADER_LEN * 8..bytes.len() * 8 {
-            let mut bad = bytes.clone();
-            bad[bit / 8] ^= 1 << (bit % 8);
-            let scan = scan(&bad, MAGIC, 3).unwrap();
-            assert_ne!(scan.end, End::Clean, "bit {bit}");
-            let before = ends.iter().filter(|end| **end <= bit / 8).count();
-            assert_eq!(scan.frames.len(), before, "bit {bit}");
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            let parsed = scan(&corrupted, MAGIC, VERSION).unwrap();
+            assert_ne!(parsed.end, End::Clean, "bit {bit}");
+            let intact_count = frame_ends.iter().filter(|end| **end <= bit / 8).count();
+            assert_eq!(parsed.frames.len(), intact_count, "bit {bit}");
         }
-        let mut bad = bytes.clone();
-        let body = ends[0] + FRAME_LEN;
-        bad[body] ^= 1;
-        assert_eq!(scan(&bad, MAGIC, 3).unwrap().end, End::Damaged);
+        let mut corrupted = bytes.clone();
+        let second_body_offset = frame_ends[0] + FRAME_LEN;
+        corrupted[second_body_offset] ^= 1;
+        assert_eq!(scan(&corrupted, MAGIC, VERSION).unwrap().end, End::Damaged);
     }
 
     #[test]
     fn a_missing_frame_is_detected() {
-        let (mut bytes, ends) = file(4);
-        bytes.drain(ends[0]..ends[1]);
-        assert_eq!(scan(&bytes, MAGIC, 3).unwrap().frames.len(), 1);
+        let (mut bytes, frame_ends) = file(4);
+        bytes.drain(frame_ends[0]..frame_ends[1]);
+        assert_eq!(scan(&bytes, MAGIC, VERSION).unwrap().frames.len(), 1);
     }
 
     #[test]
     fn foreign_files_are_refused() {
         let (bytes, _) = file(1);
-        assert_eq!(scan(&bytes, *b"yardelse", 3).unwrap_err(), FrameError::Header);
-        let newer = FrameError::Version { found: 3, known: 2 };
-        assert_eq!(scan(&bytes, MAGIC, 2).unwrap_err(), newer);
+        assert_eq!(scan(&bytes, *b"yardelse", VERSION).unwrap_err(), FrameError::Header);
+        let version_error = FrameError::Version { found: VERSION, known: VERSION - 1 };
+        assert_eq!(scan(&bytes, MAGIC, VERSION - 1).unwrap_err(), version_error);
     }
 }

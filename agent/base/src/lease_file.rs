@@ -13,10 +13,14 @@ use yard_agent_sys::boot_ms;
 use yard_common::id::{BootId, LeaseId};
 use yard_core::agent::Lease;
 
+/// The file has seven `u64` fields (the boot id in two halves, the lease id and four deadlines),
+/// the grace period and a checksum.
 const FILE_BYTES: usize = 64;
 /// The offset of the 4-byte grace period. Older agents leave it 0, and older shims ignore it.
 const GRACE_OFFSET: usize = 56;
-/// How often a read that overlaps a write is tried. A write takes microseconds.
+/// The offset of the 4-byte checksum of all earlier bytes.
+const CHECKSUM_OFFSET: usize = FILE_BYTES - 4;
+/// The most tries of a read that overlaps a write. A write takes microseconds.
 const READ_TRIES: usize = 1_000;
 
 /// An open lease file, for reading or writing.
@@ -37,15 +41,15 @@ impl LeaseFile {
         Ok(LeaseFile { file: options.open(path)?, boot })
     }
 
-    /// The deadlines; none in a new boot, or before the first renewal.
+    /// Reads the deadlines; `None` after a reboot, or before the first renewal.
     #[must_use]
     pub fn read(&self) -> Option<Lease> {
         for _ in 0..READ_TRIES {
             let mut bytes = [0; FILE_BYTES];
             match self.file.read_exact_at(&mut bytes, 0) {
-                // Includes a file that is still empty.
+                // A file that is still empty fails here too.
                 Err(_) => return None,
-                // A node may switch to its next lease before any renewal was granted.
+                // The deadlines are 0 if the node has switched to a lease that is not granted yet.
                 Ok(()) if has_valid_checksum(&bytes) => {
                     return self.decode(&bytes).filter(|lease| lease.strict_ms > 0);
                 }
@@ -55,13 +59,13 @@ impl LeaseFile {
         None
     }
 
-    /// Merges new deadlines with the stored ones by [`Lease::after`], then writes and returns the
-    /// result.
+    /// Merges new deadlines with the stored ones by the rules of [`Lease`], under which a late
+    /// reply shortens no deadline. Writes and returns the result.
     ///
     /// # Errors
     /// If an I/O operation fails.
-    pub fn advance(&self, new: Lease) -> io::Result<Lease> {
-        let lease = self.read().map_or(new, |old| new.after(old));
+    pub fn advance(&self, received: Lease) -> io::Result<Lease> {
+        let lease = self.read().map_or(received, |stored| received.after(stored));
         let boot = self.boot.to_u128();
         let fields = [
             (boot >> 64) as u64,
@@ -78,33 +82,33 @@ impl LeaseFile {
         }
         let grace_ms = u32::try_from(lease.grace_ms).unwrap_or(u32::MAX);
         bytes[GRACE_OFFSET..GRACE_OFFSET + 4].copy_from_slice(&grace_ms.to_le_bytes());
-        let crc = crc32fast::hash(&bytes[..FILE_BYTES - 4]);
-        bytes[FILE_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32fast::hash(&bytes[..CHECKSUM_OFFSET]);
+        bytes[CHECKSUM_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         self.file.write_all_at(&bytes, 0)?;
         Ok(lease)
     }
 
+    /// Decodes the file's contents; `None` if they were written during another boot.
     fn decode(&self, bytes: &[u8; FILE_BYTES]) -> Option<Lease> {
         let field =
             |index: usize| bytes[index * 8..index * 8 + 8].try_into().map_or(0, u64::from_le_bytes);
         let boot = u128::from(field(0)) << 64 | u128::from(field(1));
+        let grace_ms =
+            bytes[GRACE_OFFSET..GRACE_OFFSET + 4].try_into().map_or(0, u32::from_le_bytes);
         (boot == self.boot.to_u128()).then(|| Lease {
             id: LeaseId(field(2)),
             strict_ms: field(3),
             fenced_ms: field(4),
             tolerant_ms: field(5),
             maintenance_ms: field(6),
-            grace_ms: bytes[GRACE_OFFSET..GRACE_OFFSET + 4]
-                .try_into()
-                .map_or(0, u32::from_le_bytes)
-                .into(),
+            grace_ms: grace_ms.into(),
         })
     }
 }
 
 fn has_valid_checksum(bytes: &[u8; FILE_BYTES]) -> bool {
-    let crc = crc32fast::hash(&bytes[..FILE_BYTES - 4]);
-    bytes[FILE_BYTES - 4..] == crc.to_le_bytes()
+    let crc = crc32fast::hash(&bytes[..CHECKSUM_OFFSET]);
+    bytes[CHECKSUM_OFFSET..] == crc.to_le_bytes()
 }
 
 /// The lease's id, if its strict deadline has not passed.
@@ -137,14 +141,15 @@ mod tests {
             grace_ms: 10_000,
         };
         file.advance(lease).unwrap();
-        let older = Lease { strict_ms: 2_000, fenced_ms: 61_000, ..lease };
-        file.advance(older).unwrap();
+        let late_reply = Lease { strict_ms: 2_000, fenced_ms: 61_000, ..lease };
+        file.advance(late_reply).unwrap();
         let reader = LeaseFile::create(&path, boot).unwrap();
         assert_eq!(reader.read(), Some(Lease { fenced_ms: 61_000, ..lease }));
-        // A later renewal, granted by more coordinators.
-        let later = Lease { strict_ms: 3_500, fenced_ms: 60_500, ..lease };
-        file.advance(later).unwrap();
-        assert_eq!(reader.read(), Some(later));
+        // A newer renewal may shorten the `fenced` deadline, as happens when more coordinators
+        // grant it.
+        let newer_renewal = Lease { strict_ms: 3_500, fenced_ms: 60_500, ..lease };
+        file.advance(newer_renewal).unwrap();
+        assert_eq!(reader.read(), Some(newer_renewal));
         let next_boot = LeaseFile::create(&path, BootId::from_u128(8)).unwrap();
         assert_eq!(next_boot.read(), None);
     }

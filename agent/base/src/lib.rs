@@ -1,16 +1,17 @@
 //! The foundations that all agent crates share: paths, cgroups, processes, logs and caches.
 //!
 //! - Layout on disk: `paths`, `shim_dir`, `task_files`.
-//! - `metric_spool`: the files in which shims leave metrics for the agent.
+//! - `metric_spool`: the files in which shims queue metrics for the agent.
 //! - Durable state: `store` (assignments), `node_files` (the node's own files), `lease_file` (the
 //!   deadlines that all shims read), `secret_files` (in memory only).
 //! - Encodings: `frames` for records in files, `wire` for messages over sockets.
 //! - Processes: `cgroup` (docs/adr/0016), `process` and `listening_ports` (from `/proc`),
 //!   `account`, `dropped_groups`, `search_path`, `elf`.
 //! - Results of jobs: `logs` (docs/adr/0018), `output_record`, `output_size`, `result_paths`.
-//! - Disk use: `tree` walks and removes directories of users (docs/adr/0033), `disk` measures them,
-//!   `cache` keeps entries for later jobs, and `download` shares a file that is still arriving.
-//! - `helper`: how a job calls its shim, also from inside an image.
+//! - Disk use: `tree` walks and removes directories that users control (docs/adr/0033), `disk`
+//!   measures them, `cache` keeps data for later jobs, and `download` shares a file that is still
+//!   being downloaded.
+//! - `helper`: the commands with which a job calls its shim, even from inside an image.
 //! - `python_package`: the part of the Python SDK that every job can import.
 //! - `prepare_error`: why an assignment cannot be prepared.
 //! - `limits`: the limits that this crate enforces.
@@ -45,3 +46,6 @@ pub mod store;
 pub mod task_files;
 pub mod tree;
 pub mod wire;
+
+/// The exit code of this crate's programs for an invalid command line: `EX_USAGE` of `sysexits.h`.
+const EXIT_USAGE: u8 = 64;

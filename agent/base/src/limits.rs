@@ -7,12 +7,13 @@ pub(crate) use yard_common::limits::*;
 /// The most bytes queued for one peer of a shim. Beyond that, the peer is disconnected, and
 /// receives the current state when it reconnects.
 pub(crate) const SHIM_BACKLOG_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// The size of one record in a file of the agent or a shim. A longer record counts as damage.
+/// The size limit of one record in a file of the agent or a shim. A longer record counts as damage.
 pub(crate) const RECORD_BYTES_MAX: usize = 1024 * 1024;
 /// How much the agent's state log may grow before it is compacted.
 pub(crate) const AGENT_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// The disk space reserved for growth of the agent's state log, and again for its spare file.
-/// Enough for the changes of a few hundred assignments between compactions.
+/// The disk space reserved for growth of the agent's state log. The same amount is reserved in the
+/// spare file that replaces the log on a full disk. Enough for the changes of a few hundred
+/// assignments between compactions.
 pub(crate) const AGENT_RESERVE_BYTES: u64 = 256 * 1024;
 /// The minimum size that a directory entry counts as, since even an empty file uses disk space.
 pub(crate) const DISK_ENTRY_BYTES: u64 = 512;
@@ -27,23 +28,26 @@ pub(crate) const SWEEP_REPORTED_MAX: usize = 16;
 
 /// The disk usage, in percent, above which the logs of finished jobs are removed, oldest first.
 pub(crate) const LOG_DISK_PERCENT_MAX: u64 = 80;
-/// The percentage of the disk that those logs may use even when the disk is fuller than that.
+/// The percentage of the disk that logs of finished jobs may always use, however full the disk is.
 pub(crate) const LOG_SPARED_PERCENT: u64 = 1;
 /// The most attempts that one scan selects for log removal.
 pub(crate) const LOGS_REMOVED_MAX: usize = 4_096;
 /// The smallest size limit of a rank's log file. A lower limit in a job is raised to this.
 pub(crate) const LOG_LIMIT_BYTES_MIN: u64 = 64 * 1024;
-/// The most timestamp marks per stream. Beyond that, the older marks are thinned out.
+/// The most marks (`logs::timestamps`) per stream. Beyond that, the older ones are thinned out.
 pub(crate) const LOG_MARKS_MAX: usize = 4_096;
-/// The most write-order records per attempt. Beyond that, the older records are thinned out.
+/// The most turns (`logs::write_order`) per attempt. Beyond that, the older ones are thinned out.
 pub(crate) const LOG_TURNS_MAX: usize = 16_384;
+
+// --- Results of jobs -------------------------------------------------------------------------
+
+/// The most paths in the `result_paths` of one attempt; further ones are not recorded.
+pub(crate) const RESULT_PATHS_MAX: usize = 256;
 
 // --- Cache -----------------------------------------------------------------------------------
 
-/// Smaller cache entries are not reported to the leader: fetching one takes a second or two at
-/// most.
+/// The size from which a cache entry is reported to the leader. Fetching a smaller one takes a
+/// second or two at most.
 pub(crate) const LOCALITY_BYTES_MIN: u64 = 64 << 20;
 
 const _: () = assert!(SHIM_MESSAGE_BYTES_MAX < SHIM_BACKLOG_BYTES_MAX);
-/// Paths in the `result_paths` of one attempt; further ones are not recorded.
-pub(crate) const RESULT_PATHS_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! Listening ports of processes, from `/proc`.
+//! Finds the TCP addresses on which processes listen, through `/proc`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,8 +10,8 @@ const LISTEN_STATE: &str = "0A";
 /// Addresses on which any of these processes listens.
 pub fn listening_addresses(pids: &[i32]) -> Vec<SocketAddr> {
     let socket_inodes: BTreeSet<u64> = pids.iter().flat_map(|pid| sockets(*pid)).collect();
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
-    let tables = tables.iter().filter_map(|path| fs::read_to_string(path).ok());
+    let table_paths = ["/proc/net/tcp", "/proc/net/tcp6"];
+    let tables = table_paths.iter().filter_map(|path| fs::read_to_string(path).ok());
     let mut addresses: Vec<SocketAddr> = tables
         .flat_map(|table| listening(&table))
         .filter(|(_, inode)| socket_inodes.contains(inode))
@@ -33,34 +33,36 @@ pub fn connect_address(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, address.port())
 }
 
-/// Inodes of the sockets that a process has open; none if it is gone.
+/// The inodes of the sockets that a process has open; empty if the process is gone.
 fn sockets(pid: i32) -> Vec<u64> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
     let links = entries.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
-    let inode = |link: std::path::PathBuf| {
+    let parse_inode = |link: std::path::PathBuf| {
         link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
     };
-    links.filter_map(inode).collect()
+    links.filter_map(parse_inode).collect()
 }
 
 /// The addresses and inodes of the listening sockets in a `/proc/net/tcp` table.
 fn listening(table: &str) -> Vec<(SocketAddr, u64)> {
-    let row = |line: &str| {
+    let parse_row = |line: &str| {
+        // The columns are `sl local_address rem_address st queues timer retransmits uid timeout
+        // inode`.
         let mut fields = line.split_whitespace();
         let address = fields.nth(1)?;
         let state = fields.nth(1)?;
         let inode = fields.nth(5)?.parse().ok()?;
         (state == LISTEN_STATE).then_some((parse(address)?, inode))
     };
-    table.lines().filter_map(row).collect()
+    table.lines().filter_map(parse_row).collect()
 }
 
 /// Parses an address in the kernel's format: 32-bit words in native byte order, in hexadecimal.
 fn parse(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
-    let word = |at: usize| {
-        let word = u32::from_str_radix(ip.get(8 * at..8 * at + 8)?, 16).ok()?;
+    let word = |index: usize| {
+        let word = u32::from_str_radix(ip.get(8 * index..8 * index + 8)?, 16).ok()?;
         Some(word.to_ne_bytes())
     };
     let ip = match ip.len() {
@@ -82,18 +84,19 @@ mod tests {
     #[test]
     fn the_listening_ports_of_this_process_are_found() {
         let own_pids = [std::process::id() as i32];
-        for bind in ["127.0.0.1:0", "0.0.0.0:0", "[::1]:0", "[::]:0"] {
-            let listener = TcpListener::bind(bind).expect("this test needs IPv6 on loopback");
+        for bind_address in ["127.0.0.1:0", "0.0.0.0:0", "[::1]:0", "[::]:0"] {
+            let listener =
+                TcpListener::bind(bind_address).expect("this test needs IPv6 on loopback");
             let address = listener.local_addr().unwrap();
-            assert!(listening_addresses(&own_pids).contains(&address), "{bind}");
+            assert!(listening_addresses(&own_pids).contains(&address), "{bind_address}");
             assert!(
                 !listening_addresses(&[1]).contains(&address),
                 "the socket does not belong to PID 1"
             );
             let connection = std::net::TcpStream::connect(connect_address(address));
-            assert!(connection.is_ok(), "{bind}");
+            assert!(connection.is_ok(), "{bind_address}");
             drop(listener);
-            assert!(!listening_addresses(&own_pids).contains(&address), "{bind} is closed");
+            assert!(!listening_addresses(&own_pids).contains(&address), "{bind_address} is closed");
         }
     }
 

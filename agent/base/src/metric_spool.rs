@@ -1,4 +1,4 @@
-//! The directory in which shims leave batches of metrics for the agent.
+//! The metrics spool: the directory in which shims queue batches of metrics for the agent.
 //!
 //! A shim renames each file into place. The agent deletes it once a coordinator has stored it, and
 //! keeps no other state. While the agent is down, a shim merges its batches into one file.
@@ -8,12 +8,12 @@ use std::io;
 use std::path::Path;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 
-/// The name of a file in the spool.
+/// The parsed name of a file in the spool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SpoolFile {
     /// The job.
     pub job: JobId,
-    /// The position of its task.
+    /// The task's index in its job.
     pub task: TaskIndex,
     /// The attempt.
     pub attempt: AttemptNumber,
@@ -21,7 +21,8 @@ pub struct SpoolFile {
     pub rank: u32,
     /// The sequence number of the file within its shim.
     pub number: u64,
-    /// Whether the ranks have exited, and the task waits for the upload.
+    /// Whether this is the attempt's last file: the ranks have exited, and the task waits for its
+    /// upload.
     pub is_last: bool,
 }
 
@@ -38,8 +39,8 @@ impl SpoolFile {
     /// Parses a file name; `None` if it is not that of a complete file.
     #[must_use]
     pub fn parse(name: &str) -> Option<SpoolFile> {
-        let [job, task, attempt, rank, number, end @ ("last" | "more")] =
-            name.split('.').collect::<Vec<_>>()[..]
+        let parts: Vec<&str> = name.split('.').collect();
+        let [job, task, attempt, first_rank, sequence, suffix @ ("last" | "more")] = parts[..]
         else {
             return None;
         };
@@ -47,17 +48,17 @@ impl SpoolFile {
             job: JobId(job.parse().ok()?),
             task: task.parse().ok()?,
             attempt: AttemptNumber(attempt.parse().ok()?),
-            rank: rank.parse().ok()?,
-            number: number.parse().ok()?,
-            is_last: end == "last",
+            rank: first_rank.parse().ok()?,
+            number: sequence.parse().ok()?,
+            is_last: suffix == "last",
         })
     }
 }
 
 impl fmt::Display for SpoolFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let SpoolFile { job, task, attempt, rank, number, is_last } = self;
-        let end = if *is_last { "last" } else { "more" };
-        write!(f, "{job}.{task}.{attempt}.{rank}.{number}.{end}")
+        let SpoolFile { job, task, attempt, rank: first_rank, number: sequence, is_last } = self;
+        let suffix = if *is_last { "last" } else { "more" };
+        write!(f, "{job}.{task}.{attempt}.{first_rank}.{sequence}.{suffix}")
     }
 }

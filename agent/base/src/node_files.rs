@@ -7,9 +7,10 @@
 //!   join           the pending join request
 //!   node           the node's identity; written last, so it marks a completed join
 //!   members        the addresses of the coordinators
-//!   lease          the lease that the node renews
+//!   lease          the id of the lease that the node renews
 //!   arbiters       the arbiter terms: which arbiters to ask, and which nodes not to vouch for
 //!   inventory      the last reported inventory
+//!   check          the number of the last requested self-check
 //!   setup          the pool's required setup, and its progress
 //!   heard          the position up to which the kernel log was scanned for driver errors
 //!   boot           a replacement boot id, if the agent had to reset its state during this boot
@@ -64,7 +65,7 @@ pub struct NodeFile {
     /// The addresses used for joining: the fallback if no coordinator is at its last known address.
     #[n(8)]
     pub addresses: Vec<String>,
-    /// Whether a managed pool has created the machine.
+    /// Whether the machine belongs to a managed pool, whose provider created it.
     #[n(9)]
     #[cbor(default)]
     pub is_managed: bool,
@@ -105,9 +106,9 @@ pub struct MembersFile {
     pub members: Vec<(u64, String)>,
 }
 
-/// The lease that the node renews. The file is written before the agent applies a desired set with
-/// a new lease. After a crash, the last applied fence determines which of the two leases is
-/// current.
+/// The id of the lease that the node renews. The file is written before the agent applies a desired
+/// set with a new lease. After a crash, the last applied fence determines which of the two leases
+/// is current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LeaseFile {
     /// The fence of the desired set that introduces the new lease.
@@ -179,17 +180,17 @@ pub struct NodeFiles {
 }
 
 impl NodeFiles {
-    /// The files of the agent with this directory.
-    pub fn new(root: &Path) -> NodeFiles {
-        NodeFiles { directory: root.join("identity") }
+    /// The files of the agent whose data directory is `data_dir`.
+    pub fn new(data_dir: &Path) -> NodeFiles {
+        NodeFiles { directory: data_dir.join("identity") }
     }
 
     /// Like [`NodeFiles::new`], but creates the directory if it is missing.
-    pub fn create(root: &Path) -> Result<NodeFiles, NodeFilesError> {
-        // Ranks must traverse the agent's directory to reach their own.
-        let created = DirBuilder::new().recursive(true).mode(0o711).create(root);
-        created.map_err(|source| NodeFilesError::Make { path: root.into(), source })?;
-        let node_files = NodeFiles::new(root);
+    pub fn create(data_dir: &Path) -> Result<NodeFiles, NodeFilesError> {
+        // Ranks must traverse the data directory to reach their scratch directories.
+        let create_result = DirBuilder::new().recursive(true).mode(0o711).create(data_dir);
+        create_result.map_err(|source| NodeFilesError::Make { path: data_dir.into(), source })?;
+        let node_files = NodeFiles::new(data_dir);
         files::private_folder(&node_files.directory)?;
         Ok(node_files)
     }
@@ -199,7 +200,7 @@ impl NodeFiles {
         &self.directory
     }
 
-    /// Reads the node's identity; none: the machine has not joined.
+    /// Reads the node's identity; `None` if the machine has not joined a cluster.
     pub fn node(&self) -> Result<Option<NodeFile>, NodeFilesError> {
         self.read("node")
     }
@@ -260,17 +261,17 @@ impl NodeFiles {
     }
 
     /// Stores the number of the last self-check that was requested.
-    pub fn save_requested_check(&self, check: u32) -> Result<(), NodeFilesError> {
-        self.write("check", &check)
+    pub fn save_requested_check(&self, check_number: u32) -> Result<(), NodeFilesError> {
+        self.write("check", &check_number)
     }
 
-    /// The replacement for the kernel's boot id `boot`, if there is one.
-    pub fn boot(&self, boot: BootId) -> Result<Option<BootId>, NodeFilesError> {
+    /// The boot id that replaces `kernel_boot` in reports to the cluster, if there is one.
+    pub fn boot(&self, kernel_boot: BootId) -> Result<Option<BootId>, NodeFilesError> {
         let file: Option<BootFile> = self.read("boot")?;
-        Ok(file.filter(|file| file.boot == boot).map(|file| file.reported))
+        Ok(file.filter(|file| file.boot == kernel_boot).map(|file| file.reported))
     }
 
-    /// Stores the boot id that the cluster is given in place of the kernel's.
+    /// Stores the boot id that is reported to the cluster in place of the kernel's.
     pub fn save_boot(&self, boot: &BootFile) -> Result<(), NodeFilesError> {
         self.write("boot", boot)
     }
@@ -280,7 +281,7 @@ impl NodeFiles {
         self.directory.join("away").exists()
     }
 
-    /// Records that the next agent must announce its return.
+    /// Records that the agent must announce its return from maintenance when it starts again.
     pub fn save_away(&self) -> Result<(), NodeFilesError> {
         Ok(files::write_durably(&self.directory.join("away"), b"", files::PRIVATE)?)
     }
@@ -345,8 +346,8 @@ mod tests {
         assert_eq!(node_files.members().unwrap(), Some(members));
         let path = node_files.directory().join("members");
         let mut bytes = std::fs::read(&path).unwrap();
-        let last = bytes.len() - 1;
-        bytes[last] ^= 1;
+        let last_index = bytes.len() - 1;
+        bytes[last_index] ^= 1;
         std::fs::write(&path, bytes).unwrap();
         assert!(matches!(node_files.members(), Err(NodeFilesError::Damaged(_))));
         node_files.remove_join().unwrap();

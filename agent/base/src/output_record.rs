@@ -5,12 +5,15 @@ use minicbor::{Decode, Encode};
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 use yard_common::id::MemberId;
 use yard_common::limits::DETAIL_BYTES_MAX;
 use yard_core::agent::AssignmentId;
 use yard_runtime::files::{self, PRIVATE};
 
 const RECORD: &str = ".outputs";
+const LOCK_TRIES: u32 = 100;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The outputs that a node keeps of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -21,7 +24,7 @@ pub struct Record {
     /// The assignment that ran the attempt.
     #[n(1)]
     pub assignment: AssignmentId,
-    /// The account that owns the files; none: that of the agent.
+    /// The account that owns the files; `None` for the agent's account.
     #[n(2)]
     pub login: Option<String>,
     /// The declared outputs.
@@ -66,28 +69,32 @@ pub struct Undeclared {
 impl Record {
     /// Reads the record in an attempt's directory; `None` if the attempt is still running, or has
     /// left no files.
-    pub fn read(attempt: &Path) -> Option<Record> {
-        minicbor::decode(&files::read(&attempt.join(RECORD), DETAIL_BYTES_MAX).ok()?).ok()
+    pub fn read(attempt_dir: &Path) -> Option<Record> {
+        minicbor::decode(&files::read(&attempt_dir.join(RECORD), DETAIL_BYTES_MAX).ok()?).ok()
     }
 
     /// Replaces the record with the result of `change`. The directory is locked meanwhile, since
     /// several assignments of one gang may share it.
-    pub fn update(attempt: &Path, change: impl FnOnce(Option<Record>) -> Record) -> io::Result<()> {
-        let directory = File::open(attempt)?;
-        // The job's user can lock the directory too, so wait for one second at most.
-        for _ in 0..100 {
+    pub fn update(
+        attempt_dir: &Path,
+        change: impl FnOnce(Option<Record>) -> Record,
+    ) -> io::Result<()> {
+        let directory = File::open(attempt_dir)?;
+        // The job's user can lock the directory too, so wait for one second at most, and then
+        // continue without the lock.
+        for _ in 0..LOCK_TRIES {
             if directory.try_lock().is_ok() {
                 break;
             }
-            std::thread::sleep(std::time::Duration::from_millis(10));
+            std::thread::sleep(LOCK_RETRY_INTERVAL);
         }
-        let stored = Record::read(attempt);
+        let stored = Record::read(attempt_dir);
         let record = change(stored.clone());
         if stored.as_ref() == Some(&record) {
             return Ok(());
         }
         let bytes = minicbor::to_vec(&record).map_err(io::Error::other)?;
-        files::write_durably(&attempt.join(RECORD), &bytes, PRIVATE).map_err(io::Error::other)
+        files::write_durably(&attempt_dir.join(RECORD), &bytes, PRIVATE).map_err(io::Error::other)
     }
 
     /// The output with this name.

@@ -38,42 +38,49 @@ pub fn is_empty(path: &Path) -> bool {
     outcome.is_continue()
 }
 
-/// The bytes below a directory, and the number of its files and links. The count stops after
-/// `FILE_ENTRIES_SCAN_MAX` entries.
+/// The size of a directory's contents. Counting stops after `FILE_ENTRIES_SCAN_MAX` entries.
 pub fn size_of(path: &Path) -> DirectorySize {
     let mut bytes = 0u64;
-    let mut files = 0u32;
+    let mut file_count = 0u32;
     visit_sizes(path, &mut |_, kind, size| {
         bytes = bytes.saturating_add(size);
-        files += u32::from(kind != EntryKind::Directory);
+        file_count += u32::from(kind != EntryKind::Directory);
     });
-    DirectorySize { bytes, files }
+    DirectorySize { bytes, files: file_count }
 }
 
-/// Visits each entry, depth first, with its name if it is at the top level, its kind and its size.
+/// Calls `visit` for each entry below a directory, depth first. The arguments are the entry's name
+/// (only for entries directly in that directory), its kind, and its size in bytes.
 pub fn visit_sizes(path: &Path, visit: &mut dyn FnMut(Option<String>, EntryKind, u64)) {
     let Ok(directory) = Root::of(path).and_then(|root| root.entry().enter()) else { return };
     let mut depth = 0usize;
-    let mut count = 0;
+    let mut entry_count = 0;
     let _ = walk(directory, FILES_DEPTH_MAX, &mut |Entry { parent, name }, event| {
-        let top_name = (depth == 0).then(|| name.to_string_lossy().into_owned());
+        let top_level_name = (depth == 0).then(|| name.to_string_lossy().into_owned());
         match event {
             WalkEvent::Directory => {
-                visit(top_name, EntryKind::Directory, 0);
-                (depth, count) = (depth + 1, count + 1);
+                visit(top_level_name, EntryKind::Directory, 0);
+                depth += 1;
+                entry_count += 1;
             }
             WalkEvent::Other => {
                 let stat = stat_at(parent, name, StatxFlags::TYPE | StatxFlags::SIZE).ok();
-                let file = stat.filter(|stat| {
+                let regular_file = stat.filter(|stat| {
                     FileType::from_raw_mode(stat.stx_mode.into()) == FileType::RegularFile
                 });
-                visit(top_name, EntryKind::File, file.map_or(0, |file| file.stx_size));
-                count += 1;
+                visit(
+                    top_level_name,
+                    EntryKind::File,
+                    regular_file.map_or(0, |regular_file| regular_file.stx_size),
+                );
+                entry_count += 1;
             }
+            // The current directory could not be listed completely. Its `DirectoryEnd` still
+            // follows.
             WalkEvent::Unreadable(_) if name == c"." => {}
             WalkEvent::DirectoryEnd | WalkEvent::TooDeep | WalkEvent::Unreadable(_) => depth -= 1,
         }
-        if count < FILE_ENTRIES_SCAN_MAX {
+        if entry_count < FILE_ENTRIES_SCAN_MAX {
             ControlFlow::Continue(())
         } else {
             ControlFlow::Break(())

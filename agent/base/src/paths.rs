@@ -1,26 +1,27 @@
 //! The layout of the agent's data directory.
 //!
 //! ```text
-//! state/           0711, owned by the agent
+//! state/           the data directory: 0711, owned by the agent
 //!   store          the automaton's persistent state (a checksummed log)
 //!   store.spare    replaces `store` when the disk is full
 //!   lease          the deadlines of the lease, shared with the shims
-//!   shims/57-0/    one assignment: detail, record, lock, sock, job.sock,
-//!                  visit.sock, shim.log
+//!   shims/57-0/    the shim's files for one assignment, see `shim_dir`
 //!   jobs/812/57-0/ the assignment's scratch directory, owned by the job's user
 //!   logs/812/3.1/  the logs of job 812, task 3, attempt 1
 //!   copy-queue/    attempts whose outputs still lack copies on coordinators
 //!   receipts/      attempts whose outputs and logs the coordinators have in full
+//!   metrics/       metrics that no coordinator has stored yet, see `metric_spool`
+//!   bin/           a link named `yard`, for the `PATH` of jobs
 //!   trees/         downloaded code bundles
 //!   cache/         packages and copies of inputs, see `cache`
 //!   locality/      the locality keys of the cache entries
 //!   images/        resolved image references, and the pool's images, see `images`
 //!   setup/         files written by runs of the pool's setup
 //!   volumes/       data that volume clients have not uploaded yet
-//!   file-server/   the file server's configuration, log and lock holders
+//!   file-server/   the file server's configuration, log and record of client locks
 //!   identity/      the node's certificate, key and state files, see `node_files`
 //!   lock           held by the agent
-//!   trash/         directories to remove; `tree::sweep` uses the suffixes `.now` and `.aside`
+//!   trash/         directories to remove; see `tree::sweep`
 //! ```
 
 use std::os::unix::ffi::OsStrExt;
@@ -29,7 +30,7 @@ use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskIndex};
 use yard_core::agent::AssignmentId;
 use yard_runtime::digest::Sha256;
 
-/// The directories of one agent.
+/// The paths in the data directory of one agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Paths {
     root: PathBuf,
@@ -72,7 +73,7 @@ impl Paths {
         self.shims().join(tag(id))
     }
 
-    /// Scratch directories of all jobs.
+    /// The parent of the scratch directories of all jobs.
     #[must_use]
     pub fn jobs(&self) -> PathBuf {
         self.root.join("jobs")
@@ -84,7 +85,7 @@ impl Paths {
         self.jobs().join(job.to_string()).join(tag(id))
     }
 
-    /// The logs of all jobs.
+    /// The parent of the log directories of all jobs.
     #[must_use]
     pub fn logs(&self) -> PathBuf {
         self.root.join("logs")
@@ -188,13 +189,14 @@ impl Paths {
 /// The name of the subdirectory for outputs in an attempt's log directory.
 pub const OUTPUTS: &str = "outputs";
 
-/// The directory name of an assignment, such as `57-0`.
+/// An assignment's tag, `ALLOCATION-GROUP`, such as `57-0`. It names the assignment's directories
+/// and its cgroup.
 #[must_use]
 pub fn tag(id: AssignmentId) -> String {
     format!("{}-{}", id.allocation, id.group)
 }
 
-/// Parses a directory name that [`tag`] produced.
+/// Parses a name that [`assignment_tag`] produced.
 #[must_use]
 pub fn from_tag(tag: &str) -> Option<AssignmentId> {
     let (allocation, group) = tag.split_once('-')?;
@@ -213,8 +215,8 @@ mod tests {
     fn only_canonical_tags_are_parsed() {
         let id = AssignmentId { allocation: AllocationId(57), group: 3 };
         assert_eq!(from_tag(&tag(id)), Some(id));
-        for other in ["57", "057-0", "57-0x", "57-256", "-", "lost+found"] {
-            assert_eq!(from_tag(other), None, "{other}");
+        for invalid_tag in ["57", "057-0", "57-0x", "57-256", "-", "lost+found"] {
+            assert_eq!(from_tag(invalid_tag), None, "{invalid_tag}");
         }
     }
 }

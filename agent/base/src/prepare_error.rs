@@ -7,16 +7,16 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_runtime::reserved_space::is_full;
 
-/// Why preparing failed.
+/// Why an assignment cannot be prepared.
 #[derive(Debug, Error)]
 pub enum PrepareError {
-    /// The stored details cannot be read.
+    /// The shim's input for the assignment cannot be read from its file.
     #[error("cannot read the assignment details: {0}")]
     Details(String),
     /// This release cannot parse the job spec, probably because a newer one accepted it.
     #[error("this agent version cannot run the job: {0}; upgrade the agent on this node")]
     Spec(String),
-    /// The details do not fit the spec.
+    /// The assignment's node or group does not match the job spec.
     #[error("the assignment (node {node} of {nodes}, group {group}) does not match the job spec")]
     Shape {
         /// The node's position in the gang.
@@ -26,7 +26,7 @@ pub enum PrepareError {
         /// The assignment's group.
         group: u8,
     },
-    /// The owner has no unix account.
+    /// The job's owner has no Unix login.
     #[error(
         "the job's owner has no unix login; ask an operator to run: yard user set NAME \
          --unix LOGIN, or for a pool with a provider: yard pool set POOL --create-accounts"
@@ -123,7 +123,7 @@ pub enum PrepareError {
         /// A message that names the input and the problem.
         why: String,
     },
-    /// A limit cannot be set.
+    /// A cgroup cannot be created or entered, or one of its limits cannot be set.
     #[error("{0}: {source}", source = std::error::Error::source(.0).map_or(String::new(),
         ToString::to_string))]
     Limits(#[from] crate::cgroup::CgroupError),
@@ -154,7 +154,8 @@ pub enum PrepareError {
         /// Why the interface is unusable on that node.
         why: String,
     },
-    /// The program uses a different MPI than its ranks are launched for.
+    /// The program uses a different MPI implementation than the one that its ranks are launched
+    /// for.
     #[error(transparent)]
     Mpi(#[from] MpiError),
     /// The server through which Open MPI ranks find each other is unavailable.
@@ -220,7 +221,7 @@ impl PrepareError {
     #[must_use]
     pub fn cause(&self) -> ExitCause {
         match self {
-            PrepareError::Input { at, .. } => ExitCause::InputMissing(*at),
+            PrepareError::Input { at: input_index, .. } => ExitCause::InputMissing(*input_index),
             error => ExitCause::PrepareFailed(error.step()),
         }
     }
@@ -262,6 +263,6 @@ pub enum MpiError {
     },
 }
 
-/// The exit code of a preparation program if the job names something that is missing or that its
-/// user may not access. Another node would fail in the same way.
+/// The exit code of a prepare step's program if the job refers to something that is missing or that
+/// its user may not access. Another node would fail in the same way.
 pub const EXIT_JOB_ERROR: u8 = 65;

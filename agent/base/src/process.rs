@@ -1,6 +1,6 @@
-//! Inspects processes through `/proc`: their ancestry, usage and environment markers. No
-//! third-party crate is used, because reads of some of these files can hang, and only a few of
-//! their fifty fields are needed.
+//! Inspects processes through `/proc`: their ancestry, usage and *markers*, which are environment
+//! variables that identify the processes of a job. No third-party crate is used, because reads of
+//! some of these files can hang, and only a few of the fifty fields of `stat` are needed.
 
 mod may_hang;
 
@@ -9,15 +9,16 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
 use std::io::Read;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use yard_common::id::BootId;
 
-/// Bytes that are read of a process's command line.
+/// The size limit for reading a process's command line.
 const COMMAND_LINE_BYTES_MAX: u64 = 8 * 1024;
-/// Bytes that are read of a process's environment. `exec` allows 6 MiB, but the process can extend
-/// it afterwards.
+/// The size limit for reading a process's environment. `exec` allows 6 MiB, but the process can
+/// extend it afterwards.
 const ENVIRONMENT_BYTES_MAX: u64 = 6 << 20;
 
 /// How long to wait for a process to finish an `exec`.
@@ -25,6 +26,21 @@ const EXEC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The kernel's flag of a process that has not called `exec` since its fork.
 const PF_FORKNOEXEC: u64 = 0x40;
+
+/// The length of a clock tick. Linux always reports 100 ticks per second.
+const TICK_US: u64 = 10_000;
+
+// Indexes of the fields of `/proc/PID/stat` that follow the process's name; see proc_pid_stat(5).
+const STATE_FIELD: usize = 0;
+const PARENT_FIELD: usize = 1;
+const SESSION_FIELD: usize = 3;
+const FLAGS_FIELD: usize = 6;
+/// `utime`, `stime`, `cutime` and `cstime`, in ticks.
+const CPU_TIME_FIELDS: Range<usize> = 11..15;
+const THREAD_COUNT_FIELD: usize = 17;
+const START_TIME_FIELD: usize = 19;
+const VIRTUAL_SIZE_FIELD: usize = 20;
+const ENVIRONMENT_END_FIELD: usize = 48;
 
 /// Selected fields of `/proc/PID/stat`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +54,7 @@ pub struct ProcessStat {
     pub started: u64,
     /// Whether the process has exited and is not yet reaped.
     pub zombie: bool,
-    /// Whether it was forked and has not called `exec` since.
+    /// Whether the process was forked and has not called `exec` since.
     pub is_fork: bool,
     /// The number of its threads. Listing `/proc/PID/task` misses some while threads exit.
     pub threads: u32,
@@ -49,25 +65,25 @@ pub struct ProcessStat {
 pub fn stat(pid: i32) -> Option<ProcessStat> {
     let text = read_kernel_file(format!("/proc/{pid}/stat")).ok()?;
     // The name, in parentheses, may contain any character.
-    let (_, rest) = text.rsplit_once(") ")?;
-    let fields: Vec<&str> = rest.split(' ').collect();
+    let (_, after_name) = text.rsplit_once(") ")?;
+    let fields: Vec<&str> = after_name.split(' ').collect();
     Some(ProcessStat {
-        zombie: matches!(*fields.first()?, "Z" | "X"),
-        parent: fields.get(1)?.parse().ok()?,
-        session: fields.get(3)?.parse().ok()?,
-        is_fork: fields.get(6)?.parse::<u64>().ok()? & PF_FORKNOEXEC != 0,
-        threads: fields.get(17)?.parse().ok()?,
-        started: fields.get(19)?.parse().ok()?,
+        zombie: matches!(*fields.get(STATE_FIELD)?, "Z" | "X"),
+        parent: fields.get(PARENT_FIELD)?.parse().ok()?,
+        session: fields.get(SESSION_FIELD)?.parse().ok()?,
+        is_fork: fields.get(FLAGS_FIELD)?.parse::<u64>().ok()? & PF_FORKNOEXEC != 0,
+        threads: fields.get(THREAD_COUNT_FIELD)?.parse().ok()?,
+        started: fields.get(START_TIME_FIELD)?.parse().ok()?,
     })
 }
 
 /// The CPU time of a process and its reaped children, in microseconds; 0 if the process is gone.
 pub(crate) fn cpu_us(pid: i32) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let Some((_, rest)) = text.rsplit_once(") ") else { return 0 };
-    // utime, stime, cutime and cstime, in ticks. Linux always reports 100 ticks per second.
-    let ticks = rest.split(' ').skip(11).take(4).filter_map(|ticks| ticks.parse::<u64>().ok());
-    ticks.sum::<u64>().saturating_mul(10_000)
+    let Some((_, after_name)) = text.rsplit_once(") ") else { return 0 };
+    let time_fields = after_name.split(' ').skip(CPU_TIME_FIELDS.start).take(CPU_TIME_FIELDS.len());
+    let ticks: u64 = time_fields.filter_map(|field| field.parse::<u64>().ok()).sum();
+    ticks.saturating_mul(TICK_US)
 }
 
 /// The resource usage of a process and its reaped children.
@@ -90,37 +106,37 @@ pub struct ProcessUsage {
 /// Reads the usage of a process; `None` if it is gone.
 pub fn usage(pid: i32) -> Option<ProcessUsage> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let (_, rest) = text.rsplit_once(") ")?;
-    let fields: Vec<&str> = rest.split(' ').collect();
+    let (_, after_name) = text.rsplit_once(") ")?;
+    let fields: Vec<&str> = after_name.split(' ').collect();
     let number = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok());
-    let ticks = (11..15).filter_map(number).fold(0, u64::saturating_add);
-    let io = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
-    let count = |name: &str| {
-        let value = io.lines().find_map(|line| line.strip_prefix(name));
+    let ticks = CPU_TIME_FIELDS.filter_map(number).fold(0, u64::saturating_add);
+    let io_text = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+    let io_counter = |name: &str| {
+        let value = io_text.lines().find_map(|line| line.strip_prefix(name));
         value.and_then(|number| number.trim().parse::<u64>().ok()).unwrap_or(0)
     };
     Some(ProcessUsage {
-        parent: fields.get(1)?.parse().ok()?,
-        started: number(19)?,
-        cpu_us: ticks.saturating_mul(10_000),
-        io_bytes: count("rchar:").saturating_add(count("wchar:")),
-        read_bytes: count("read_bytes:"),
-        written_bytes: count("write_bytes:"),
+        parent: fields.get(PARENT_FIELD)?.parse().ok()?,
+        started: number(START_TIME_FIELD)?,
+        cpu_us: ticks.saturating_mul(TICK_US),
+        io_bytes: io_counter("rchar:").saturating_add(io_counter("wchar:")),
+        read_bytes: io_counter("read_bytes:"),
+        written_bytes: io_counter("write_bytes:"),
     })
 }
 
-/// The value of the first of these variables that a process was started with.
+/// The value of the first of these environment variables that a process was started with.
 pub fn variable(pid: i32, names: &[&str]) -> Option<String> {
     let (_, bytes) = may_hang::read_each(&[pid], environment).pop()?;
     let bytes = bytes?;
     let entries = || bytes.split(|byte| *byte == 0).filter_map(|entry| str::from_utf8(entry).ok());
-    let value = |name: &&str| {
+    let value_of = |name: &&str| {
         entries().find_map(|entry| entry.strip_prefix(*name)?.strip_prefix('=').map(str::to_string))
     };
-    names.iter().find_map(value)
+    names.iter().find_map(value_of)
 }
 
-/// Every process of the machine.
+/// The status of every process on the machine, by PID.
 pub fn all() -> BTreeMap<i32, ProcessStat> {
     let Ok(entries) = std::fs::read_dir("/proc") else { return BTreeMap::new() };
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
@@ -131,12 +147,13 @@ pub fn all() -> BTreeMap<i32, ProcessStat> {
 pub fn descendants(root_pid: i32) -> Vec<i32> {
     let processes = all();
     let is_descendant = |pid: i32| {
-        let mut current = pid;
-        // A chain of parents is no longer than there are processes.
+        let mut ancestor_pid = pid;
+        // The limit prevents an endless loop: no chain of parents is longer than the list of
+        // processes.
         for _ in 0..processes.len() {
-            match processes.get(&current) {
+            match processes.get(&ancestor_pid) {
                 Some(stat) if stat.parent == root_pid => return true,
-                Some(stat) => current = stat.parent,
+                Some(stat) => ancestor_pid = stat.parent,
                 None => return false,
             }
         }
@@ -151,20 +168,26 @@ pub fn descendants(root_pid: i32) -> Vec<i32> {
 }
 
 /// The direct children of a single-threaded process, including zombies.
-pub fn children(root_pid: i32) -> Vec<i32> {
-    let list = read_kernel_file(format!("/proc/{root_pid}/task/{root_pid}/children"));
-    match list {
-        Ok(list) => list.split_whitespace().filter_map(|pid| pid.parse().ok()).collect(),
-        // A kernel without that file.
-        Err(_) => {
-            all().iter().filter(|(_, stat)| stat.parent == root_pid).map(|(pid, _)| *pid).collect()
+pub fn children(parent_pid: i32) -> Vec<i32> {
+    let children_text = read_kernel_file(format!("/proc/{parent_pid}/task/{parent_pid}/children"));
+    match children_text {
+        Ok(children_text) => {
+            children_text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
         }
+        // The kernel does not provide that file, so scan all processes.
+        Err(_) => all()
+            .iter()
+            .filter(|(_, stat)| stat.parent == parent_pid)
+            .map(|(pid, _)| *pid)
+            .collect(),
     }
 }
 
-/// Reads a file of `/proc` or a cgroup. They report no size, so `fs::read` would take many calls.
+/// Reads a file of `/proc` or of a cgroup. Such files report no size, so `fs::read` would need more
+/// system calls.
 pub(crate) fn read_kernel_file(path: impl AsRef<Path>) -> std::io::Result<String> {
     let mut bytes = Vec::with_capacity(1_024);
+    // `take` hides the `File`, so that `read_to_end` does not query its size.
     std::fs::File::open(path)?.take(u64::MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
@@ -178,8 +201,8 @@ pub fn send(pid: i32, signal: i32) {
 
 /// Whether the process with this PID and start time is still running. The start time guards against
 /// PID reuse.
-pub fn is_running(pid: i32, started: u64) -> bool {
-    stat(pid).is_some_and(|stat| stat.started == started && !stat.zombie)
+pub fn is_running(pid: i32, start_ticks: u64) -> bool {
+    stat(pid).is_some_and(|stat| stat.started == start_ticks && !stat.zombie)
 }
 
 /// The result of a search for an environment marker. Each process is a PID with its start time.
@@ -193,32 +216,36 @@ pub struct Marked {
 
 /// Finds the live processes whose environment contains this `NAME=value` entry. A process that
 /// cleared its environment is not found.
-pub fn marked(variable: &str) -> Marked {
-    let variable = variable.to_string();
-    find_by_environment(move |entry| entry == variable.as_bytes())
+pub fn marked(marker: &str) -> Marked {
+    let marker = marker.to_string();
+    find_by_environment(move |entry| entry == marker.as_bytes())
 }
 
-/// Finds the live processes with an environment entry that starts with `prefix`.
+/// The PIDs of the live processes with an environment entry that starts with `prefix`.
 pub fn marked_with_prefix(prefix: &str) -> Vec<i32> {
     let prefix = prefix.to_string();
-    let marked = find_by_environment(move |entry| entry.starts_with(prefix.as_bytes()));
-    marked.found.into_iter().map(|(pid, _)| pid).collect()
+    let search_result = find_by_environment(move |entry| entry.starts_with(prefix.as_bytes()));
+    search_result.found.into_iter().map(|(pid, _)| pid).collect()
 }
 
-fn find_by_environment(is_mark: impl Fn(&[u8]) -> bool + Clone + Send + 'static) -> Marked {
-    let mut live = all();
-    live.retain(|_, stat| !stat.zombie);
-    let has_mark = move |pid: i32| {
+fn find_by_environment(is_marker: impl Fn(&[u8]) -> bool + Clone + Send + 'static) -> Marked {
+    let mut unchecked = all();
+    unchecked.retain(|_, stat| !stat.zombie);
+    let has_marker = move |pid: i32| {
         let bytes = environment(pid).unwrap_or_default();
-        bytes.split(|byte| *byte == 0).any(&is_mark)
+        bytes.split(|byte| *byte == 0).any(&is_marker)
     };
-    let mut marked = Marked::default();
-    for (pid, has_mark) in may_hang::read_each(&live.keys().copied().collect::<Vec<_>>(), has_mark)
-    {
-        marked.found.extend(live.remove(&pid).filter(|_| has_mark).map(|stat| (pid, stat.started)));
+    let pids: Vec<i32> = unchecked.keys().copied().collect();
+    let mut search_result = Marked::default();
+    for (pid, is_marked) in may_hang::read_each(&pids, has_marker) {
+        if let Some(stat) = unchecked.remove(&pid)
+            && is_marked
+        {
+            search_result.found.push((pid, stat.started));
+        }
     }
-    marked.unknown.extend(live.into_iter().map(|(pid, stat)| (pid, stat.started)));
-    marked
+    search_result.unknown.extend(unchecked.into_iter().map(|(pid, stat)| (pid, stat.started)));
+    search_result
 }
 
 /// The UID that a process runs as; `None` if it is gone.
@@ -226,11 +253,12 @@ pub fn user(pid: i32) -> Option<u32> {
     Some(std::fs::metadata(format!("/proc/{pid}")).ok()?.uid())
 }
 
-/// The start of a `cmdline` file, with the program and its first argument; empty if it cannot be
-/// read. A process can make that file as long as its own memory.
-pub fn command_line_start(file: &Path) -> Vec<u8> {
+/// The start of a `cmdline` file, which includes the program and its first argument; empty if it
+/// cannot be read. The read is limited, since a process can make that file as long as its own
+/// memory.
+pub fn command_line_start(path: &Path) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let file = std::fs::File::open(file);
+    let file = std::fs::File::open(path);
     let _ = file.and_then(|file| file.take(COMMAND_LINE_BYTES_MAX).read_to_end(&mut bytes));
     bytes
 }
@@ -239,8 +267,8 @@ pub fn command_line_start(file: &Path) -> Vec<u8> {
 pub fn has_subcommand(pid: i32, subcommand: &str) -> bool {
     let read = |pid: i32| command_line_start(Path::new(&format!("/proc/{pid}/cmdline")));
     let result = may_hang::read_each(&[pid], read).pop();
-    result.is_some_and(|(_, line)| {
-        line.split(|byte| *byte == 0).nth(1) == Some(subcommand.as_bytes())
+    result.is_some_and(|(_, command_line)| {
+        command_line.split(|byte| *byte == 0).nth(1) == Some(subcommand.as_bytes())
     })
 }
 
@@ -263,14 +291,15 @@ fn environment(pid: i32) -> Option<Vec<u8>> {
     }
 }
 
-/// Whether a process is in the middle of an `exec`, and has no arguments or environment yet. Its
-/// parent already resumes at this point, and would fail to find it by its marker.
+/// Whether a process is in the middle of an `exec`, and has no arguments or environment yet. The
+/// parent's `spawn` can return at this point, so a search for the marker must wait.
 fn is_in_exec(pid: i32) -> bool {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let Some((_, rest)) = text.rsplit_once(") ") else { return false };
-    let field = |number: usize| rest.split(' ').nth(number - 3);
-    // The fields `vsize` and `env_end`. Kernel threads have neither memory nor an environment.
-    field(23).is_some_and(|bytes| bytes != "0") && field(51) == Some("0")
+    let Some((_, after_name)) = text.rsplit_once(") ") else { return false };
+    let field = |index: usize| after_name.split(' ').nth(index);
+    // Kernel threads have no environment either, but they also have no memory.
+    let has_memory = field(VIRTUAL_SIZE_FIELD).is_some_and(|bytes| bytes != "0");
+    has_memory && field(ENVIRONMENT_END_FIELD) == Some("0")
 }
 
 /// Sends `SIGKILL` to processes, and ignores errors.
@@ -282,27 +311,28 @@ pub fn kill_all(pids: &[i32]) {
 
 /// A human-readable description of the first few processes: name, state and wait channel.
 pub fn describe(pids: &[i32]) -> String {
-    const SHOWN: usize = 4;
+    const PROCESSES_SHOWN_MAX: usize = 4;
     let mut pids = pids.to_vec();
     pids.sort_unstable();
     pids.dedup();
     let describe_process = |pid: &i32| {
         let read = |file: &str| {
             let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
-            let shown = text.trim().chars().filter(|character| !character.is_control());
-            shown.take(32).collect::<String>()
+            let printable = text.trim().chars().filter(|character| !character.is_control());
+            printable.take(32).collect::<String>()
         };
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
+        let state = stat.rsplit_once(") ").and_then(|(_, after_name)| after_name.chars().next());
         let state = state.unwrap_or('?');
         format!("{} ({pid}) in state {state}, {}", read("comm"), read("wchan"))
     };
-    let shown: Vec<String> = pids.iter().take(SHOWN).map(describe_process).collect();
-    let remainder = match pids.len().saturating_sub(SHOWN) {
+    let descriptions: Vec<String> =
+        pids.iter().take(PROCESSES_SHOWN_MAX).map(describe_process).collect();
+    let suffix = match pids.len().saturating_sub(PROCESSES_SHOWN_MAX) {
         0 => String::new(),
-        remainder => format!("; and {remainder} more"),
+        omitted_count => format!("; and {omitted_count} more"),
     };
-    format!("{}{remainder}", shown.join("; "))
+    format!("{}{suffix}", descriptions.join("; "))
 }
 
 /// The name of a process, from `/proc/PID/comm`.

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+/// The name and the content of each of the package's files.
 const FILES: [(&str, &str); 4] = [
     ("runtime.py", include_str!("../../../python/src/yardwork/runtime.py")),
     ("lightning.py", include_str!("../../../python/src/yardwork/lightning.py")),
@@ -12,10 +13,10 @@ const FILES: [(&str, &str); 4] = [
     ("__init__.py", include_str!("../../../python/src/yardwork/_preinstalled.py")),
 ];
 
-/// The entry for `PYTHONPATH`, below the directory that has the job's `yard`.
+/// The directory to add to `PYTHONPATH`. `bin_dir` is the directory that has the job's `yard`.
 #[must_use]
-pub fn search_path(programs: &Path) -> PathBuf {
-    programs.join("yard-python")
+pub fn search_path(bin_dir: &Path) -> PathBuf {
+    bin_dir.join("yard-python")
 }
 
 /// Writes the package below [`search_path`]. Each file is replaced atomically, since running jobs
@@ -23,17 +24,18 @@ pub fn search_path(programs: &Path) -> PathBuf {
 ///
 /// # Errors
 /// If a file cannot be written.
-pub fn install(programs: &Path) -> io::Result<()> {
-    let package = search_path(programs).join("yardwork");
-    fs::create_dir_all(&package)?;
-    for directory in package.ancestors().take(2) {
+pub fn install(bin_dir: &Path) -> io::Result<()> {
+    let package_dir = search_path(bin_dir).join("yardwork");
+    fs::create_dir_all(&package_dir)?;
+    // The package's directory and its parent must be readable by all users, whatever the umask.
+    for directory in package_dir.ancestors().take(2) {
         fs::set_permissions(directory, Permissions::from_mode(0o755))?;
     }
-    let temporary = package.join(".new");
+    let temporary = package_dir.join(".new");
     for (name, text) in FILES {
         fs::write(&temporary, text)?;
         fs::set_permissions(&temporary, Permissions::from_mode(0o644))?;
-        fs::rename(&temporary, package.join(name))?;
+        fs::rename(&temporary, package_dir.join(name))?;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! The paths at which an attempt saves results that the cluster does not store: its checkpoints,
-//! and outputs at absolute paths. A node that has files there does not power off.
+//! and outputs at absolute paths. An idle VM that has files there does not power itself off.
 //!
 //! The list is stored with the attempt's logs, and is removed with them.
 
@@ -10,22 +10,22 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// Each path ends with a zero byte.
+/// The file with the list, in which each path ends with a NUL byte.
 const FILE: &str = ".result-paths";
 
 /// Adds a path to the list in an attempt's directory, unless a listed directory contains it.
-pub fn add(attempt: &Path, path: &Path) -> io::Result<()> {
-    let listed = read(attempt)?;
-    let is_covered = listed.iter().any(|directory| path.starts_with(directory));
-    if is_covered || !path.is_absolute() || listed.len() >= RESULT_PATHS_MAX {
+pub fn add(attempt_dir: &Path, path: &Path) -> io::Result<()> {
+    let listed_paths = read(attempt_dir)?;
+    let is_covered = listed_paths.iter().any(|directory| path.starts_with(directory));
+    if is_covered || !path.is_absolute() || listed_paths.len() >= RESULT_PATHS_MAX {
         return Ok(());
     }
-    open_stream(&attempt.join(FILE))?.write_all(&[path.as_os_str().as_bytes(), b"\0"].concat())
+    open_stream(&attempt_dir.join(FILE))?.write_all(&[path.as_os_str().as_bytes(), b"\0"].concat())
 }
 
-/// The list in an attempt's directory.
-pub fn read(attempt: &Path) -> io::Result<Vec<PathBuf>> {
-    let bytes = match std::fs::read(attempt.join(FILE)) {
+/// Reads the list in an attempt's directory.
+pub fn read(attempt_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let bytes = match std::fs::read(attempt_dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         bytes => bytes?,
     };
@@ -39,10 +39,10 @@ mod tests {
 
     #[test]
     fn each_absolute_path_is_listed_once() {
-        let attempt = tempfile::tempdir().unwrap();
+        let attempt_dir = tempfile::tempdir().unwrap();
         for path in ["/ckpt", "/ckpt/step-1", "s3://bucket/step-2", "/ckpt", "/ckpt-2"] {
-            add(attempt.path(), Path::new(path)).unwrap();
+            add(attempt_dir.path(), Path::new(path)).unwrap();
         }
-        assert_eq!(read(attempt.path()).unwrap(), ["/ckpt", "/ckpt-2"].map(PathBuf::from));
+        assert_eq!(read(attempt_dir.path()).unwrap(), ["/ckpt", "/ckpt-2"].map(PathBuf::from));
     }
 }

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 /// The candidate paths of a program: the name itself if it contains a slash, or else the name in
-/// each absolute directory of `path`.
-pub fn paths(program: &str, path: &str) -> Vec<String> {
+/// each absolute directory of `search_path`, a value of `PATH`.
+pub fn paths(program: &str, search_path: &str) -> Vec<String> {
     if program.contains('/') {
         return vec![program.to_string()];
     }
-    let directories = path.split(':').filter(|directory| directory.starts_with('/'));
+    let directories = search_path.split(':').filter(|directory| directory.starts_with('/'));
     directories
         .map(|directory| Path::new(directory).join(program).to_string_lossy().into_owned())
         .collect()

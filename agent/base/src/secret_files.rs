@@ -25,14 +25,14 @@ use std::process::ExitCode;
 use yard_core::agent::AssignmentId;
 use yard_runtime::digest::Sha256;
 
-/// The name by which log filters select this module.
+/// The target of this module's log lines. Log filters select it by this name.
 const LOG_TARGET: &str = "yard_agent::secret_files";
 
 /// The usual locations of in-memory file systems. The first that is in memory and writable is used.
 const MOUNT_POINTS: [&str; 2] = ["/run", "/dev/shm"];
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of Linux.
 const IN_MEMORY_MAGICS: [u64; 2] = [0x0102_1994, 0x8584_58f6];
-/// How often creating a directory is tried if its parent is removed concurrently.
+/// The most tries to create a directory whose parent is removed concurrently.
 const CREATE_TRIES: u32 = 100;
 /// The file in which the agent stores all values.
 const VALUES: &str = "values";
@@ -49,7 +49,7 @@ pub struct Value {
     /// The name of the secret.
     #[n(0)]
     pub name: String,
-    /// Its content.
+    /// The secret's value.
     #[n(1)]
     #[cbor(with = "minicbor::bytes")]
     pub data: Vec<u8>,
@@ -63,14 +63,16 @@ pub struct SecretDirectory(PathBuf);
 pub const NO_TMPFS_MESSAGE: &str =
     "no in-memory file system is available for secrets: mount a tmpfs at /run";
 
-/// The directories in which the agent with data directory `root` may store secrets.
-fn agent_directories(root: &Path) -> impl Iterator<Item = PathBuf> {
+/// The directories in which the agent with this data directory may store secrets, one for each of
+/// `MOUNT_POINTS`.
+fn agent_directories(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let mut hash = Sha256::default();
-    hash.update(root.as_os_str().as_bytes());
-    let root_hash: String = hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
-    MOUNT_POINTS
-        .iter()
-        .map(move |mount_point| Path::new(mount_point).join(format!("yard-secrets-{root_hash}")))
+    hash.update(data_dir.as_os_str().as_bytes());
+    let data_dir_hash: String =
+        hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+    MOUNT_POINTS.iter().map(move |mount_point| {
+        Path::new(mount_point).join(format!("yard-secrets-{data_dir_hash}"))
+    })
 }
 
 /// Whether a path is on an in-memory file system.
@@ -90,14 +92,16 @@ fn is_writable(mount_point: &Path) -> bool {
 
 impl SecretDirectory {
     /// The directory for an assignment; `None` if the node has no writable in-memory file system.
-    pub fn of(root: &Path, id: AssignmentId) -> Option<SecretDirectory> {
-        let mut usable = agent_directories(root)
+    pub fn of(data_dir: &Path, id: AssignmentId) -> Option<SecretDirectory> {
+        let mut usable_directories = agent_directories(data_dir)
             .zip(MOUNT_POINTS)
             .filter(|(_, mount_point)| is_writable(Path::new(mount_point)));
-        usable.next().map(|(agent_directory, _)| SecretDirectory(agent_directory.join(tag(id))))
+        usable_directories
+            .next()
+            .map(|(agent_directory, _)| SecretDirectory(agent_directory.join(tag(id))))
     }
 
-    /// Where the job finds a secret.
+    /// The file in which the job finds a secret.
     pub fn file(&self, name: &str) -> PathBuf {
         self.files().join(name)
     }
@@ -131,15 +135,15 @@ impl SecretDirectory {
     /// Creates the directory. Retries, because the parent is removed with the last assignment,
     /// possibly concurrently.
     fn create_directory(&self) -> io::Result<()> {
-        let mut created = Ok(());
+        let mut create_result = Ok(());
         for _ in 0..CREATE_TRIES {
             self.0.parent().map_or(Ok(()), create_private)?;
-            created = create_private(&self.0);
-            if !created.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            create_result = create_private(&self.0);
+            if !create_result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
                 break;
             }
         }
-        created
+        create_result
     }
 }
 
@@ -148,7 +152,7 @@ impl SecretDirectory {
 fn create_private(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o711).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        created => created?,
+        create_result => create_result?,
     }
     if is_private(path)? {
         return Ok(());
@@ -163,18 +167,20 @@ fn create_private(path: &Path) -> io::Result<()> {
 fn is_private(path: &Path) -> io::Result<bool> {
     let metadata = fs::symlink_metadata(path)?;
     let is_owned = metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw();
-    Ok(is_owned && metadata.mode() & 0o022 == 0)
+    let is_writable_by_others = metadata.mode() & 0o022 != 0;
+    Ok(is_owned && !is_writable_by_others)
 }
 
 /// Removes the secrets of an assignment.
-pub fn remove(root: &Path, id: AssignmentId) {
-    sweep(root, |other| other != id);
+pub fn remove(data_dir: &Path, id: AssignmentId) {
+    sweep(data_dir, |other| other != id);
 }
 
-/// Removes the secrets of all assignments except those for which `should_keep` is true. A job may
-/// have left a tree of any depth, and the agent's directory may have been replaced by a symlink.
-pub fn sweep(root: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
-    for agent_directory in agent_directories(root)
+/// Removes the secrets of all assignments except those for which `should_keep` is true. This is
+/// safe even if a job has left a tree of any depth, or has replaced the agent's directory with a
+/// symlink.
+pub fn sweep(data_dir: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
+    for agent_directory in agent_directories(data_dir)
         .filter(|agent_directory| is_private(agent_directory).unwrap_or(false))
     {
         for entry in fs::read_dir(&agent_directory).into_iter().flatten().flatten() {
@@ -182,12 +188,12 @@ pub fn sweep(root: &Path, should_keep: impl Fn(AssignmentId) -> bool) {
             if id.is_some_and(&should_keep) {
                 continue;
             }
-            if let Removed::Failed(why) = tree::remove(&entry.path(), &mut || true) {
-                let place = entry.path();
+            if let Removed::Failed(reason) = tree::remove(&entry.path(), &mut || true) {
+                let path = entry.path();
                 tracing::warn!(
                     target: LOG_TARGET,
-                    place = %place.display(),
-                    why,
+                    place = %path.display(),
+                    why = reason,
                     "cannot remove a job's secrets"
                 );
             }
@@ -204,7 +210,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     let arguments: Vec<String> = arguments.collect();
     let Some((directory, names)) = arguments.split_first() else {
         eprintln!("usage: secret-files DIRECTORY NAME...");
-        return ExitCode::from(64);
+        return ExitCode::from(crate::EXIT_USAGE);
     };
     match write_files(Path::new(directory), names) {
         Ok(()) => ExitCode::SUCCESS,
@@ -239,30 +245,30 @@ mod tests {
 
     #[test]
     fn secrets_are_stored_in_memory_and_removed_with_their_assignment() {
-        let root = tempfile::tempdir().unwrap();
+        let data_dir = tempfile::tempdir().unwrap();
         let id = AssignmentId { allocation: AllocationId(57), group: 0 };
         // A node without an in-memory file system reports that, and gets no jobs with secrets.
-        let Some(place) = SecretDirectory::of(root.path(), id) else {
+        let Some(secret_dir) = SecretDirectory::of(data_dir.path(), id) else {
             return assert!(!is_supported());
         };
         let values = Values(vec![Value { name: "hub".into(), data: vec![0, 255] }]);
-        place.write(&values).unwrap();
-        place.write(&values).unwrap();
-        assert!(place.read().unwrap() == values);
-        let mode = place.open().unwrap().metadata().unwrap().mode();
+        secret_dir.write(&values).unwrap();
+        secret_dir.write(&values).unwrap();
+        assert!(secret_dir.read().unwrap() == values);
+        let mode = secret_dir.open().unwrap().metadata().unwrap().mode();
         assert_eq!(mode & 0o777, 0o600);
         // The job's user may create a deep tree in the directory.
-        fs::create_dir(place.files()).unwrap();
-        let mut directory = fs::File::open(place.files()).unwrap();
+        fs::create_dir(secret_dir.files()).unwrap();
+        let mut directory = fs::File::open(secret_dir.files()).unwrap();
         for _ in 0..5_000 {
             mkdirat(&directory, "d", Mode::RWXU).unwrap();
             directory = openat(&directory, "d", OFlags::DIRECTORY, Mode::empty()).unwrap().into();
         }
-        let other = AssignmentId { group: 1, ..id };
-        SecretDirectory::of(root.path(), other).unwrap().write(&values).unwrap();
-        remove(root.path(), id);
-        assert!(!place.0.exists() && place.0.parent().unwrap().exists());
-        sweep(root.path(), |_| false);
-        assert!(!place.0.parent().unwrap().exists());
+        let other_id = AssignmentId { group: 1, ..id };
+        SecretDirectory::of(data_dir.path(), other_id).unwrap().write(&values).unwrap();
+        remove(data_dir.path(), id);
+        assert!(!secret_dir.0.exists() && secret_dir.0.parent().unwrap().exists());
+        sweep(data_dir.path(), |_| false);
+        assert!(!secret_dir.0.parent().unwrap().exists());
     }
 }

@@ -2,19 +2,19 @@
 
 use std::io::Write;
 
-/// The encoded details of the assignment.
+/// The file with the shim's input: the encoded details of the assignment.
 pub const DETAIL: &str = "detail";
 
 /// The shim's journal of starts and exits.
 pub const RECORD: &str = "record";
 
-/// The socket on which the shim accepts its agent.
+/// The socket on which the shim accepts connections from its agent.
 pub const SOCKET: &str = "sock";
 
 /// The socket for `yard exec` and similar requests.
 pub const EXEC_SOCKET: &str = "visit.sock";
 
-/// The socket through which the agent connects the shim with others of its gang.
+/// The socket through which the agent connects the shim with the other shims of its gang.
 pub const GANG: &str = "gang.sock";
 
 /// The socket to which the job writes its metrics.
@@ -22,13 +22,13 @@ pub const METRICS_SOCKET: &str = "metrics";
 /// The socket on which a batch worker receives its work.
 pub const WORK_SOCKET: &str = "work.sock";
 
-/// Locked for as long as the shim runs.
+/// The file that is locked for as long as the shim runs.
 pub const LOCK: &str = "lock";
 
 /// The shim's standard error.
 pub const LOG: &str = "shim.log";
 
-/// The CPUs that the agent has chosen, if the job has exclusive CPUs.
+/// The file that lists the job's exclusive CPUs, as the agent has chosen them.
 pub const CPUS: &str = "cpus";
 
 /// The job's code bundle.
@@ -40,10 +40,10 @@ pub const STAGED_IMAGE: &str = "image";
 /// The writable layer of the job's image.
 pub const WRITABLE_LAYER: &str = "top";
 
-/// Holds one directory for each input.
+/// The directory with one subdirectory per input that comes from another job's output.
 pub const JOB_INPUTS: &str = "job-inputs";
 
-/// Lines for the preparation log.
+/// The file with the agent's notes on those inputs, which the shim copies to the preparation log.
 pub const JOB_INPUT_NOTES: &str = "job-input-notes";
 
 /// Writes a line to the shim's log. Unlike `eprintln!`, does not panic if the disk is full.

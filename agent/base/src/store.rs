@@ -5,14 +5,16 @@
 //! base state without records and reports. A batch of changes is any number of frames of kind 2
 //! followed by one of kind 3. A batch without its last frame is ignored.
 //!
-//! On a full disk, the state is written over the preallocated `store.spare`, which is then swapped
-//! with the log. Both files have space for further changes, and the compacted state is smaller than
-//! its history, so this can repeat for as long as the disk is full. The log is compacted before it
-//! outgrows its spare, and sooner if space could not be reserved for either file.
+//! On a full disk, the state is written over the preallocated *spare file*, `store.spare`, which is
+//! then swapped with the log. Both files have space for further changes, and the compacted state is
+//! smaller than its history, so this can repeat for as long as the disk is full. The log is
+//! compacted before it outgrows its spare file, and sooner if space could not be reserved for
+//! either file.
 //!
 //! **Invariants:** changes are durable once [`Store::persist`] returns. A file with damage before
 //! its end is rejected: an agent must not continue under its old fence after losing state.
 
+use crate::disk::STAT_BLOCK_BYTES;
 use crate::frames::{self, Chain, End};
 use crate::limits::{AGENT_LOG_BYTES_MAX, AGENT_RESERVE_BYTES, RECORD_BYTES_MAX};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -26,7 +28,7 @@ use yard_common::id::Sequence;
 use yard_core::agent::{Change, PersistentState};
 use yard_runtime::reserved_space::{exchange, is_full, write_over};
 
-/// The name by which log filters select this module.
+/// The target of this module's log lines. Log filters select it by this name.
 const LOG_TARGET: &str = "yard_agent::store";
 
 const MAGIC: [u8; 8] = *b"yardkept";
@@ -36,7 +38,8 @@ const CONTINUED_FRAME: u16 = 2;
 const FINAL_FRAME: u16 = 3;
 /// The size above which a batch is split into several frames. A single change is far smaller.
 const FRAME_BYTES: usize = RECORD_BYTES_MAX / 4;
-/// The growth after which a log without reserved space is compacted, in case space is free by then.
+/// The growth after which a log without reserved space is compacted. Compaction tries to reserve
+/// space again.
 const LOW_SPACE_GROWTH_BYTES: u64 = AGENT_RESERVE_BYTES / 16;
 
 /// Why the store cannot be used. Every such error is fatal for the agent.
@@ -53,7 +56,7 @@ pub enum StoreError {
         #[source]
         source: io::Error,
     },
-    /// The file is not a store, or was written by a newer release.
+    /// The file is not a state log, or was written by a newer release.
     #[error("cannot load {path}")]
     Frame {
         /// The file.
@@ -120,25 +123,26 @@ impl Store {
             }
             Err(source) => return Err(io_error(path, "read", source)),
         };
-        let scan = frames::scan(&bytes, MAGIC, VERSION)
+        let parsed = frames::scan(&bytes, MAGIC, VERSION)
             .map_err(|source| StoreError::Frame { path: path.into(), source })?;
-        if scan.end == End::Damaged {
-            return Err(StoreError::Damaged { path: path.into(), at: scan.len });
+        if parsed.end == End::Damaged {
+            return Err(StoreError::Damaged { path: path.into(), at: parsed.len });
         }
-        let damaged = || StoreError::Damaged { path: path.into(), at: frames::HEADER_LEN };
-        let mut frames = scan.frames.into_iter();
-        let (kind, body) = frames.next().ok_or_else(damaged)?;
+        let missing_base_error =
+            || StoreError::Damaged { path: path.into(), at: frames::HEADER_LEN };
+        let mut remaining_frames = parsed.frames.into_iter();
+        let (kind, body) = remaining_frames.next().ok_or_else(missing_base_error)?;
         if kind != BASE_FRAME {
-            return Err(damaged());
+            return Err(missing_base_error());
         }
-        let unknown = |source| StoreError::Record { path: path.into(), source };
-        let mut state: PersistentState = minicbor::decode(&bytes[body]).map_err(unknown)?;
-        let mut pending: Vec<Change> = Vec::new();
-        for (kind, body) in frames {
-            let changes: Vec<Change> = minicbor::decode(&bytes[body]).map_err(unknown)?;
-            pending.extend(changes);
+        let decode_error = |source| StoreError::Record { path: path.into(), source };
+        let mut state: PersistentState = minicbor::decode(&bytes[body]).map_err(decode_error)?;
+        let mut batch: Vec<Change> = Vec::new();
+        for (kind, body) in remaining_frames {
+            let changes: Vec<Change> = minicbor::decode(&bytes[body]).map_err(decode_error)?;
+            batch.extend(changes);
             if kind == FINAL_FRAME {
-                pending.drain(..).for_each(|change| state.apply(change));
+                batch.drain(..).for_each(|change| state.apply(change));
             }
         }
         state.begin();
@@ -186,11 +190,12 @@ impl Store {
         if self.grown <= self.grown_max {
             match self.append(&bytes) {
                 Err(error) if is_full(&error) => {}
-                written => {
-                    return written.map_err(|source| io_error(&self.path, "write", source));
+                write_result => {
+                    return write_result.map_err(|source| io_error(&self.path, "write", source));
                 }
             }
         }
+        // The log has outgrown its reserve, or the disk is full.
         *self = Store::write(&self.path, new_state)?;
         Ok(())
     }
@@ -205,34 +210,42 @@ impl Store {
     fn write(path: &Path, state: &PersistentState) -> Result<Store, StoreError> {
         let (bytes, chain) = encode_snapshot(state);
         let end_offset = bytes.len() as u64;
-        let (file, is_spare) = match write_new(path, &bytes, reserve_bytes(end_offset)) {
+        let (file, is_former_spare) = match write_new(path, &bytes, reserve_bytes(end_offset)) {
             Err(StoreError::Io { source, .. }) if is_full(&source) => {
                 match write_spare(&spare(path), path, &bytes) {
                     Ok(file) => (file, true),
-                    // The spare is missing or too small. There may still be space for the log
+                    // The spare file is missing or too small. There may still be space for the log
                     // without a reserve.
                     Err(_) => (write_new(path, &bytes, 0)?, false),
                 }
             }
-            written => (written?, false),
+            write_result => (write_result?, false),
         };
         flush_directory(path)?;
-        // Without a spare, a full disk may be fatal later, but there is no alternative to
-        // continuing.
-        let reserved = reserve_spare(path, end_offset);
-        if let Err(error) = &reserved {
+        // Without a spare file, a full disk may be fatal later. Continue anyway, since stopping now
+        // would be no better.
+        let reserve_result = reserve_spare(path, end_offset);
+        if let Err(error) = &reserve_result {
             tracing::warn!(
                 target: LOG_TARGET,
                 %error,
                 "cannot reserve disk space for the agent's state"
             );
         }
-        let grown_max = if is_spare || reserved.is_err() {
+        let growth_bytes_max = if is_former_spare || reserve_result.is_err() {
             LOW_SPACE_GROWTH_BYTES
         } else {
             reserve_bytes(end_offset)
         };
-        Ok(Store { path: path.into(), file, chain, end_offset, grown: 0, grown_max, is_spare })
+        Ok(Store {
+            path: path.into(),
+            file,
+            chain,
+            end_offset,
+            grown: 0,
+            grown_max: growth_bytes_max,
+            is_spare: is_former_spare,
+        })
     }
 }
 
@@ -240,12 +253,14 @@ impl Store {
 fn encode_snapshot(state: &PersistentState) -> (Vec<u8>, Chain) {
     let (header, mut chain) = frames::header(MAGIC, VERSION);
     let mut bytes = header.to_vec();
-    let mut base = PersistentState::new(state.boot, state.fence, state.last);
-    (base.lease, base.unconfirmed) = (state.lease, state.unconfirmed);
-    if let Some(first) = state.outbox.front() {
-        base.last = Sequence(first.sequence.0 - 1);
+    let mut base_state = PersistentState::new(state.boot, state.fence, state.last);
+    base_state.lease = state.lease;
+    base_state.unconfirmed = state.unconfirmed;
+    // The reports are replayed after the base state, so its sequence number must precede theirs.
+    if let Some(first_report) = state.outbox.front() {
+        base_state.last = Sequence(first_report.sequence.0 - 1);
     }
-    chain.push(BASE_FRAME, &encoded(&base), &mut bytes);
+    chain.push(BASE_FRAME, &encoded(&base_state), &mut bytes);
     let records = state.records.values().cloned().map(Change::Recorded);
     let reports = state.outbox.iter().cloned().map(Change::Reported);
     let changes: Vec<Change> = records.chain(reports).collect();
@@ -256,58 +271,64 @@ fn encode_snapshot(state: &PersistentState) -> (Vec<u8>, Chain) {
 /// Replaces the log with a new file, and preallocates `reserved_bytes` after its end.
 fn write_new(path: &Path, bytes: &[u8], reserved_bytes: u64) -> Result<File, StoreError> {
     let temporary = path.with_extension("new");
-    let write = || {
-        let failed = |what| {
+    let write_and_rename = || {
+        let step_error = |operation| {
             let temporary = temporary.clone();
-            move |source| io_error(&temporary, what, source)
+            move |source| io_error(&temporary, operation, source)
         };
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
-        let mut file = options.open(&temporary).map_err(failed("create"))?;
-        file.write_all(bytes).map_err(failed("write"))?;
+        let mut file = options.open(&temporary).map_err(step_error("create"))?;
+        file.write_all(bytes).map_err(step_error("write"))?;
         if reserved_bytes > 0 {
             match fallocate(&file, FallocateFlags::KEEP_SIZE, bytes.len() as u64, reserved_bytes) {
                 // On a file system without preallocation, continue without a reserve.
                 Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
-                Err(errno) => return Err(failed("reserve space")(errno.into())),
+                Err(errno) => return Err(step_error("reserve space")(errno.into())),
             }
         }
-        file.sync_all().map_err(failed("flush"))?;
-        std::fs::rename(&temporary, path).map_err(failed("rename"))?;
+        file.sync_all().map_err(step_error("flush"))?;
+        std::fs::rename(&temporary, path).map_err(step_error("rename"))?;
         Ok(file)
     };
-    write().inspect_err(|_| {
+    write_and_rename().inspect_err(|_| {
         // A partial file is useless, and occupies scarce space.
         let _ = std::fs::remove_file(&temporary);
     })
 }
 
 /// Overwrites the spare file, and swaps it with the log.
-fn write_spare(spare: &Path, path: &Path, bytes: &[u8]) -> io::Result<File> {
-    let metadata = std::fs::metadata(spare)?;
-    let mut file = write_over(spare, bytes)?;
+fn write_spare(spare_file: &Path, path: &Path, bytes: &[u8]) -> io::Result<File> {
+    let metadata = std::fs::metadata(spare_file)?;
+    let mut file = write_over(spare_file, bytes)?;
     // Zero the old contents, so that they are not parsed as frames. Then extend the file over any
     // blocks that are preallocated after its end.
     let stale_bytes = metadata.len().saturating_sub(bytes.len() as u64) as usize;
     file.write_all(&vec![0; stale_bytes])?;
-    let preallocated_bytes =
-        (metadata.blocks() * 512).saturating_sub(metadata.len().max(bytes.len() as u64)) as usize;
+    let preallocated_bytes = (metadata.blocks() * STAT_BLOCK_BYTES)
+        .saturating_sub(metadata.len().max(bytes.len() as u64))
+        as usize;
     match file.write_all(&vec![0; preallocated_bytes]) {
         Err(error) if !is_full(&error) => return Err(error),
         Ok(()) | Err(_) => {}
     }
     file.sync_all()?;
-    exchange(spare, path)?;
+    exchange(spare_file, path)?;
     Ok(file)
 }
 
-/// Creates the spare file, if it is missing or too small for a log of `len` bytes and its reserve.
-fn reserve_spare(path: &Path, len: u64) -> io::Result<()> {
-    let spare = spare(path);
-    let wanted = len + reserve_bytes(len);
-    match std::fs::metadata(&spare) {
-        Ok(metadata) if metadata.len().max(metadata.blocks() * 512) >= wanted => Ok(()),
-        Ok(_) | Err(_) => write_over(&spare, &vec![0; wanted as usize]).map(drop),
+/// Creates the spare file, if it is missing or too small for a snapshot of `snapshot_bytes` and its
+/// reserve.
+fn reserve_spare(path: &Path, snapshot_bytes: u64) -> io::Result<()> {
+    let spare_file = spare(path);
+    let required_bytes = snapshot_bytes + reserve_bytes(snapshot_bytes);
+    match std::fs::metadata(&spare_file) {
+        Ok(metadata)
+            if metadata.len().max(metadata.blocks() * STAT_BLOCK_BYTES) >= required_bytes =>
+        {
+            Ok(())
+        }
+        Ok(_) | Err(_) => write_over(&spare_file, &vec![0; required_bytes as usize]).map(drop),
     }
 }
 
@@ -315,35 +336,35 @@ fn spare(path: &Path) -> PathBuf {
     path.with_extension("spare")
 }
 
-/// The space to reserve for changes after a snapshot of `len` bytes: enough for the state to more
-/// than double.
-fn reserve_bytes(len: u64) -> u64 {
-    (len + AGENT_RESERVE_BYTES).min(AGENT_LOG_BYTES_MAX)
+/// The space to reserve for changes after a snapshot of `snapshot_bytes`: enough for the state to
+/// more than double.
+fn reserve_bytes(snapshot_bytes: u64) -> u64 {
+    (snapshot_bytes + AGENT_RESERVE_BYTES).min(AGENT_LOG_BYTES_MAX)
 }
 
 fn flush_directory(path: &Path) -> Result<(), StoreError> {
     let Some(directory) = path.parent() else { return Ok(()) };
-    let opened = File::open(directory).and_then(|directory| directory.sync_all());
-    opened.map_err(|source| io_error(directory, "flush", source))
+    let flush_result = File::open(directory).and_then(|directory| directory.sync_all());
+    flush_result.map_err(|source| io_error(directory, "flush", source))
 }
 
-/// Appends changes as one or more frames, of which the last has this `kind`.
-fn push_changes(changes: &[Change], kind: u16, chain: &mut Chain, bytes: &mut Vec<u8>) {
+/// Appends changes as one or more frames, of which the last has the kind `last_kind`.
+fn push_changes(changes: &[Change], last_kind: u16, chain: &mut Chain, bytes: &mut Vec<u8>) {
     let body = encoded(&changes);
     if body.len() <= FRAME_BYTES || changes.len() < 2 {
-        return chain.push(kind, &body, bytes);
+        return chain.push(last_kind, &body, bytes);
     }
-    let (first, rest) = changes.split_at(changes.len() / 2);
-    push_changes(first, CONTINUED_FRAME, chain, bytes);
-    push_changes(rest, kind, chain, bytes);
+    let (first_half, second_half) = changes.split_at(changes.len() / 2);
+    push_changes(first_half, CONTINUED_FRAME, chain, bytes);
+    push_changes(second_half, last_kind, chain, bytes);
 }
 
 fn encoded(value: &impl minicbor::Encode<()>) -> Vec<u8> {
     minicbor::to_vec(value).expect("writing to memory does not fail")
 }
 
-fn io_error(path: &Path, what: &'static str, source: io::Error) -> StoreError {
-    StoreError::Io { path: path.into(), what, source }
+fn io_error(path: &Path, operation: &'static str, source: io::Error) -> StoreError {
+    StoreError::Io { path: path.into(), what: operation, source }
 }
 
 #[cfg(test)]
@@ -363,8 +384,13 @@ mod tests {
 
     fn reported(sequence: u64) -> Change {
         let assignment = AssignmentId { allocation: AllocationId(3), group: 0 };
-        let what = ReportKind::Reaped;
-        Change::Reported(Report { sequence: Sequence(sequence), assignment, what })
+        let kind = ReportKind::Reaped;
+        Change::Reported(Report { sequence: Sequence(sequence), assignment, what: kind })
+    }
+
+    fn load_state(path: &Path) -> PersistentState {
+        let (_, state) = Store::open(path, initial_state).unwrap();
+        state
     }
 
     fn persist(store: &mut Store, state: &mut PersistentState, changes: &[Change]) {
@@ -379,14 +405,14 @@ mod tests {
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         for round in 1..20 {
             persist(&mut store, &mut state, &[obeyed(round), reported(round)]);
-            let (reopened, loaded) = Store::open(&path, || panic!("there is one")).unwrap();
+            let (reopened, loaded) = Store::open(&path, || panic!("the log must exist")).unwrap();
             state.begin();
             assert_eq!(loaded, state, "round {round}");
             store = reopened;
         }
         persist(&mut store, &mut state, &[Change::Acknowledged(Sequence(19))]);
         state.begin();
-        assert_eq!(Store::open(&path, initial_state).unwrap().1, state);
+        assert_eq!(load_state(&path), state);
     }
 
     #[test]
@@ -395,16 +421,16 @@ mod tests {
         let path = directory.path().join("store");
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         persist(&mut store, &mut state, &[obeyed(1), reported(1)]);
-        let before = state.clone();
-        let len = std::fs::read(&path).unwrap().len();
+        let first_state = state.clone();
+        let first_batch_end = std::fs::read(&path).unwrap().len();
         persist(&mut store, &mut state, &[obeyed(2), reported(2)]);
         let bytes = std::fs::read(&path).unwrap();
-        for cut in len..bytes.len() {
-            std::fs::write(&path, &bytes[..cut]).unwrap();
-            assert_eq!(Store::open(&path, initial_state).unwrap().1, before, "cut at {cut}");
+        for truncated_len in first_batch_end..bytes.len() {
+            std::fs::write(&path, &bytes[..truncated_len]).unwrap();
+            assert_eq!(load_state(&path), first_state, "truncated to {truncated_len} bytes");
         }
         std::fs::write(&path, &bytes).unwrap();
-        assert_eq!(Store::open(&path, initial_state).unwrap().1, state);
+        assert_eq!(load_state(&path), state);
     }
 
     #[test]
@@ -427,18 +453,18 @@ mod tests {
         let path = directory.path().join("store");
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         let mut sequence = 0;
-        let mut shrunk = false;
-        let mut longest = 0;
-        while !shrunk {
-            let from = sequence + 1;
+        let mut has_shrunk = false;
+        let mut len_max = 0;
+        while !has_shrunk {
+            let first_sequence = sequence + 1;
             sequence += 10_000;
-            let mut changes: Vec<Change> = (from..=sequence).map(reported).collect();
+            let mut changes: Vec<Change> = (first_sequence..=sequence).map(reported).collect();
             changes.push(Change::Acknowledged(Sequence(sequence)));
             persist(&mut store, &mut state, &changes);
             let len = std::fs::metadata(&path).unwrap().len();
-            shrunk = len < longest;
-            longest = longest.max(len);
-            assert!(longest < 2 * AGENT_LOG_BYTES_MAX);
+            has_shrunk = len < len_max;
+            len_max = len_max.max(len);
+            assert!(len_max < 2 * AGENT_LOG_BYTES_MAX);
         }
         let (_, loaded) = Store::open(&path, initial_state).unwrap();
         state.begin();
@@ -452,9 +478,10 @@ mod tests {
         fn mount() -> Disk {
             use nix::mount::{MsFlags, mount};
             let directory = tempfile::tempdir().unwrap();
-            let kind = Some("tmpfs");
-            let mounted = mount(kind, directory.path(), kind, MsFlags::empty(), Some("size=4m"));
-            mounted.expect("this test needs root: run it with sudo");
+            let fs_type = Some("tmpfs");
+            let mount_result =
+                mount(fs_type, directory.path(), fs_type, MsFlags::empty(), Some("size=4m"));
+            mount_result.expect("this test needs root: run it with sudo");
             Disk(directory)
         }
 
@@ -488,13 +515,14 @@ mod tests {
         // Write four times the reserve, with agent restarts in between.
         for round in 0..40 {
             for _ in 0..10 {
-                let changes: Vec<Change> =
-                    (sequence..sequence + 100).map(|nth| reported(nth + 1)).collect();
+                let changes: Vec<Change> = (sequence..sequence + 100)
+                    .map(|previous_sequence| reported(previous_sequence + 1))
+                    .collect();
                 sequence += 100;
                 persist(&mut store, &mut state, &changes);
                 persist(&mut store, &mut state, &[Change::Acknowledged(Sequence(sequence - 10))]);
             }
-            let (reopened, loaded) = Store::open(&path, || panic!("there is one")).unwrap();
+            let (reopened, loaded) = Store::open(&path, || panic!("the log must exist")).unwrap();
             state.begin();
             assert_eq!(loaded, state, "round {round}");
             store = reopened;
@@ -509,7 +537,7 @@ mod tests {
         }
         assert!(!store.is_spare);
         state.begin();
-        assert_eq!(Store::open(&path, initial_state).unwrap().1, state);
+        assert_eq!(load_state(&path), state);
     }
 
     #[test]
@@ -540,7 +568,7 @@ mod tests {
         }
         assert!(std::fs::metadata(spare(&path)).unwrap().len() >= AGENT_RESERVE_BYTES);
         state.begin();
-        assert_eq!(Store::open(&path, initial_state).unwrap().1, state);
+        assert_eq!(load_state(&path), state);
     }
 
     #[test]
@@ -549,18 +577,19 @@ mod tests {
         let path = disk.store();
         let (mut store, mut state) = Store::open(&path, initial_state).unwrap();
         let mut sequence = 0;
-        let mut report = |count: u64| {
-            let changes: Vec<Change> = (0..count).map(|nth| reported(sequence + nth + 1)).collect();
+        let mut persist_reports = |count: u64| {
+            let changes: Vec<Change> =
+                (0..count).map(|index| reported(sequence + index + 1)).collect();
             sequence += count;
             persist(&mut store, &mut state, &changes);
         };
         // Unacknowledged reports accumulate, far beyond the reserve of a new log.
         while std::fs::metadata(&path).unwrap().len() < 2 * AGENT_RESERVE_BYTES {
-            report(100);
+            persist_reports(100);
         }
         disk.fill();
-        (0..100).for_each(|_| report(10));
+        (0..100).for_each(|_| persist_reports(10));
         state.begin();
-        assert_eq!(Store::open(&path, initial_state).unwrap().1, state);
+        assert_eq!(load_state(&path), state);
     }
 }

@@ -23,15 +23,15 @@ pub struct TaskFiles {
 pub fn create_task_logs(directory: PathBuf, account: &Account) -> Result<TaskFiles, PrepareError> {
     create_log_directory(&directory)?;
     if nix::unistd::geteuid().is_root() {
-        let shared = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
+        let share_result = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
             .and_then(|()| fs::set_permissions(&directory, fs::Permissions::from_mode(0o750)));
-        shared.map_err(|source| PrepareError::Scratch { path: directory.clone(), source })?;
+        share_result.map_err(|source| PrepareError::Scratch { path: directory.clone(), source })?;
     }
     Ok(TaskFiles { directory })
 }
 
 fn create_log_directory(directory: &Path) -> Result<(), PrepareError> {
-    // Only a job's first task lacks the parent.
+    // Try the common case first: the parent exists for all but a job's first task.
     if fs::DirBuilder::new().mode(0o700).create(directory).is_ok() {
         return Ok(());
     }
@@ -63,9 +63,10 @@ impl TaskFiles {
         let _ = file.and_then(|mut file| file.write_all((notes.join("\n") + "\n").as_bytes()));
     }
 
-    /// The stdout and stderr files of `owner`, which is a rank or the launcher.
-    pub fn streams(&self, owner: &str) -> [PathBuf; 2] {
-        [self.directory.join(format!("{owner}.out")), self.directory.join(format!("{owner}.err"))]
+    /// The paths of the stdout and stderr files of `writer`: a rank's number, `launcher` or
+    /// `prepare`.
+    pub fn streams(&self, writer: &str) -> [PathBuf; 2] {
+        [self.directory.join(format!("{writer}.out")), self.directory.join(format!("{writer}.err"))]
     }
 }
 
@@ -89,8 +90,8 @@ pub fn open_owned_stream(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File
 
 /// Creates a directory and its missing parents.
 pub fn make_dir(path: &Path, mode: u32) -> Result<(), PrepareError> {
-    let created = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    created.map_err(|source| PrepareError::Scratch { path: path.into(), source })
+    let create_result = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
+    create_result.map_err(|source| PrepareError::Scratch { path: path.into(), source })
 }
 
 #[cfg(test)]
@@ -106,11 +107,11 @@ mod tests {
         write_prepare_error(&directory, "no room");
         let files = create_task_logs(directory.clone(), &account).unwrap();
         files.note(&["no environment".into()], &account);
-        let [out, err] = files.streams("0");
-        for path in [&out, &err] {
+        let [stdout_path, stderr_path] = files.streams("0");
+        for path in [&stdout_path, &stderr_path] {
             drop(open_owned_stream(path, (account.uid, account.gid)).unwrap());
         }
-        for path in [&out, &err, &directory.join("prepare.err")] {
+        for path in [&stdout_path, &stderr_path, &directory.join("prepare.err")] {
             assert_eq!(path.metadata().unwrap().uid(), account.uid);
             assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600, "{}", path.display());
         }

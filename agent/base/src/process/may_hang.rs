@@ -12,8 +12,8 @@ use std::sync::{Mutex, PoisonError};
 use std::thread::Builder;
 use std::time::Duration;
 
-/// How long a read may take. Reading a process that is in `exec` takes at most a second; see
-/// `environment`.
+/// How long a read may take. Reading a process that is in `exec` takes at most `EXEC_TIMEOUT`, one
+/// second.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most threads that may hang. At this limit, no more reads are started.
 const HANGING_MAX: usize = 64;
@@ -29,8 +29,8 @@ fn hanging<T>(operation: impl FnOnce(&mut BTreeSet<i32>) -> T) -> T {
 
 /// For tests: treats a process as if reading its memory hung.
 #[doc(hidden)]
-pub fn simulate_hang(pid: i32, hangs: bool) {
-    hanging(|hanging| if hangs { hanging.insert(pid) } else { hanging.remove(&pid) });
+pub fn simulate_hang(pid: i32, is_hanging: bool) {
+    hanging(|pids| if is_hanging { pids.insert(pid) } else { pids.remove(&pid) });
 }
 
 /// Calls `read` for each process. Processes whose read times out are omitted from the result.
@@ -38,31 +38,32 @@ pub(super) fn read_each<T: Send + 'static>(
     pids: &[i32],
     read: impl Fn(i32) -> T + Clone + Send + 'static,
 ) -> Vec<(i32, T)> {
+    // In reverse order, so that the last PID is the next to be read.
     let mut pending = pids.to_vec();
     pending.reverse();
     let mut results = Vec::new();
     loop {
-        let is_below_limit = hanging(|hanging| {
-            pending.retain(|pid| !hanging.contains(pid));
-            hanging.len() < HANGING_MAX
+        let is_below_limit = hanging(|hanging_pids| {
+            pending.retain(|pid| !hanging_pids.contains(pid));
+            hanging_pids.len() < HANGING_MAX
         });
         if pending.is_empty() || !is_below_limit {
             return results;
         }
         // A rendezvous channel: after a timeout, no result can be left in a buffer, so the thread's
-        // send fails and it clears its entry in `HANGING`.
+        // send fails and it clears its entry in `HANGING_PIDS`.
         let (result_tx, result_rx) = sync_channel(0);
         let pids = pending.clone();
         let read = read.clone();
-        let run = move || {
+        let read_pending = move || {
             for pid in pids.into_iter().rev() {
                 if result_tx.send((pid, read(pid))).is_err() {
-                    hanging(|hanging| hanging.remove(&pid));
+                    hanging(|hanging_pids| hanging_pids.remove(&pid));
                     return;
                 }
             }
         };
-        if Builder::new().name("yard-ask".into()).spawn(run).is_err() {
+        if Builder::new().name("yard-ask".into()).spawn(read_pending).is_err() {
             return results;
         }
         loop {
@@ -76,7 +77,7 @@ pub(super) fn read_each<T: Send + 'static>(
             }
         }
         if let Some(pid) = pending.pop() {
-            hanging(|hanging| hanging.insert(pid));
+            hanging(|hanging_pids| hanging_pids.insert(pid));
         }
     }
 }
@@ -89,6 +90,8 @@ mod tests {
 
     /// PIDs that no real process has, and that no other test uses.
     const PIDS: [i32; 4] = [i32::MAX - 3, i32::MAX - 2, i32::MAX - 1, i32::MAX];
+    const BLOCKED_PID: i32 = PIDS[1];
+    const RESPONSIVE_PIDS: [i32; 3] = [PIDS[0], PIDS[2], PIDS[3]];
 
     #[test]
     fn a_hanging_read_does_not_block_other_reads() {
@@ -99,21 +102,22 @@ mod tests {
             let read_pids = read_pids.clone();
             move |pid: i32| {
                 read_pids.lock().unwrap().push(pid);
-                if pid == PIDS[1] {
+                if pid == BLOCKED_PID {
                     let _ = unblock_rx.lock().unwrap().recv();
                 }
                 pid / 2
             }
         };
         let pids_of = |results: Vec<(i32, i32)>| results.into_iter().map(|(pid, _)| pid);
-        let first = read_each(&PIDS, read.clone());
-        assert!(pids_of(first).eq([PIDS[0], PIDS[2], PIDS[3]]));
-        let second = read_each(&PIDS, read.clone());
-        assert!(pids_of(second).eq([PIDS[0], PIDS[2], PIDS[3]]));
-        let count = read_pids.lock().unwrap().iter().filter(|pid| **pid == PIDS[1]).count();
-        assert_eq!(count, 1, "a process is not read again while its read hangs");
+        let first_results = read_each(&PIDS, read.clone());
+        assert!(pids_of(first_results).eq(RESPONSIVE_PIDS));
+        let second_results = read_each(&PIDS, read.clone());
+        assert!(pids_of(second_results).eq(RESPONSIVE_PIDS));
+        let blocked_read_count =
+            read_pids.lock().unwrap().iter().filter(|pid| **pid == BLOCKED_PID).count();
+        assert_eq!(blocked_read_count, 1, "a process is not read again while its read hangs");
         drop(unblock_tx);
-        while hanging(|hanging| hanging.contains(&PIDS[1])) {
+        while hanging(|hanging_pids| hanging_pids.contains(&BLOCKED_PID)) {
             std::thread::sleep(Duration::from_millis(2));
         }
         assert!(pids_of(read_each(&PIDS, read)).eq(PIDS));

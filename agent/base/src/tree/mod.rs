@@ -45,7 +45,7 @@ pub enum WalkEvent {
     Directory,
     /// Any entry that is not a directory.
     Other,
-    /// A directory again, after all its contents.
+    /// A directory whose contents have all been visited.
     DirectoryEnd,
     /// A directory that is too deep to be entered.
     TooDeep,
@@ -63,13 +63,13 @@ pub struct Root {
 impl Root {
     /// Opens the parent directory of a path.
     pub fn of(path: &Path) -> Result<Root, Errno> {
-        let (Some(above), Some(name)) = (path.parent(), path.file_name()) else {
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(Errno::INVAL);
         };
-        let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
-        let follow_symlinks = DIRECTORY.difference(OFlags::NOFOLLOW);
-        let above = openat(CWD, above, follow_symlinks, Mode::empty())?;
-        Ok(Root { above, name: CString::new(name.as_bytes()).map_err(|_| Errno::INVAL)? })
+        let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+        let flags_following_symlinks = DIRECTORY.difference(OFlags::NOFOLLOW);
+        let parent = openat(CWD, parent, flags_following_symlinks, Mode::empty())?;
+        Ok(Root { above: parent, name: CString::new(name.as_bytes()).map_err(|_| Errno::INVAL)? })
     }
 
     /// The path as an entry of its parent directory.
@@ -81,34 +81,35 @@ impl Root {
 impl Entry<'_> {
     /// Opens the entry as a directory, unless it is a mount point.
     pub fn enter(self) -> Result<OwnedFd, Errno> {
-        let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
-        match openat2(self.parent, self.name, DIRECTORY, Mode::empty(), beneath) {
+        let resolve_flags =
+            ResolveFlags::BENEATH | ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
+        match openat2(self.parent, self.name, DIRECTORY, Mode::empty(), resolve_flags) {
             // `openat2` needs Linux 5.6, and some containers block it.
             Err(Errno::NOSYS | Errno::PERM) => self.enter_by_mount(),
-            entered => entered,
+            open_result => open_result,
         }
     }
 
-    /// The fallback for `enter`, which compares mount ids. The first open uses `O_PATH`, so it
-    /// sends no request to a mounted file system.
+    /// The fallback for `open_directory`, which compares mount ids. The first open uses `O_PATH`,
+    /// so it sends no request to a mounted file system.
     fn enter_by_mount(self) -> Result<OwnedFd, Errno> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let handle = openat(self.parent, self.name, flags, Mode::empty())?;
-        let parent_mount = mount_of(self.parent);
-        if parent_mount.is_none() || parent_mount != mount_of(handle.as_fd()) {
+        let parent_mount_id = mount_of(self.parent);
+        if parent_mount_id.is_none() || parent_mount_id != mount_of(handle.as_fd()) {
             return Err(Errno::XDEV);
         }
         openat(&handle, c".", DIRECTORY, Mode::empty())
     }
 
-    fn is_directory(self, listed: FileType) -> bool {
-        let kind = match listed {
+    fn is_directory(self, listed_type: FileType) -> bool {
+        let file_type = match listed_type {
             // Some file systems do not report the type in directory listings.
             FileType::Unknown => stat_at(self.parent, self.name, StatxFlags::TYPE)
                 .map_or(FileType::Unknown, |stat| FileType::from_raw_mode(stat.stx_mode.into())),
-            listed => listed,
+            listed_type => listed_type,
         };
-        kind == FileType::Directory
+        file_type == FileType::Directory
     }
 }
 
@@ -121,9 +122,9 @@ fn mount_of(file: BorrowedFd<'_>) -> Option<String> {
 
 /// Calls `statx` on a name in an open directory. Uses cached attributes, so that a file system
 /// mounted there is not queried.
-pub fn stat_at(above: BorrowedFd<'_>, name: impl Arg, wanted: StatxFlags) -> Result<Statx, Errno> {
+pub fn stat_at(parent: BorrowedFd<'_>, name: impl Arg, fields: StatxFlags) -> Result<Statx, Errno> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
-    statx(above, name, flags, wanted)
+    statx(parent, name, flags, fields)
 }
 
 /// Visits every entry below an open directory, until `visit` breaks. At most `depth_max`
@@ -134,17 +135,18 @@ pub fn walk(
     visit: &mut dyn FnMut(Entry<'_>, WalkEvent) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     let Ok(root) = Dir::new(root) else { return ControlFlow::Continue(()) };
+    // The open directories from the root down, each with its name in its parent.
     let mut stack = vec![(root, CString::default())];
     loop {
         let depth = stack.len();
         let Some((directory, _)) = stack.last_mut() else { return ControlFlow::Continue(()) };
-        let next = directory.read();
-        if let (Some(Err(errno)), Ok(parent)) = (&next, directory.fd()) {
+        let next_entry = directory.read();
+        if let (Some(Err(errno)), Ok(parent)) = (&next_entry, directory.fd()) {
             visit(Entry { parent, name: c"." }, WalkEvent::Unreadable(*errno))?;
         }
-        let Some(Ok(dir_entry)) = next else {
-            let finished = stack.pop();
-            if let (Some((_, name)), Some((parent, _))) = (finished, stack.last())
+        let Some(Ok(dir_entry)) = next_entry else {
+            let finished_directory = stack.pop();
+            if let (Some((_, name)), Some((parent, _))) = (finished_directory, stack.last())
                 && let Ok(parent) = parent.fd()
             {
                 visit(Entry { parent, name: &name }, WalkEvent::DirectoryEnd)?;

@@ -1,7 +1,7 @@
 //! Removes a directory tree of any depth and width.
 //!
-//! Subtrees below the depth limit are moved to the top, and are removed by the next pass. So each
-//! pass terminates, and a tree of n levels takes n / `DEPTH_MAX` passes.
+//! Subtrees that exceed the depth limit are moved to the tree's root, and are removed by the next
+//! pass. So each pass terminates, and a tree of n levels takes n / `DEPTH_MAX` passes.
 
 use super::{Entry, Root, WalkEvent, stat_at, walk};
 use rustix::fs::{AtFlags, FileType, Mode, StatxFlags, chmodat, renameat, unlinkat};
@@ -16,14 +16,14 @@ use thiserror::Error;
 /// The most directories that are open at a time.
 const DEPTH_MAX: usize = 64;
 
-/// The limit on passes that move nothing up and still leave entries behind. A process may keep
-/// writing, and some file systems keep a deleted file under another name while it is open.
+/// The limit on passes that move no subtree to the root and still leave entries behind. A process
+/// may keep writing, and some file systems keep a deleted file under another name while it is open.
 const RETRIES_MAX: u32 = 8;
 
 /// The outcome of a removal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Removed {
-    /// Nothing is left.
+    /// The whole tree is gone.
     All,
     /// The caller stopped the removal early.
     Interrupted,
@@ -58,13 +58,13 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> Removed
             Ok(directory) => directory,
             Err(Errno::NOENT) => return Removed::All,
             Err(Errno::NOTDIR | Errno::LOOP) => {
-                let unlinked = unlinkat(entry.parent, entry.name, AtFlags::empty());
-                return unlinked.map_or_else(refused, |()| Removed::All);
+                let unlink_result = unlinkat(entry.parent, entry.name, AtFlags::empty());
+                return unlink_result.map_or_else(refused, |()| Removed::All);
             }
             Err(errno) => return refused(errno),
         };
-        let Ok(top) = directory.try_clone() else { return refused(Errno::MFILE) };
-        let mut pass = Pass { top: top.as_fd(), moved: false, progress_count: 0, reason: None };
+        let Ok(root_fd) = directory.try_clone() else { return refused(Errno::MFILE) };
+        let mut pass = Pass { top: root_fd.as_fd(), moved: false, progress_count: 0, reason: None };
         let mut visit = |entry: Entry<'_>, event| {
             if !should_continue() {
                 return ControlFlow::Break(());
@@ -115,7 +115,7 @@ pub fn remove_data_directory(directory: &Path) -> Result<(), RemoveError> {
 
 /// The state of one removal pass over the tree.
 struct Pass<'a> {
-    /// The directory to which subtrees below the depth limit are moved.
+    /// The tree's root, to which subtrees that exceed the depth limit are moved.
     top: BorrowedFd<'a>,
     moved: bool,
     /// The number of entries that were removed or moved.
@@ -139,8 +139,8 @@ impl Pass<'_> {
         };
         match result {
             Ok(()) => self.progress_count += 1,
-            // Another process removed the entry, or it contains one whose failure is already
-            // recorded.
+            // Another process removed the entry, or the entry is a directory with a child whose
+            // failure is already recorded.
             Err(Errno::NOENT | Errno::NOTEMPTY | Errno::EXIST) => {}
             Err(errno) => {
                 self.reason.get_or_insert_with(|| describe_errno(errno));
@@ -149,7 +149,8 @@ impl Pass<'_> {
     }
 }
 
-/// Restores the owner's permissions on a directory, if this process owns it. Root needs none.
+/// Restores the owner's permissions on a directory, if this process owns it. Does nothing as root,
+/// which needs no permissions.
 fn make_accessible(entry: Entry<'_>) {
     if geteuid().is_root() {
         return;
@@ -158,7 +159,8 @@ fn make_accessible(entry: Entry<'_>) {
     let mode = stat.map_or(0, |stat| stat.stx_mode.into());
     let lacks_permissions = !Mode::from_raw_mode(mode).contains(Mode::RWXU);
     if FileType::from_raw_mode(mode) == FileType::Directory && lacks_permissions {
-        // A symlink that is swapped in here gains nothing: its creator has this process's account.
+        // Swapping in a symlink here gains a job nothing, since it already runs under this
+        // process's account.
         let _ = chmodat(entry.parent, entry.name, Mode::RWXU, AtFlags::empty());
     }
 }
@@ -167,8 +169,8 @@ fn refused(errno: Errno) -> Removed {
     Removed::Failed(describe_errno(errno))
 }
 
-/// Describes an error without file names, which are private to the job's user while other users can
-/// read the message.
+/// Describes an error without file names, because they are private to the job's user and other
+/// users can read the message.
 fn describe_errno(errno: Errno) -> String {
     match errno {
         Errno::XDEV | Errno::BUSY => "it contains a mount point".into(),

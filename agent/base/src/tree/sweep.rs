@@ -1,10 +1,10 @@
-//! The process that empties the trash of an agent: `yard sweep DIRECTORY`.
+//! The *sweeper*, the process that empties an agent's trash directory: `yard sweep DIRECTORY`.
 //!
 //! Removal runs in a separate process, because a job's leftover files can make it hang or crash.
 //! The entry that is being removed has the suffix [`IN_PROGRESS_SUFFIX`], so that the agent can
-//! identify the culprit. Entries with the suffix [`QUARANTINE_SUFFIX`] are skipped. The process
-//! prints the name and the reason for each entry that it cannot remove, and periodic empty lines as
-//! a heartbeat.
+//! identify the entry that caused a hang or crash. Entries with the suffix [`QUARANTINE_SUFFIX`]
+//! are skipped. The process prints the name and the reason for each entry that it cannot remove,
+//! and periodic empty lines as a heartbeat.
 
 use super::{Removed, remove};
 use crate::limits::{SWEEP_REPORTED_MAX, SWEEP_TURN_MS};
@@ -33,11 +33,11 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let (Some(trash), None) = (arguments.next().map(PathBuf::from), arguments.next()) else {
         eprintln!("usage: sweep DIRECTORY");
-        return ExitCode::from(64);
+        return ExitCode::from(crate::EXIT_USAGE);
     };
-    // Exit with the agent: the next agent starts its own sweeper.
+    // Exit when the agent does, since a restarted agent starts its own sweeper.
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
-    // Give jobs priority.
+    // Lower the sweeper's CPU priority in favor of jobs.
     let _ = nice(10);
     match sweep(&trash, &mut io::stdout().lock()) {
         Ok(()) => ExitCode::SUCCESS,
@@ -48,63 +48,64 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// Removes everything that can be removed. Entries take turns with a time limit, so that a tree of
+/// Removes everything that can be removed. Each entry gets a time slice in turn, so that a tree of
 /// a hundred million files does not delay the others.
-fn sweep(trash: &Path, out: &mut dyn Write) -> io::Result<()> {
-    let mut failed = BTreeSet::new();
-    let mut last_heartbeat = Instant::now();
+fn sweep(trash: &Path, stdout: &mut dyn Write) -> io::Result<()> {
+    let mut failed_names = BTreeSet::new();
+    let mut last_heartbeat_at = Instant::now();
     loop {
-        let names = names(trash, |name| !failed.contains(name))?;
+        let names = names(trash, |name| !failed_names.contains(name))?;
         if names.is_empty() {
             return Ok(());
         }
         for name in names {
             let path = trash.join(&name);
-            let marked_path = trash.join(format!("{name}{IN_PROGRESS_SUFFIX}"));
-            let is_marked = match rename(&path, &marked_path) {
+            let in_progress_path = trash.join(format!("{name}{IN_PROGRESS_SUFFIX}"));
+            let is_renamed = match rename(&path, &in_progress_path) {
                 Ok(()) => true,
                 // The agent has already removed or renamed the entry.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                // A rename can fail on a full disk, which needs the removal most.
+                // A rename can fail on a full disk, where the removal matters most, so remove the
+                // entry under its own name.
                 Err(_) => false,
             };
-            let removed = remove_for_one_turn(
-                if is_marked { &marked_path } else { &path },
-                &mut last_heartbeat,
-                out,
+            let outcome = remove_for_one_turn(
+                if is_renamed { &in_progress_path } else { &path },
+                &mut last_heartbeat_at,
+                stdout,
             );
-            if is_marked && !matches!(removed, Ok(Removed::All)) {
-                rename(&marked_path, &path)?;
+            if is_renamed && !matches!(outcome, Ok(Removed::All)) {
+                rename(&in_progress_path, &path)?;
             }
-            if let Removed::Failed(reason) = removed? {
-                if failed.len() < SWEEP_REPORTED_MAX {
-                    writeln!(out, "{name} {reason}")?;
+            if let Removed::Failed(reason) = outcome? {
+                if failed_names.len() < SWEEP_REPORTED_MAX {
+                    writeln!(stdout, "{name} {reason}")?;
                 }
-                failed.insert(name);
+                failed_names.insert(name);
             }
         }
     }
 }
 
-/// Removes one entry until it is gone or its turn expires.
+/// Removes one entry until it is gone or its time slice expires.
 ///
 /// # Errors
 /// If the heartbeat cannot be written, which means that the agent has exited.
 fn remove_for_one_turn(
     path: &Path,
-    last_heartbeat: &mut Instant,
-    out: &mut dyn Write,
+    last_heartbeat_at: &mut Instant,
+    stdout: &mut dyn Write,
 ) -> io::Result<Removed> {
     let started_at = Instant::now();
     let mut heartbeat_result = Ok(());
-    let removed = remove(path, &mut || {
-        if last_heartbeat.elapsed() >= HEARTBEAT_INTERVAL {
-            *last_heartbeat = Instant::now();
-            heartbeat_result = writeln!(out).and_then(|()| out.flush());
+    let outcome = remove(path, &mut || {
+        if last_heartbeat_at.elapsed() >= HEARTBEAT_INTERVAL {
+            *last_heartbeat_at = Instant::now();
+            heartbeat_result = writeln!(stdout).and_then(|()| stdout.flush());
         }
         heartbeat_result.is_ok() && started_at.elapsed() < Duration::from_millis(SWEEP_TURN_MS)
     });
-    heartbeat_result.map(|()| removed)
+    heartbeat_result.map(|()| outcome)
 }
 
 /// Whether a trash entry is waiting for removal: neither in progress nor quarantined.
@@ -112,12 +113,12 @@ pub fn is_pending(name: &str) -> bool {
     !name.ends_with(IN_PROGRESS_SUFFIX) && !name.ends_with(QUARANTINE_SUFFIX)
 }
 
-/// Lists up to `LISTED_MAX` entries to remove. Only the agent creates them, so their names are
-/// valid UTF-8.
-fn names(trash: &Path, wanted: impl Fn(&String) -> bool) -> io::Result<Vec<String>> {
+/// Lists up to `LISTED_NAMES_MAX` entries to remove. Only the agent creates them, so their names
+/// are valid UTF-8.
+fn names(trash: &Path, should_include: impl Fn(&String) -> bool) -> io::Result<Vec<String>> {
     let names = std::fs::read_dir(trash)?.flatten().filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
-        (is_pending(&name) && wanted(&name)).then_some(name)
+        (is_pending(&name) && should_include(&name)).then_some(name)
     });
     Ok(names.take(LISTED_MAX).collect())
 }
@@ -133,10 +134,10 @@ mod tests {
             std::fs::create_dir_all(trash.path().join(name).join("a/b")).unwrap();
         }
         std::fs::write(trash.path().join("5"), "a file").unwrap();
-        let mut out = Vec::new();
-        sweep(trash.path(), &mut out).unwrap();
+        let mut stdout = Vec::new();
+        sweep(trash.path(), &mut stdout).unwrap();
         // A slow machine may print heartbeats.
-        assert_eq!(String::from_utf8(out).unwrap().trim(), "");
+        assert_eq!(String::from_utf8(stdout).unwrap().trim(), "");
         let remaining = std::fs::read_dir(trash.path()).unwrap().flatten();
         let mut remaining: Vec<_> = remaining.map(|entry| entry.file_name()).collect();
         remaining.sort();

@@ -14,24 +14,25 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
-/// Creates a job's leftover files in the first directory. The second is a sibling that must
-/// survive.
+/// Creates a job's leftover files in the first directory. The second is a sibling directory that
+/// must survive.
 type BuildTree = fn(&Path, &Path);
 
 const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
-    ("nothing", |_, _| ()),
-    ("16,000 directories in each other", |path, _| deep(path, 16_000, "d")),
-    ("long names in each other", |path, _| deep(path, 200, &"n".repeat(255))),
-    ("long names beside each other", |path, _| {
-        (0..2_000).for_each(|nth| drop(File::create(path.join(format!("{nth:0255}"))).unwrap()));
+    ("an empty tree", |_, _| ()),
+    ("16,000 nested directories", |path, _| deep(path, 16_000, "d")),
+    ("nested directories with long names", |path, _| deep(path, 200, &"n".repeat(255))),
+    ("many files with long names", |path, _| {
+        (0..2_000)
+            .for_each(|index| drop(File::create(path.join(format!("{index:0255}"))).unwrap()));
     }),
     ("very many files", |path, _| wide(path, wide_file_count())),
-    ("directories with directories", |path, _| {
-        (0..1_600).for_each(|nth| {
-            fs::create_dir_all(path.join(format!("{}/{}/{nth}", nth % 7, nth % 40))).unwrap();
+    ("many directories on three levels", |path, _| {
+        (0..1_600).for_each(|index| {
+            fs::create_dir_all(path.join(format!("{}/{}/{index}", index % 7, index % 40))).unwrap();
         });
     }),
-    ("deep, with files at each step", |path, _| {
+    ("nested directories with files on each level", |path, _| {
         deep(path, 300, "d");
         let mut child = path.to_path_buf();
         for _ in 0..300 {
@@ -39,19 +40,19 @@ const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
             wide(&child, 3);
         }
     }),
-    ("directories that nobody may enter", |path, _| {
+    ("directories without permissions", |path, _| {
         fs::create_dir_all(path.join("a/b/c")).unwrap();
         for relative in ["a/b/c", "a/b", "a"] {
             set_mode(&path.join(relative), 0);
         }
     }),
-    ("directories that nobody may change", |path, _| {
+    ("read-only directories", |path, _| {
         fs::create_dir(path.join("a")).unwrap();
         wide(&path.join("a"), 3);
         set_mode(&path.join("a"), 0o500);
         set_mode(path, 0o500);
     }),
-    ("files that nobody may read", |path, _| {
+    ("unreadable files", |path, _| {
         wide(path, 3);
         set_mode(&path.join("0"), 0);
     }),
@@ -59,16 +60,16 @@ const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
     ("pipes", |path, _| {
         nix::unistd::mkfifo(&path.join("p"), nix::sys::stat::Mode::empty()).unwrap()
     }),
-    ("links to what is elsewhere", |path, other| {
-        symlink(other, path.join("directory")).unwrap();
-        symlink(other.join("kept"), path.join("file")).unwrap();
+    ("symlinks that lead out of the tree", |path, sibling| {
+        symlink(sibling, path.join("directory")).unwrap();
+        symlink(sibling.join("kept"), path.join("file")).unwrap();
         symlink(".", path.join("loop")).unwrap();
         symlink("/no/such/file", path.join("nowhere")).unwrap();
     }),
-    ("second names of what is elsewhere", |path, other| {
-        fs::hard_link(other.join("kept"), path.join("file")).unwrap();
+    ("hard links to files outside the tree", |path, sibling| {
+        fs::hard_link(sibling.join("kept"), path.join("file")).unwrap();
     }),
-    ("names that are no text", |path, _| {
+    ("names with special or non-UTF-8 bytes", |path, _| {
         for name in [b"\xff\xfe".as_slice(), b"-rf", b"a\nb", b" ", b"...", b"\x1b[2J", b"*"] {
             fs::create_dir(path.join(OsStr::from_bytes(name))).unwrap();
         }
@@ -76,7 +77,7 @@ const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
     ("a file that is larger than the disk", |path, _| {
         File::create(path.join("hole")).unwrap().set_len(1 << 40).unwrap();
     }),
-    ("the same directory as a working directory", |path, _| {
+    ("a directory that was a working directory", |path, _| {
         let child = path.join("a/b");
         fs::create_dir_all(&child).unwrap();
         // The shell keeps a deleted file open, and replaces its own working directory, before it
@@ -87,7 +88,8 @@ const UNUSUAL_TREES: [(&str, BuildTree); 17] = [
     }),
 ];
 
-/// Whether `YARD_ALL_MOMENTS` is set, which tests with a million files on a real disk.
+/// Whether `YARD_ALL_MOMENTS` is set, which selects the slow variant: a million files, on a real
+/// disk.
 fn is_exhaustive() -> bool {
     std::env::var_os("YARD_ALL_MOMENTS").is_some()
 }
@@ -97,16 +99,16 @@ fn wide_file_count() -> u32 {
 }
 
 fn wide(path: &Path, count: u32) {
-    (0..count).for_each(|nth| drop(File::create(path.join(nth.to_string())).unwrap()));
+    (0..count).for_each(|index| drop(File::create(path.join(index.to_string())).unwrap()));
 }
 
 /// Creates `depth` nested directories. Uses descriptors, since the path would exceed `PATH_MAX`.
 fn deep(path: &Path, depth: u32, name: &str) {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let mut open: OwnedFd = openat(CWD, path, flags, Mode::empty()).unwrap();
+    let mut directory: OwnedFd = openat(CWD, path, flags, Mode::empty()).unwrap();
     for _ in 0..depth {
-        mkdirat(&open, name, Mode::RWXU).unwrap();
-        open = openat(&open, name, flags, Mode::empty()).unwrap();
+        mkdirat(&directory, name, Mode::RWXU).unwrap();
+        directory = openat(&directory, name, flags, Mode::empty()).unwrap();
     }
 }
 
@@ -119,10 +121,10 @@ struct Fixture(tempfile::TempDir);
 
 impl Fixture {
     fn new() -> Fixture {
-        // Some disks take milliseconds for the removal of a directory.
-        let memory = Path::new("/dev/shm");
-        let directory = if memory.is_dir() && !is_exhaustive() {
-            tempfile::tempdir_in(memory).unwrap()
+        // Prefer memory, since some disks take milliseconds to remove a directory.
+        let memory_dir = Path::new("/dev/shm");
+        let directory = if memory_dir.is_dir() && !is_exhaustive() {
+            tempfile::tempdir_in(memory_dir).unwrap()
         } else {
             tempfile::tempdir().unwrap()
         };
@@ -157,13 +159,13 @@ fn devices_are_removed_and_not_opened_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let fixture = Fixture::new();
     // Opening the console could hang.
-    let created = mknod(
+    let mknod_result = mknod(
         &fixture.path("tree/c"),
         SFlag::S_IFCHR,
         nix::sys::stat::Mode::S_IRWXU,
         makedev(5, 1),
     );
-    created.expect("this test needs CAP_MKNOD");
+    mknod_result.expect("this test needs CAP_MKNOD");
     assert_eq!(remove(&fixture.path("tree"), &mut || true), Removed::All);
 }
 
@@ -171,9 +173,9 @@ fn devices_are_removed_and_not_opened_as_root() {
 struct Mounted<'a>(&'a Path);
 
 impl<'a> Mounted<'a> {
-    fn new(from: &Path, path: &'a Path) -> Mounted<'a> {
-        mount(Some(from), path, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
-        Mounted(path)
+    fn new(source: &Path, target: &'a Path) -> Mounted<'a> {
+        mount(Some(source), target, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+        Mounted(target)
     }
 }
 
@@ -187,20 +189,23 @@ impl Drop for Mounted<'_> {
 #[test]
 fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    for (from, to) in [("other", "tree/a/b"), ("other/kept", "tree/a/f"), ("other", "tree")] {
+    for (source, target) in [("other", "tree/a/b"), ("other/kept", "tree/a/f"), ("other", "tree")] {
         let fixture = Fixture::new();
         fs::create_dir_all(fixture.path("tree/a/b")).unwrap();
         fs::write(fixture.path("tree/a/f"), "").unwrap();
         fs::write(fixture.path("tree/more"), "").unwrap();
-        let path = fixture.path(to);
-        let mounted = Mounted::new(&fixture.path(from), &path);
-        let removed = remove(&fixture.path("tree"), &mut || true);
-        assert_eq!(removed, Removed::Failed("it contains a mount point".into()), "{to}");
-        fixture.assert_sibling_intact(to);
-        assert!(to == "tree" || !fixture.path("tree/more").exists(), "all else is gone");
-        drop(mounted);
-        assert_eq!(remove(&fixture.path("tree"), &mut || true), Removed::All, "{to}");
-        fixture.assert_sibling_intact(to);
+        let target_path = fixture.path(target);
+        let bind_mount = Mounted::new(&fixture.path(source), &target_path);
+        let outcome = remove(&fixture.path("tree"), &mut || true);
+        assert_eq!(outcome, Removed::Failed("it contains a mount point".into()), "{target}");
+        fixture.assert_sibling_intact(target);
+        assert!(
+            target == "tree" || !fixture.path("tree/more").exists(),
+            "all other entries are removed"
+        );
+        drop(bind_mount);
+        assert_eq!(remove(&fixture.path("tree"), &mut || true), Removed::All, "{target}");
+        fixture.assert_sibling_intact(target);
     }
 }
 
@@ -208,19 +213,19 @@ fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
 fn an_interrupted_removal_can_be_resumed() {
     let fixture = Fixture::new();
     deep(&fixture.path("tree"), 1_000, "d");
-    let mut turns = 0;
+    let mut interruptions = 0;
     loop {
-        let mut budget = 300;
+        let mut entries_left = 300;
         let mut should_continue = || {
-            budget -= 1;
-            budget > 0
+            entries_left -= 1;
+            entries_left > 0
         };
         match remove(&fixture.path("tree"), &mut should_continue) {
-            Removed::Interrupted => turns += 1,
-            removed => break assert_eq!(removed, Removed::All),
+            Removed::Interrupted => interruptions += 1,
+            outcome => break assert_eq!(outcome, Removed::All),
         }
     }
-    assert!(turns > 3, "{turns}");
+    assert!(interruptions > 3, "{interruptions}");
 }
 
 #[test]
@@ -233,7 +238,7 @@ fn removing_a_missing_path_or_a_symlink_succeeds() {
         assert_eq!(remove(&fixture.path(name), &mut || true), Removed::All);
         assert!(fixture.path(name).symlink_metadata().is_err());
     }
-    fixture.assert_sibling_intact("a link leads there");
+    fixture.assert_sibling_intact("the target of a removed symlink");
 }
 
 #[test]
@@ -278,18 +283,18 @@ fn remove_whole_removes_everything_except_mount_points_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let fixture = Fixture::new();
     let tree = fixture.path("tree");
-    let disk = fixture.path("tree/disk");
+    let mount_point = fixture.path("tree/disk");
     wide(&tree, 20);
-    fs::create_dir(&disk).unwrap();
-    let mounted = Mounted::new(&fixture.path("other"), &disk);
+    fs::create_dir(&mount_point).unwrap();
+    let bind_mount = Mounted::new(&fixture.path("other"), &mount_point);
     assert!(remove_data_directory(&tree).is_err());
     let remaining: Vec<_> =
         fs::read_dir(&tree).unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert_eq!(remaining, std::slice::from_ref(&disk));
-    fixture.assert_sibling_intact("it is mounted there");
-    remove_data_directory(&disk).unwrap();
-    assert!(!fixture.path("other/kept").exists() && disk.exists(), "the disk is emptied");
-    drop(mounted);
+    assert_eq!(remaining, std::slice::from_ref(&mount_point));
+    fixture.assert_sibling_intact("the source of a bind mount");
+    remove_data_directory(&mount_point).unwrap();
+    assert!(!fixture.path("other/kept").exists() && mount_point.exists(), "the disk is emptied");
+    drop(bind_mount);
     remove_data_directory(&tree).unwrap();
     assert!(!tree.exists());
 }
@@ -302,8 +307,8 @@ fn mount_points_are_detected_without_openat2_as_root() {
     assert!(root.entry().enter_by_mount().is_ok());
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let path = fixture.path("tree");
-    let other = fixture.path("other");
-    let _mounted = Mounted::new(&other, &path);
-    let entered = root.entry().enter_by_mount();
-    assert_eq!(entered.unwrap_err(), rustix::io::Errno::XDEV);
+    let sibling = fixture.path("other");
+    let _bind_mount = Mounted::new(&sibling, &path);
+    let open_result = root.entry().enter_by_mount();
+    assert_eq!(open_result.unwrap_err(), rustix::io::Errno::XDEV);
 }
