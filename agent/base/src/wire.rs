@@ -10,6 +10,9 @@ use std::os::unix::net::UnixListener;
 use std::os::unix::net::UnixStream;
 use thiserror::Error;
 
+/// The size of a message's length prefix, a little-endian `u32`.
+const PREFIX_BYTES: usize = 4;
+
 /// Why a connection failed or closed.
 #[derive(Debug, Error)]
 pub enum WireError {
@@ -29,16 +32,16 @@ pub enum WireError {
 
 /// Encodes a message with its length prefix.
 pub fn frame<T: Encode<()>>(message: &T) -> Vec<u8> {
-    let mut frame = vec![0; 4];
+    let mut frame = vec![0; PREFIX_BYTES];
     minicbor::encode(message, &mut frame).expect("writing to memory does not fail");
-    let len = (frame.len() - 4) as u32;
-    frame[..4].copy_from_slice(&len.to_le_bytes());
+    let len = (frame.len() - PREFIX_BYTES) as u32;
+    frame[..PREFIX_BYTES].copy_from_slice(&len.to_le_bytes());
     frame
 }
 
 /// Reads one message of at most `bytes_max` bytes from a blocking stream.
 pub fn read<T: for<'b> Decode<'b, ()>>(stream: &mut UnixStream, bytes_max: usize) -> io::Result<T> {
-    let mut prefix = [0; 4];
+    let mut prefix = [0; PREFIX_BYTES];
     stream.read_exact(&mut prefix)?;
     let len = u32::from_le_bytes(prefix) as usize;
     if len > bytes_max {
@@ -55,8 +58,10 @@ pub struct Wire {
     stream: UnixStream,
     /// The size limit of a received message.
     bytes_max: usize,
-    /// The size limits of a sent message, and of the send queue.
-    send_limits: (usize, usize),
+    /// The size limit of a sent message.
+    send_bytes_max: usize,
+    /// The size limit of the send queue, `output`.
+    send_queue_bytes_max: usize,
     input: Vec<u8>,
     output: Vec<u8>,
 }
@@ -70,14 +75,21 @@ impl Wire {
     /// Wraps a stream, and limits received messages to `bytes_max` bytes.
     pub fn with_receive_limit(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
         stream.set_nonblocking(true)?;
-        let send_limits = (SHIM_MESSAGE_BYTES_MAX, SHIM_BACKLOG_BYTES_MAX);
-        Ok(Wire { stream, bytes_max, send_limits, input: Vec::new(), output: Vec::new() })
+        Ok(Wire {
+            stream,
+            bytes_max,
+            send_bytes_max: SHIM_MESSAGE_BYTES_MAX,
+            send_queue_bytes_max: SHIM_BACKLOG_BYTES_MAX,
+            input: Vec::new(),
+            output: Vec::new(),
+        })
     }
 
     /// Wraps a stream, and limits messages in both directions to `bytes_max` bytes.
     pub fn with_limit(stream: UnixStream, bytes_max: usize) -> io::Result<Wire> {
         Ok(Wire {
-            send_limits: (bytes_max, 2 * bytes_max),
+            send_bytes_max: bytes_max,
+            send_queue_bytes_max: 2 * bytes_max,
             ..Wire::with_receive_limit(stream, bytes_max)?
         })
     }
@@ -103,14 +115,13 @@ impl Wire {
         self.flush()
     }
 
-    /// Queues a message, to be sent together with the next one.
+    /// Queues a message without sending it. The next `send` or `flush` sends it.
     pub fn queue<T: Encode<()>>(&mut self, message: &T) -> Result<(), WireError> {
         let frame = frame(message);
-        let (bytes_max, backlog_max) = self.send_limits;
-        if frame.len() > bytes_max + 4 {
-            return Err(WireError::TooLong(frame.len() - 4));
+        if frame.len() > self.send_bytes_max + PREFIX_BYTES {
+            return Err(WireError::TooLong(frame.len() - PREFIX_BYTES));
         }
-        if self.output.len() + frame.len() > backlog_max {
+        if self.output.len() + frame.len() > self.send_queue_bytes_max {
             return Err(WireError::Backlog);
         }
         self.output.extend_from_slice(&frame);
@@ -119,20 +130,20 @@ impl Wire {
 
     /// Sends as many queued bytes as the socket accepts.
     pub fn flush(&mut self) -> Result<(), WireError> {
-        let mut sent = 0;
+        let mut sent_bytes = 0;
         let result = loop {
-            if sent == self.output.len() {
+            if sent_bytes == self.output.len() {
                 break Ok(());
             }
-            match self.stream.write(&self.output[sent..]) {
+            match self.stream.write(&self.output[sent_bytes..]) {
                 Ok(0) => break Err(WireError::Closed),
-                Ok(count) => sent += count,
+                Ok(count) => sent_bytes += count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => break Err(error.into()),
             }
         };
-        self.output.drain(..sent);
+        self.output.drain(..sent_bytes);
         result
     }
 
@@ -143,7 +154,7 @@ impl Wire {
         let mut close_error = None;
         let mut chunk = [0; 16 * 1024];
         // Limit the read, so that a peer that never stops sending cannot starve the event loop.
-        while self.input.len() <= self.bytes_max + 4 {
+        while self.input.len() <= self.bytes_max + PREFIX_BYTES {
             match self.stream.read(&mut chunk) {
                 Ok(0) => {
                     close_error = Some(WireError::Closed);
@@ -160,16 +171,17 @@ impl Wire {
         }
         let mut messages = Vec::new();
         let mut offset = 0;
-        while let Some(prefix) = self.input.get(offset..offset + 4) {
+        while let Some(prefix) = self.input.get(offset..offset + PREFIX_BYTES) {
             let len = u32::from_le_bytes([prefix[0], prefix[1], prefix[2], prefix[3]]) as usize;
             if len > self.bytes_max {
                 return Err(WireError::TooLong(len));
             }
-            let Some(body) = self.input.get(offset + 4..offset + 4 + len) else { break };
+            let body_start = offset + PREFIX_BYTES;
+            let Some(body) = self.input.get(body_start..body_start + len) else { break };
             if let Ok(message) = minicbor::decode(body) {
                 messages.push(message);
             }
-            offset += 4 + len;
+            offset = body_start + len;
         }
         self.input.drain(..offset);
         if self.input.is_empty() {
@@ -194,7 +206,8 @@ pub fn is_trusted(stream: &UnixStream, trusted_uid: Option<u32>) -> bool {
     }
 }
 
-/// The next waiting connection. Polls first: `accept` creates a socket even if none is waiting.
+/// Accepts the next pending connection, if there is one. Polls first, because `accept(2)` allocates
+/// a socket even if no connection is pending.
 #[must_use]
 pub fn accept(listener: &UnixListener) -> Option<UnixStream> {
     let mut fds = [PollFd::new(listener.as_fd(), PollFlags::POLLIN)];
@@ -215,49 +228,49 @@ mod tests {
     use super::*;
 
     fn pair() -> (Wire, Wire) {
-        let (a, b) = UnixStream::pair().unwrap();
-        (Wire::new(a).unwrap(), Wire::new(b).unwrap())
+        let (first, second) = UnixStream::pair().unwrap();
+        (Wire::new(first).unwrap(), Wire::new(second).unwrap())
     }
 
     #[test]
     fn messages_arrive_whole_and_in_order() {
-        let (mut a, mut b) = pair();
+        let (mut sender, mut receiver) = pair();
         for number in 0..1_000u32 {
-            a.send(&number).unwrap();
+            sender.send(&number).unwrap();
         }
         let mut received: Vec<u32> = Vec::new();
         while received.len() < 1_000 {
-            received.extend(b.receive::<u32>().unwrap());
-            a.flush().unwrap();
+            received.extend(receiver.receive::<u32>().unwrap());
+            sender.flush().unwrap();
         }
         assert!(received.iter().copied().eq(0..1_000));
-        drop(a);
-        assert!(matches!(b.receive::<u32>(), Err(WireError::Closed)));
+        drop(sender);
+        assert!(matches!(receiver.receive::<u32>(), Err(WireError::Closed)));
     }
 
     #[test]
     fn messages_sent_before_the_close_are_delivered() {
-        let (mut a, mut b) = pair();
-        a.send(&7u32).unwrap();
-        drop(a);
-        assert_eq!(b.receive::<u32>().unwrap(), [7]);
-        assert!(b.receive::<u32>().is_err());
+        let (mut sender, mut receiver) = pair();
+        sender.send(&7u32).unwrap();
+        drop(sender);
+        assert_eq!(receiver.receive::<u32>().unwrap(), [7]);
+        assert!(receiver.receive::<u32>().is_err());
     }
 
     #[test]
     fn a_peer_that_does_not_read_is_dropped() {
-        let (mut a, _b) = pair();
-        let long = "x".repeat(SHIM_MESSAGE_BYTES_MAX - 16);
-        let full = (0..16).find_map(|_| a.send(&long).err());
-        assert!(matches!(full, Some(WireError::Backlog)), "{full:?}");
-        let too_long = "x".repeat(SHIM_MESSAGE_BYTES_MAX + 1);
-        assert!(matches!(a.send(&too_long), Err(WireError::TooLong(_))));
+        let (mut sender, _receiver) = pair();
+        let long_message = "x".repeat(SHIM_MESSAGE_BYTES_MAX - 16);
+        let send_error = (0..16).find_map(|_| sender.send(&long_message).err());
+        assert!(matches!(send_error, Some(WireError::Backlog)), "{send_error:?}");
+        let oversized_message = "x".repeat(SHIM_MESSAGE_BYTES_MAX + 1);
+        assert!(matches!(sender.send(&oversized_message), Err(WireError::TooLong(_))));
     }
 
     #[test]
     fn an_oversized_length_prefix_fails_the_connection() {
-        let (a, mut b) = pair();
-        (&a.stream).write_all(&u32::MAX.to_le_bytes()).unwrap();
-        assert!(matches!(b.receive::<u32>(), Err(WireError::TooLong(_))));
+        let (sender, mut receiver) = pair();
+        (&sender.stream).write_all(&u32::MAX.to_le_bytes()).unwrap();
+        assert!(matches!(receiver.receive::<u32>(), Err(WireError::TooLong(_))));
     }
 }

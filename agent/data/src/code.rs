@@ -1,8 +1,8 @@
 //! The helper processes that unpack an archive stream into files, and pack files into one.
 //!
 //! - `yard unpack DIRECTORY` runs as the job's user, and reads the stream from standard input.
-//! - `yard pack LOGIN DIRECTORY` switches to that user, and writes the stream to standard output.
-//!   With a third argument `evacuate`, the directory may have any size.
+//! - `yard pack LOGIN DIRECTORY` switches to the user `LOGIN`, and writes the stream to standard
+//!   output. With a third argument `evacuate`, the directory may have any size.
 
 use std::error::Error;
 use std::ffi::OsStr;
@@ -20,12 +20,15 @@ use yard_common::limits::{
 use yard_runtime::archive::{Entry, Kind, Manifest, ManifestError, hash_file, list, unpack, write};
 use yard_runtime::download::relative_to_link;
 
+/// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
+const EXIT_USAGE: u8 = 64;
+
 /// Runs `yard unpack` with the arguments that follow the subcommand.
 #[must_use]
 pub fn unpack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(directory) = arguments.next() else {
         eprintln!("usage: unpack DIRECTORY");
-        return ExitCode::from(64);
+        return ExitCode::from(EXIT_USAGE);
     };
     report_outcome("cannot unpack the job's code", unpack_to(Path::new(&directory)))
 }
@@ -42,29 +45,33 @@ fn unpack_to(directory: &Path) -> Result<(), Box<dyn Error>> {
 pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let (Some(login), Some(directory)) = (arguments.next(), arguments.next()) else {
         eprintln!("usage: pack LOGIN DIRECTORY [evacuate]");
-        return ExitCode::from(64);
+        return ExitCode::from(EXIT_USAGE);
     };
-    let limits = if arguments.next().is_some_and(|mode| mode == "evacuate") {
+    let (files_max, bytes_max) = if arguments.next().is_some_and(|mode| mode == "evacuate") {
         (EVACUATED_FILES_MAX, u64::MAX)
     } else {
         (CODE_FILES_MAX, CODE_BYTES_MAX)
     };
-    report_outcome("the directory cannot be read", pack(&login, Path::new(&directory), limits))
+    report_outcome(
+        "the directory cannot be read",
+        pack(&login, Path::new(&directory), files_max, bytes_max),
+    )
 }
 
 fn pack(
     login: &str,
     directory: &Path,
-    (files_max, bytes_max): (usize, u64),
+    files_max: usize,
+    bytes_max: u64,
 ) -> Result<(), Box<dyn Error>> {
     if let Some(identity) = helper_identity(login)? {
         become_user(&identity)?;
     }
-    let mut out = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    let mut bytes = 0u64;
+    let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let mut total_bytes = 0u64;
     let manifest = list(directory, files_max, |path| {
-        bytes = bytes.saturating_add(path.metadata()?.len());
-        if bytes > bytes_max {
+        total_bytes = total_bytes.saturating_add(path.metadata()?.len());
+        if total_bytes > bytes_max {
             let limit_mib = bytes_max >> 20;
             return Err(io::Error::other(format!(
                 "the directory exceeds the copy limit of {limit_mib} MiB"
@@ -73,26 +80,28 @@ fn pack(
         hash_file(path)
     })?;
     let manifest = with_relative_links(&manifest, directory)?;
-    out.write_all(&Manifest::head_of(&manifest.to_bytes()))?;
-    write(directory, &manifest, |_| true, &mut out)?;
+    stdout.write_all(&Manifest::head_of(&manifest.to_bytes()))?;
+    let include_all = true;
+    write(directory, &manifest, |_| include_all, &mut stdout)?;
     Ok(())
 }
 
-/// Rewrites absolute links into the directory as relative ones, which also work in a copy.
+/// Rewrites absolute symlinks that point into `root` as relative ones, which also work in a copy.
 fn with_relative_links(manifest: &Manifest, root: &Path) -> Result<Manifest, ManifestError> {
     let mut entries = manifest.entries().to_vec();
     for Entry { path, kind } in &mut entries {
         let Kind::Link(target) = kind else { continue };
-        let directory = Path::new(OsStr::from_bytes(path)).parent().unwrap_or(Path::new(""));
-        if let Some(relative) =
-            relative_to_link(root, directory, OsStr::from_bytes(target).as_ref())
+        let link_directory = Path::new(OsStr::from_bytes(path)).parent().unwrap_or(Path::new(""));
+        if let Some(relative_target) =
+            relative_to_link(root, link_directory, OsStr::from_bytes(target).as_ref())
         {
-            *target = relative.as_os_str().as_bytes().to_vec();
+            *target = relative_target.as_os_str().as_bytes().to_vec();
         }
     }
     Manifest::new(entries)
 }
 
+/// Prints an error, if any, after `context`, and returns the exit code.
 fn report_outcome(context: &str, outcome: Result<(), Box<dyn Error>>) -> ExitCode {
     let Err(error) = outcome else { return ExitCode::SUCCESS };
     let cause = error.source().map_or(String::new(), |cause| format!(": {cause}"));

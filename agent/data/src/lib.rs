@@ -4,7 +4,7 @@
 //! - `inputs` finds and caches declared inputs; `outputs` collects results (docs/adr/0052).
 //! - `packages` builds Python environments.
 //! - `path_checks` checks the paths that the pool and its jobs require (docs/adr/0030).
-//! - `limits`: the limits that this crate enforces.
+//! - `limits` has the limits that this crate enforces.
 #![forbid(unsafe_code)]
 
 pub mod code;

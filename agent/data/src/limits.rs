@@ -11,9 +11,9 @@ pub(crate) const PATH_MISSING_INTERVAL_MS: u64 = 2_000;
 /// The timeout of a path check, in milliseconds. A share that hangs counts as missing.
 pub(crate) const PATH_CHECK_TIMEOUT_MS: u64 = 5_000;
 
-// --- Cache -----------------------------------------------------------------------------------
+// --- Packages --------------------------------------------------------------------------------
 
-/// The number of requirements files of a job, counting those that are included.
+/// The maximum number of requirements files of a job, counting those that other files include.
 pub(crate) const PACKAGE_FILES_MAX: usize = 64;
-/// The size of one file that lists packages.
+/// The size limit of one file that lists packages.
 pub(crate) const PACKAGE_FILE_BYTES_MAX: u64 = 8 << 20;

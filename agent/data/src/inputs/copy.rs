@@ -30,19 +30,21 @@ const CHUNK_BYTES: u64 = 64 << 20;
 const PUBLIC_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A timeout that is long enough to mean "none".
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// The reason that is printed if a copy misses its deadline.
 const TIMEOUT_REASON: &str =
     "copying takes more than half of the job's prepare_timeout; raise prepare_timeout";
 
 /// Runs `yard copy-inputs`.
 #[must_use]
 pub fn main() -> ExitCode {
-    let result = read_request().and_then(|(order, mut answer): (InputsRequest, ResponseWriter)| {
-        let deadline = copy_deadline(&order);
-        order
-            .inputs
-            .iter()
-            .try_for_each(|input| copy_and_answer(&order, input, deadline, &mut answer))
-    });
+    let result =
+        read_request().and_then(|(request, mut response): (InputsRequest, ResponseWriter)| {
+            let deadline = copy_deadline(&request);
+            request
+                .inputs
+                .iter()
+                .try_for_each(|input| copy_and_answer(&request, input, deadline, &mut response))
+        });
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -52,18 +54,18 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// The deadline for copying all inputs of the order.
-pub(super) fn copy_deadline(order: &InputsRequest) -> Instant {
-    Instant::now() + order.copy_ms.map_or(NO_TIMEOUT, Duration::from_millis).min(NO_TIMEOUT)
+/// The deadline for copying all inputs of the request.
+pub(super) fn copy_deadline(request: &InputsRequest) -> Instant {
+    Instant::now() + request.copy_ms.map_or(NO_TIMEOUT, Duration::from_millis).min(NO_TIMEOUT)
 }
 
 /// Prints why an input is not cached, and that the job reads its source instead.
-pub(super) fn report_not_cached(order: &InputsRequest, input: &Input, why: &str) {
+pub(super) fn report_not_cached(request: &InputsRequest, input: &Input, reason: &str) {
     let id = &input.spec.id;
     let path = &input.path;
     eprintln!(
-        "inputs.{id}: not cached on node {}, reading directly from {path}: {why}",
-        order.node
+        "inputs.{id}: not cached on node {}, reading directly from {path}: {reason}",
+        request.node
     );
 }
 
@@ -77,58 +79,62 @@ pub(super) struct CopyError {
 
 impl From<io::Error> for CopyError {
     fn from(error: io::Error) -> CopyError {
-        let kinds = [io::ErrorKind::PermissionDenied, io::ErrorKind::NotFound];
-        CopyError { why: error.to_string(), is_inaccessible: kinds.contains(&error.kind()) }
+        let inaccessible_kinds = [io::ErrorKind::PermissionDenied, io::ErrorKind::NotFound];
+        CopyError {
+            why: error.to_string(),
+            is_inaccessible: inaccessible_kinds.contains(&error.kind()),
+        }
     }
 }
 
 impl From<&str> for CopyError {
-    fn from(why: &str) -> CopyError {
-        CopyError { why: why.into(), is_inaccessible: false }
+    fn from(reason: &str) -> CopyError {
+        CopyError { why: reason.into(), is_inaccessible: false }
     }
 }
 
+/// Copies an input if the job asks for caching, and adds its line to the response.
 fn copy_and_answer(
-    order: &InputsRequest,
+    request: &InputsRequest,
     input: &Input,
     deadline: Instant,
-    answer: &mut ResponseWriter,
+    response: &mut ResponseWriter,
 ) -> io::Result<()> {
     if !input.spec.cached {
-        return answer.add(PRESENT);
+        return response.add(PRESENT);
     }
-    // The entry stays locked until the answer has recorded its use.
-    let mut held = None;
-    match copy(order, input, deadline, &mut held) {
-        Ok(key) => answer.add(&key),
-        Err(CopyError { why, .. }) => {
-            report_not_cached(order, input, &why);
-            answer.add(PRESENT)
+    // The entry stays locked until the response has recorded its use.
+    let mut locked_entry = None;
+    match copy(request, input, deadline, &mut locked_entry) {
+        Ok(key) => response.add(&key),
+        Err(CopyError { why: reason, .. }) => {
+            report_not_cached(request, input, &reason);
+            response.add(PRESENT)
         }
     }
 }
 
 /// Finds or creates the cached copy of an input. Returns its key, and leaves its locked cache entry
-/// in `held`.
+/// in `locked_entry`.
 pub(super) fn copy(
-    order: &InputsRequest,
+    request: &InputsRequest,
     input: &Input,
     deadline: Instant,
-    held: &mut Option<Entry>,
+    locked_entry: &mut Option<Entry>,
 ) -> Result<String, CopyError> {
     let source = Path::new(&input.path);
-    let cache = Path::new(&order.cache);
-    let before = Fingerprint::default();
+    let cache = Path::new(&request.cache);
+    let fingerprint = Fingerprint::default();
     let is_public = input.public.is_some();
     walk_tree(source, &|path, metadata| {
         if is_public && !is_world_readable(metadata) {
             Err(io::ErrorKind::PermissionDenied.into())
         } else {
-            before.add(path, metadata)
+            fingerprint.add(path, metadata)
         }
     })?;
-    let (bytes, hash) = before.finish();
-    let key = key([input.origin.as_bytes(), &hash]);
+    let (total_bytes, hash_before_copy) = fingerprint.finish();
+    let key = key([input.origin.as_bytes(), &hash_before_copy]);
     let id = &input.spec.id;
     // Another user's job may be slow or suspended, so do not wait long for it.
     let (lock_deadline, timeout_reason) = if is_public {
@@ -150,37 +156,37 @@ pub(super) fn copy(
     })?;
     if entry.is_complete() {
         entry.touch()?;
-        println!("inputs.{id}: already cached on node {}", order.node);
-        *held = Some(entry);
+        println!("inputs.{id}: already cached on node {}", request.node);
+        *locked_entry = Some(entry);
         return Ok(key);
     }
     let free_bytes = disk::free_above_reserve(cache, CACHE_SPARED_PERCENT);
-    let available_bytes = order.bytes_max.min(free_bytes);
-    if bytes > available_bytes {
-        let why = format!(
+    let available_bytes = request.bytes_max.min(free_bytes);
+    if total_bytes > available_bytes {
+        let reason = format!(
             "the input needs {} MiB, but only {} MiB of cache space is available",
-            bytes >> 20,
+            total_bytes >> 20,
             available_bytes >> 20
         );
-        return Err(why.as_str().into());
+        return Err(reason.as_str().into());
     }
     entry.clear()?;
     let target = entry.path().join(cached_file_name(source));
-    let progress = Progress::new(id, &target, bytes, deadline);
-    let copied = copy_tree(source, &target, &progress).and_then(|after| {
+    let progress = Progress::new(id, &target, total_bytes, deadline);
+    let copy_result = copy_tree(source, &target, &progress).and_then(|hash_after_copy| {
         // A source that changed during the copy no longer matches the key.
-        if after != hash {
+        if hash_after_copy != hash_before_copy {
             Err(io::Error::other("the input changed while it was being copied"))
         } else {
             Ok(())
         }
     });
-    if let Err(error) = copied.and_then(|()| entry.finish()) {
+    if let Err(error) = copy_result.and_then(|()| entry.finish()) {
         let _ = entry.clear();
         let timed_out = progress.timed_out.load(Ordering::Relaxed);
         return Err(if timed_out { TIMEOUT_REASON.into() } else { error.into() });
     }
-    *held = Some(entry);
+    *locked_entry = Some(entry);
     Ok(key)
 }
 
@@ -190,7 +196,8 @@ fn is_world_readable(metadata: &Metadata) -> bool {
     metadata.mode() & required_bits == required_bits
 }
 
-/// Copies a tree. Returns the fingerprint of the source files, each taken after it was copied.
+/// Copies a tree. Returns the hash of the source's [`Fingerprint`], to which each file is added
+/// after it was copied.
 fn copy_tree(source: &Path, target: &Path, progress: &Progress<'_>) -> io::Result<[u8; 16]> {
     let fingerprint = Fingerprint::default();
     let visit: &Visit<'_> = &|path, metadata| {
@@ -200,8 +207,9 @@ fn copy_tree(source: &Path, target: &Path, progress: &Progress<'_>) -> io::Resul
             DirBuilder::new().mode(0o700).create(&target)?;
             return fingerprint.add(path, metadata);
         }
-        let from = if path.as_os_str().is_empty() { source.into() } else { source.join(path) };
-        fingerprint.add(path, &copy_file(&from, &target, metadata, progress)?)
+        let source_file =
+            if path.as_os_str().is_empty() { source.into() } else { source.join(path) };
+        fingerprint.add(path, &copy_file(&source_file, &target, metadata, progress)?)
     };
     walk_tree(source, visit)?;
     // Other jobs share the copy, so protect it from accidental changes.
@@ -213,10 +221,12 @@ fn copy_tree(source: &Path, target: &Path, progress: &Progress<'_>) -> io::Resul
         }
     };
     walk_tree(target, &make_read_only)?;
-    Ok(fingerprint.finish().1)
+    let (_total_bytes, hash) = fingerprint.finish();
+    Ok(hash)
 }
 
-/// Copies one file. Returns the metadata of the source after the copy.
+/// Copies one file, and makes the copy read-only. Returns the metadata of the source after the
+/// copy.
 fn copy_file(
     from: &Path,
     to: &Path,
@@ -246,29 +256,43 @@ struct Progress<'a> {
 }
 
 impl<'a> Progress<'a> {
-    fn new(id: &'a str, target: &'a Path, bytes: u64, deadline: Instant) -> Progress<'a> {
+    fn new(
+        input_id: &'a str,
+        target: &'a Path,
+        total_bytes: u64,
+        deadline: Instant,
+    ) -> Progress<'a> {
         let started_at = Instant::now();
-        let copied = AtomicU64::new(0);
+        let copied_bytes = AtomicU64::new(0);
         let last_report_at = Mutex::new(started_at);
-        let timed_out = AtomicBool::new(false);
-        Progress { id, target, bytes, started_at, deadline, copied, last_report_at, timed_out }
+        let has_timed_out = AtomicBool::new(false);
+        Progress {
+            id: input_id,
+            target,
+            bytes: total_bytes,
+            started_at,
+            deadline,
+            copied: copied_bytes,
+            last_report_at,
+            timed_out: has_timed_out,
+        }
     }
 
     /// Counts copied bytes. Periodically reports the progress, and fails if the disk is nearly full
     /// or the copy would miss its deadline.
     fn add(&self, bytes: u64) -> io::Result<()> {
-        let copied = self.copied.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let mut last = self.last_report_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.elapsed() < PROGRESS_INTERVAL {
+        let copied_bytes = self.copied.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let mut last_report_at = self.last_report_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_report_at.elapsed() < PROGRESS_INTERVAL {
             return Ok(());
         }
-        *last = Instant::now();
-        println!("inputs.{}: copied {} of {} MiB", self.id, copied >> 20, self.bytes >> 20);
+        *last_report_at = Instant::now();
+        println!("inputs.{}: copied {} of {} MiB", self.id, copied_bytes >> 20, self.bytes >> 20);
         if disk::shortage(self.target).is_some() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let time_left = self.deadline.saturating_duration_since(Instant::now());
-        if is_too_slow([copied, self.bytes], self.started_at.elapsed(), time_left) {
+        if is_too_slow(copied_bytes, self.bytes, self.started_at.elapsed(), time_left) {
             self.timed_out.store(true, Ordering::Relaxed);
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -277,16 +301,30 @@ impl<'a> Progress<'a> {
 }
 
 /// Whether a copy will miss its deadline, and so only delay the jobs that wait for it. The first
-/// files may be unusually slow, so the estimate may be up to twice the remaining time.
-fn is_too_slow([copied, bytes]: [u64; 2], elapsed: Duration, time_left: Duration) -> bool {
-    let remaining_bytes = u128::from(bytes.saturating_sub(copied));
-    remaining_bytes * elapsed.as_millis() > u128::from(copied) * time_left.as_millis() * 2
+/// files may be unusually slow, so this is true only if the estimate exceeds twice `time_left`.
+fn is_too_slow(
+    copied_bytes: u64,
+    total_bytes: u64,
+    elapsed: Duration,
+    time_left: Duration,
+) -> bool {
+    let remaining_bytes = u128::from(total_bytes.saturating_sub(copied_bytes));
+    remaining_bytes * elapsed.as_millis() > u128::from(copied_bytes) * time_left.as_millis() * 2
 }
 
 /// The total size of a tree, and a hash of its paths, sizes and modification times. Neither depends
 /// on the order in which files are added.
 #[derive(Default)]
-struct Fingerprint(Mutex<(u64, u128)>);
+struct Fingerprint {
+    sums: Mutex<FingerprintSums>,
+}
+
+#[derive(Default)]
+struct FingerprintSums {
+    total_bytes: u64,
+    /// The wrapping sum of the hashes of all entries.
+    hash_sum: u128,
+}
 
 impl Fingerprint {
     fn add(&self, path: &Path, metadata: &Metadata) -> io::Result<()> {
@@ -303,17 +341,18 @@ impl Fingerprint {
         };
         fields.iter().for_each(|field| hash.update(&field.to_le_bytes()));
         hash.update(path.as_os_str().as_bytes());
-        let half = hash.finish().first_chunk::<16>().copied().unwrap_or([0; 16]);
-        let mut sum = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        sum.0 = sum.0.saturating_add(if is_file { metadata.len() } else { 0 });
-        sum.1 = sum.1.wrapping_add(u128::from_le_bytes(half));
+        let truncated_hash = hash.finish().first_chunk::<16>().copied().unwrap_or([0; 16]);
+        let file_bytes = if is_file { metadata.len() } else { 0 };
+        let mut sums = self.sums.lock().unwrap_or_else(PoisonError::into_inner);
+        sums.total_bytes = sums.total_bytes.saturating_add(file_bytes);
+        sums.hash_sum = sums.hash_sum.wrapping_add(u128::from_le_bytes(truncated_hash));
         Ok(())
     }
 
     /// Returns the total size in bytes, and the hash.
     fn finish(self) -> (u64, [u8; 16]) {
-        let (bytes, sum) = self.0.into_inner().unwrap_or_else(PoisonError::into_inner);
-        (bytes, sum.to_le_bytes())
+        let sums = self.sums.into_inner().unwrap_or_else(PoisonError::into_inner);
+        (sums.total_bytes, sums.hash_sum.to_le_bytes())
     }
 }
 
@@ -326,7 +365,8 @@ mod tests {
     #[test]
     fn a_copy_that_would_miss_its_deadline_is_aborted_early() {
         let seconds = Duration::from_secs;
-        for (copied, elapsed, time_left, is_late) in [
+        let total_bytes = 100;
+        for (copied_bytes, elapsed_s, time_left_s, should_abort) in [
             (10, 10, 90, false),
             (10, 10, 50, false),
             (10, 10, 40, true),
@@ -335,9 +375,9 @@ mod tests {
             (0, 10, 90, true),
         ] {
             assert_eq!(
-                is_too_slow([copied, 100], seconds(elapsed), seconds(time_left)),
-                is_late,
-                "{copied} {time_left}"
+                is_too_slow(copied_bytes, total_bytes, seconds(elapsed_s), seconds(time_left_s)),
+                should_abort,
+                "{copied_bytes} {time_left_s}"
             );
         }
     }
@@ -366,25 +406,25 @@ mod tests {
             origin,
             public: None,
         };
-        let order = InputsRequest {
+        let request = InputsRequest {
             node: "n1".into(),
             inputs: Vec::new(),
             cache: cache.path().display().to_string(),
             bytes_max: u64::MAX,
             copy_ms: None,
         };
-        let mut first = None;
-        let mut second = None;
-        let key = copy(&order, &input, Instant::now() + NO_TIMEOUT, &mut first).unwrap();
-        let copied = cache.path().join(&key).join("sets/one");
-        assert!(copied.is_file());
+        let mut first_lock = None;
+        let mut second_lock = None;
+        let key = copy(&request, &input, Instant::now() + NO_TIMEOUT, &mut first_lock).unwrap();
+        let copied_file = cache.path().join(&key).join("sets/one");
+        assert!(copied_file.is_file());
         assert_eq!(
-            copy(&order, &input, Instant::now(), &mut second).unwrap_err().why,
+            copy(&request, &input, Instant::now(), &mut second_lock).unwrap_err().why,
             TIMEOUT_REASON
         );
-        drop(first);
+        drop(first_lock);
         assert_eq!(
-            copy(&order, &input, Instant::now(), &mut second),
+            copy(&request, &input, Instant::now(), &mut second_lock),
             Ok(key),
             "the copy is reused"
         );

@@ -18,11 +18,12 @@ const LISTED_NAMES_MAX: usize = 3;
 /// Runs `yard find-inputs`.
 #[must_use]
 pub fn main() -> ExitCode {
-    match read_request().and_then(|(order, mut answer)| find(&order, &mut |line| answer.add(line)))
-    {
+    let result = read_request()
+        .and_then(|(request, mut response)| find(&request, &mut |line| response.add(line)));
+    match result {
         Ok(None) => ExitCode::SUCCESS,
-        Ok(Some(why)) => {
-            eprintln!("{why}");
+        Ok(Some(job_error)) => {
+            eprintln!("{job_error}");
             ExitCode::from(EXIT_JOB_ERROR)
         }
         Err(error) => {
@@ -32,35 +33,39 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Checks the inputs in order, and answers for each. Returns the message of an error that is the
-/// job's fault.
+/// Checks the inputs in order, and passes a response line for each to `respond`. Stops at the first
+/// error that is the job's fault, and returns its message. Also stops at the first required input
+/// that only this node may be missing.
 fn find(
-    order: &InputsRequest,
-    answer: &mut dyn FnMut(&str) -> io::Result<()>,
+    request: &InputsRequest,
+    respond: &mut dyn FnMut(&str) -> io::Result<()>,
 ) -> io::Result<Option<String>> {
-    for (position, input) in order.inputs.iter().enumerate() {
+    for (position, input) in request.inputs.iter().enumerate() {
         let id = &input.spec.id;
         let path = Path::new(&input.path);
-        let Some(problem) = check_input(path, input, &order.node)? else {
-            if let Some(other) =
-                input.alternative_path.as_deref().filter(|other| Path::new(other).exists())
+        let Some(problem) = check_input(path, input, &request.node)? else {
+            if let Some(alternative) = input
+                .alternative_path
+                .as_deref()
+                .filter(|alternative| Path::new(alternative).exists())
             {
-                let why = format!("ambiguous path: both {} and {other} exist", path.display());
+                let reason =
+                    format!("ambiguous path: both {} and {alternative} exist", path.display());
                 let fix = "use an absolute path, or mount the volume elsewhere";
-                return Ok(Some(format!("inputs.{id}: {}: {why}; {fix}", input.spec.path)));
+                return Ok(Some(format!("inputs.{id}: {}: {reason}; {fix}", input.spec.path)));
             }
-            answer(PRESENT)?;
+            respond(PRESENT)?;
             continue;
         };
-        let why = format!("inputs.{id}: {}", problem.why);
+        let message = format!("inputs.{id}: {}", problem.why);
         match input.location {
-            _ if problem.is_fatal => return Ok(Some(why)),
-            _ if input.spec.optional => answer(ABSENT)?,
+            _ if problem.is_fatal => return Ok(Some(message)),
+            _ if input.spec.optional => respond(ABSENT)?,
             Location::OnNode => {
-                answer(&format!("{MISSING_ON_NODE} {position} {why}"))?;
+                respond(&format!("{MISSING_ON_NODE} {position} {message}"))?;
                 return Ok(None);
             }
-            Location::OnVolume | Location::InCode | Location::InTemp => return Ok(Some(why)),
+            Location::OnVolume | Location::InCode | Location::InTemp => return Ok(Some(message)),
         }
     }
     Ok(None)
@@ -76,38 +81,46 @@ struct InputProblem {
 /// Checks one input. Returns `None` if it is usable. An I/O error is the fault of the node or of a
 /// file server.
 fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<InputProblem>> {
-    let job_error = |why: String| Ok(Some(InputProblem { why, is_fatal: true }));
+    let job_error = |reason: String| Ok(Some(InputProblem { why: reason, is_fatal: true }));
     // Users know uploaded files by their relative path, so messages omit the code directory.
-    let root =
+    let code_directory =
         input.path.strip_suffix(&*input.spec.path).filter(|_| input.location == Location::InCode);
-    let strip_root = |text: String| root.map_or(text.clone(), |root| text.replace(root, ""));
-    let shown = strip_root(input.path.clone());
+    let strip_code_directory = |text: String| {
+        code_directory.map_or(text.clone(), |code_directory| text.replace(code_directory, ""))
+    };
+    let shown_path = strip_code_directory(input.path.clone());
     let access_mode = match path.metadata() {
         Ok(metadata) if metadata.is_dir() => AccessFlags::R_OK | AccessFlags::X_OK,
         Ok(_) => AccessFlags::R_OK,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            let reason = match input.location {
+            let absence = match input.location {
                 Location::OnNode => format!("does not exist on node {node}"),
                 Location::OnVolume => "does not exist on its volume".to_string(),
                 Location::InCode => "is not in the job's uploaded code".to_string(),
                 Location::InTemp => {
-                    let why = "each job starts with its own empty /tmp, /var/tmp and /dev/shm";
-                    return job_error(format!("{shown} is not visible to the job: {why}"));
+                    let explanation =
+                        "each job starts with its own empty /tmp, /var/tmp and /dev/shm";
+                    return job_error(format!(
+                        "{shown_path} is not visible to the job: {explanation}"
+                    ));
                 }
             };
-            let why = format!("{shown} {reason}{}", strip_root(missing_path_hint(path)));
-            return Ok(Some(InputProblem { why, is_fatal: false }));
+            let reason =
+                format!("{shown_path} {absence}{}", strip_code_directory(missing_path_hint(path)));
+            return Ok(Some(InputProblem { why: reason, is_fatal: false }));
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            return job_error(format!("{shown} is not accessible to the job's user"));
+            return job_error(format!("{shown_path} is not accessible to the job's user"));
         }
         Err(error) => {
-            return Err(io::Error::other(format!("cannot access {shown} on node {node}: {error}")));
+            return Err(io::Error::other(format!(
+                "cannot access {shown_path} on node {node}: {error}"
+            )));
         }
     };
     match access(path, access_mode) {
         Ok(()) => Ok(None),
-        Err(_) => job_error(format!("{shown} is not readable by the job's user")),
+        Err(_) => job_error(format!("{shown_path} is not readable by the job's user")),
     }
 }
 
@@ -138,12 +151,14 @@ fn directory_hint(parent: &Path, name: &str) -> String {
         [] => format!("; {parent} is empty"),
         // Listing the root directory would not help.
         _ if parent.to_string() == "/" => String::new(),
-        few if few.len() <= LISTED_NAMES_MAX => format!("; {parent} contains {}", few.join(", ")),
-        many => {
-            let omitted = many.len() - LISTED_NAMES_MAX;
+        all_names if all_names.len() <= LISTED_NAMES_MAX => {
+            format!("; {parent} contains {}", all_names.join(", "))
+        }
+        all_names => {
+            let omitted = all_names.len() - LISTED_NAMES_MAX;
             format!(
                 "; {parent} contains {} and {omitted} more",
-                many[..LISTED_NAMES_MAX].join(", ")
+                all_names[..LISTED_NAMES_MAX].join(", ")
             )
         }
     }
@@ -155,30 +170,38 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use yard_core::launch::InputSpec;
 
-    fn input(path: &Path, location: Location, optional: bool) -> Input {
+    fn input(path: &Path, location: Location) -> Input {
         let path = path.display().to_string();
         let spec = InputSpec {
             id: "sets".into(),
             path: (&*path).into(),
             cached: false,
-            optional,
+            optional: false,
             job: None,
         };
         Input { spec, path, location, alternative_path: None, origin: String::new(), public: None }
     }
 
+    fn optional_input(path: &Path, location: Location) -> Input {
+        let mut optional = input(path, location);
+        optional.spec.optional = true;
+        optional
+    }
+
+    /// Returns the response lines, and the message of an error that is the job's fault.
     fn run_find(inputs: Vec<Input>) -> (Vec<String>, Option<String>) {
-        let mut answers = Vec::new();
+        let mut response_lines = Vec::new();
         let cache = String::new();
         let bytes_max = 0;
-        let copy_ms = None;
-        let order = InputsRequest { node: "n1".into(), inputs, cache, bytes_max, copy_ms };
-        let mut answer = |line: &str| {
-            answers.push(line.to_string());
+        let copy_timeout_ms = None;
+        let request =
+            InputsRequest { node: "n1".into(), inputs, cache, bytes_max, copy_ms: copy_timeout_ms };
+        let mut respond = |line: &str| {
+            response_lines.push(line.to_string());
             Ok(())
         };
-        let job_error = find(&order, &mut answer).unwrap();
-        (answers, job_error)
+        let job_error = find(&request, &mut respond).unwrap();
+        (response_lines, job_error)
     }
 
     #[test]
@@ -189,7 +212,7 @@ mod tests {
             fs::create_dir(path_of(name)).unwrap();
         }
         let root = directory.path().display();
-        for (path, why) in [
+        for (path, expected_reason) in [
             (
                 "imagnet",
                 format!("{root}/imagnet does not exist on node n1; did you mean {root}/imagenet?"),
@@ -203,32 +226,31 @@ mod tests {
             ),
             ("a/sets", format!("{root}/a/sets does not exist on node n1; {root}/a is empty")),
         ] {
-            let (answers, job_error) = run_find(vec![
-                input(&path_of("mnist"), Location::OnNode, false),
-                input(&path_of(path), Location::OnNode, false),
+            let (response_lines, job_error) = run_find(vec![
+                input(&path_of("mnist"), Location::OnNode),
+                input(&path_of(path), Location::OnNode),
             ]);
-            assert_eq!(answers, ["-".to_string(), format!("lacks 1 inputs.sets: {why}")]);
-            assert_eq!(job_error, None, "another node may have it");
+            assert_eq!(
+                response_lines,
+                ["-".to_string(), format!("lacks 1 inputs.sets: {expected_reason}")]
+            );
+            assert_eq!(job_error, None, "another node may have the input");
         }
     }
 
     #[test]
     fn an_inaccessible_input_is_a_job_error_even_if_optional() {
-        let in_temp = input(Path::new("/tmp/no/such/sets"), Location::InTemp, true);
-        assert!(
-            run_find(vec![in_temp])
-                .1
-                .unwrap()
-                .contains("/tmp/no/such/sets is not visible to the job: ")
-        );
-        // Root reads everything.
+        let in_temp = optional_input(Path::new("/tmp/no/such/sets"), Location::InTemp);
+        let (_, job_error) = run_find(vec![in_temp]);
+        assert!(job_error.unwrap().contains("/tmp/no/such/sets is not visible to the job: "));
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("one");
         fs::write(&file, "").unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o000)).unwrap();
-        let (answers, job_error) = run_find(vec![input(&file, Location::OnNode, true)]);
+        let (response_lines, job_error) = run_find(vec![optional_input(&file, Location::OnNode)]);
         if nix::unistd::geteuid().is_root() {
-            assert_eq!((answers, job_error), (vec![PRESENT.to_string()], None));
+            // Root can read a file of any mode.
+            assert_eq!((response_lines, job_error), (vec![PRESENT.to_string()], None));
         } else {
             assert!(job_error.unwrap().contains("is not readable by the job's user"));
         }
@@ -238,16 +260,20 @@ mod tests {
     fn a_missing_input_on_a_volume_or_in_the_code_is_a_job_error() {
         let directory = tempfile::tempdir().unwrap();
         let missing = directory.path().join("gone");
-        for (lies, why) in [
+        for (location, expected_reason) in [
             (Location::OnVolume, "does not exist on its volume"),
             (Location::InCode, "is not in the job's uploaded code"),
         ] {
-            let (_, job_error) = run_find(vec![input(&missing, lies, false)]);
-            assert!(job_error.unwrap().contains(why));
-            assert_eq!(run_find(vec![input(&missing, lies, true)]), (vec!["!".into()], None));
+            let (_, job_error) = run_find(vec![input(&missing, location)]);
+            assert!(job_error.unwrap().contains(expected_reason));
+            assert_eq!(
+                run_find(vec![optional_input(&missing, location)]),
+                (vec!["!".into()], None)
+            );
         }
         let alternative_path = Some(directory.path().display().to_string());
-        let both = Input { alternative_path, ..input(directory.path(), Location::OnVolume, false) };
-        assert!(run_find(vec![both]).1.unwrap().contains("ambiguous path: both "));
+        let ambiguous = Input { alternative_path, ..input(directory.path(), Location::OnVolume) };
+        let (_, job_error) = run_find(vec![ambiguous]);
+        assert!(job_error.unwrap().contains("ambiguous path: both "));
     }
 }

@@ -46,7 +46,8 @@ pub struct Input {
 /// A path on a public volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PublicVolumePath {
-    /// The directory of the volume on this node.
+    /// The agent's directory for the volume on this node. The volume is mounted at its subdirectory
+    /// `at`.
     #[n(0)]
     pub volume: String,
     /// The path within the volume, with a leading slash.
@@ -59,7 +60,8 @@ pub fn cached_file_name(path: &Path) -> &OsStr {
     path.file_name().unwrap_or(OsStr::new("all"))
 }
 
-/// Where an input is stored, which determines whose fault it is if the input is missing.
+/// Where an input is stored. If the input is missing, this determines whether the job or the node
+/// is at fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Location {
@@ -97,19 +99,20 @@ pub struct InputsRequest {
     pub copy_ms: Option<u64>,
 }
 
-/// The answer for an input that exists, and that the job reads at its source.
+/// The response line for an input that exists, and that the job reads at its source.
 pub(crate) const PRESENT: &str = "-";
-/// The answer for an optional input that does not exist.
+/// The response line for an optional input that does not exist.
 pub const ABSENT: &str = "!";
-/// The answer for an input that cannot be shared, and may be copied only for the job's account.
+/// The response line for an input that cannot be shared, and may be copied only for the job's
+/// account.
 pub const PRIVATE: &str = "private";
-/// The answer for an input that this node lacks but others may have. The input's position and the
-/// reason follow it.
+/// The start of the response line for an input that this node lacks but others may have. The
+/// input's position and the reason follow it.
 pub const MISSING_ON_NODE: &str = "lacks";
 
-/// Where the job finds an input. It ends with the last component of the path that the job names,
-/// so that a file keeps its name.
-pub fn job_input_path(home: &Path, input: &InputSpec) -> PathBuf {
+/// The path at which a job finds an input that is another job's output. It ends with the last
+/// component of the path that the job names, so that a file keeps its name.
+pub fn job_input_path(shim_dir: &Path, input: &InputSpec) -> PathBuf {
     let name = Path::new(&*input.path).file_name().unwrap_or_default();
-    home.join(JOB_INPUTS).join(&*input.id).join(name)
+    shim_dir.join(JOB_INPUTS).join(&*input.id).join(name)
 }

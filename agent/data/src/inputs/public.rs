@@ -28,12 +28,12 @@ use yard_agent_sys::FsIdentityGuard;
 pub fn main() -> ExitCode {
     umask(Mode::from_bits_truncate(0o022));
     let result = setgroups(&[]).map_err(io::Error::from).and_then(|()| {
-        let (order, mut answer): (InputsRequest, ResponseWriter) = read_request()?;
-        let deadline = copy_deadline(&order);
-        order
+        let (request, mut response): (InputsRequest, ResponseWriter) = read_request()?;
+        let deadline = copy_deadline(&request);
+        request
             .inputs
             .iter()
-            .try_for_each(|input| copy_and_answer(&order, input, deadline, &mut answer))
+            .try_for_each(|input| copy_and_answer(&request, input, deadline, &mut response))
     });
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -44,45 +44,52 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Copies a cached input of a public volume, and adds the input's line to the response.
 fn copy_and_answer(
-    order: &InputsRequest,
+    request: &InputsRequest,
     input: &Input,
     deadline: Instant,
-    answer: &mut ResponseWriter,
+    response: &mut ResponseWriter,
 ) -> io::Result<()> {
-    let Some(place) = input.public.as_ref().filter(|_| input.spec.cached) else {
-        return answer.add(PRIVATE);
+    let Some(volume_path) = input.public.as_ref().filter(|_| input.spec.cached) else {
+        return response.add(PRIVATE);
     };
     // Use a separate thread, whose root directory and file system ids disappear when it exits.
-    let work = || copy_from(place, order, input, deadline);
-    let copied = std::thread::scope(|scope| scope.spawn(work).join());
-    match copied.unwrap_or_else(|_| Err("the copy thread panicked".into())) {
-        // The entry stays locked until the answer has recorded its use.
-        Ok((key, _held)) => answer.add(&key),
-        Err(CopyError { is_inaccessible: true, .. }) => answer.add(PRIVATE),
-        Err(CopyError { why, .. }) => {
-            report_not_cached(order, input, &why);
-            answer.add(PRESENT)
+    let copy_in_thread = || copy_from(volume_path, request, input, deadline);
+    let thread_result = std::thread::scope(|scope| scope.spawn(copy_in_thread).join());
+    match thread_result.unwrap_or_else(|_| Err("the copy thread panicked".into())) {
+        // The entry stays locked until the response has recorded its use.
+        Ok((key, _locked_entry)) => response.add(&key),
+        Err(CopyError { is_inaccessible: true, .. }) => response.add(PRIVATE),
+        Err(CopyError { why: reason, .. }) => {
+            report_not_cached(request, input, &reason);
+            response.add(PRESENT)
         }
     }
 }
 
+/// Finds or creates the public copy of an input. Returns its key and its locked cache entry.
+/// Changes the root directory of the calling thread.
 fn copy_from(
-    place: &PublicVolumePath,
-    order: &InputsRequest,
+    volume_path: &PublicVolumePath,
+    request: &InputsRequest,
     input: &Input,
     deadline: Instant,
 ) -> Result<(String, Option<Entry>), CopyError> {
-    let entered = enter_volume(Path::new(&place.volume), Path::new(&order.cache));
-    let _everybody =
-        entered.map_err(|error| CopyError { is_inaccessible: true, ..error.into() })?;
-    let input = Input { path: place.path.clone(), ..input.clone() };
-    let mut held = None;
-    let key =
-        copy(&InputsRequest { cache: ".".into(), ..order.clone() }, &input, deadline, &mut held)?;
+    let enter_result = enter_volume(Path::new(&volume_path.volume), Path::new(&request.cache));
+    let _identity_guard =
+        enter_result.map_err(|error| CopyError { is_inaccessible: true, ..error.into() })?;
+    let input = Input { path: volume_path.path.clone(), ..input.clone() };
+    let mut locked_entry = None;
+    let key = copy(
+        &InputsRequest { cache: ".".into(), ..request.clone() },
+        &input,
+        deadline,
+        &mut locked_entry,
+    )?;
     // Other users need access only once the copy is complete.
     fs::set_permissions(&key, Permissions::from_mode(0o711))?;
-    Ok((key, held))
+    Ok((key, locked_entry))
 }
 
 /// Chroots this thread into the volume and switches it to the unprivileged user. Its working
@@ -91,18 +98,20 @@ fn enter_volume(volume: &Path, cache: &Path) -> io::Result<Option<FsIdentityGuar
     let open = |path: &Path| -> nix::Result<OwnedFd> {
         open(path, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
     };
+    // The volume's mount point is named `at`.
     let volume = open(&volume.join("at"))?;
     let cache = open(cache)?;
     unshare(CloneFlags::CLONE_FS)?;
     fchdir(&volume)?;
     chroot(".")?;
     fchdir(&cache)?;
-    let everybody = FsIdentityGuard::switch_to((PUBLIC_CACHE_ID, PUBLIC_CACHE_ID));
-    // Neither call reports failure, but with an invalid id each returns the current one.
+    let identity_guard = FsIdentityGuard::switch_to((PUBLIC_CACHE_ID, PUBLIC_CACHE_ID));
+    // `setfsuid` and `setfsgid` do not report failure, so verify the switch. With an invalid id,
+    // each call only returns the current id.
     let uid = setfsuid(Uid::from_raw(u32::MAX));
     let gid = setfsgid(Gid::from_raw(u32::MAX));
     if (uid.as_raw(), gid.as_raw()) == (PUBLIC_CACHE_ID, PUBLIC_CACHE_ID) {
-        Ok(everybody)
+        Ok(identity_guard)
     } else {
         Err(io::ErrorKind::PermissionDenied.into())
     }
@@ -118,28 +127,30 @@ mod tests {
     use yard_core::launch::InputSpec;
 
     /// A temporary directory with a fake volume and a cache.
-    struct Node(tempfile::TempDir);
+    struct Node {
+        directory: tempfile::TempDir,
+    }
 
     impl Node {
         fn new() -> Node {
             assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-            let node = Node(tempfile::tempdir().unwrap());
+            let node = Node { directory: tempfile::tempdir().unwrap() };
             for path in ["volume/at/sets/deep", "cache", "home"] {
                 fs::create_dir_all(node.path(path)).unwrap();
             }
-            fs::set_permissions(node.0.path(), Permissions::from_mode(0o755)).unwrap();
+            fs::set_permissions(node.directory.path(), Permissions::from_mode(0o755)).unwrap();
             fs::write(node.path("volume/at/sets/deep/one"), "1").unwrap();
             chown(node.path("cache"), Some(PUBLIC_CACHE_ID), Some(PUBLIC_CACHE_ID)).unwrap();
             node
         }
 
         fn path(&self, path: &str) -> PathBuf {
-            self.0.path().join(path)
+            self.directory.path().join(path)
         }
 
         fn copy(&self, path: &str) -> Result<String, CopyError> {
-            let text = |path: &str| self.path(path).display().to_string();
-            let place = PublicVolumePath { volume: text("volume"), path: path.into() };
+            let path_string = |path: &str| self.path(path).display().to_string();
+            let volume_path = PublicVolumePath { volume: path_string("volume"), path: path.into() };
             let input = Input {
                 spec: InputSpec {
                     id: "sets".into(),
@@ -152,18 +163,19 @@ mod tests {
                 location: Location::OnVolume,
                 alternative_path: None,
                 origin: path.into(),
-                public: Some(place.clone()),
+                public: Some(volume_path.clone()),
             };
-            let order = InputsRequest {
+            let request = InputsRequest {
                 node: "n1".into(),
                 inputs: Vec::new(),
-                cache: text("cache"),
+                cache: path_string("cache"),
                 bytes_max: u64::MAX,
                 copy_ms: None,
             };
             let deadline = Instant::now() + Duration::from_secs(60);
-            let work = || copy_from(&place, &order, &input, deadline).map(|(key, _)| key);
-            std::thread::scope(|scope| scope.spawn(work).join().unwrap())
+            let copy_in_thread =
+                || copy_from(&volume_path, &request, &input, deadline).map(|(key, _)| key);
+            std::thread::scope(|scope| scope.spawn(copy_in_thread).join().unwrap())
         }
     }
 
@@ -171,12 +183,12 @@ mod tests {
     fn a_public_copy_is_world_readable_and_owned_by_the_unprivileged_user_as_root() {
         let node = Node::new();
         let key = node.copy("/sets").unwrap();
-        let copied = node.path("cache").join(&key).join("sets/deep/one");
-        assert_eq!(fs::read_to_string(&copied).unwrap(), "1");
-        let metadata = copied.metadata().unwrap();
+        let copied_file = node.path("cache").join(&key).join("sets/deep/one");
+        assert_eq!(fs::read_to_string(&copied_file).unwrap(), "1");
+        let metadata = copied_file.metadata().unwrap();
         assert_eq!((metadata.uid(), metadata.mode() & 0o777), (PUBLIC_CACHE_ID, 0o444));
-        let entry = node.path("cache").join(&key).metadata().unwrap();
-        assert_eq!(entry.mode() & 0o777, 0o711);
+        let entry_metadata = node.path("cache").join(&key).metadata().unwrap();
+        assert_eq!(entry_metadata.mode() & 0o777, 0o711);
         assert_eq!(node.copy("/sets"), Ok(key), "the copy is reused");
         let volume_key = node.copy("/").unwrap();
         assert!(node.path("cache").join(volume_key).join("all/sets/deep/one").exists());

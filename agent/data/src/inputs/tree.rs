@@ -21,7 +21,9 @@ struct WorkQueue {
 }
 
 enum WorkItem {
+    /// A directory to list, relative to the root.
     Directory(PathBuf),
+    /// A batch of entries to visit, relative to the root.
     Names(Vec<PathBuf>),
 }
 
@@ -37,37 +39,43 @@ pub(super) fn walk_tree(root: &Path, visit: &Visit<'_>) -> io::Result<()> {
         return Ok(());
     }
     let items = vec![WorkItem::Directory(PathBuf::new())];
-    let work = (Mutex::new(WorkQueue { items, ..WorkQueue::default() }), Condvar::new());
+    let queue = Mutex::new(WorkQueue { items, ..WorkQueue::default() });
+    let queue_changed = Condvar::new();
     std::thread::scope(|scope| {
         for _ in 0..THREADS {
-            scope.spawn(|| run_worker(root, visit, &work));
+            scope.spawn(|| run_worker(root, visit, &queue, &queue_changed));
         }
     });
-    let work = work.0.into_inner().unwrap_or_else(PoisonError::into_inner);
-    work.first_error.map_or(Ok(()), Err)
+    let queue = queue.into_inner().unwrap_or_else(PoisonError::into_inner);
+    queue.first_error.map_or(Ok(()), Err)
 }
 
-fn run_worker(root: &Path, visit: &Visit<'_>, (work, changed): &(Mutex<WorkQueue>, Condvar)) {
-    let mut queue = work.lock().unwrap_or_else(PoisonError::into_inner);
+fn run_worker(
+    root: &Path,
+    visit: &Visit<'_>,
+    shared_queue: &Mutex<WorkQueue>,
+    queue_changed: &Condvar,
+) {
+    let mut queue = shared_queue.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         let Some(item) = queue.items.pop().filter(|_| queue.first_error.is_none()) else {
             if queue.busy == 0 || queue.first_error.is_some() {
-                changed.notify_all();
+                queue_changed.notify_all();
                 return;
             }
-            queue = changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            queue = queue_changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
             continue;
         };
         queue.busy += 1;
         drop(queue);
         let outcome = process_item(root, item, visit);
-        queue = work.lock().unwrap_or_else(PoisonError::into_inner);
+        queue = shared_queue.lock().unwrap_or_else(PoisonError::into_inner);
         queue.busy -= 1;
         match outcome {
             Ok(items) => queue.items.extend(items),
             Err(error) => drop(queue.first_error.get_or_insert(error)),
         }
-        changed.notify_all();
+        queue_changed.notify_all();
     }
 }
 
@@ -76,27 +84,27 @@ fn process_item(root: &Path, item: WorkItem, visit: &Visit<'_>) -> io::Result<Ve
     let mut new_items = Vec::new();
     match item {
         WorkItem::Directory(directory) => {
-            let mut names = Vec::new();
+            let mut relative_paths = Vec::new();
             for entry in fs::read_dir(root.join(&directory))? {
-                names.push(directory.join(entry?.file_name()));
-                if names.len() == BATCH_LEN {
-                    new_items.push(WorkItem::Names(std::mem::take(&mut names)));
+                relative_paths.push(directory.join(entry?.file_name()));
+                if relative_paths.len() == BATCH_LEN {
+                    new_items.push(WorkItem::Names(std::mem::take(&mut relative_paths)));
                 }
             }
-            new_items.push(WorkItem::Names(names));
+            new_items.push(WorkItem::Names(relative_paths));
         }
-        WorkItem::Names(names) => {
-            for name in names {
-                let path = root.join(&name);
+        WorkItem::Names(relative_paths) => {
+            for relative_path in relative_paths {
+                let path = root.join(&relative_path);
                 let metadata = fs::metadata(&path).map_err(|error| with_path(&path, &error))?;
-                if metadata.is_dir() && is_symlink_loop(root, &name) {
-                    let why =
+                if metadata.is_dir() && is_symlink_loop(root, &relative_path) {
+                    let loop_error =
                         io::Error::other("symlink loop: the link points to a parent directory");
-                    return Err(with_path(&path, &why));
+                    return Err(with_path(&path, &loop_error));
                 }
-                visit(&name, &metadata).map_err(|error| with_path(&path, &error))?;
+                visit(&relative_path, &metadata).map_err(|error| with_path(&path, &error))?;
                 if metadata.is_dir() {
-                    new_items.push(WorkItem::Directory(name));
+                    new_items.push(WorkItem::Directory(relative_path));
                 }
             }
         }
@@ -105,13 +113,14 @@ fn process_item(root: &Path, item: WorkItem, visit: &Visit<'_>) -> io::Result<Ve
 }
 
 /// Whether a directory is a symlink to one of its ancestors, which would make the walk endless.
-fn is_symlink_loop(root: &Path, name: &Path) -> bool {
-    let path = root.join(name);
+fn is_symlink_loop(root: &Path, relative_path: &Path) -> bool {
+    let path = root.join(relative_path);
     let is_link = path.symlink_metadata().is_ok_and(|metadata| metadata.is_symlink());
     let resolve = || Some((path.canonicalize().ok()?, path.parent()?.canonicalize().ok()?));
     is_link && resolve().is_none_or(|(target, parent)| parent.starts_with(target))
 }
 
+/// Prefixes an error's message with a path.
 fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
@@ -125,9 +134,9 @@ mod tests {
     fn visited(root: &Path) -> io::Result<BTreeSet<String>> {
         let visited = Mutex::new(BTreeSet::new());
         walk_tree(root, &|path, metadata| {
-            let mark = if metadata.is_dir() { "/" } else { "" };
-            let is_new = visited.lock().unwrap().insert(format!("{}{mark}", path.display()));
-            assert!(is_new, "{path:?} is seen twice");
+            let suffix = if metadata.is_dir() { "/" } else { "" };
+            let is_new = visited.lock().unwrap().insert(format!("{}{suffix}", path.display()));
+            assert!(is_new, "{path:?} was visited twice");
             Ok(())
         })?;
         Ok(visited.into_inner().unwrap())
@@ -136,14 +145,14 @@ mod tests {
     #[test]
     fn each_entry_is_visited_once_and_symlinks_are_followed() {
         let root = tempfile::tempdir().unwrap();
-        let other = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         let path_of = |path: &str| root.path().join(path);
         fs::create_dir_all(path_of("a/b")).unwrap();
         for name in 0..3 * BATCH_LEN {
             fs::write(path_of("a/b").join(name.to_string()), "").unwrap();
         }
-        fs::write(other.path().join("x"), "").unwrap();
-        symlink(other.path(), path_of("out")).unwrap();
+        fs::write(outside.path().join("x"), "").unwrap();
+        symlink(outside.path(), path_of("out")).unwrap();
         let paths = visited(root.path()).unwrap();
         assert_eq!(paths.len(), 5 + 3 * BATCH_LEN);
         assert!(

@@ -1,7 +1,8 @@
-//! `yard collect-outputs SHIM_DIRECTORY`: collects the outputs in a [`Plan`] as the job's user.
+//! `yard collect-outputs SHIM_DIRECTORY`: collects a [`CollectionPlan`]'s files as the job's user.
 //!
-//! It opens the node's directories first and then drops its privileges. It prints [`Notes`] as
-//! JSON. The destination directories exist already and belong to the user.
+//! The program opens the node's directories first and then drops its privileges. It prints
+//! [`CollectionWarnings`] as JSON. The destination directories exist already and belong to the
+//! user.
 
 use super::new_files::{Baseline, skipped_in};
 use super::plan::{Base, BasedPath, PathOutput, Plan, Source};
@@ -20,19 +21,27 @@ use yard_agent_base::output_size::is_empty;
 use yard_agent_base::tree::Root;
 use yard_agent_sys::{Identity, become_user};
 
+/// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
+const EXIT_USAGE: u8 = 64;
+
 /// Warnings for the user, by output name.
 pub type Notes = BTreeMap<String, String>;
 
 /// Whether there is anything to collect. Most jobs leave no files, and need no collector process.
 pub fn has_work(plan: &Plan, shim_dir: &Path) -> bool {
-    let has_new_files = |place: &BasedPath| -> io::Result<bool> {
-        let directory = place.enter(plan.open(shim_dir, place.base)?)?;
-        let stop = &mut |_: &Path| ControlFlow::Break(());
+    let has_new_files = |search_root: &BasedPath| -> io::Result<bool> {
+        let directory = search_root.enter(plan.open(shim_dir, search_root.base)?)?;
+        let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
         let baseline = Baseline::open(shim_dir)?;
-        Ok(baseline.search(directory, Path::new(""), skipped_in(place), stop).is_break())
+        Ok(baseline
+            .search(directory, Path::new(""), skipped_in(search_root), stop_at_first)
+            .is_break())
     };
     !plan.outputs.is_empty()
-        || plan.search_root.as_ref().is_some_and(|place| has_new_files(place).unwrap_or(false))
+        || plan
+            .search_root
+            .as_ref()
+            .is_some_and(|search_root| has_new_files(search_root).unwrap_or(false))
 }
 
 /// Runs `yard collect-outputs` with the arguments that follow the subcommand.
@@ -40,11 +49,11 @@ pub fn has_work(plan: &Plan, shim_dir: &Path) -> bool {
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(shim_dir) = arguments.next() else {
         eprintln!("usage: collect-outputs SHIM_DIRECTORY");
-        return ExitCode::from(64);
+        return ExitCode::from(EXIT_USAGE);
     };
-    let printed = Collector::open(Path::new(&shim_dir))
+    let result = Collector::open(Path::new(&shim_dir))
         .and_then(|collector| Ok(serde_json::to_writer(io::stdout(), &collector.collect())?));
-    match printed {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error}");
@@ -53,66 +62,76 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
+/// Collects the outputs of one assignment.
 struct Collector {
     plan: Plan,
     baseline: Baseline,
+    /// The open base directories. Each is `None` if it could not be opened.
     scratch: Option<OwnedFd>,
     image: Option<OwnedFd>,
 }
 
-/// An output's path with all links resolved: relative to its base, or absolute without one.
+/// An output's path with all symlinks resolved.
 struct ResolvedPath<'a> {
     output: &'a PathOutput,
     base: Option<Base>,
+    /// Relative to `base`, or absolute if `base` is `None`.
     path: PathBuf,
 }
 
 impl Collector {
+    /// Opens the directories that the plan names, and then switches this process to the job's user.
     fn open(shim_dir: &Path) -> io::Result<Collector> {
         let plan = Plan::read(shim_dir)
             .ok_or_else(|| io::Error::other("cannot read the output collection plan"))?;
-        let scratch = plan.open(shim_dir, Base::Scratch);
-        let image = plan.open(shim_dir, Base::Image);
+        let scratch_directory = plan.open(shim_dir, Base::Scratch);
+        let writable_layer = plan.open(shim_dir, Base::Image);
         let baseline = Baseline::open(shim_dir)?;
         if let Some((uid, gid, groups)) = plan.identity.clone() {
             become_user(&Identity { uid, gid, groups })?;
         }
-        Ok(Collector { plan, baseline, scratch: scratch.ok(), image: image.ok() })
+        Ok(Collector {
+            plan,
+            baseline,
+            scratch: scratch_directory.ok(),
+            image: writable_layer.ok(),
+        })
     }
 
     fn collect(&self) -> Notes {
-        let mut notes = Notes::new();
+        let mut warnings = Notes::new();
         let mut resolved_paths = Vec::new();
         for output in &self.plan.outputs {
             match self.find(output) {
                 Ok(resolved) => resolved_paths.extend(resolved),
-                Err(note) => drop(notes.insert(output.name.clone(), note)),
+                Err(warning) => drop(warnings.insert(output.name.clone(), warning)),
             }
         }
         // An output within another one is copied before the outer one is moved.
         resolved_paths.sort_by_key(|resolved| Reverse(resolved.path.components().count()));
         for (position, resolved) in resolved_paths.iter().enumerate() {
-            let contains = |outer: &ResolvedPath<'_>| {
+            let contains_output = |outer: &ResolvedPath<'_>| {
                 outer.base == resolved.base && resolved.path.starts_with(&outer.path)
             };
-            let is_moved =
-                resolved.base.is_some() && !resolved_paths[position + 1..].iter().any(contains);
-            let mode = if is_moved { Transfer::Move } else { Transfer::Copy };
-            if let Err(note) = self.collect_output(resolved, mode) {
-                notes.insert(resolved.output.name.clone(), note);
+            let should_move = resolved.base.is_some()
+                && !resolved_paths[position + 1..].iter().any(contains_output);
+            let mode = if should_move { Transfer::Move } else { Transfer::Copy };
+            if let Err(warning) = self.collect_output(resolved, mode) {
+                warnings.insert(resolved.output.name.clone(), warning);
             }
         }
         self.plan.outputs.iter().for_each(|output| self.remove_link(output, &resolved_paths));
-        if let Some(place) = &self.plan.search_root
-            && let Err(cause) = self.collect_undeclared(place)
+        if let Some(search_root) = &self.plan.search_root
+            && let Err(cause) = self.collect_undeclared(search_root)
         {
-            let note = format!("cannot collect some files: {cause}");
-            notes.insert(self.plan.undeclared_name.clone(), note);
+            let warning = format!("cannot collect some files: {cause}");
+            warnings.insert(self.plan.undeclared_name.clone(), warning);
         }
-        notes
+        warnings
     }
 
-    /// Changes into a base directory. The user may be unable to reach it by its path.
+    /// Changes into a base directory through its descriptor, since the user may have no access to
+    /// its path.
     fn enter(&self, base: Base) -> io::Result<&OwnedFd> {
         let directory = match base {
             Base::Scratch => self.scratch.as_ref(),
@@ -123,51 +142,64 @@ impl Collector {
         Ok(directory)
     }
 
-    /// Resolves an output's path. Returns `None` if the job did not create it.
+    /// Resolves an output's path. Returns `None` if the job did not create it, and a warning as the
+    /// error if the output cannot be collected.
     fn find<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
         let path = &output.path;
+        // The inner error is the target of a symlink that leaves the base directory.
         let resolved = match &output.source {
             Source::Volume => return Err(format!("{path} is on a volume, so it is not collected")),
-            Source::Permanent => fs::canonicalize(&output.job_path).map(|real| Ok((None, real))),
-            Source::Temporary(place) => self.enter(place.base).and_then(|base| {
-                let relative = Path::new(".").join(&place.path);
-                let real = real_path(&open(&relative, OFlag::O_PATH, Mode::empty())?)?;
-                Ok(match real.strip_prefix(real_path(base)?) {
-                    Ok(below) => Ok((Some(place.base), Path::new(".").join(below))),
-                    Err(_) => Err(real),
+            Source::Permanent => {
+                fs::canonicalize(&output.job_path).map(|canonical_path| Ok((None, canonical_path)))
+            }
+            Source::Temporary(based_path) => self.enter(based_path.base).and_then(|base| {
+                let relative = Path::new(".").join(&based_path.path);
+                let canonical_path = real_path(&open(&relative, OFlag::O_PATH, Mode::empty())?)?;
+                Ok(match canonical_path.strip_prefix(real_path(base)?) {
+                    Ok(relative_to_base) => {
+                        Ok((Some(based_path.base), Path::new(".").join(relative_to_base)))
+                    }
+                    Err(_) => Err(canonical_path),
                 })
             }),
         };
         match resolved {
             Ok(Ok((base, path))) => Ok(Some(ResolvedPath { output, base, path })),
-            Ok(Err(real)) => {
-                let real = real.display();
-                Err(format!("{path} links to {real}, outside the working directory; not collected"))
+            Ok(Err(canonical_path)) => {
+                let canonical_path = canonical_path.display();
+                Err(format!(
+                    "{path} links to {canonical_path}, outside the working directory; not collected"
+                ))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(format!("cannot collect {path}: {error}")),
         }
     }
 
-    /// Transfers one output: the contents of a directory, or a single file.
+    /// Transfers one output: the contents of a directory, or a single file. The error is a warning
+    /// for the user.
     fn collect_output(&self, resolved: &ResolvedPath<'_>, mode: Transfer) -> Result<(), String> {
         let PathOutput { name, path, job_path, .. } = resolved.output;
-        let failed =
+        let failure_message =
             |cause: &dyn std::fmt::Display| format!("cannot collect all of {path}: {cause}");
-        resolved.base.map(|base| self.enter(base)).transpose().map_err(|error| failed(&error))?;
+        if let Some(base) = resolved.base {
+            self.enter(base).map_err(|error| failure_message(&error))?;
+        }
         let destination = Path::new(&self.plan.destination).join(name);
-        if fs::canonicalize(&destination).is_ok_and(|real| real.starts_with(&resolved.path)) {
-            return Err(failed(&"the path contains the agent's data directory"));
+        if fs::canonicalize(&destination)
+            .is_ok_and(|canonical_path| canonical_path.starts_with(&resolved.path))
+        {
+            return Err(failure_message(&"the path contains the agent's data directory"));
         }
         let is_unchanged = !self.has_new_files(resolved).unwrap_or(true);
-        let to = match Path::new(path).file_name() {
-            Some(file) if !resolved.path.is_dir() => destination.join(file),
+        let target = match Path::new(path).file_name() {
+            Some(file_name) if !resolved.path.is_dir() => destination.join(file_name),
             Some(_) | None => destination.clone(),
         };
-        let transferred = transfer(&resolved.path, &to, mode);
-        let outside = retarget_links(&destination, Path::new(job_path));
-        transferred.map_err(|cause| failed(&cause))?;
-        if let [first, others @ ..] = &outside[..] {
+        let transfer_result = transfer(&resolved.path, &target, mode);
+        let external_links = retarget_links(&destination, Path::new(job_path));
+        transfer_result.map_err(|cause| failure_message(&cause))?;
+        if let [first, others @ ..] = &external_links[..] {
             let others_suffix =
                 if others.is_empty() { "".into() } else { format!(" and {} more", others.len()) };
             let links = format!("{}{others_suffix}", first.display());
@@ -179,7 +211,8 @@ impl Collector {
         Ok(())
     }
 
-    /// Removes the link that led to a collected output, so that it is not reported as undeclared.
+    /// Removes the symlink that led to a collected output, so that it is not reported as
+    /// undeclared.
     fn remove_link(&self, output: &PathOutput, resolved_paths: &[ResolvedPath<'_>]) {
         if let Source::Temporary(BasedPath { base, path }) = &output.source
             && resolved_paths.iter().any(|resolved| resolved.output.name == output.name)
@@ -191,40 +224,44 @@ impl Collector {
     }
 
     fn has_new_files(&self, resolved: &ResolvedPath<'_>) -> io::Result<bool> {
-        let searched = self.plan.search_root.as_ref().map(|place| Path::new(".").join(&place.path));
-        let prefix = searched.and_then(|root| resolved.path.strip_prefix(root).ok());
+        let search_root =
+            self.plan.search_root.as_ref().map(|based_path| Path::new(".").join(&based_path.path));
+        let prefix = search_root.and_then(|root| resolved.path.strip_prefix(root).ok());
         let prefix = prefix.unwrap_or(&resolved.path);
         let root = Root::of(&resolved.path)?;
         if !resolved.path.is_dir() {
             return Ok(self.baseline.is_new(root.entry(), prefix));
         }
-        let stop = &mut |_: &Path| ControlFlow::Break(());
-        Ok(self.baseline.search(root.entry().enter()?, prefix, &[], stop).is_break())
+        let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
+        Ok(self.baseline.search(root.entry().enter()?, prefix, &[], stop_at_first).is_break())
     }
 
-    /// Moves all new files that remain, with their paths.
-    fn collect_undeclared(&self, place: &BasedPath) -> Result<(), String> {
-        let directory = self.enter(place.base).and_then(|base| place.enter(base.try_clone()?));
+    /// Moves the remaining new files to the output for undeclared files, and keeps their relative
+    /// paths.
+    fn collect_undeclared(&self, search_root: &BasedPath) -> Result<(), String> {
+        let directory =
+            self.enter(search_root.base).and_then(|base| search_root.enter(base.try_clone()?));
         // The job removed the directory, or wrote nothing to that part of its image.
         let Ok(directory) = directory else { return Ok(()) };
         fchdir(&directory).map_err(|errno| errno.to_string())?;
         let destination = Path::new(&self.plan.destination).join(&self.plan.undeclared_name);
         let mut outcome = Ok(());
-        let _ = self.baseline.search(directory, Path::new(""), skipped_in(place), &mut |path| {
-            let to = destination.join(path);
-            // If this fails, so does the transfer, which reports it.
-            let _ = to.parent().map(fs::create_dir_all);
-            let moved = transfer(path, &to, Transfer::Move);
-            if outcome.is_ok() {
-                outcome = moved;
-            }
-            ControlFlow::Continue(())
-        });
+        let _ =
+            self.baseline.search(directory, Path::new(""), skipped_in(search_root), &mut |path| {
+                let target = destination.join(path);
+                // If this fails, so does the transfer, which reports it.
+                let _ = target.parent().map(fs::create_dir_all);
+                let move_result = transfer(path, &target, Transfer::Move);
+                if outcome.is_ok() {
+                    outcome = move_result;
+                }
+                ControlFlow::Continue(())
+            });
         outcome
     }
 }
 
-/// The path of an open file, without links.
+/// The path of an open file, with all symlinks resolved.
 fn real_path(file: &OwnedFd) -> io::Result<PathBuf> {
     fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }

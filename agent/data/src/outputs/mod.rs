@@ -1,9 +1,10 @@
-//! Outputs on a node: collection from the working directory, and the record of what is kept.
+//! Collects a job's outputs from its working directory on a node.
 //!
-//! Before the ranks start, the shim writes a `plan`: where the working directory is, and which of
-//! its paths are outputs. After the last process has exited, `collect` moves these paths next to
-//! the attempt's logs, together with all other `new_files`. The `output_record` of the base crate
-//! records when they expire and which coordinators have copies.
+//! Before the ranks start, the shim writes a collection plan (`plan`): where the working directory
+//! is, and which of its paths are outputs. After the last process has exited, `collect` moves these
+//! paths next to the attempt's logs, together with all other files that the job wrote
+//! (`new_files`). The `output_record` module of `yard-agent-base` records when they expire and
+//! which coordinators have copies.
 //!
 //! **Invariant:** root only reads the names, sizes and hashes in a working directory, and follows
 //! no link there. Files are moved and copied by a process of the job's user.
@@ -23,7 +24,7 @@ pub fn needs_collection(launch: &LaunchSpec) -> bool {
     launch.code.is_some() || launch.image.is_some() || kept_outputs(launch).next().is_some()
 }
 
-/// The outputs of a job that the cluster keeps.
+/// The outputs of a job that the cluster stores, rather than a volume or a directory of the user.
 pub fn kept_outputs(launch: &LaunchSpec) -> impl Iterator<Item = &OutputSpec> {
     launch.outputs.iter().filter(|output| output.to == OutputPlace::Kept)
 }

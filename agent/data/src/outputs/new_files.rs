@@ -39,43 +39,44 @@ const SYSTEM_DIRECTORIES: [&str; 10] =
 
 /// The state of the working directory before the ranks started.
 pub(super) struct Baseline {
-    /// When the plan was written, by the file system's clock: seconds and nanoseconds.
+    /// When the collection plan was written, by the file system's clock: seconds and nanoseconds.
     started: (i64, i64),
-    /// The archive of the uploaded files, if the job has any.
+    /// The job's code bundle, if it has one.
     archive: Option<File>,
-    /// The archive's entries, read when the first file needs a comparison.
+    /// The bundle's entries by path, read when the first file needs a comparison.
     uploaded: OnceCell<HashMap<Vec<u8>, Kind>>,
 }
 
 impl Baseline {
     /// The baseline of the assignment with this shim directory.
     pub(super) fn open(shim_dir: &Path) -> io::Result<Baseline> {
-        let plan = shim_dir.join(PLAN).metadata()?;
-        let started = (plan.ctime(), plan.ctime_nsec());
-        let archive = File::open(shim_dir.join(CODE_BUNDLE));
-        Ok(Baseline { started, archive: archive.ok(), uploaded: OnceCell::new() })
+        let plan_metadata = shim_dir.join(PLAN).metadata()?;
+        let plan_ctime = (plan_metadata.ctime(), plan_metadata.ctime_nsec());
+        let code_bundle = File::open(shim_dir.join(CODE_BUNDLE));
+        Ok(Baseline { started: plan_ctime, archive: code_bundle.ok(), uploaded: OnceCell::new() })
     }
 
-    /// Calls `on_new_file` with each new file or link below an open directory, until it breaks.
-    /// Paths start with `prefix`, the directory's own path among the uploaded files.
+    /// Calls `on_new_file` with each new file or symlink below an open directory, until the
+    /// callback breaks. Paths start with `prefix`, the directory's own path among the uploaded
+    /// files. The top-level directories in `skipped_names` are ignored.
     pub(super) fn search(
         &self,
         directory: OwnedFd,
         prefix: &Path,
-        skipped: &[&str],
+        skipped_names: &[&str],
         on_new_file: &mut dyn FnMut(&Path) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        // Each directory on the way down, and whether its contents are ignored.
+        // The path of each ancestor of the current entry, and whether its contents are ignored.
         let mut ancestors: Vec<(PathBuf, bool)> = Vec::new();
         walk(directory, FILES_DEPTH_MAX, &mut |entry, event| {
             let name = OsStr::from_bytes(entry.name.to_bytes());
             let (parent, is_ignored) = ancestors
                 .last()
-                .map_or((prefix, false), |(path, ignored)| (path.as_path(), *ignored));
+                .map_or((prefix, false), |(path, is_ignored)| (path.as_path(), *is_ignored));
             match event {
                 WalkEvent::Directory => {
                     let is_skipped = ancestors.is_empty()
-                        && skipped.iter().any(|skipped_name| name == *skipped_name);
+                        && skipped_names.iter().any(|skipped_name| name == *skipped_name);
                     ancestors
                         .push((parent.join(name), is_ignored || is_skipped || is_cache(entry)));
                 }
@@ -117,17 +118,21 @@ impl Baseline {
 
     fn uploaded(&self) -> &HashMap<Vec<u8>, Kind> {
         self.uploaded.get_or_init(|| {
-            let open = |file| StreamReader::open(file, CODE_LIST_BYTES_MAX).ok();
-            let reader = self.archive.as_ref().and_then(open);
+            let open_reader = |file| StreamReader::open(file, CODE_LIST_BYTES_MAX).ok();
+            let reader = self.archive.as_ref().and_then(open_reader);
             let entries = reader.iter().flat_map(|reader| reader.manifest().entries());
             entries.map(|entry| (entry.path.clone(), entry.kind.clone())).collect()
         })
     }
 }
 
-/// The top-level directories of a place that hold no results.
-pub(super) fn skipped_in(place: &BasedPath) -> &'static [&'static str] {
-    if place.base == Base::Image && place.path.is_empty() { &SYSTEM_DIRECTORIES } else { &[] }
+/// The names of the top-level directories of `search_root` that hold no results.
+pub(super) fn skipped_in(search_root: &BasedPath) -> &'static [&'static str] {
+    if search_root.base == Base::Image && search_root.path.is_empty() {
+        &SYSTEM_DIRECTORIES
+    } else {
+        &[]
+    }
 }
 
 /// Whether a directory is a cache, package metadata, or a Python virtual environment.
@@ -140,6 +145,7 @@ fn is_cache(entry: Entry<'_>) -> bool {
         || entry.enter().is_ok_and(is_venv)
 }
 
+/// Whether a file starts with the content that `content` describes by its length and hash.
 fn has_content(entry: Entry<'_>, content: &Content) -> io::Result<bool> {
     let flags =
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
@@ -169,13 +175,13 @@ mod tests {
         }
     }
 
-    fn new_files(shim_dir: &Path, code: &Path, skipped: &[&str]) -> Vec<String> {
-        let directory = Root::of(code).unwrap().entry().enter().unwrap();
+    fn new_files(shim_dir: &Path, code_directory: &Path, skipped_names: &[&str]) -> Vec<String> {
+        let directory = Root::of(code_directory).unwrap().entry().enter().unwrap();
         let mut paths = Vec::new();
         let _ = Baseline::open(shim_dir).unwrap().search(
             directory,
             Path::new(""),
-            skipped,
+            skipped_names,
             &mut |path| {
                 paths.push(path.display().to_string());
                 ControlFlow::Continue(())
@@ -188,24 +194,27 @@ mod tests {
     #[test]
     fn new_and_changed_files_are_found_and_caches_are_not() {
         let shim_dir = tempfile::tempdir().unwrap();
-        let code = tempfile::tempdir().unwrap();
+        let code_directory = tempfile::tempdir().unwrap();
         let shim_dir = shim_dir.path();
-        let code = code.path();
-        write(code, &[("train.py", "a"), ("src/same.py", "b"), ("src/edited.py", "c")]);
-        std::os::unix::fs::symlink("train.py", code.join("main.py")).unwrap();
-        let manifest = list(code, 100, hash_file).unwrap();
+        let code_directory = code_directory.path();
+        write(code_directory, &[("train.py", "a"), ("src/same.py", "b"), ("src/edited.py", "c")]);
+        std::os::unix::fs::symlink("train.py", code_directory.join("main.py")).unwrap();
+        let manifest = list(code_directory, 100, hash_file).unwrap();
         fs::write(shim_dir.join(CODE_BUNDLE), Manifest::head_of(&manifest.to_bytes())).unwrap();
         fs::write(shim_dir.join(PLAN), "").unwrap();
-        assert_eq!(new_files(shim_dir, code, &[]), [""; 0]);
+        assert_eq!(new_files(shim_dir, code_directory, &[]), [""; 0]);
 
-        write(code, &[("src/same.py", "b"), ("src/edited.py", "d"), ("out/a/model.bin", "w")]);
-        write(code, &[("src/__pycache__/same.pyc", "x"), ("pkg.egg-info/PKG-INFO", "x")]);
-        write(code, &[("env/pyvenv.cfg", ""), ("env/lib/torch.py", "x"), ("usr/x", "x")]);
-        fs::create_dir(code.join("empty")).unwrap();
-        nix::unistd::mkfifo(&code.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
-        std::os::unix::fs::symlink("/etc", code.join("link")).unwrap();
+        write(
+            code_directory,
+            &[("src/same.py", "b"), ("src/edited.py", "d"), ("out/a/model.bin", "w")],
+        );
+        write(code_directory, &[("src/__pycache__/same.pyc", "x"), ("pkg.egg-info/PKG-INFO", "x")]);
+        write(code_directory, &[("env/pyvenv.cfg", ""), ("env/lib/torch.py", "x"), ("usr/x", "x")]);
+        fs::create_dir(code_directory.join("empty")).unwrap();
+        nix::unistd::mkfifo(&code_directory.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        std::os::unix::fs::symlink("/etc", code_directory.join("link")).unwrap();
         assert_eq!(
-            new_files(shim_dir, code, &SYSTEM_DIRECTORIES),
+            new_files(shim_dir, code_directory, &SYSTEM_DIRECTORIES),
             ["link", "out/a/model.bin", "src/edited.py"]
         );
     }

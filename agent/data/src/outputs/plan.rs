@@ -13,13 +13,14 @@ use yard_agent_base::tree::{Entry, Root};
 use yard_common::limits::DETAIL_BYTES_MAX;
 use yard_runtime::files;
 
-/// The name of the plan's file. Files that changed after it was written count as the job's.
+/// The name of the plan's file. Files that changed after the plan was written count as written by
+/// the job.
 pub const PLAN: &str = "collect";
 /// The scratch directory is moved to this name in the shim's directory if the assignment is
 /// released before its files are collected, for example after a reboot.
 pub const PARKED_SCRATCH: &str = "scratch";
 
-/// What to collect, and as which user.
+/// The files to collect for an assignment, and the user who collects them.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct Plan {
     /// The uid, primary gid and all groups to collect as. If `None`, those of the agent.
@@ -38,7 +39,7 @@ pub struct Plan {
     /// job.
     #[n(4)]
     pub search_root: Option<BasedPath>,
-    /// The name under which undeclared files are kept.
+    /// The name of the output that receives the undeclared files.
     #[n(5)]
     pub undeclared_name: String,
 }
@@ -55,7 +56,7 @@ pub struct PathOutput {
     /// The absolute path as the job's processes see it.
     #[n(2)]
     pub job_path: String,
-    /// Where the job writes it.
+    /// Where the job writes the output.
     #[n(3)]
     pub source: Source,
 }
@@ -97,7 +98,8 @@ pub enum Base {
 }
 
 impl Plan {
-    /// Reads the plan from a shim's directory. Returns `None` if there is nothing left to collect.
+    /// Reads the plan from a shim's directory. Returns `None` if there is no readable plan, as
+    /// after a collection.
     pub fn read(shim_dir: &Path) -> Option<Plan> {
         minicbor::decode(&files::read(&shim_dir.join(PLAN), 2 * DETAIL_BYTES_MAX).ok()?).ok()
     }
@@ -109,9 +111,9 @@ impl Plan {
 
     /// Opens a base directory.
     pub(super) fn open(&self, shim_dir: &Path, base: Base) -> io::Result<OwnedFd> {
-        let parked = shim_dir.join(PARKED_SCRATCH);
+        let retained_scratch = shim_dir.join(PARKED_SCRATCH);
         let path = match base {
-            Base::Scratch if parked.symlink_metadata().is_ok() => parked,
+            Base::Scratch if retained_scratch.symlink_metadata().is_ok() => retained_scratch,
             Base::Scratch => PathBuf::from(&self.scratch),
             Base::Image => shim_dir.join(WRITABLE_LAYER).join("upper"),
         };
@@ -120,11 +122,11 @@ impl Plan {
 }
 
 impl Source {
-    /// The source of a path below this one.
-    pub fn join(&self, below: &str) -> Source {
+    /// The source of a path relative to this one.
+    pub fn join(&self, relative_path: &str) -> Source {
         match self {
             Source::Temporary(BasedPath { base, path }) => {
-                let path = Path::new(path).join(below).to_string_lossy().into_owned();
+                let path = Path::new(path).join(relative_path).to_string_lossy().into_owned();
                 Source::Temporary(BasedPath { base: *base, path })
             }
             Source::Permanent | Source::Volume => self.clone(),
@@ -135,9 +137,9 @@ impl Source {
 impl BasedPath {
     /// Opens this directory below the open `base`, without following a symlink or crossing a mount.
     pub(super) fn enter(&self, base: OwnedFd) -> io::Result<OwnedFd> {
-        Path::new(&self.path).iter().try_fold(base, |above, name| {
+        Path::new(&self.path).iter().try_fold(base, |parent, name| {
             let name = CString::new(name.as_bytes())?;
-            Ok(Entry { parent: above.as_fd(), name: &name }.enter()?)
+            Ok(Entry { parent: parent.as_fd(), name: &name }.enter()?)
         })
     }
 }

@@ -29,6 +29,8 @@ pub(super) fn transfer(from: &Path, to: &Path, mode: Transfer) -> Result<(), Str
     outcome
 }
 
+/// Transfers one entry. If a directory is not renamed as a whole, its entries are added to
+/// `pending`.
 fn transfer_entry(
     from: &Path,
     to: &Path,
@@ -36,12 +38,13 @@ fn transfer_entry(
     pending: &mut Vec<(PathBuf, PathBuf)>,
 ) -> io::Result<()> {
     let kind = from.symlink_metadata()?.file_type();
-    let merges = kind.is_dir() && to.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
-    if mode == Transfer::Move && !merges && fs::rename(from, to).is_ok() {
+    let should_merge =
+        kind.is_dir() && to.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
+    if mode == Transfer::Move && !should_merge && fs::rename(from, to).is_ok() {
         return Ok(());
     }
     if kind.is_dir() {
-        if !merges {
+        if !should_merge {
             fs::create_dir(to)?;
         }
         for entry in fs::read_dir(from)? {
@@ -56,7 +59,7 @@ fn transfer_entry(
     } else if kind.is_file()
         && let Err(error) = fs::copy(from, to)
     {
-        // A truncated file must not pass for the original.
+        // A truncated file must not be mistaken for a complete copy.
         let _ = fs::remove_file(to);
         return Err(error);
     }
@@ -66,37 +69,39 @@ fn transfer_entry(
     Ok(())
 }
 
-/// Makes absolute links below `root` relative if they point into `old_root`, where the tree was.
+/// Makes absolute symlinks below `root` relative if they point into `old_root`, the tree's former
+/// path.
 ///
 /// Returns the links that point outside the tree, as paths relative to `root`.
 pub(super) fn retarget_links(root: &Path, old_root: &Path) -> Vec<PathBuf> {
-    let mut outside = Vec::new();
+    let mut external_links = Vec::new();
     let mut pending = vec![(root.to_path_buf(), PathBuf::new())];
-    while let Some((directory, to_root)) = pending.pop() {
+    while let Some((directory, path_to_root)) = pending.pop() {
         for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
-            let (Ok(kind), path) = (entry.file_type(), entry.path()) else { continue };
+            let Ok(kind) = entry.file_type() else { continue };
+            let path = entry.path();
             if kind.is_dir() {
-                pending.push((path, to_root.join("..")));
+                pending.push((path, path_to_root.join("..")));
             } else if kind.is_symlink()
                 && let Ok(target) = fs::read_link(&path)
             {
                 let parent_steps =
                     target.components().take_while(|part| *part == Component::ParentDir);
-                if let Ok(below) = target.strip_prefix(old_root)
-                    && !below.as_os_str().is_empty()
+                if let Ok(relative_target) = target.strip_prefix(old_root)
+                    && !relative_target.as_os_str().is_empty()
                 {
-                    let _ =
-                        fs::remove_file(&path).and_then(|()| symlink(to_root.join(below), &path));
+                    let _ = fs::remove_file(&path)
+                        .and_then(|()| symlink(path_to_root.join(relative_target), &path));
                 } else if target.is_absolute()
-                    || parent_steps.count() > to_root.components().count()
+                    || parent_steps.count() > path_to_root.components().count()
                 {
-                    outside.extend(path.strip_prefix(root).map(PathBuf::from));
+                    external_links.extend(path.strip_prefix(root).map(PathBuf::from));
                 }
             }
         }
     }
-    outside.sort();
-    outside
+    external_links.sort();
+    external_links
 }
 
 #[cfg(test)]
@@ -131,8 +136,8 @@ mod tests {
         fs::create_dir(&from).unwrap();
         fs::create_dir_all(to.join("b")).unwrap();
         ["a", "b", "c"].iter().for_each(|name| fs::write(from.join(name), name).unwrap());
-        let problem = transfer(&from, &to, Transfer::Copy).unwrap_err();
-        assert!(problem.contains("out/b: "), "{problem}");
+        let error = transfer(&from, &to, Transfer::Copy).unwrap_err();
+        assert!(error.contains("out/b: "), "{error}");
         assert!(to.join("a").exists() && to.join("c").exists() && from.join("a").exists());
     }
 }

@@ -24,6 +24,10 @@ use yard_agent_sys::wall_ms;
 use yard_core::command::{Lack, PathCheck, PathResult};
 use yard_runtime::shutdown::CancellationToken;
 
+/// How many check processes may run concurrently. This exceeds the number of checks, since the
+/// process of a check that is no longer requested may still hang.
+const CHECK_PROCESSES_MAX: usize = 2 * LOOKS_MAX;
+
 /// Checks paths periodically, and publishes the results.
 #[derive(Debug)]
 pub struct PathChecker {
@@ -31,7 +35,8 @@ pub struct PathChecker {
     pub program: PathBuf,
     /// The search path in which ranks find programs.
     pub directories: String,
-    /// The groups that ranks do not get.
+    /// The groups that are removed from the credentials of ranks, and so also from those of a
+    /// check.
     pub dropped_groups: Vec<String>,
     /// The checks to run; `None` until the first request since the agent started.
     pub requested: watch::Receiver<Option<Vec<PathCheck>>>,
@@ -51,29 +56,30 @@ struct CheckState {
     is_running: bool,
 }
 
-/// A check and its result, which is `None` if the check process failed.
+/// A check and its result. The result is `None` if the check process failed, and `Some(None)` if
+/// the path exists.
 type Outcome = (PathCheck, Option<Option<Lack>>);
 
 impl PathChecker {
     /// Runs the requested checks until `stop` is cancelled.
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut checks: BTreeMap<PathCheck, CheckState> = BTreeMap::new();
+        let mut states: BTreeMap<PathCheck, CheckState> = BTreeMap::new();
         let mut running: JoinSet<Outcome> = JoinSet::new();
         // Results that were published earlier remain valid until a new check replaces them.
         let previous_results = self.results.borrow().clone();
         loop {
             let requested = self.requested.borrow_and_update().clone();
-            if let Some(wanted) = &requested {
-                checks.retain(|request, _| wanted.contains(request));
-                for request in wanted.iter().take(LOOKS_MAX) {
-                    checks
-                        .entry(request.clone())
-                        .or_insert_with(|| CheckState::new(request, &previous_results));
+            if let Some(requested_checks) = &requested {
+                states.retain(|check, _| requested_checks.contains(check));
+                for check in requested_checks.iter().take(LOOKS_MAX) {
+                    states
+                        .entry(check.clone())
+                        .or_insert_with(|| CheckState::new(check, &previous_results));
                 }
-                self.start_due_checks(&mut checks, &mut running);
-                self.publish(&checks);
+                self.start_due_checks(&mut states, &mut running);
+                self.publish(&states);
             }
-            let due = checks.values().map(|check| check.due).min();
+            let due_at = states.values().map(|state| state.due).min();
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = self.requested.changed() => {
@@ -81,12 +87,12 @@ impl PathChecker {
                         return;
                     }
                 }
-                Some(Ok((request, result))) = running.join_next(), if !running.is_empty() => {
-                    if let Some(check) = checks.get_mut(&request) {
-                        check.finish(result);
+                Some(Ok((check, result))) = running.join_next(), if !running.is_empty() => {
+                    if let Some(state) = states.get_mut(&check) {
+                        state.finish(result);
                     }
                 }
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+                () = sleep_until(due_at.unwrap_or_else(Instant::now)), if due_at.is_some() => {}
             }
         }
     }
@@ -94,48 +100,52 @@ impl PathChecker {
     /// Starts the checks that are due, and marks paths whose check has timed out as missing.
     fn start_due_checks(
         &self,
-        checks: &mut BTreeMap<PathCheck, CheckState>,
+        states: &mut BTreeMap<PathCheck, CheckState>,
         running: &mut JoinSet<Outcome>,
     ) {
         let now = Instant::now();
-        for (request, check) in checks.iter_mut().filter(|(_, check)| check.due <= now) {
-            if check.is_running {
-                let why = "does not answer".into();
-                check.set_result(Some(Lack { from: request.path.clone(), why }));
-                check.due = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
-            } else if running.len() < 2 * LOOKS_MAX {
-                check.is_running = true;
-                check.due = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
+        for (check, state) in states.iter_mut().filter(|(_, state)| state.due <= now) {
+            if state.is_running {
+                let reason = "does not answer".into();
+                state.set_result(Some(Lack { from: check.path.clone(), why: reason }));
+                state.due = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
+            } else if running.len() < CHECK_PROCESSES_MAX {
+                state.is_running = true;
+                state.due = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
                 let mut command = Command::new(&self.program);
-                command.args(program::arguments(request, &self.directories, &self.dropped_groups));
-                running.spawn(run_check(command, request.clone()));
+                command.args(program::arguments(check, &self.directories, &self.dropped_groups));
+                running.spawn(run_check(command, check.clone()));
             } else {
-                check.due = now + Duration::from_millis(PATH_MISSING_INTERVAL_MS);
+                state.due = now + Duration::from_millis(PATH_MISSING_INTERVAL_MS);
             }
         }
     }
 
     /// Publishes the known results, and notifies receivers if they changed.
-    fn publish(&self, checks: &BTreeMap<PathCheck, CheckState>) {
-        let known = checks.iter().filter_map(|(request, check)| {
-            let lack = check.result.clone()?;
-            Some(PathResult { look: request.clone(), lack, since_wall_ms: check.since_wall_ms })
+    fn publish(&self, states: &BTreeMap<PathCheck, CheckState>) {
+        let known_results = states.iter().filter_map(|(check, state)| {
+            let absent_path = state.result.clone()?;
+            Some(PathResult {
+                look: check.clone(),
+                lack: absent_path,
+                since_wall_ms: state.since_wall_ms,
+            })
         });
-        let known: Vec<PathResult> = known.collect();
+        let known_results: Vec<PathResult> = known_results.collect();
         self.results.send_if_modified(|published| {
-            let is_new = *published != known;
-            *published = known;
-            is_new
+            let has_changed = *published != known_results;
+            *published = known_results;
+            has_changed
         });
     }
 }
 
 impl CheckState {
-    fn new(request: &PathCheck, previous_results: &[PathResult]) -> CheckState {
-        let known = previous_results.iter().find(|previous| previous.look == *request);
+    fn new(check: &PathCheck, previous_results: &[PathResult]) -> CheckState {
+        let previous_result = previous_results.iter().find(|previous| previous.look == *check);
         CheckState {
-            result: known.map(|previous| previous.lack.clone()),
-            since_wall_ms: known.map_or(0, |previous| previous.since_wall_ms),
+            result: previous_result.map(|previous| previous.lack.clone()),
+            since_wall_ms: previous_result.map_or(0, |previous| previous.since_wall_ms),
             due: Instant::now(),
             is_running: false,
         }
@@ -148,6 +158,7 @@ impl CheckState {
         }
     }
 
+    /// Records the result of a check process that has exited, and schedules the next check.
     fn finish(&mut self, result: Option<Option<Lack>>) {
         self.is_running = false;
         if let Some(result) = result {
@@ -163,19 +174,19 @@ impl CheckState {
 }
 
 /// Runs one check process to completion, without a timeout.
-async fn run_check(mut command: Command, request: PathCheck) -> Outcome {
+async fn run_check(mut command: Command, check: PathCheck) -> Outcome {
     command.current_dir("/").env_clear().stdin(Stdio::null()).stderr(Stdio::null());
     let output = command.kill_on_drop(true).output().await;
     let stdout = output.ok().filter(|output| output.status.success()).map(|output| output.stdout);
     let result = stdout.map(|stdout| parse_output(&String::from_utf8_lossy(&stdout)));
-    (request, result)
+    (check, result)
 }
 
-/// Parses the output of a check process.
+/// Parses the output of a check process. Returns `None` if the path exists.
 fn parse_output(text: &str) -> Option<Lack> {
-    let (from, why) = text.split_once('\0')?;
+    let (path, reason) = text.split_once('\0')?;
     let truncate = |text: &str| text[..text.floor_char_boundary(LOOK_PATH_BYTES_MAX)].into();
-    Some(Lack { from: truncate(from), why: truncate(why) })
+    Some(Lack { from: truncate(path), why: truncate(reason) })
 }
 
 #[cfg(test)]

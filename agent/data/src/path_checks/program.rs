@@ -1,5 +1,8 @@
 //! The process that checks one path: `yard look LOGIN MOUNTED DIRECTORIES PATH`.
 //!
+//! If `MOUNTED` is not empty, `PATH` must be a mount point. Otherwise a `PATH` that is not absolute
+//! is a program name, which is looked up in the search path `DIRECTORIES`.
+//!
 //! The process first switches to the requesting user, since root may be unable to read a home
 //! directory on a network share. If the file system hangs, only this process blocks. It prints the
 //! missing path and the reason, separated by a NUL byte, or nothing if the path exists.
@@ -13,30 +16,36 @@ use yard_agent_base::account::{helper_argument, helper_identity};
 use yard_agent_sys::become_user;
 use yard_core::command::{Lack, PathCheck};
 
+/// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
+const EXIT_USAGE: u8 = 64;
+/// The index of the mount point among the fields of a line of `mountinfo`.
+const MOUNT_POINT_FIELD: usize = 4;
+
 /// The command-line arguments of the process for a check.
 pub(super) fn arguments(
     check: &PathCheck,
-    directories: &str,
+    search_path: &str,
     dropped_groups: &[String],
 ) -> [String; 5] {
-    let mounted = if check.mounted { "mounted" } else { "" };
+    let mounted_flag = if check.mounted { "mounted" } else { "" };
     let login = helper_argument(check.login.as_deref().unwrap_or_default(), dropped_groups);
-    ["look", &login, mounted, directories, &check.path].map(str::to_string)
+    ["look", &login, mounted_flag, search_path, &check.path].map(str::to_string)
 }
 
 /// Runs `yard look` with the arguments that follow the subcommand.
 #[must_use]
 pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     let values: Vec<String> = arguments.collect();
-    let [login, mounted, directories, path] = values.as_slice() else {
+    let [login, mounted_flag, search_path, path] = values.as_slice() else {
         eprintln!("usage: look LOGIN MOUNTED DIRECTORIES PATH");
-        return ExitCode::from(64);
+        return ExitCode::from(EXIT_USAGE);
     };
-    match run_check(login, !mounted.is_empty(), directories, path) {
+    match run_check(login, !mounted_flag.is_empty(), search_path, path) {
         Ok(None) => ExitCode::SUCCESS,
-        Ok(Some(Lack { from, why })) => {
-            let written = io::stdout().write_all(format!("{from}\0{why}").as_bytes());
-            written.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+        Ok(Some(Lack { from: absent_path, why: reason })) => {
+            let write_result =
+                io::stdout().write_all(format!("{absent_path}\0{reason}").as_bytes());
+            write_result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
         }
         Err(error) => {
             eprintln!("cannot check {path}: {error}");
@@ -47,33 +56,33 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
 
 fn run_check(
     login: &str,
-    mounted: bool,
-    directories: &str,
+    must_be_mounted: bool,
+    search_path: &str,
     path: &str,
 ) -> io::Result<Option<Lack>> {
     if let Some(identity) = helper_identity(login).map_err(io::Error::other)? {
         become_user(&identity)?;
     }
-    if mounted {
-        let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-        return Ok(check_mount(&mounts, path));
+    if must_be_mounted {
+        let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
+        return Ok(check_mount(&mountinfo, path));
     }
     Ok(if path.starts_with('/') {
         check_path(Path::new(path))
     } else {
-        check_program(directories, path)
+        check_program(search_path, path)
     })
 }
 
 /// Finds the first missing component of a path. An empty parent directory is usually the mount
 /// point of an unmounted share, so everything below it is then reported as missing.
 fn check_path(path: &Path) -> Option<Lack> {
-    let mut parts: Vec<&Path> = path.ancestors().collect();
-    parts.reverse();
+    let mut ancestors: Vec<&Path> = path.ancestors().collect();
+    ancestors.reverse();
     let mut parent = Path::new("/");
-    for part in parts {
-        match part.metadata() {
-            Ok(_) => parent = part,
+    for ancestor in ancestors {
+        match ancestor.metadata() {
+            Ok(_) => parent = ancestor,
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
             {
@@ -81,12 +90,14 @@ fn check_path(path: &Path) -> Option<Lack> {
                 return Some(if is_empty_mount_point {
                     lack_at(&format!("{}/", parent.display()), "is empty")
                 } else {
-                    lack_at(&part.to_string_lossy(), "is not there")
+                    lack_at(&ancestor.to_string_lossy(), "is not there")
                 });
             }
-            // A permission error concerns the user, and is not a fault of the node.
+            // A permission error is the user's problem, not a fault of the node.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return None,
-            Err(error) => return Some(lack_at(&part.to_string_lossy(), &cannot_be_read(&error))),
+            Err(error) => {
+                return Some(lack_at(&ancestor.to_string_lossy(), &cannot_be_read(&error)));
+            }
         }
     }
     None
@@ -96,12 +107,12 @@ fn is_empty(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
 }
 
-/// Checks that a file system is mounted at `path` and responds. `mounts` is the text of
-/// `mountinfo`.
-fn check_mount(mounts: &str, path: &str) -> Option<Lack> {
-    if !mounts
+/// Checks that a file system is mounted at `path` and responds. `mountinfo` is the text of
+/// `/proc/self/mountinfo`.
+fn check_mount(mountinfo: &str, path: &str) -> Option<Lack> {
+    if !mountinfo
         .lines()
-        .filter_map(|line| line.split(' ').nth(4))
+        .filter_map(|line| line.split(' ').nth(MOUNT_POINT_FIELD))
         .any(|mount_point| unescape(mount_point) == path)
     {
         return Some(lack_at(path, "has nothing mounted"));
@@ -114,20 +125,20 @@ fn check_mount(mounts: &str, path: &str) -> Option<Lack> {
 /// Decodes the octal escapes, such as `\040` for a space, in a path from `mountinfo`.
 fn unescape(text: &str) -> String {
     let mut parts = text.split('\\');
-    let mut out = parts.next().unwrap_or_default().to_string();
+    let mut decoded = parts.next().unwrap_or_default().to_string();
     for part in parts {
-        let number = part.get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match number {
-            Some(byte) => out.extend([char::from(byte)].into_iter().chain(part[3..].chars())),
-            None => out.extend(['\\'].into_iter().chain(part.chars())),
+        let code = part.get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok());
+        match code {
+            Some(byte) => decoded.extend([char::from(byte)].into_iter().chain(part[3..].chars())),
+            None => decoded.extend(['\\'].into_iter().chain(part.chars())),
         }
     }
-    out
+    decoded
 }
 
-fn check_program(directories: &str, name: &str) -> Option<Lack> {
+fn check_program(search_path: &str, name: &str) -> Option<Lack> {
     let mut candidates =
-        directories.split(':').map(|directory| PathBuf::from(directory).join(name));
+        search_path.split(':').map(|directory| PathBuf::from(directory).join(name));
     let exists =
         candidates.any(|candidate| candidate.metadata().is_ok_and(|metadata| metadata.is_file()));
     (!exists).then(|| lack_at(name, "is not in PATH"))
@@ -138,8 +149,8 @@ fn cannot_be_read(error: &io::Error) -> String {
     format!("cannot be read: {}", errno.desc())
 }
 
-fn lack_at(from: &str, why: &str) -> Lack {
-    Lack { from: from.into(), why: why.into() }
+fn lack_at(path: &str, reason: &str) -> Lack {
+    Lack { from: path.into(), why: reason.into() }
 }
 
 #[cfg(test)]
@@ -147,7 +158,7 @@ mod tests {
     use super::*;
 
     fn missing(path: &Path) -> Option<(String, String)> {
-        check_path(path).map(|lack| (lack.from.into(), lack.why.into()))
+        check_path(path).map(|absent| (absent.from.into(), absent.why.into()))
     }
 
     #[test]
@@ -156,31 +167,43 @@ mod tests {
         let path_of = |path: &str| directory.path().join(path);
         fs::create_dir_all(path_of("share")).unwrap();
         fs::write(path_of("file"), "").unwrap();
-        let text = |path: &str| path_of(path).display().to_string();
-        assert_eq!(missing(&path_of("share")), None, "a job may begin in an empty directory");
-        assert_eq!(missing(&path_of("share/ann/x")), Some((text("share/"), "is empty".into())));
+        let path_string = |path: &str| path_of(path).display().to_string();
+        assert_eq!(missing(&path_of("share")), None, "a job may start in an empty directory");
+        assert_eq!(
+            missing(&path_of("share/ann/x")),
+            Some((path_string("share/"), "is empty".into()))
+        );
         fs::create_dir_all(path_of("share/bob")).unwrap();
         assert_eq!(
             missing(&path_of("share/ann/x")),
-            Some((text("share/ann"), "is not there".into()))
+            Some((path_string("share/ann"), "is not there".into()))
         );
-        assert_eq!(missing(&path_of("file/x")), Some((text("file/x"), "is not there".into())));
+        assert_eq!(
+            missing(&path_of("file/x")),
+            Some((path_string("file/x"), "is not there".into()))
+        );
         assert_eq!(missing(&path_of("share/bob")), None);
     }
 
     #[test]
     fn a_mount_must_exist_and_respond() {
-        let mounts = "22 1 0:5 / / rw - ext4 /dev/sda rw\n30 22 0:9 / /tmp rw - tmpfs a rw\n\
+        let mountinfo = "22 1 0:5 / / rw - ext4 /dev/sda rw\n30 22 0:9 / /tmp rw - tmpfs a rw\n\
                       31 22 0:9 / /my\\040data rw - tmpfs a rw\n";
-        assert_eq!(check_mount(mounts, "/tmp"), None);
-        let why = |path: &str| check_mount(mounts, path).map(|lack| lack.why);
-        assert_eq!(why("/share").as_deref(), Some("has nothing mounted"));
-        assert_eq!(why("/my data").as_deref(), Some("cannot be read: No such file or directory"));
+        assert_eq!(check_mount(mountinfo, "/tmp"), None);
+        let reason_for = |path: &str| check_mount(mountinfo, path).map(|absent| absent.why);
+        assert_eq!(reason_for("/share").as_deref(), Some("has nothing mounted"));
+        assert_eq!(
+            reason_for("/my data").as_deref(),
+            Some("cannot be read: No such file or directory")
+        );
     }
 
     #[test]
     fn a_program_is_searched_in_the_ranks_path() {
         assert_eq!(check_program("/nowhere:/bin", "sh"), None);
-        assert_eq!(check_program("/nowhere", "sh").map(|lack| lack.from).as_deref(), Some("sh"));
+        assert_eq!(
+            check_program("/nowhere", "sh").map(|absent| absent.from).as_deref(),
+            Some("sh")
+        );
     }
 }

@@ -7,60 +7,68 @@ fn path_check(path: &str) -> PathCheck {
     PathCheck { path: path.into(), login: None, mounted: false, nth: 0 }
 }
 
-/// A checker whose check program is a shell script.
+/// A checker whose check program is a shell script, and the sender of its requested checks.
 fn checker(directory: &Path, script: &str) -> (PathChecker, watch::Sender<Option<Vec<PathCheck>>>) {
     let program = directory.join("look");
     fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-    let requested = watch::Sender::new(None);
+    let requests_tx = watch::Sender::new(None);
     let results = watch::Sender::new(Vec::new());
     let checker = PathChecker {
         program,
         directories: "/bin".into(),
         dropped_groups: Vec::new(),
-        requested: requested.subscribe(),
+        requested: requests_tx.subscribe(),
         results,
     };
-    (checker, requested)
+    (checker, requests_tx)
 }
 
-async fn wait_for_result(results: &mut watch::Receiver<Vec<PathResult>>, why: Option<&str>) {
+/// Waits until the first path is reported absent with `expected_reason`, or present if that is
+/// `None`.
+async fn wait_for_result(
+    results: &mut watch::Receiver<Vec<PathResult>>,
+    expected_reason: Option<&str>,
+) {
     let is_expected = |results: &Vec<PathResult>| {
-        results.first().is_some_and(|result| result.lack.as_ref().map(|lack| &*lack.why) == why)
+        results.first().is_some_and(|result| {
+            result.lack.as_ref().map(|absent| &*absent.why) == expected_reason
+        })
     };
-    let waited = tokio::time::timeout(Duration::from_secs(30), results.wait_for(is_expected)).await;
-    waited.expect("the result is published in time").expect("the checker is running");
+    let wait_result =
+        tokio::time::timeout(Duration::from_secs(30), results.wait_for(is_expected)).await;
+    wait_result.expect("the result is published in time").expect("the checker is running");
 }
 
 #[tokio::test]
 async fn a_path_that_appears_later_is_reported_as_present() {
     let directory = tempfile::tempdir().unwrap();
     let script = "[ -e \"$5\" ] || printf '%s\\0is not there' \"$5\"";
-    let (checker, requested) = checker(directory.path(), script);
+    let (checker, requests_tx) = checker(directory.path(), script);
     let mut results = checker.results.subscribe();
     let stop = CancellationToken::new();
-    let running = tokio::spawn(checker.run(stop.clone()));
-    let wanted = directory.path().join("share");
-    requested.send_replace(Some(vec![path_check(&wanted.display().to_string())]));
+    let checker_task = tokio::spawn(checker.run(stop.clone()));
+    let share = directory.path().join("share");
+    requests_tx.send_replace(Some(vec![path_check(&share.display().to_string())]));
     wait_for_result(&mut results, Some("is not there")).await;
-    fs::create_dir(&wanted).unwrap();
+    fs::create_dir(&share).unwrap();
     wait_for_result(&mut results, None).await;
     stop.cancel();
-    running.await.unwrap();
+    checker_task.await.unwrap();
 }
 
 #[tokio::test]
 async fn a_hanging_check_reports_the_path_missing_and_is_not_restarted() {
     let directory = tempfile::tempdir().unwrap();
-    let ran = directory.path().join("ran");
-    let (checker, requested) =
-        checker(directory.path(), &format!("echo x >> {}; exec sleep 60", ran.display()));
+    let run_log = directory.path().join("ran");
+    let (checker, requests_tx) =
+        checker(directory.path(), &format!("echo x >> {}; exec sleep 60", run_log.display()));
     let mut results = checker.results.subscribe();
     let stop = CancellationToken::new();
-    let running = tokio::spawn(checker.run(stop.clone()));
-    requested.send_replace(Some(vec![path_check("/share")]));
+    let checker_task = tokio::spawn(checker.run(stop.clone()));
+    requests_tx.send_replace(Some(vec![path_check("/share")]));
     wait_for_result(&mut results, Some("does not answer")).await;
-    assert_eq!(fs::read_to_string(&ran).unwrap(), "x\n");
+    assert_eq!(fs::read_to_string(&run_log).unwrap(), "x\n");
     stop.cancel();
-    running.await.unwrap();
+    checker_task.await.unwrap();
 }
