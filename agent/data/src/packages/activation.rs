@@ -29,8 +29,9 @@ impl Activation {
 
     /// Parses the reported line for the environment in `directory`.
     pub fn read(directory: PathBuf, line: &str) -> Option<Activation> {
-        let (is_conda, paths, variables, warnings, packages) = serde_json::from_str(line).ok()?;
-        Some(Activation { directory, is_conda, paths, variables, warnings, packages })
+        let (is_conda, path_entries, variables, warnings, packages) =
+            serde_json::from_str(line).ok()?;
+        Some(Activation { directory, is_conda, paths: path_entries, variables, warnings, packages })
     }
 
     /// The warnings for the standard error of the first rank, where `yard run` shows them.

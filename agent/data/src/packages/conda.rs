@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 use yard_common::spec::python::parse_conda_file;
 use yard_common::spec::tree::{Node, Value};
 
-/// Runs the activation scripts of the packages, as `conda activate` does, and prints the variables.
+/// A shell script that runs the activation scripts of the packages, as `conda activate` does, and
+/// prints the resulting environment.
 const ACTIVATE: &str = r#"for script in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do
     [ ! -e "$script" ] || . "$script" >&2
 done
@@ -30,40 +31,41 @@ impl CondaFile {
     /// Parses `text`, the contents of `file`. `needs_pip` is whether pip will run even if the file
     /// has no `pip:` list.
     pub(super) fn parse(file: &str, text: &str, needs_pip: bool) -> Result<CondaFile, Failure> {
-        let root =
-            parse_conda_file(text).map_err(|why| Failure::job_error(format!("{file} {why}")))?;
-        let invalid = |node: &Node, why: &str| {
-            Failure::job_error(format!("{file} line {}: {why}", node.at.line))
+        let root = parse_conda_file(text)
+            .map_err(|reason| Failure::job_error(format!("{file} {reason}")))?;
+        let error_at = |node: &Node, reason: &str| {
+            Failure::job_error(format!("{file} line {}: {reason}", node.at.line))
         };
-        let text = |node: &Node| match &node.value {
+        let scalar_value = |node: &Node| match &node.value {
             Value::Scalar(text, _) => Ok(text.clone()),
-            _ => Err(invalid(node, "expected a single value")),
+            _ => Err(error_at(node, "expected a single value")),
         };
-        let texts = |node: &Node| match &node.value {
-            Value::List(items) => items.iter().map(text).collect::<Result<Vec<_>, _>>(),
+        let list_values = |node: &Node| match &node.value {
+            Value::List(items) => items.iter().map(scalar_value).collect::<Result<Vec<_>, _>>(),
             _ if node.is_null() => Ok(Vec::new()),
-            _ => Err(invalid(node, "expected a list; start each item with a dash")),
+            _ => Err(error_at(node, "expected a list; start each item with a dash")),
         };
         let Some(Value::List(items)) = root.get("dependencies").map(|node| &node.value) else {
-            let why = format!("{file} is not a conda environment file: it lists no dependencies");
-            return Err(Failure::job_error(why));
+            let message =
+                format!("{file} is not a conda environment file: it lists no dependencies");
+            return Err(Failure::job_error(message));
         };
-        let channels = root.get("channels").map_or(Ok(Vec::new()), texts)?;
+        let channels = root.get("channels").map_or(Ok(Vec::new()), list_values)?;
         let mut parsed = CondaFile { channels, ..CondaFile::default() };
         for item in items {
             let Value::Map(entries) = &item.value else {
-                parsed.packages.push(text(item)?);
+                parsed.packages.push(scalar_value(item)?);
                 continue;
             };
             for (key, node) in entries {
                 match &*key.text {
-                    "pip" => parsed.pip.extend(texts(node)?),
-                    "sel(linux)" | "sel(unix)" => parsed.packages.push(text(node)?),
+                    "pip" => parsed.pip.extend(list_values(node)?),
+                    "sel(linux)" | "sel(unix)" => parsed.packages.push(scalar_value(node)?),
                     "sel(osx)" | "sel(win)" => {}
-                    other => {
-                        return Err(invalid(
+                    unknown_key => {
+                        return Err(error_at(
                             item,
-                            &format!("unknown key {other}; did you mean pip?"),
+                            &format!("unknown key {unknown_key}; did you mean pip?"),
                         ));
                     }
                 }
@@ -71,12 +73,13 @@ impl CondaFile {
         }
         if let Some(Value::Map(entries)) = root.get("variables").map(|node| &node.value) {
             for (key, node) in entries {
-                parsed.variables.push((key.text.clone(), text(node)?));
+                parsed.variables.push((key.text.clone(), scalar_value(node)?));
             }
         }
         if needs_pip || !parsed.pip.is_empty() {
-            let name = |spec: &str| spec.rsplit("::").next().map(super::pyproject::name_of);
-            if !parsed.packages.iter().any(|spec| name(spec).is_some_and(|name| name == "pip")) {
+            let package_name = |spec: &str| spec.rsplit("::").next().map(super::pyproject::name_of);
+            let is_pip = |spec: &String| package_name(spec).is_some_and(|name| name == "pip");
+            if !parsed.packages.iter().any(is_pip) {
                 parsed.packages.push("pip".into());
             }
         }
@@ -85,41 +88,57 @@ impl CondaFile {
 
     /// The environment file to pass to conda, without the `pip:` list.
     pub(super) fn conda_part(&self) -> String {
-        let list = |items: &[String]| serde_json::Value::from(items);
+        let json_list = |items: &[String]| serde_json::Value::from(items);
         let channels = if self.channels.is_empty() {
             String::new()
         } else {
-            format!("channels: {}\n", list(&self.channels))
+            format!("channels: {}\n", json_list(&self.channels))
         };
-        format!("{channels}dependencies: {}\n", list(&self.packages))
+        format!("{channels}dependencies: {}\n", json_list(&self.packages))
     }
 
     /// Computes the changes that `conda activate` would make to the job's variables.
-    pub(super) fn activate(&self, prefix: &Path, job: &Variables) -> Result<Activation, Failure> {
-        let mut before = job.clone();
-        let path =
-            format!("{}/bin:{}", prefix.display(), job.get("PATH").map_or("", |value| value));
-        before.insert("PATH".into(), path.clone());
-        before.insert("CONDA_PREFIX".into(), prefix.display().to_string());
+    pub(super) fn activate(
+        &self,
+        prefix: &Path,
+        job_variables: &Variables,
+    ) -> Result<Activation, Failure> {
+        let mut variables_before = job_variables.clone();
+        let search_path = format!(
+            "{}/bin:{}",
+            prefix.display(),
+            job_variables.get("PATH").map_or("", |value| value)
+        );
+        variables_before.insert("PATH".into(), search_path.clone());
+        variables_before.insert("CONDA_PREFIX".into(), prefix.display().to_string());
         let mut shell = Command::new("bash");
-        shell.args(["-c", ACTIVATE]).env_clear().envs(self.variables.clone()).envs(&before);
+        shell
+            .args(["-c", ACTIVATE])
+            .env_clear()
+            .envs(self.variables.clone())
+            .envs(&variables_before);
         // Unlike a virtual environment, a conda environment would prefer the packages in ~/.local.
-        shell.env("PYTHONNOUSERSITE", job.get("PYTHONNOUSERSITE").map_or("1", |value| value));
+        shell.env(
+            "PYTHONNOUSERSITE",
+            job_variables.get("PYTHONNOUSERSITE").map_or("1", |value| value),
+        );
         let output = shell.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
         let output = output.map_err(|error| Failure::node_error(format!("bash: {error}")))?;
         if !output.status.success() {
-            let why = format!("an activation script of a conda package failed: {}", output.status);
-            return Err(Failure::job_error(why));
+            let message =
+                format!("an activation script of a conda package failed: {}", output.status);
+            return Err(Failure::job_error(message));
         }
         let mut activation = Activation { is_conda: true, ..Activation::default() };
-        let after = String::from_utf8_lossy(&output.stdout);
-        for (name, value) in after.split('\0').filter_map(|pair| pair.split_once('=')) {
+        let variables_after = String::from_utf8_lossy(&output.stdout);
+        for (name, value) in variables_after.split('\0').filter_map(|pair| pair.split_once('=')) {
             if name == "PATH" {
-                let added =
-                    value.split(':').filter(|entry| path.split(':').all(|old| old != *entry));
-                activation.paths.extend(added.map(String::from));
+                let added_entries = value
+                    .split(':')
+                    .filter(|entry| search_path.split(':').all(|old_entry| old_entry != *entry));
+                activation.paths.extend(added_entries.map(String::from));
             } else if !SHELL_VARIABLES.contains(&name)
-                && before.get(name).is_none_or(|old| old != value)
+                && variables_before.get(name).is_none_or(|old_value| old_value != value)
             {
                 activation.variables.push((name.into(), value.into()));
             }
@@ -138,20 +157,24 @@ mod tests {
     #[test]
     fn conda_gets_the_file_without_its_pip_list() {
         let file = CondaFile::parse("e.yml", FILE, false).unwrap();
-        let part = "channels: [\"conda-forge\"]\ndependencies: [\"python=3.10\",\"pip\"]\n";
-        assert_eq!((&*file.conda_part(), &*file.pip), (part, &["-e .".to_string()][..]));
+        let expected_text =
+            "channels: [\"conda-forge\"]\ndependencies: [\"python=3.10\",\"pip\"]\n";
+        assert_eq!((&*file.conda_part(), &*file.pip), (expected_text, &["-e .".to_string()][..]));
     }
 
     #[test]
     fn a_file_that_conda_cannot_read_is_refused_with_its_line() {
-        for (text, why) in [
+        for (text, expected_prefix) in [
             ("command: a", "e.yml is not a conda environment file"),
             ("dependencies:\n  - npm: [a]", "e.yml line 2: unknown key npm"),
             ("dependencies:\n  - pip: six", "e.yml line 2: expected a list"),
             ("dependencies:\n\t- a", "e.yml line 2: "),
         ] {
             let failure = CondaFile::parse("e.yml", text, false).unwrap_err();
-            assert!(failure.is_job_error && failure.why.starts_with(why), "{failure:?}");
+            assert!(
+                failure.is_job_error && failure.why.starts_with(expected_prefix),
+                "{failure:?}"
+            );
         }
     }
 
@@ -161,10 +184,10 @@ mod tests {
         let scripts = prefix.path().join("etc/conda/activate.d");
         std::fs::create_dir_all(&scripts).unwrap();
         std::fs::write(scripts.join("a.sh"), "export CC=cc$A PATH=/nvvm:$PATH").unwrap();
-        let job = [("PATH", "/usr/bin:/bin"), ("B", "job")]
+        let job_variables = [("PATH", "/usr/bin:/bin"), ("B", "job")]
             .map(|(name, value)| (name.into(), value.into()));
         let file = CondaFile::parse("e.yml", FILE, false).unwrap();
-        let mut activation = file.activate(prefix.path(), &job.into()).unwrap();
+        let mut activation = file.activate(prefix.path(), &job_variables.into()).unwrap();
         activation.variables.sort();
         let expected = [("A", "1"), ("CC", "cc1"), ("PYTHONNOUSERSITE", "1")];
         assert_eq!(activation.variables, expected.map(|(name, value)| (name.into(), value.into())));

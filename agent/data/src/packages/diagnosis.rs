@@ -1,5 +1,5 @@
-//! Diagnoses an installer's failure from its output: one line with the cause, and whose fault it
-//! is.
+//! Diagnoses an installer's failure from its output: finds a one-line cause, and decides whether
+//! the job or the node is at fault.
 
 use super::Failure;
 use super::pyproject::normalized;
@@ -7,6 +7,8 @@ use super::request::PackageRequest;
 
 /// The length limit of a message that quotes an installer, in characters.
 const MESSAGE_CHARS_MAX: usize = 400;
+/// How many lines of an error from uv are quoted: the failed step, and its first causes.
+const UV_ERROR_LINES_MAX: usize = 4;
 
 /// Phrases that indicate that an index or a server did not respond, so that a retry may succeed.
 const NETWORK_ERRORS: [&str; 19] = [
@@ -43,8 +45,8 @@ const FIXES: [(&str, &str); 2] = [
     ("pkg_resources==0.0.0", "delete that line: Debian's pip freeze adds it by mistake"),
 ];
 
-/// Build plugins that take the version from git: what their error contains, in lower case, and the
-/// variable that gives them the version instead.
+/// Build plugins that take a project's version from git. Each pair has a phrase of the plugin's
+/// error, in lower case, and the variable that supplies the version instead.
 const FROM_GIT: [(&str, &str); 6] = [
     ("unable to detect version", "SETUPTOOLS_SCM_PRETEND_VERSION"),
     ("cannot find the version from scm", "PDM_BUILD_SCM_VERSION"),
@@ -55,12 +57,12 @@ const FROM_GIT: [(&str, &str); 6] = [
 ];
 
 /// Diagnoses a failure from the tail of an installer's output.
-pub(super) fn diagnose(wanted: &PackageRequest, output: &str) -> Failure {
+pub(super) fn diagnose(packages: &PackageRequest, output: &str) -> Failure {
     let lines = unwrap_lines(output);
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
-    let is_full =
+    let is_disk_full =
         |line: &&&str| DISK_FULL_ERRORS.iter().any(|phrase| line.to_lowercase().contains(phrase));
-    if let Some(line) = lines.iter().rev().find(is_full) {
+    if let Some(line) = lines.iter().rev().find(is_disk_full) {
         return Failure::node_error(for_display(&format!(
             "not enough disk space for packages: {}",
             reason(line)
@@ -75,66 +77,72 @@ pub(super) fn diagnose(wanted: &PackageRequest, output: &str) -> Failure {
     if let Some(line) = lines.iter().rev().find(is_network_error) {
         let prefixes = ["Failed to fetch: ", "Looking in indexes: "];
         let index = lines.iter().rev().find_map(|line| {
-            prefixes.iter().find_map(|prefix| Some(line.split_once(prefix)?.1.trim()))
+            let (_, url) = prefixes.iter().find_map(|prefix| line.split_once(prefix))?;
+            Some(url.trim())
         });
         let index = index.map_or(String::new(), |index| format!(" at {index}"));
-        let why = format!("the package index{index} {UNREACHABLE}: {}", reason(line));
-        return Failure::node_error(for_display(&why));
+        let message = format!("the package index{index} {UNREACHABLE}: {}", reason(line));
+        return Failure::node_error(for_display(&message));
     }
-    let why = for_display(&cause(&lines));
-    let fix = fix(wanted, &why, &lines).map_or(String::new(), |fix| format!("; {fix}"));
-    Failure::job_error(format!("{}: {why}{fix}", wanted.file))
+    let cause = for_display(&cause(&lines));
+    let fix = fix(packages, &cause, &lines).map_or(String::new(), |fix| format!("; {fix}"));
+    Failure::job_error(format!("{}: {cause}{fix}", packages.file))
 }
 
+/// Whether [`diagnose`] attributed a failure to an unreachable package index.
 pub(super) fn is_unreachable(failure: &Failure) -> bool {
     !failure.is_job_error && failure.why.contains(UNREACHABLE)
 }
 
 /// Whether a variable gives a project the version that it would take from git.
 pub(super) fn sets_version(name: &str) -> bool {
-    let mut names = FROM_GIT.iter().map(|(_, name)| *name).chain(["VCS_VERSIONING_PRETEND"]);
-    names.any(|prefix| name.starts_with(prefix))
+    let mut prefixes = FROM_GIT.iter().map(|(_, name)| *name).chain(["VCS_VERSIONING_PRETEND"]);
+    prefixes.any(|prefix| name.starts_with(prefix))
 }
 
 /// Whether pip or uv has warned that a package has no such extra.
 pub(super) fn lacks_extra(output: &str, extra: &str) -> bool {
     let prefixes = ["does not provide the extra ", "does not have an extra named "];
-    let mut named = output
+    let mut warnings = output
         .lines()
         .filter_map(|line| prefixes.iter().find_map(|prefix| line.split_once(prefix)));
-    named.any(|(_, name)| normalized(name.trim_matches(['\'', '`'])) == normalized(extra))
+    warnings.any(|(_, name)| normalized(name.trim_matches(['\'', '`'])) == normalized(extra))
 }
 
-/// Suggests a fix for a failure with the cause `why`.
-fn fix(wanted: &PackageRequest, why: &str, lines: &[&str]) -> Option<String> {
-    if let Some(build) = build_output(lines) {
-        let build = build.join("\n").to_lowercase();
-        let needs_git = ["git", "version control", "scm"].iter().any(|word| build.contains(word));
-        let found = FROM_GIT.iter().find(|(part, _)| needs_git && build.contains(part));
-        if let Some((_, name)) = found {
+/// Suggests a fix for a failure with this cause. `lines` is the installer's output.
+fn fix(packages: &PackageRequest, cause: &str, lines: &[&str]) -> Option<String> {
+    if let Some(build_log) = build_output(lines) {
+        let build_log = build_log.join("\n").to_lowercase();
+        let needs_git =
+            ["git", "version control", "scm"].iter().any(|word| build_log.contains(word));
+        let plugin = FROM_GIT.iter().find(|(phrase, _)| needs_git && build_log.contains(phrase));
+        if let Some((_, variable)) = plugin {
             return Some(format!(
                 "the package takes its version from git, but .git is not uploaded: add --env \
-                 {name}=$(git describe --tags --abbrev=0)"
+                 {variable}=$(git describe --tags --abbrev=0)"
             ));
         }
-        if build.contains("not a git repository") {
+        if build_log.contains("not a git repository") {
             return Some("the build runs git, but .git is not uploaded".into());
         }
-        return why.contains("No module named").then(|| {
+        return cause.contains("No module named").then(|| {
             "if the build imports another package, list that one in python.preinstall".into()
         });
     }
     let untrusted = lines.iter().find_map(|line| {
-        line.split_once("repository located at ")?.1.split_once(" is not a trusted")
+        let (_, rest) = line.split_once("repository located at ")?;
+        rest.split_once(" is not a trusted")
     });
     if let Some((host, _)) = untrusted {
         return Some(format!("pip ignores the http:// index at {host}: add --trusted-host {host}"));
     }
-    if !wanted.names_index && ["+cu", "+cpu", "+rocm"].iter().any(|local| why.contains(local)) {
+    if !packages.names_index
+        && ["+cu", "+cpu", "+rocm"].iter().any(|local_version| cause.contains(local_version))
+    {
         let fix = "versions with a + suffix are on a separate index: add it with --extra-index-url";
         return Some(fix.into());
     }
-    FIXES.iter().find(|(part, _)| why.contains(part)).map(|(_, fix)| (*fix).into())
+    FIXES.iter().find(|(phrase, _)| cause.contains(phrase)).map(|(_, fix)| (*fix).into())
 }
 
 /// The requirement for which pip found no versions: either none exist, or an index failed silently.
@@ -146,32 +154,33 @@ pub(super) fn package_without_versions(output: &str) -> Option<&str> {
 
 /// Redacts the credentials in all URLs of a text, whose readers may not be entitled to them.
 pub(super) fn redact_credentials(text: &str) -> String {
-    let mut out = String::new();
+    let mut redacted = String::new();
     let mut rest = text;
-    while let Some((before, after)) = rest.split_once("://") {
-        out += before;
-        out += "://";
-        let ends_host = |c: char| c.is_whitespace() || matches!(c, '/' | '"' | '\'' | '`');
-        let host = &after[..after.find(ends_host).unwrap_or(after.len())];
-        let credentials_len = host.rfind('@').unwrap_or(0);
-        out += if credentials_len > 0 { "****" } else { "" };
-        rest = &after[credentials_len..];
+    while let Some((up_to_scheme, after_scheme)) = rest.split_once("://") {
+        redacted += up_to_scheme;
+        redacted += "://";
+        let ends_authority = |c: char| c.is_whitespace() || matches!(c, '/' | '"' | '\'' | '`');
+        let authority =
+            &after_scheme[..after_scheme.find(ends_authority).unwrap_or(after_scheme.len())];
+        let credentials_len = authority.rfind('@').unwrap_or(0);
+        redacted += if credentials_len > 0 { "****" } else { "" };
+        rest = &after_scheme[credentials_len..];
     }
-    out + rest
+    redacted + rest
 }
 
 /// Splits output into lines, and rejoins those that uv wrapped in its tree of causes.
 fn unwrap_lines(output: &str) -> Vec<String> {
     let mut lines = Vec::<String>::new();
-    let mut in_cause_tree = false;
+    let mut is_in_cause_tree = false;
     for line in output.lines().map(str::trim_end) {
         let text = line.trim_start_matches([' ', '│']);
         let starts_cause = text.starts_with(['×', '├', '╰']) || text.starts_with("help: ");
-        match lines.last_mut().filter(|_| in_cause_tree && !starts_cause && !text.is_empty()) {
-            Some(last) => *last += &format!(" {text}"),
+        match lines.last_mut().filter(|_| is_in_cause_tree && !starts_cause && !text.is_empty()) {
+            Some(last_line) => *last_line += &format!(" {text}"),
             None => {
                 // pip's arrow introduces the output of a build, whose lines must stay separate.
-                in_cause_tree = starts_cause && !text.contains("─>");
+                is_in_cause_tree = starts_cause && !text.contains("─>");
                 lines.push(line.into());
             }
         }
@@ -179,23 +188,23 @@ fn unwrap_lines(output: &str) -> Vec<String> {
     lines
 }
 
-/// The part of a line that says why a connection failed.
+/// The part of a line that gives the cause of a network or disk error.
 fn reason(line: &str) -> &str {
     let line = strip_decoration(line.trim_start_matches("WARNING: "));
-    // pip shows the error of its library, with the address of an object.
+    // pip prints its library's exception, in which the cause follows a Python object's `<repr>`.
     match line.rsplit_once(">: ") {
         Some((_, rest)) => rest.trim_end_matches(|c: char| c != '\'').trim_end_matches(['\'', ')']),
         None => line,
     }
 }
 
-/// The line that names the cause.
+/// Extracts the cause of a failure from the installer's output, as one line.
 fn cause(lines: &[&str]) -> String {
-    if let Some(inner) = build_output(lines).and_then(error_of_build) {
+    if let Some(build_error) = build_output(lines).and_then(error_of_build) {
         let name = package(lines).unwrap_or("a package");
-        return format!("{name} cannot be built: {}", strip_decoration(inner));
+        return format!("{name} cannot be built: {}", strip_decoration(build_error));
     }
-    // What follows these headings explains them, up to pip's general advice.
+    // The explanation follows one of these headings, and ends where pip's general advice starts.
     let headings = ["The conflict is caused by:", "Could not solve for", "PackagesNotFoundError"];
     if let Some(start) =
         lines.iter().position(|line| headings.iter().any(|heading| line.contains(heading)))
@@ -203,27 +212,27 @@ fn cause(lines: &[&str]) -> String {
         let terminators = ["To fix this", "Current channels", "critical "];
         let parts = lines[start..]
             .iter()
-            .take_while(|line| !terminators.iter().any(|end| line.starts_with(end)));
+            .take_while(|line| !terminators.iter().any(|terminator| line.starts_with(terminator)));
         let words = parts.flat_map(|line| strip_decoration(line).split_whitespace());
         return words.collect::<Vec<_>>().join(" ");
     }
-    // pip and uv only report the exit code of git.
+    // pip and uv report only git's exit code, so quote git's own message.
     if let Some(line) = lines.iter().rev().find(|line| line.trim_start().starts_with("fatal: ")) {
         return format!("git: {}", line.trim());
     }
     let prefixes = ["ERROR: ", "critical libmamba "];
-    let error =
+    let error_message =
         |line: &&str| prefixes.iter().find_map(|prefix| Some(line.strip_prefix(prefix)?.into()));
-    if let Some(error) = lines.iter().rev().find_map(error) {
+    if let Some(error) = lines.iter().rev().find_map(error_message) {
         return error;
     }
     // uv prints the failed step, and then its causes.
     let starts_error =
         |line: &&str| line.starts_with("error: ") || line.trim_start().starts_with('×');
     let Some(start) = lines.iter().rposition(starts_error) else {
-        let last = lines.iter().rev().map(|line| line.trim()).find(|line| !line.is_empty());
-        return last.map_or("the installer failed without any output".into(), |last| {
-            format!("the installer failed, and its last line was: {last}")
+        let last_line = lines.iter().rev().map(|line| line.trim()).find(|line| !line.is_empty());
+        return last_line.map_or("the installer failed without any output".into(), |last_line| {
+            format!("the installer failed, and its last line was: {last_line}")
         });
     };
     // A `help:` line after the causes only explains why the package was needed.
@@ -232,10 +241,11 @@ fn cause(lines: &[&str]) -> String {
         .iter()
         .map(|line| strip_decoration(line).trim_end_matches(':'))
         .filter(is_cause);
-    parts.take(4).collect::<Vec<_>>().join(": ")
+    parts.take(UV_ERROR_LINES_MAX).collect::<Vec<_>>().join(": ")
 }
 
-/// The output of a build that failed: pip frames it, and uv shows it below a heading.
+/// The output of a build that failed. pip prints it between two marker lines, and uv below a
+/// heading.
 fn build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
     let ends_with = |suffix: &'static str| move |line: &&str| line.trim().ends_with(suffix);
     if let Some(end) = lines.iter().position(ends_with("[end of output]")) {
@@ -243,25 +253,29 @@ fn build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
         return Some(&lines[start.map_or(0, |index| index + 1)..end]);
     }
     let is_git_failure = lines.iter().any(|line| line.contains("Git operation failed"));
-    let heading = |line: &&str| ends_with("[stderr]")(line) || ends_with("[stdout]")(line);
-    let rest = &lines[lines.iter().position(heading).filter(|_| !is_git_failure)? + 1..];
+    let is_heading = |line: &&str| ends_with("[stderr]")(line) || ends_with("[stdout]")(line);
+    let heading_index = lines.iter().position(is_heading).filter(|_| !is_git_failure)?;
+    let rest = &lines[heading_index + 1..];
     let is_advice =
         |line: &&str| ["hint:", "help:"].iter().any(|prefix| line.trim().starts_with(prefix));
     Some(&rest[..rest.iter().position(is_advice).unwrap_or(rest.len())])
 }
 
-/// The first error of a compiler, else the last exception or error, else the last line. Advice
-/// often follows the exception.
+/// The line of a build's output that names the error: the first compiler error, else the last
+/// exception or error, else the last line. The last line is the worst choice, since advice often
+/// follows an exception.
 fn error_of_build<'a>(lines: &[&'a str]) -> Option<&'a str> {
     let is_compiler_error =
         |line: &&str| line.contains(": fatal error: ") || line.contains(": error: ");
     let is_error = |line: &&str| {
-        let first = line.split_whitespace().next().unwrap_or_default();
-        first == "error:" || first.ends_with("Error:") || first.ends_with("Exception:")
+        let first_word = line.split_whitespace().next().unwrap_or_default();
+        first_word == "error:"
+            || first_word.ends_with("Error:")
+            || first_word.ends_with("Exception:")
     };
     let each_line = || lines.iter().copied();
-    let last = || each_line().rfind(|line| !strip_decoration(line).is_empty());
-    each_line().find(is_compiler_error).or_else(|| each_line().rfind(is_error)).or_else(last)
+    let last_line = || each_line().rfind(|line| !strip_decoration(line).is_empty());
+    each_line().find(is_compiler_error).or_else(|| each_line().rfind(is_error)).or_else(last_line)
 }
 
 /// The package that the installer processed last.
@@ -290,12 +304,12 @@ fn strip_decoration(line: &str) -> &str {
 /// Prepares a text for display: redacts credentials, drops control characters and truncates it.
 fn for_display(text: &str) -> String {
     let text = redact_credentials(text);
-    let mut shown: String =
+    let mut displayed: String =
         text.chars().filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect();
     if text.chars().count() > MESSAGE_CHARS_MAX {
-        shown.push_str("...");
+        displayed.push_str("...");
     }
-    shown
+    displayed
 }
 
 #[cfg(test)]
@@ -306,10 +320,9 @@ mod tests {
         super::diagnose(&PackageRequest { file: file.into(), ..PackageRequest::default() }, output)
     }
 
-    /// Pairs of installer output and the expected message.
     #[test]
     fn the_cause_is_reported_in_one_line() {
-        for (output, why) in [
+        for (output, expected) in [
             (
                 "Collecting six==1.16.0\n\
                  ERROR: Could not find a version that satisfies the requirement torhc==2.1 (from \
@@ -358,26 +371,29 @@ mod tests {
             ("", "r.txt: the installer failed without any output"),
         ] {
             let failure = diagnose("r.txt", output);
-            assert!(failure.is_job_error && failure.why.starts_with(why), "{failure:?}");
+            assert!(failure.is_job_error && failure.why.starts_with(expected), "{failure:?}");
         }
     }
 
     #[test]
     fn the_real_error_is_quoted_and_not_the_lines_around_it() {
-        let scm = "   LookupError: setuptools-scm was unable to detect version for /c.\n\n   \
+        let scm_error = "   LookupError: setuptools-scm was unable to detect version for /c.\n\n   \
                    Alternatively, set the version in the environment\n";
-        let no_git = "cannot be built: LookupError: setuptools-scm was unable to detect version \
-                      for /c.; the package takes its version from \
-             git, but .git is not uploaded: add --env \
-                      SETUPTOOLS_SCM_PRETEND_VERSION=";
-        for (output, why) in [
+        let missing_git_message = "cannot be built: LookupError: setuptools-scm was unable to \
+            detect version for /c.; the package takes its version from git, but .git is not \
+            uploaded: add --env SETUPTOOLS_SCM_PRETEND_VERSION=";
+        for (output, expected) in [
             (
-                &*format!("Obtaining file:///c\n ╰─> [3 lines of output]\n{scm} [end of output]"),
-                no_git,
+                &*format!(
+                    "Obtaining file:///c\n ╰─> [3 lines of output]\n{scm_error} [end of output]"
+                ),
+                missing_git_message,
             ),
             (
-                &*format!("error: Failed to build `a @ file:///c`\n\n [stderr]\n{scm}hint: a"),
-                no_git,
+                &*format!(
+                    "error: Failed to build `a @ file:///c`\n\n [stderr]\n{scm_error}hint: a"
+                ),
+                missing_git_message,
             ),
             (
                 "error: Failed to build `a==1`\n\n [stderr]\n a.c:1:10: fatal error: Python.h: No \
@@ -402,13 +418,13 @@ mod tests {
             ("Using Python 3.11.2\n", "the installer failed, and its last line was: Using Python"),
         ] {
             let failure = diagnose("r.txt", output);
-            assert!(failure.is_job_error && failure.why.contains(why), "{failure:?}");
+            assert!(failure.is_job_error && failure.why.contains(expected), "{failure:?}");
         }
     }
 
     #[test]
     fn an_unreachable_index_is_not_the_jobs_fault() {
-        for (output, why) in [
+        for (output, expected) in [
             (
                 "Looking in indexes: http://own/simple\nWARNING: Retrying (Retry(total=0, x)) \
                  after connection broken by 'NewConnectionError('<HTTPConnection object at 0x7ff>: \
@@ -429,15 +445,18 @@ mod tests {
             ),
         ] {
             let failure = diagnose("r.txt", output);
-            let prefix = format!("the package index {why}");
-            assert!(!failure.is_job_error && failure.why.starts_with(&prefix), "{failure:?}");
+            let expected_prefix = format!("the package index {expected}");
+            assert!(
+                !failure.is_job_error && failure.why.starts_with(&expected_prefix),
+                "{failure:?}"
+            );
         }
     }
 
-    /// As uv 0.5 and 0.13 and pip 23 write it.
+    /// The outputs are from uv 0.5, uv 0.13 and pip 23.
     #[test]
     fn an_interrupted_download_is_not_the_jobs_fault() {
-        for (output, why) in [
+        for (output, expected) in [
             (
                 "  × Failed to download `a @ http://own/a.whl`\n  ├─▶ an upstream reader returned \
                  an error: Failed to download distribution\n  │   due to network timeout. Try \
@@ -470,7 +489,7 @@ mod tests {
             ),
         ] {
             let failure = diagnose("r.txt", output);
-            assert!(!failure.is_job_error && failure.why.contains(why), "{failure:?}");
+            assert!(!failure.is_job_error && failure.why.contains(expected), "{failure:?}");
         }
     }
 

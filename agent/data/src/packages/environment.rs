@@ -1,8 +1,9 @@
 //! Finds the cached environment that has a job's dependencies, or creates it.
 //!
-//! What a local project depends on is known only after it was built, since `setup.py` may compute
-//! it. So the first key ignores the job's code, and each environment records what its projects
-//! required. If the job's projects now require something else, that leads to the next key.
+//! The dependencies of a local project are known only after it was built, since `setup.py` may
+//! compute them. So the first cache key ignores the job's code, and each environment records the
+//! requirements of its projects. If the job's projects now have other requirements, these are
+//! hashed into the next key to try.
 
 use super::installer::{InstallDirs, Installer};
 use super::overlay::{self, Overlay, Project};
@@ -15,9 +16,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::cache::{Entry, ResponseWriter, key};
 
-/// The cache entry that holds the installers' downloads, which all environments share.
+/// The key of the cache entry that holds the installers' downloads, which all environments share.
 const DOWNLOADS: &str = "downloads";
-/// The name of the file with the [`Record`], in the cache entry of an environment.
+/// The name of the file with the [`EnvironmentRecord`], in the cache entry of an environment.
 const RECORD: &str = "record";
 /// How many keys are tried before the key that covers all of the job's code.
 const KEYS_MAX: usize = 3;
@@ -25,7 +26,7 @@ const KEYS_MAX: usize = 3;
 /// Prepares the environment of one job.
 pub(super) struct Builder<'a> {
     pub(super) order: &'a EnvironmentRequest,
-    /// Installs the job's file.
+    /// Installs the packages in the job's package file.
     pub(super) main: Installer<'a>,
     /// Installs `python.preinstall`.
     pub(super) preinstall: Option<Installer<'a>>,
@@ -50,7 +51,7 @@ struct Record {
     warnings: Vec<String>,
 }
 
-/// The job's state, which is kept while different keys are tried.
+/// The state that one job keeps while it tries different cache keys.
 struct JobState<'a> {
     overlay: Overlay,
     cache: &'a Path,
@@ -61,131 +62,150 @@ struct JobState<'a> {
 
 impl Builder<'_> {
     /// Finds or creates the environment. Adds the key of each environment that it tries to
-    /// `answer`; the last key is the job's.
-    pub(super) fn prepare(&self, answer: &mut ResponseWriter) -> Result<ReadyEnvironment, Failure> {
+    /// `response`; the job uses the last one.
+    pub(super) fn prepare(
+        &self,
+        response: &mut ResponseWriter,
+    ) -> Result<ReadyEnvironment, Failure> {
         let cache = Path::new(&self.order.cache);
         let overlay = Overlay::beside(&self.main.wanted.code);
-        let mut job = JobState { overlay, cache, snapshot: None, warnings: Vec::new() };
+        let mut state = JobState { overlay, cache, snapshot: None, warnings: Vec::new() };
         let mut cache_key = self.first_key();
-        let mut tried = 0;
+        let mut try_count = 0;
         loop {
-            tried += 1;
+            try_count += 1;
             let on_wait =
                 || println!("waiting for another job that is creating the same environment");
             let entry = Entry::lock(cache, &cache_key, on_wait).map_err(Failure::at(cache))?;
-            answer.add(&cache_key).map_err(Failure::at(cache))?;
-            let path = entry.path().to_path_buf();
-            let (record, required) = if entry.is_complete() {
-                entry.touch().map_err(Failure::at(&path))?;
-                // The answer now protects the entry from eviction. Unlock it, so that other jobs
+            response.add(&cache_key).map_err(Failure::at(cache))?;
+            let entry_path = entry.path().to_path_buf();
+            let (record, job_requirements) = if entry.is_complete() {
+                entry.touch().map_err(Failure::at(&entry_path))?;
+                // The response now protects the entry from eviction. Unlock it, so that other jobs
                 // need not wait for this job's build.
                 drop(entry);
-                let record = Record::read(&path)?;
-                let required = self.fill_overlay(&mut job, &path, &record.projects)?;
-                (record, required)
+                let record = Record::read(&entry_path)?;
+                let job_requirements =
+                    self.fill_overlay(&mut state, &entry_path, &record.projects)?;
+                (record, job_requirements)
             } else {
-                let record = self.create(&mut job, &entry)?;
-                let required = record.requirements.clone();
-                (record, required)
+                let record = self.create(&mut state, &entry)?;
+                let job_requirements = record.requirements.clone();
+                (record, job_requirements)
             };
-            if required == record.requirements || tried > KEYS_MAX {
-                let mut warnings = [record.warnings, job.warnings].concat();
+            if job_requirements == record.requirements || try_count > KEYS_MAX {
+                let mut warnings = [record.warnings, state.warnings].concat();
                 warnings.dedup();
-                return Ok(ReadyEnvironment { directory: path.join(ENVIRONMENT), warnings });
+                return Ok(ReadyEnvironment { directory: entry_path.join(ENVIRONMENT), warnings });
             }
             println!(
                 "the dependencies of the job's local projects have changed since the last job"
             );
-            let tree: &[u8] = if tried == KEYS_MAX { &self.order.code_hash } else { &[] };
-            cache_key = key([cache_key.as_bytes(), required.as_bytes(), tree]);
+            let code_hash: &[u8] = if try_count == KEYS_MAX { &self.order.code_hash } else { &[] };
+            cache_key = key([cache_key.as_bytes(), job_requirements.as_bytes(), code_hash]);
         }
     }
 
     fn first_key(&self) -> String {
-        let preinstall = self.preinstall.iter().flat_map(Installer::key_parts);
+        let preinstall_key_parts = self.preinstall.iter().flat_map(Installer::key_parts);
         let options = format!("{:?}", self.order.options);
-        let key_parts: Vec<String> = self.main.key_parts().into_iter().chain(preinstall).collect();
+        let key_parts: Vec<String> =
+            self.main.key_parts().into_iter().chain(preinstall_key_parts).collect();
         // Preinstalled projects are copied into the environment.
-        let has_copies =
-            self.preinstall.iter().any(|preinstall| !preinstall.wanted.projects.is_empty());
-        let tree: &[u8] = if has_copies { &self.order.code_hash } else { &[] };
-        key(key_parts.iter().map(String::as_bytes).chain([options.as_bytes(), tree]))
+        let has_copied_projects =
+            self.preinstall.iter().any(|installer| !installer.wanted.projects.is_empty());
+        let code_hash: &[u8] = if has_copied_projects { &self.order.code_hash } else { &[] };
+        key(key_parts.iter().map(String::as_bytes).chain([options.as_bytes(), code_hash]))
     }
 
-    /// Installs everything as the installer normally would, so that extras, sources and conflicts
-    /// behave as usual. Then moves the local projects to the overlay.
-    fn create(&self, job: &mut JobState<'_>, entry: &Entry) -> Result<Record, Failure> {
-        let failed = Failure::at(entry.path());
-        entry.clear().map_err(&failed)?;
-        let wanted = self.main.wanted;
-        job.snapshot.get_or_insert_with(|| Snapshot::of(&wanted.code));
+    /// Creates an environment in `entry`. Installs everything as the installer normally would, so
+    /// that extras, sources and conflicts behave as usual. Then moves the local projects to the
+    /// overlay.
+    fn create(&self, state: &mut JobState<'_>, entry: &Entry) -> Result<Record, Failure> {
+        let write_failure = Failure::at(entry.path());
+        entry.clear().map_err(&write_failure)?;
+        let packages = self.main.wanted;
+        state.snapshot.get_or_insert_with(|| Snapshot::of(&packages.code));
         let directory = entry.path().join(ENVIRONMENT);
-        let downloads = share_downloads(job.cache)?;
+        let downloads = share_downloads(state.cache)?;
         let dirs = InstallDirs { entry: entry.path(), downloads: downloads.path() };
         let mut record = Record::default();
         self.main.create(dirs)?;
-        if let Some(preinstall) = &self.preinstall {
-            record.warnings.extend(preinstall.install(dirs, &[])?);
+        if let Some(installer) = &self.preinstall {
+            record.warnings.extend(installer.install(dirs, &[])?);
         }
-        let before = overlay::distributions(&directory);
-        record.warnings.extend(self.main.install(dirs, &before)?);
+        let preinstalled = overlay::distributions(&directory);
+        record.warnings.extend(self.main.install(dirs, &preinstalled)?);
         if self.preinstall.is_some() {
             record
                 .warnings
-                .extend(replacement_warning(&before, &overlay::distributions(&directory)));
+                .extend(replacement_warning(&preinstalled, &overlay::distributions(&directory)));
         }
-        let copies = self.preinstall.iter().flat_map(|preinstall| &preinstall.wanted.projects);
-        let copies: Vec<&Path> = copies.map(|copy| Path::new(&copy.path)).collect();
-        let discovered = overlay::installed_from(&wanted.code, &directory).into_iter();
-        let discovered = discovered.filter(|project| !copies.contains(&Path::new(&project.path)));
-        record.projects = overlay::merged(&wanted.projects, discovered);
-        record.requirements = self.fill_overlay(job, entry.path(), &record.projects)?;
+        let copied_projects =
+            self.preinstall.iter().flat_map(|installer| &installer.wanted.projects);
+        let copied_projects: Vec<&Path> =
+            copied_projects.map(|project| Path::new(&project.path)).collect();
+        let discovered = overlay::installed_from(&packages.code, &directory).into_iter();
+        let discovered =
+            discovered.filter(|project| !copied_projects.contains(&Path::new(&project.path)));
+        record.projects = overlay::merged(&packages.projects, discovered);
+        record.requirements = self.fill_overlay(state, entry.path(), &record.projects)?;
         if !record.projects.is_empty() {
-            self.main.uninstall(dirs, &job.overlay.names())?;
-            overlay::add_hook(&directory).map_err(&failed)?;
+            self.main.uninstall(dirs, &state.overlay.names())?;
+            overlay::add_hook(&directory).map_err(&write_failure)?;
         }
         let bytes = minicbor::to_vec(&record).expect("writing to memory does not fail");
-        fs::write(entry.path().join(RECORD), bytes).map_err(&failed)?;
-        make_read_only(&directory).and_then(|()| entry.finish()).map_err(&failed)?;
+        fs::write(entry.path().join(RECORD), bytes).map_err(&write_failure)?;
+        make_read_only(&directory).and_then(|()| entry.finish()).map_err(&write_failure)?;
         Ok(record)
     }
 
-    /// Installs the local projects into the job's overlay, and returns their requirements.
+    /// Installs the local projects into the job's overlay, from a cached snapshot if there is one.
+    /// Returns their requirements.
     fn fill_overlay(
         &self,
-        job: &mut JobState<'_>,
-        environment: &Path,
+        state: &mut JobState<'_>,
+        environment_entry: &Path,
         projects: &[Project],
     ) -> Result<String, Failure> {
-        let code = &self.main.wanted.code;
-        job.overlay.clear().map_err(Failure::at(job.overlay.path()))?;
+        let code_directory = &self.main.wanted.code;
+        state.overlay.clear().map_err(Failure::at(state.overlay.path()))?;
         if projects.is_empty() {
             return Ok(String::new());
         }
-        if let Some(missing) = projects.iter().find(|project| !code.join(&project.path).is_dir()) {
+        if let Some(missing) =
+            projects.iter().find(|project| !code_directory.join(&project.path).is_dir())
+        {
+            // This text differs from the recorded requirements, so the caller tries the next key.
             return Ok(format!("without {}", missing.path));
         }
-        let versions = self.main.version_variables();
-        let cache_key =
-            key([environment.as_os_str().as_encoded_bytes(), &self.order.code_hash, &versions]);
+        let version_variables = self.main.version_variables();
+        let cache_key = key([
+            environment_entry.as_os_str().as_encoded_bytes(),
+            &self.order.code_hash,
+            &version_variables,
+        ]);
         let on_wait = || println!("waiting for another job that is building the same code");
-        let entry = Entry::lock(job.cache, &cache_key, on_wait).map_err(Failure::at(job.cache))?;
-        let failed = Failure::at(entry.path());
+        let entry =
+            Entry::lock(state.cache, &cache_key, on_wait).map_err(Failure::at(state.cache))?;
+        let write_failure = Failure::at(entry.path());
         if entry.is_complete() {
-            Snapshot::restore(entry.path(), code).and_then(|()| entry.touch()).map_err(failed)?;
-            return Ok(job.overlay.requirements(projects));
+            Snapshot::restore(entry.path(), code_directory)
+                .and_then(|()| entry.touch())
+                .map_err(write_failure)?;
+            return Ok(state.overlay.requirements(projects));
         }
-        entry.clear().map_err(&failed)?;
-        let snapshot = job.snapshot.get_or_insert_with(|| Snapshot::of(code));
-        let downloads = share_downloads(job.cache)?;
-        let dirs = InstallDirs { entry: environment, downloads: downloads.path() };
-        job.overlay.create().map_err(Failure::at(job.overlay.path()))?;
-        job.warnings.extend(self.main.install_projects(dirs, projects, job.overlay.path())?);
-        job.overlay.link_eggs().map_err(Failure::at(job.overlay.path()))?;
-        if snapshot.save(job.overlay.path(), entry.path()).map_err(&failed)? {
-            entry.finish().map_err(&failed)?;
+        entry.clear().map_err(&write_failure)?;
+        let snapshot = state.snapshot.get_or_insert_with(|| Snapshot::of(code_directory));
+        let downloads = share_downloads(state.cache)?;
+        let dirs = InstallDirs { entry: environment_entry, downloads: downloads.path() };
+        state.overlay.create().map_err(Failure::at(state.overlay.path()))?;
+        state.warnings.extend(self.main.install_projects(dirs, projects, state.overlay.path())?);
+        state.overlay.link_eggs().map_err(Failure::at(state.overlay.path()))?;
+        if snapshot.save(state.overlay.path(), entry.path()).map_err(&write_failure)? {
+            entry.finish().map_err(&write_failure)?;
         }
-        Ok(job.overlay.requirements(projects))
+        Ok(state.overlay.requirements(projects))
     }
 }
 
@@ -194,25 +214,26 @@ impl Record {
         let bytes = fs::read(entry.join(RECORD)).map_err(|error| error.to_string());
         let record =
             bytes.and_then(|bytes| minicbor::decode(&bytes).map_err(|error| error.to_string()));
-        record.map_err(|why| {
+        record.map_err(|reason| {
             let entry = entry.display();
             Failure::node_error(format!(
-                "the cached environment {entry} is corrupt: {why}; delete that directory"
+                "the cached environment {entry} is corrupt: {reason}; delete that directory"
             ))
         })
     }
 }
 
+/// Takes a shared lock on the cache entry with the downloads, and marks the entry as used.
 fn share_downloads(cache: &Path) -> Result<Entry, Failure> {
     let downloads = Entry::lock_shared(cache, DOWNLOADS).map_err(Failure::at(cache))?;
     downloads.touch().map_err(Failure::at(cache))?;
     Ok(downloads)
 }
 
-/// Returns a warning if the main step replaced a preinstalled package, which other packages were
-/// built against.
-fn replacement_warning(before: &[String], after: &[String]) -> Option<String> {
-    let removed = before.iter().filter(|name| !after.contains(name)).map(String::as_str);
+/// Returns a warning if the main installation replaced a preinstalled package, which other packages
+/// were built against.
+fn replacement_warning(preinstalled: &[String], installed: &[String]) -> Option<String> {
+    let removed = preinstalled.iter().filter(|name| !installed.contains(name)).map(String::as_str);
     let removed = removed.collect::<Vec<_>>().join(", ");
     (!removed.is_empty()).then(|| {
         format!(
@@ -225,9 +246,9 @@ fn replacement_warning(before: &[String], after: &[String]) -> Option<String> {
 /// Prevents accidental installs into an environment that other jobs use too. Modules can still be
 /// compiled on their first import.
 fn make_read_only(environment: &Path) -> io::Result<()> {
-    for packages in overlay::site_directories(environment) {
-        fs::create_dir_all(packages.join("__pycache__"))?;
-        fs::set_permissions(packages, Permissions::from_mode(0o555))?;
+    for site_packages in overlay::site_directories(environment) {
+        fs::create_dir_all(site_packages.join("__pycache__"))?;
+        fs::set_permissions(site_packages, Permissions::from_mode(0o555))?;
     }
     Ok(())
 }
@@ -239,9 +260,10 @@ mod tests {
     #[test]
     fn replacing_a_preinstalled_package_is_reported() {
         let names = |names: [&str; 2]| names.map(String::from);
-        let before = names(["ninja-1.0", "torch-2.7"]);
-        assert_eq!(replacement_warning(&before, &before), None);
-        let warning = replacement_warning(&before, &names(["ninja-1.0", "torch-2.6"])).unwrap();
+        let preinstalled = names(["ninja-1.0", "torch-2.7"]);
+        assert_eq!(replacement_warning(&preinstalled, &preinstalled), None);
+        let warning =
+            replacement_warning(&preinstalled, &names(["ninja-1.0", "torch-2.6"])).unwrap();
         assert!(warning.starts_with("packages were built against torch-2.7, "), "{warning}");
     }
 }

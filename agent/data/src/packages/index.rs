@@ -22,6 +22,7 @@ const EQUIVALENT_SETTINGS: [(&str, &str, &str); 5] = [
 /// Variables by which a job replaces the node's index.
 const INDEX_OVERRIDES: [&str; 4] =
     ["PIP_INDEX_URL", NO_INDEX, UV_INDEX_OVERRIDES[0], UV_INDEX_OVERRIDES[1]];
+/// The variables by which a job replaces the index of uv.
 const UV_INDEX_OVERRIDES: [&str; 2] = ["UV_INDEX_URL", "UV_DEFAULT_INDEX"];
 const NO_INDEX: &str = "PIP_NO_INDEX";
 /// Variables that make uv trust the system's certificates instead of its bundled ones. Older
@@ -36,15 +37,15 @@ const EXTRA_INDEXES: [&str; 3] = ["PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL", "
 /// wheels is used together with an index that the job names.
 pub(super) fn add_settings(
     settings: &Settings,
-    wanted: &PackageRequest,
+    packages: &PackageRequest,
     variables: &mut Variables,
 ) -> bool {
-    let mut add = |name: &str, value: &str| {
+    let mut set_default = |name: &str, value: &str| {
         variables.entry(name.into()).or_insert_with(|| value.into());
     };
     if let Some(ca) = &settings.ca {
-        add("PIP_CERT", ca);
-        add("SSL_CERT_FILE", ca);
+        set_default("PIP_CERT", ca);
+        set_default("SSL_CERT_FILE", ca);
     }
     let has_job_index = INDEX_OVERRIDES.iter().any(|name| variables.contains_key(*name));
     let Some(index) = settings.index.as_ref().filter(|_| !has_job_index) else { return false };
@@ -56,23 +57,23 @@ pub(super) fn add_settings(
     if let Some(links) = variables.get_mut("UV_FIND_LINKS") {
         *links = format!("{links},{index}");
     }
-    let names_index =
-        wanted.names_index || EXTRA_INDEXES.iter().any(|name| variables.contains_key(*name));
+    let job_names_index =
+        packages.names_index || EXTRA_INDEXES.iter().any(|name| variables.contains_key(*name));
     // `--no-index` would also disable the job's index, so the directory replaces only the default.
-    if names_index {
+    if job_names_index {
         variables.insert("PIP_INDEX_URL".into(), local::file_url(Path::new(index)));
     } else {
         variables.insert(NO_INDEX.into(), "1".into());
     }
-    names_index
+    job_names_index
 }
 
 /// Passes the job's uv indexes to pip, and lets pip use the node's index even if it has no TLS.
 pub(super) fn configure_pip(settings: &Settings, variables: &mut Variables) {
     let equivalents = UV_INDEX_OVERRIDES
-        .map(|uv_variable| (INDEX_OVERRIDES[0], uv_variable))
+        .map(|uv_variable| ("PIP_INDEX_URL", uv_variable))
         .into_iter()
-        .chain([(EXTRA_INDEXES[0], EXTRA_INDEXES[1])]);
+        .chain([("PIP_EXTRA_INDEX_URL", "UV_EXTRA_INDEX_URL")]);
     for (pip_variable, uv_variable) in equivalents {
         if let Some(value) = variables.get(uv_variable).cloned() {
             variables.entry(pip_variable.into()).or_insert(value);
@@ -86,38 +87,46 @@ pub(super) fn configure_pip(settings: &Settings, variables: &mut Variables) {
 
 /// Expands each `${NAME}` in a text, as installers do.
 pub(super) fn expanded(text: &str, variables: &Variables) -> String {
-    let named = variables.iter().filter(|_| text.contains("${"));
-    named.fold(text.into(), |text, (name, value)| text.replace(&format!("${{{name}}}"), value))
+    if !text.contains("${") {
+        return text.into();
+    }
+    variables
+        .iter()
+        .fold(text.into(), |text, (name, value)| text.replace(&format!("${{{name}}}"), value))
 }
 
-fn append(variables: &mut Variables, name: &str, word: &str) {
+/// Appends an item to a variable that holds a space-separated list.
+fn append(variables: &mut Variables, name: &str, item: &str) {
     let value = variables.entry(name.into()).or_default();
-    *value = format!("{value} {word}").trim_start().into();
+    *value = format!("{value} {item}").trim_start().into();
 }
 
-/// Translates pip's settings into uv's variables. Returns whether uv must use no index.
+/// Translates pip's settings, from its variables and from `pip_config`, into uv's variables.
+/// Returns whether uv must run with `--no-index`.
 pub(super) fn configure_uv(
-    wanted: &PackageRequest,
-    configured: &Variables,
+    packages: &PackageRequest,
+    pip_config: &Variables,
     variables: &mut Variables,
 ) -> bool {
     let has_job_index = UV_INDEX_OVERRIDES.iter().any(|name| variables.contains_key(*name));
-    for (name, pip_variable, uv_variable) in EQUIVALENT_SETTINGS {
-        let is_index = name.ends_with("index-url");
-        // With uv, these variables would override a file's index; with pip, the file overrides
-        // them.
+    for (config_key, pip_variable, uv_variable) in EQUIVALENT_SETTINGS {
+        let is_index = config_key.ends_with("index-url");
+        // If the package file sets the index, pip prefers that to its variables. uv prefers its
+        // variables, so they must stay unset.
         if variables.contains_key(uv_variable)
-            || is_index && (has_job_index || wanted.replaces_index)
+            || is_index && (has_job_index || packages.replaces_index)
         {
             continue;
         }
-        if let Some(value) = variables.get(pip_variable).or_else(|| configured.get(name)).cloned() {
+        if let Some(value) =
+            variables.get(pip_variable).or_else(|| pip_config.get(config_key)).cloned()
+        {
             let separator = if uv_variable == "UV_FIND_LINKS" { "," } else { " " };
-            let words: Vec<&str> = value.split_whitespace().collect();
-            variables.insert(uv_variable.into(), words.join(separator));
+            let items: Vec<&str> = value.split_whitespace().collect();
+            variables.insert(uv_variable.into(), items.join(separator));
         }
     }
-    if matches!(wanted.form, Form::Requirements | Form::Preinstall) {
+    if matches!(packages.form, Form::Requirements | Form::Preinstall) {
         // pip picks the best version across all indexes. uv must do the same, so that nodes with
         // either tool build the same environment.
         variables.entry("UV_INDEX_STRATEGY".into()).or_insert_with(|| "unsafe-best-match".into());
@@ -126,7 +135,7 @@ pub(super) fn configure_uv(
         variables.extend(SYSTEM_TRUST.map(|name| (name.into(), "1".into())));
     }
     let no_index =
-        variables.get(NO_INDEX).or_else(|| configured.get("no-index").filter(|_| !has_job_index));
+        variables.get(NO_INDEX).or_else(|| pip_config.get("no-index").filter(|_| !has_job_index));
     no_index.is_some_and(|value| matches!(&*value.to_lowercase(), "1" | "true" | "yes" | "on"))
 }
 
@@ -201,61 +210,68 @@ mod tests {
     fn job_variables_override_node_settings() {
         let settings =
             Settings { index: Some("https://own/simple".into()), ca: Some("/ca".into()) };
-        let mut unset = Variables::new();
-        add_settings(&settings, &requirements_file(), &mut unset);
+        let mut without_overrides = Variables::new();
+        add_settings(&settings, &requirements_file(), &mut without_overrides);
         let expected = [
             ("PIP_CERT", "/ca"),
             ("PIP_INDEX_URL", "https://own/simple"),
             ("SSL_CERT_FILE", "/ca"),
         ];
-        assert_eq!(unset, variables(&expected));
+        assert_eq!(without_overrides, variables(&expected));
         for name in INDEX_OVERRIDES {
-            let mut job = variables(&[
+            let mut job_variables = variables(&[
                 (name, "https://job/simple"),
                 ("PIP_CERT", "/job"),
                 ("SSL_CERT_FILE", ""),
             ]);
-            let before = job.clone();
-            add_settings(&settings, &requirements_file(), &mut job);
-            assert_eq!(job, before);
+            let original = job_variables.clone();
+            add_settings(&settings, &requirements_file(), &mut job_variables);
+            assert_eq!(job_variables, original);
         }
     }
 
     #[test]
     fn a_wheel_directory_replaces_the_default_index() {
         let settings = Settings { index: Some("/srv/wheels".into()), ca: None };
-        let mut job = Variables::new();
-        add_settings(&settings, &requirements_file(), &mut job);
-        assert_eq!(job, variables(&[("PIP_FIND_LINKS", "/srv/wheels"), ("PIP_NO_INDEX", "1")]));
-        assert!(configure_uv(&requirements_file(), &Variables::new(), &mut job));
-        assert_eq!(job["UV_FIND_LINKS"], "/srv/wheels");
-        let mut job = variables(&[("PIP_FIND_LINKS", "own"), ("UV_FIND_LINKS", "own")]);
-        add_settings(&settings, &requirements_file(), &mut job);
-        assert_eq!(job["PIP_FIND_LINKS"], "own /srv/wheels");
-        assert_eq!(job["UV_FIND_LINKS"], "own,/srv/wheels");
+        let mut job_variables = Variables::new();
+        add_settings(&settings, &requirements_file(), &mut job_variables);
+        assert_eq!(
+            job_variables,
+            variables(&[("PIP_FIND_LINKS", "/srv/wheels"), ("PIP_NO_INDEX", "1")])
+        );
+        assert!(configure_uv(&requirements_file(), &Variables::new(), &mut job_variables));
+        assert_eq!(job_variables["UV_FIND_LINKS"], "/srv/wheels");
+        let mut job_variables = variables(&[("PIP_FIND_LINKS", "own"), ("UV_FIND_LINKS", "own")]);
+        add_settings(&settings, &requirements_file(), &mut job_variables);
+        assert_eq!(job_variables["PIP_FIND_LINKS"], "own /srv/wheels");
+        assert_eq!(job_variables["UV_FIND_LINKS"], "own,/srv/wheels");
     }
 
     #[test]
     fn a_directory_does_not_disable_the_index_of_a_job() {
         let settings = Settings { index: Some("/srv/wheels".into()), ca: None };
-        let named = PackageRequest { names_index: true, ..requirements_file() };
-        for (wanted, mut job) in [
-            (named, variables(&[])),
-            (requirements_file(), variables(&[(EXTRA_INDEXES[0], "https://a")])),
+        let with_index = PackageRequest { names_index: true, ..requirements_file() };
+        for (packages, mut job_variables) in [
+            (with_index, variables(&[])),
+            (requirements_file(), variables(&[("PIP_EXTRA_INDEX_URL", "https://a")])),
         ] {
-            assert!(add_settings(&settings, &wanted, &mut job));
-            assert!(!configure_uv(&wanted, &Variables::new(), &mut job));
-            assert_eq!(job["UV_INDEX_URL"], "file:///srv/wheels", "and not the public index");
+            assert!(add_settings(&settings, &packages, &mut job_variables));
+            assert!(!configure_uv(&packages, &Variables::new(), &mut job_variables));
+            assert_eq!(
+                job_variables["UV_INDEX_URL"], "file:///srv/wheels",
+                "the directory replaces the public index"
+            );
         }
     }
 
     #[test]
     fn pip_trusts_the_http_index_of_the_node_and_uses_the_index_named_for_uv() {
         let trusted_hosts = |index: &str| {
-            let mut job = variables(&[("PIP_TRUSTED_HOST", "a"), ("UV_INDEX_URL", "https://b")]);
-            configure_pip(&Settings { index: Some(index.into()), ca: None }, &mut job);
-            assert_eq!(job["PIP_INDEX_URL"], "https://b");
-            job["PIP_TRUSTED_HOST"].clone()
+            let mut job_variables =
+                variables(&[("PIP_TRUSTED_HOST", "a"), ("UV_INDEX_URL", "https://b")]);
+            configure_pip(&Settings { index: Some(index.into()), ca: None }, &mut job_variables);
+            assert_eq!(job_variables["PIP_INDEX_URL"], "https://b");
+            job_variables["PIP_TRUSTED_HOST"].clone()
         };
         assert_eq!(trusted_hosts("http://ann:word@mirror:3141/simple"), "a mirror:3141");
         assert_eq!(trusted_hosts("https://mirror/simple"), "a");
@@ -266,37 +282,40 @@ mod tests {
         let text = "[global]\nindex_url = https://a/simple\nextra-index-url =\n  https://b\n  \
                     https://c\n\
                     [freeze]\ntimeout = 1\n[install]\n# none\ncert: /ca\n";
-        let configured = parse_pip_conf(text);
+        let pip_config = parse_pip_conf(text);
         let expected = variables(&[
             ("cert", "/ca"),
             ("extra-index-url", " https://b https://c"),
             ("index-url", "https://a/simple"),
         ]);
-        assert_eq!(configured, expected);
-        let mut job = variables(&[("PIP_EXTRA_INDEX_URL", "https://d")]);
-        assert!(!configure_uv(&requirements_file(), &configured, &mut job));
-        let uv_settings =
-            ["UV_INDEX_URL", "UV_EXTRA_INDEX_URL", "SSL_CERT_FILE"].map(|name| &*job[name]);
+        assert_eq!(pip_config, expected);
+        let mut job_variables = variables(&[("PIP_EXTRA_INDEX_URL", "https://d")]);
+        assert!(!configure_uv(&requirements_file(), &pip_config, &mut job_variables));
+        let uv_settings = ["UV_INDEX_URL", "UV_EXTRA_INDEX_URL", "SSL_CERT_FILE"]
+            .map(|name| &*job_variables[name]);
         assert_eq!(uv_settings, ["https://a/simple", "https://d", "/ca"]);
-        let mut job = variables(&[("UV_DEFAULT_INDEX", "https://e")]);
-        configure_uv(&requirements_file(), &configured, &mut job);
-        assert!(!job.contains_key("UV_INDEX_URL") && !job.contains_key("UV_EXTRA_INDEX_URL"));
+        let mut job_variables = variables(&[("UV_DEFAULT_INDEX", "https://e")]);
+        configure_uv(&requirements_file(), &pip_config, &mut job_variables);
+        assert!(
+            !job_variables.contains_key("UV_INDEX_URL")
+                && !job_variables.contains_key("UV_EXTRA_INDEX_URL")
+        );
     }
 
     #[test]
     fn an_index_in_the_file_overrides_the_node_index() {
-        let configure = |job: &[(&str, &str)], wanted: &PackageRequest| {
-            let mut job = variables(job);
+        let configure = |job_variables: &[(&str, &str)], packages: &PackageRequest| {
+            let mut job_variables = variables(job_variables);
             add_settings(
                 &Settings { index: Some("https://own".into()), ca: None },
-                wanted,
-                &mut job,
+                packages,
+                &mut job_variables,
             );
-            configure_uv(wanted, &Variables::new(), &mut job);
-            job
+            configure_uv(packages, &Variables::new(), &mut job_variables);
+            job_variables
         };
-        let named = PackageRequest { replaces_index: true, ..requirements_file() };
-        assert!(!configure(&[], &named).contains_key("UV_INDEX_URL"));
+        let with_index = PackageRequest { replaces_index: true, ..requirements_file() };
+        assert!(!configure(&[], &with_index).contains_key("UV_INDEX_URL"));
         for name in ["UV_INDEX", "UV_EXTRA_INDEX_URL", "UV_INDEX_A_PASSWORD"] {
             assert_eq!(
                 configure(&[(name, "x")], &requirements_file())["UV_INDEX_URL"],
@@ -311,13 +330,13 @@ mod tests {
 
     #[test]
     fn uv_trusts_the_system_certificates_by_default() {
-        let trust = |job: &[(&str, &str)]| {
-            let mut job = variables(job);
-            configure_uv(&requirements_file(), &Variables::new(), &mut job);
-            SYSTEM_TRUST.map(|name| job.get(name).cloned())
+        let trust_variables = |job_variables: &[(&str, &str)]| {
+            let mut job_variables = variables(job_variables);
+            configure_uv(&requirements_file(), &Variables::new(), &mut job_variables);
+            SYSTEM_TRUST.map(|name| job_variables.get(name).cloned())
         };
-        assert_eq!(trust(&[]), [Some("1".into()), Some("1".into())]);
-        assert_eq!(trust(&[("PIP_CERT", "/ca")]), [None, None]);
-        assert_eq!(trust(&[("UV_NATIVE_TLS", "0")]), [None, Some("0".into())]);
+        assert_eq!(trust_variables(&[]), [Some("1".into()), Some("1".into())]);
+        assert_eq!(trust_variables(&[("PIP_CERT", "/ca")]), [None, None]);
+        assert_eq!(trust_variables(&[("UV_NATIVE_TLS", "0")]), [None, Some("0".into())]);
     }
 }

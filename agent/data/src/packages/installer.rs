@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use yard_agent_base::cache::key;
 
-/// Temporary files for the installer. They are in its working directory, because `-r` in them is
-/// relative to the file.
+/// Temporary files for the installer. They are in its working directory, because a `-r` path in
+/// such a file is relative to that file.
 const REQUIREMENTS_FILE: &str = ".yard-requirements.txt";
 const CONSTRAINTS_FILE: &str = ".yard-constraints.txt";
 /// Variables that affect package builds.
@@ -29,7 +29,7 @@ const BUILD_VARIABLES: [&str; 9] = [
     "FORCE_CUDA",
     "TORCH_CUDA_ARCH_LIST",
 ];
-/// The prefixes of further such variables.
+/// The prefixes of other variables that affect package builds.
 const BUILD_VARIABLE_PREFIXES: [&str; 3] = ["HOROVOD_", "DS_BUILD_", "FLASH_ATTENTION_"];
 /// Variables that name files whose contents affect what is installed.
 const FILE_VARIABLES: [&str; 7] = [
@@ -61,21 +61,22 @@ const SETTING_PREFIXES: [&str; 6] =
 
 /// The tool that creates environments on this node.
 pub(super) enum Tool {
+    /// The path of uv, and the interpreter to use.
     Uv(PathBuf, Python),
     Pip(Python),
-    /// micromamba, mamba or conda, and then the pip of the environment.
+    /// The path of micromamba, mamba or conda. The environment's own pip installs the `pip:` list.
     Conda(PathBuf),
 }
 
-/// Installs one [`PackageRequest`].
+/// Installs one set of [`RequestedPackages`].
 pub(super) struct Installer<'a> {
     tool: &'a Tool,
     pub(super) wanted: &'a PackageRequest,
     order: &'a EnvironmentRequest,
     variables: Variables,
-    /// Whether uv must use no index.
+    /// Whether uv must run with `--no-index`.
     is_offline: bool,
-    /// Whether the node's directory of wheels is used together with the job's index.
+    /// Whether the node's directory of wheels can replace the job's index if that is unreachable.
     has_fallback: bool,
 }
 
@@ -98,20 +99,27 @@ impl InstallDirs<'_> {
 impl<'a> Installer<'a> {
     pub(super) fn new(
         tool: &'a Tool,
-        wanted: &'a PackageRequest,
-        order: &'a EnvironmentRequest,
+        packages: &'a PackageRequest,
+        request: &'a EnvironmentRequest,
         mut variables: Variables,
     ) -> Installer<'a> {
-        let has_fallback = index::add_settings(&order.settings, wanted, &mut variables);
-        let configured = index::pip_config(&home_of(&variables));
-        let is_offline = match tool {
-            Tool::Uv(..) => index::configure_uv(wanted, &configured, &mut variables),
+        let has_wheel_fallback = index::add_settings(&request.settings, packages, &mut variables);
+        let pip_config = index::pip_config(&home_of(&variables));
+        let is_index_disabled = match tool {
+            Tool::Uv(..) => index::configure_uv(packages, &pip_config, &mut variables),
             Tool::Pip(_) | Tool::Conda(_) => {
-                index::configure_pip(&order.settings, &mut variables);
+                index::configure_pip(&request.settings, &mut variables);
                 false
             }
         };
-        Installer { tool, wanted, order, variables, is_offline, has_fallback }
+        Installer {
+            tool,
+            wanted: packages,
+            order: request,
+            variables,
+            is_offline: is_index_disabled,
+            has_fallback: has_wheel_fallback,
+        }
     }
 
     /// The inputs of the environment's cache key: everything that the environment depends on.
@@ -136,16 +144,19 @@ impl<'a> Installer<'a> {
                 conda.display().to_string()
             }
         };
-        let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
+        let read_text =
+            |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         let texts = index::config_texts(&home).chain(self.wanted.texts.iter().cloned());
-        let parts = [tool].into_iter().chain(variables).chain(files.iter().map(read)).chain(texts);
+        let parts =
+            [tool].into_iter().chain(variables).chain(files.iter().map(read_text)).chain(texts);
         // Neither credentials nor the job's directory affect what is installed.
-        let code = self.wanted.code.to_string_lossy();
-        let normalize = |text: String| index::expanded(&text, &self.variables).replace(&*code, "");
+        let code_directory = self.wanted.code.to_string_lossy();
+        let normalize =
+            |text: String| index::expanded(&text, &self.variables).replace(&*code_directory, "");
         parts.map(|text| diagnosis::redact_credentials(&normalize(text))).collect()
     }
 
-    /// The variables that give the job's own projects their version.
+    /// The variables that give the job's own projects their version, encoded for a cache key.
     pub(super) fn version_variables(&self) -> Vec<u8> {
         let variables = self.variables.iter().filter(|(name, _)| diagnosis::sets_version(name));
         variables.flat_map(|(name, value)| format!("{name}={value}\0").into_bytes()).collect()
@@ -155,22 +166,22 @@ impl<'a> Installer<'a> {
     pub(super) fn create(&self, dirs: InstallDirs<'_>) -> Result<(), Failure> {
         let mut command = match self.tool {
             Tool::Uv(uv, python) => {
-                let mut uv = self.command(uv, dirs, &[]);
-                uv.args(["venv", "--quiet", "--no-project", "--python"]).arg(&python.path);
-                uv
+                let mut command = self.command(uv, dirs, &[]);
+                command.args(["venv", "--quiet", "--no-project", "--python"]).arg(&python.path);
+                command
             }
             Tool::Pip(python) => {
-                let mut python = self.command(&python.path, dirs, &[]);
-                python.args(["-I", "-m", "venv"]);
-                python
+                let mut command = self.command(&python.path, dirs, &[]);
+                command.args(["-I", "-m", "venv"]);
+                command
             }
             Tool::Conda(conda) => {
                 let file = dirs.entry.join("environment.yml");
-                let text = self.wanted.conda.as_ref().map(|file| file.conda_part());
+                let text = self.wanted.conda.as_ref().map(|conda_file| conda_file.conda_part());
                 fs::write(&file, text.unwrap_or_default()).map_err(Failure::at(&file))?;
-                let mut conda = self.command(conda, dirs, &[]);
-                conda.args(["env", "create", "--file"]).arg(file).arg("--prefix");
-                conda
+                let mut command = self.command(conda, dirs, &[]);
+                command.args(["env", "create", "--file"]).arg(file).arg("--prefix");
+                command
             }
         };
         command.arg(dirs.entry.join(ENVIRONMENT));
@@ -187,8 +198,8 @@ impl<'a> Installer<'a> {
         if self.wanted.form == Form::List && self.wanted.lines.is_empty() {
             return Ok(None);
         }
-        let command = || self.install_command(dirs, installed);
-        let (output, warning) = self.run_install(&self.wanted.lines, dirs, command)?;
+        let build_command = || self.install_command(dirs, installed);
+        let (output, warning) = self.run_install(&self.wanted.lines, dirs, build_command)?;
         // Installers only warn about an unknown extra, and the job would run without its packages.
         let mut extras =
             self.order.options.extras.iter().filter(|_| self.wanted.form == Form::Package);
@@ -211,7 +222,7 @@ impl<'a> Installer<'a> {
         let lines: Vec<String> =
             self.wanted.index_lines.iter().cloned().chain(project_lines).collect();
         let installed = overlay::distributions(&dirs.entry.join(ENVIRONMENT));
-        let command = || {
+        let build_command = || {
             let mut command = self.pip("install", dirs, &installed);
             command.args(["--no-deps", "-r", REQUIREMENTS_FILE, "--prefix"]).arg(prefix);
             command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
@@ -221,7 +232,8 @@ impl<'a> Installer<'a> {
             command.args(pip_flags.into_iter().filter(|_| !self.is_uv()));
             command
         };
-        Ok(self.run_install(&lines, dirs, command)?.1)
+        let (_output, warning) = self.run_install(&lines, dirs, build_command)?;
+        Ok(warning)
     }
 
     pub(super) fn uninstall(&self, dirs: InstallDirs<'_>, names: &[String]) -> Result<(), Failure> {
@@ -243,20 +255,20 @@ impl<'a> Installer<'a> {
     }
 
     fn install_command(&self, dirs: InstallDirs<'_>, installed: &[String]) -> Command {
-        let wanted = self.wanted;
+        let packages = self.wanted;
         let options = &self.order.options;
         let extras = options.extras.iter().map(|name| format!("--extra={name}"));
         let groups = options.groups.iter().map(|name| format!("--group={name}"));
-        let mut command = match (self.tool, wanted.form) {
+        let mut command = match (self.tool, packages.form) {
             (Tool::Uv(uv, python), Form::Lock) => {
-                let mut sync = self.command(uv, dirs, installed);
-                sync.args(["sync", "--frozen", "--inexact", "--python"]).arg(&python.path);
-                sync
+                let mut sync_command = self.command(uv, dirs, installed);
+                sync_command.args(["sync", "--frozen", "--inexact", "--python"]).arg(&python.path);
+                sync_command
             }
             _ => self.pip("install", dirs, installed),
         };
-        match wanted.form {
-            Form::Requirements => command.args(["-r", &wanted.file]),
+        match packages.form {
+            Form::Requirements => command.args(["-r", &packages.file]),
             Form::Preinstall => command.args(["-r", REQUIREMENTS_FILE, "-c", CONSTRAINTS_FILE]),
             Form::Lock => command.args(extras).args(groups),
             // uv reads the project itself, to apply its sources.
@@ -271,8 +283,8 @@ impl<'a> Installer<'a> {
             }
         };
         command.args(self.builds_without_isolation().then_some("--no-build-isolation"));
-        // uv would reuse its earlier build of a directory.
-        command.args((self.is_uv() && !wanted.node_files.is_empty()).then_some("--refresh"));
+        // Without `--refresh`, uv would reuse its earlier build of a directory on the node.
+        command.args((self.is_uv() && !packages.node_files.is_empty()).then_some("--refresh"));
         command
     }
 
@@ -291,6 +303,8 @@ impl<'a> Installer<'a> {
         command
     }
 
+    /// Builds a command with the environment variables of an installation. `installed` lists the
+    /// distributions that the environment already has.
     fn command(&self, program: &Path, dirs: InstallDirs<'_>, installed: &[String]) -> Command {
         let mut command = Command::new(program);
         command.current_dir(&self.wanted.directory).envs(&self.variables);
@@ -301,17 +315,17 @@ impl<'a> Installer<'a> {
         let visible_packages =
             installed.iter().filter(|_| self.builds_without_isolation()).cloned();
         let build_inputs: Vec<String> = build_inputs.chain(visible_packages).collect();
-        let suffix = if build_inputs.is_empty() {
+        let cache_suffix = if build_inputs.is_empty() {
             String::new()
         } else {
             format!("-{}", key(build_inputs.iter().map(String::as_bytes)))
         };
-        let downloads = |name: &str| dirs.downloads.join(name).to_string_lossy().into_owned();
+        let download_path = |name: &str| dirs.downloads.join(name).to_string_lossy().into_owned();
         let defaults = [
-            ("UV_CACHE_DIR", downloads(&format!("uv{suffix}"))),
-            ("PIP_CACHE_DIR", downloads(&format!("pip{suffix}"))),
-            ("CONDA_PKGS_DIRS", downloads("conda")),
-            ("MAMBA_ROOT_PREFIX", downloads("mamba")),
+            ("UV_CACHE_DIR", download_path(&format!("uv{cache_suffix}"))),
+            ("PIP_CACHE_DIR", download_path(&format!("pip{cache_suffix}"))),
+            ("CONDA_PKGS_DIRS", download_path("conda")),
+            ("MAMBA_ROOT_PREFIX", download_path("mamba")),
             ("CONDA_ALWAYS_YES", "true".into()),
             ("MAMBA_ALWAYS_YES", "true".into()),
             ("CONDA_REGISTER_ENVS", "false".into()),
@@ -325,35 +339,36 @@ impl<'a> Installer<'a> {
         command.envs(defaults.into_iter().filter(|(name, _)| !self.variables.contains_key(*name)));
         // Symlinks would point into the download cache, which may be evicted before the
         // environment.
-        let mode = self.variables.get("UV_LINK_MODE").filter(|mode| *mode != "symlink");
-        command.env("UV_LINK_MODE", mode.map_or("hardlink", String::as_str));
+        let link_mode =
+            self.variables.get("UV_LINK_MODE").filter(|link_mode| *link_mode != "symlink");
+        command.env("UV_LINK_MODE", link_mode.map_or("hardlink", String::as_str));
         let environment = dirs.entry.join(ENVIRONMENT);
         command.env("UV_PROJECT_ENVIRONMENT", &environment).env("PIP_USER", "0");
         for name in REMOVED_VARIABLES {
             command.env_remove(name);
         }
         // Builds run programs of the environment, such as ninja or conda's compilers.
-        let path = self.variables.get("PATH").map_or("", String::as_str);
-        command.env("PATH", format!("{}/bin:{path}", environment.display()));
+        let search_path = self.variables.get("PATH").map_or("", String::as_str);
+        command.env("PATH", format!("{}/bin:{search_path}", environment.display()));
         command
     }
 
-    /// Writes `lines` and the pins to temporary files, and runs an install command that may read
-    /// them. Returns its output and an optional warning.
+    /// Writes `lines` and the pinned versions to temporary files, and runs an install command that
+    /// may read them. Returns the command's output and an optional warning.
     fn run_install(
         &self,
         lines: &[String],
         dirs: InstallDirs<'_>,
-        command: impl Fn() -> Command,
+        build_command: impl Fn() -> Command,
     ) -> Result<(String, Option<String>), Failure> {
         let files = [(REQUIREMENTS_FILE, lines), (CONSTRAINTS_FILE, &self.wanted.pins[..])];
         let files = files.map(|(name, lines)| (self.wanted.directory.join(name), lines));
         for (path, lines) in &files {
             fs::write(path, lines.join("\n") + "\n").map_err(Failure::at(path))?;
         }
-        let run = |is_offline: bool| {
-            let mut command = command();
-            command.args(is_offline.then_some("--no-index"));
+        let run = |is_index_disabled: bool| {
+            let mut command = build_command();
+            command.args(is_index_disabled.then_some("--no-index"));
             self.run(command, dirs)
         };
         let result = match run(self.is_offline) {
@@ -364,7 +379,8 @@ impl<'a> Installer<'a> {
             {
                 let warning =
                     format!("{}; the node's packages.index was used instead", failure.why);
-                run(true).map(|output| (output, Some(warning))).map_err(|_| failure)
+                let is_index_disabled = true;
+                run(is_index_disabled).map(|output| (output, Some(warning))).map_err(|_| failure)
             }
             result => result.map(|output| (output, None)),
         };
@@ -384,19 +400,19 @@ impl<'a> Installer<'a> {
             let name = yard_common::cause::signal_name(signal)
                 .map_or_else(|| format!("signal {signal}"), str::to_string);
             let failure = Failure::node_error(format!("the installer was killed by {name}"));
-            return Err(Failure { is_killed: signal == 9, ..failure });
+            return Err(Failure { is_killed: signal == nix::libc::SIGKILL, ..failure });
         }
         let diagnose = |output: &str| diagnosis::diagnose(self.wanted, output);
         let mut failure = diagnose(&output);
-        if let Some(name) =
+        if let Some(requirement) =
             diagnosis::package_without_versions(&output).filter(|_| failure.is_job_error)
         {
             let verbose_failure =
-                self.query_index_verbosely(name, dirs).map(|output| diagnose(&output));
-            failure = verbose_failure.filter(|retried| !retried.is_job_error).unwrap_or(failure);
+                self.query_index_verbosely(requirement, dirs).map(|output| diagnose(&output));
+            failure = verbose_failure.filter(|verbose| !verbose.is_job_error).unwrap_or(failure);
         }
-        let has_index = self.order.settings.index.is_some();
-        if self.wanted.form == Form::Lock && has_index && diagnosis::is_unreachable(&failure) {
+        let has_node_index = self.order.settings.index.is_some();
+        if self.wanted.form == Form::Lock && has_node_index && diagnosis::is_unreachable(&failure) {
             failure.why += "; the package URLs in uv.lock override the node's packages.index: \
                  regenerate uv.lock with that index";
         }
@@ -405,14 +421,14 @@ impl<'a> Installer<'a> {
 
     /// Queries the job's indexes for one package, since pip reports a failing index only with
     /// `-vv`. No downloaded code is run.
-    fn query_index_verbosely(&self, name: &str, dirs: InstallDirs<'_>) -> Option<String> {
+    fn query_index_verbosely(&self, requirement: &str, dirs: InstallDirs<'_>) -> Option<String> {
         let directory = self.wanted.code.with_file_name("pip-download");
-        let list = directory.join("requirements.txt");
-        let lines = self.wanted.index_lines.iter().map(String::as_str).chain([name]);
+        let requirements_path = directory.join("requirements.txt");
+        let lines = self.wanted.index_lines.iter().map(String::as_str).chain([requirement]);
         fs::create_dir_all(&directory).ok()?;
-        fs::write(&list, lines.collect::<Vec<_>>().join("\n") + "\n").ok()?;
+        fs::write(&requirements_path, lines.collect::<Vec<_>>().join("\n") + "\n").ok()?;
         let mut download = self.pip("download", dirs, &[]);
-        download.args(["-vv", "--no-deps", "--only-binary=:all:", "-r"]).arg(list);
+        download.args(["-vv", "--no-deps", "--only-binary=:all:", "-r"]).arg(requirements_path);
         let output = download.arg("--dest").arg(directory).stdin(Stdio::null()).output().ok()?;
         Some(String::from_utf8_lossy(&output.stdout).into_owned())
     }

@@ -1,5 +1,6 @@
-//! Local files that are installed, such as a wheel in the job's code or a library in a shared home.
-//! They change under the same name, so the key of an environment needs more than their path.
+//! Fingerprints local files that are installed, such as a wheel in the job's code or a library in a
+//! shared home directory. They can change under the same name, so the cache key of an environment
+//! needs more than their path.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -65,9 +66,9 @@ pub(super) fn find_links_fingerprint(path: &Path) -> String {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let files =
         entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()));
-    let offered = files.filter(|(name, file)| is_archive(name) || file == path);
+    let packages = files.filter(|(name, file)| is_archive(name) || file == path);
     let mut lines: Vec<String> =
-        offered.map(|(name, file)| format!("{name} {}", hash(&file))).collect();
+        packages.map(|(name, file)| format!("{name} {}", hash(&file))).collect();
     lines.sort_unstable();
     lines.join("\n")
 }
@@ -82,7 +83,7 @@ pub(super) fn file_url(path: &Path) -> String {
     format!("file://{}", escaped.collect::<String>())
 }
 
-/// The path of a URL without its percent escapes.
+/// Decodes the percent escapes in the path of a URL.
 pub(super) fn decoded(path: &str) -> String {
     let mut parts = path.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
@@ -112,14 +113,14 @@ mod tests {
         fs::create_dir_all(path_of("mylib")).unwrap();
         fs::write(path_of("mylib/a.py"), "1").unwrap();
         std::os::unix::fs::symlink("..", path_of("mylib/up")).unwrap();
-        let before = fingerprint(directory.path());
+        let original = fingerprint(directory.path());
         for artifact in ["build", "mylib.egg-info", "mylib/__pycache__", ".git"] {
             fs::create_dir(path_of(artifact)).unwrap();
             fs::write(path_of(artifact).join("x"), "").unwrap();
         }
-        assert_eq!(fingerprint(directory.path()), before);
+        assert_eq!(fingerprint(directory.path()), original);
         fs::write(path_of("mylib/a.py"), "22").unwrap();
-        assert_ne!(fingerprint(directory.path()), before);
+        assert_ne!(fingerprint(directory.path()), original);
         assert_eq!(fingerprint(Path::new("/nowhere/mylib")), "");
     }
 }

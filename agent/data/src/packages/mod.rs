@@ -5,13 +5,13 @@
 //! The program `yard python-packages` does this as the job's user and in the ranks' sandbox,
 //! because installing a package runs its code.
 //!
-//! - `request` reads what the job asks for, through `requirements`, `pyproject` and `conda`.
+//! - `request` reads the job's package list, through `requirements`, `pyproject` and `conda`.
 //! - `local` fingerprints files that are installed, and `python` selects the interpreter.
 //! - `index` decides where packages come from, so that pip and uv agree.
-//! - `environment` finds or creates the cached environment, and `overlay` the job's own part.
+//! - `environment` finds or creates the cached environment, and `overlay` holds the job's projects.
 //! - `snapshot` saves an overlay for the next job with the same code.
 //! - `installer` builds the commands of uv, pip and conda, and `process` runs them.
-//! - `diagnosis` summarizes an installer's failure in one line, and decides whose fault it is.
+//! - `diagnosis` summarizes an installer's failure in one line, and blames the job or the node.
 //!
 //! **Invariant:** the key of an environment covers all that it depends on: the requirements, the
 //! interpreter, the installer and its settings. No cached environment refers to a job's directory.
@@ -80,7 +80,7 @@ pub struct EnvironmentRequest {
     /// The hash of the uploaded code.
     #[n(2)]
     pub code_hash: [u8; 32],
-    /// The file that lists the packages, relative to `code`.
+    /// The file that lists the packages, relative to `code_directory`.
     #[n(3)]
     pub file: String,
     /// The node's package settings.
@@ -110,25 +110,27 @@ impl Failure {
         move |error| Failure::node_error(format!("cannot write {}: {error}", path.display()))
     }
 
-    fn job_error(why: impl Into<String>) -> Failure {
-        Failure { why: why.into(), is_job_error: true, is_killed: false }
+    fn job_error(message: impl Into<String>) -> Failure {
+        Failure { why: message.into(), is_job_error: true, is_killed: false }
     }
 
-    fn node_error(why: impl Into<String>) -> Failure {
-        Failure { why: why.into(), is_job_error: false, is_killed: false }
+    fn node_error(message: impl Into<String>) -> Failure {
+        Failure { why: message.into(), is_job_error: false, is_killed: false }
     }
 }
 
 /// Runs `yard python-packages`.
 #[must_use]
 pub fn main() -> ExitCode {
-    let request = read_request().map_err(|error| Failure::node_error(error.to_string()));
-    match request.and_then(|(order, mut answer): (EnvironmentRequest, ResponseWriter)| {
-        prepare_environment(&order, &mut answer)
-    }) {
+    let result = read_request().map_err(|error| Failure::node_error(error.to_string())).and_then(
+        |(request, mut response): (EnvironmentRequest, ResponseWriter)| {
+            prepare_environment(&request, &mut response)
+        },
+    );
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure { why, is_job_error, is_killed }) => {
-            eprintln!("python: {why}");
+        Err(Failure { why: message, is_job_error, is_killed }) => {
+            eprintln!("python: {message}");
             if is_job_error {
                 ExitCode::from(EXIT_JOB_ERROR)
             } else if is_killed {
@@ -141,62 +143,67 @@ pub fn main() -> ExitCode {
 }
 
 fn prepare_environment(
-    order: &EnvironmentRequest,
-    answer: &mut ResponseWriter,
+    request: &EnvironmentRequest,
+    response: &mut ResponseWriter,
 ) -> Result<(), Failure> {
     // Installers record paths without symlinks, and `snapshot` must recognize them.
-    let code = Path::new(&order.code);
-    let code = code.canonicalize().map_err(Failure::at(code))?;
-    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-    let inherited = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+    let code_directory = Path::new(&request.code);
+    let code_directory = code_directory.canonicalize().map_err(Failure::at(code_directory))?;
+    let to_string = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    let inherited = std::env::vars_os().map(|(name, value)| (to_string(name), to_string(value)));
     let mut variables: Variables = inherited.collect();
-    variables.insert("YARD_CODE_DIR".into(), code.display().to_string());
-    let wanted = PackageRequest::read(&code, &order.file, &order.options, &variables)?;
+    variables.insert("YARD_CODE_DIR".into(), code_directory.display().to_string());
+    let packages =
+        PackageRequest::read(&code_directory, &request.file, &request.options, &variables)?;
     let uv = find_program("uv", variables.get("PATH").map_or("", String::as_str));
-    let (tool, warning) = select_tool(&wanted, uv.clone(), &variables, &order.node)?;
-    let installer = |wanted| Installer::new(&tool, wanted, order, variables.clone());
+    let (tool, warning) = select_tool(&packages, uv.clone(), &variables, &request.node)?;
+    let new_installer = |packages| Installer::new(&tool, packages, request, variables.clone());
     let builder = Builder {
-        order,
-        main: installer(&wanted),
-        preinstall: wanted.preinstall.as_deref().map(installer),
+        order: request,
+        main: new_installer(&packages),
+        preinstall: packages.preinstall.as_deref().map(new_installer),
     };
-    let ready = builder.prepare(answer).map_err(|mut failure| {
+    let environment = builder.prepare(response).map_err(|mut failure| {
         failure.why.extend(warning.iter().map(|warning| format!("; {warning}")));
         failure
     })?;
-    let mut activation = match &wanted.conda {
-        Some(file) => file.activate(&ready.directory, &variables)?,
+    let mut activation = match &packages.conda {
+        Some(conda_file) => conda_file.activate(&environment.directory, &variables)?,
         None => Default::default(),
     };
-    activation.warnings.extend(warning.into_iter().chain(ready.warnings));
-    activation.packages = overlay::distributions(&ready.directory);
+    activation.warnings.extend(warning.into_iter().chain(environment.warnings));
+    activation.packages = overlay::distributions(&environment.directory);
     activation.packages.truncate(yard_metrics::limits::PACKAGE_NAMES_MAX);
-    let overlay = overlay::Overlay::beside(&code);
-    overlay.activate(&ready.directory, uv.as_deref(), &order.options, &mut activation)?;
-    let failed = |error| Failure::node_error(format!("cannot report the environment: {error}"));
-    answer.add(&activation.line()).map_err(failed)
+    let overlay = overlay::Overlay::beside(&code_directory);
+    overlay.activate(&environment.directory, uv.as_deref(), &request.options, &mut activation)?;
+    let report_failure =
+        |error| Failure::node_error(format!("cannot report the environment: {error}"));
+    response.add(&activation.line()).map_err(report_failure)
 }
 
 /// Selects the tool that creates the environment. Also returns a warning if its Python is not the
 /// requested version.
 fn select_tool(
-    wanted: &PackageRequest,
+    packages: &PackageRequest,
     uv: Option<PathBuf>,
     variables: &Variables,
     node: &str,
 ) -> Result<(Tool, Option<String>), Failure> {
-    let path = variables.get("PATH").map_or("", String::as_str);
-    if wanted.conda.is_some() {
-        let conda =
-            CONDA_PROGRAMS.iter().find_map(|name| find_program(name, path)).ok_or_else(|| {
-                let why = format!("node {node} has no micromamba, mamba or conda in {path}");
-                Failure::job_error(format!("{why}; add its directory to env.PATH"))
+    let search_path = variables.get("PATH").map_or("", String::as_str);
+    if packages.conda.is_some() {
+        let conda = CONDA_PROGRAMS
+            .iter()
+            .find_map(|name| find_program(name, search_path))
+            .ok_or_else(|| {
+                let reason =
+                    format!("node {node} has no micromamba, mamba or conda in {search_path}");
+                Failure::job_error(format!("{reason}; add its directory to env.PATH"))
             })?;
         return Ok((Tool::Conda(conda), None));
     }
-    let request = python::Request::of(wanted, variables)?;
-    let (python, warning) = python::find(&request, path, uv.as_deref(), node)?;
-    match (uv, wanted.requires_uv) {
+    let version_request = python::Request::of(packages, variables)?;
+    let (python, warning) = python::find(&version_request, search_path, uv.as_deref(), node)?;
+    match (uv, packages.requires_uv) {
         (Some(uv), _) => Ok((Tool::Uv(uv, python), warning)),
         (None, None) => Ok((Tool::Pip(python), warning)),
         (None, Some(feature)) => {
@@ -206,24 +213,26 @@ fn select_tool(
 }
 
 /// Finds an executable in the job's search path.
-fn find_program(name: &str, path: &str) -> Option<PathBuf> {
-    let candidates = yard_agent_base::search_path::paths(name, path).into_iter().map(PathBuf::from);
+fn find_program(name: &str, search_path: &str) -> Option<PathBuf> {
+    let candidates =
+        yard_agent_base::search_path::paths(name, search_path).into_iter().map(PathBuf::from);
     candidates
         .into_iter()
         .find(|candidate| nix::unistd::access(candidate, nix::unistd::AccessFlags::X_OK).is_ok())
 }
 
 /// The node's capabilities for Python packages. `locate` returns the path of each of the
-/// [`PROGRAMS`] that is installed.
+/// [`ENVIRONMENT_PROGRAMS`] that is installed.
 pub fn capabilities(locate: impl Fn(&str) -> Option<String>) -> [Capability; 4] {
     let uv = locate("uv");
     let python = locate("python3");
     let capability = |name: &str, result: Result<String, String>| Capability {
         name: name.into(),
-        lacks: result.as_ref().err().map(|why| why.as_str().into()),
+        lacks: result.as_ref().err().map(|reason| reason.as_str().into()),
         found: result.unwrap_or_default().into(),
     };
-    let lock = uv.clone().ok_or("uv not found in job_path (agent.toml): install it".into());
+    let lock_installer =
+        uv.clone().ok_or("uv not found in job_path (agent.toml): install it".into());
     let installer = match (uv, python) {
         (_, None) => Err("python3 not found in job_path (agent.toml): install it".into()),
         (Some(uv), Some(_)) => Ok(uv),
@@ -236,11 +245,12 @@ pub fn capabilities(locate: impl Fn(&str) -> Option<String>) -> [Capability; 4] 
         }
     };
     let conda = CONDA_PROGRAMS.into_iter().find_map(&locate);
-    let no_conda = "no micromamba, mamba or conda found in job_path (agent.toml): install one";
+    let no_conda_reason =
+        "no micromamba, mamba or conda found in job_path (agent.toml): install one";
     [
         capability(capability::PACKAGES, installer),
-        capability(capability::PACKAGES_CONDA, conda.ok_or(no_conda.into())),
-        capability(capability::PACKAGES_LOCKED, lock),
+        capability(capability::PACKAGES_CONDA, conda.ok_or(no_conda_reason.into())),
+        capability(capability::PACKAGES_LOCKED, lock_installer),
         capability(capability::PACKAGES_OPTIONS, Ok(String::new())),
     ]
 }

@@ -12,7 +12,7 @@ use yard_common::spec::python::PythonOptions;
 
 /// The variable by which the cached environment finds the overlay.
 const OVERLAY_VARIABLE: &str = "YARD_PYTHON_OVERLAY";
-/// Makes `uv run` use the prepared environment.
+/// The body of a wrapper script that makes `uv run` use the prepared environment.
 const UV_WRAPPER: &str = include_str!("uv_wrapper.sh");
 /// The metadata fields that declare a distribution's requirements.
 const REQUIREMENT_FIELDS: [&str; 3] = ["Requires-Dist:", "Requires-Python:", "Provides-Extra:"];
@@ -33,22 +33,25 @@ pub(super) struct Project {
 
 /// The overlay of one job.
 pub(super) struct Overlay {
+    /// The job's code directory.
     code: PathBuf,
+    /// The installation prefix that holds the overlay.
     prefix: PathBuf,
 }
 
 impl Project {
-    /// The line of a requirements file that installs it.
-    pub(super) fn requirement(&self, code: &Path) -> String {
+    /// The line of a requirements file that installs this project.
+    pub(super) fn requirement(&self, code_directory: &Path) -> String {
         let flag = if self.is_editable { "-e " } else { "" };
-        let from_path = || format!("{flag}{}", local::file_url(&code.join(&self.path)));
+        let from_path = || format!("{flag}{}", local::file_url(&code_directory.join(&self.path)));
         self.line.clone().unwrap_or_else(from_path)
     }
 }
 
 impl Overlay {
-    pub(super) fn beside(code: &Path) -> Overlay {
-        Overlay { code: code.into(), prefix: code.with_file_name("python") }
+    /// The overlay of the job with this code directory. Creates nothing.
+    pub(super) fn beside(code_directory: &Path) -> Overlay {
+        Overlay { code: code_directory.into(), prefix: code_directory.with_file_name("python") }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -61,7 +64,7 @@ impl Overlay {
 
     pub(super) fn create(&self) -> io::Result<()> {
         fs::create_dir_all(self.prefix.join("lib"))?;
-        // Some distributions install compiled modules there.
+        // Some Linux distributions install compiled modules in `lib64`.
         symlink("lib", self.prefix.join("lib64"))
     }
 
@@ -76,17 +79,20 @@ impl Overlay {
 
     /// The names of the installed projects.
     pub(super) fn names(&self) -> Vec<String> {
-        let name = |text: &String| {
-            text.lines().find_map(|line| Some(line.strip_prefix("Name:")?.trim().to_string()))
+        let name_in = |core_metadata: &String| {
+            core_metadata
+                .lines()
+                .find_map(|line| Some(line.strip_prefix("Name:")?.trim().to_string()))
         };
-        self.metadata().iter().filter_map(|(text, _)| name(text)).collect()
+        self.metadata().iter().filter_map(|(core_metadata, _)| name_in(core_metadata)).collect()
     }
 
-    /// Everything about the installed projects that decides which dependencies they get.
+    /// A text with everything about the installed projects that determines their dependencies. It
+    /// does not contain the job's directory, so it can be compared between jobs.
     pub(super) fn requirements(&self, projects: &[Project]) -> String {
         let mut lines = self.names();
-        for (text, egg_requirements) in self.metadata() {
-            let headers = text.lines().take_while(|line| !line.is_empty());
+        for (core_metadata, egg_requirements) in self.metadata() {
+            let headers = core_metadata.lines().take_while(|line| !line.is_empty());
             let requirements =
                 headers.filter(|line| REQUIREMENT_FIELDS.iter().any(|name| line.starts_with(name)));
             lines.extend(requirements.map(String::from).chain([egg_requirements]));
@@ -99,10 +105,10 @@ impl Overlay {
 
     /// The core metadata of each installed project, and its `requires.txt` if it is an egg.
     fn metadata(&self) -> Vec<(String, String)> {
-        let read =
+        let read_text =
             |path: PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into();
         let links = site_entries(&self.prefix, "egg-link").into_iter();
-        let linked = links.flat_map(|link| {
+        let linked_eggs = links.flat_map(|link| {
             let name = link.file_stem().unwrap_or_default().to_string_lossy();
             let name = pyproject::normalized(&name);
             let eggs = with_extension(Path::new(&first_line(&link)), "egg-info").into_iter();
@@ -111,10 +117,14 @@ impl Overlay {
                     == name
             })
         });
-        let eggs = site_entries(&self.prefix, "egg-info").into_iter().chain(linked);
-        let eggs = eggs.map(|egg| (read(egg.join("PKG-INFO")), read(egg.join("requires.txt"))));
+        let eggs = site_entries(&self.prefix, "egg-info").into_iter().chain(linked_eggs);
+        let eggs =
+            eggs.map(|egg| (read_text(egg.join("PKG-INFO")), read_text(egg.join("requires.txt"))));
         let wheels = site_entries(&self.prefix, "dist-info").into_iter();
-        wheels.map(|info| (read(info.join("METADATA")), String::new())).chain(eggs).collect()
+        wheels
+            .map(|dist_info| (read_text(dist_info.join("METADATA")), String::new()))
+            .chain(eggs)
+            .collect()
     }
 
     /// Adds the variables by which the job's processes find the overlay, and installs a wrapper for
@@ -129,12 +139,12 @@ impl Overlay {
         let environment_uv = Some(environment.join("bin/uv")).filter(|path| path.is_file());
         let bin = self.prefix.join("bin");
         if let Some(uv) = environment_uv.as_deref().or(uv).filter(|_| !bin.join("uv").exists()) {
-            let write = || {
+            let write_wrapper = || {
                 fs::create_dir_all(&bin)?;
                 fs::write(bin.join("uv"), uv_wrapper(uv, environment, options))?;
                 fs::set_permissions(bin.join("uv"), fs::Permissions::from_mode(0o755))
             };
-            write().map_err(Failure::at(&bin))?;
+            write_wrapper().map_err(Failure::at(&bin))?;
         }
         if self.prefix.exists() {
             activation.paths.insert(0, bin.display().to_string());
@@ -146,50 +156,59 @@ impl Overlay {
 
 /// Makes the Python of an environment import from the overlay of whichever job runs it.
 pub(super) fn add_hook(environment: &Path) -> io::Result<()> {
-    for packages in site_directories(environment) {
-        let below = packages.strip_prefix(environment).unwrap_or(&packages).display();
+    for site_packages in site_directories(environment) {
+        let relative_path =
+            site_packages.strip_prefix(environment).unwrap_or(&site_packages).display();
         let hook = format!(
             "import os, site; overlay = os.environ.get('{OVERLAY_VARIABLE}'); \
-             overlay and site.addsitedir(overlay + '/{below}')\n"
+             overlay and site.addsitedir(overlay + '/{relative_path}')\n"
         );
-        fs::write(packages.join("yard-overlay.pth"), hook)?;
+        fs::write(site_packages.join("yard-overlay.pth"), hook)?;
     }
     Ok(())
 }
 
 /// The projects of an environment that were installed from directories of the job (PEP 610).
-pub(super) fn installed_from(code: &Path, environment: &Path) -> Vec<Project> {
-    let project = |info: PathBuf| {
-        let origin = fs::read(info.join("direct_url.json")).ok()?;
+pub(super) fn installed_from(code_directory: &Path, environment: &Path) -> Vec<Project> {
+    let read_project = |dist_info: PathBuf| {
+        let origin = fs::read(dist_info.join("direct_url.json")).ok()?;
         let origin: serde_json::Value = serde_json::from_slice(&origin).ok()?;
         let is_editable = origin.get("dir_info")?["editable"] == true;
         let path = local::decoded(origin["url"].as_str()?.strip_prefix("file://")?);
-        let path = requirements::normalize_path(Path::new(&path).strip_prefix(code).ok()?)?;
+        let path =
+            requirements::normalize_path(Path::new(&path).strip_prefix(code_directory).ok()?)?;
         let path = path.to_str()?.into();
         Some(Project { path, line: None, is_editable })
     };
-    site_entries(environment, "dist-info").into_iter().filter_map(project).collect()
+    site_entries(environment, "dist-info").into_iter().filter_map(read_project).collect()
 }
 
-/// The projects that the job's file names, and then the others that the installer found.
-pub(super) fn merged(named: &[Project], discovered: impl Iterator<Item = Project>) -> Vec<Project> {
-    let others = discovered.filter(|project| named.iter().all(|named| named.path != project.path));
-    named.iter().cloned().chain(others).collect()
+/// The projects that the job's package file names, followed by the others that the installer
+/// discovered.
+pub(super) fn merged(
+    listed: &[Project],
+    discovered: impl Iterator<Item = Project>,
+) -> Vec<Project> {
+    let is_listed = |path: &str| listed.iter().any(|project| project.path == path);
+    let unlisted = discovered.filter(|project| !is_listed(&project.path));
+    listed.iter().cloned().chain(unlisted).collect()
 }
 
 /// The distributions that are installed in an environment, as `name-version`.
 pub(super) fn distributions(environment: &Path) -> Vec<String> {
-    let infos = site_entries(environment, "dist-info").into_iter();
-    infos.filter_map(|info| Some(info.file_stem()?.to_str()?.into())).collect()
+    let dist_infos = site_entries(environment, "dist-info").into_iter();
+    dist_infos.filter_map(|dist_info| Some(dist_info.file_stem()?.to_str()?.into())).collect()
 }
 
-/// The `site-packages` of a prefix. Conda also has symlinks such as `lib/python3.1`.
+/// The `site-packages` directories of a prefix. Skips symlinks such as conda's `lib/python3.1`,
+/// which would yield duplicates.
 pub(super) fn site_directories(prefix: &Path) -> Vec<PathBuf> {
     let versions = fs::read_dir(prefix.join("lib")).into_iter().flatten().flatten();
     let versions = versions.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
     versions.map(|entry| entry.path().join("site-packages")).filter(|path| path.is_dir()).collect()
 }
 
+/// The entries with this extension in the `site-packages` directories of a prefix.
 fn site_entries(prefix: &Path, extension: &str) -> Vec<PathBuf> {
     site_directories(prefix).iter().flat_map(|site| with_extension(site, extension)).collect()
 }
@@ -207,13 +226,14 @@ fn first_line(path: &Path) -> String {
 }
 
 fn uv_wrapper(uv: &Path, environment: &Path, options: &PythonOptions) -> String {
-    let quoted = |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
+    let shell_quote =
+        |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
     let extras = options.extras.iter().map(|name| format!("--extra={name}"));
     let groups = options.groups.iter().map(|name| format!("--group={name}"));
-    let selected = extras.chain(groups).collect::<Vec<_>>().join(" ");
-    let uv = quoted(uv);
-    let python = quoted(&environment.join("bin/python"));
-    format!("#!/bin/bash\nuv={uv}\npython={python}\nselected=' {selected} '\n{UV_WRAPPER}")
+    let selection_flags = extras.chain(groups).collect::<Vec<_>>().join(" ");
+    let uv = shell_quote(uv);
+    let python = shell_quote(&environment.join("bin/python"));
+    format!("#!/bin/bash\nuv={uv}\npython={python}\nselected=' {selection_flags} '\n{UV_WRAPPER}")
 }
 
 #[cfg(test)]
@@ -226,25 +246,28 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let options = PythonOptions { extras: vec!["gpu".into()], ..PythonOptions::default() };
         let script = uv_wrapper(Path::new("/bin/echo"), Path::new("/it's"), &options);
+        // Returns the arguments that reach uv, and whether the wrapper printed a warning.
         let run = |arguments: &str| {
             let mut shell = Command::new("/bin/bash");
             shell.args(["-c", &script, "uv"]).args(arguments.split(' ')).current_dir(&directory);
             let output = shell.env_remove("UV_PROJECT_ENVIRONMENT").output().unwrap();
             (String::from_utf8(output.stdout).unwrap(), !output.stderr.is_empty())
         };
-        let prepared =
+        let in_prepared_environment =
             |rest| (format!("run --no-project --python /it's/bin/python {rest}\n"), false);
-        assert_eq!(run("run a.py --extra b"), prepared("a.py --extra b"));
-        assert_eq!(run("run --frozen --extra gpu -m a"), prepared("-m a"));
-        assert_eq!(run("run --with six --extra=gpu -q -- a"), prepared("--with six -q -- a"));
+        let with_warning = |arguments: &str| (arguments.to_string(), true);
+        let without_warning = |arguments: &str| (arguments.to_string(), false);
+        assert_eq!(run("run a.py --extra b"), in_prepared_environment("a.py --extra b"));
+        assert_eq!(run("run --frozen --extra gpu -m a"), in_prepared_environment("-m a"));
         assert_eq!(
-            run("run --frozen --extra cpu a"),
-            ("run --frozen --extra cpu a\n".into(), true)
+            run("run --with six --extra=gpu -q -- a"),
+            in_prepared_environment("--with six -q -- a")
         );
-        assert_eq!(run("run --project b a"), ("run --project b a\n".into(), true));
-        assert_eq!(run("sync --frozen"), ("sync --frozen\n".into(), false));
+        assert_eq!(run("run --frozen --extra cpu a"), with_warning("run --frozen --extra cpu a\n"));
+        assert_eq!(run("run --project b a"), with_warning("run --project b a\n"));
+        assert_eq!(run("sync --frozen"), without_warning("sync --frozen\n"));
         fs::create_dir(directory.path().join(".venv")).unwrap();
         fs::write(directory.path().join(".venv/pyvenv.cfg"), "").unwrap();
-        assert_eq!(run("run a"), ("run a\n".into(), false), "the job has run uv sync");
+        assert_eq!(run("run a"), without_warning("run a\n"), "the job has run uv sync");
     }
 }

@@ -18,7 +18,8 @@ const LINE_BYTES_MAX: u64 = 8 * 1024;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long output is still read after the exit, if a leftover process keeps the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the disk may be nearly full: meanwhile the agent removes unused entries.
+/// How long the disk may be nearly full before the installer is killed. The agent evicts unused
+/// cache entries in the meantime.
 const DISK_LOW_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How a program exited, and the tail of its output.
@@ -34,34 +35,34 @@ pub(super) fn run(
     node: &str,
 ) -> Result<ProcessOutput, Failure> {
     let name = command.get_program().to_string_lossy().into_owned();
-    let failed = |error: io::Error| Failure::node_error(format!("{name}: {error}"));
-    let (reader, writer) = io::pipe().map_err(failed)?;
-    command.stdin(Stdio::null()).stderr(writer.try_clone().map_err(failed)?).stdout(writer);
-    let mut child = command.spawn().map_err(failed)?;
-    // Closes our write ends, so that the pipe closes with its last writer.
+    let io_failure = |error: io::Error| Failure::node_error(format!("{name}: {error}"));
+    let (reader, writer) = io::pipe().map_err(io_failure)?;
+    command.stdin(Stdio::null()).stderr(writer.try_clone().map_err(io_failure)?).stdout(writer);
+    let mut child = command.spawn().map_err(io_failure)?;
+    // Closes this process's write ends, so that the pipe closes when the child's last writer exits.
     drop(command);
     let lines = read_lines(reader);
-    let mut output = Vec::new();
+    let mut output_tail = Vec::new();
     let mut disk_low_since = None;
     let mut exited_at = None;
-    let mut next_poll = Instant::now() + POLL_INTERVAL;
+    let mut next_poll_at = Instant::now() + POLL_INTERVAL;
     loop {
-        match lines.recv_timeout(next_poll.saturating_duration_since(Instant::now())) {
+        match lines.recv_timeout(next_poll_at.saturating_duration_since(Instant::now())) {
             Ok(line) => {
-                // The log may have no reader any more.
+                // Ignore write errors: the job's log may no longer have a reader.
                 let _ = io::stdout().write_all(line.as_bytes());
-                output.extend_from_slice(line.as_bytes());
-                output.drain(..output.len().saturating_sub(OUTPUT_BYTES_MAX));
+                output_tail.extend_from_slice(line.as_bytes());
+                output_tail.drain(..output_tail.len().saturating_sub(OUTPUT_BYTES_MAX));
             }
             Err(RecvTimeoutError::Disconnected) => break,
             Err(RecvTimeoutError::Timeout) => {}
         }
-        if Instant::now() < next_poll {
+        if Instant::now() < next_poll_at {
             continue;
         }
-        next_poll = Instant::now() + POLL_INTERVAL;
-        if child.try_wait().map_err(failed)?.is_some() {
-            // Its last lines, which name the error, may still be in the pipe.
+        next_poll_at = Instant::now() + POLL_INTERVAL;
+        if child.try_wait().map_err(io_failure)?.is_some() {
+            // The child's last lines, which name the error, may still be in the pipe.
             if exited_at.get_or_insert_with(Instant::now).elapsed() >= DRAIN_TIMEOUT {
                 break;
             }
@@ -79,8 +80,8 @@ pub(super) fn run(
             )));
         }
     }
-    let status = child.wait().map_err(failed)?;
-    Ok(ProcessOutput { status, output: String::from_utf8_lossy(&output).into_owned() })
+    let status = child.wait().map_err(io_failure)?;
+    Ok(ProcessOutput { status, output: String::from_utf8_lossy(&output_tail).into_owned() })
 }
 
 /// Reads a pipe line by line on a new thread, and redacts the credentials in URLs.
@@ -104,12 +105,12 @@ fn read_lines(pipe: io::PipeReader) -> Receiver<String> {
 mod tests {
     use super::*;
 
-    /// The same order of events as when the reading thread is late on a busy node.
+    /// Simulates a busy node, on which the reading thread gets the last lines only after the exit.
     #[test]
     fn output_that_arrives_after_the_exit_is_kept() {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", "echo Using Python; (sleep 1.2; echo error: the cause) & exit 1"]);
-        let finished = run(shell, &std::env::temp_dir(), "n1").unwrap();
-        assert_eq!(finished.output, "Using Python\nerror: the cause\n");
+        let process_output = run(shell, &std::env::temp_dir(), "n1").unwrap();
+        assert_eq!(process_output.output, "Using Python\nerror: the cause\n");
     }
 }

@@ -9,21 +9,26 @@ use yard_common::decode;
 use yard_common::spec::python::PythonOptions;
 
 pub(super) const FILE: &str = "pyproject.toml";
-const EXTRAS: [&str; 2] = ["project", "optional-dependencies"];
-const GROUPS: [&str; 1] = ["dependency-groups"];
-/// The parts of the file that decide which dependencies are installed.
+// The key paths of settings in the file.
+const NAME_KEY: [&str; 2] = ["project", "name"];
+const DEPENDENCIES_KEY: [&str; 2] = ["project", "dependencies"];
+const EXTRAS_KEY: [&str; 2] = ["project", EXTRAS_FIELD];
+const GROUPS_KEY: [&str; 1] = ["dependency-groups"];
+/// The field of `[project]` that lists the extras.
+const EXTRAS_FIELD: &str = "optional-dependencies";
+/// The key paths of all settings that determine which dependencies are installed.
 const DEPENDENCY_KEYS: [&[&str]; 6] = [
-    &["project", "name"],
-    &["project", "dependencies"],
+    &NAME_KEY,
+    &DEPENDENCIES_KEY,
     &["project", "requires-python"],
-    &EXTRAS,
-    &GROUPS,
+    &EXTRAS_KEY,
+    &GROUPS_KEY,
     &["tool", "uv"],
 ];
 
 /// A parsed `pyproject.toml`.
 pub(super) struct Pyproject {
-    /// Its path in the job's code.
+    /// The path of the file, relative to the job's code directory.
     file: String,
     document: Table,
     /// Whether the project itself is installed, and not only its dependencies.
@@ -31,12 +36,12 @@ pub(super) struct Pyproject {
 }
 
 impl Pyproject {
-    pub(super) fn read(code: &Path, file: &str) -> Result<Pyproject, Failure> {
-        let document = parse(file, &read_text(code, file)?)?;
-        let declared = get(&document, &["tool", "uv", "package"]).and_then(Value::as_bool);
-        let has_setup = || code.join(file).with_file_name("setup.py").exists();
-        let is_package =
-            declared.unwrap_or_else(|| document.contains_key("build-system") || has_setup());
+    pub(super) fn read(code_directory: &Path, file: &str) -> Result<Pyproject, Failure> {
+        let document = parse(file, &read_text(code_directory, file)?)?;
+        let package_setting = get(&document, &["tool", "uv", "package"]).and_then(Value::as_bool);
+        let has_setup_py = || code_directory.join(file).with_file_name("setup.py").exists();
+        let is_package = package_setting
+            .unwrap_or_else(|| document.contains_key("build-system") || has_setup_py());
         Ok(Pyproject { file: file.into(), document, is_package })
     }
 
@@ -53,7 +58,7 @@ impl Pyproject {
     /// Rejects a project that is not a package and lists nothing to install.
     pub(super) fn check_not_empty(&self, options: &PythonOptions) -> Result<(), Failure> {
         let has_selection = !options.extras.is_empty() || !options.groups.is_empty();
-        if self.is_package || has_selection || get(&self.document, DEPENDENCY_KEYS[1]).is_some() {
+        if self.is_package || has_selection || get(&self.document, &DEPENDENCIES_KEY).is_some() {
             return Ok(());
         }
         let fix = "add dependencies = [...], or a [build-system] table if the project is a package";
@@ -63,26 +68,28 @@ impl Pyproject {
     /// The project's dependencies and those of `extras`, as far as the file lists them.
     pub(super) fn dependencies(&self, extras: &[String]) -> Result<Vec<String>, Failure> {
         let mut requirements: Vec<String> =
-            strings(get(&self.document, DEPENDENCY_KEYS[1])).collect();
-        let mut dynamic = strings(get(&self.document, &["project", "dynamic"]));
-        // Only the build backend knows the extras, and the installer reports an unknown one.
-        if !self.document.contains_key("project") || dynamic.any(|field| field == EXTRAS[1]) {
+            strings(get(&self.document, &DEPENDENCIES_KEY)).collect();
+        let mut dynamic_fields = strings(get(&self.document, &["project", "dynamic"]));
+        // If the extras are dynamic, only the build backend knows them. The installer then reports
+        // an unknown extra.
+        if !self.document.contains_key("project")
+            || dynamic_fields.any(|field| field == EXTRAS_FIELD)
+        {
             return Ok(requirements);
         }
-        let project_name =
-            get(&self.document, DEPENDENCY_KEYS[0]).and_then(Value::as_str).map(normalized);
+        let project_name = get(&self.document, &NAME_KEY).and_then(Value::as_str).map(normalized);
         let mut pending = extras.to_vec();
         let mut seen = BTreeSet::new();
         while let Some(extra) = pending.pop() {
             if !seen.insert(normalized(&extra)) {
                 continue;
             }
-            for line in strings(Some(self.lookup(&EXTRAS, "extra", &extra)?)) {
+            for line in strings(Some(self.lookup(&EXTRAS_KEY, "extra", &extra)?)) {
                 // `all = ["project[a,b]"]` selects other extras, and nothing from an index.
                 match line.split(['[', ']']).nth(1).filter(|_| Some(name_of(&line)) == project_name)
                 {
-                    Some(others) => {
-                        pending.extend(others.split(',').map(|name| name.trim().to_string()));
+                    Some(other_extras) => {
+                        pending.extend(other_extras.split(',').map(|name| name.trim().to_string()));
                     }
                     None => requirements.push(line),
                 }
@@ -101,8 +108,8 @@ impl Pyproject {
             if !seen.insert(normalized(&group)) {
                 continue;
             }
-            let declared = self.lookup(&GROUPS, "dependency group", &group);
-            let items = declared
+            let declared_group = self.lookup(&GROUPS_KEY, "dependency group", &group);
+            let items = declared_group
                 .or_else(|failure| uv_dev_dependencies.filter(|_| group == "dev").ok_or(failure))?;
             requirements.extend(strings(Some(items)));
             let items = items.as_array().into_iter().flatten();
@@ -114,10 +121,11 @@ impl Pyproject {
     }
 
     /// Looks up an extra or a group by its normalized name. `kind` names it in the error.
-    fn lookup(&self, table: &[&str], kind: &str, name: &str) -> Result<&Value, Failure> {
-        let entries = || get(&self.document, table).and_then(Value::as_table).into_iter().flatten();
-        let found = entries().find(|(key, _)| normalized(key) == normalized(name));
-        found.map(|(_, value)| value).ok_or_else(|| {
+    fn lookup(&self, table_key: &[&str], kind: &str, name: &str) -> Result<&Value, Failure> {
+        let entries =
+            || get(&self.document, table_key).and_then(Value::as_table).into_iter().flatten();
+        let entry = entries().find(|(key, _)| normalized(key) == normalized(name));
+        entry.map(|(_, value)| value).ok_or_else(|| {
             let names = entries().map(|(key, _)| key.as_str()).collect::<Vec<_>>().join(", ");
             let names = if names.is_empty() { "none" } else { &names };
             Failure::job_error(format!("{} has no {kind} {name}; it has: {names}", self.file))
@@ -126,60 +134,71 @@ impl Pyproject {
 }
 
 /// The packages of a `uv.lock`.
-pub(super) struct Lock(Vec<Value>);
+pub(super) struct Lock {
+    packages: Vec<Value>,
+}
 
 impl Lock {
     pub(super) fn parse(file: &str, text: &str) -> Result<Lock, Failure> {
         match parse(file, text)?.remove("package") {
-            Some(Value::Array(packages)) => Ok(Lock(packages)),
-            _ => Ok(Lock(Vec::new())),
+            Some(Value::Array(packages)) => Ok(Lock { packages }),
+            _ => Ok(Lock { packages: Vec::new() }),
         }
     }
 
     /// The first of these requirements that the lock file lacks, which uv would silently omit.
     pub(super) fn first_missing(&self, requirements: &[String]) -> Option<String> {
-        let locked: BTreeSet<String> = self.0.iter().filter_map(name_in).collect();
+        let locked_names: BTreeSet<String> = self.packages.iter().filter_map(name_in).collect();
         // A requirement with a marker may apply only to other platforms.
         let mut names =
             requirements.iter().filter(|line| !line.contains(';')).map(|line| name_of(line));
-        names.find(|name| !locked.contains(name))
+        names.find(|name| !locked_names.contains(name))
     }
 
     /// `name==version` for each package from an index that has only one version.
     pub(super) fn pins(&self) -> Vec<String> {
         let mut versions: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        for package in self.0.iter().filter(|package| source(package, "registry").is_some()) {
+        for package in self.packages.iter().filter(|package| source(package, "registry").is_some())
+        {
             let version = package.get("version").and_then(Value::as_str);
             versions.entry(name_in(package).unwrap_or_default()).or_default().extend(version);
         }
-        let single = versions.into_iter().filter(|(_, versions)| versions.len() == 1);
-        single.map(|(name, versions)| format!("{name}=={}", versions[0])).collect()
+        let single_version = versions.into_iter().filter(|(_, versions)| versions.len() == 1);
+        single_version.map(|(name, versions)| format!("{name}=={}", versions[0])).collect()
     }
 
     /// The paths of the locked packages that are local files or directories.
     pub(super) fn paths(&self) -> Vec<PathBuf> {
-        let path =
+        let local_path =
             |package| ["editable", "directory", "path"].iter().find_map(|key| source(package, key));
-        self.0.iter().filter_map(path).map(PathBuf::from).collect()
+        self.packages.iter().filter_map(local_path).map(PathBuf::from).collect()
     }
 }
 
-/// Whether uv's settings in a directory replace the default index, and whether they name any index.
-pub(super) fn uv_indexes(directory: &Path) -> (bool, bool) {
+/// How uv's settings in a directory configure package indexes.
+pub(super) struct UvIndexes {
+    pub(super) replaces_default: bool,
+    /// Whether they name any index, as a replacement or as an addition.
+    pub(super) names_any: bool,
+}
+
+/// Reads the index settings in the `uv.toml` and `pyproject.toml` of a directory.
+pub(super) fn uv_indexes(directory: &Path) -> UvIndexes {
     let uv_toml = table(&directory.join("uv.toml"));
     let project = table(&directory.join(FILE));
-    let tool = get(&project, &["tool", "uv"]).and_then(Value::as_table);
-    let mut replaces = false;
-    let mut adds = false;
-    for uv in tool.into_iter().chain([&uv_toml]) {
-        let has = |key: &str| uv.contains_key(key) || get(uv, &["pip", key]).is_some();
+    let tool_uv = get(&project, &["tool", "uv"]).and_then(Value::as_table);
+    let mut replaces_default = false;
+    let mut adds_index = false;
+    for settings in tool_uv.into_iter().chain([&uv_toml]) {
+        let has_key =
+            |key: &str| settings.contains_key(key) || get(settings, &["pip", key]).is_some();
         let is_default = |index: &Value| index.get("default") == Some(&Value::Boolean(true));
-        let indexes = uv.get("index").and_then(Value::as_array);
-        replaces |=
-            has("index-url") || indexes.is_some_and(|indexes| indexes.iter().any(is_default));
-        adds |= has("extra-index-url") || indexes.is_some();
+        let indexes = settings.get("index").and_then(Value::as_array);
+        replaces_default |=
+            has_key("index-url") || indexes.is_some_and(|indexes| indexes.iter().any(is_default));
+        adds_index |= has_key("extra-index-url") || indexes.is_some();
     }
-    (replaces, replaces || adds)
+    UvIndexes { replaces_default, names_any: replaces_default || adds_index }
 }
 
 /// The files and directories that `[tool.uv.sources]` of the project in a directory names.
@@ -198,11 +217,11 @@ pub(super) fn source_paths(directory: &Path) -> Vec<PathBuf> {
 /// new version number, a comment or the settings of another tool leave it unchanged.
 pub(super) fn fingerprint(directory: &Path) -> String {
     let project = table(&directory.join(FILE));
-    let parts = DEPENDENCY_KEYS.map(|path| get(&project, path));
+    let settings = DEPENDENCY_KEYS.map(|key_path| get(&project, key_path));
     let files = source_paths(directory).into_iter().map(|path| directory.join(path));
-    let files: Vec<String> =
+    let file_hashes: Vec<String> =
         files.filter(|file| file.is_file()).map(|file| local::hash(&file)).collect();
-    format!("{parts:?} {files:?} {:?}", table(&directory.join("uv.toml")))
+    format!("{settings:?} {file_hashes:?} {:?}", table(&directory.join("uv.toml")))
 }
 
 /// Normalizes a package name for comparison (PEP 503).
@@ -230,8 +249,9 @@ fn table(path: &Path) -> Table {
     decode::text(&bytes).ok().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
-fn get<'a>(table: &'a Table, path: &[&str]) -> Option<&'a Value> {
-    let (first, rest) = path.split_first()?;
+/// The value at a path of keys, such as `["tool", "uv"]`.
+fn get<'a>(table: &'a Table, key_path: &[&str]) -> Option<&'a Value> {
+    let (first, rest) = key_path.split_first()?;
     rest.iter().try_fold(table.get(*first)?, |value, key| value.get(key))
 }
 

@@ -14,7 +14,7 @@ const PIN_FILE: &str = ".python-version";
 /// The minor versions that are searched as `python3.N`.
 const MINORS: RangeInclusive<u32> = 7..=20;
 
-/// A Python of this node.
+/// A Python interpreter on this node. Its `Debug` form is part of an environment's cache key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Python {
     pub(super) path: PathBuf,
@@ -27,62 +27,70 @@ pub(super) struct Python {
 pub(super) struct Request {
     /// A pinned version or path, and the name of the variable or file that pins it.
     pinned: Option<(String, &'static str)>,
-    /// The `requires-python` of its project.
+    /// The range of versions that the job's project allows.
     range: Option<String>,
 }
 
 impl Request {
-    pub(super) fn of(wanted: &PackageRequest, variables: &Variables) -> Result<Request, Failure> {
-        let mut pinned = variables.get("UV_PYTHON").map(|pin| (pin.clone(), "UV_PYTHON"));
-        let candidates = wanted.directory.ancestors().map(|directory| directory.join(PIN_FILE));
+    /// Reads the request from `UV_PYTHON`, else from the nearest `.python-version` in the job's
+    /// code.
+    pub(super) fn of(packages: &PackageRequest, variables: &Variables) -> Result<Request, Failure> {
+        let mut pin_and_source = variables.get("UV_PYTHON").map(|pin| (pin.clone(), "UV_PYTHON"));
+        let candidates = packages.directory.ancestors().map(|directory| directory.join(PIN_FILE));
         let file = candidates
-            .take_while(|path| path.starts_with(&wanted.code))
+            .take_while(|path| path.starts_with(&packages.code))
             .find(|path| path.is_file());
-        let file = file.as_ref().and_then(|file| file.strip_prefix(&wanted.code).ok()?.to_str());
-        if let Some(file) = file.filter(|_| pinned.is_none()) {
-            let text = read_text(&wanted.code, file)?;
+        let file = file.as_ref().and_then(|file| file.strip_prefix(&packages.code).ok()?.to_str());
+        if let Some(file) = file.filter(|_| pin_and_source.is_none()) {
+            let text = read_text(&packages.code, file)?;
             let mut lines = text.lines().map(str::trim);
-            let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
-            // pyenv's name for the default.
-            pinned = first.filter(|pin| *pin != "system").map(|pin| (pin.into(), PIN_FILE));
+            let first_line = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
+            // `system` is pyenv's name for the default interpreter, so it pins nothing.
+            pin_and_source =
+                first_line.filter(|pin| *pin != "system").map(|pin| (pin.into(), PIN_FILE));
         }
-        Ok(Request { pinned, range: wanted.requires_python.clone() })
+        Ok(Request { pinned: pin_and_source, range: packages.requires_python.clone() })
     }
 }
 
 impl Python {
+    /// The version number alone, such as `3.12.4`.
     fn number(&self) -> &str {
         self.version.split_whitespace().next().unwrap_or_default()
     }
 }
 
-/// Finds the interpreter. The warning says how it differs from the request.
+/// Finds the interpreter. Also returns a warning if its version differs from the requested one.
 pub(super) fn find(
     request: &Request,
-    path: &str,
+    search_path: &str,
     uv: Option<&Path>,
     node: &str,
 ) -> Result<(Python, Option<String>), Failure> {
-    let pinned = request.pinned.as_ref().and_then(|(pin, _)| find_pinned(pin, path, uv));
+    let pinned_path =
+        request.pinned.as_ref().and_then(|(pin, _)| find_pinned(pin, search_path, uv));
     let no_python =
-        || format!("node {node} has no python3 in {path}; install Python, or set env.PATH");
-    let chosen = pinned.clone().or_else(|| find_program("python3", path));
-    let mut python = query_version(chosen.ok_or_else(|| Failure::job_error(no_python()))?)
-        .map_err(|why| Failure::node_error(format!("cannot run Python on node {node}: {why}")))?;
+        || format!("node {node} has no python3 in {search_path}; install Python, or set env.PATH");
+    let chosen_path = pinned_path.clone().or_else(|| find_program("python3", search_path));
+    let mut python = query_version(chosen_path.ok_or_else(|| Failure::job_error(no_python()))?)
+        .map_err(|reason| {
+            Failure::node_error(format!("cannot run Python on node {node}: {reason}"))
+        })?;
     let range = request.range.as_deref().unwrap_or_default();
-    if pinned.is_none() && !allows(range, python.number()) {
-        let named =
-            MINORS.rev().filter_map(|minor| find_program(&format!("python3.{minor}"), path));
-        let candidates = named.chain(std::iter::once_with(|| find_with_uv(uv?, range)).flatten());
+    if pinned_path.is_none() && !allows(range, python.number()) {
+        let versioned_paths =
+            MINORS.rev().filter_map(|minor| find_program(&format!("python3.{minor}"), search_path));
+        let candidates =
+            versioned_paths.chain(std::iter::once_with(|| find_with_uv(uv?, range)).flatten());
         let mut candidates = candidates.filter_map(|path| query_version(path).ok());
-        python = candidates.find(|other| allows(range, other.number())).unwrap_or(python);
+        python = candidates.find(|candidate| allows(range, candidate.number())).unwrap_or(python);
     }
     let actual = numbers(python.number());
     let unmet_pin = request.pinned.clone().filter(|(pin, _)| {
         let requested = numbers(pin.trim_start_matches(|c: char| !c.is_ascii_digit()));
         // For a path or a range, only check that an interpreter was found.
         if requested.is_empty() || pin.starts_with(['/', '<', '>', '=', '~', '!']) {
-            pinned.is_none()
+            pinned_path.is_none()
         } else {
             !actual.starts_with(&requested)
         }
@@ -100,33 +108,35 @@ pub(super) fn find(
 
 /// The leading numbers of a version such as `3.12.0rc1`.
 fn numbers(version: &str) -> Vec<u32> {
-    let plain = version.split(|c: char| !c.is_ascii_digit() && c != '.').next().unwrap_or_default();
-    plain.split('.').map_while(|part| part.parse().ok()).collect()
+    let numeric_prefix =
+        version.split(|c: char| !c.is_ascii_digit() && c != '.').next().unwrap_or_default();
+    numeric_prefix.split('.').map_while(|part| part.parse().ok()).collect()
 }
 
 /// Whether a version is in a range such as `>=3.10,<3.13` (PEP 440).
 fn allows(range: &str, version: &str) -> bool {
     let actual = numbers(version);
     range.split(',').all(|clause| {
-        let index = clause.find(|c: char| c.is_ascii_digit()).unwrap_or(clause.len());
-        let operator = clause[..index].trim();
-        let requested = numbers(&clause[index..]);
+        let version_start = clause.find(|c: char| c.is_ascii_digit()).unwrap_or(clause.len());
+        let operator = clause[..version_start].trim();
+        let requested = numbers(&clause[version_start..]);
         let padded = |parts: &[u32]| [0, 1, 2].map(|index| parts.get(index).copied().unwrap_or(0));
-        let order = padded(&actual).cmp(&padded(&requested));
+        let ordering = padded(&actual).cmp(&padded(&requested));
         let is_equal = if clause.contains('*') {
             actual.starts_with(&requested)
         } else {
-            order == Ordering::Equal
+            ordering == Ordering::Equal
         };
         match operator {
             "==" => is_equal,
             "!=" => !is_equal,
-            ">=" => order.is_ge(),
-            ">" => order.is_gt(),
-            "<=" => order.is_le(),
-            "<" => order.is_lt(),
+            ">=" => ordering.is_ge(),
+            ">" => ordering.is_gt(),
+            "<=" => ordering.is_le(),
+            "<" => ordering.is_lt(),
             "~=" => {
-                order.is_ge() && actual.starts_with(&requested[..requested.len().saturating_sub(1)])
+                ordering.is_ge()
+                    && actual.starts_with(&requested[..requested.len().saturating_sub(1)])
             }
             _ => true,
         }
@@ -134,18 +144,19 @@ fn allows(range: &str, version: &str) -> bool {
 }
 
 /// Finds the interpreter for a pin such as `3.12`, `python3.12`, `3.12.4` or a path.
-fn find_pinned(pinned: &str, path: &str, uv: Option<&Path>) -> Option<PathBuf> {
-    if pinned.starts_with('/') {
-        return Some(PathBuf::from(pinned)).filter(|path| path.exists());
+fn find_pinned(pin: &str, search_path: &str, uv: Option<&Path>) -> Option<PathBuf> {
+    if pin.starts_with('/') {
+        return Some(PathBuf::from(pin)).filter(|path| path.exists());
     }
-    let number = pinned.trim_start_matches(|c: char| !c.is_ascii_digit());
+    let number = pin.trim_start_matches(|c: char| !c.is_ascii_digit());
     let mut parts = number.splitn(3, '.');
     let major = parts.next()?;
     let minor = parts.next()?;
-    let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let name = format!("python{major}.{minor}");
-    let named = (digits(major) && digits(minor)).then(|| find_program(&name, path)).flatten();
-    named.or_else(|| find_with_uv(uv?, pinned))
+    let versioned_path =
+        (is_number(major) && is_number(minor)).then(|| find_program(&name, search_path)).flatten();
+    versioned_path.or_else(|| find_with_uv(uv?, pin))
 }
 
 /// Finds an interpreter through uv, which also knows those that it has installed itself.
@@ -157,14 +168,14 @@ fn find_with_uv(uv: &Path, request: &str) -> Option<PathBuf> {
     Some(PathBuf::from(stdout.trim())).filter(|path| path.is_absolute())
 }
 
-/// Asks an interpreter for its version.
+/// Runs an interpreter to get its version.
 fn query_version(path: PathBuf) -> Result<Python, String> {
     let mut command = Command::new(&path);
     command.args(["-I", "-S", "-c", "import sys; print(sys.version, sys.base_prefix)"]);
-    let failed = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-    let output = command.stdin(Stdio::null()).output().map_err(|error| failed(&error))?;
+    let failure_message = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
+    let output = command.stdin(Stdio::null()).output().map_err(|error| failure_message(&error))?;
     if !output.status.success() {
-        return Err(failed(&String::from_utf8_lossy(&output.stderr).trim()));
+        return Err(failure_message(&String::from_utf8_lossy(&output.stderr).trim()));
     }
     Ok(Python { path, version: String::from_utf8_lossy(&output.stdout).into_owned() })
 }
@@ -172,8 +183,10 @@ fn query_version(path: PathBuf) -> Result<Python, String> {
 /// Whether a Python lacks `ensurepip`, which virtual environments need. Some Linux distributions
 /// ship it as a separate package.
 pub(super) fn lacks_pip(python: &Path) -> bool {
-    let Ok(real) = python.canonicalize() else { return false };
-    let (Some(name), Some(root)) = (real.file_name(), real.parent().and_then(Path::parent)) else {
+    let Ok(canonical_path) = python.canonicalize() else { return false };
+    let (Some(name), Some(root)) =
+        (canonical_path.file_name(), canonical_path.parent().and_then(Path::parent))
+    else {
         return false;
     };
     // Some distributions have both directories, and only one holds the standard library.
@@ -193,14 +206,14 @@ mod tests {
         let interpreter = temp_dir.path().join("python3.12");
         std::fs::write(&interpreter, "#!/bin/sh\n").unwrap();
         std::fs::set_permissions(&interpreter, std::fs::Permissions::from_mode(0o755)).unwrap();
-        let path = temp_dir.path().display().to_string();
-        for pinned in
+        let search_path = temp_dir.path().display().to_string();
+        for pin in
             ["3.12", "3.12.4", "python3.12", "cpython-3.12.1", &interpreter.display().to_string()]
         {
-            assert_eq!(find_pinned(pinned, &path, None), Some(interpreter.clone()), "{pinned}");
+            assert_eq!(find_pinned(pin, &search_path, None), Some(interpreter.clone()), "{pin}");
         }
-        for pinned in ["3.13", "3", "pypy", "/nowhere/python3"] {
-            assert_eq!(find_pinned(pinned, &path, None), None, "{pinned}");
+        for pin in ["3.13", "3", "pypy", "/nowhere/python3"] {
+            assert_eq!(find_pinned(pin, &search_path, None), None, "{pin}");
         }
     }
 
@@ -208,12 +221,12 @@ mod tests {
     fn a_version_that_the_node_lacks_is_reported() {
         let temp_dir = tempfile::tempdir().unwrap();
         // Symlinks, because a script that was just written may still be open in a forked process.
-        let fake = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/packages/fake_python.sh");
+        let fake_python = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/packages/fake_python.sh");
         for name in ["python3", "python3.9"] {
-            symlink(&fake, temp_dir.path().join(name)).unwrap();
+            symlink(&fake_python, temp_dir.path().join(name)).unwrap();
         }
-        let path = temp_dir.path().display().to_string();
-        for (pin, range, chosen, warning) in [
+        let search_path = temp_dir.path().display().to_string();
+        for (pin, range, expected_version, expected_warning) in [
             (Some("3.12"), None, "3.11.2", ".python-version asks for Python 3.12, but node n1"),
             (Some("3.9.7"), None, "3.9.2", ".python-version asks for Python 3.9.7"),
             (Some("my-env"), None, "3.11.2", ".python-version asks for Python my-env"),
@@ -222,12 +235,15 @@ mod tests {
             (None, Some("~=3.12"), "3.11.2", "requires-python asks for Python ~=3.12"),
             (None, Some("==3.11.*"), "3.11.2", ""),
         ] {
-            let pinned = pin.map(|pin| (pin.to_string(), PIN_FILE));
-            let request = Request { pinned, range: range.map(String::from) };
-            let (python, actual_warning) = find(&request, &path, None, "n1").unwrap();
+            let pin_and_source = pin.map(|pin| (pin.to_string(), PIN_FILE));
+            let request = Request { pinned: pin_and_source, range: range.map(String::from) };
+            let (python, actual_warning) = find(&request, &search_path, None, "n1").unwrap();
             let actual_warning = actual_warning.unwrap_or_default();
-            assert_eq!((python.number(), actual_warning.is_empty()), (chosen, warning.is_empty()));
-            assert!(actual_warning.starts_with(warning), "{actual_warning}");
+            assert_eq!(
+                (python.number(), actual_warning.is_empty()),
+                (expected_version, expected_warning.is_empty())
+            );
+            assert!(actual_warning.starts_with(expected_warning), "{actual_warning}");
         }
     }
 

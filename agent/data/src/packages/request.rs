@@ -22,9 +22,9 @@ pub(super) struct PackageRequest {
     pub(super) form: Form,
     /// The job's code directory.
     pub(super) code: PathBuf,
-    /// The package file, relative to `code`.
+    /// The package file, relative to `code_directory`.
     pub(super) file: String,
-    /// Where the installer runs; relative paths start there.
+    /// The directory in which the installer runs. Relative paths start there.
     pub(super) directory: PathBuf,
     /// The requirements for pip, unless they are in a file of their own.
     pub(super) lines: Vec<String>,
@@ -50,7 +50,7 @@ pub(super) struct PackageRequest {
     pub(super) preinstall: Option<Box<PackageRequest>>,
 }
 
-/// The form in which the packages are specified, which determines the install command.
+/// The format in which the packages are specified, which determines the install command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Form {
     /// A requirements file.
@@ -70,88 +70,96 @@ pub(super) enum Form {
 
 impl PackageRequest {
     pub(super) fn read(
-        code: &Path,
+        code_directory: &Path,
         file: &str,
         options: &PythonOptions,
         variables: &Variables,
     ) -> Result<PackageRequest, Failure> {
-        let format = PackageFile::of(file);
+        let file_kind = PackageFile::of(file);
         // Users run pip in the root of their code, and the other tools next to the file.
-        let working_dir = Path::new(file).parent().filter(|_| format != PackageFile::Requirements);
-        let working_dir = working_dir.unwrap_or(Path::new(""));
-        let directory = code.join(working_dir);
-        let reader = Reader { code, working_dir, variables };
-        let new_wanted = || PackageRequest {
-            code: code.into(),
+        let relative_directory =
+            Path::new(file).parent().filter(|_| file_kind != PackageFile::Requirements);
+        let relative_directory = relative_directory.unwrap_or(Path::new(""));
+        let directory = code_directory.join(relative_directory);
+        let reader = Reader { code: code_directory, working_dir: relative_directory, variables };
+        let empty_request = || PackageRequest {
+            code: code_directory.into(),
             file: file.into(),
             directory: directory.clone(),
             ..PackageRequest::default()
         };
-        let mut wanted = new_wanted();
-        match format {
-            PackageFile::Requirements => wanted.add(reader.file(file)?),
-            PackageFile::Project | PackageFile::Lock => wanted.read_project(format, options)?,
+        let mut packages = empty_request();
+        match file_kind {
+            PackageFile::Requirements => packages.add(reader.file(file)?),
+            PackageFile::Project | PackageFile::Lock => {
+                packages.read_project(file_kind, options)?
+            }
             PackageFile::Conda => {
                 let needs_pip = !options.preinstall.is_empty();
-                let conda = CondaFile::parse(file, &read_text(code, file)?, needs_pip)?;
-                wanted.add(reader.list(&format!("{file}: pip"), &conda.pip)?);
-                wanted.texts.push(conda.conda_part());
-                wanted.form = Form::List;
-                wanted.lines = conda.pip.clone();
-                wanted.conda = Some(conda);
+                let conda = CondaFile::parse(file, &read_text(code_directory, file)?, needs_pip)?;
+                packages.add(reader.list(&format!("{file}: pip"), &conda.pip)?);
+                packages.texts.push(conda.conda_part());
+                packages.form = Form::List;
+                packages.lines = conda.pip.clone();
+                packages.conda = Some(conda);
             }
         }
-        wanted.add_external_inputs();
+        packages.add_external_inputs();
         if !options.preinstall.is_empty() {
-            let mut preinstall =
-                PackageRequest { form: Form::Preinstall, file: PREINSTALL.into(), ..new_wanted() };
+            let mut preinstall = PackageRequest {
+                form: Form::Preinstall,
+                file: PREINSTALL.into(),
+                ..empty_request()
+            };
             preinstall.add(reader.list(PREINSTALL, &options.preinstall)?);
-            preinstall.precede(&wanted, &options.preinstall)?;
-            wanted.preinstall = Some(preinstall.into());
+            preinstall.precede(&packages, &options.preinstall)?;
+            packages.preinstall = Some(preinstall.into());
         }
-        Ok(wanted)
+        Ok(packages)
     }
 
-    fn add(&mut self, list: Requirements) {
-        self.texts = list.texts;
-        self.pins = list.pins;
-        self.projects = list.projects;
-        self.index_lines = list.index_lines;
-        self.node_files = list.node_files;
+    fn add(&mut self, requirements: Requirements) {
+        self.texts = requirements.texts;
+        self.pins = requirements.pins;
+        self.projects = requirements.projects;
+        self.index_lines = requirements.index_lines;
+        self.node_files = requirements.node_files;
     }
 
+    /// Reads the `pyproject.toml`, and the `uv.lock` if that is the package file.
     fn read_project(
         &mut self,
-        format: PackageFile,
+        file_kind: PackageFile,
         options: &PythonOptions,
     ) -> Result<(), Failure> {
         let file = Path::new(&self.file).with_file_name(pyproject::FILE);
         let name = file.to_string_lossy();
         let project = Pyproject::read(&self.code, &name)?;
         let groups = project.groups(&options.groups)?;
-        let listed = [project.dependencies(&options.extras)?, groups.clone()].concat();
+        let dependencies = [project.dependencies(&options.extras)?, groups.clone()].concat();
         self.requires_python = project.requires_python();
-        let mut paths = pyproject::source_paths(&self.directory);
-        if format == PackageFile::Lock {
+        let mut local_paths = pyproject::source_paths(&self.directory);
+        if file_kind == PackageFile::Lock {
             let text = read_text(&self.code, &self.file)?;
             let lock = Lock::parse(&self.file, &text)?;
-            if let Some(missing) = lock.first_missing(&listed) {
-                let why = format!("{} is out of date with {name}: it has no {missing}", self.file);
-                return Err(Failure::job_error(format!("{why}; run: uv lock")));
+            if let Some(missing) = lock.first_missing(&dependencies) {
+                let reason =
+                    format!("{} is out of date with {name}: it has no {missing}", self.file);
+                return Err(Failure::job_error(format!("{reason}; run: uv lock")));
             }
             self.form = Form::Lock;
             self.requires_uv = Some("uv.lock");
             self.pins = lock.pins();
-            paths = lock.paths();
+            local_paths = lock.paths();
             self.texts.push(text);
         } else {
             project.check_not_empty(options)?;
             self.requires_uv = project.has_uv_sources().then_some("[tool.uv] in pyproject.toml");
-            self.pins = listed.iter().filter_map(|line| requirements::pin(line)).collect();
+            self.pins = dependencies.iter().filter_map(|line| requirements::pin(line)).collect();
             self.form = Form::Dependencies;
-            self.lines = listed;
+            self.lines = dependencies;
         }
-        if format == PackageFile::Project && project.is_package {
+        if file_kind == PackageFile::Project && project.is_package {
             let editable = format!("-e {}", with_extras(&options.extras));
             self.form = Form::Package;
             self.lines = [vec![editable], groups].concat();
@@ -160,36 +168,39 @@ impl PackageRequest {
             self.projects.push(Project { path, line: None, is_editable: true });
         }
         self.texts.push(format!("{} {}", self.file, project.is_package));
-        self.node_files.extend(paths.into_iter().filter(|path| path.is_absolute()));
+        self.node_files.extend(local_paths.into_iter().filter(|path| path.is_absolute()));
         Ok(())
     }
 
     /// Adds the inputs outside the package file: uv's settings, and the installed files of the
     /// node.
     fn add_external_inputs(&mut self) {
-        let (replaces, names) = pyproject::uv_indexes(&self.directory);
+        let uv_indexes = pyproject::uv_indexes(&self.directory);
         let lines = || self.index_lines.iter();
-        self.replaces_index = replaces || lines().any(|line| requirements::replaces_index(line));
-        self.names_index = names || lines().any(|line| requirements::names_index(line));
+        self.replaces_index =
+            uv_indexes.replaces_default || lines().any(|line| requirements::replaces_index(line));
+        self.names_index =
+            uv_indexes.names_any || lines().any(|line| requirements::names_index(line));
         self.texts.push(pyproject::fingerprint(&self.directory));
         self.texts.extend(self.node_files.iter().map(|path| local::fingerprint(path)));
     }
 
-    /// Makes this the preinstall step of `second`. It inherits the indexes and pins of that step;
-    /// otherwise packages would be built against a version that is replaced afterwards.
-    fn precede(&mut self, second: &PackageRequest, lines: &[String]) -> Result<(), Failure> {
+    /// Makes this request install `lines` before `main`. It inherits the indexes and pins of
+    /// `main`; otherwise packages would be built against a version that is replaced afterwards.
+    fn precede(&mut self, main: &PackageRequest, lines: &[String]) -> Result<(), Failure> {
         if let Some(project) = self.projects.iter().find(|project| project.is_editable) {
             let line = project.requirement(&self.code);
-            let why = format!("{PREINSTALL} cannot contain the editable install {line}");
-            return Err(Failure::job_error(format!("{why}; move it to {}", second.file)));
+            let reason = format!("{PREINSTALL} cannot contain the editable install {line}");
+            return Err(Failure::job_error(format!("{reason}; move it to {}", main.file)));
         }
-        let replaces = |line: &String| requirements::replaces_index(line);
-        let has_own_index = self.index_lines.iter().any(replaces);
-        let shared = second.index_lines.iter().filter(|line| !(has_own_index && replaces(line)));
-        let shared: Vec<String> = shared.cloned().collect();
-        self.lines = [&shared[..], lines].concat();
-        self.index_lines.extend(shared);
-        self.pins.clone_from(&second.pins);
+        let replaces_index = |line: &String| requirements::replaces_index(line);
+        let has_own_index = self.index_lines.iter().any(replaces_index);
+        let inherited =
+            main.index_lines.iter().filter(|line| !(has_own_index && replaces_index(line)));
+        let inherited: Vec<String> = inherited.cloned().collect();
+        self.lines = [&inherited[..], lines].concat();
+        self.index_lines.extend(inherited);
+        self.pins.clone_from(&main.pins);
         self.add_external_inputs();
         Ok(())
     }
@@ -202,27 +213,27 @@ pub(super) fn with_extras(extras: &[String]) -> String {
 
 /// Reads a text file of the job in any common encoding. Installers accept fewer encodings, so the
 /// job's copy is rewritten as plain UTF-8 with the same line numbers.
-pub(super) fn read_text(code: &Path, file: &str) -> Result<String, Failure> {
-    let path = code.join(file);
-    if let Some(size) =
+pub(super) fn read_text(code_directory: &Path, file: &str) -> Result<String, Failure> {
+    let path = code_directory.join(file);
+    if let Some(metadata) =
         path.metadata().ok().filter(|metadata| metadata.len() > PACKAGE_FILE_BYTES_MAX)
     {
-        let why = format!("{file} is too large for a package list: {} bytes", size.len());
-        return Err(Failure::job_error(why));
+        let reason = format!("{file} is too large for a package list: {} bytes", metadata.len());
+        return Err(Failure::job_error(reason));
     }
     let bytes = fs::read(&path).map_err(|error| {
-        let why = format!("{file} cannot be read in the job's code: {error}");
-        Failure::job_error(format!("{why}; check that `yard submit --dry-run` uploads it"))
+        let reason = format!("{file} cannot be read in the job's code: {error}");
+        Failure::job_error(format!("{reason}; check that `yard submit --dry-run` uploads it"))
     })?;
     let text = decode::text(&bytes).map_err(|error| {
         let line = if error.line > 0 { format!(" line {}", error.line) } else { String::new() };
         Failure::job_error(format!("{file}{line}: {}; {}", error.message, error.fix))
     })?;
     // `echo six >> requirements.txt` in PowerShell appends UTF-16 to a file in UTF-8.
-    if let Some((before, _)) = text.split_once('\0') {
-        let line = before.matches('\n').count() + 1;
-        let why = format!("{file} line {line}: the file is UTF-32, or mixes UTF-8 and UTF-16");
-        return Err(Failure::job_error(format!("{why}; save it as UTF-8")));
+    if let Some((valid_prefix, _)) = text.split_once('\0') {
+        let line = valid_prefix.matches('\n').count() + 1;
+        let reason = format!("{file} line {line}: the file is UTF-32, or mixes UTF-8 and UTF-16");
+        return Err(Failure::job_error(format!("{reason}; save it as UTF-8")));
     }
     // Concatenated files have byte-order marks in the middle.
     let text = text.replace("\r\n", "\n").replace('\r', "\n").replace('\u{feff}', "");

@@ -1,4 +1,4 @@
-//! Requirements files, with all that they include.
+//! Parses pip requirements files, and the files that they include.
 //!
 //! The installer reads these files itself. They are parsed here to compute the cache key, and
 //! to explain a path that was not uploaded.
@@ -14,8 +14,10 @@ const INCLUDE: [&str; 2] = ["-r", "--requirement"];
 const CONSTRAINT: [&str; 2] = ["-c", "--constraint"];
 const LINKS: [&str; 2] = ["-f", "--find-links"];
 const EDITABLE: [&str; 2] = ["-e", "--editable"];
-/// Options that name an index; the first two replace the default one.
-const INDEXES: [&str; 3] = ["-i", "--index-url", "--extra-index-url"];
+/// Options that replace the default index.
+const INDEX_OPTIONS: [&str; 2] = ["-i", "--index-url"];
+/// Options that add an index to the default one.
+const EXTRA_INDEX_OPTIONS: [&str; 1] = ["--extra-index-url"];
 
 /// The information that is collected from requirements files.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -28,7 +30,7 @@ pub(super) struct Requirements {
     pub(super) projects: Vec<Project>,
     /// The lines that configure package sources.
     pub(super) index_lines: Vec<String>,
-    /// The node's own files that are installed.
+    /// The files on the node, outside the job's code, that are installed.
     pub(super) node_files: Vec<PathBuf>,
 }
 
@@ -40,7 +42,7 @@ pub(super) struct Reader<'a> {
     pub(super) variables: &'a Variables,
 }
 
-/// A file to read.
+/// A requirements file or list to read.
 #[derive(Clone, PartialEq, Eq)]
 struct Source {
     name: String,
@@ -52,7 +54,8 @@ struct Source {
 
 impl Reader<'_> {
     pub(super) fn file(&self, file: &str) -> Result<Requirements, Failure> {
-        self.read(Source::of(file.into(), false), self.text(file)?)
+        let is_constraint = false;
+        self.read(Source::of(file.into(), is_constraint), self.text(file)?)
     }
 
     /// Reads requirements that are not in a file of their own. `name` identifies them in messages.
@@ -61,11 +64,12 @@ impl Reader<'_> {
         self.read(Source { name: name.into(), directory, is_constraint: false }, lines.join("\n"))
     }
 
-    /// Reads a file. uv rejects `-e git+...`, which `pip freeze` writes, so that `-e` is removed
-    /// from the job's copy of the file.
+    /// Returns the text of a file. uv rejects `-e git+...`, which `pip freeze` writes, so such an
+    /// `-e` is removed, also from the job's copy of the file.
     fn text(&self, file: &str) -> Result<String, Failure> {
         let text = read_text(self.code, file)?;
-        let is_remote = |target: &&str| local_path(target, true).is_none();
+        let is_editable = true;
+        let is_remote = |target: &&str| local_path(target, is_editable).is_none();
         let rewritten = text
             .split('\n')
             .map(|line| option(line.trim_start(), &EDITABLE).filter(is_remote).unwrap_or(line));
@@ -76,38 +80,41 @@ impl Reader<'_> {
         Ok(rewritten)
     }
 
-    fn read(&self, first: Source, text: String) -> Result<Requirements, Failure> {
+    /// Reads `root`, whose contents are `text`, and then every file that it includes.
+    fn read(&self, root: Source, text: String) -> Result<Requirements, Failure> {
         let mut requirements = Requirements::default();
-        let mut sources = vec![first];
-        let mut position = 0;
-        let mut text = Some(text);
-        while let Some(source) = sources.get(position).cloned() {
-            position += 1;
-            let text = text.take().map_or_else(|| self.text(&source.name), Ok)?;
-            for (number, line) in logical_lines(&text) {
+        let mut sources = vec![root];
+        let mut source_number = 0;
+        let mut root_text = Some(text);
+        while let Some(source) = sources.get(source_number).cloned() {
+            source_number += 1;
+            let text = root_text.take().map_or_else(|| self.text(&source.name), Ok)?;
+            for (line_number, line) in logical_lines(&text) {
                 let included =
-                    self.read_line(&source, &line, &mut requirements).map_err(|why| {
-                        Failure::job_error(format!("{} line {number}: {why}", source.name))
+                    self.read_line(&source, &line, &mut requirements).map_err(|reason| {
+                        Failure::job_error(format!("{} line {line_number}: {reason}", source.name))
                     })?;
                 sources.extend(included.filter(|file| !sources.contains(file)));
-                requirements.texts.push(format!("{position} {line}"));
+                requirements.texts.push(format!("{source_number} {line}"));
             }
             if sources.len() > PACKAGE_FILES_MAX {
-                let why = format!("{} includes more than {PACKAGE_FILES_MAX} files", source.name);
-                return Err(Failure::job_error(why));
+                let reason =
+                    format!("{} includes more than {PACKAGE_FILES_MAX} files", source.name);
+                return Err(Failure::job_error(reason));
             }
         }
         Ok(requirements)
     }
 
     /// Records one line in `requirements`, and returns the file that it includes, if any.
+    /// `raw_line` still has its `${NAME}` references.
     fn read_line(
         &self,
         source: &Source,
-        written: &str,
+        raw_line: &str,
         requirements: &mut Requirements,
     ) -> Result<Option<Source>, String> {
-        let line = &*expanded(written, self.variables);
+        let line = &*expanded(raw_line, self.variables);
         let constraint = option(line, &CONSTRAINT);
         if let Some(path) = option(line, &INCLUDE).or(constraint) {
             if path.contains("://") {
@@ -120,29 +127,33 @@ impl Reader<'_> {
         if let Some(path) = option(line, &LINKS) {
             // Installers resolve the path relative to the file first.
             let bases = [&*source.directory, self.working_dir].into_iter();
-            let relative = bases.filter_map(|from| self.path_in_code(from, path)).next();
-            let links = relative.map(|path| self.code.join(path));
-            requirements.texts.extend(links.as_deref().map(local::find_links_fingerprint));
-            let absolute = links.map(|path| format!("--find-links {}", local::file_url(&path)));
-            requirements.index_lines.push(absolute.unwrap_or_else(|| written.into()));
+            let path_in_code = bases.filter_map(|base| self.path_in_code(base, path)).next();
+            let links_path = path_in_code.map(|path| self.code.join(path));
+            requirements.texts.extend(links_path.as_deref().map(local::find_links_fingerprint));
+            let absolute_option =
+                links_path.map(|path| format!("--find-links {}", local::file_url(&path)));
+            requirements.index_lines.push(absolute_option.unwrap_or_else(|| raw_line.into()));
         } else if names_index(line)
             || ["--no-index", "--trusted-host"].iter().any(|flag| line.starts_with(flag))
         {
-            requirements.index_lines.push(written.into());
+            requirements.index_lines.push(raw_line.into());
         } else if let Some(target) = option(line, &EDITABLE) {
-            self.package(source, (written, target), true, requirements)?;
+            let is_editable = true;
+            self.package(source, raw_line, target, is_editable, requirements)?;
         } else if !line.starts_with('-') {
-            requirements.pins.extend(pin(written));
-            self.package(source, (written, line), false, requirements)?;
+            requirements.pins.extend(pin(raw_line));
+            let is_editable = false;
+            self.package(source, raw_line, line, is_editable, requirements)?;
         }
         Ok(None)
     }
 
-    /// Records a package that is a file or a directory.
+    /// Records the package that `target` names, if it is a local file or directory.
     fn package(
         &self,
         source: &Source,
-        (written, target): (&str, &str),
+        raw_line: &str,
+        target: &str,
         is_editable: bool,
         requirements: &mut Requirements,
     ) -> Result<(), String> {
@@ -159,7 +170,7 @@ impl Reader<'_> {
             Some(path) => {
                 requirements.projects.push(Project {
                     path,
-                    line: Some(written.into()),
+                    line: Some(raw_line.into()),
                     is_editable,
                 });
             }
@@ -171,7 +182,7 @@ impl Reader<'_> {
                     requirements.node_files.push(node_path.into());
                 }
             }
-            // The marker may exclude it on this node.
+            // An environment marker may exclude the package on this node.
             None if target.contains(';') => {}
             None if node_path.is_absolute() => return Err(not_on_node(target, &path)),
             None => return Err(not_uploaded(&path)),
@@ -179,10 +190,10 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Resolves `path` against `from`. Returns it relative to the code directory, if it exists
+    /// Resolves `path` against `base`. Returns it relative to the code directory, if it exists
     /// there.
-    fn path_in_code(&self, from: &Path, path: &str) -> Option<String> {
-        let joined = from.join(path);
+    fn path_in_code(&self, base: &Path, path: &str) -> Option<String> {
+        let joined = base.join(path);
         let relative = normalize_path(joined.strip_prefix(self.code).unwrap_or(&joined))?;
         self.code.join(&relative).exists().then(|| relative.to_string_lossy().into_owned())
     }
@@ -197,25 +208,27 @@ impl Source {
 
 /// Whether a line replaces the default index.
 pub(super) fn replaces_index(line: &str) -> bool {
-    option(line, &INDEXES[..2]).is_some()
+    option(line, &INDEX_OPTIONS).is_some()
 }
 
 /// Whether a line names an index.
 pub(super) fn names_index(line: &str) -> bool {
-    option(line, &INDEXES).is_some()
+    replaces_index(line) || option(line, &EXTRA_INDEX_OPTIONS).is_some()
 }
 
 /// Converts a requirement into a constraint, which may have neither extras nor options. Returns
 /// `None` unless it restricts the version of a package from an index.
 pub(super) fn pin(line: &str) -> Option<String> {
     let line = line.split(" --").next()?.trim();
-    let named = line.split(';').next()?;
-    if named.contains(['@', '/', ':']) || !named.contains(['=', '<', '>']) {
+    let without_marker = line.split(';').next()?;
+    if without_marker.contains(['@', '/', ':']) || !without_marker.contains(['=', '<', '>']) {
         return None;
     }
-    let extras =
-        line.split_once('[').and_then(|(name, rest)| Some((name, rest.split_once(']')?.1)));
-    Some(extras.map_or(line.into(), |(name, rest)| format!("{name}{rest}")))
+    let without_extras = line.split_once('[').and_then(|(name, rest)| {
+        let (_extras, after_extras) = rest.split_once(']')?;
+        Some(format!("{name}{after_extras}"))
+    });
+    Some(without_extras.unwrap_or_else(|| line.into()))
 }
 
 /// The lines as pip sees them: continued lines are joined, and comments and blank lines are
@@ -224,16 +237,16 @@ fn logical_lines(text: &str) -> Vec<(usize, String)> {
     let mut lines = Vec::<(usize, String)>::new();
     let mut is_continued = false;
     for (number, line) in (1..).zip(text.lines()) {
-        let is_comment =
+        let starts_comment =
             |(index, _): &(usize, &str)| *index == 0 || line[..*index].ends_with([' ', '\t']);
         let line =
-            line.match_indices('#').find(is_comment).map_or(line, |(index, _)| &line[..index]);
-        let part = line.strip_suffix('\\');
+            line.match_indices('#').find(starts_comment).map_or(line, |(index, _)| &line[..index]);
+        let continued_text = line.strip_suffix('\\');
         match lines.last_mut().filter(|_| is_continued) {
-            Some((_, last)) => *last += part.unwrap_or(line),
-            None => lines.push((number, part.unwrap_or(line).into())),
+            Some((_, last_line)) => *last_line += continued_text.unwrap_or(line),
+            None => lines.push((number, continued_text.unwrap_or(line).into())),
         }
-        is_continued = part.is_some();
+        is_continued = continued_text.is_some();
     }
     let trimmed = lines.into_iter().map(|(number, line)| (number, line.trim().to_string()));
     trimmed.filter(|(_, line)| !line.is_empty()).collect()
@@ -292,20 +305,20 @@ fn local_path(requirement: &str, is_editable: bool) -> Option<String> {
 
 /// Resolves `.` and `..` lexically. Returns `None` if the path is absolute or escapes its base.
 pub(super) fn normalize_path(path: &Path) -> Option<PathBuf> {
-    let mut out = PathBuf::new();
+    let mut normalized = PathBuf::new();
     for part in path.components() {
         match part {
-            Component::Normal(part) => out.push(part),
+            Component::Normal(part) => normalized.push(part),
             Component::CurDir => {}
             Component::ParentDir => {
-                if !out.pop() {
+                if !normalized.pop() {
                     return None;
                 }
             }
             Component::RootDir | Component::Prefix(_) => return None,
         }
     }
-    Some(out)
+    Some(normalized)
 }
 
 #[cfg(test)]
@@ -338,15 +351,21 @@ mod tests {
         let plain = "six==1.16.0\ntorch>=2 # the latest\n";
         let windows = plain.replace('\n', "\r\n");
         let mac = plain.replace('\n', "\r");
-        let marked = format!("\u{feff}{}", plain.replace("torch", "\u{feff}torch"));
-        for bytes in [plain.into(), utf16(&windows), windows.into(), mac.into(), marked.into()] {
+        let with_byte_order_marks = format!("\u{feff}{}", plain.replace("torch", "\u{feff}torch"));
+        for bytes in [
+            plain.into(),
+            utf16(&windows),
+            windows.into(),
+            mac.into(),
+            with_byte_order_marks.into(),
+        ] {
             let code = code(&[("r.txt", &bytes)]);
             assert_eq!(read(&code, "r.txt").unwrap().pins, ["six==1.16.0", "torch>=2"]);
             assert_eq!(fs::read_to_string(code.path().join("r.txt")).unwrap(), plain);
         }
         let mixed = code(&[("r.txt", b"six\nn\0u\0m\0p\0y\0\r\0\n\0")]);
-        let why = read(&mixed, "r.txt").unwrap_err().why;
-        assert!(why.starts_with("r.txt line 2: the file is UTF-32, or mixes"), "{why}");
+        let message = read(&mixed, "r.txt").unwrap_err().why;
+        assert!(message.starts_with("r.txt line 2: the file is UTF-32, or mixes"), "{message}");
     }
 
     #[test]
@@ -366,7 +385,11 @@ mod tests {
             assert_eq!(read(&code, "a/r.txt").unwrap().projects, [expected]);
         }
         let code = code(&[("r.txt", b"mylib"), ("mylib/setup.py", b"")]);
-        assert_eq!(read(&code, "r.txt").unwrap().projects, [], "without -e it is a name");
+        assert_eq!(
+            read(&code, "r.txt").unwrap().projects,
+            [],
+            "without -e the line names a package of an index"
+        );
     }
 
     #[test]
@@ -386,17 +409,21 @@ mod tests {
         for (file, affects_key) in
             [("envs/a.py", false), ("envs/b-1.whl", true), ("c-1.whl", true), ("pins.txt", true)]
         {
-            let before = read(&code, "envs/all.txt").unwrap().texts;
+            let original_key_parts = read(&code, "envs/all.txt").unwrap().texts;
             fs::write(code.path().join(file), "changed").unwrap();
-            assert_eq!(read(&code, "envs/all.txt").unwrap().texts != before, affects_key, "{file}");
+            assert_eq!(
+                read(&code, "envs/all.txt").unwrap().texts != original_key_parts,
+                affects_key,
+                "{file}"
+            );
         }
     }
 
     #[test]
     fn a_missing_path_is_reported_with_its_line() {
-        let home = "file:///home/ann/feedstock/numpy";
-        for (line, why) in [
-            (&*format!("numpy @ {home}"), "numpy refers to a local file on the machine"),
+        let file_url = "file:///home/ann/feedstock/numpy";
+        for (line, expected_message) in [
+            (&*format!("numpy @ {file_url}"), "numpy refers to a local file on the machine"),
             ("./libs/a", "./libs/a is not in the job's code"),
             ("-e ../a", "../a is not in the job's code"),
             ("-e mylib", "mylib is not in the job's code"),
@@ -407,12 +434,12 @@ mod tests {
         ] {
             let code = code(&[("r.txt", format!("six\n{line}\n").as_bytes())]);
             let failure = read(&code, "r.txt").unwrap_err();
-            let prefix = format!("r.txt line 2: {why}");
+            let prefix = format!("r.txt line 2: {expected_message}");
             assert!(failure.is_job_error && failure.why.starts_with(&prefix), "{failure:?}");
         }
     }
 
-    /// `pip freeze` writes such lines where a home is shared.
+    /// `pip freeze` writes such lines, which work on a node if the home directory is shared.
     #[test]
     fn a_library_on_the_node_is_tracked_by_its_files() {
         let home = tempfile::tempdir().unwrap();
@@ -447,8 +474,8 @@ mod tests {
     fn an_editable_repository_is_installed_as_a_copy() {
         let code = code(&[("r.txt", b"six\n-e git+https://host/a.git#egg=a\n")]);
         read(&code, "r.txt").unwrap();
-        let written = fs::read_to_string(code.path().join("r.txt")).unwrap();
-        assert_eq!(written, "six\ngit+https://host/a.git#egg=a\n");
+        let rewritten = fs::read_to_string(code.path().join("r.txt")).unwrap();
+        assert_eq!(rewritten, "six\ngit+https://host/a.git#egg=a\n");
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Saves the result of installing a job's own projects, so that the next job with the same code
 //! builds nothing: the overlay, and the files that the builds wrote into the code directory.
 //!
-//! The next job has another scratch directory, so its path is replaced in text files and symlinks.
+//! The next job has another scratch directory, so the old directory's path is replaced in text
+//! files and symlinks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -10,9 +11,9 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use yard_agent_base::elf;
 
-/// The names in a cache entry of the saved files, and of the file that records their original
-/// scratch directory.
+/// The directory in a cache entry that holds the saved files.
 const FILES: &str = "files";
+/// The file in a cache entry that records the original scratch directory.
 const ORIGIN: &str = "origin";
 /// Larger files are not searched for paths.
 const TEXT_BYTES_MAX: u64 = 8 << 20;
@@ -20,52 +21,66 @@ const TEXT_BYTES_MAX: u64 = 8 << 20;
 /// The files of a code directory before any build.
 pub(super) struct Snapshot {
     code: PathBuf,
-    before: BTreeMap<PathBuf, (u64, i64, i64)>,
+    before: BTreeMap<PathBuf, FileStamp>,
+}
+
+/// The metadata by which a change to a file is detected.
+#[derive(PartialEq, Eq)]
+struct FileStamp {
+    len: u64,
+    mtime: i64,
+    mtime_nsec: i64,
 }
 
 impl Snapshot {
-    pub(super) fn of(code: &Path) -> Snapshot {
-        let before =
-            files(code).into_iter().map(|(path, metadata)| (path, stamp(&metadata))).collect();
-        Snapshot { code: code.into(), before }
+    /// Records the current state of a code directory.
+    pub(super) fn of(code_directory: &Path) -> Snapshot {
+        let original_stamps = files(code_directory)
+            .into_iter()
+            .map(|(path, metadata)| (path, stamp(&metadata)))
+            .collect();
+        Snapshot { code: code_directory.into(), before: original_stamps }
     }
 
-    /// Copies the overlay and the new files of the code into an entry of the cache. Returns false
-    /// if they would not work in another directory.
-    pub(super) fn save(&self, overlay: &Path, entry: &Path) -> io::Result<bool> {
+    /// Copies the overlay, and the files that are new or changed since the snapshot, into a cache
+    /// entry. Returns false, and saves nothing, if they would not work in another directory.
+    pub(super) fn save(&self, overlay: &Path, cache_entry: &Path) -> io::Result<bool> {
         let scratch = scratch_of(&self.code);
-        let mut entries = files(&self.code);
-        entries.retain(|(path, metadata)| self.before.get(path) != Some(&stamp(metadata)));
-        entries.extend(files(overlay));
+        let mut built_files = files(&self.code);
+        built_files.retain(|(path, metadata)| self.before.get(path) != Some(&stamp(metadata)));
+        built_files.extend(files(overlay));
+        // An absolute `RUNPATH` cannot be relocated. `$ORIGIN` paths can, so the placeholder
+        // `/program` makes them expand outside the scratch directory.
         let has_scratch_run_path = |(path, metadata): &(PathBuf, Metadata)| {
-            let is_in_scratch = |library: &PathBuf| library.starts_with(scratch);
+            let is_in_scratch =
+                |library_directory: &PathBuf| library_directory.starts_with(scratch);
             metadata.is_file()
                 && elf::run_path(Path::new("/program"), path).iter().any(is_in_scratch)
         };
-        if entries.iter().any(has_scratch_run_path) {
+        if built_files.iter().any(has_scratch_run_path) {
             return Ok(false);
         }
-        copy(&entries, (scratch, &entry.join(FILES)), None)?;
-        fs::write(entry.join(ORIGIN), scratch.as_os_str().as_encoded_bytes())?;
+        copy(&built_files, scratch, &cache_entry.join(FILES), None)?;
+        fs::write(cache_entry.join(ORIGIN), scratch.as_os_str().as_encoded_bytes())?;
         Ok(true)
     }
 
     /// Copies the saved files into the scratch directory of another job with the same code.
-    pub(super) fn restore(entry: &Path, code: &Path) -> io::Result<()> {
-        let scratch = scratch_of(code);
-        let saved = entry.join(FILES);
-        let old = fs::read_to_string(entry.join(ORIGIN))? + "/";
-        let new = format!("{}/", scratch.display());
-        copy(&files(&saved), (&saved, scratch), Some((&old, &new)))
+    pub(super) fn restore(cache_entry: &Path, code_directory: &Path) -> io::Result<()> {
+        let scratch = scratch_of(code_directory);
+        let saved_directory = cache_entry.join(FILES);
+        let old_prefix = fs::read_to_string(cache_entry.join(ORIGIN))? + "/";
+        let new_prefix = format!("{}/", scratch.display());
+        copy(&files(&saved_directory), &saved_directory, scratch, Some((&old_prefix, &new_prefix)))
     }
 }
 
-fn scratch_of(code: &Path) -> &Path {
-    code.parent().unwrap_or(code)
+fn scratch_of(code_directory: &Path) -> &Path {
+    code_directory.parent().unwrap_or(code_directory)
 }
 
-fn stamp(metadata: &Metadata) -> (u64, i64, i64) {
-    (metadata.len(), metadata.mtime(), metadata.mtime_nsec())
+fn stamp(metadata: &Metadata) -> FileStamp {
+    FileStamp { len: metadata.len(), mtime: metadata.mtime(), mtime_nsec: metadata.mtime_nsec() }
 }
 
 /// The files and symlinks below a directory, without bytecode and without mounted volumes.
@@ -86,14 +101,16 @@ fn files(root: &Path) -> Vec<(PathBuf, Metadata)> {
     entries
 }
 
-/// Copies files from below `from` to below `to`. If `paths` is given, its first path is replaced by
-/// the second in text files and symlinks.
+/// Copies files from below `from` to below `to`. If `relocation` is given, its old path is replaced
+/// by its new path in text files and symlinks.
 fn copy(
     entries: &[(PathBuf, Metadata)],
-    (from, to): (&Path, &Path),
-    paths: Option<(&str, &str)>,
+    from: &Path,
+    to: &Path,
+    relocation: Option<(&str, &str)>,
 ) -> io::Result<()> {
-    let relocate = |text: &str| paths.map_or(text.to_string(), |(old, new)| text.replace(old, new));
+    let relocate =
+        |text: &str| relocation.map_or(text.to_string(), |(old, new)| text.replace(old, new));
     for (path, metadata) in entries {
         let target = to.join(path.strip_prefix(from).map_err(io::Error::other)?);
         target.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -104,8 +121,8 @@ fn copy(
             symlink(relocate(&fs::read_link(path)?.to_string_lossy()), &target)?;
             continue;
         }
-        let is_searched = paths.is_some() && metadata.len() <= TEXT_BYTES_MAX;
-        let text = is_searched.then(|| fs::read_to_string(path).ok()).flatten();
+        let may_need_relocation = relocation.is_some() && metadata.len() <= TEXT_BYTES_MAX;
+        let text = may_need_relocation.then(|| fs::read_to_string(path).ok()).flatten();
         match text.filter(|text| !text.contains('\0')) {
             Some(text) => {
                 fs::write(&target, relocate(&text))?;
@@ -140,11 +157,11 @@ mod tests {
         assert!(snapshot.save(&path_of("1/python"), &path_of("entry")).unwrap());
 
         Snapshot::restore(&path_of("entry"), &path_of("22/code")).unwrap();
-        let text = |path: &str| fs::read_to_string(path_of(path)).unwrap();
-        assert_eq!(text("22/python/bin/tool"), path_of("22/code").display().to_string());
+        let read_text = |path: &str| fs::read_to_string(path_of(path)).unwrap();
+        assert_eq!(read_text("22/python/bin/tool"), path_of("22/code").display().to_string());
         assert_eq!(path_of("22/python/bin/tool").metadata().unwrap().mode() & 0o777, 0o755);
         assert_eq!(fs::read_link(path_of("22/python/link")).unwrap(), path_of("22/code/source.py"));
-        assert_eq!(text("22/code/built.so"), binary, "offsets in a binary must not move");
-        assert!(!path_of("22/code/source.py").exists(), "each job brings its own");
+        assert_eq!(read_text("22/code/built.so"), binary, "offsets in a binary must not move");
+        assert!(!path_of("22/code/source.py").exists(), "uploaded files are not saved");
     }
 }

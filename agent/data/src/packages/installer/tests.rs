@@ -4,14 +4,13 @@ use yard_common::spec::python::PythonOptions;
 /// Owns the values that an [`Installer`] borrows.
 struct Setup {
     tool: Tool,
-    wanted: PackageRequest,
-    order: EnvironmentRequest,
+    packages: PackageRequest,
+    request: EnvironmentRequest,
 }
 
 impl Setup {
-    fn new(is_uv: bool, form: Form) -> Setup {
-        let python = Python { path: "/usr/bin/python3".into(), version: "3.12".into() };
-        let order = EnvironmentRequest {
+    fn new(tool: Tool, format: Form) -> Setup {
+        let request = EnvironmentRequest {
             cache: "/cache".into(),
             code: "/code".into(),
             code_hash: [0; 32],
@@ -21,20 +20,20 @@ impl Setup {
             options: PythonOptions::default(),
         };
         Setup {
-            tool: if is_uv { Tool::Uv("uv".into(), python) } else { Tool::Pip(python) },
-            wanted: PackageRequest {
-                form,
+            tool,
+            packages: PackageRequest {
+                form: format,
                 code: "/code".into(),
                 file: "r.txt".into(),
                 ..PackageRequest::default()
             },
-            order,
+            request,
         }
     }
 
     fn installer(&self, variables: &[(&str, &str)]) -> Installer<'_> {
         let pairs = variables.iter().map(|(name, value)| ((*name).into(), (*value).into()));
-        Installer::new(&self.tool, &self.wanted, &self.order, pairs.collect())
+        Installer::new(&self.tool, &self.packages, &self.request, pairs.collect())
     }
 
     fn command(&self, variables: &[(&str, &str)], installed: &[String]) -> Command {
@@ -47,12 +46,24 @@ impl Setup {
     }
 }
 
+fn python() -> Python {
+    Python { path: "/usr/bin/python3".into(), version: "3.12".into() }
+}
+
+fn uv() -> Tool {
+    Tool::Uv("uv".into(), python())
+}
+
+fn pip() -> Tool {
+    Tool::Pip(python())
+}
+
 fn install_dirs(entry: &Path) -> InstallDirs<'_> {
     InstallDirs { entry, downloads: Path::new("/cache/downloads") }
 }
 
-fn variable(command: &Command, wanted_name: &str) -> Option<String> {
-    let entry = command.get_envs().find(|(name, _)| *name == wanted_name);
+fn variable(command: &Command, variable_name: &str) -> Option<String> {
+    let entry = command.get_envs().find(|(name, _)| *name == variable_name);
     entry.and_then(|(_, value)| Some(value?.to_string_lossy().into_owned()))
 }
 
@@ -64,8 +75,8 @@ fn no_variable_redirects_an_install_out_of_the_environment() {
         ("PIP_TARGET", "/home/ann/lib"),
         ("PIP_USER", "1"),
     ];
-    for is_uv in [true, false] {
-        let command = Setup::new(is_uv, Form::Requirements).command(&overrides, &[]);
+    for tool in [uv(), pip()] {
+        let command = Setup::new(tool, Form::Requirements).command(&overrides, &[]);
         let actual = overrides.map(|(name, _)| variable(&command, name));
         let expected = [Some("/cache/a/env"), Some("hardlink"), None, Some("0")];
         assert_eq!(actual.each_ref().map(Option::as_deref), expected);
@@ -74,31 +85,35 @@ fn no_variable_redirects_an_install_out_of_the_environment() {
 
 #[test]
 fn uv_reads_a_project_itself_and_gets_its_extras_and_groups() {
-    for (is_uv, form, suffix) in [
-        (true, Form::Dependencies, "-r pyproject.toml --extra=a --group=b"),
-        (true, Form::Package, "-e .[a] --group=b"),
-        (true, Form::Lock, "--python /usr/bin/python3 --extra=a --group=b"),
-        (false, Form::Package, "-r .yard-requirements.txt"),
+    for (tool, format, expected_suffix) in [
+        (uv(), Form::Dependencies, "-r pyproject.toml --extra=a --group=b"),
+        (uv(), Form::Package, "-e .[a] --group=b"),
+        (uv(), Form::Lock, "--python /usr/bin/python3 --extra=a --group=b"),
+        (pip(), Form::Package, "-r .yard-requirements.txt"),
     ] {
-        let mut setup = Setup::new(is_uv, form);
-        setup.order.options.extras.push("a".into());
-        setup.order.options.groups.push("b".into());
-        assert!(setup.arguments().ends_with(suffix), "{}", setup.arguments());
+        let mut setup = Setup::new(tool, format);
+        setup.request.options.extras.push("a".into());
+        setup.request.options.groups.push("b".into());
+        assert!(setup.arguments().ends_with(expected_suffix), "{}", setup.arguments());
     }
 }
 
 #[test]
 fn a_wheel_is_not_reused_if_it_was_built_differently() {
-    let mut setup = Setup::new(true, Form::Requirements);
-    let cache = |setup: &Setup, variables: &[(&str, &str)], torch: &str| {
+    let mut setup = Setup::new(uv(), Form::Requirements);
+    let uv_cache_directory = |setup: &Setup, variables: &[(&str, &str)], torch: &str| {
         variable(&setup.command(variables, &[torch.into()]), "UV_CACHE_DIR").unwrap()
     };
-    assert_eq!(cache(&setup, &[("A", "1")], "torch-1"), "/cache/downloads/uv");
-    let with_gpu = |value| cache(&setup, &[("HOROVOD_GPU", value)], "torch-1");
-    assert_ne!(with_gpu("1"), with_gpu("2"));
-    setup.order.options.no_build_isolation = true;
-    assert_ne!(cache(&setup, &[], "torch-1"), cache(&setup, &[], "torch-2"));
-    setup.wanted.node_files.push("/home/ann/mylib".into());
+    assert_eq!(uv_cache_directory(&setup, &[("A", "1")], "torch-1"), "/cache/downloads/uv");
+    let cache_with_gpu_setting =
+        |value| uv_cache_directory(&setup, &[("HOROVOD_GPU", value)], "torch-1");
+    assert_ne!(cache_with_gpu_setting("1"), cache_with_gpu_setting("2"));
+    setup.request.options.no_build_isolation = true;
+    assert_ne!(
+        uv_cache_directory(&setup, &[], "torch-1"),
+        uv_cache_directory(&setup, &[], "torch-2")
+    );
+    setup.packages.node_files.push("/home/ann/mylib".into());
     assert!(setup.arguments().ends_with("-r r.txt --no-build-isolation --refresh"));
 }
 
@@ -106,24 +121,25 @@ fn a_wheel_is_not_reused_if_it_was_built_differently() {
 fn the_key_covers_what_is_installed_but_not_credentials() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("c.txt"), "six==1").unwrap();
-    let mut setup = Setup::new(false, Form::Requirements);
-    setup.wanted.directory = directory.path().into();
-    setup.wanted.texts.push("a @ git+https://${TOKEN}@host/a@${REF}".into());
+    let mut setup = Setup::new(pip(), Form::Requirements);
+    setup.packages.directory = directory.path().into();
+    setup.packages.texts.push("a @ git+https://${TOKEN}@host/a@${REF}".into());
     let key_parts = |name: &str, value: &str| {
         let variables =
             [("TOKEN", "t0"), ("REF", "main"), ("PIP_CONSTRAINT", "c.txt"), (name, value)];
         setup.installer(&variables).key_parts()
     };
-    let before = key_parts("A", "1");
-    assert_eq!(key_parts("TOKEN", "t1"), before);
-    assert_eq!(key_parts("UV_INDEX_OWN_PASSWORD", "t1"), before);
-    assert_eq!(key_parts("UV_DYNAMIC_VERSIONING_BYPASS", "1.2"), before);
-    assert_ne!(key_parts("REF", "next"), before);
-    assert_ne!(key_parts("DS_BUILD_OPS", "1"), before);
-    let index = |login: &str| key_parts("PIP_INDEX_URL", &format!("https://{login}@own/simple"));
-    assert_eq!(index("ann:1"), index("ann:2"));
+    let baseline = key_parts("A", "1");
+    assert_eq!(key_parts("TOKEN", "t1"), baseline);
+    assert_eq!(key_parts("UV_INDEX_OWN_PASSWORD", "t1"), baseline);
+    assert_eq!(key_parts("UV_DYNAMIC_VERSIONING_BYPASS", "1.2"), baseline);
+    assert_ne!(key_parts("REF", "next"), baseline);
+    assert_ne!(key_parts("DS_BUILD_OPS", "1"), baseline);
+    let key_parts_with_login =
+        |login: &str| key_parts("PIP_INDEX_URL", &format!("https://{login}@own/simple"));
+    assert_eq!(key_parts_with_login("ann:1"), key_parts_with_login("ann:2"));
     fs::write(directory.path().join("c.txt"), "six==2").unwrap();
-    assert_ne!(key_parts("A", "1"), before);
+    assert_ne!(key_parts("A", "1"), baseline);
 }
 
 #[test]
@@ -131,7 +147,7 @@ fn an_installer_that_is_killed_is_reported_as_such() {
     let entry = tempfile::tempdir().unwrap();
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", "kill -9 $$"]);
-    let setup = Setup::new(false, Form::Requirements);
+    let setup = Setup::new(pip(), Form::Requirements);
     let failure = setup.installer(&[]).run(shell, install_dirs(entry.path())).unwrap_err();
     assert!(failure.is_killed && !failure.is_job_error, "{failure:?}");
 }

@@ -6,15 +6,17 @@ const EXTRAS_AND_GROUPS: &str = "[project.optional-dependencies]\nGPU_x = [\"tor
     all = [\"A[gpu-x,all]\", \"wandb\"]\n\
     [dependency-groups]\ntest = [\"pytest\"]\ndev = [\"ruff\", {include-group = \"test\"}]\n";
 
+/// Writes these files, given as names and contents, and reads the first as the package file.
 fn read_with(files: &[(&str, &str)], options: &PythonOptions) -> Result<PackageRequest, Failure> {
     let code = tempfile::tempdir().unwrap();
     for (name, text) in files {
         fs::write(code.path().join(name), text).unwrap();
     }
-    PackageRequest::read(code.path(), files[0].0, options, &Variables::new())
+    let (package_file, _) = files[0];
+    PackageRequest::read(code.path(), package_file, options, &Variables::new())
 }
 
-/// Reads the first of these files.
+/// Like `read_with_options`, with the default options.
 fn read(files: &[(&str, &str)]) -> Result<PackageRequest, Failure> {
     read_with(files, &PythonOptions::default())
 }
@@ -29,27 +31,30 @@ fn selecting(extra: &str, group: &str) -> PythonOptions {
 
 #[test]
 fn a_project_is_installed_editable_and_only_if_it_is_a_package() {
-    let wanted = project(PROJECT);
-    assert_eq!((wanted.form, wanted.lines), (Form::Dependencies, vec!["six".into()]));
-    let wanted = project(&format!("\u{feff}{PROJECT}{BUILD}"));
-    assert_eq!((wanted.form, wanted.lines), (Form::Package, vec!["-e .".into()]));
-    let wanted = project(&format!("{PROJECT}{BUILD}[tool.uv]\npackage = false\n"));
-    assert_eq!((wanted.form, wanted.projects), (Form::Dependencies, vec![]));
+    let packages = project(PROJECT);
+    assert_eq!((packages.form, packages.lines), (Form::Dependencies, vec!["six".into()]));
+    let packages = project(&format!("\u{feff}{PROJECT}{BUILD}"));
+    assert_eq!((packages.form, packages.lines), (Form::Package, vec!["-e .".into()]));
+    let packages = project(&format!("{PROJECT}{BUILD}[tool.uv]\npackage = false\n"));
+    assert_eq!((packages.form, packages.projects), (Form::Dependencies, vec![]));
 }
 
 #[test]
 fn only_the_dependencies_of_a_project_change_its_environment() {
-    let before = project(PROJECT).texts;
-    assert_eq!(project(&(PROJECT.replace("\"1\"", "\"2\"") + "[tool.ruff]\n# a")).texts, before);
-    assert_ne!(project(&PROJECT.replace("six", "six>1")).texts, before);
-    assert_ne!(project(&format!("{PROJECT}{BUILD}")).texts, before);
+    let original_key_parts = project(PROJECT).texts;
+    assert_eq!(
+        project(&(PROJECT.replace("\"1\"", "\"2\"") + "[tool.ruff]\n# a")).texts,
+        original_key_parts
+    );
+    assert_ne!(project(&PROJECT.replace("six", "six>1")).texts, original_key_parts);
+    assert_ne!(project(&format!("{PROJECT}{BUILD}")).texts, original_key_parts);
 }
 
 #[test]
 fn extras_and_groups_are_expanded_for_pip() {
     let lines = |text: &str| {
-        let wanted = read_with(&[("pyproject.toml", text)], &selecting("all", "dev"));
-        wanted.unwrap().lines.join(" ")
+        let packages = read_with(&[("pyproject.toml", text)], &selecting("all", "dev"));
+        packages.unwrap().lines.join(" ")
     };
     assert_eq!(
         lines(&format!("{PROJECT}{EXTRAS_AND_GROUPS}")),
@@ -61,44 +66,58 @@ fn extras_and_groups_are_expanded_for_pip() {
 #[test]
 fn an_unknown_extra_or_group_is_refused_with_the_known_ones() {
     let text = format!("{PROJECT}{EXTRAS_AND_GROUPS}");
-    let why = |options| read_with(&[("pyproject.toml", &text)], &options).unwrap_err().why;
-    assert_eq!(why(selecting("gpu", "dev")), "pyproject.toml has no extra gpu; it has: GPU_x, all");
-    assert!(why(selecting("all", "doc")).starts_with("pyproject.toml has no dependency group doc"));
+    let error_message =
+        |options| read_with(&[("pyproject.toml", &text)], &options).unwrap_err().why;
+    assert_eq!(
+        error_message(selecting("gpu", "dev")),
+        "pyproject.toml has no extra gpu; it has: GPU_x, all"
+    );
+    assert!(
+        error_message(selecting("all", "doc"))
+            .starts_with("pyproject.toml has no dependency group doc")
+    );
 }
 
 #[test]
 fn the_first_step_gets_the_versions_and_indexes_of_the_second() {
-    let first = |line: &str| {
+    let preinstall = |line: &str| {
         let options = PythonOptions { preinstall: vec![line.into()], ..Default::default() };
         let files = [("r.txt", "-i https://a\ntorch[opt]==2.6\nflash-attn")];
-        read_with(&files, &options).map(|wanted| wanted.preinstall.unwrap())
+        read_with(&files, &options).map(|packages| packages.preinstall.unwrap())
     };
-    let torch = first("torch").unwrap();
+    let torch = preinstall("torch").unwrap();
     assert_eq!(torch.lines, ["-i https://a", "torch"]);
     assert_eq!((torch.pins, torch.replaces_index), (vec!["torch==2.6".into()], true));
-    assert_eq!(first("-i https://b").unwrap().lines, ["-i https://b"]);
-    assert!(first("-e .").unwrap_err().why.contains("cannot contain the editable install -e ."));
+    assert_eq!(preinstall("-i https://b").unwrap().lines, ["-i https://b"]);
+    assert!(
+        preinstall("-e .").unwrap_err().why.contains("cannot contain the editable install -e .")
+    );
 }
 
 #[test]
 fn the_indexes_that_a_job_names_are_found() {
-    for (section, replaces, names) in [
+    for (section, replaces_index, names_index) in [
         ("[tool.uv.sources]\nb = { path = \"libs/b\" }", false, false),
         ("[[tool.uv.index]]\nurl = \"https://b\"", false, true),
         ("[[tool.uv.index]]\nurl = \"https://b\"\ndefault = true", true, true),
     ] {
-        let wanted = project(&format!("{PROJECT}{section}\n"));
-        let actual = (wanted.requires_uv.is_some(), wanted.replaces_index, wanted.names_index);
-        assert_eq!(actual, (true, replaces, names), "{section}");
+        let packages = project(&format!("{PROJECT}{section}\n"));
+        let actual =
+            (packages.requires_uv.is_some(), packages.replaces_index, packages.names_index);
+        assert_eq!(actual, (true, replaces_index, names_index), "{section}");
     }
-    for (list, settings, replaces, names) in [
+    for (requirements, uv_toml, replaces_index, names_index) in [
         ("--no-index\n-f wheels", "", false, false),
         ("--extra-index-url=https://a", "", false, true),
         ("-i https://a", "", true, true),
         ("six", "index-url = \"https://a\"", true, true),
     ] {
-        let wanted = read(&[("r.txt", list), ("uv.toml", settings)]).unwrap();
-        assert_eq!((wanted.replaces_index, wanted.names_index), (replaces, names), "{list}");
+        let packages = read(&[("r.txt", requirements), ("uv.toml", uv_toml)]).unwrap();
+        assert_eq!(
+            (packages.replaces_index, packages.names_index),
+            (replaces_index, names_index),
+            "{requirements}"
+        );
     }
 }
 
@@ -108,36 +127,38 @@ fn a_change_in_a_library_of_the_node_changes_the_environment() {
     let library = home.path().display();
     let pyproject = format!("{PROJECT}[tool.uv.sources]\nsix = {{ path = \"{library}\" }}\n");
     let lock = format!("[[package]]\nname = \"six\"\nsource = {{ directory = \"{library}\" }}\n");
-    let list = format!("six @ file://{library}\n");
-    let files = [("pyproject.toml", &*pyproject), ("uv.lock", &*lock), ("r.txt", &*list)];
+    let requirements = format!("six @ file://{library}\n");
+    let pyproject_file = ("pyproject.toml", &*pyproject);
+    let files = [pyproject_file, ("uv.lock", &*lock), ("r.txt", &*requirements)];
     for (len, file) in (1..).zip(files) {
-        let before = read(&[file, files[0]]).unwrap().texts;
+        let original_key_parts = read(&[file, pyproject_file]).unwrap().texts;
         fs::write(home.path().join("a.py"), "1".repeat(len)).unwrap();
-        assert_ne!(read(&[file, files[0]]).unwrap().texts, before, "{file:?}");
+        assert_ne!(read(&[file, pyproject_file]).unwrap().texts, original_key_parts, "{file:?}");
     }
 }
 
 #[test]
 fn a_lock_file_that_is_older_than_its_project_is_not_installed() {
-    let read = |depends: &str| {
-        let pyproject = format!("[project]\nname = \"a\"\ndependencies = [{depends}]\n");
+    let read_lock = |dependencies: &str| {
+        let pyproject = format!("[project]\nname = \"a\"\ndependencies = [{dependencies}]\n");
         let lock = "[[package]]\nname = \"ruamel-yaml\"\nversion = \"1\"\nsource.registry = \"a\"";
         read(&[("uv.lock", lock), ("pyproject.toml", &pyproject)])
     };
-    let wanted = read("'Ruamel.YAML[jinja2] >=1', 'pywin32; sys_platform == \"win32\"'").unwrap();
-    assert_eq!(wanted.pins, ["ruamel-yaml==1"]);
-    let why = "uv.lock is out of date with pyproject.toml: it has no six; run: uv lock";
-    assert_eq!(read("'ruamel_yaml', 'six>=1'").unwrap_err(), Failure::job_error(why));
+    let packages =
+        read_lock("'Ruamel.YAML[jinja2] >=1', 'pywin32; sys_platform == \"win32\"'").unwrap();
+    assert_eq!(packages.pins, ["ruamel-yaml==1"]);
+    let message = "uv.lock is out of date with pyproject.toml: it has no six; run: uv lock";
+    assert_eq!(read_lock("'ruamel_yaml', 'six>=1'").unwrap_err(), Failure::job_error(message));
 }
 
 #[test]
 fn a_project_that_cannot_be_installed_is_refused_with_the_cause() {
-    for (file, text, why) in [
+    for (file, text, expected_prefix) in [
         ("pyproject.toml", "[project]\nname = a\n", "pyproject.toml line 2: "),
         ("pyproject.toml", "[project]\n", "pyproject.toml: [project] lists no dependencies; "),
         ("uv.lock", "", "pyproject.toml cannot be read"),
     ] {
         let failure = read(&[(file, text)]).unwrap_err();
-        assert!(failure.is_job_error && failure.why.starts_with(why), "{failure:?}");
+        assert!(failure.is_job_error && failure.why.starts_with(expected_prefix), "{failure:?}");
     }
 }
