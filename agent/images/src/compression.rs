@@ -6,6 +6,8 @@ use std::io::{self, BufRead, Read};
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// The magic numbers of a zstd frame, and of a skippable frame.
 const ZSTD_MAGICS: [[u8; 4]; 2] = [[0x28, 0xb5, 0x2f, 0xfd], [0x50, 0x2a, 0x4d, 0x18]];
+/// The length of the longest magic number.
+const MAGIC_BYTES_MAX: u64 = 4;
 
 /// Whether a stream with these leading bytes is compressed.
 pub(crate) fn is_compressed(prefix: &[u8]) -> bool {
@@ -16,7 +18,7 @@ pub(crate) fn is_compressed(prefix: &[u8]) -> bool {
 /// wrong. An uncompressed stream is passed through.
 pub(crate) fn decompressed<'a>(mut reader: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut prefix = Vec::new();
-    reader.by_ref().take(4).read_to_end(&mut prefix)?;
+    reader.by_ref().take(MAGIC_BYTES_MAX).read_to_end(&mut prefix)?;
     let is_gzip = prefix.starts_with(&GZIP_MAGIC);
     let has_known_magic = is_compressed(&prefix);
     let stream = io::Cursor::new(prefix).chain(reader);

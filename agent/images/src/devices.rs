@@ -6,7 +6,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// The default, as in the `imex`, `gdrcopy` and `gds` modes of NVIDIA's container toolkit.
+/// The default patterns, as in the `imex`, `gdrcopy` and `gds` modes of NVIDIA's container toolkit.
 pub(crate) const GPU_DEVICES: [&str; 3] =
     ["/dev/nvidia-caps-imex-channels", "/dev/gdrdrv", "/dev/nvidia-fs*"];
 /// The entries that every container already has in `/dev`.
@@ -24,14 +24,12 @@ pub(crate) struct DevicePattern(String);
 /// The character devices and directories that the patterns match now. `dev` is the node's `/dev`.
 /// The device files of single GPUs never match: a job gets those of its own GPUs only.
 pub(crate) fn matching(patterns: &[DevicePattern], dev: &Path, has_gpus: bool) -> Vec<String> {
-    let is_wanted = |pattern: &&DevicePattern| {
-        has_gpus || !(pattern.0.starts_with("/dev/nvidia") || GPU_DEVICES.contains(&&*pattern.0))
-    };
+    let applies_to_job = |pattern: &&DevicePattern| has_gpus || !pattern.is_for_gpus();
     let is_device = |path: &PathBuf| {
         path.metadata()
             .is_ok_and(|metadata| metadata.is_dir() || metadata.file_type().is_char_device())
     };
-    let paths = patterns.iter().filter(is_wanted).flat_map(|pattern| pattern.expand(dev));
+    let paths = patterns.iter().filter(applies_to_job).flat_map(|pattern| pattern.expand(dev));
     let relative_name = |path: PathBuf| Some(path.strip_prefix(dev).ok()?.to_str()?.to_string());
     let mut names: Vec<String> = paths.filter(is_device).filter_map(relative_name).collect();
     names.retain(|name| !is_reserved(name));
@@ -42,12 +40,18 @@ pub(crate) fn matching(patterns: &[DevicePattern], dev: &Path, has_gpus: bool) -
 
 /// Whether a path relative to `/dev` is a standard device or a single GPU.
 fn is_reserved(path: &str) -> bool {
-    let first = path.split('/').next().unwrap_or_default();
-    let is_gpu = first.strip_prefix("nvidia").is_some_and(|minor| minor.parse::<u32>().is_ok());
-    is_gpu || STANDARD.contains(&first)
+    let first_component = path.split('/').next().unwrap_or_default();
+    let is_gpu =
+        first_component.strip_prefix("nvidia").is_some_and(|minor| minor.parse::<u32>().is_ok());
+    is_gpu || STANDARD.contains(&first_component)
 }
 
 impl DevicePattern {
+    /// Whether the pattern names devices that only jobs with GPUs get.
+    fn is_for_gpus(&self) -> bool {
+        self.0.starts_with("/dev/nvidia") || GPU_DEVICES.contains(&&*self.0)
+    }
+
     fn expand(&self, dev: &Path) -> Vec<PathBuf> {
         let relative = self.0.trim_start_matches("/dev/");
         let Some(prefix) = relative.strip_suffix('*') else { return vec![dev.join(relative)] };
@@ -113,8 +117,10 @@ mod tests {
     #[test]
     fn a_wildcard_exposes_no_gpu_and_replaces_no_standard_device() {
         assert_eq!(matches(&["/dev/n*"], true), "nvidia-caps-imex-channels nvidia-fs0 nvidia-fs1");
-        for bad in ["/etc", "/dev", "/dev/../etc", "/dev/*/a", "/dev/nvidia3", "/dev/shm/a"] {
-            assert!(bad.parse::<DevicePattern>().is_err(), "{bad}");
+        for invalid_pattern in
+            ["/etc", "/dev", "/dev/../etc", "/dev/*/a", "/dev/nvidia3", "/dev/shm/a"]
+        {
+            assert!(invalid_pattern.parse::<DevicePattern>().is_err(), "{invalid_pattern}");
         }
     }
 }

@@ -5,7 +5,7 @@
 //! from stdin, and writes `{"Username": ..., "Secret": ...}` to stdout.
 //!
 //! **Invariants:** a helper serves only the workspaces and repositories that its table lists. It
-//! receives no text of a job, and none of its output reaches a job or a log, except for the plain
+//! receives no text from a job, and none of its output reaches a job or a log, except for the plain
 //! words of its error message.
 
 use crate::limits::{
@@ -83,11 +83,11 @@ pub(crate) fn choose<'a>(
     image: &Remote,
     workspace: Option<&str>,
 ) -> Option<&'a Helper> {
-    let is_named =
+    let names_workspace =
         |helper: &Helper| helper.workspaces.iter().any(|listed| Some(&**listed) == workspace);
     let helpers = helpers.iter().filter(|helper| helper.covers(image));
-    let allowed = helpers.filter(|helper| is_named(helper) || helper.serves_all());
-    allowed.max_by_key(|helper| (helper.scope.path.len(), is_named(helper)))
+    let eligible = helpers.filter(|helper| names_workspace(helper) || helper.serves_all());
+    eligible.max_by_key(|helper| (helper.scope.path.len(), names_workspace(helper)))
 }
 
 impl Helper {
@@ -119,22 +119,23 @@ impl Helper {
         self.workspaces.iter().any(|workspace| workspace == ALL_WORKSPACES)
     }
 
-    /// The name under which the node records what a registry granted to this helper.
+    /// The name under which the node's image records list the access that a registry granted to
+    /// this helper.
     #[must_use]
     pub fn login_name(&self) -> String {
         format!("helper {}", self.name)
     }
 
-    /// Runs the helper as the agent's user.
+    /// Runs the helper as the agent's user, and returns the credentials that it prints.
     ///
     /// # Errors
     /// If the helper fails, times out or returns no credentials. These count as the node's fault.
     pub async fn login(&self) -> Result<Login, Failure> {
         let host = self.scope.host.as_str();
         let server = if host == DOCKER_HUB { DOCKER_HUB_SERVER } else { host };
-        let limit = Duration::from_millis(HELPER_TIMEOUT_MS);
-        let login = match timeout(limit, run(self.command(), server)).await {
-            Err(_) => Err(format!("timed out after {} s", limit.as_secs())),
+        let time_limit = Duration::from_millis(HELPER_TIMEOUT_MS);
+        let credentials = match timeout(time_limit, run(self.command(), server)).await {
+            Err(_) => Err(format!("timed out after {} s", time_limit.as_secs())),
             Ok(Err(error)) => Err(format!("cannot be run ({error})")),
             Ok(Ok((status, output))) if !status.success() => {
                 Err(match error_message(&output, &self.env) {
@@ -144,9 +145,9 @@ impl Helper {
             }
             Ok(Ok((_, output))) => parse(&output).ok_or_else(|| "returned no credentials".into()),
         };
-        login.map_err(|why| {
+        credentials.map_err(|reason| {
             Failure::of_node(format!(
-                "the credential helper images.helpers.{} {why}; an operator can test it on the \
+                "the credential helper images.helpers.{} {reason}; an operator can test it on the \
                  node with `echo {server} | {} get`",
                 self.name, self.program
             ))
@@ -165,36 +166,38 @@ impl Helper {
 }
 
 /// A running helper. Dropping it kills the helper and its children.
-struct RunningHelper(tokio::process::Child);
+struct RunningHelper {
+    child: tokio::process::Child,
+}
 
 impl Drop for RunningHelper {
     fn drop(&mut self) {
         // `id` returns `None` once the process is reaped, so the pid cannot have been reused.
-        if let Some(pid) = self.0.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
+        if let Some(pid) = self.child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
             let _ = kill_process_group(pid, Signal::KILL);
         }
     }
 }
 
 async fn run(mut command: Command, server: &str) -> io::Result<(ExitStatus, Vec<u8>)> {
-    let mut helper = RunningHelper(command.spawn()?);
-    if let Some(mut stdin) = helper.0.stdin.take() {
+    let mut helper = RunningHelper { child: command.spawn()? };
+    if let Some(mut stdin) = helper.child.stdin.take() {
         // A helper for a single registry need not read its input.
         let _ = stdin.write_all(server.as_bytes()).await;
     }
     let mut output = Vec::new();
-    if let Some(stdout) = helper.0.stdout.take() {
+    if let Some(stdout) = helper.child.stdout.take() {
         stdout.take(HELPER_OUTPUT_BYTES_MAX).read_to_end(&mut output).await?;
     }
-    Ok((helper.0.wait().await?, output))
+    Ok((helper.child.wait().await?, output))
 }
 
 fn parse(output: &[u8]) -> Option<Login> {
-    let answer: Value = serde_json::from_slice(output).ok()?;
-    // Docker decodes the answer with Go, which ignores the case of keys.
+    let response: Value = serde_json::from_slice(output).ok()?;
+    // Docker decodes the response with Go, which ignores the case of keys.
     let field = |name: &str| {
         let (_, value) =
-            answer.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+            response.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
         value.as_str().filter(|text| !text.is_empty())
     };
     let user = field("Username")?;
@@ -203,8 +206,9 @@ fn parse(output: &[u8]) -> Option<Login> {
     Some(Login { user: user.into(), password: password.into() })
 }
 
-/// The error message that a failed helper has printed, with everything but plain words masked. It
-/// reaches the job's logs, and a helper may print a token or repeat one of its variables.
+/// The error message that a failed helper has printed, with everything but plain words masked. The
+/// message reaches the job's logs, and a helper may print a token or the value of one of its
+/// variables.
 fn error_message(output: &[u8], env: &[Variable]) -> Option<String> {
     let text = std::str::from_utf8(output).ok()?;
     let line = text.lines().find(|line| !line.trim().is_empty())?;
@@ -215,17 +219,18 @@ fn error_message(output: &[u8], env: &[Variable]) -> Option<String> {
     let mut words = Vec::new();
     let mut follows_label = false;
     for word in line.split_whitespace().take(HELPER_MESSAGE_WORDS_MAX) {
-        let bare = word.trim_matches(['(', ')', '.', ',', ':', ';', '\'', '"']);
-        let is_plain = bare.bytes().all(|byte| byte.is_ascii_alphabetic())
-            || bare.len() <= 3 && bare.bytes().all(|byte| byte.is_ascii_digit());
+        let bare_word = word.trim_matches(['(', ')', '.', ',', ':', ';', '\'', '"']);
+        let is_status_code =
+            bare_word.len() <= 3 && bare_word.bytes().all(|byte| byte.is_ascii_digit());
+        let is_plain = bare_word.bytes().all(|byte| byte.is_ascii_alphabetic()) || is_status_code;
         let is_shown = is_plain
             && !follows_label
             && word.len() <= HELPER_WORD_BYTES_MAX
-            && env.iter().all(|variable| variable.value != bare);
+            && env.iter().all(|variable| variable.value != bare_word);
         words.push(if is_shown { word } else { "***" });
-        let label = bare.to_ascii_lowercase();
+        let label = bare_word.to_ascii_lowercase();
         follows_label = SECRET_LABELS.iter().any(|suffix| label.ends_with(suffix))
-            || follows_label && matches!(bare, "" | "=" | "is");
+            || follows_label && matches!(bare_word, "" | "=" | "is");
     }
     Some(words.join(" "))
 }
@@ -269,8 +274,10 @@ mod tests {
     use yard_common::image::Reference;
 
     fn read(text: &str) -> Result<Vec<Helper>, String> {
-        let read = |section: &mut Section<'_>| Some(section.named("helpers", 8, Helper::read));
-        let parsed = yard_runtime::config::parse(text, "agent.toml", read);
+        let helpers_max = 8;
+        let read_section =
+            |section: &mut Section<'_>| Some(section.named("helpers", helpers_max, Helper::read));
+        let parsed = yard_runtime::config::parse(text, "agent.toml", read_section);
         let parsed = parsed.map_err(|error| format!("{:?}", error.problems()))?;
         Ok(parsed.into_iter().flatten().collect())
     }
@@ -289,19 +296,19 @@ mod tests {
             table("base", "r.example/base/", "['*']"),
         ];
         let helpers = read(&tables.concat()).unwrap();
-        let chosen = |image: &str, workspace| {
+        let selected_helper = |image: &str, workspace| {
             let Ok(Reference::Registry(image)) = image.parse() else { panic!("{image}") };
             choose(&helpers, &image, workspace).map(|helper| helper.name.clone())
         };
-        assert_eq!(chosen("r.example/vision/app:1", Some("vision")).unwrap(), "vision");
-        assert_eq!(chosen("r.example/vision", Some("vision")).unwrap(), "vision");
-        assert_eq!(chosen("r.example/vision/app", Some("speech")).unwrap(), "speech");
-        assert_eq!(chosen("r.example/base/cuda", Some("speech")).unwrap(), "base");
-        assert_eq!(chosen("r.example/base/cuda", None).unwrap(), "base");
-        assert_eq!(chosen("r.example/vision/app", Some("default")), None);
-        assert_eq!(chosen("r.example/vision/app", None), None);
-        assert_eq!(chosen("r.example/vision-private/app", Some("vision")), None);
-        assert_eq!(chosen("r.example.org/vision/app", Some("vision")), None);
+        assert_eq!(selected_helper("r.example/vision/app:1", Some("vision")).unwrap(), "vision");
+        assert_eq!(selected_helper("r.example/vision", Some("vision")).unwrap(), "vision");
+        assert_eq!(selected_helper("r.example/vision/app", Some("speech")).unwrap(), "speech");
+        assert_eq!(selected_helper("r.example/base/cuda", Some("speech")).unwrap(), "base");
+        assert_eq!(selected_helper("r.example/base/cuda", None).unwrap(), "base");
+        assert_eq!(selected_helper("r.example/vision/app", Some("default")), None);
+        assert_eq!(selected_helper("r.example/vision/app", None), None);
+        assert_eq!(selected_helper("r.example/vision-private/app", Some("vision")), None);
+        assert_eq!(selected_helper("r.example.org/vision/app", Some("vision")), None);
     }
 
     #[test]
@@ -315,26 +322,26 @@ mod tests {
 
     #[test]
     fn the_answer_of_a_helper_becomes_a_login() {
-        let login =
+        let credentials =
             |text: &str| parse(text.as_bytes()).map(|parsed| parsed.user + ":" + &parsed.password);
         let ecr = r#"{"ServerURL":"r.example","Username":"AWS","Secret":"p"}"#;
-        assert_eq!(login(ecr).unwrap(), "AWS:p");
+        assert_eq!(credentials(ecr).unwrap(), "AWS:p");
         let azure = r#"{"username":"<token>","secret":"t"}"#;
-        assert_eq!(login(azure).unwrap(), format!("{AZURE_TOKEN_USER}:t"));
-        assert_eq!(login("credentials not found in native keychain"), None);
-        assert_eq!(login(r#"{"Username":"AWS","Secret":""}"#), None);
+        assert_eq!(credentials(azure).unwrap(), format!("{AZURE_TOKEN_USER}:t"));
+        assert_eq!(credentials("credentials not found in native keychain"), None);
+        assert_eq!(credentials(r#"{"Username":"AWS","Secret":""}"#), None);
     }
 
     #[test]
     fn the_error_of_a_helper_is_quoted_without_secrets() {
         let env = ["PASS=sesame".parse::<Variable>().unwrap()];
         let message = |text: &str| error_message(text.as_bytes(), &env).unwrap_or_default();
-        let usual = "credentials not found in native keychain";
-        assert_eq!(message(&format!("\n{usual}\nmore")), usual);
+        let plain_message = "credentials not found in native keychain";
+        assert_eq!(message(&format!("\n{plain_message}\nmore")), plain_message);
         assert_eq!(message("401: ya29.a0Af and 'sesame' expired"), "401: *** and *** expired");
         assert_eq!(message("password is hunter, not ann:p@ss"), "password *** *** not ***");
-        for hidden in [r#"{"Username": "AWS", "Secret": "p"}"#, "hunter", ""] {
-            assert_eq!(message(hidden), "");
+        for possible_secret in [r#"{"Username": "AWS", "Secret": "p"}"#, "hunter", ""] {
+            assert_eq!(message(possible_secret), "");
         }
         assert_eq!(message(&"a ".repeat(999)).split(' ').count(), HELPER_MESSAGE_WORDS_MAX);
     }

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex, Weak};
@@ -35,7 +35,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// How many chunks may be queued between the two threads.
 const QUEUED_CHUNKS_MAX: usize = 16;
 
-/// The blobs that pulls are currently fetching or waiting for.
+/// The shared state of the blobs that pulls are currently fetching or waiting for.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
     by_key: Mutex<BTreeMap<String, Weak<Slot>>>,
@@ -64,42 +64,54 @@ impl Slots {
 
 /// Returns the value that concurrent users of `key` share, or creates it. The value is dropped with
 /// its last user.
-fn shared<T>(values: &Mutex<BTreeMap<String, Weak<T>>>, key: &str, make: fn() -> T) -> Arc<T> {
+fn shared<T>(values: &Mutex<BTreeMap<String, Weak<T>>>, key: &str, create: fn() -> T) -> Arc<T> {
     let mut values = lock(values);
     values.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
-        let created = Arc::new(make());
+        let created = Arc::new(create());
         values.retain(|_, value| value.strong_count() > 0);
         values.insert(key.into(), Arc::downgrade(&created));
         created
     })
 }
 
-/// The progress of a pull: total bytes, bytes that were already cached, and the layers to fetch.
+/// The progress of a pull.
 #[derive(Debug, Default)]
-pub(crate) struct PullProgress(Mutex<(u64, u64, Vec<Arc<Slot>>)>);
+pub(crate) struct PullProgress {
+    layers: Mutex<TrackedLayers>,
+}
+
+#[derive(Debug, Default)]
+struct TrackedLayers {
+    total_bytes: u64,
+    /// The part of `total_bytes` that was already on the node.
+    cached_bytes: u64,
+    /// The layers that are being fetched.
+    missing: Vec<Arc<Slot>>,
+}
 
 impl PullProgress {
-    /// Starts tracking `slots`, the missing layers. `cached` of the `total` bytes are already
-    /// present.
-    pub(crate) fn begin(&self, total: u64, cached: u64, slots: Vec<Arc<Slot>>) {
-        *lock(&self.0) = (total, cached, slots);
+    /// Starts tracking the `missing` layers. `cached_bytes` of the image's `total_bytes` are
+    /// already present.
+    pub(crate) fn begin(&self, total_bytes: u64, cached_bytes: u64, missing: Vec<Arc<Slot>>) {
+        *lock(&self.layers) = TrackedLayers { total_bytes, cached_bytes, missing };
     }
 
     /// The completed and the total bytes.
     pub(crate) fn completed_and_total(&self) -> (u64, u64) {
-        let (total, cached, slots) = &*lock(&self.0);
-        let done = slots.iter().map(|slot| slot.done.load(Ordering::Relaxed));
-        (done.fold(*cached, u64::saturating_add).min(*total), *total)
+        let TrackedLayers { total_bytes, cached_bytes, missing } = &*lock(&self.layers);
+        let unpacked_bytes = missing.iter().map(|layer| layer.done.load(Ordering::Relaxed));
+        let completed_bytes = unpacked_bytes.fold(*cached_bytes, u64::saturating_add);
+        (completed_bytes.min(*total_bytes), *total_bytes)
     }
 }
 
 impl Images {
     /// Opens a blob to serve it to another node. Returns `None` if its download has not started.
     pub fn open(&self, key: &str) -> Option<SharedDownload> {
-        let slot = lock(&self.slots.by_key).get(key).and_then(Weak::upgrade);
-        let incoming = slot.and_then(|slot| lock(&slot.incoming).clone());
+        let fetch_state = lock(&self.slots.by_key).get(key).and_then(Weak::upgrade);
+        let download = fetch_state.and_then(|fetch_state| lock(&fetch_state.incoming).clone());
         // An aborted download has dropped its progress sender.
-        incoming.filter(|incoming| incoming.progress.has_changed().is_ok()).or_else(|| {
+        download.filter(|download| download.progress.has_changed().is_ok()).or_else(|| {
             let file = self.store.blob(key)?;
             let size = file.metadata().ok()?.len();
             let (_, progress) = watch::channel(Progress { downloaded: size, size });
@@ -119,10 +131,10 @@ enum LayerOutcome {
 pub(crate) async fn fetch_layer(
     source: &Source<'_>,
     blob: &Blob,
-    slot: &Arc<Slot>,
+    fetch_state: &Arc<Slot>,
 ) -> Result<(), Failure> {
     let images = source.images();
-    let _fetch_guard = slot.fetch_lock.lock().await;
+    let _fetch_guard = fetch_state.fetch_lock.lock().await;
     let new_semaphore = || Semaphore::new(IMAGE_LAYERS_AT_ONCE_MAX);
     let _permit =
         shared(&images.slots.semaphores, source.scope(), new_semaphore).acquire_owned().await;
@@ -132,18 +144,20 @@ pub(crate) async fn fetch_layer(
     if entry.is_complete() {
         return Ok(());
     }
-    let mut outcome = download_and_unpack(source, blob, slot, (&entry, source.is_remote())).await;
+    let should_resume = source.is_remote();
+    let mut outcome = download_and_unpack(source, blob, fetch_state, &entry, should_resume).await;
     if source.is_remote() && matches!(outcome, Ok(LayerOutcome::DigestMismatch)) {
         // The partial blob on disk, or the data from a peer, may have been corrupt.
         source.disable_peers("a layer does not match its digest");
-        outcome = download_and_unpack(source, blob, slot, (&entry, false)).await;
+        let should_resume = false;
+        outcome = download_and_unpack(source, blob, fetch_state, &entry, should_resume).await;
     }
     let blame = if source.is_remote() { Blame::Source } else { Blame::Job };
-    let (failure, keeps_blob) = match outcome {
+    let (failure, should_keep_blob) = match outcome {
         Ok(LayerOutcome::Complete) => return Ok(()),
         Ok(LayerOutcome::DigestMismatch) => {
-            let why = format!("layer {} does not match its digest", blob.digest);
-            (Failure { blame, why }, false)
+            let message = format!("layer {} does not match its digest", blob.digest);
+            (Failure { blame, why: message }, false)
         }
         Err(failure) => {
             let is_temporary = matches!(failure.blame, Blame::Source | Blame::Credentials);
@@ -151,76 +165,85 @@ pub(crate) async fn fetch_layer(
             (failure, can_resume)
         }
     };
-    let clear = move || {
-        if keeps_blob {
-            entry.clear(true)?;
+    let clean_up = move || {
+        if should_keep_blob {
+            entry.clear(should_keep_blob)?;
         } else {
             entry.discard();
         }
         Ok(())
     };
-    blocking(clear).await.and(Err(failure))
+    blocking(clean_up).await.and(Err(failure))
 }
 
-/// Downloads and unpacks a layer concurrently. With `resumes`, continues a partial blob.
+/// Downloads and unpacks a layer concurrently. With `should_resume`, continues a partial blob.
 async fn download_and_unpack(
     source: &Source<'_>,
     blob: &Blob,
-    slot: &Arc<Slot>,
-    (entry, resumes): (&Arc<Entry>, bool),
+    fetch_state: &Arc<Slot>,
+    entry: &Arc<Entry>,
+    should_resume: bool,
 ) -> Result<LayerOutcome, Failure> {
-    let task_entry = Arc::clone(entry);
+    let worker_entry = Arc::clone(entry);
     let prepare = move || {
-        task_entry.clear(resumes)?;
-        let file = task_entry.blob()?;
-        Ok((file.metadata()?.len(), Arc::new(file), task_entry.part()?))
+        worker_entry.clear(should_resume)?;
+        let file = worker_entry.blob()?;
+        Ok((file.metadata()?.len(), Arc::new(file), worker_entry.part()?))
     };
-    let (held, file, part) = blocking(prepare).await?;
+    let (existing_bytes, file, unpack_directory) = blocking(prepare).await?;
     let size = blob.size.unwrap_or(0);
-    let progress = watch::Sender::new(Progress { downloaded: held.min(size), size });
-    let incoming = SharedDownload { file: Arc::clone(&file), progress: progress.subscribe() };
-    *lock(&slot.incoming) = Some(incoming.clone());
-    let tail = TailReader { incoming, offset: 0, hash: Sha256::default(), slot: Arc::clone(slot) };
-    let task_entry = Arc::clone(entry);
-    let destination = part.clone();
+    let progress = watch::Sender::new(Progress { downloaded: existing_bytes.min(size), size });
+    let shared_download =
+        SharedDownload { file: Arc::clone(&file), progress: progress.subscribe() };
+    *lock(&fetch_state.incoming) = Some(shared_download.clone());
+    let tail_reader = TailReader {
+        incoming: shared_download,
+        offset: 0,
+        hash: Sha256::default(),
+        slot: Arc::clone(fetch_state),
+    };
+    let worker_entry = Arc::clone(entry);
+    let destination = unpack_directory.clone();
     let digest = blob.digest;
-    let keeps_blob = source.is_remote();
-    let mut unpacked = std::pin::pin!(blocking(move || {
-        let outcome = unpack_checked(tail, &destination, digest)?;
+    let should_keep_blob = source.is_remote();
+    let mut unpacking = std::pin::pin!(blocking(move || {
+        let outcome = unpack_checked(tail_reader, &destination, digest)?;
         if matches!(outcome, LayerOutcome::Complete) {
-            task_entry.finish(Some(&destination), keeps_blob)?;
+            worker_entry.finish(Some(&destination), should_keep_blob)?;
         }
         Ok(outcome)
     }));
     let failure = tokio::select! {
-        outcome = &mut unpacked => return outcome,
-        Err(failure) = download(source, blob, (&file, &part), &progress) => failure,
+        outcome = &mut unpacking => return outcome,
+        Err(failure) = download(source, blob, &file, &unpack_directory, &progress) => failure,
     };
     // Stop the unpacker and wait for it, so that nothing writes to the entry when it is cleared.
     drop(progress);
-    let _ = unpacked.await;
+    let _ = unpacking.await;
     Err(failure)
 }
 
-/// Downloads the rest of a blob to its file, and retries if a remote source fails.
+/// Downloads the rest of a blob to its file, and retries if a remote source fails. Fails if the
+/// disk of `directory` is nearly full.
 async fn download(
     source: &Source<'_>,
     blob: &Blob,
-    (file, directory): (&Arc<File>, &PathBuf),
+    file: &Arc<File>,
+    directory: &Path,
     progress: &watch::Sender<Progress>,
 ) -> Result<(), Failure> {
     let mut retries = RetryBudget::new();
     loop {
-        let before = *progress.borrow();
-        if before.size > 0 && before.downloaded >= before.size {
+        let at_start = *progress.borrow();
+        if at_start.size > 0 && at_start.downloaded >= at_start.size {
             return Ok(());
         }
-        let failure = match download_once(source, blob, (file, directory), progress).await {
+        let failure = match download_once(source, blob, file, directory, progress).await {
             Ok(()) => continue,
             Err(failure) if source.is_remote() => failure,
             Err(failure) => return Err(failure),
         };
-        if progress.borrow().downloaded > before.downloaded {
+        if progress.borrow().downloaded > at_start.downloaded {
             retries = RetryBudget::new();
         }
         retries.wait_or_fail(failure).await?;
@@ -230,7 +253,8 @@ async fn download(
 async fn download_once(
     source: &Source<'_>,
     blob: &Blob,
-    (file, directory): (&Arc<File>, &PathBuf),
+    file: &Arc<File>,
+    directory: &Path,
     progress: &watch::Sender<Progress>,
 ) -> Result<(), Failure> {
     let Progress { mut downloaded, mut size } = *progress.borrow();
@@ -241,7 +265,7 @@ async fn download_once(
         }
         size = blob.size.or(stream.size()).unwrap_or(0);
         let file = Arc::clone(file);
-        let directory = directory.clone();
+        let directory = directory.to_path_buf();
         let offset = downloaded;
         downloaded += data.len() as u64;
         if downloaded > size {
@@ -257,13 +281,14 @@ async fn download_once(
         blocking(write).await?;
         progress.send_replace(Progress { downloaded, size });
     }
-    let why = || format!("layer {} is truncated: got {downloaded} of {size} bytes", blob.digest);
+    let truncated_message =
+        || format!("layer {} is truncated: got {downloaded} of {size} bytes", blob.digest);
     if size > 0 && downloaded == size {
         Ok(())
     } else if source.is_remote() {
-        Err(Failure::of_source(why()))
+        Err(Failure::of_source(truncated_message()))
     } else {
-        Err(Failure::of_job(why()))
+        Err(Failure::of_job(truncated_message()))
     }
 }
 
@@ -284,8 +309,10 @@ impl TailReader {
         let is_readable = |current: &Progress| {
             current.downloaded > offset || (current.size > 0 && offset >= current.size)
         };
-        let held = runtime.block_on(progress.wait_for(is_readable)).map_err(aborted)?.downloaded;
-        let len = usize::try_from(held - offset).unwrap_or(usize::MAX).min(buffer.len());
+        let downloaded_bytes =
+            runtime.block_on(progress.wait_for(is_readable)).map_err(aborted)?.downloaded;
+        let len =
+            usize::try_from(downloaded_bytes - offset).unwrap_or(usize::MAX).min(buffer.len());
         self.incoming.file.read_exact_at(&mut buffer[..len], offset)?;
         self.hash.update(&buffer[..len]);
         self.offset += len as u64;
@@ -305,17 +332,17 @@ impl<F: FnMut(&mut [u8]) -> io::Result<usize>> Read for FnReader<F> {
 
 /// Unpacks a blob and verifies its digest. One thread decompresses while another writes files.
 fn unpack_checked(
-    mut tail: TailReader,
+    mut tail_reader: TailReader,
     destination: &Path,
     digest: Digest,
 ) -> Result<LayerOutcome, Failure> {
     let runtime = Handle::current();
     let (sender, receiver) = sync_channel(QUEUED_CHUNKS_MAX);
-    let unpacked = std::thread::scope(|threads| {
-        let reader = FnReader(|buffer: &mut [u8]| tail.read(&runtime, buffer));
+    let unpack_result = std::thread::scope(|threads| {
+        let reader = FnReader(|buffer: &mut [u8]| tail_reader.read(&runtime, buffer));
         let decompress = move || {
             let reader = decompressed(BufReader::with_capacity(CHUNK_BYTES, reader));
-            let sent = reader.and_then(|mut reader| {
+            let decompress_result = reader.and_then(|mut reader| {
                 loop {
                     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
                     let count = reader.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
@@ -325,19 +352,22 @@ fn unpack_checked(
                 }
             });
             // Sending fails only if the unpacker has already stopped.
-            let _ = sent.map_err(|error| sender.send(Err(error)));
+            let _ = decompress_result.map_err(|error| sender.send(Err(error)));
         };
         std::thread::Builder::new().name("yard-layer".into()).spawn_scoped(threads, decompress)?;
         unpack(chunk_reader(receiver), destination)
     });
-    if let Err(failure @ Failure { blame: Blame::Node, .. }) = unpacked {
+    if let Err(failure @ Failure { blame: Blame::Node, .. }) = unpack_result {
         return Err(failure);
     }
     // Hash the rest of the blob, past the end of the archive or an error. Only the digest shows
     // whether the image or the transfer is corrupt.
-    io::copy(&mut FnReader(|buffer: &mut [u8]| tail.read(&runtime, buffer)), &mut io::sink())?;
-    if Digest(tail.hash.finish()) == digest {
-        unpacked.map(|()| LayerOutcome::Complete)
+    io::copy(
+        &mut FnReader(|buffer: &mut [u8]| tail_reader.read(&runtime, buffer)),
+        &mut io::sink(),
+    )?;
+    if Digest(tail_reader.hash.finish()) == digest {
+        unpack_result.map(|()| LayerOutcome::Complete)
     } else {
         Ok(LayerOutcome::DigestMismatch)
     }

@@ -7,19 +7,19 @@
 //!
 //! - `pull` fetches a whole image: `manifest` parses its metadata, `layer` fetches and unpacks one
 //!   layer, and `source` selects where the bytes come from. `store` caches layers, and `records`
-//!   tracks which digest each reference resolved to, and for which login.
+//!   tracks which digest each reference resolved to, and for which credentials.
 //! - `reader` is an unprivileged process that accesses a registry, or reads a user's file.
 //! - `root` is the process that builds an attempt's mount namespace from the layers.
 //! - `operator` lists, pulls and removes images for `yard image`; `preload` is the pool's preload
 //!   list.
 //! - `helpers` runs the credential helpers of the node's operator, and `devices` finds the
 //!   additional devices that containers get.
-//! - `limits`: the limits that this crate enforces.
+//! - `limits` has the limits that this crate enforces.
 //!
 //! **Invariants:** no data is used before its digest is verified. A cached layer serves only images
 //! from the same registry, or files of the same account: knowing a digest grants no access. A job
-//! gets an image from a registry only after that registry has granted the job's login access to all
-//! of it.
+//! gets an image from a registry only after that registry has granted the job's credentials access
+//! to all of the image.
 #![forbid(unsafe_code)]
 
 mod compression;
@@ -81,7 +81,7 @@ pub struct Images {
     slots: Slots,
     /// The progress of each assignment's pull.
     pull_progress: Mutex<BTreeMap<AssignmentId, Weak<PullProgress>>>,
-    /// The keys of the cache entries that pulls without an assignment are using.
+    /// For each running pull without an assignment, the keys of the cache entries that it uses.
     held: Mutex<Vec<Weak<Mutex<Vec<String>>>>>,
     wanted: PreloadList,
     /// The default image of the pool, or empty if it has none.
@@ -113,7 +113,7 @@ impl Images {
         })
     }
 
-    /// Replaces the list of images that the pool wants preloaded.
+    /// Replaces the pool's list of images to preload.
     pub fn set_preloaded(&self, references: Vec<String>) {
         self.wanted.set(references);
     }
@@ -125,7 +125,7 @@ impl Images {
 
     /// Sets the default image of the pool. An empty string means none.
     pub fn set_default(&self, image: String) {
-        self.default.send_if_modified(|known| std::mem::replace(known, image) != *known);
+        self.default.send_if_modified(|current| std::mem::replace(current, image) != *current);
     }
 
     /// Subscribes to the default image of the pool.
@@ -165,7 +165,7 @@ pub enum Blame {
     /// The source did not respond, or the transfer was interrupted. A retry may succeed.
     #[n(1)]
     Source,
-    /// This node.
+    /// This node is at fault, for example because its disk is full.
     #[n(2)]
     Node,
     /// The job's credentials are missing or rejected. They may have expired.
@@ -183,22 +183,22 @@ impl Blame {
 
 impl Failure {
     /// A failure that the job has caused.
-    pub fn of_job(why: impl Into<String>) -> Failure {
-        Failure { blame: Blame::Job, why: why.into() }
+    pub fn of_job(message: impl Into<String>) -> Failure {
+        Failure { blame: Blame::Job, why: message.into() }
     }
 
     /// A failure that other credentials may fix.
-    pub fn of_credentials(why: impl Into<String>) -> Failure {
-        Failure { blame: Blame::Credentials, why: why.into() }
+    pub fn of_credentials(message: impl Into<String>) -> Failure {
+        Failure { blame: Blame::Credentials, why: message.into() }
     }
 
-    fn of_source(why: impl Into<String>) -> Failure {
-        Failure { blame: Blame::Source, why: why.into() }
+    fn of_source(message: impl Into<String>) -> Failure {
+        Failure { blame: Blame::Source, why: message.into() }
     }
 
     /// A failure that this node has caused.
-    pub fn of_node(why: impl Into<String>) -> Failure {
-        Failure { blame: Blame::Node, why: why.into() }
+    pub fn of_node(message: impl Into<String>) -> Failure {
+        Failure { blame: Blame::Node, why: message.into() }
     }
 
     /// The failed step to report to the coordinator. A full disk is not reported as `Disk`, which
@@ -226,7 +226,7 @@ impl From<io::Error> for Failure {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    let joined = tokio::task::spawn_blocking(work).await;
-    joined
+    let join_result = tokio::task::spawn_blocking(work).await;
+    join_result
         .unwrap_or_else(|error| Err(Failure::of_node(format!("a background task failed: {error}"))))
 }

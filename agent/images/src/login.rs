@@ -6,7 +6,7 @@ use serde_json::Value;
 use yard_common::decode;
 use yard_common::image::registry_host;
 
-/// A user and a password. It has no `Debug`, so that no log shows it.
+/// A user and a password for a registry. The type has no `Debug`, so that no log shows them.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Login {
     #[n(0)]
@@ -18,13 +18,14 @@ pub struct Login {
 /// Checks that `bytes` contain credentials for the registry `host`.
 ///
 /// # Errors
-/// The problem, as the predicate of a sentence. It quotes nothing from `bytes`.
+/// A description of the problem without a subject, such as "is not valid JSON". It quotes no
+/// credentials from `bytes`.
 pub fn check_login(bytes: &[u8], host: &str) -> Result<(), String> {
     Login::read(bytes, host).map(drop)
 }
 
 impl Login {
-    /// Parses the credentials for a registry. See [`check_login`].
+    /// Parses the credentials for a registry. Fails as [`check_credentials`] does.
     pub fn read(bytes: &[u8], host: &str) -> Result<Login, String> {
         let text = decode::text(bytes).map_err(|_| "is not valid text")?;
         let text = text.trim();
@@ -38,9 +39,9 @@ impl Login {
                 .find(|(name, _)| registry_host(name).is_ok_and(|name| name == host))
                 .map(|(_, entry)| entry)
         };
-        let login = entry_for_host("auths").and_then(Login::of_entry);
+        let credentials = entry_for_host("auths").and_then(Login::of_entry);
         let helper = entry_for_host("credHelpers").unwrap_or(&config["credsStore"]).as_str();
-        login.ok_or_else(|| match helper {
+        credentials.ok_or_else(|| match helper {
             Some(helper) => {
                 format!(
                     "uses docker-credential-{helper} for {host}, but only an operator can \
@@ -55,11 +56,12 @@ impl Login {
         let (user, password) = text.split_once(':')?;
         // Only the user is checked for whitespace: a Google service account key is a multi-line
         // password.
-        let is_user = !user.is_empty() && !user.contains(char::is_whitespace);
-        (is_user && !password.is_empty())
+        let is_valid_user = !user.is_empty() && !user.contains(char::is_whitespace);
+        (is_valid_user && !password.is_empty())
             .then(|| Login { user: user.into(), password: password.into() })
     }
 
+    /// Parses an entry of `auths` in Docker's `config.json`.
     fn of_entry(entry: &Value) -> Option<Login> {
         if let (Some(user), Some(password)) =
             (entry["username"].as_str(), entry["password"].as_str())
@@ -68,7 +70,8 @@ impl Login {
         }
         let pair = entry["auth"].as_str()?.trim_end_matches('=');
         let pair = String::from_utf8(BASE64_NOPAD.decode(pair.as_bytes()).ok()?).ok()?;
-        // `az acr login` stores an identity token and an empty password. The token works as one.
+        // `az acr login` stores an identity token and an empty password. The token works as a
+        // password.
         let token = entry["identitytoken"].as_str().filter(|_| pair.ends_with(':'));
         Login::of_pair(&(pair + token.unwrap_or_default()))
     }
@@ -79,7 +82,8 @@ mod tests {
     use super::*;
 
     fn read(text: &str, host: &str) -> Result<String, String> {
-        Login::read(text.as_bytes(), host).map(|login| format!("{} {}", login.user, login.password))
+        Login::read(text.as_bytes(), host)
+            .map(|credentials| format!("{} {}", credentials.user, credentials.password))
     }
 
     #[test]

@@ -12,9 +12,13 @@ use yard_common::image::{Digest, Reference};
 /// The annotations by which an OCI layout names its images.
 const NAME_ANNOTATIONS: [&str; 2] =
     ["org.opencontainers.image.ref.name", "io.containerd.image.name"];
-/// The total size of an image's `ENV`, `ENTRYPOINT` and `WORKDIR`. Linux allows 128 KiB for one
-/// variable.
+/// The limit on the total size of an image's `ENV`, `ENTRYPOINT` and `WORKDIR`. Linux allows 128
+/// KiB for one variable.
 const CONFIG_BYTES_MAX: usize = 128 * 1024;
+/// How many characters of a text from an image a message quotes.
+const QUOTED_CHARS_MAX: usize = 80;
+/// How many platforms or image names a message lists.
+const LISTED_NAMES_MAX: usize = 8;
 
 /// A reference to a layer, or to a document: an index, a manifest or a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,13 +132,14 @@ pub(crate) fn architecture() -> &'static str {
 }
 
 fn parse<T: DeserializeOwned>(kind: &str, bytes: &[u8]) -> Result<T, Failure> {
-    let damaged = |_| Failure::of_job(format!("the image's {kind} is invalid; rebuild the image"));
-    serde_json::from_slice(bytes).map_err(damaged)
+    let invalid_json =
+        |_| Failure::of_job(format!("the image's {kind} is invalid; rebuild the image"));
+    serde_json::from_slice(bytes).map_err(invalid_json)
 }
 
 /// Sanitizes text from an image for a message: drops control characters and truncates it.
 fn sanitize(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(80).collect()
+    text.chars().filter(|c| !c.is_control()).take(QUOTED_CHARS_MAX).collect()
 }
 
 impl Descriptor {
@@ -146,27 +151,32 @@ impl Descriptor {
         Ok(Blob { digest, size: Some(self.size), member: None })
     }
 
-    /// Rejects foreign layers: a registry does not verify their digests, so one could name a
-    /// private layer that the node has cached.
+    /// The blob of a layer. Rejects foreign layers: a registry does not verify their digests, so
+    /// one could name a private layer that the node has cached.
     fn layer(&self) -> Result<Blob, Failure> {
-        let kind = self.media_type.as_deref().unwrap_or("tar");
-        let is_foreign = kind.contains("foreign") || kind.contains("nondistributable");
+        let media_type = self.media_type.as_deref().unwrap_or("tar");
+        let is_foreign = media_type.contains("foreign") || media_type.contains("nondistributable");
         if is_foreign || self.urls.as_ref().is_some_and(|urls| !urls.is_empty()) {
             return Err(Failure::of_job(
                 "the image has foreign layers, which are stored elsewhere; push it with all \
                  its layers",
             ));
         }
-        if !kind.contains("tar") || kind.contains("encrypted") || kind.contains("helm") {
-            let why = format!("not a container image: unsupported media type {}", sanitize(kind));
-            return Err(Failure::of_job(why));
+        if !media_type.contains("tar")
+            || media_type.contains("encrypted")
+            || media_type.contains("helm")
+        {
+            let message =
+                format!("not a container image: unsupported media type {}", sanitize(media_type));
+            return Err(Failure::of_job(message));
         }
         self.blob()
     }
 }
 
 impl Platform {
-    /// An image that declares no platform is assumed to match.
+    /// Whether an image runs on Linux with this architecture. An image that declares no platform is
+    /// assumed to run anywhere.
     fn fits(&self, architecture: &str) -> bool {
         ["", "linux"].contains(&&*self.os) && ["", architecture].contains(&&*self.architecture)
     }
@@ -177,7 +187,7 @@ fn platform_mismatch<'a>(
     architecture: &str,
 ) -> Failure {
     // An index also lists attestations, with the platform `unknown`.
-    let platforms = platforms.filter(|platform| platform.os != "unknown").take(8);
+    let platforms = platforms.filter(|platform| platform.os != "unknown").take(LISTED_NAMES_MAX);
     let platforms: Vec<_> = platforms
         .map(|platform| sanitize(&format!("{}/{}", platform.os, platform.architecture)))
         .collect();
@@ -188,7 +198,7 @@ fn platform_mismatch<'a>(
     ))
 }
 
-/// Reads an index or a manifest.
+/// Parses an index or a manifest.
 pub(crate) fn document(bytes: &[u8], architecture: &str) -> Result<Document, Failure> {
     match parse("manifest", bytes)? {
         IndexOrManifest { manifests: Some(manifests), .. } => {
@@ -208,13 +218,13 @@ pub(crate) fn document(bytes: &[u8], architecture: &str) -> Result<Document, Fai
 
 /// Selects the image for an architecture. Of several, takes the lowest CPU variant.
 fn choose(manifests: &[Descriptor], architecture: &str) -> Result<Blob, Failure> {
-    let fits = |manifest: &&Descriptor| {
+    let is_compatible = |manifest: &&Descriptor| {
         manifest.platform.as_ref().is_none_or(|platform| platform.fits(architecture))
     };
     let variant = |manifest: &&Descriptor| {
         manifest.platform.as_ref().map(|platform| platform.variant.clone())
     };
-    let chosen = manifests.iter().filter(fits).min_by_key(variant);
+    let chosen = manifests.iter().filter(is_compatible).min_by_key(variant);
     let platforms = manifests.iter().filter_map(|manifest| manifest.platform.as_ref());
     chosen.ok_or_else(|| platform_mismatch(platforms, architecture))?.blob()
 }
@@ -228,7 +238,7 @@ fn check_layer_count(layers: Vec<Blob>) -> Result<Vec<Blob>, Failure> {
     }
 }
 
-/// Reads the configuration of an image.
+/// Parses the configuration of an image.
 pub(crate) fn config(bytes: &[u8], architecture: &str) -> Result<Config, Failure> {
     let file: ConfigFile = parse("configuration", bytes)?;
     if !file.platform.fits(architecture) {
@@ -239,11 +249,11 @@ pub(crate) fn config(bytes: &[u8], architecture: &str) -> Result<Config, Failure
     if texts().map(String::len).sum::<usize>() > CONFIG_BYTES_MAX
         || texts().any(|text| text.contains('\0'))
     {
-        let why = format!(
+        let message = format!(
             "the image's ENV, ENTRYPOINT and WORKDIR contain a NUL byte or exceed \
              {CONFIG_BYTES_MAX} bytes"
         );
-        return Err(Failure::of_job(why));
+        return Err(Failure::of_job(message));
     }
     let env = env.iter().flatten().filter_map(|variable| variable.split_once('='));
     let workdir = working_dir.as_deref().map(|path| format!("/{}", path.trim_matches('/')));
@@ -255,27 +265,30 @@ pub(crate) fn config(bytes: &[u8], architecture: &str) -> Result<Config, Failure
     })
 }
 
-/// Selects the images with `name`. Without a name, all images must have the same one.
+/// Selects the images with `name`. Without a name, selects all images, provided that they have the
+/// same name. `names_of` returns the names of an image.
 fn select_by_name<T>(
     images: Vec<T>,
     name: Option<&str>,
-    names: impl Fn(&T) -> Vec<String>,
+    names_of: impl Fn(&T) -> Vec<String>,
 ) -> Result<Vec<T>, Failure> {
-    let mut known: Vec<String> = images.iter().filter_map(|image| names(image).pop()).collect();
-    known.dedup();
+    let mut available_names: Vec<String> =
+        images.iter().filter_map(|image| names_of(image).pop()).collect();
+    available_names.dedup();
     let parse_reference = |text: &str| text.parse::<Reference>().ok();
     let is_selected = |image: &T| match name {
-        Some(name) => names(image).iter().any(|candidate| {
+        Some(name) => names_of(image).iter().any(|candidate| {
             candidate == name || parse_reference(candidate) == parse_reference(name)
         }),
-        None => known.len() <= 1,
+        None => available_names.len() <= 1,
     };
     let selected: Vec<T> = images.into_iter().filter(is_selected).collect();
-    let known: Vec<String> = known.iter().take(8).map(|name| sanitize(name)).collect();
+    let available_names: Vec<String> =
+        available_names.iter().take(LISTED_NAMES_MAX).map(|name| sanitize(name)).collect();
     if selected.is_empty() {
         Err(Failure::of_job(format!(
             "select an image by appending :NAME; available names: {}",
-            if known.is_empty() { "none".into() } else { known.join(", ") }
+            if available_names.is_empty() { "none".into() } else { available_names.join(", ") }
         )))
     } else {
         Ok(selected)
@@ -285,18 +298,18 @@ fn select_by_name<T>(
 /// Selects an image from the `index.json` of an OCI layout.
 pub(crate) fn in_layout(bytes: &[u8], name: Option<&str>) -> Result<Digest, Failure> {
     let index: IndexOrManifest = parse("index.json", bytes)?;
-    let names = |manifest: &Descriptor| {
+    let names_of = |manifest: &Descriptor| {
         let annotation = |key: &&str| manifest.annotations.as_ref()?.get(*key).cloned();
         NAME_ANNOTATIONS.iter().filter_map(annotation).collect()
     };
-    let selected = select_by_name(index.manifests.unwrap_or_default(), name, names)?;
+    let selected = select_by_name(index.manifests.unwrap_or_default(), name, names_of)?;
     Ok(choose(&selected, architecture())?.digest)
 }
 
 /// Selects an image from the `manifest.json` of an archive.
 pub(crate) fn in_archive(bytes: &[u8], name: Option<&str>) -> Result<ArchiveImage, Failure> {
-    let names = |image: &ArchiveImage| image.repo_tags.clone().unwrap_or_default();
-    Ok(select_by_name(parse("manifest.json", bytes)?, name, names)?.swap_remove(0))
+    let names_of = |image: &ArchiveImage| image.repo_tags.clone().unwrap_or_default();
+    Ok(select_by_name(parse("manifest.json", bytes)?, name, names_of)?.swap_remove(0))
 }
 
 /// The digest in the name of an archive member, if the name has one.
@@ -322,12 +335,12 @@ impl ArchiveImage {
     /// digest is the diff id in the configuration.
     pub(crate) fn layers(&self, config: &[u8]) -> Result<Vec<Blob>, Failure> {
         let file: ConfigFile = parse("configuration", config)?;
-        let ids = file.rootfs.map_or(Vec::new(), |rootfs| rootfs.diff_ids);
-        let layer = |(position, member): (usize, &String)| {
-            let digest = digest_in(member).or_else(|| Digest::parse(ids.get(position)?))?;
+        let diff_ids = file.rootfs.map_or(Vec::new(), |rootfs| rootfs.diff_ids);
+        let layer_blob = |(position, member): (usize, &String)| {
+            let digest = digest_in(member).or_else(|| Digest::parse(diff_ids.get(position)?))?;
             Some(Blob { digest, size: None, member: Some(member.clone()) })
         };
-        let layers = self.layers.iter().enumerate().map(layer).collect::<Option<_>>();
+        let layers = self.layers.iter().enumerate().map(layer_blob).collect::<Option<_>>();
         check_layer_count(layers.ok_or_else(|| {
             Failure::of_job("the archive has more layers than the image configuration lists")
         })?)
@@ -339,12 +352,13 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn digest(byte: u8) -> Digest {
-        Digest([byte; 32])
+    fn digest(digest_byte: u8) -> Digest {
+        Digest([digest_byte; 32])
     }
 
-    fn descriptor(byte: u8, mut fields: Value) -> Value {
-        (fields["digest"], fields["size"]) = (digest(byte).to_string().into(), 5.into());
+    fn descriptor(digest_byte: u8, mut fields: Value) -> Value {
+        fields["digest"] = digest(digest_byte).to_string().into();
+        fields["size"] = 5.into();
         fields
     }
 
@@ -354,21 +368,21 @@ mod tests {
 
     #[test]
     fn an_index_resolves_to_the_lowest_variant_of_the_architecture() {
-        let platform = |byte, os, architecture, variant| {
+        let platform = |digest_byte, os, architecture, variant| {
             let platform = json!({"os": os, "architecture": architecture, "variant": variant});
-            descriptor(byte, json!({"platform": platform}))
+            descriptor(digest_byte, json!({"platform": platform}))
         };
         let index = bytes(&json!({"manifests": [
             platform(1, "windows", "amd64", ""), platform(2, "linux", "amd64", "v4"),
             platform(3, "linux", "amd64", ""), platform(4, "linux", "arm64", "v8"),
             platform(5, "unknown", "unknown", ""),
         ]}));
-        for (architecture, byte) in [("amd64", 3), ("arm64", 4)] {
+        for (architecture, digest_byte) in [("amd64", 3), ("arm64", 4)] {
             let Ok(Document::Index(blob)) = document(&index, architecture) else { panic!() };
-            assert_eq!(blob.digest, digest(byte));
+            assert_eq!(blob.digest, digest(digest_byte));
         }
-        let why = document(&index, "riscv64").unwrap_err().why;
-        assert!(why.contains("linux/arm64, but the node is linux/riscv64"), "{why}");
+        let message = document(&index, "riscv64").unwrap_err().why;
+        assert!(message.contains("linux/arm64, but the node is linux/riscv64"), "{message}");
     }
 
     #[test]
@@ -384,28 +398,33 @@ mod tests {
 
     #[test]
     fn archives_are_read_as_old_docker_new_docker_and_crane_write_them() {
-        let a = digest(1).hex();
-        let b = digest(2).hex();
+        let config_hex = digest(1).hex();
+        let layer_hex = digest(2).hex();
         let config = bytes(&json!({"rootfs": {"diff_ids": [digest(9).to_string()]}}));
-        for (named, layer, byte) in [
-            (format!("{a}.json"), format!("{b}/layer.tar"), 9),
-            (format!("blobs/sha256/{a}"), format!("blobs/sha256/{b}"), 2),
-            (format!("sha256:{a}"), format!("{b}.tar.gz"), 2),
+        for (config_name, layer, digest_byte) in [
+            (format!("{config_hex}.json"), format!("{layer_hex}/layer.tar"), 9),
+            (format!("blobs/sha256/{config_hex}"), format!("blobs/sha256/{layer_hex}"), 2),
+            (format!("sha256:{config_hex}"), format!("{layer_hex}.tar.gz"), 2),
         ] {
-            let list = bytes(&json!([{"Config": named, "RepoTags": null, "Layers": [layer]}]));
-            let saved = in_archive(&list, None).unwrap();
-            assert_eq!(saved.config().unwrap().digest, digest(1));
-            assert_eq!(saved.layers(&config).unwrap()[0].digest, digest(byte));
+            let manifest_json =
+                bytes(&json!([{"Config": config_name, "RepoTags": null, "Layers": [layer]}]));
+            let image = in_archive(&manifest_json, None).unwrap();
+            assert_eq!(image.config().unwrap().digest, digest(1));
+            assert_eq!(image.layers(&config).unwrap()[0].digest, digest(digest_byte));
         }
     }
 
     #[test]
     fn one_of_several_images_in_an_archive_is_selected_by_name() {
-        let saved = |tag: &str| json!({"Config": tag, "RepoTags": [tag], "Layers": []});
-        let list = bytes(&json!([saved("docker.io/library/a:1"), saved("b:2")]));
-        assert_eq!(in_archive(&list, Some("a:1")).unwrap().config, "docker.io/library/a:1");
+        let tagged_image = |tag: &str| json!({"Config": tag, "RepoTags": [tag], "Layers": []});
+        let manifest_json =
+            bytes(&json!([tagged_image("docker.io/library/a:1"), tagged_image("b:2")]));
+        assert_eq!(
+            in_archive(&manifest_json, Some("a:1")).unwrap().config,
+            "docker.io/library/a:1"
+        );
         for name in [None, Some("c")] {
-            assert!(in_archive(&list, name).err().unwrap().why.ends_with("a:1, b:2"));
+            assert!(in_archive(&manifest_json, name).err().unwrap().why.ends_with("a:1, b:2"));
         }
     }
 }

@@ -35,55 +35,59 @@ pub struct ImageInfo {
     pub used_wall_ms: u64,
     /// Whether a job on the node uses it.
     pub in_use: bool,
-    /// Whether the pool wants it preloaded.
+    /// Whether it is on the pool's preload list.
     pub preloaded: bool,
 }
 
-/// Pulls an image for all jobs, with the cluster's login for its registry. `report` receives the
-/// bytes done and the total.
+/// Pulls an image for all jobs, with the cluster's credentials for its registry. `report_progress`
+/// receives the completed and the total bytes.
 pub async fn pull_for_all(
     images: &Arc<Images>,
     remote: Remote,
-    login: Option<Login>,
-    report: impl Fn(u64, u64),
+    credentials: Option<Login>,
+    report_progress: impl Fn(u64, u64),
 ) -> Result<Digest, Failure> {
-    let requester = Requester::of_node(login, Policy::Always);
+    let requester = Requester::of_node(credentials, Policy::Always);
     let reference = Reference::Registry(remote);
     let mut pull = Pull::new(images, reference.clone(), requester).of_node();
     let progress = Arc::clone(&pull.progress);
     let mut ticks = interval(REPORT_INTERVAL);
-    let mut pulled = std::pin::pin!(async {
+    let mut pulling = std::pin::pin!(async {
         let digest = pull.resolve().await?;
         pull.fetch(digest).await
     });
     let image = loop {
         tokio::select! {
-            pulled = &mut pulled => break pulled?,
+            result = &mut pulling => break result?,
             _ = ticks.tick() => {
-                let (done, total) = progress.completed_and_total();
-                report(done, total);
+                let (completed_bytes, total_bytes) = progress.completed_and_total();
+                report_progress(completed_bytes, total_bytes);
             }
         }
     };
-    let entry = images.store.path(&image.largest);
-    cache::record_locality_key(&images.paths, LocalityKey::of_image(&reference, ""), &entry)?;
+    let largest_layer_path = images.store.path(&image.largest);
+    cache::record_locality_key(
+        &images.paths,
+        LocalityKey::of_image(&reference, ""),
+        &largest_layer_path,
+    )?;
     Ok(image.digest)
 }
 
 /// Checks that a registry has an image, with a single request.
 ///
 /// # Errors
-/// If the registry lacks the image, rejects the login or does not respond.
+/// If the registry lacks the image, rejects the credentials or does not respond.
 pub async fn check_remote(
     images: &Arc<Images>,
     remote: &Remote,
-    login: Option<Login>,
+    credentials: Option<Login>,
 ) -> Result<(), Failure> {
-    let name = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
-    let requester = Requester::of_node(login, Policy::Always);
+    let tag_or_digest = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
+    let requester = Requester::of_node(credentials, Policy::Always);
     let source = Source::new(images, Reference::Registry(remote.clone()), requester);
-    let answer = source.ask(&Request::Digest(remote.repository.clone(), name)).await?;
-    answer.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
+    let replies = source.ask(&Request::Digest(remote.repository.clone(), tag_or_digest)).await?;
+    replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }
 
 /// Checks that an image file exists. A reader process checks it, because its storage may hang.
@@ -91,8 +95,8 @@ pub async fn check_remote(
 /// # Errors
 /// If it is missing, or its storage fails.
 pub async fn check_file(images: &Images, file: &Local) -> Result<(), Failure> {
-    let answer = images.readers.ask(&as_user(None), &Request::Exists(file.path.clone())).await?;
-    answer.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
+    let replies = images.readers.ask(&as_user(None), &Request::Exists(file.path.clone())).await?;
+    replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }
 
 impl Images {
@@ -103,16 +107,18 @@ impl Images {
         records
     }
 
-    /// The cache entries that must not be evicted: those of preloaded images, and of running pulls
-    /// without an assignment. They would be fetched again immediately. Blocks.
+    /// The cache entries that must not be evicted, since they would be fetched again immediately:
+    /// those of preloaded images, and of running pulls without an assignment. Blocks.
     pub fn protected_entries(&self) -> Vec<PathBuf> {
-        // Read these before the records: a pull that finishes in between has written its record.
-        let held: Vec<_> = lock(&self.held).iter().filter_map(Weak::upgrade).collect();
-        let mut keys: Vec<String> = held.iter().flat_map(|keys| lock(keys).clone()).collect();
-        let wanted = self.wanted.references();
-        if !wanted.is_empty() {
+        // Read the pulls' keys before the records: a pull that finishes in between has written its
+        // record.
+        let keys_by_pull: Vec<_> = lock(&self.held).iter().filter_map(Weak::upgrade).collect();
+        let mut keys: Vec<String> =
+            keys_by_pull.iter().flat_map(|keys| lock(keys).clone()).collect();
+        let preloaded_references = self.wanted.references();
+        if !preloaded_references.is_empty() {
             let records = self.records.all().into_iter();
-            let records = records.filter(|record| wanted.contains(&record.reference));
+            let records = records.filter(|record| preloaded_references.contains(&record.reference));
             keys.extend(records.flat_map(|record| record.image.keys()));
         }
         keys.iter().map(|key| self.store.path(key)).collect()
@@ -129,22 +135,25 @@ pub async fn list(
     cache: Arc<cache::CacheManager>,
 ) -> Result<Vec<ImageInfo>, Failure> {
     blocking(move || {
-        let in_use = cache::in_use(&images.paths)?;
-        let bytes = |key: &String| cache.bytes_of(&images.store.path(key));
+        let keys_in_use = cache::in_use(&images.paths)?;
+        let entry_bytes = |key: &String| cache.bytes_of(&images.store.path(key));
         let describe = |record: Record| {
             let keys = record.image.keys();
             // The first entry belongs to this image alone, whereas layers may be shared.
-            let used =
-                images.store.used(&keys[0]).and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+            let own_key = &keys[0];
+            let last_used =
+                images.store.used(own_key).and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             let image = ImageInfo {
                 digest: record.image.digest.to_string(),
                 layers: u32::try_from(record.image.layers.len()).unwrap_or(u32::MAX),
-                size_bytes: keys.iter().map(bytes).sum(),
-                used_wall_ms: used.map_or(0, |since| since.as_secs() * 1_000),
-                in_use: in_use.contains(&keys[0]),
+                size_bytes: keys.iter().map(entry_bytes).sum(),
+                used_wall_ms: last_used.map_or(0, |since_epoch| since_epoch.as_secs() * 1_000),
+                in_use: keys_in_use.contains(own_key),
                 preloaded: images.is_preloaded(&record),
                 reference: record.reference,
             };
+            // The map sorts the images, and merges the records of one image for different
+            // credentials.
             ((image.reference.clone(), image.digest.clone()), image)
         };
         let infos: BTreeMap<_, _> = images.complete_records().into_iter().map(describe).collect();
@@ -153,7 +162,8 @@ pub async fn list(
     .await
 }
 
-/// Removes an image from the node. Returns the number of bytes freed.
+/// Removes an image from the node. `name` is a reference or a digest prefix. Returns the number of
+/// bytes freed.
 pub async fn remove(
     images: Arc<Images>,
     cache: Arc<cache::CacheManager>,
@@ -162,39 +172,46 @@ pub async fn remove(
 ) -> Result<u64, Failure> {
     blocking(move || {
         let full_reference = name.parse::<Reference>().ok().map(|reference| reference.to_string());
-        let digits =
-            Some(name.trim_start_matches("sha256:")).filter(|digits| digits.len() >= DIGITS_MIN);
-        let is_named = |record: &Record| {
+        let digest_prefix = Some(name.trim_start_matches("sha256:"))
+            .filter(|digest_prefix| digest_prefix.len() >= DIGITS_MIN);
+        let matches_name = |record: &Record| {
             full_reference.as_ref() == Some(&record.reference)
-                || digits.is_some_and(|digits| record.image.digest.hex().starts_with(digits))
+                || digest_prefix.is_some_and(|digest_prefix| {
+                    record.image.digest.hex().starts_with(digest_prefix)
+                })
         };
-        let (named, others): (Vec<_>, Vec<_>) =
-            images.complete_records().into_iter().partition(is_named);
-        let in_use = cache::in_use(&images.paths)?;
-        if named.is_empty() {
-            let why = format!("not cached on {node}; see `yard image ls --node {node}`");
-            return Err(Failure::of_job(why));
+        let (selected, other_records): (Vec<_>, Vec<_>) =
+            images.complete_records().into_iter().partition(matches_name);
+        let keys_in_use = cache::in_use(&images.paths)?;
+        if selected.is_empty() {
+            let message = format!("not cached on {node}; see `yard image ls --node {node}`");
+            return Err(Failure::of_job(message));
         }
-        if named.iter().any(|record| in_use.contains(&record.image.keys()[0])) {
-            let why = format!("in use by a job on {node}; wait for the job to finish");
-            return Err(Failure::of_node(why));
+        // An image's first cache entry belongs to it alone, whereas layers may be shared.
+        if selected.iter().any(|record| keys_in_use.contains(&record.image.keys()[0])) {
+            let message = format!("in use by a job on {node}; wait for the job to finish");
+            return Err(Failure::of_node(message));
         }
-        if named.iter().any(|record| images.is_preloaded(record)) {
-            let why = format!("preloaded by the pool of {node}; change the pool's --preload first");
-            return Err(Failure::of_node(why));
+        if selected.iter().any(|record| images.is_preloaded(record)) {
+            let message =
+                format!("preloaded by the pool of {node}; change the pool's --preload first");
+            return Err(Failure::of_node(message));
         }
-        let keys = |records: &[Record]| -> BTreeSet<String> {
+        let keys_of = |records: &[Record]| -> BTreeSet<String> {
             records.iter().flat_map(|record| record.image.keys()).collect()
         };
-        named.iter().for_each(|record| images.records.remove(&record.reference, &record.allowed));
-        let mut freed = 0;
-        let _marking = images.store.marking();
-        for key in keys(&named).difference(&keys(&others)) {
+        selected
+            .iter()
+            .for_each(|record| images.records.remove(&record.reference, &record.allowed));
+        let mut freed_bytes = 0;
+        let should_continue = || true;
+        let _marker_guard = images.store.marking();
+        for key in keys_of(&selected).difference(&keys_of(&other_records)) {
             let path = images.store.path(key);
             let bytes = cache.bytes_of(&path);
-            freed += if cache.evict(&path, &|| true)? { bytes } else { 0 };
+            freed_bytes += if cache.evict(&path, &should_continue)? { bytes } else { 0 };
         }
-        Ok(freed)
+        Ok(freed_bytes)
     })
     .await
 }

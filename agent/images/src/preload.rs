@@ -1,5 +1,5 @@
-//! The images that the pool wants preloaded on the node. The list is saved to disk, because cache
-//! eviction starts before a restarted agent has received it again.
+//! The pool's list of images to preload on the node. The list is saved to disk, because cache
+//! eviction starts before a restarted agent has received the list again.
 
 use std::fs;
 use std::path::PathBuf;
@@ -31,8 +31,9 @@ impl PreloadList {
     /// Replaces the list.
     pub(crate) fn set(&self, references: Vec<String>) {
         if self.current() != references {
-            let created = self.file.parent().map_or(Ok(()), fs::create_dir_all);
-            if let Err(error) = created.and_then(|()| fs::write(&self.file, references.join("\n")))
+            let create_result = self.file.parent().map_or(Ok(()), fs::create_dir_all);
+            if let Err(error) =
+                create_result.and_then(|()| fs::write(&self.file, references.join("\n")))
             {
                 tracing::warn!(
                     target: LOG_TARGET,
@@ -42,7 +43,8 @@ impl PreloadList {
             }
         }
         let references = Some(references);
-        self.received.send_if_modified(|known| std::mem::replace(known, references) != *known);
+        self.received
+            .send_if_modified(|current| std::mem::replace(current, references) != *current);
     }
 
     /// Subscribes to the received list.
@@ -54,9 +56,9 @@ impl PreloadList {
         self.received.borrow().as_ref().unwrap_or(&self.saved).clone()
     }
 
-    /// The fully qualified references, in the form that records use.
+    /// The fully qualified references, in the form that image records use.
     pub(crate) fn references(&self) -> Vec<String> {
-        let full = |text: String| Some(text.parse::<Reference>().ok()?.to_string());
-        self.current().into_iter().filter_map(full).collect()
+        let qualify = |text: String| Some(text.parse::<Reference>().ok()?.to_string());
+        self.current().into_iter().filter_map(qualify).collect()
     }
 }

@@ -26,7 +26,7 @@ use yard_runtime::digest::Sha256;
 /// How many nested indexes may lead to a manifest.
 const INDEXES_MAX: usize = 3;
 
-/// One request for an image.
+/// The pull of one image for one requester.
 pub struct Pull<'a> {
     source: Source<'a>,
     /// The file that lists the cache entries in use, which protects them from eviction. Only the
@@ -44,13 +44,22 @@ pub struct Pull<'a> {
     bypass_peers: bool,
     /// The cache keys of the documents that were read so far.
     documents: Vec<String>,
-    /// Whether the node's copy is used without the registry's confirmation, so that no grant is
-    /// recorded.
+    /// Whether the node's copy is used without the registry's confirmation. If so, no grant of
+    /// access is recorded.
     is_unconfirmed: bool,
     /// Whether this node resolved the reference, rather than another node or an earlier attempt.
     is_resolved: bool,
     /// A note for the user on why the digest may differ from the registry's current one.
     pub note: Option<String>,
+}
+
+/// An image's manifest for this node's platform.
+struct PlatformManifest {
+    /// The digests of the documents that the image's index led to, ending with this manifest.
+    /// Empty if the image has no index.
+    nested_digests: Vec<Digest>,
+    config: Blob,
+    layers: Vec<Blob>,
 }
 
 impl Images {
@@ -60,13 +69,14 @@ impl Images {
         identity: Option<&Identity>,
         path: String,
     ) -> Result<Vec<u8>, Failure> {
-        let answer = self.readers.ask(&as_user(identity), &Request::File(path, None)).await?;
-        answer.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await
+        let replies = self.readers.ask(&as_user(identity), &Request::File(path, None)).await?;
+        replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await
     }
 }
 
 impl<'a> Pull<'a> {
-    /// The login names in records that all jobs may use: the anonymous one, and the cluster's.
+    /// The grantee names in image records whose access applies to all jobs: that of anonymous
+    /// pulls, and that of the cluster's credentials.
     pub const SHARED_LOGIN_NAMES: [&'static str; 2] = ["", "cluster"];
 
     /// Prepares a pull; nothing is fetched yet.
@@ -92,35 +102,36 @@ impl<'a> Pull<'a> {
         }
     }
 
-    /// Makes this the pull of an assignment, which lists the entries that it uses in the file
-    /// `claims`.
-    pub fn for_assignment(self, id: AssignmentId, claims: PathBuf) -> Pull<'a> {
+    /// Makes this the pull of an assignment, which lists the cache entries that it uses in
+    /// `claims_file`.
+    pub fn for_assignment(self, id: AssignmentId, claims_file: PathBuf) -> Pull<'a> {
         let mut pull_progress = lock(&self.source.images().pull_progress);
         pull_progress.retain(|_, progress| progress.strong_count() > 0);
         pull_progress.insert(id, Arc::downgrade(&self.progress));
         drop(pull_progress);
-        Pull { claims: Some(claims), ..self }
+        Pull { claims: Some(claims_file), ..self }
     }
 
     /// Makes this a pull for an operator or a pool. Its first layers are protected from eviction
     /// while the others download.
     pub(crate) fn of_node(self) -> Pull<'a> {
-        let mut pulls = lock(&self.source.images().held);
-        pulls.retain(|held| held.strong_count() > 0);
-        pulls.push(Arc::downgrade(&self.held));
-        drop(pulls);
+        let mut keys_by_pull = lock(&self.source.images().held);
+        keys_by_pull.retain(|keys| keys.strong_count() > 0);
+        keys_by_pull.push(Arc::downgrade(&self.held));
+        drop(keys_by_pull);
         self
     }
 
-    /// Pins the pull to a digest that the reference resolved to earlier, so that it does not
-    /// overwrite a newer record for the tag.
+    /// If the node's record for the tag has another digest, pins the reference to `digest`, which
+    /// it resolved to earlier. The pull then does not overwrite that newer record.
     pub fn pin_digest(&mut self, digest: Digest) {
-        let has_moved = self.record().is_some_and(|record| record.image.digest != digest);
-        if let (true, Reference::Registry(remote)) = (has_moved, &mut self.source.reference) {
+        let has_tag_moved = self.record().is_some_and(|record| record.image.digest != digest);
+        if has_tag_moved && let Reference::Registry(remote) = &mut self.source.reference {
             remote.digest = Some(digest);
         }
     }
 
+    /// The node's record of this reference for the requester, if there is one.
     fn record(&self) -> Option<Record> {
         let Source { reference, requester, .. } = &self.source;
         let records = &self.source.images().records;
@@ -128,12 +139,13 @@ impl<'a> Pull<'a> {
         requester.names().find_map(|name| records.get(&reference, name))
     }
 
-    /// The name under which the grant is recorded. A digest from another node proves nothing about
-    /// this node's login, which may be anonymous and so stand for all jobs.
-    fn grantee(&self, before: Option<&Record>) -> String {
+    /// The name under which the grant of access is recorded. A digest from another node proves
+    /// nothing about this node's credentials, which may be anonymous and so stand for all jobs. In
+    /// that case, the grant is recorded only for the job's workspace.
+    fn grantee(&self, previous_record: Option<&Record>) -> String {
         let requester = &self.source.requester;
-        let has_access =
-            self.is_resolved || before.is_some_and(|record| record.allowed == requester.name);
+        let has_access = self.is_resolved
+            || previous_record.is_some_and(|record| record.allowed == requester.name);
         requester.workspace.as_ref().filter(|_| !has_access).unwrap_or(&requester.name).clone()
     }
 
@@ -156,33 +168,35 @@ impl<'a> Pull<'a> {
         }
     }
 
-    /// The digest for a later attempt of a job, to which the registry granted `earlier`. That grant
-    /// remains valid: the registry is contacted only if the node lacks the image.
-    pub async fn resume(&mut self, earlier: Digest) -> Result<Digest, Failure> {
+    /// The digest for a later attempt of a job, whose previous attempt was granted
+    /// `previous_digest`. That grant remains valid: the registry is contacted only if the node
+    /// lacks the image.
+    pub async fn resume(&mut self, previous_digest: Digest) -> Result<Digest, Failure> {
         let Reference::Registry(remote) = self.source.reference.clone() else {
             return self.resolve().await;
         };
         if remote.digest.is_some() {
-            return Ok(earlier);
+            return Ok(previous_digest);
         }
-        let request = Request::Digest(remote.repository, earlier.to_string());
+        let request = Request::Digest(remote.repository, previous_digest.to_string());
         // Registries delete images that have lost their tag. Fetching reports other failures.
-        let is_gone = !self.is_cached(earlier).await
+        let is_gone = !self.is_cached(previous_digest).await
             && self.digest(&request).await.is_err_and(|failure| failure.blame == Blame::Job);
         if is_gone {
             let digest = self.resolve().await?;
             self.note = Some(format!(
-                "{earlier} of the previous attempt is no longer available; using {digest}"
+                "{previous_digest} of the previous attempt is no longer available; using {digest}"
             ));
             return Ok(digest);
         }
         let note = "keeping the digest of the previous attempt; to resolve the tag for each \
                     attempt, set image.pull: always";
         self.note = Some(note.into());
-        Ok(earlier)
+        Ok(previous_digest)
     }
 
-    /// Prepares to fetch the digest of a previous attempt, which grants nothing to other jobs.
+    /// Prepares to fetch the digest of a previous attempt. If the image is cached, the registry
+    /// does not confirm the access, so no grant is recorded for other jobs.
     pub async fn keep_earlier(&mut self, digest: Digest) {
         self.is_unconfirmed = self.is_cached(digest).await;
         self.pin_digest(digest);
@@ -192,10 +206,15 @@ impl<'a> Pull<'a> {
     async fn is_cached(&self, digest: Digest) -> bool {
         let images = self.source.images();
         let reference = self.source.reference.clone();
-        let mut offline = Pull::new(images, reference, Requester::of_node(None, Policy::Never));
-        let Ok((_, config, layers)) = offline.manifest(digest).await else { return false };
-        let has = |part, blob: &Blob| images.store.has(&offline.source.key(part, blob.digest));
-        has(Part::Config, &config) && layers.iter().all(|layer| has(Part::Layer, layer))
+        let mut offline_pull =
+            Pull::new(images, reference, Requester::of_node(None, Policy::Never));
+        let Ok(PlatformManifest { config, layers, .. }) = offline_pull.manifest(digest).await
+        else {
+            return false;
+        };
+        let is_stored =
+            |role, blob: &Blob| images.store.has(&offline_pull.source.key(role, blob.digest));
+        is_stored(Part::Config, &config) && layers.iter().all(|layer| is_stored(Part::Layer, layer))
     }
 
     async fn resolve_remote(&mut self, remote: &Remote) -> Result<Digest, Failure> {
@@ -205,8 +224,8 @@ impl<'a> Pull<'a> {
         {
             return Ok(digest);
         }
-        let name = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
-        let request = Request::Digest(remote.repository.clone(), name);
+        let tag_or_digest = remote.digest.map_or(remote.tag.clone(), |digest| digest.to_string());
+        let request = Request::Digest(remote.repository.clone(), tag_or_digest);
         let mut retries = RetryBudget::new();
         loop {
             let failure = match self.digest(&request).await {
@@ -225,7 +244,9 @@ impl<'a> Pull<'a> {
                 // Forget the grant, so that revoked access stays revoked during a registry outage.
                 let Source { reference, requester, .. } = &self.source;
                 let records = &self.source.images().records;
-                requester.names().for_each(|name| records.remove(&reference.to_string(), name));
+                requester
+                    .names()
+                    .for_each(|grantee| records.remove(&reference.to_string(), grantee));
             } else if let Some(digest) = self.fall_back_to_cache(remote, &failure).await? {
                 return Ok(digest);
             }
@@ -242,26 +263,30 @@ impl<'a> Pull<'a> {
         if (failure.blame, self.source.requester.pull) != (Blame::Source, Policy::Missing) {
             return Ok(None);
         }
-        let cached = self.previously_granted(remote).await?;
-        self.is_unconfirmed = cached.is_some();
-        self.note = cached.map(|_| format!("{}; using the node's copy", failure.why));
-        Ok(cached)
+        let cached_digest = self.previously_granted(remote).await?;
+        self.is_unconfirmed = cached_digest.is_some();
+        self.note = cached_digest.map(|_| format!("{}; using the node's copy", failure.why));
+        Ok(cached_digest)
     }
 
-    /// Verifies, once per login, that the repository grants access to every blob of an image. A
-    /// registry may accept a manifest unchecked, which could then name private layers that nodes
-    /// have cached.
+    /// Verifies, once per set of credentials, that the repository grants access to every blob of an
+    /// image. A registry may accept a manifest unchecked, which could then name private layers that
+    /// nodes have cached.
     async fn verify_access(&mut self, remote: &Remote, digest: Digest) -> Result<Digest, Failure> {
         if self.record().is_some_and(|record| record.image.digest == digest) {
             return Ok(digest);
         }
         self.bypass_peers = true;
-        let (nested, config, layers) = self.manifest(digest).await?;
+        let PlatformManifest { nested_digests, config, layers } = self.manifest(digest).await?;
         self.bypass_peers = false;
         let repository = || remote.repository.clone();
-        let blobs = layers.iter().chain([&config]).map(|blob| blob.digest.to_string()).collect();
-        let manifests = nested.iter().map(|child| Request::Digest(repository(), child.to_string()));
-        for request in manifests.chain([Request::Has(repository(), digest.to_string(), blobs)]) {
+        let blob_digests =
+            layers.iter().chain([&config]).map(|blob| blob.digest.to_string()).collect();
+        let manifest_requests =
+            nested_digests.iter().map(|child| Request::Digest(repository(), child.to_string()));
+        for request in
+            manifest_requests.chain([Request::Has(repository(), digest.to_string(), blob_digests)])
+        {
             let mut retries = RetryBudget::new();
             while let Err(failure) = self.request_text(&request).await {
                 retries.wait_or_fail(failure).await?;
@@ -270,33 +295,34 @@ impl<'a> Pull<'a> {
         Ok(digest)
     }
 
-    /// The digest of a fully cached image that the registry last granted to this login, or to one
-    /// that all jobs may use.
+    /// The digest of a fully cached image that the registry last granted to this requester, or to
+    /// credentials that all jobs may use.
     async fn previously_granted(&self, remote: &Remote) -> Result<Option<Digest>, Failure> {
         let images = Arc::clone(self.source.images());
         let remote = remote.clone();
-        let login_names: Vec<String> = self.source.requester.names().cloned().collect();
+        let grantee_names: Vec<String> = self.source.requester.names().cloned().collect();
         blocking(move || {
             let is_granted = |record: &&Record| {
                 let Ok(Reference::Registry(recorded)) = record.reference.parse() else {
                     return false;
                 };
-                let is_named = match remote.digest {
+                let matches_reference = match remote.digest {
                     Some(digest) => record.image.digest == digest,
                     None => recorded.digest.is_none() && recorded.tag == remote.tag,
                 };
-                is_named
+                matches_reference
                     && (&recorded.host, &recorded.repository) == (&remote.host, &remote.repository)
-                    && (login_names.contains(&record.allowed)
+                    && (grantee_names.contains(&record.allowed)
                         || Pull::SHARED_LOGIN_NAMES.contains(&&*record.allowed))
                     && record.image.keys().iter().all(|key| images.store.has(key))
             };
             let records = images.records.all();
-            let best = records
+            // The first name is that of the requester's own credentials, whose record is preferred.
+            let best_record = records
                 .iter()
                 .filter(is_granted)
-                .max_by_key(|record| record.allowed == login_names[0]);
-            Ok(best.map(|record| record.image.digest))
+                .max_by_key(|record| record.allowed == grantee_names[0]);
+            Ok(best_record.map(|record| record.image.digest))
         })
         .await
     }
@@ -309,44 +335,49 @@ impl<'a> Pull<'a> {
         match file.format {
             Format::Squashfs => {
                 // The tasks of an array start concurrently, and the file is hashed only once.
-                let name = format!("{} {} {}", self.source.scope(), self.stamp, file.path);
-                let slot = self.source.images().slots.of(&name);
-                self.hashed = Some(Arc::clone(&slot));
+                let hash_key = format!("{} {} {}", self.source.scope(), self.stamp, file.path);
+                let fetch_state = self.source.images().slots.of(&hash_key);
+                self.hashed = Some(Arc::clone(&fetch_state));
                 let request = Request::Hash(file.path.clone());
-                slot.digest.get_or_try_init(|| self.digest(&request)).await.copied()
+                fetch_state.digest.get_or_try_init(|| self.digest(&request)).await.copied()
             }
             Format::DockerArchive => Ok(self.saved(file).await?.config()?.digest),
             Format::Oci => {
-                let index = Request::File(file.path.clone(), Some("index.json".into()));
+                let index_request = Request::File(file.path.clone(), Some("index.json".into()));
                 manifest::in_layout(
-                    self.request_text(&index).await?.as_bytes(),
+                    self.request_text(&index_request).await?.as_bytes(),
                     file.name.as_deref(),
                 )
             }
         }
     }
 
+    /// Selects the requested image from the `manifest.json` of a `docker save` archive.
     async fn saved(&self, file: &Local) -> Result<manifest::ArchiveImage, Failure> {
-        let list = Request::File(file.path.clone(), Some("manifest.json".into()));
-        manifest::in_archive(self.request_text(&list).await?.as_bytes(), file.name.as_deref())
+        let request = Request::File(file.path.clone(), Some("manifest.json".into()));
+        manifest::in_archive(self.request_text(&request).await?.as_bytes(), file.name.as_deref())
     }
 
     /// Fetches the missing parts of an image that the requester is allowed to use.
     pub async fn fetch(&mut self, digest: Digest) -> Result<Pulled, Failure> {
-        let before = self.record();
-        let known =
-            before.clone().map(|record| record.image).filter(|image| image.digest == digest);
-        let image = match known {
+        let previous_record = self.record();
+        let recorded_image = previous_record
+            .clone()
+            .map(|record| record.image)
+            .filter(|image| image.digest == digest);
+        let image = match recorded_image {
             Some(image) if self.claim(image.keys()).await?.is_empty() => image,
             _ => self.fetch_missing(digest).await?,
         };
         let Source { reference, requester, .. } = &self.source;
         let reference = reference.to_string();
-        let allowed = self.grantee(before.as_ref());
-        let record = Record { reference, allowed, stamp: self.stamp.clone(), image: image.clone() };
+        let grantee = self.grantee(previous_record.as_ref());
+        let record =
+            Record { reference, allowed: grantee, stamp: self.stamp.clone(), image: image.clone() };
         // Without contacting the registry, the node has learned no new grant to record.
-        let has_asked = !self.source.is_remote() || requester.pull != Policy::Never;
-        if before.as_ref() != Some(&record) && has_asked && !self.is_unconfirmed {
+        let has_contacted_source = !self.source.is_remote() || requester.pull != Policy::Never;
+        if previous_record.as_ref() != Some(&record) && has_contacted_source && !self.is_unconfirmed
+        {
             let images = Arc::clone(self.source.images());
             blocking(move || Ok(images.records.put(&record)?)).await?;
         }
@@ -360,12 +391,12 @@ impl<'a> Pull<'a> {
                 self.unsquash(&file, digest).await?
             }
             Reference::File(file) if file.format == Format::DockerArchive => {
-                let saved = self.saved(&file).await?;
-                let config = self.document(&saved.config()?, Part::Config).await?;
-                self.layers(digest, &config, saved.layers(&config)?).await?
+                let archive_image = self.saved(&file).await?;
+                let config = self.document(&archive_image.config()?, Part::Config).await?;
+                self.layers(digest, &config, archive_image.layers(&config)?).await?
             }
             Reference::File(_) | Reference::Registry(_) => {
-                let (_, config, layers) = self.manifest(digest).await?;
+                let PlatformManifest { config, layers, .. } = self.manifest(digest).await?;
                 let config = self.document(&config, Part::Config).await?;
                 self.layers(digest, &config, layers).await?
             }
@@ -374,32 +405,33 @@ impl<'a> Pull<'a> {
         Ok(image)
     }
 
-    /// Follows indexes to the manifest for this node's platform. Returns the digests of the nested
-    /// documents on the way, the configuration and the layers.
-    async fn manifest(
-        &mut self,
-        digest: Digest,
-    ) -> Result<(Vec<Digest>, Blob, Vec<Blob>), Failure> {
-        let mut next = Blob::of(digest);
-        let mut nested = Vec::new();
+    /// Follows indexes to the manifest for this node's platform.
+    async fn manifest(&mut self, digest: Digest) -> Result<PlatformManifest, Failure> {
+        let mut next_document = Blob::of(digest);
+        let mut nested_digests = Vec::new();
         for _ in 0..=INDEXES_MAX {
-            match manifest::document(&self.document(&next, Part::Manifest).await?, architecture())?
-            {
-                Document::Index(chosen) => next = chosen,
-                Document::Manifest { config, layers } => return Ok((nested, config, layers)),
+            match manifest::document(
+                &self.document(&next_document, Part::Manifest).await?,
+                architecture(),
+            )? {
+                Document::Index(platform_entry) => next_document = platform_entry,
+                Document::Manifest { config, layers } => {
+                    return Ok(PlatformManifest { nested_digests, config, layers });
+                }
             }
-            nested.push(next.digest);
+            nested_digests.push(next_document.digest);
         }
         Err(Failure::of_job(format!("the image has more than {INDEXES_MAX} nested indexes")))
     }
 
-    /// Marks cache entries as in use. Returns the keys of those that are missing.
+    /// Marks cache entries as in use, which protects them from eviction. Returns the keys of those
+    /// that are missing.
     async fn claim(&self, keys: Vec<String>) -> Result<BTreeSet<String>, Failure> {
         let store = self.source.images().store.clone();
-        let claims = self.claims.clone();
+        let claims_file = self.claims.clone();
         lock(&self.held).extend(keys.iter().cloned());
         blocking(move || {
-            if let Some(path) = claims {
+            if let Some(path) = claims_file {
                 let mut file =
                     OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
                 file.write_all((keys.join("\n") + "\n").as_bytes())?;
@@ -410,12 +442,12 @@ impl<'a> Pull<'a> {
     }
 
     /// Reads a document from the cache, or else fetches and caches it.
-    async fn document(&mut self, blob: &Blob, part: Part) -> Result<Vec<u8>, Failure> {
+    async fn document(&mut self, blob: &Blob, role: Part) -> Result<Vec<u8>, Failure> {
         let images = self.source.images();
-        let key = self.source.key(part, blob.digest);
+        let key = self.source.key(role, blob.digest);
         self.documents.push(key.clone());
-        let slot = images.slots.of(&key);
-        let _fetch_guard = slot.fetch_lock.lock().await;
+        let fetch_state = images.slots.of(&key);
+        let _fetch_guard = fetch_state.fetch_lock.lock().await;
         self.claim(vec![key.clone()]).await?;
         if let Some(mut file) = images.store.blob(&key) {
             let mut bytes = Vec::new();
@@ -423,7 +455,7 @@ impl<'a> Pull<'a> {
         }
         let mut retries = RetryBudget::new();
         let bytes = loop {
-            match self.fetch_document(blob, part).await {
+            match self.fetch_document(blob, role).await {
                 Ok(bytes) => break bytes,
                 Err(failure) => retries.wait_or_fail(failure).await?,
             }
@@ -431,28 +463,31 @@ impl<'a> Pull<'a> {
         let store = images.store.clone();
         blocking(move || {
             let entry = store.take(&key)?;
-            entry.clear(false)?;
+            let keeps_old_blob = false;
+            entry.clear(keeps_old_blob)?;
             entry.blob()?.write_all(&bytes)?;
-            Ok(entry.finish(None, true).map(|()| bytes)?)
+            let keeps_new_blob = true;
+            Ok(entry.finish(None, keeps_new_blob).map(|()| bytes)?)
         })
         .await
     }
 
-    async fn fetch_document(&self, blob: &Blob, part: Part) -> Result<Vec<u8>, Failure> {
+    async fn fetch_document(&self, blob: &Blob, role: Part) -> Result<Vec<u8>, Failure> {
+        let offset = 0;
         let mut stream = if self.bypass_peers {
-            self.source.open_direct(blob, part, 0).await?
+            self.source.open_direct(blob, role, offset).await?
         } else {
-            self.source.open(blob, part, 0).await?
+            self.source.open(blob, role, offset).await?
         };
         let mut bytes = Vec::new();
         while let Some(data) = self.source.next(&mut stream).await? {
             bytes.extend_from_slice(&data);
             if bytes.len() > IMAGE_DOCUMENT_BYTES_MAX {
-                let why = format!(
+                let message = format!(
                     "{} exceeds the limit of {IMAGE_DOCUMENT_BYTES_MAX} bytes",
                     blob.digest
                 );
-                return Err(Failure::of_job(why));
+                return Err(Failure::of_job(message));
             }
         }
         let mut hash = Sha256::default();
@@ -460,14 +495,15 @@ impl<'a> Pull<'a> {
         if Digest(hash.finish()) == blob.digest {
             return Ok(bytes);
         }
-        let why = format!("the content of {} does not match its digest", blob.digest);
-        self.source.disable_peers(&why);
+        let message = format!("the content of {} does not match its digest", blob.digest);
+        self.source.disable_peers(&message);
         Err(Failure {
             blame: if self.source.is_remote() { Blame::Source } else { Blame::Job },
-            why,
+            why: message,
         })
     }
 
+    /// Fetches the missing layers of an image, and creates their patch layers.
     async fn layers(
         &mut self,
         digest: Digest,
@@ -476,41 +512,52 @@ impl<'a> Pull<'a> {
     ) -> Result<Pulled, Failure> {
         let source = &self.source;
         let config = manifest::config(config, architecture())?;
-        // overlayfs rejects duplicate directories. Keep the highest copy, which covers the others.
+        // overlayfs rejects duplicate directories. Of a repeated layer, keep only the highest copy,
+        // which covers the others.
         let mut seen = BTreeSet::new();
         blobs.reverse();
         blobs.retain(|blob| seen.insert(blob.digest));
         blobs.reverse();
-        let key = |blob: &Blob| source.key(Part::Layer, blob.digest);
-        let layers: Vec<String> = blobs.iter().map(key).collect();
-        let sized = blobs.iter().zip(&layers).rev().max_by_key(|(blob, _)| blob.size);
-        let largest = sized.map(|(_, key)| key.clone()).unwrap_or_default();
-        let missing = self.claim(layers.clone()).await?;
-        let bytes =
-            |list: &[Blob]| list.iter().filter_map(|blob| blob.size).fold(0, u64::saturating_add);
-        let total = bytes(&blobs);
-        blobs.retain(|blob| missing.contains(&key(blob)));
+        let key_of = |blob: &Blob| source.key(Part::Layer, blob.digest);
+        let layer_keys: Vec<String> = blobs.iter().map(key_of).collect();
+        let largest_layer = blobs.iter().zip(&layer_keys).rev().max_by_key(|(blob, _)| blob.size);
+        let largest_layer_key = largest_layer.map(|(_, key)| key.clone()).unwrap_or_default();
+        let missing_keys = self.claim(layer_keys.clone()).await?;
+        let sum_sizes =
+            |blobs: &[Blob]| blobs.iter().filter_map(|blob| blob.size).fold(0, u64::saturating_add);
+        let total_bytes = sum_sizes(&blobs);
+        blobs.retain(|blob| missing_keys.contains(&key_of(blob)));
         // Start with the largest layer, which determines when the pull finishes.
         blobs.sort_by_key(|blob| std::cmp::Reverse(blob.size));
-        let slot = |blob: &Blob| source.images().slots.of(&key(blob));
-        let slots: Vec<_> = blobs.iter().map(slot).collect();
+        let fetch_state_of = |blob: &Blob| source.images().slots.of(&key_of(blob));
+        let fetch_states: Vec<_> = blobs.iter().map(fetch_state_of).collect();
         // An archive does not list the sizes of its layers, but its own size is a close estimate.
         let file_size = self.stamp.split(' ').next().and_then(|size| size.parse().ok());
-        let cached = total.saturating_sub(bytes(&blobs));
+        let cached_bytes = total_bytes.saturating_sub(sum_sizes(&blobs));
         self.progress.begin(
-            file_size.filter(|_| total == 0).unwrap_or(total),
-            cached,
-            slots.clone(),
+            file_size.filter(|_| total_bytes == 0).unwrap_or(total_bytes),
+            cached_bytes,
+            fetch_states.clone(),
         );
-        let fetches =
-            blobs.iter().zip(&slots).map(|(blob, slot)| layer::fetch_layer(source, blob, slot));
+        let fetches = blobs
+            .iter()
+            .zip(&fetch_states)
+            .map(|(blob, fetch_state)| layer::fetch_layer(source, blob, fetch_state));
         try_join_all(fetches).await?;
-        self.claim(patch_keys(&layers)).await?;
+        self.claim(patch_keys(&layer_keys)).await?;
         let store = source.images().store.clone();
-        let keys = layers.clone();
-        let stack = Some(blocking(move || patch_layers(&store, &keys)).await?);
-        let documents = std::mem::take(&mut self.documents);
-        Ok(Pulled { digest, layers, documents, config, is_squashed: false, largest, stack })
+        let keys = layer_keys.clone();
+        let mount_keys = Some(blocking(move || patch_layers(&store, &keys)).await?);
+        let document_keys = std::mem::take(&mut self.documents);
+        Ok(Pulled {
+            digest,
+            layers: layer_keys,
+            documents: document_keys,
+            config,
+            is_squashed: false,
+            largest: largest_layer_key,
+            stack: mount_keys,
+        })
     }
 
     /// Unpacks a squashfs as the job's user, so that neither the kernel nor root parses a user's
@@ -518,32 +565,33 @@ impl<'a> Pull<'a> {
     async fn unsquash(&self, file: &Local, digest: Digest) -> Result<Pulled, Failure> {
         let images = self.source.images();
         let key = self.source.key(Part::Layer, digest);
-        let slot = images.slots.of(&key);
-        let _fetch_guard = slot.fetch_lock.lock().await;
+        let fetch_state = images.slots.of(&key);
+        let _fetch_guard = fetch_state.fetch_lock.lock().await;
         self.claim(vec![key.clone()]).await?;
         let store = images.store.clone();
-        let name = key.clone();
-        let owner = self
+        let entry_key = key.clone();
+        let (uid, gid) = self
             .source
             .requester
             .identity
             .as_ref()
             .map(|identity| (identity.uid, identity.gid))
             .unzip();
+        let keeps_blob = false;
         let prepare = move || {
             // Check under the lock before clearing the entry: other jobs may be running in it.
-            let entry = store.take(&name)?;
+            let entry = store.take(&entry_key)?;
             if entry.is_complete() {
                 return Ok(None);
             }
-            let part = entry.clear(false).and_then(|()| entry.part())?;
-            std::os::unix::fs::chown(&part, owner.0, owner.1)?;
-            Ok(Some((entry, part)))
+            let unpack_directory = entry.clear(keeps_blob).and_then(|()| entry.part())?;
+            std::os::unix::fs::chown(&unpack_directory, uid, gid)?;
+            Ok(Some((entry, unpack_directory)))
         };
-        if let Some((entry, part)) = blocking(prepare).await? {
-            let unpacked = self.unsquash_into(file, &part).await;
-            let finish = move || match unpacked {
-                Ok(()) => Ok(entry.finish(Some(&part), false)?),
+        if let Some((entry, unpack_directory)) = blocking(prepare).await? {
+            let unpack_result = self.unsquash_into(file, &unpack_directory).await;
+            let finish = move || match unpack_result {
+                Ok(()) => Ok(entry.finish(Some(&unpack_directory), keeps_blob)?),
                 Err(failure) => {
                     entry.discard();
                     Err(failure)
@@ -551,13 +599,11 @@ impl<'a> Pull<'a> {
             };
             blocking(finish).await?;
         }
-        let layers = vec![key.clone()];
-        let documents = Vec::new();
-        let config = Config::default();
         Ok(Pulled {
             digest,
-            layers,
-            documents,
+            layers: vec![key.clone()],
+            documents: Vec::new(),
+            config: Config::default(),
             config,
             is_squashed: true,
             largest: key,
@@ -565,12 +611,17 @@ impl<'a> Pull<'a> {
         })
     }
 
-    async fn unsquash_into(&self, file: &Local, part: &std::path::Path) -> Result<(), Failure> {
+    async fn unsquash_into(
+        &self,
+        file: &Local,
+        unpack_directory: &std::path::Path,
+    ) -> Result<(), Failure> {
         let readers = &self.source.images().readers;
         let request = Request::Unsquash(file.path.clone());
-        let mut answer = readers.ask_in(part, self.source.setup().await?, &request).await?;
-        while answer.next().await?.is_some() {
-            if disk::shortage(part).is_some() {
+        let mut replies =
+            readers.ask_in(unpack_directory, self.source.setup().await?, &request).await?;
+        while replies.next().await?.is_some() {
+            if disk::shortage(unpack_directory).is_some() {
                 return Err(io::Error::from_raw_os_error(nix::libc::ENOSPC).into());
             }
         }
@@ -604,15 +655,20 @@ mod tests {
     fn receive(source: &Source<'_>) {
         let config = Digest([2; 32]);
         let layer = Digest([3; 32]);
-        let named = |digest: Digest| json!({"digest": digest.to_string(), "size": 1});
-        for (part, digest, content) in [
-            (Part::Manifest, MANIFEST, json!({"config": named(config), "layers": [named(layer)]})),
+        let descriptor = |digest: Digest| json!({"digest": digest.to_string(), "size": 1});
+        for (role, digest, content) in [
+            (
+                Part::Manifest,
+                MANIFEST,
+                json!({"config": descriptor(config), "layers": [descriptor(layer)]}),
+            ),
             (Part::Config, config, json!({"os": "linux", "architecture": architecture()})),
             (Part::Layer, layer, json!({})),
         ] {
-            let entry = source.images().store.take(&source.key(part, digest)).unwrap();
+            let entry = source.images().store.take(&source.key(role, digest)).unwrap();
             entry.blob().unwrap().write_all(content.to_string().as_bytes()).unwrap();
-            entry.finish(Some(&entry.part().unwrap()), true).unwrap();
+            let keeps_blob = true;
+            entry.finish(Some(&entry.part().unwrap()), keeps_blob).unwrap();
         }
     }
 
@@ -626,7 +682,7 @@ mod tests {
         receive(&gang_pull.source);
         gang_pull.fetch(MANIFEST).await.unwrap();
         assert_eq!(pull(&images, "vision", Policy::Never).resolve().await.unwrap(), MANIFEST);
-        let refused = pull(&images, "speech", Policy::Never).resolve().await.unwrap_err();
-        assert!(refused.why.contains("image.pull is never"), "{}", refused.why);
+        let failure = pull(&images, "speech", Policy::Never).resolve().await.unwrap_err();
+        assert!(failure.why.contains("image.pull is never"), "{}", failure.why);
     }
 }

@@ -25,8 +25,8 @@ pub struct Pulled {
     /// The cache key of its largest layer.
     #[n(5)]
     pub largest: String,
-    /// The entries to mount, the lowest first: the visible layers and their patches. If `None`,
-    /// `layers` is mounted.
+    /// The cache keys of the entries to mount, the lowest first: the visible layers and their patch
+    /// layers. If `None`, the entries of `layer_keys` are mounted.
     #[n(6)]
     pub(crate) stack: Option<Vec<String>>,
 }
@@ -38,7 +38,7 @@ impl Pulled {
         self.documents.iter().chain(&self.layers).chain(patches).cloned().collect()
     }
 
-    /// The entries that form its root file system, the lowest first.
+    /// The cache keys of the entries that form its root file system, the lowest first.
     pub(crate) fn mounted(&self) -> &[String] {
         self.stack.as_ref().unwrap_or(&self.layers)
     }

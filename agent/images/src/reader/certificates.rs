@@ -1,25 +1,29 @@
 //! Advice for a registry whose TLS certificate is rejected.
 
-/// Explains why a certificate was rejected, and the fix. `cause` is the message of rustls:
-/// `oci-client` keeps nothing else of the error, and accepts no other verifier.
+/// Explains why a certificate was rejected, and the fix. `cause` is the message of rustls. It must
+/// be matched as text, because `oci-client` keeps nothing else of the error, and accepts no custom
+/// certificate verifier.
 pub(super) fn advice(host: &str, cause: &str) -> String {
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-    let kind = if name.parse::<std::net::Ipv4Addr>().is_ok() { "IP" } else { "DNS" };
-    let reissue = format!(
+    let name_type = if name.parse::<std::net::Ipv4Addr>().is_ok() { "IP" } else { "DNS" };
+    let reissue_fix = format!(
         "an operator can reissue it with `openssl req -x509 -addext basicConstraints=CA:FALSE \
-         -addext subjectAltName={kind}:{name} ...`, and put the new certificate into images.ca \
-         in agent.toml"
+         -addext subjectAltName={name_type}:{name} ...`, and put the new certificate into \
+         images.ca in agent.toml"
     );
-    let has = |signs: &[&str]| signs.iter().any(|sign| cause.contains(sign));
-    let (problem, fix) = if has(&["CaUsedAsEndEntity"]) {
-        ("is a CA certificate, which a server may not use even if images.ca lists it", &*reissue)
-    } else if has(&["UnsupportedCertVersion"]) {
-        ("is an X.509 version 1 certificate", &*reissue)
-    } else if has(&["NotValidForName", "not valid for name"]) {
+    let cause_mentions = |phrases: &[&str]| phrases.iter().any(|phrase| cause.contains(phrase));
+    let (problem, fix) = if cause_mentions(&["CaUsedAsEndEntity"]) {
+        (
+            "is a CA certificate, which a server may not use even if images.ca lists it",
+            &*reissue_fix,
+        )
+    } else if cause_mentions(&["UnsupportedCertVersion"]) {
+        ("is an X.509 version 1 certificate", &*reissue_fix)
+    } else if cause_mentions(&["NotValidForName", "not valid for name"]) {
         let fix = "use a name from its subjectAltName in the reference (the CN does not count), or \
                    have the certificate reissued";
         ("is for another host name", fix)
-    } else if has(&["Expired", "expired", "NotValidYet", "not valid yet"]) {
+    } else if cause_mentions(&["Expired", "expired", "NotValidYet", "not valid yet"]) {
         ("has expired or is not valid yet", "check the node's clock, or have it renewed")
     } else {
         return format!(

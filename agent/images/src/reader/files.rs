@@ -1,4 +1,4 @@
-//! The reader's side of requests for image files. The reader has already switched to the job's
+//! Handles requests for image files in the reader process, which has already switched to the job's
 //! user.
 
 use super::program::ReplyWriter;
@@ -35,8 +35,9 @@ pub(crate) fn unsquashfs() -> Option<String> {
 pub(super) struct Volume {
     /// Where the job sees the volume.
     target: String,
-    /// The path that replaces `target` in requests.
+    /// The path by which this process reaches the volume. It replaces `job_path` in requests.
     path: String,
+    /// Keeps the descriptor open that `reader_path` refers to.
     _mount: Option<OwnedFd>,
 }
 
@@ -44,18 +45,19 @@ impl Volume {
     /// Opens the volume, before the reader drops its privileges. `unsquashfs` inherits the
     /// descriptor.
     pub(super) fn open(OnVolume { target, mount, path }: OnVolume) -> io::Result<Volume> {
-        let open = |mount_point| {
+        let open_mount_point = |mount_point| {
             rustix::fs::open(mount_point, OFlags::PATH | OFlags::DIRECTORY, Mode::empty())
         };
-        let mount = mount.map(open).transpose()?;
+        let mount = mount.map(open_mount_point).transpose()?;
         let prefix = mount.as_ref().map(|fd| format!("/proc/self/fd/{}/", fd.as_raw_fd()));
         Ok(Volume { target, path: prefix.unwrap_or_default() + &path, _mount: mount })
     }
 
+    /// Handles a request whose path is on this volume. Error messages show the job's paths.
     pub(super) fn answer(
         &self,
         mut request: Request,
-        out: &mut ReplyWriter,
+        replies: &mut ReplyWriter,
     ) -> Result<(), Failure> {
         if let Request::File(path, _)
         | Request::Stamp(path)
@@ -68,25 +70,26 @@ impl Volume {
             why: failure.why.replace(&self.path, &self.target),
             ..failure
         };
-        answer(&request, out).map_err(with_job_paths)
+        answer(&request, replies).map_err(with_job_paths)
     }
 }
 
-pub(super) fn answer(request: &Request, out: &mut ReplyWriter) -> Result<(), Failure> {
+/// Handles a request for an image file.
+pub(super) fn answer(request: &Request, replies: &mut ReplyWriter) -> Result<(), Failure> {
     match request {
-        Request::File(path, None) => send_file(Path::new(path), out),
+        Request::File(path, None) => send_file(Path::new(path), replies),
         Request::File(path, Some(name)) if Path::new(path).is_dir() => {
-            send_file(&Path::new(path).join(confine(Path::new(name))), out)
+            send_file(&Path::new(path).join(confine(Path::new(name))), replies)
         }
-        Request::File(path, Some(name)) => send_member(Path::new(path), Path::new(name), out),
+        Request::File(path, Some(name)) => send_member(Path::new(path), Path::new(name), replies),
         Request::Stamp(path) => {
             let path = main_file(Path::new(path));
             let metadata = open(&path)?.metadata().map_err(read_failure(&path))?;
             let size = metadata.len();
-            let file = (metadata.dev(), metadata.ino());
+            let inode = (metadata.dev(), metadata.ino());
             let times =
                 (metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec());
-            out.data(format!("{size} {file:?} {times:?}").as_bytes())
+            replies.data(format!("{size} {inode:?} {times:?}").as_bytes())
         }
         Request::Exists(path) => {
             let path = main_file(Path::new(path));
@@ -99,25 +102,25 @@ pub(super) fn answer(request: &Request, out: &mut ReplyWriter) -> Result<(), Fai
         Request::Hash(path) => {
             let path = Path::new(path);
             let mut hash = Sha256::default();
-            let mut last_keepalive = Instant::now();
+            let mut last_keepalive_at = Instant::now();
             each_piece(open(path)?, path, |piece| {
                 hash.update(piece);
-                if last_keepalive.elapsed() < KEEPALIVE_INTERVAL {
+                if last_keepalive_at.elapsed() < KEEPALIVE_INTERVAL {
                     return Ok(());
                 }
-                last_keepalive = Instant::now();
-                out.keepalive()
+                last_keepalive_at = Instant::now();
+                replies.keepalive()
             })?;
-            out.data(Digest(hash.finish()).to_string().as_bytes())
+            replies.data(Digest(hash.finish()).to_string().as_bytes())
         }
-        Request::Unsquash(path) => unsquash(path, out),
+        Request::Unsquash(path) => unsquash(path, replies),
         Request::Digest(..) | Request::Manifest(..) | Request::Blob(..) | Request::Has(..) => {
             Err(Failure::of_node("internal error: registry request sent to a file reader"))
         }
     }
 }
 
-/// The image file itself, or the index of a layout.
+/// The image file itself, or the `index.json` if the path is an OCI layout directory.
 fn main_file(path: &Path) -> PathBuf {
     if path.is_dir() { path.join("index.json") } else { path.into() }
 }
@@ -141,8 +144,8 @@ fn read_failure(path: &Path) -> impl Fn(io::Error) -> Failure {
 
 fn open(path: &Path) -> Result<File, Failure> {
     // Opening a FIFO would otherwise block until it has a writer.
-    let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
-    let file = opened.map_err(read_failure(path))?;
+    let open_result = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+    let file = open_result.map_err(read_failure(path))?;
     if file.metadata().map_err(read_failure(path))?.is_file() {
         Ok(file)
     } else {
@@ -164,30 +167,31 @@ fn each_piece(
     }
 }
 
-fn send_file(path: &Path, out: &mut ReplyWriter) -> Result<(), Failure> {
+fn send_file(path: &Path, replies: &mut ReplyWriter) -> Result<(), Failure> {
     let file = open(path)?;
-    out.size(file.metadata().map_err(read_failure(path))?.len())?;
-    each_piece(file, path, |piece| out.data(piece))
+    replies.size(file.metadata().map_err(read_failure(path))?.len())?;
+    each_piece(file, path, |piece| replies.data(piece))
 }
 
-/// Sends one member of an archive. A compressed archive cannot seek, and is read up to that member.
-fn send_member(path: &Path, name: &Path, out: &mut ReplyWriter) -> Result<(), Failure> {
+/// Sends one member of an archive. A compressed archive allows no seeking, so it is read up to that
+/// member.
+fn send_member(path: &Path, name: &Path, replies: &mut ReplyWriter) -> Result<(), Failure> {
     let mut name = confine(name);
     for _ in 0..LINKS_MAX {
         let mut file = BufReader::new(open(path)?);
-        let link = if is_compressed(file.fill_buf().map_err(read_failure(path))?) {
+        let link_target = if is_compressed(file.fill_buf().map_err(read_failure(path))?) {
             let stream = decompressed(file).map_err(read_failure(path))?;
             let stream = KeepaliveReader {
                 inner: stream,
-                out: out.try_clone()?,
+                out: replies.try_clone()?,
                 last_keepalive: Instant::now(),
             };
             let mut archive = tar::Archive::new(stream);
-            send_entry(archive.entries(), (path, &name), out)?
+            send_entry(archive.entries(), path, &name, replies)?
         } else {
-            send_entry(tar::Archive::new(file).entries_with_seek(), (path, &name), out)?
+            send_entry(tar::Archive::new(file).entries_with_seek(), path, &name, replies)?
         };
-        let Some(target) = link else { return Ok(()) };
+        let Some(target) = link_target else { return Ok(()) };
         name = confine(&target);
     }
     Err(read_failure(path)(io::ErrorKind::InvalidData.into()))
@@ -210,11 +214,13 @@ impl<R: Read> Read for KeepaliveReader<R> {
     }
 }
 
-/// Sends the entry called `name`. If it is a link, returns its target instead.
+/// Sends the entry called `name` of the archive at `path`. If the entry is a link, returns its
+/// target instead.
 fn send_entry<R: Read>(
     entries: io::Result<tar::Entries<'_, R>>,
-    (path, name): (&Path, &Path),
-    out: &mut ReplyWriter,
+    path: &Path,
+    name: &Path,
+    replies: &mut ReplyWriter,
 ) -> Result<Option<PathBuf>, Failure> {
     for entry in entries.map_err(read_failure(path))? {
         let entry = entry.map_err(read_failure(path))?;
@@ -225,8 +231,8 @@ fn send_entry<R: Read>(
             let link_directory = name.parent().filter(|_| entry.header().entry_type().is_symlink());
             return Ok(Some(link_directory.unwrap_or(Path::new("")).join(target)));
         }
-        out.size(entry.size())?;
-        return each_piece(entry, path, |piece| out.data(piece)).map(|()| None);
+        replies.size(entry.size())?;
+        return each_piece(entry, path, |piece| replies.data(piece)).map(|()| None);
     }
     Err(Failure::of_job(format!(
         "{} does not contain {name:?}; use docker-archive: for a `docker save` file, and \
@@ -235,24 +241,25 @@ fn send_entry<R: Read>(
     )))
 }
 
-fn unsquash(path: &str, out: &mut ReplyWriter) -> Result<(), Failure> {
+/// Runs `unsquashfs`, which unpacks the image into the working directory.
+fn unsquash(path: &str, replies: &mut ReplyWriter) -> Result<(), Failure> {
     let program = unsquashfs().ok_or_else(|| {
         Failure::of_node("unsquashfs is not installed on the node; install squashfs-tools")
     })?;
     let mut command = Command::new(program);
     command.args(["-f", "-no-progress", "-no-xattrs", "-d", ".", path]);
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    let errors = child.stderr.take().map(BufReader::new);
+    let stderr = child.stderr.take().map(BufReader::new);
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        let lines = errors.into_iter().flat_map(BufRead::lines).map_while(Result::ok);
+        let lines = stderr.into_iter().flat_map(BufRead::lines).map_while(Result::ok);
         sender.send(lines.filter(|line| !line.is_empty()).last().unwrap_or_default())
     });
     let last_line = loop {
         match receiver.recv_timeout(KEEPALIVE_INTERVAL) {
             Ok(last_line) => break last_line,
             // If the agent is gone, kill the child: only the agent monitors free disk space.
-            Err(_) => out.keepalive().inspect_err(|_| drop(child.kill()))?,
+            Err(_) => replies.keepalive().inspect_err(|_| drop(child.kill()))?,
         }
     };
     match child.wait()?.code() {

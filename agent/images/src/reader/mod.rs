@@ -1,12 +1,13 @@
-//! Readers: helper processes that access one registry with one login, or read files as one account.
+//! Readers: helper processes that access one registry with one set of credentials, or read files as
+//! one account.
 //!
 //! The user who submits a job chooses the registry, and so controls its responses. A reader
 //! therefore has no privileges and little memory, and cannot reach the addresses that are blocked
 //! for jobs. If it hangs or dies, the agent keeps running. An idle reader is kept briefly, so that
 //! its connection and token can be reused.
 //!
-//! The agent sends a [`Setup`], and then one [`Request`] at a time. Each is answered with a stream
-//! of bytes.
+//! The agent sends a [`ReaderSetup`], and then one [`ReaderRequest`] at a time. The response to
+//! each is a stream of bytes, sent as a sequence of replies.
 
 mod certificates;
 mod files;
@@ -41,7 +42,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many idle readers are kept.
 const IDLE_READERS_MAX: usize = 8;
-/// The number of stream bytes in one message.
+/// The maximum number of stream bytes in one message.
 const PIECE_BYTES: usize = 256 * 1024;
 /// The size limit of a message, which holds one piece or the node's CA certificates.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
@@ -81,7 +82,8 @@ pub struct OnVolume {
     /// the volume is a directory of the node.
     #[n(1)]
     pub mount: Option<String>,
-    /// The path that corresponds to `target`: below `mount`, or else on the node.
+    /// The path that corresponds to `job_path`: relative to `mount_point` if there is one, else an
+    /// absolute path on the node.
     #[n(2)]
     pub path: String,
 }
@@ -107,16 +109,18 @@ pub(crate) struct RegistryAccess {
 /// A request to a reader.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Request {
-    /// Resolves a repository's tag or digest. The answer is the digest, as text.
+    /// Resolves a tag or digest. The fields are the repository and the tag or digest. The response
+    /// is the digest, as text.
     #[n(0)]
     Digest(#[n(0)] String, #[n(1)] String),
-    /// Reads a repository's manifest or index, by its digest.
+    /// Reads a manifest or an index. The fields are the repository and the digest.
     #[n(1)]
     Manifest(#[n(0)] String, #[n(1)] String),
-    /// Reads a repository's blob, by its digest, starting at an offset.
+    /// Reads a blob. The fields are the repository, the digest and the offset to start at.
     #[n(2)]
     Blob(#[n(0)] String, #[n(1)] String, #[n(2)] u64),
-    /// Reads a file or, if a name is given, that member of a directory or an archive.
+    /// Reads the file at a path or, if a name is given, that member of the directory or archive at
+    /// the path.
     #[n(3)]
     File(#[n(0)] String, #[n(1)] Option<String>),
     /// Returns a file's size, a space, and its inode and timestamps, as text.
@@ -125,19 +129,19 @@ pub(crate) enum Request {
     /// Returns a file's digest, as text.
     #[n(5)]
     Hash(#[n(0)] String),
-    /// Unpacks a squashfs into the reader's working directory. The answer is empty.
+    /// Unpacks a squashfs into the reader's working directory. The response is empty.
     #[n(6)]
     Unsquash(#[n(0)] String),
     /// Checks that a repository has blobs. The fields are the repository, the image's digest and
-    /// the blobs' digests. The answer is empty.
+    /// the blobs' digests. The response is empty.
     #[n(7)]
     Has(#[n(0)] String, #[n(1)] String, #[n(2)] Vec<String>),
-    /// Fails if an image file or layout is known to be missing. The answer is empty.
+    /// Fails if an image file or layout is known to be missing. The response is empty.
     #[n(8)]
     Exists(#[n(0)] String),
 }
 
-/// One message of an answer.
+/// One message of a response.
 #[derive(Debug, Encode, Decode)]
 enum Reply {
     /// The total size, sent first if it is known.
@@ -158,6 +162,7 @@ enum Reply {
 pub(crate) struct Readers {
     program: PathBuf,
     cgroups: CgroupSupport,
+    /// The idle readers, the oldest first, each with the time at which it expires.
     idle: Arc<Mutex<Vec<(Instant, Reader)>>>,
 }
 
@@ -183,7 +188,7 @@ impl Drop for Reader {
     }
 }
 
-/// A reader's streaming answer to one request.
+/// A reader's streaming response to one request.
 pub(crate) struct Answer {
     reader: Option<Reader>,
     /// The pool that the reader returns to afterwards. If `None`, the reader is killed.
@@ -203,19 +208,19 @@ impl Readers {
 
     /// Sends a request to an idle reader with the same setup, or to a new one.
     pub(crate) async fn ask(&self, setup: &Setup, request: &Request) -> Result<Answer, Failure> {
-        let kept = {
+        let idle_reader = {
             let mut idle = lock(&self.idle);
             let position = idle.iter().rposition(|(_, reader)| reader.setup == *setup);
-            position.map(|position| idle.remove(position).1)
+            position.map(|position| idle.remove(position)).map(|(_, reader)| reader)
         };
-        if let Some(mut reader) = kept
+        if let Some(mut reader) = idle_reader
             && reader.socket.write_all(&frame(request)).await.is_ok()
         {
             return Ok(Answer { reader: Some(reader), pool: Some(self.clone()), size: None });
         }
-        let answer = self.ask_in(Path::new("/"), setup, request).await?;
+        let replies = self.ask_in(Path::new("/"), setup, request).await?;
         // Do not pool a reader with a volume, since it would keep the volume mounted.
-        Ok(Answer { pool: setup.volume.is_none().then(|| self.clone()), ..answer })
+        Ok(Answer { pool: setup.volume.is_none().then(|| self.clone()), ..replies })
     }
 
     /// Sends a request to a new reader that starts in `directory`, which its user may be unable to
@@ -226,8 +231,8 @@ impl Readers {
         setup: &Setup,
         request: &Request,
     ) -> Result<Answer, Failure> {
-        let started = self.start(directory, setup);
-        let mut reader = started.map_err(|error| {
+        let start_result = self.start(directory, setup);
+        let mut reader = start_result.map_err(|error| {
             Failure::of_node(format!("cannot start the image reader process: {error}"))
         })?;
         let messages = [frame(setup), frame(request)].concat();
@@ -236,19 +241,19 @@ impl Readers {
     }
 
     fn start(&self, directory: &Path, setup: &Setup) -> io::Result<Reader> {
-        let group =
+        let cgroup =
             self.cgroups.group(CGROUP, &GroupLimits::default()).map_err(io::Error::other)?;
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        let (agent_socket, reader_socket) = std::os::unix::net::UnixStream::pair()?;
         let variables =
             INHERITED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
         let mut command = Command::new(&self.program);
-        command.arg("image-reader").args(group.v2()).current_dir(directory).env_clear();
+        command.arg("image-reader").args(cgroup.v2()).current_dir(directory).env_clear();
         if setup.registry.is_some() {
             command.envs(variables);
         }
-        command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).process_group(0);
-        ours.set_nonblocking(true)?;
-        let socket = UnixStream::from_std(ours)?;
+        command.stdin(OwnedFd::from(reader_socket)).stdout(Stdio::null()).process_group(0);
+        agent_socket.set_nonblocking(true)?;
+        let socket = UnixStream::from_std(agent_socket)?;
         Ok(Reader { setup: setup.clone(), socket, child: command.spawn()? })
     }
 
@@ -269,7 +274,7 @@ impl Readers {
 }
 
 impl Answer {
-    /// The next bytes, which are empty for a keepalive. Returns `None` at the end of the answer.
+    /// The next bytes, which are empty for a keepalive. Returns `None` at the end of the response.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         while let Some(reader) = &mut self.reader {
             let seconds = READ_TIMEOUT.as_secs();
@@ -292,7 +297,7 @@ impl Answer {
         Ok(None)
     }
 
-    /// Reads the whole answer, and fails if it exceeds `bytes_max`.
+    /// Reads the whole response, and fails if it exceeds `bytes_max`.
     pub(crate) async fn read_to_end(mut self, bytes_max: usize) -> Result<Vec<u8>, Failure> {
         let mut bytes = Vec::new();
         while let Some(data) = self.next().await? {

@@ -1,4 +1,4 @@
-//! The reader process, `yard image-reader GROUP`. Its standard input is a socket to the agent.
+//! The reader process, `yard image-reader CGROUP`. Its standard input is a socket to the agent.
 
 use super::registry::Registry;
 use super::{MESSAGE_BYTES_MAX, PIECE_BYTES, Reply, Request, Setup, files};
@@ -16,19 +16,21 @@ use yard_agent_sys::Identity;
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
 
 /// The socket to the agent, on which replies are sent.
-pub(super) struct ReplyWriter(UnixStream);
+pub(super) struct ReplyWriter {
+    socket: UnixStream,
+}
 
 impl ReplyWriter {
     fn send(&mut self, reply: &Reply) -> Result<(), Failure> {
         // This failure never reaches the agent; it only stops the request.
-        self.0
+        self.socket
             .write_all(&wire::frame(reply))
             .map_err(|_| Failure::of_node("lost the connection to the agent"))
     }
 
     /// Duplicates the socket.
     pub(super) fn try_clone(&self) -> io::Result<ReplyWriter> {
-        self.0.try_clone().map(ReplyWriter)
+        Ok(ReplyWriter { socket: self.socket.try_clone()? })
     }
 
     /// Sends the total size.
@@ -51,8 +53,8 @@ impl ReplyWriter {
 
 /// Serves requests until the agent closes the socket. The arguments are the cgroups to join.
 #[must_use]
-pub fn main(groups: impl Iterator<Item = String>) -> ExitCode {
-    match serve(groups) {
+pub fn main(cgroups: impl Iterator<Item = String>) -> ExitCode {
+    match serve(cgroups) {
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
             eprintln!("image-reader: {error}");
             ExitCode::FAILURE
@@ -61,10 +63,12 @@ pub fn main(groups: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-fn serve(mut groups: impl Iterator<Item = String>) -> io::Result<()> {
-    let mut out = ReplyWriter(sys::take_stdin()?.into());
-    let Setup { identity, registry, volume } = wire::read(&mut out.0, MESSAGE_BYTES_MAX)?;
-    groups.try_for_each(|group| cgroup::enter(Path::new(&group))).map_err(io::Error::other)?;
+fn serve(mut cgroups: impl Iterator<Item = String>) -> io::Result<()> {
+    let mut replies = ReplyWriter { socket: sys::take_stdin()?.into() };
+    let Setup { identity, registry, volume } = wire::read(&mut replies.socket, MESSAGE_BYTES_MAX)?;
+    cgroups
+        .try_for_each(|cgroup_path| cgroup::enter(Path::new(&cgroup_path)))
+        .map_err(io::Error::other)?;
     // Do not inherit the agent's protection from the OOM killer.
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     if registry.is_some() {
@@ -78,16 +82,16 @@ fn serve(mut groups: impl Iterator<Item = String>) -> io::Result<()> {
     nix::sys::prctl::set_dumpable(false)?;
     let mut registry = registry.map(Registry::new);
     loop {
-        let request: Request = wire::read(&mut out.0, MESSAGE_BYTES_MAX)?;
-        let answered = match &mut registry {
-            Some(Ok(registry)) => registry.answer(&request, &mut out),
+        let request: Request = wire::read(&mut replies.socket, MESSAGE_BYTES_MAX)?;
+        let result = match &mut registry {
+            Some(Ok(registry)) => registry.answer(&request, &mut replies),
             Some(Err(failure)) => Err(failure.clone()),
             None => match &volume {
-                Some(volume) => volume.answer(request, &mut out),
-                None => files::answer(&request, &mut out),
+                Some(volume) => volume.answer(request, &mut replies),
+                None => files::answer(&request, &mut replies),
             },
         };
-        if out.send(&answered.map_or_else(Reply::Failed, |()| Reply::End)).is_err() {
+        if replies.send(&result.map_or_else(Reply::Failed, |()| Reply::End)).is_err() {
             return Ok(());
         }
     }

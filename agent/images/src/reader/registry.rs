@@ -1,5 +1,4 @@
-//! The reader's side of registry requests, made with `oci-client`, and the classification of their
-//! errors.
+//! Handles registry requests in the reader process, with `oci-client`, and classifies their errors.
 
 use super::program::ReplyWriter;
 use super::{PIECE_BYTES, RegistryAccess, Request, certificates};
@@ -33,10 +32,14 @@ const MANIFEST_MEDIA_TYPES: [&str; 4] = [
 ];
 /// How many blobs are checked concurrently.
 const CONCURRENT_BLOB_CHECKS: usize = 8;
+/// How long a blob's bytes are buffered before they are sent to the agent, in milliseconds.
+const BATCH_INTERVAL_MS: u128 = 100;
+/// How many characters of an error's cause a message quotes.
+const CAUSE_CHARS_MAX: usize = 160;
 /// The rustls error for a server that answers in plain HTTP.
 const NO_TLS: &str = "InvalidContentType";
 
-/// A client for one registry, with one login.
+/// A client for one registry, with one set of credentials.
 pub(super) struct Registry {
     runtime: Arc<Runtime>,
     access: RegistryAccess,
@@ -47,17 +50,18 @@ pub(super) struct Registry {
 
 fn client(access: &RegistryAccess) -> Result<Client, Failure> {
     let invalid_settings =
-        |why| Failure::of_node(format!("invalid [images] settings in agent.toml: {why}"));
-    let texts = access.authorities.iter();
-    let authorities = texts.flat_map(|text| CertificateDer::pem_slice_iter(text.as_bytes()));
-    let authorities = authorities.map(|der| {
+        |reason| Failure::of_node(format!("invalid [images] settings in agent.toml: {reason}"));
+    let pem_texts = access.authorities.iter();
+    let certificates_der =
+        pem_texts.flat_map(|text| CertificateDer::pem_slice_iter(text.as_bytes()));
+    let certificates_der = certificates_der.map(|der| {
         der.map(|der| Certificate { encoding: CertificateEncoding::Der, data: der.to_vec() })
     });
-    let authorities = authorities.collect::<Result<_, _>>();
+    let certificates_der = certificates_der.collect::<Result<_, _>>();
     let (proxy, no_proxy) = access.proxy.clone();
     let config = ClientConfig {
         protocol: if access.is_plain { ClientProtocol::Http } else { ClientProtocol::Https },
-        extra_root_certificates: authorities
+        extra_root_certificates: certificates_der
             .map_err(|error| invalid_settings(error.to_string()))?,
         connect_timeout: Some(CONNECT_TIMEOUT),
         read_timeout: Some(READ_TIMEOUT),
@@ -81,63 +85,66 @@ impl Registry {
     pub(super) fn answer(
         &mut self,
         request: &Request,
-        out: &mut ReplyWriter,
+        replies: &mut ReplyWriter,
     ) -> Result<(), Failure> {
-        let (Request::Digest(repository, name)
-        | Request::Manifest(repository, name)
-        | Request::Has(repository, name, _)
-        | Request::Blob(repository, name, _)) = request
+        let (Request::Digest(repository, tag_or_digest)
+        | Request::Manifest(repository, tag_or_digest)
+        | Request::Has(repository, tag_or_digest, _)
+        | Request::Blob(repository, tag_or_digest, _)) = request
         else {
             return Err(Failure::of_node("internal error: file request sent to a registry reader"));
         };
         let host = self.access.host.clone();
         let path = repository.clone();
-        let image = if name.contains(':') {
-            Reference::with_digest(host, path, name.clone())
+        let image = if tag_or_digest.contains(':') {
+            Reference::with_digest(host, path, tag_or_digest.clone())
         } else {
-            Reference::with_tag(host, path, name.clone())
+            Reference::with_tag(host, path, tag_or_digest.clone())
         };
         Arc::clone(&self.runtime).block_on(async {
-            let is_token_old = self.authenticated_for.as_ref() == Some(repository);
-            match self.ask(&image, request, out).await {
+            let is_token_reused = self.authenticated_for.as_ref() == Some(repository);
+            match self.ask(&image, request, replies).await {
                 // The library falls back to anonymous access if it cannot renew a token, so
                 // authenticate again.
-                Err(failure) if is_token_old && failure.blame.is_refusal() => {
+                Err(failure) if is_token_reused && failure.blame.is_refusal() => {
                     self.authenticated_for = None;
-                    self.ask(&image, request, out).await
+                    self.ask(&image, request, replies).await
                 }
-                answered => answered,
+                result => result,
             }
         })
     }
 
+    /// Authenticates if necessary, and makes one try of a request.
     async fn ask(
         &mut self,
         image: &Reference,
         request: &Request,
-        out: &mut ReplyWriter,
+        replies: &mut ReplyWriter,
     ) -> Result<(), Failure> {
         self.authenticate(image).await?;
-        let login = self.login();
-        let failed = |error| failure(&self.access, &error);
+        let auth = self.login();
+        let to_failure = |error| failure(&self.access, &error);
         match request {
-            Request::Blob(_, digest, offset) => self.blob(image, digest, *offset, out).await,
+            Request::Blob(_, digest, offset) => self.blob(image, digest, *offset, replies).await,
             Request::Has(_, _, digests) => {
                 let checks = stream::iter(digests).map(|digest| self.has(image, digest));
                 let mut checks = checks.buffer_unordered(CONCURRENT_BLOB_CHECKS);
-                while let Some(checked) = checks.next().await {
-                    checked.map_err(failed).and_then(|()| out.keepalive())?;
+                while let Some(check_result) = checks.next().await {
+                    check_result.map_err(to_failure).and_then(|()| replies.keepalive())?;
                 }
                 Ok(())
             }
             Request::Manifest(..) => {
                 let response =
-                    self.client.pull_manifest_raw(image, &login, &MANIFEST_MEDIA_TYPES).await;
-                out.data(&response.map_err(failed)?.0)
+                    self.client.pull_manifest_raw(image, &auth, &MANIFEST_MEDIA_TYPES).await;
+                let (manifest, _digest) = response.map_err(to_failure)?;
+                replies.data(&manifest)
             }
+            // Only `ResolveDigest` remains: `handle_request` has rejected file requests.
             _ => {
-                let response = self.client.fetch_manifest_digest(image, &login).await;
-                out.data(response.map_err(failed)?.as_bytes())
+                let response = self.client.fetch_manifest_digest(image, &auth).await;
+                replies.data(response.map_err(to_failure)?.as_bytes())
             }
         }
     }
@@ -147,13 +154,15 @@ impl Registry {
             return Ok(());
         }
         // The storage behind a registry may not support HEAD. A GET also reports the cause.
-        self.client.pull_blob_stream_partial(image, digest, 0, Some(1)).await.map(drop)
+        let offset = 0;
+        let len = Some(1);
+        self.client.pull_blob_stream_partial(image, digest, offset, len).await.map(drop)
     }
 
     fn login(&self) -> RegistryAuth {
-        let login = self.access.login.clone();
-        login.map_or(RegistryAuth::Anonymous, |login| {
-            RegistryAuth::Basic(login.user, login.password)
+        let credentials = self.access.login.clone();
+        credentials.map_or(RegistryAuth::Anonymous, |credentials| {
+            RegistryAuth::Basic(credentials.user, credentials.password)
         })
     }
 
@@ -181,10 +190,11 @@ impl Registry {
         image: &Reference,
         digest: &str,
         offset: u64,
-        out: &mut ReplyWriter,
+        replies: &mut ReplyWriter,
     ) -> Result<(), Failure> {
         let response = self.client.pull_blob_stream_partial(image, digest, offset, None).await;
-        let (mut pieces, mut skip) =
+        // A registry that ignores the range sends the whole blob.
+        let (mut pieces, mut bytes_to_skip) =
             match response.map_err(|error| failure(&self.access, &error))? {
                 BlobResponse::Partial(rest) => (rest, 0),
                 BlobResponse::Full(body) => (body, offset),
@@ -195,25 +205,28 @@ impl Registry {
             let piece = match piece {
                 Ok(piece) => piece,
                 Err(error) => {
-                    out.data(&buffer)?;
+                    replies.data(&buffer)?;
                     let host = &self.access.host;
-                    let why = cause(&error);
+                    let reason = cause(&error);
                     return Err(Failure::of_source(format!(
-                        "the download from {host} was interrupted: {why}"
+                        "the download from {host} was interrupted: {reason}"
                     )));
                 }
             };
-            let skipped = usize::try_from(skip).unwrap_or(usize::MAX).min(piece.len());
-            skip -= skipped as u64;
-            buffer.extend_from_slice(&piece[skipped..]);
+            let skipped_bytes =
+                usize::try_from(bytes_to_skip).unwrap_or(usize::MAX).min(piece.len());
+            bytes_to_skip -= skipped_bytes as u64;
+            buffer.extend_from_slice(&piece[skipped_bytes..]);
             // Batch the data: TLS delivers 16 KiB at a time, and each message wakes three threads.
-            if buffer.len() >= PIECE_BYTES || last_sent_at.elapsed().as_millis() >= 100 {
-                if buffer.is_empty() { out.keepalive() } else { out.data(&buffer) }?;
+            if buffer.len() >= PIECE_BYTES
+                || last_sent_at.elapsed().as_millis() >= BATCH_INTERVAL_MS
+            {
+                if buffer.is_empty() { replies.keepalive() } else { replies.data(&buffer) }?;
                 buffer.clear();
                 last_sent_at = std::time::Instant::now();
             }
         }
-        out.data(&buffer)
+        replies.data(&buffer)
     }
 }
 
@@ -229,16 +242,19 @@ fn cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
-    error.to_string().chars().filter(|c| !c.is_control()).take(160).collect()
+    error.to_string().chars().filter(|c| !c.is_control()).take(CAUSE_CHARS_MAX).collect()
 }
 
 /// Whether a token service's response is a refusal rather than an outage. The library does not keep
 /// the HTTP status.
 fn is_refusal(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
-    let has = |signs: &[&str]| signs.iter().any(|sign| text.contains(sign));
-    has(&["authoriz", "authenticat", "auth failed", "denied", "incorrect", "invalid", "forbidden"])
-        && !has(&["unavailable", "gateway", "toomanyrequests", "too many", "internal", "timeout"])
+    let mentions = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    let refusal_phrases =
+        ["authoriz", "authenticat", "auth failed", "denied", "incorrect", "invalid", "forbidden"];
+    let outage_phrases =
+        ["unavailable", "gateway", "toomanyrequests", "too many", "internal", "timeout"];
+    mentions(&refusal_phrases) && !mentions(&outage_phrases)
 }
 
 /// Converts an error into a failure for the user. It includes no text from the server.
@@ -251,7 +267,7 @@ fn failure(access: &RegistryAccess, error: &Error) -> Failure {
         })
     };
     let missing = || Failure::of_job(format!("{host} has no such image; check its name and tag"));
-    let limited = || {
+    let rate_limited = || {
         Failure::of_source(format!(
             "{host} is rate-limiting requests; authenticate with image.login, or retry later"
         ))
@@ -259,7 +275,7 @@ fn failure(access: &RegistryAccess, error: &Error) -> Failure {
     match error {
         Error::UnauthorizedError { .. } | Error::ServerError { code: 401 | 403, .. } => refused(),
         Error::ServerError { code: 404, .. } => missing(),
-        Error::ServerError { code: 429, .. } => limited(),
+        Error::ServerError { code: 429, .. } => rate_limited(),
         Error::ServerError { code, .. } => {
             Failure::of_source(format!("{host} returned HTTP status {code}"))
         }
@@ -270,19 +286,19 @@ fn failure(access: &RegistryAccess, error: &Error) -> Failure {
         Error::RegistryError { envelope, .. } => {
             match envelope.errors.first().map(|error| &error.code) {
                 Some(OciErrorCode::Unauthorized | OciErrorCode::Denied) => refused(),
-                Some(OciErrorCode::Toomanyrequests) => limited(),
+                Some(OciErrorCode::Toomanyrequests) => rate_limited(),
                 _ => missing(),
             }
         }
         Error::RequestError(_) => match cause(error) {
-            why if why.contains(NO_TLS) => Failure::of_node(format!(
+            reason if reason.contains(NO_TLS) => Failure::of_node(format!(
                 "{host} does not use TLS; an operator can allow plain HTTP with \
                  images.plain_http in agent.toml"
             )),
-            why if why.contains("certificate") => {
-                Failure::of_node(certificates::advice(host, &why))
+            reason if reason.contains("certificate") => {
+                Failure::of_node(certificates::advice(host, &reason))
             }
-            why => Failure::of_source(format!("{host} does not respond: {why}")),
+            reason => Failure::of_source(format!("{host} does not respond: {reason}")),
         },
         _ => Failure::of_source(format!("{host} does not respond like an OCI registry")),
     }
