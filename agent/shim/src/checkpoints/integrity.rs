@@ -7,23 +7,29 @@ use std::io::{self, BufReader, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-/// The signature of each entry of a zip archive, which is what `torch.save` writes.
+/// The signature of each entry of a zip archive, the format that `torch.save` writes.
 const ZIP_ENTRY: &[u8] = b"PK\x03\x04";
-/// The signature and the length of the record that ends a zip archive, before its comment.
-const ZIP_END: (&[u8], usize) = (b"PK\x05\x06", 22);
-/// The longest header that the safetensors library accepts. Longer JSON files are not checked.
+/// The signature of the record that ends a zip archive.
+const ZIP_END_SIGNATURE: &[u8] = b"PK\x05\x06";
+/// The length of that record, without the comment that may follow it. Its last two bytes are the
+/// comment's length.
+const ZIP_END_RECORD_BYTES: usize = 22;
+/// The size of the header length at the start of a safetensors file.
+const SAFETENSORS_PREFIX_BYTES: u64 = 8;
+/// The longest header that the safetensors library accepts. JSON files that are longer than this
+/// are not checked.
 const JSON_BYTES_MAX: u64 = 100_000_000;
 /// How much of the pickle at the start of a `torch.save` file is searched.
 const PICKLE_BYTES_MAX: u64 = 4 << 20;
 
-/// Opens a file for reading. A named pipe in its place does not block.
+/// Opens a file for reading, without blocking if it is a named pipe.
 pub(super) fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)
 }
 
 /// Whether a file is complete. A file of an unknown format counts as complete.
 pub(super) fn is_complete(path: &Path) -> io::Result<bool> {
-    let check = match path.extension().and_then(|extension| extension.to_str()) {
+    let is_complete_in_format = match path.extension().and_then(|extension| extension.to_str()) {
         Some("pt" | "pth" | "ckpt" | "bin" | "npz" | "keras" | "zip") => is_complete_archive,
         Some("safetensors") => is_complete_safetensors,
         Some("json") => is_complete_json,
@@ -31,7 +37,7 @@ pub(super) fn is_complete(path: &Path) -> io::Result<bool> {
     };
     let file = open(path)?;
     let len = file.metadata()?.len();
-    Ok(len > 0 && check(&file, len)?)
+    Ok(len > 0 && is_complete_in_format(&file, len)?)
 }
 
 fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Vec<u8>> {
@@ -40,53 +46,57 @@ fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Vec<u8>> {
 }
 
 fn is_complete_archive(file: &File, len: u64) -> io::Result<bool> {
-    if !ZIP_ENTRY.starts_with(&read_at(file, 0, len.min(4))?) {
-        // A plain pickle, or raw data.
+    let first_bytes = read_at(file, 0, len.min(ZIP_ENTRY.len() as u64))?;
+    if !ZIP_ENTRY.starts_with(&first_bytes) {
+        // Not a zip archive but a plain pickle or raw data, which cannot be checked.
         return Ok(true);
     }
-    let (signature, record_len) = ZIP_END;
-    let tail_len = len.min(record_len as u64 + u64::from(u16::MAX));
+    let tail_len = len.min(ZIP_END_RECORD_BYTES as u64 + u64::from(u16::MAX));
     let tail = read_at(file, len - tail_len, tail_len)?;
-    Ok(tail.windows(record_len).rev().enumerate().any(|(comment_len, record)| {
-        record.starts_with(signature) && record.ends_with(&(comment_len as u16).to_le_bytes())
+    Ok(tail.windows(ZIP_END_RECORD_BYTES).rev().enumerate().any(|(comment_len, record)| {
+        record.starts_with(ZIP_END_SIGNATURE)
+            && record.ends_with(&(comment_len as u16).to_le_bytes())
     }))
 }
 
-/// The file is the length of a header, that header in JSON, and the data that it describes.
+/// A safetensors file consists of the length of a header, that header in JSON, and the data that
+/// the header describes.
 fn is_complete_safetensors(file: &File, len: u64) -> io::Result<bool> {
-    let Ok(prefix) = read_at(file, 0, len.min(8))?.try_into() else { return Ok(false) };
+    let prefix = read_at(file, 0, len.min(SAFETENSORS_PREFIX_BYTES))?;
+    let Ok(prefix) = prefix.try_into() else { return Ok(false) };
     let header_len = u64::from_le_bytes(prefix);
-    if header_len > JSON_BYTES_MAX.min(len - 8) {
+    if header_len > JSON_BYTES_MAX.min(len - SAFETENSORS_PREFIX_BYTES) {
         return Ok(false);
     }
-    let Ok(Value::Object(tensors)) = serde_json::from_slice(&read_at(file, 8, header_len)?) else {
-        return Ok(false);
-    };
-    let ends = tensors.values().filter_map(|tensor| tensor["data_offsets"][1].as_u64());
-    Ok(ends.max().unwrap_or(0) <= len - 8 - header_len)
+    let header = read_at(file, SAFETENSORS_PREFIX_BYTES, header_len)?;
+    let Ok(Value::Object(tensors)) = serde_json::from_slice(&header) else { return Ok(false) };
+    // `data_offsets` is `[start, end]`.
+    let end_offsets = tensors.values().filter_map(|tensor| tensor["data_offsets"][1].as_u64());
+    let data_len = len - SAFETENSORS_PREFIX_BYTES - header_len;
+    Ok(end_offsets.max().unwrap_or(0) <= data_len)
 }
 
-/// Checks that all brackets are closed. A parser would reject the `NaN` and `Infinity` that Python
-/// writes for a loss or a gradient norm.
+/// Checks only that all brackets and strings are closed: a JSON parser would reject the `NaN` and
+/// `Infinity` that Python writes for a loss or a gradient norm.
 fn is_complete_json(file: &File, len: u64) -> io::Result<bool> {
     if len > JSON_BYTES_MAX {
         return Ok(true);
     }
     let mut depth = 0_i64;
-    let mut in_string = false;
+    let mut is_in_string = false;
     let mut is_escaped = false;
     for byte in BufReader::new(file.take(len)).bytes() {
         match byte? {
             0 => return Ok(false),
             _ if is_escaped => is_escaped = false,
             b'\\' => is_escaped = true,
-            b'"' => in_string = !in_string,
-            b'{' | b'[' if !in_string => depth += 1,
-            b'}' | b']' if !in_string => depth -= 1,
+            b'"' => is_in_string = !is_in_string,
+            b'{' | b'[' if !is_in_string => depth += 1,
+            b'}' | b']' if !is_in_string => depth -= 1,
             _ => {}
         }
     }
-    Ok(depth == 0 && !in_string)
+    Ok(depth == 0 && !is_in_string)
 }
 
 /// The start of the pickle in a file that `torch.save` wrote. It is searched, never executed.
@@ -97,13 +107,14 @@ pub(super) struct Pickle {
 }
 
 impl Pickle {
-    /// The pickle is the first entry of the archive, and is not compressed.
+    /// Reads the start of the pickle, which is the first entry of the archive and is not
+    /// compressed.
     pub(super) fn read(path: &Path) -> io::Result<Pickle> {
         let mut bytes = Vec::new();
         open(path)?.take(PICKLE_BYTES_MAX).read_to_end(&mut bytes)?;
-        let end = positions(&bytes, ZIP_ENTRY).nth(1);
-        bytes.truncate(end.unwrap_or(bytes.len()));
-        Ok(Pickle { bytes, is_whole: end.is_some() })
+        let second_entry_offset = positions(&bytes, ZIP_ENTRY).nth(1);
+        bytes.truncate(second_entry_offset.unwrap_or(bytes.len()));
+        Ok(Pickle { bytes, is_whole: second_entry_offset.is_some() })
     }
 
     /// Whether it is certain that no dictionary has this key.
@@ -111,19 +122,24 @@ impl Pickle {
         self.is_whole && positions(&self.bytes, key.as_bytes()).next().is_none()
     }
 
-    /// The first integer that is stored under this key. The opcodes are those of `pickletools`.
+    /// The first integer that is stored under this key. Opcodes are named as in Python's
+    /// `pickletools`.
     pub(super) fn integer(&self, key: &str) -> Option<u64> {
-        let string = [b"X", &(key.len() as u32).to_le_bytes()[..], key.as_bytes()].concat();
-        positions(&self.bytes, &string).find_map(|offset| {
-            let value = match &self.bytes[offset + string.len()..] {
+        // `X` is BINUNICODE.
+        let encoded_key = [b"X", &(key.len() as u32).to_le_bytes()[..], key.as_bytes()].concat();
+        positions(&self.bytes, &encoded_key).find_map(|offset| {
+            let value = match &self.bytes[offset + encoded_key.len()..] {
                 // BINPUT and LONG_BINPUT store the key in the memo.
                 [b'q', _, rest @ ..] | [b'r', _, _, _, _, rest @ ..] => rest,
                 rest => rest,
             };
+            // BININT1, BININT2 and BININT.
             match *value {
-                [b'K', a, ..] => Some(a.into()),
-                [b'M', a, b, ..] => Some(u16::from_le_bytes([a, b]).into()),
-                [b'J', a, b, c, d, ..] => i32::from_le_bytes([a, b, c, d]).try_into().ok(),
+                [b'K', byte0, ..] => Some(byte0.into()),
+                [b'M', byte0, byte1, ..] => Some(u16::from_le_bytes([byte0, byte1]).into()),
+                [b'J', byte0, byte1, byte2, byte3, ..] => {
+                    i32::from_le_bytes([byte0, byte1, byte2, byte3]).try_into().ok()
+                }
                 _ => None,
             }
         })

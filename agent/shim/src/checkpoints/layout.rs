@@ -1,4 +1,5 @@
-//! Finds the checkpoints of a format in a directory, and decides which of them are complete.
+//! Finds the checkpoints of a given `checkpoint.format` in a directory, and decides which of them
+//! are complete.
 
 use super::integrity::{self, Pickle};
 use crate::limits::{CHECKPOINT_DEPTH_MAX, CHECKPOINT_ENTRIES_MAX};
@@ -12,14 +13,17 @@ use yard_common::spec::policy::CheckpointFormat;
 
 /// The file that Lightning overwrites at each save.
 pub(super) const LAST: &str = "last.ckpt";
-/// Bytes that are read of the index of a sharded model.
+/// How many bytes of a sharded model's index file are read.
 const INDEX_BYTES_MAX: u64 = 64 << 20;
 
-/// A file or directory that is named like a checkpoint. A file that changes is a new candidate.
+/// A file or directory that is named like a checkpoint. Candidates are ordered from oldest to
+/// newest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Candidate {
     /// The step in its name; `None` if the step is stored inside the checkpoint.
     pub(super) step: Option<u64>,
+    /// The modification time, if `step` is `None`. A file that is overwritten is thus a new
+    /// candidate.
     modified: Option<SystemTime>,
     pub(super) path: PathBuf,
 }
@@ -42,29 +46,32 @@ pub(super) struct Scan {
 }
 
 impl Complete {
-    /// The best checkpoint has the greatest key. A run that resumes from a `last*.ckpt` keeps
-    /// writing to that file; one that resumes from another file of the same step may start a new
+    /// The key by which checkpoints are ranked: the best has the greatest. Within one step,
+    /// `last.ckpt` and then other `last*.ckpt` files are preferred, because a run that resumes from
+    /// one of them keeps writing to it, while a run that resumes from another file may start a new
     /// one.
     pub(super) fn key(&self) -> (u64, bool, bool) {
         (self.step, name(&self.path) == LAST, name(&self.path).starts_with("last"))
     }
 }
 
+/// The last component of a path; empty if there is none, or if it is not UTF-8.
 pub(super) fn name(path: &Path) -> &str {
-    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+    path.file_name().and_then(|component| component.to_str()).unwrap_or_default()
 }
 
-/// Examines checkpoints, newest first, until two are complete.
+/// Examines checkpoints, newest first. Stops at the first candidate with a step in its name after
+/// two complete ones are found.
 pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Scan> {
     let mut scan = Scan::default();
     for candidate in candidates(format, directory)? {
-        let is_older = candidate.step.is_some() && !scan.complete.is_empty();
-        if is_older && scan.complete.len() > 1 {
+        let is_older_than_best = candidate.step.is_some() && !scan.complete.is_empty();
+        if is_older_than_best && scan.complete.len() > 1 {
             break;
         }
         match examine(format, &candidate) {
             Ok(complete) => scan.complete.extend(complete),
-            Err(_) if is_older => {}
+            Err(_) if is_older_than_best => {}
             Err(defect) => scan.incomplete.push((candidate.path, defect)),
         }
     }
@@ -78,10 +85,11 @@ pub(super) fn candidates(
     directory: &Path,
 ) -> io::Result<Vec<Candidate>> {
     let mut candidates = Vec::new();
-    let mut add = |path: PathBuf, step: Option<u64>| {
-        let modified = step.is_none().then(|| path.metadata().ok()?.modified().ok()).flatten();
-        candidates.push(Candidate { step, modified, path });
+    let mut add_candidate = |path: PathBuf, step: Option<u64>| {
+        let modified_at = step.is_none().then(|| path.metadata().ok()?.modified().ok()).flatten();
+        candidates.push(Candidate { step, modified: modified_at, path });
     };
+    // The closure returns whether to enter a subdirectory.
     walk(directory, |path| {
         let step = match format {
             CheckpointFormat::HuggingFace => {
@@ -90,16 +98,19 @@ pub(super) fn candidates(
             }
             CheckpointFormat::Pattern(pattern) => pattern.step_of(name(path)),
             CheckpointFormat::Lightning if name(path).ends_with(".ckpt") => {
-                add(path.into(), None);
+                add_candidate(path.into(), None);
                 return false;
             }
-            // By default they are in lightning_logs/version_N/checkpoints.
+            // Search subdirectories: Lightning's default location is
+            // `lightning_logs/version_N/checkpoints`.
             CheckpointFormat::Lightning => return !name(path).starts_with('.'),
         };
-        step.into_iter().for_each(|step| add(path.into(), Some(step)));
+        if let Some(step) = step {
+            add_candidate(path.into(), Some(step));
+        }
         false
     })?;
-    candidates.sort_by(|a, b| b.cmp(a));
+    candidates.sort_by(|left, right| right.cmp(left));
     Ok(candidates)
 }
 
@@ -107,7 +118,7 @@ pub(super) fn candidates(
 /// `visit` returns true. The limit on entries does not apply to the top level.
 fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io::Result<()> {
     let mut queue = VecDeque::from([(directory.to_path_buf(), 0)]);
-    let mut count = 0;
+    let mut entry_count = 0;
     while let Some((directory, depth)) = queue.pop_front() {
         let entries = match fs::read_dir(directory) {
             Err(error) if depth > 0 && is_inaccessible(&error) => continue,
@@ -115,8 +126,8 @@ fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io::Result<()
         };
         for entry in entries {
             let entry = entry?;
-            count += 1;
-            if depth > 0 && count > CHECKPOINT_ENTRIES_MAX {
+            entry_count += 1;
+            if depth > 0 && entry_count > CHECKPOINT_ENTRIES_MAX {
                 return Ok(());
             }
             let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
@@ -128,12 +139,13 @@ fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io::Result<()
     Ok(())
 }
 
-/// A subdirectory was removed meanwhile, or is private like `lost+found`.
+/// Whether the error means that a subdirectory was removed in the meantime, or is private like
+/// `lost+found`.
 fn is_inaccessible(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied)
 }
 
-/// The files of a checkpoint, which may be one file itself.
+/// The files of a checkpoint, which is a directory or a single file.
 pub(super) fn files(checkpoint: &Path) -> io::Result<Vec<PathBuf>> {
     if !checkpoint.is_dir() {
         return Ok(vec![checkpoint.into()]);
@@ -146,10 +158,11 @@ pub(super) fn files(checkpoint: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Checks that a candidate is complete. Returns `None` if it is intact but holds only weights.
+/// Checks that a candidate is complete. Returns `None` if it is intact but holds only weights, so
+/// that training cannot resume from it.
 ///
 /// # Errors
-/// The defect that makes it incomplete.
+/// A description of the defect that makes the candidate incomplete.
 pub(super) fn examine(
     format: &CheckpointFormat,
     candidate: &Candidate,
@@ -161,9 +174,12 @@ pub(super) fn examine(
     match format {
         CheckpointFormat::HuggingFace => check_trainer_files(path)?,
         CheckpointFormat::Pattern(pattern) => {
-            pattern.marker().map_or(Ok(()), |marker| require(path, marker))?;
+            if let Some(marker) = pattern.marker() {
+                require(path, marker)?;
+            }
         }
-        // DeepSpeed writes `latest` last, and sharded FSDP `meta.pt`.
+        // The file that is written last is `latest` with DeepSpeed, and `meta.pt` with sharded
+        // FSDP.
         CheckpointFormat::Lightning if path.is_dir() => {
             require(path, "latest").or_else(|_| require(path, "meta.pt"))?;
         }
@@ -176,7 +192,10 @@ pub(super) fn examine(
             Err(error) => return Err(format!("cannot read {}: {error}", name(&file))),
         }
     }
-    let step = candidate.step.map_or_else(|| lightning_step(path), |step| Ok(Some(step)))?;
+    let step = match candidate.step {
+        Some(step) => Some(step),
+        None => lightning_step(path)?,
+    };
     Ok(step.map(|step| Complete { path: path.clone(), step }))
 }
 
@@ -184,40 +203,46 @@ fn require(checkpoint: &Path, file: &str) -> Result<(), String> {
     if checkpoint.join(file).exists() { Ok(()) } else { Err(format!("{file} is missing")) }
 }
 
-/// `global_step` of a Lightning checkpoint. None: it has no optimizer state.
+/// The `global_step` of a Lightning checkpoint; `None` if the checkpoint has no optimizer state.
 fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
-    let in_name = || {
+    let step_in_name = || {
         let (_, rest) = name(path).split_once("step=")?;
-        rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+        rest.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
     };
     if path.is_dir() {
-        let stored = Pickle::read(&path.join("meta.pt")).ok();
-        let stored = stored.and_then(|pickle| pickle.integer("global_step"));
-        return Ok(Some(stored.or_else(in_name).unwrap_or(0)));
+        let pickle = Pickle::read(&path.join("meta.pt")).ok();
+        let stored_step = pickle.and_then(|pickle| pickle.integer("global_step"));
+        return Ok(Some(stored_step.or_else(step_in_name).unwrap_or(0)));
     }
     let pickle =
         Pickle::read(path).map_err(|error| format!("cannot read the checkpoint: {error}"))?;
-    let step = pickle.integer("global_step").or_else(in_name);
+    let step = pickle.integer("global_step").or_else(step_in_name);
     let step = step.ok_or("global_step is missing")?;
     Ok((!pickle.lacks("optimizer_states")).then_some(step))
 }
 
-/// Rank 0 of the Trainer writes the model, `optimizer.pt`, `scheduler.pt` and finally
-/// `trainer_state.json`. Every rank writes its RNG state after its shards, and no barrier follows,
-/// so `trainer_state.json` says nothing about other ranks. A volume that uploads files in the
-/// background keeps no order at all.
+/// Checks that a checkpoint of Hugging Face's Trainer has all its files.
+///
+/// Rank 0 writes the model, `optimizer.pt`, `scheduler.pt` and finally `trainer_state.json`. That
+/// last file is still no proof of completeness: every rank writes its own shards and then its RNG
+/// state, with no barrier afterwards, and a volume that uploads files in the background keeps no
+/// order at all.
 fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
     require(checkpoint, "trainer_state.json")?;
     let entries =
         fs::read_dir(checkpoint).map_err(|error| format!("cannot list the directory: {error}"));
     let names: Vec<String> =
         entries?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-    let has = |part: &str| names.iter().any(|name| name.contains(part));
-    if has("checkpoint-is-incomplete.txt") {
+    let has_name_containing = |text: &str| names.iter().any(|name| name.contains(text));
+    if has_name_containing("checkpoint-is-incomplete.txt") {
         return Err("the Trainer marked it as incomplete".into());
     }
-    let is_deepspeed = has("global_step");
-    if !(is_deepspeed || has(".safetensors") || has("_model") || has("adapter")) {
+    let is_deepspeed = has_name_containing("global_step");
+    if !(is_deepspeed
+        || has_name_containing(".safetensors")
+        || has_name_containing("_model")
+        || has_name_containing("adapter"))
+    {
         // Some trainers keep each adapter or module in a subdirectory.
         names
             .iter()
@@ -227,33 +252,38 @@ fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
     for index in names.iter().filter(|name| name.ends_with(".index.json")) {
         shards(&checkpoint.join(index)).iter().try_for_each(|shard| require(checkpoint, shard))?;
     }
-    // With `save_only_model` there is none of these.
-    if !(has("rng_state") || has("optimizer") || has("scheduler") || is_deepspeed) {
+    // With `save_only_model`, none of these files is written.
+    if !(has_name_containing("rng_state")
+        || has_name_containing("optimizer")
+        || has_name_containing("scheduler")
+        || is_deepspeed)
+    {
         return Ok(());
     }
     if !is_deepspeed {
         require(checkpoint, "scheduler.pt")?;
-        has("optimizer").then_some(()).ok_or("optimizer.pt is missing")?;
+        has_name_containing("optimizer").then_some(()).ok_or("optimizer.pt is missing")?;
     }
-    if has("rng_state.pth") {
+    if has_name_containing("rng_state.pth") {
         return Ok(());
     }
-    // The world size of the run that saved it: the job may have been resized since, and a launcher
-    // may start any number of workers.
+    // Expect one RNG file per rank of the run that saved the checkpoint. This attempt's world size
+    // may differ: the job may have been resized, and a launcher may start any number of workers.
     let arguments = Pickle::read(&checkpoint.join("training_args.bin")).ok();
     let world_size = arguments.and_then(|pickle| pickle.integer("num_processes"));
-    let present = names.iter().filter(|name| name.starts_with("rng_state_")).count() as u64;
-    let ranks = world_size.unwrap_or(present).max(2);
-    (0..ranks).try_for_each(|rank| require(checkpoint, &format!("rng_state_{rank}.pth")))
+    let rng_file_count = names.iter().filter(|name| name.starts_with("rng_state_")).count() as u64;
+    let rank_count = world_size.unwrap_or(rng_file_count).max(2);
+    (0..rank_count).try_for_each(|rank| require(checkpoint, &format!("rng_state_{rank}.pth")))
 }
 
 /// The files that the index of a sharded model names.
-fn shards(index: &Path) -> Vec<String> {
+fn shards(index_path: &Path) -> Vec<String> {
     #[derive(serde::Deserialize)]
     struct Index {
         weight_map: BTreeMap<String, String>,
     }
-    let file = integrity::open(index).map(|file| io::BufReader::new(file.take(INDEX_BYTES_MAX)));
+    let file =
+        integrity::open(index_path).map(|file| io::BufReader::new(file.take(INDEX_BYTES_MAX)));
     let index = file.ok().and_then(|file| serde_json::from_reader::<_, Index>(file).ok());
     let mut shards: Vec<String> =
         index.into_iter().flat_map(|index| index.weight_map.into_values()).collect();

@@ -1,4 +1,5 @@
-//! The checkpoint directory of a task (docs/adr/0054): the program `yard checkpoint-files`.
+//! The program `yard checkpoint-files`, which manages the checkpoint directory of a task
+//! (docs/adr/0054).
 //!
 //! - `resume` runs on each node before the ranks start, and chooses the checkpoint to resume from.
 //! - `restore` finds the checkpoints that a restored cluster has no record of.
@@ -33,18 +34,21 @@ use yard_common::spec::policy::CheckpointFormat;
 /// The input of the program.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct CheckpointFilesInput {
-    /// `checkpoint.dir`.
+    /// The job's `checkpoint.dir`.
     #[n(0)]
     pub(crate) root: String,
-    /// `$YARD_CHECKPOINT_DIR`: the root, or a directory below it.
+    /// `$YARD_CHECKPOINT_DIR`: `root_directory`, or a directory below it.
     #[n(1)]
     pub(crate) directory: String,
+    /// The job's `checkpoint.format`; `None` if the job reports its checkpoints itself.
     #[n(2)]
     pub(crate) format: Option<Box<str>>,
-    /// Whether each attempt has its own directory.
+    /// Whether `checkpoint.mode` is `published`, in which each attempt has its own directory. The
+    /// other mode is `simple`.
     #[n(3)]
     pub(crate) published: bool,
-    /// Identifies the task among all that may use the root.
+    /// Identifies the task among all that may use `root_directory`: the job's id, a dot, and the
+    /// task's position in the job.
     #[n(4)]
     pub(crate) task: String,
     #[n(5)]
@@ -55,23 +59,25 @@ pub(crate) struct CheckpointFilesInput {
     /// The position of this node among them.
     #[n(7)]
     pub(crate) node_rank: usize,
-    /// Whether all nodes write a marker file.
+    /// Whether all nodes write a marker file, to check that they share the directory.
     #[n(8)]
     pub(crate) checks_sharing: bool,
-    /// The last published checkpoint. For `watch`, the checkpoint that `resume` chose.
+    /// The task's last checkpoint that the cluster knows. For `watch`, the checkpoint that `resume`
+    /// chose.
     #[n(9)]
     pub(crate) last: Option<Location>,
-    /// The checkpoint before `last`.
+    /// The checkpoint before `last_checkpoint`.
     #[n(10)]
     pub(crate) previous: Option<Location>,
     /// The node that reported the last checkpoint.
     #[n(11)]
     pub(crate) reported_by: Option<Box<str>>,
-    /// Whether the cluster was restored after `last`, and may not know the newest checkpoint.
+    /// Whether the cluster was restored from a backup after `last_checkpoint`, and may not know the
+    /// newest checkpoint.
     #[n(12)]
     #[cbor(default)]
     pub(crate) restored: bool,
-    /// `$YARD_JOB_ID.$YARD_TASK_INDEX`.
+    /// The task as users see it: `$YARD_JOB_ID.$YARD_TASK_INDEX`.
     #[n(13)]
     #[cbor(default)]
     pub(crate) display_task: String,
@@ -81,12 +87,13 @@ pub(crate) struct CheckpointFilesInput {
     pub(crate) allocation: u64,
 }
 
-/// The result of `resume`.
+/// The result of the `resume` subcommand.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Resume {
-    /// `$YARD_RESUME_FROM`.
+    /// The checkpoint to resume from, `$YARD_RESUME_FROM`.
+    #[serde(rename = "from")]
     pub(crate) from: Option<Location>,
-    /// `$YARD_RESUME_PREVIOUS`.
+    /// The checkpoint before that, `$YARD_RESUME_PREVIOUS`.
     pub(crate) previous: Option<Location>,
     /// Lines for the user.
     pub(crate) notes: Vec<String>,
@@ -106,7 +113,7 @@ impl CheckpointFilesInput {
     }
 }
 
-/// Whether a checkpoint may exist. A URI cannot be checked.
+/// Whether a checkpoint may exist. A URI cannot be checked, and is assumed to exist.
 fn exists((uri, _): &Location) -> bool {
     !uri.starts_with('/')
         || !std::fs::metadata(&**uri).is_err_and(|error| error.kind() == ErrorKind::NotFound)
@@ -117,16 +124,16 @@ fn exists((uri, _): &Location) -> bool {
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let failure = match (arguments.next().as_deref(), read_request::<CheckpointFilesInput>()) {
-        (Some("watch"), Ok((order, _))) => return watch::run(&order),
-        (Some("resume"), Ok((order, mut result_file))) => {
-            let stored = resume::prepare(&order).and_then(|resume| {
+        (Some("watch"), Ok((input, _))) => return watch::run(&input),
+        (Some("resume"), Ok((input, mut result_file))) => {
+            let result = resume::prepare(&input).and_then(|resume| {
                 let line =
                     serde_json::to_string(&resume).expect("strings and numbers serialize to JSON");
                 result_file
                     .add(&line)
                     .map_err(|error| format!("cannot store the result: {error}").into())
             });
-            let Err(failure) = stored else { return ExitCode::SUCCESS };
+            let Err(failure) = result else { return ExitCode::SUCCESS };
             failure
         }
         _ => "usage: checkpoint-files resume|watch <ORDER".to_string().into(),

@@ -1,5 +1,5 @@
 //! Finds the checkpoints that a task reported after the backup from which the cluster was restored
-//! (docs/adr/0068).
+//! (docs/adr/0068). Each report leaves a record next to the checkpoints for this purpose.
 
 use super::{CheckpointFilesInput, Location, Resume, exists};
 use std::fs;
@@ -7,24 +7,28 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::helper::record::{self, Record};
 
 /// The checkpoint to resume from, if the storage has a better one than the cluster knows.
-pub(super) fn newer_checkpoint(order: &CheckpointFilesInput) -> Option<Resume> {
-    let directory = record::directory(order.directory(), &order.attempt.to_string());
-    let known = order.last.clone().filter(exists);
-    let is_better = |record: &Record| known.as_ref().is_none_or(|(_, step)| record.last.1 >= *step);
-    let newer = recorded(order, directory).filter(is_better);
-    let newer = match newer {
-        None if known.is_none() => successor(order, directory),
-        newer => newer,
+pub(super) fn newer_checkpoint(input: &CheckpointFilesInput) -> Option<Resume> {
+    let directory = record::directory(input.directory(), &input.attempt.to_string());
+    let known_checkpoint = input.last.clone().filter(exists);
+    let is_at_least_known = |record: &Record| {
+        let (_, recorded_step) = &record.last;
+        known_checkpoint.as_ref().is_none_or(|(_, known_step)| recorded_step >= known_step)
     };
-    let Record { last, previous } = agree(order, directory, newer?);
+    let local_choice = match recorded(input, directory).filter(is_at_least_known) {
+        None if known_checkpoint.is_none() => successor(input, directory),
+        record => record,
+    };
+    let Record { last, previous } = agree(input, directory, local_choice?);
+    let (path, step) = &last;
     let note = format!(
         "the cluster was restored from a backup; attempt {} resumes from {} (step {})",
-        order.attempt, last.0, last.1
+        input.attempt, path, step
     );
     Some(Resume { from: Some(last), previous, notes: vec![note] })
 }
 
-/// The entries of a directory whose names are a number between a prefix and a suffix.
+/// The entries of a directory whose names are a number between a prefix and a suffix, with their
+/// numbers, in ascending order.
 fn numbered(directory: &Path, prefix: &str, suffix: &str) -> Vec<(u64, PathBuf)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut matches: Vec<(u64, PathBuf)> = entries
@@ -38,14 +42,14 @@ fn numbered(directory: &Path, prefix: &str, suffix: &str) -> Vec<(u64, PathBuf)>
     matches
 }
 
-/// The directories of a task's attempts in published mode, in ascending order.
+/// The attempt numbers and directories of a task in published mode, in ascending order.
 pub(super) fn attempt_directories(task_directory: &Path) -> Vec<(u64, PathBuf)> {
     numbered(task_directory, "attempt-", "")
 }
 
 /// The newest recorded checkpoints that still exist, from the last attempt that has any.
-fn recorded(order: &CheckpointFilesInput, directory: &Path) -> Option<Record> {
-    let records = numbered(directory, &record::prefix(&order.display_task), "");
+fn recorded(input: &CheckpointFilesInput, directory: &Path) -> Option<Record> {
+    let records = numbered(directory, &record::prefix(&input.display_task), "");
     records.iter().rev().find_map(|(_, path)| {
         let Record { last, previous } = Record::read(path)?;
         let mut existing = std::iter::once(last).chain(previous).filter(exists);
@@ -53,42 +57,44 @@ fn recorded(order: &CheckpointFilesInput, directory: &Path) -> Option<Record> {
     })
 }
 
-/// Agents before 0.5.0 write no records. If the known checkpoint is gone, the job has replaced it,
-/// and the later ones have its name with a higher step. The highest may be incomplete, unless it is
-/// the only one: a job deletes a checkpoint only after it has completed the next.
-fn successor(order: &CheckpointFilesInput, directory: &Path) -> Option<Record> {
-    let (uri, step) = order.last.as_ref()?;
+/// Infers the newest checkpoints from file names, since agents before 0.5.0 write no records.
+///
+/// If the checkpoint that the cluster knows is gone, the job has replaced it, and the later ones
+/// have the same name with a higher step. The highest is skipped because it may be incomplete,
+/// unless it is the only one: a job deletes a checkpoint only after it has completed the next.
+fn successor(input: &CheckpointFilesInput, directory: &Path) -> Option<Record> {
+    let (uri, step) = input.last.as_ref()?;
     let path = Path::new(&**uri);
     let (prefix, suffix) = path.file_name()?.to_str()?.rsplit_once(&step.to_string())?;
     let prefix = prefix.trim_end_matches('0');
-    let directories = if order.published {
+    let directories = if input.published {
         attempt_directories(directory).into_iter().map(|(_, path)| path).collect()
     } else {
         vec![path.parent()?.to_path_buf()]
     };
     let entries = directories.iter().flat_map(|parent| numbered(parent, prefix, suffix));
-    let mut later: Vec<(u64, PathBuf)> = entries.filter(|(number, _)| number > step).collect();
-    later.sort_unstable();
-    if later.len() > 1 {
-        later.pop();
+    let mut successors: Vec<(u64, PathBuf)> = entries.filter(|(number, _)| number > step).collect();
+    successors.sort_unstable();
+    if successors.len() > 1 {
+        successors.pop();
     }
-    let location =
+    let to_location =
         |(step, path): (u64, PathBuf)| -> Location { (path.to_string_lossy().into(), step) };
-    let mut newest = later.into_iter().rev().map(location);
-    Some(Record { last: newest.next()?, previous: newest.next() })
+    let mut newest_first = successors.into_iter().rev().map(to_location);
+    Some(Record { last: newest_first.next()?, previous: newest_first.next() })
 }
 
 /// Returns the choice of whichever node of the gang recorded one first. Ranks from before the
 /// restore may still be reporting, so each node could find a different checkpoint.
-fn agree(order: &CheckpointFilesInput, directory: &Path, local_choice: Record) -> Record {
-    if order.nodes.len() < 2 {
+fn agree(input: &CheckpointFilesInput, directory: &Path, local_choice: Record) -> Record {
+    if input.nodes.len() < 2 {
         return local_choice;
     }
-    let path = directory.join(format!(".yard-resume-{}-{}", order.display_task, order.allocation));
-    let writer = format!("{}-{}", order.allocation, order.node_rank);
+    let path = directory.join(format!(".yard-resume-{}-{}", input.display_task, input.allocation));
+    let writer_id = format!("{}-{}", input.allocation, input.node_rank);
     // Linking fails if the file exists, so the first writer wins. Buckets have no hard links, so
     // their nodes keep their own choices.
-    let _ = local_choice.write(&path, &writer, |from, to| fs::hard_link(from, to));
+    let _ = local_choice.write(&path, &writer_id, |source, target| fs::hard_link(source, target));
     Record::read(&path).unwrap_or(local_choice)
 }
 
@@ -98,7 +104,8 @@ mod tests {
     use super::*;
     use tempfile::TempDir;
 
-    /// Task 3 of job 7 in published mode. Its backup knows `attempt-1/step-010`.
+    /// Task 3 of job 7 in published mode, after a restore from a backup that knows
+    /// `attempt-1/step-010`.
     struct Task {
         root: TempDir,
         order: CheckpointFilesInput,
@@ -126,6 +133,7 @@ mod tests {
             self.root.path().join(format!("attempt-{attempt}"))
         }
 
+        /// Writes a checkpoint without reporting it.
         fn save(&self, attempt: u32, step: u64) -> Location {
             fs::create_dir_all(self.directory(attempt)).unwrap();
             let path = self.directory(attempt).join(format!("step-{step:03}"));
@@ -133,21 +141,28 @@ mod tests {
             (path.to_string_lossy().into(), step)
         }
 
+        /// Writes a checkpoint, and records it as a report does.
         fn report(&self, attempt: u32, step: u64) -> Location {
-            let variable = |name: &str| match name {
+            let get_variable = |name: &str| match name {
                 "YARD_ASSIGNMENT" => Some(format!("/var/lib/a-b/{}-0", attempt * 5)),
                 "YARD_ATTEMPT" => Some(attempt.to_string()),
                 "YARD_JOB_ID" => Some("7".into()),
                 _ => Some("3".into()),
             };
-            let saved = self.save(attempt, step);
-            record::add(&self.directory(attempt), saved.clone(), variable).unwrap();
-            saved
+            let location = self.save(attempt, step);
+            record::add(&self.directory(attempt), location.clone(), get_variable).unwrap();
+            location
         }
 
+        /// The steps of the checkpoint to resume from, and of the one before it.
         fn steps(&self) -> [Option<u64>; 2] {
-            let Resume { from, previous, .. } = prepare(&self.order).unwrap();
-            [from, previous].map(|location| location.map(|(_, step)| step))
+            let Resume { from: resume_from, previous, .. } = prepare(&self.order).unwrap();
+            [resume_from, previous].map(|location| location.map(|(_, step)| step))
+        }
+
+        fn resume_step(&self) -> Option<u64> {
+            let [resume_step, _] = self.steps();
+            resume_step
         }
     }
 
@@ -182,8 +197,8 @@ mod tests {
         fs::remove_dir_all(task.directory(1)).unwrap();
         task.save(1, 20);
         task.order.last = None;
-        let Resume { from, notes, .. } = prepare(&task.order).unwrap();
-        assert_eq!(from, None);
+        let Resume { from: resume_from, notes, .. } = prepare(&task.order).unwrap();
+        assert_eq!(resume_from, None);
         assert!(notes[0].contains("restored from a backup") && notes[0].contains("attempt-1"));
         task.order.restored = false;
         assert!(prepare(&task.order).unwrap().notes[0].contains("reported no checkpoint"));
@@ -206,11 +221,11 @@ mod tests {
         let mut task = Task::new();
         task.order.nodes.push("n2".into());
         task.report(1, 20);
-        assert_eq!(task.steps()[0], Some(20));
+        assert_eq!(task.resume_step(), Some(20));
         task.report(1, 30);
         task.order.node_rank = 1;
-        assert_eq!(task.steps()[0], Some(20));
+        assert_eq!(task.resume_step(), Some(20));
         task.order.allocation += 1;
-        assert_eq!(task.steps()[0], Some(30));
+        assert_eq!(task.resume_step(), Some(30));
     }
 }

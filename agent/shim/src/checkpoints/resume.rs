@@ -1,7 +1,7 @@
 //! Chooses the checkpoint that an attempt resumes from, before its ranks start.
 //!
-//! Every node chooses by the same rules. Only the first node changes the directory, so that a
-//! program that searches the directory itself finds the same checkpoint.
+//! Every node chooses by the same rules. The first node also repairs the directory, so that a
+//! program that searches the directory itself finds the same checkpoint. No other node moves files.
 
 use super::layout::{self, Complete, LAST, Scan, name};
 use super::{CheckpointFilesInput, Location, Resume, exists, restore, sharing};
@@ -16,61 +16,67 @@ use yard_common::spec::policy::CheckpointFormat;
 const SET_ASIDE: &str = ".set-aside";
 /// How long a FUSE client may show a file that another node has moved.
 const STALE_LISTING: Duration = Duration::from_secs(15);
+/// How often another node checks whether the first node has moved the files.
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Chooses the checkpoint, and prepares the directory.
-pub(super) fn prepare(order: &CheckpointFilesInput) -> Result<Resume, Failure> {
+pub(super) fn prepare(input: &CheckpointFilesInput) -> Result<Resume, Failure> {
     let mut notes = Vec::new();
-    if order.directory != order.root && !order.published {
-        // In simple mode, a directory that cannot be created is for the job to report.
-        let _ = fs::create_dir_all(order.directory());
-        notes.extend(shared_files_note(order));
+    if input.directory != input.root && !input.published {
+        // Ignore errors: in simple mode, the job itself reports a directory that cannot be created.
+        let _ = fs::create_dir_all(input.directory());
+        notes.extend(shared_files_note(input));
     }
-    let mut resume = match order.format() {
-        Some(format) => from_directory(order, &format)?,
-        None => from_reports(order)?,
+    let mut resume = match input.format() {
+        Some(format) => from_directory(input, &format)?,
+        None => from_reports(input)?,
     };
     resume.notes.splice(0..0, notes);
     resume.notes.truncate(CHECKPOINT_NOTES_MAX);
-    sharing::write_marker(order, &resume.from);
+    sharing::write_marker(input, &resume.from);
     Ok(resume)
 }
 
-/// Warns if the root holds other files: the job may expect all its tasks to share one directory.
-fn shared_files_note(order: &CheckpointFilesInput) -> Option<String> {
-    let entries = fs::read_dir(&order.root).ok().filter(|_| order.node_rank == 0)?;
+/// A warning if `checkpoint.dir` holds files outside the per-task directories: the job may expect
+/// all its tasks to share one directory.
+fn shared_files_note(input: &CheckpointFilesInput) -> Option<String> {
+    let entries = fs::read_dir(&input.root).ok().filter(|_| input.node_rank == 0)?;
     let mut names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
-    let other = names
+    let other_name = names
         .find(|name| !["task-", "search-", "."].iter().any(|prefix| name.starts_with(prefix)))?;
     Some(format!(
-        "this task has its own directory, {}, and does not use {}/{other}; to share one directory \
-         between all tasks, set checkpoint.per_task: false",
-        order.directory, order.root
+        "this task has its own directory, {}, and does not use {}/{other_name}; to share one \
+         directory between all tasks, set checkpoint.per_task: false",
+        input.directory, input.root
     ))
 }
 
 /// Chooses the checkpoint for a job that reports its checkpoints itself.
-fn from_reports(order: &CheckpointFilesInput) -> Result<Resume, Failure> {
-    if let Some(resume) = order.restored.then(|| restore::newer_checkpoint(order)).flatten() {
+fn from_reports(input: &CheckpointFilesInput) -> Result<Resume, Failure> {
+    if input.restored
+        && let Some(resume) = restore::newer_checkpoint(input)
+    {
         return Ok(resume);
     }
-    let previous = order.previous.clone().filter(exists);
-    let Some(last) = order.last.as_ref().filter(|last| !exists(last)) else {
-        let notes = unreported_note(order).into_iter().collect();
-        return Ok(Resume { from: order.last.clone(), previous, notes });
+    let previous = input.previous.clone().filter(exists);
+    let Some(missing_last) = input.last.as_ref().filter(|last| !exists(last)) else {
+        let notes = unreported_note(input).into_iter().collect();
+        return Ok(Resume { from: input.last.clone(), previous, notes });
     };
-    let problem = format!("{} does not exist on node {}", describe(order, last), order.node());
-    let Some((path, step)) = &previous else { return Err(cannot_resume(order, &problem)) };
+    let problem =
+        format!("{} does not exist on node {}", describe(input, missing_last), input.node());
+    let Some((path, step)) = &previous else { return Err(cannot_resume(input, &problem)) };
     let notes = vec![format!("{problem}; resuming from the previous one, {path} (step {step})")];
     Ok(Resume { from: previous, previous: None, notes })
 }
 
-fn describe(order: &CheckpointFilesInput, (path, step): &Location) -> String {
-    let node = order.reported_by.as_ref().map(|node| format!(", saved on node {node}"));
-    format!("the last checkpoint, {path} (step {step}{}),", node.unwrap_or_default())
+fn describe(input: &CheckpointFilesInput, (path, step): &Location) -> String {
+    let node_text = input.reported_by.as_ref().map(|node| format!(", saved on node {node}"));
+    format!("the last checkpoint, {path} (step {step}{}),", node_text.unwrap_or_default())
 }
 
-fn cannot_resume(order: &CheckpointFilesInput, problem: &str) -> Failure {
-    let fix = if order.reported_by.as_deref() == Some(order.node()) {
+fn cannot_resume(input: &CheckpointFilesInput, problem: &str) -> Failure {
+    let fix = if input.reported_by.as_deref() == Some(input.node()) {
         "Restore it from a backup, or submit the job again to start from the beginning"
     } else {
         "Put checkpoint.dir on storage that all nodes share, and submit the job again"
@@ -78,13 +84,14 @@ fn cannot_resume(order: &CheckpointFilesInput, problem: &str) -> Failure {
     Failure { why: format!("cannot resume: {problem}. {fix}"), is_job_fault: true }
 }
 
-/// Earlier attempts may have saved checkpoints that the job did not report.
-fn unreported_note(order: &CheckpointFilesInput) -> Option<String> {
-    if order.last.is_some() || order.attempt < 2 || order.node_rank > 0 {
+/// A warning for a retry without a reported checkpoint, if earlier attempts seem to have saved
+/// checkpoints that the job did not report.
+fn unreported_note(input: &CheckpointFilesInput) -> Option<String> {
+    if input.last.is_some() || input.attempt < 2 || input.node_rank > 0 {
         return None;
     }
-    if !order.published {
-        let scan = layout::scan(&CheckpointFormat::HuggingFace, order.directory()).ok()?;
+    if !input.published {
+        let scan = layout::scan(&CheckpointFormat::HuggingFace, input.directory()).ok()?;
         let (path, defect) = scan.incomplete.first().filter(|_| !scan.complete.is_empty())?;
         return Some(format!(
             "{} is incomplete ({defect}), and the program may fail to load it; set \
@@ -92,25 +99,25 @@ fn unreported_note(order: &CheckpointFilesInput) -> Option<String> {
             path.display()
         ));
     }
-    let mut earlier = restore::attempt_directories(order.directory().parent()?);
-    earlier.retain(|(attempt, _)| *attempt < u64::from(order.attempt));
+    let mut earlier_attempts = restore::attempt_directories(input.directory().parent()?);
+    earlier_attempts.retain(|(attempt, _)| *attempt < u64::from(input.attempt));
     let has_files =
         |path: &Path| fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
-    let (attempt, path) = earlier.into_iter().rfind(|(_, path)| has_files(path))?;
-    if order.restored {
+    let (attempt, path) = earlier_attempts.into_iter().rfind(|(_, path)| has_files(path))?;
+    if input.restored {
         return Some(format!(
             "attempt {} starts from the beginning: the cluster was restored from a backup that \
              has no checkpoint of this task, and no report was recorded next to the files in {}. \
              Attempts that start on an agent before 0.5.0 record none. To use a checkpoint from \
              there, submit a job whose command names it",
-            order.attempt,
+            input.attempt,
             path.display()
         ));
     }
     Some(format!(
         "attempt {} starts from the beginning: attempt {attempt} wrote files to {} but reported no \
          checkpoint. Replace checkpoint.mode with checkpoint.format, or call `yard report`",
-        order.attempt,
+        input.attempt,
         path.display()
     ))
 }
@@ -118,30 +125,33 @@ fn unreported_note(order: &CheckpointFilesInput) -> Option<String> {
 /// Chooses the checkpoint by scanning the directory. Reports are not enough: a node may die between
 /// a save and its report.
 fn from_directory(
-    order: &CheckpointFilesInput,
+    input: &CheckpointFilesInput,
     format: &CheckpointFormat,
 ) -> Result<Resume, Failure> {
-    let scan = layout::scan(format, order.directory());
-    let scan = scan.map_err(|error| format!("cannot list {}: {error}", order.directory))?;
-    if let Some(last) = order.last.as_ref().filter(|_| scan.complete.is_empty()) {
-        let defect = scan.incomplete.iter().find(|(path, _)| path == Path::new(&*last.0));
-        let state =
-            defect.map_or("does not exist".into(), |(_, why)| format!("is corrupt ({why})"));
-        let last = describe(order, last);
-        let node = order.node();
-        let problem = format!("{last} {state} on node {node}, and no other one is complete");
-        return Err(cannot_resume(order, &problem));
+    let scan = layout::scan(format, input.directory());
+    let scan = scan.map_err(|error| format!("cannot list {}: {error}", input.directory))?;
+    if let Some(last) = input.last.as_ref().filter(|_| scan.complete.is_empty()) {
+        let (last_path, _) = last;
+        let incomplete_last =
+            scan.incomplete.iter().find(|(path, _)| path == Path::new(&**last_path));
+        let state = incomplete_last
+            .map_or("does not exist".into(), |(_, defect)| format!("is corrupt ({defect})"));
+        let description = describe(input, last);
+        let node = input.node();
+        let problem = format!("{description} {state} on node {node}, and no other one is complete");
+        return Err(cannot_resume(input, &problem));
     }
     let stale_last = stale_last(format, &scan);
     let mut notes = Vec::new();
-    if order.node_rank == 0 {
-        notes = repair(order, &scan, stale_last.as_deref())?;
-    } else if sharing::is_on_fuse(order.directory()) {
+    if input.node_rank == 0 {
+        notes = repair(input, &scan, stale_last.as_deref())?;
+    } else if sharing::is_on_fuse(input.directory()) {
         await_repair(&scan);
     }
-    let location = |path: &Path, step| (path.to_string_lossy().into(), step);
+    let to_location = |path: &Path, step| (path.to_string_lossy().into(), step);
     let best = scan.complete.first();
-    let from = best.map(|best| location(stale_last.as_deref().unwrap_or(&best.path), best.step));
+    let resume_from =
+        best.map(|best| to_location(stale_last.as_deref().unwrap_or(&best.path), best.step));
     let is_older = |checkpoint: &&Complete| {
         best.is_some_and(|best| checkpoint.step < best.step)
             && stale_last.as_ref() != Some(&checkpoint.path)
@@ -150,20 +160,22 @@ fn from_directory(
         .complete
         .iter()
         .find(is_older)
-        .map(|checkpoint| location(&checkpoint.path, checkpoint.step));
-    if order.node_rank == 0 {
-        notes.splice(0..0, start_note(order, format, from.as_ref()));
+        .map(|checkpoint| to_location(&checkpoint.path, checkpoint.step));
+    if input.node_rank == 0 {
+        notes.splice(0..0, start_note(input, format, resume_from.as_ref()));
     }
-    Ok(Resume { from, previous, notes })
+    Ok(Resume { from: resume_from, previous, notes })
 }
 
+/// The note that tells the user where the attempt starts; `None` for a first attempt that starts
+/// from the beginning.
 fn start_note(
-    order: &CheckpointFilesInput,
+    input: &CheckpointFilesInput,
     format: &CheckpointFormat,
-    from: Option<&Location>,
+    resume_from: Option<&Location>,
 ) -> Option<String> {
-    let CheckpointFilesInput { attempt, directory, .. } = order;
-    let Some((path, step)) = from else {
+    let CheckpointFilesInput { attempt, directory, .. } = input;
+    let Some((path, step)) = resume_from else {
         return (*attempt > 1).then(|| {
             format!(
                 "attempt {attempt} starts from the beginning: {directory} has no complete \
@@ -171,78 +183,83 @@ fn start_note(
             )
         });
     };
-    let remark = match &order.last {
+    let remark = match &input.last {
         _ if *attempt == 1 => {
             "; an earlier job saved it, so use another checkpoint.dir to start from the \
              beginning"
                 .into()
         }
-        Some(last) if last.1 > *step => format!("; {} is not usable", describe(order, last)),
+        Some(last @ (_, last_step)) if last_step > step => {
+            format!("; {} is not usable", describe(input, last))
+        }
         Some(_) | None => String::new(),
     };
     Some(format!("attempt {attempt} resumes from {path} (step {step}){remark}"))
 }
 
-/// The `last.ckpt` next to the best checkpoint, if it is incomplete or older. Scripts load that
-/// name, so it has to become a copy of the best one.
+/// The path of the `last.ckpt` next to the best checkpoint, if that file is incomplete or older.
+/// Scripts load that name, so it has to become a copy of the best checkpoint.
 fn stale_last(format: &CheckpointFormat, scan: &Scan) -> Option<PathBuf> {
     let best = scan.complete.first().filter(|_| *format == CheckpointFormat::Lightning)?;
-    let last = best.path.with_file_name(LAST);
-    let is_incomplete = scan.incomplete.iter().any(|(path, _)| *path == last);
+    let last_ckpt = best.path.with_file_name(LAST);
+    let is_incomplete = scan.incomplete.iter().any(|(path, _)| *path == last_ckpt);
     let is_older = scan
         .complete
         .iter()
-        .any(|checkpoint| checkpoint.path == last && checkpoint.step < best.step);
-    ((is_incomplete || is_older) && best.path.is_file()).then_some(last)
+        .any(|checkpoint| checkpoint.path == last_ckpt && checkpoint.step < best.step);
+    ((is_incomplete || is_older) && best.path.is_file()).then_some(last_ckpt)
 }
 
 /// Sets incomplete checkpoints aside, and restores `last.ckpt`. Returns notes for the user.
 fn repair(
-    order: &CheckpointFilesInput,
+    input: &CheckpointFilesInput,
     scan: &Scan,
     stale_last: Option<&Path>,
 ) -> Result<Vec<String>, String> {
     let mut notes = Vec::new();
-    if let Some((last, best)) = stale_last.zip(scan.complete.first()) {
-        // A link would not do: Lightning overwrites the file in place when $TMPDIR is on another
-        // file system. The copy comes first, so that a crash here leaves a last.ckpt to repair.
-        let copy = last.with_file_name(".last.ckpt.part");
-        let failed = |error| format!("cannot restore {}: {error}", last.display());
-        fs::copy(&best.path, &copy)
-            .and_then(|_| fs::File::open(&copy)?.sync_all())
-            .map_err(failed)?;
-        let moved = set_aside(order, last)?;
-        fs::rename(&copy, last).map_err(failed)?;
+    if let Some((last_ckpt, best)) = stale_last.zip(scan.complete.first()) {
+        // Copy rather than link: Lightning overwrites `last.ckpt` in place when `$TMPDIR` is on
+        // another file system. Copy before moving the old file, so that a crash during the copy
+        // leaves a `last.ckpt` to repair.
+        let temporary_copy = last_ckpt.with_file_name(".last.ckpt.part");
+        let to_message = |error| format!("cannot restore {}: {error}", last_ckpt.display());
+        fs::copy(&best.path, &temporary_copy)
+            .and_then(|_| fs::File::open(&temporary_copy)?.sync_all())
+            .map_err(to_message)?;
+        let set_aside_path = set_aside(input, last_ckpt)?;
+        fs::rename(&temporary_copy, last_ckpt).map_err(to_message)?;
         notes.push(format!(
             "{LAST} was incomplete or outdated, and is now a copy of {}; the old file is {}",
             name(&best.path),
-            moved.display()
+            set_aside_path.display()
         ));
     }
     for (path, defect) in scan.incomplete.iter().filter(|(path, _)| Some(&**path) != stale_last) {
-        let moved = set_aside(order, path)?;
+        let set_aside_path = set_aside(input, path)?;
         let name = name(path);
-        let moved = moved.display();
-        notes.push(format!("{name} is incomplete ({defect}), and was moved to {moved}"));
+        let set_aside_path = set_aside_path.display();
+        notes.push(format!("{name} is incomplete ({defect}), and was moved to {set_aside_path}"));
     }
     Ok(notes)
 }
 
-/// Moves a checkpoint to an unused name in [`SET_ASIDE`], and returns the new path.
-fn set_aside(order: &CheckpointFilesInput, path: &Path) -> Result<PathBuf, String> {
-    let directory = order.directory().join(SET_ASIDE);
-    let name = |number: u32| directory.join(format!("{}.{number}", name(path)));
-    let free = (1..u32::MAX).map(name).find(|path| path.symlink_metadata().is_err());
-    let to = free.unwrap_or_default();
-    let moved = fs::create_dir_all(&directory).and_then(|()| fs::rename(path, &to));
-    let failed = |error| format!("cannot move {} to {}: {error}", path.display(), to.display());
-    moved.map_err(failed).map(|()| to.clone())
+/// Moves a checkpoint to an unused name in [`SET_ASIDE_DIRECTORY`], and returns the new path.
+fn set_aside(input: &CheckpointFilesInput, path: &Path) -> Result<PathBuf, String> {
+    let directory = input.directory().join(SET_ASIDE);
+    let numbered_path = |number: u32| directory.join(format!("{}.{number}", name(path)));
+    let unused_path =
+        (1..u32::MAX).map(numbered_path).find(|path| path.symlink_metadata().is_err());
+    let destination = unused_path.unwrap_or_default();
+    fs::create_dir_all(&directory).and_then(|()| fs::rename(path, &destination)).map_err(
+        |error| format!("cannot move {} to {}: {error}", path.display(), destination.display()),
+    )?;
+    Ok(destination)
 }
 
 /// Waits until this node's cached listing shows that the first node has moved the checkpoints.
 fn await_repair(scan: &Scan) {
     let deadline = Instant::now() + STALE_LISTING;
     while Instant::now() < deadline && scan.incomplete.iter().any(|(path, _)| path.exists()) {
-        std::thread::sleep(Duration::from_millis(250));
+        std::thread::sleep(REPAIR_POLL_INTERVAL);
     }
 }

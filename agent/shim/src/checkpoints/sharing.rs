@@ -14,8 +14,10 @@ use std::time::{Duration, Instant};
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 /// The most nodes that a message names.
 const NAMED_MAX: usize = 4;
+/// How many bytes of a marker are read.
+const MARKER_BYTES_MAX: u64 = 32;
 
-/// A problem that the markers reveal.
+/// A problem that the markers reveal. Each variant holds the names of the affected nodes, as text.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Problem {
     /// These nodes see a different directory at the same path.
@@ -24,72 +26,80 @@ pub(super) enum Problem {
     OtherStep(String),
 }
 
-/// FUSE clients serve remote storage, and cache listings for longer than a check could wait.
+/// Whether a path is on a FUSE file system. FUSE clients serve remote storage, and cache listings
+/// for longer than a check could wait.
 pub(super) fn is_on_fuse(path: &Path) -> bool {
     statfs(path).is_ok_and(|stats| stats.filesystem_type() == FUSE_SUPER_MAGIC)
 }
 
-fn marker(order: &CheckpointFilesInput, attempt: u32, node_rank: usize) -> String {
-    format!(".yard-node-{}-{attempt}-{node_rank}", order.task)
+fn marker(input: &CheckpointFilesInput, attempt: u32, node_rank: usize) -> String {
+    format!(".yard-node-{}-{attempt}-{node_rank}", input.task)
 }
 
-fn content(from: &Option<Location>) -> String {
-    format!("{}\n", from.as_ref().map_or(0, |(_, step)| *step))
+fn content(resume_from: &Option<Location>) -> String {
+    format!("{}\n", resume_from.as_ref().map_or(0, |(_, step)| *step))
 }
 
 /// Writes this node's marker. In simple mode the job creates the directory, so the marker may have
-/// to go into a directory above it. A node that cannot write there counts as not sharing it.
-pub(super) fn write_marker(order: &CheckpointFilesInput, from: &Option<Location>) {
-    let ancestors = Path::new(&order.root).ancestors();
-    let directory = ancestors.filter(|_| order.checks_sharing).find(|path| path.is_dir());
+/// to go into a directory above it. A node that cannot write its marker is reported as not sharing
+/// the directory.
+pub(super) fn write_marker(input: &CheckpointFilesInput, resume_from: &Option<Location>) {
+    if !input.checks_sharing {
+        return;
+    }
+    let directory = Path::new(&input.root).ancestors().find(|path| path.is_dir());
     let Some(directory) = directory.filter(|directory| !is_on_fuse(directory)) else { return };
-    let path = |attempt| directory.join(marker(order, attempt, order.node_rank));
+    let marker_path = |attempt| directory.join(marker(input, attempt, input.node_rank));
     // The previous attempt may have stopped before its marker was checked and removed.
-    let _ = fs::remove_file(path(order.attempt.saturating_sub(1)));
-    let _ = fs::File::create_new(path(order.attempt))
-        .and_then(|mut file| file.write_all(content(from).as_bytes()));
+    let _ = fs::remove_file(marker_path(input.attempt.saturating_sub(1)));
+    let _ = fs::File::create_new(marker_path(input.attempt))
+        .and_then(|mut file| file.write_all(content(resume_from).as_bytes()));
 }
 
 /// Reads a node's marker, and removes it.
-fn take_marker(order: &CheckpointFilesInput, node_rank: usize) -> Option<String> {
-    let name = marker(order, order.attempt, node_rank);
-    let take = |path: PathBuf| -> io::Result<String> {
-        let text = io::read_to_string(super::integrity::open(&path)?.take(32))?;
+fn take_marker(input: &CheckpointFilesInput, node_rank: usize) -> Option<String> {
+    let name = marker(input, input.attempt, node_rank);
+    let read_and_remove = |path: PathBuf| -> io::Result<String> {
+        let text = io::read_to_string(super::integrity::open(&path)?.take(MARKER_BYTES_MAX))?;
         let _ = fs::remove_file(path);
         Ok(text)
     };
-    Path::new(&order.root).ancestors().find_map(|directory| take(directory.join(&name)).ok())
+    Path::new(&input.root)
+        .ancestors()
+        .find_map(|directory| read_and_remove(directory.join(&name)).ok())
 }
 
-/// Checks the markers of all nodes. Runs on the first node.
-pub(super) fn check(order: &CheckpointFilesInput) -> Option<Problem> {
-    // Without a marker of its own, this node cannot expect any.
-    let own_marker = order.checks_sharing.then(|| take_marker(order, 0)).flatten()?;
-    let mut missing: Vec<usize> = (1..order.nodes.len()).collect();
-    let mut differing = vec![];
+/// Checks and removes the markers of all nodes. Runs on the first node.
+pub(super) fn check(input: &CheckpointFilesInput) -> Option<Problem> {
+    // If this node wrote no marker, for example on FUSE, it cannot expect markers from the others.
+    let own_marker = input.checks_sharing.then(|| take_marker(input, 0)).flatten()?;
+    let mut missing_nodes: Vec<usize> = (1..input.nodes.len()).collect();
+    let mut differing_nodes = vec![];
     let deadline = Instant::now() + VISIBLE_WITHIN;
     loop {
-        missing.retain(|node_rank| {
-            let marker_text = take_marker(order, *node_rank);
-            differing.extend(
-                marker_text.as_ref().filter(|text| **text != own_marker).map(|_| *node_rank),
-            );
+        missing_nodes.retain(|node_rank| {
+            let marker_text = take_marker(input, *node_rank);
+            if marker_text.as_ref().is_some_and(|text| *text != own_marker) {
+                differing_nodes.push(*node_rank);
+            }
             marker_text.is_none()
         });
-        if missing.is_empty() || Instant::now() >= deadline {
+        if missing_nodes.is_empty() || Instant::now() >= deadline {
             break;
         }
         std::thread::sleep(VISIBLE_WITHIN / 10);
     }
-    let names = |ranks: &[usize]| {
-        let named: Vec<&str> =
-            ranks.iter().take(NAMED_MAX).map(|node_rank| &*order.nodes[*node_rank]).collect();
-        let suffix = if ranks.len() > NAMED_MAX { " and others" } else { "" };
-        format!("{}{suffix}", named.join(", "))
+    let list_names = |node_ranks: &[usize]| {
+        let node_names: Vec<&str> =
+            node_ranks.iter().take(NAMED_MAX).map(|node_rank| &*input.nodes[*node_rank]).collect();
+        let suffix = if node_ranks.len() > NAMED_MAX { " and others" } else { "" };
+        format!("{}{suffix}", node_names.join(", "))
     };
-    match (missing.is_empty(), differing.is_empty()) {
-        (false, _) => Some(Problem::NotShared(names(&missing))),
-        (true, false) => Some(Problem::OtherStep(names(&differing))),
-        (true, true) => None,
+    if !missing_nodes.is_empty() {
+        Some(Problem::NotShared(list_names(&missing_nodes)))
+    } else if !differing_nodes.is_empty() {
+        Some(Problem::OtherStep(list_names(&differing_nodes)))
+    } else {
+        None
     }
 }

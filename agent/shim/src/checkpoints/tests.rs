@@ -1,10 +1,13 @@
+//! Tests of choosing a checkpoint, of detecting damaged ones, and of the sharing check.
+
 use super::sharing::{self, Problem};
 use super::{CheckpointFilesInput, Resume, integrity, resume};
 use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;
 
-/// What `torch.save` writes for a dictionary of small integers, reduced to the parts that are read.
+/// The archive that `torch.save` writes for a dictionary of small integers, reduced to the parts
+/// that are read.
 fn archive(entries: &[(&str, u8)]) -> Vec<u8> {
     let mut bytes = b"PK\x03\x04archive/data.pkl\x80\x02}(".to_vec();
     for (key, value) in entries {
@@ -30,7 +33,7 @@ impl Fixture {
     fn new(format: Option<&str>) -> Fixture {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().display().to_string();
-        let order = CheckpointFilesInput {
+        let input = CheckpointFilesInput {
             directory: root.clone(),
             root,
             format: format.map(Into::into),
@@ -38,7 +41,7 @@ impl Fixture {
             nodes: vec!["n1".into(), "n2".into()],
             ..CheckpointFilesInput::default()
         };
-        Fixture { directory, order }
+        Fixture { directory, order: input }
     }
 
     fn path_of(&self, name: &str) -> PathBuf {
@@ -63,14 +66,20 @@ impl Fixture {
         resume::prepare(&self.order).unwrap()
     }
 
-    /// Saves as the Trainer does with three ranks. Returns the names of the required files.
+    /// Saves a checkpoint as the Trainer does with three ranks. Returns the names of the required
+    /// files.
     fn save_trainer(&self, step: u64) -> Vec<&'static str> {
         let write = |name, bytes: &[u8]| self.write(&format!("checkpoint-{step}/{name}"), bytes);
         write("training_args.bin", &archive(&[("num_processes", 3)]));
         write("model.safetensors", &safetensors());
         write("trainer_state.json", TRAINER_STATE);
-        let archives = ["optimizer.pt", "scheduler.pt", "rng_state_0.pth", "rng_state_1.pth"];
-        let archives = [&archives[..], &["rng_state_2.pth"]].concat();
+        let archives = vec![
+            "optimizer.pt",
+            "scheduler.pt",
+            "rng_state_0.pth",
+            "rng_state_1.pth",
+            "rng_state_2.pth",
+        ];
         archives.iter().for_each(|name| write(name, &archive(&[])));
         [archives, vec!["model.safetensors", "trainer_state.json"]].concat()
     }
@@ -99,8 +108,9 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
     let fixture = Fixture::new(Some("huggingface"));
     fixture.save_trainer(9);
     let files = fixture.save_trainer(10);
+    // Each file is removed once, and truncated once.
     let cases = files.iter().flat_map(|file| [(file, true), (file, false)]);
-    for (number, (file, is_missing)) in (1..).zip(cases) {
+    for (set_aside_number, (file, is_missing)) in (1..).zip(cases) {
         fixture.save_trainer(100);
         assert_eq!(fixture.resume().from, fixture.location("checkpoint-100", 100));
         let name = format!("checkpoint-100/{file}");
@@ -109,18 +119,21 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
         } else {
             fixture.truncate(&name);
         }
-        let other_node =
+        let second_node_choice =
             resume::prepare(&CheckpointFilesInput { node_rank: 1, ..fixture.order.clone() })
                 .unwrap();
         assert!(fixture.path_of("checkpoint-100").exists(), "only the first node moves it");
-        let Resume { from, previous, notes } = fixture.resume();
-        assert_eq!(from, fixture.location("checkpoint-10", 10), "{name}");
-        assert_eq!((other_node.from, previous), (from, fixture.location("checkpoint-9", 9)));
+        let Resume { from: resume_from, previous, notes } = fixture.resume();
+        assert_eq!(resume_from, fixture.location("checkpoint-10", 10), "{name}");
+        assert_eq!(
+            (second_node_choice.from, previous),
+            (resume_from, fixture.location("checkpoint-9", 9))
+        );
         assert!(notes[1].contains("checkpoint-100 is incomplete"), "{notes:?}");
         assert!(!fixture.path_of("checkpoint-100").exists());
         assert!(
             fixture
-                .path_of(&format!(".set-aside/checkpoint-100.{number}/training_args.bin"))
+                .path_of(&format!(".set-aside/checkpoint-100.{set_aside_number}/training_args.bin"))
                 .exists()
         );
     }
@@ -136,36 +149,37 @@ fn every_shard_of_a_model_is_required_and_optimizer_state_is_optional() {
     fixture.write("checkpoint-5/2.safetensors", &safetensors());
     assert_eq!(fixture.resume().from, fixture.location("checkpoint-5", 5));
     fs::remove_file(fixture.path_of("checkpoint-5/2.safetensors")).unwrap();
-    let Resume { from, notes, .. } = fixture.resume();
-    assert!(from.is_none() && notes[0].contains("starts from the beginning"), "{notes:?}");
+    let Resume { from: resume_from, notes, .. } = fixture.resume();
+    assert!(resume_from.is_none() && notes[0].contains("starts from the beginning"), "{notes:?}");
 }
 
 #[test]
 fn a_truncated_or_outdated_last_ckpt_becomes_a_copy_of_the_newest_checkpoint() {
     let fixture = Fixture::new(Some("lightning"));
-    let last = "logs/version_0/last.ckpt";
-    let epoch = "logs/version_0/epoch=1.ckpt";
+    let last_ckpt = "logs/version_0/last.ckpt";
+    let epoch_ckpt = "logs/version_0/epoch=1.ckpt";
     fixture.write("logs/version_0/weights-only.ckpt", &archive(&[("global_step", 99)]));
-    fixture.save_lightning(epoch, 20);
-    for (number, step) in [(1, 20), (2, 10)] {
-        fixture.save_lightning(last, step);
-        if step == 20 {
-            fixture.truncate(last);
+    fixture.save_lightning(epoch_ckpt, 20);
+    // `last.ckpt` is first truncated, and then intact but older.
+    for (set_aside_number, step, is_truncated) in [(1, 20, true), (2, 10, false)] {
+        fixture.save_lightning(last_ckpt, step);
+        if is_truncated {
+            fixture.truncate(last_ckpt);
         }
-        let old = fs::read(fixture.path_of(last)).unwrap();
-        assert_eq!(fixture.resume().from, fixture.location(last, 20));
+        let old_content = fs::read(fixture.path_of(last_ckpt)).unwrap();
+        assert_eq!(fixture.resume().from, fixture.location(last_ckpt, 20));
         assert_eq!(
-            fs::read(fixture.path_of(last)).unwrap(),
-            fs::read(fixture.path_of(epoch)).unwrap()
+            fs::read(fixture.path_of(last_ckpt)).unwrap(),
+            fs::read(fixture.path_of(epoch_ckpt)).unwrap()
         );
         assert_eq!(
-            fs::read(fixture.path_of(&format!(".set-aside/last.ckpt.{number}"))).unwrap(),
-            old
+            fs::read(fixture.path_of(&format!(".set-aside/last.ckpt.{set_aside_number}"))).unwrap(),
+            old_content
         );
     }
     fixture.save_lightning("logs/version_1/epoch=2.ckpt", 30);
     fixture.truncate("logs/version_1/epoch=2.ckpt");
-    assert_eq!(fixture.resume().from, fixture.location(last, 20));
+    assert_eq!(fixture.resume().from, fixture.location(last_ckpt, 20));
     assert!(fixture.path_of(".set-aside/epoch=2.ckpt.1").exists());
 }
 
@@ -177,29 +191,41 @@ fn a_lost_checkpoint_is_an_error_that_names_its_node_unless_the_previous_one_exi
         fixture.order.previous = fixture.location("s1", 1);
         fixture.order.reported_by = Some("n7".into());
         let failure = resume::prepare(&fixture.order).unwrap_err();
-        let parts = ["saved on node n7", "does not exist on node n1", "all nodes share"];
-        assert!(failure.is_job_fault && parts.iter().all(|part| failure.why.contains(part)));
+        let expected_phrases = ["saved on node n7", "does not exist on node n1", "all nodes share"];
+        assert!(
+            failure.is_job_fault
+                && expected_phrases.iter().all(|phrase| failure.why.contains(phrase))
+        );
         fixture.write("s1", b"weights");
-        let Resume { from, notes, .. } = fixture.resume();
-        assert!(from == fixture.order.previous && notes[0].contains("s2 (step 2"), "{notes:?}");
+        let Resume { from: resume_from, notes, .. } = fixture.resume();
+        assert!(
+            resume_from == fixture.order.previous && notes[0].contains("s2 (step 2"),
+            "{notes:?}"
+        );
     }
 }
 
 #[test]
 fn markers_reveal_an_unshared_directory_or_a_different_step_and_are_removed() {
     let mut fixture = Fixture::new(None);
-    let other = Fixture::new(None);
+    let unshared = Fixture::new(None);
     fixture.order.checks_sharing = true;
-    let check = |root: &str, step| {
+    let check_with_second_node = |root: &str, step| {
         sharing::write_marker(&fixture.order, &fixture.location("s", 1));
-        let second =
+        let second_node_input =
             CheckpointFilesInput { node_rank: 1, root: root.into(), ..fixture.order.clone() };
-        sharing::write_marker(&second, &fixture.location("s", step));
+        sharing::write_marker(&second_node_input, &fixture.location("s", step));
         sharing::check(&fixture.order)
     };
-    assert_eq!(check(&fixture.order.root, 1), None);
-    assert_eq!(check(&fixture.order.root, 2), Some(Problem::OtherStep("n2".into())));
-    assert_eq!(check(&other.order.root, 1), Some(Problem::NotShared("n2".into())));
+    assert_eq!(check_with_second_node(&fixture.order.root, 1), None);
+    assert_eq!(
+        check_with_second_node(&fixture.order.root, 2),
+        Some(Problem::OtherStep("n2".into()))
+    );
+    assert_eq!(
+        check_with_second_node(&unshared.order.root, 1),
+        Some(Problem::NotShared("n2".into()))
+    );
     assert_eq!(fs::read_dir(fixture.path_of("")).unwrap().count(), 0);
 }
 

@@ -21,11 +21,11 @@ pub(super) struct ExportDirectory {
 
 impl ExportDirectory {
     /// Opens a directory, and creates it if necessary.
-    pub(super) fn open(dir: &Path) -> io::Result<ExportDirectory> {
-        std::fs::create_dir_all(dir)?;
+    pub(super) fn open(path: &Path) -> io::Result<ExportDirectory> {
+        std::fs::create_dir_all(path)?;
         let mut options = OpenOptions::new();
         options.read(true).custom_flags(nix::libc::O_DIRECTORY);
-        Ok(ExportDirectory { dir: options.open(dir)?.into() })
+        Ok(ExportDirectory { dir: options.open(path)?.into() })
     }
 
     /// Opens a subdirectory, and creates the missing components of its path.
@@ -34,16 +34,16 @@ impl ExportDirectory {
             return Err(Errno::EINVAL.into());
         }
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let mut current = self.dir.try_clone()?;
+        let mut dir_fd = self.dir.try_clone()?;
         for component in path.split('/') {
-            match mkdirat(&current, component, Mode::S_IRWXU | Mode::S_IRWXG | Mode::S_IRWXO) {
+            match mkdirat(&dir_fd, component, Mode::S_IRWXU | Mode::S_IRWXG | Mode::S_IRWXO) {
                 // The open below rejects an existing entry that is not a directory.
                 Ok(()) | Err(Errno::EEXIST) => {}
                 Err(errno) => return Err(errno.into()),
             }
-            current = openat(&current, component, flags, Mode::empty())?;
+            dir_fd = openat(&dir_fd, component, flags, Mode::empty())?;
         }
-        Ok(current)
+        Ok(dir_fd)
     }
 
     /// Opens a file below the directory for writing, and creates it if necessary.
@@ -75,8 +75,8 @@ mod tests {
     fn directories_are_created_and_reopened_files_keep_their_content() {
         let directory = tempfile::tempdir().unwrap();
         let logs_dir = directory.path().join("new/logs");
-        let opened = ExportDirectory::open(&logs_dir).unwrap();
-        opened.file("8/attempt-1/0.out").unwrap().write_all_at(b"abc", 0).unwrap();
+        let export_directory = ExportDirectory::open(&logs_dir).unwrap();
+        export_directory.file("8/attempt-1/0.out").unwrap().write_all_at(b"abc", 0).unwrap();
         let file = ExportDirectory::open(&logs_dir).unwrap().file("8/attempt-1/0.out").unwrap();
         assert_eq!(file.metadata().unwrap().len(), 3);
         file.write_all_at(b"de", 3).unwrap();
@@ -87,7 +87,7 @@ mod tests {
     fn symlinks_special_files_and_escaping_paths_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let logs_dir = directory.path().join("logs");
-        let opened = ExportDirectory::open(&logs_dir).unwrap();
+        let export_directory = ExportDirectory::open(&logs_dir).unwrap();
         let outside = directory.path().join("outside");
         std::fs::create_dir(&outside).unwrap();
         std::fs::write(outside.join("f"), "kept").unwrap();
@@ -110,7 +110,7 @@ mod tests {
             "0.out",
             "8/",
         ] {
-            assert!(opened.file(path).is_err(), "{path}");
+            assert!(export_directory.file(path).is_err(), "{path}");
         }
         assert_eq!(std::fs::read(outside.join("f")).unwrap(), b"kept");
         assert_eq!(std::fs::read_dir(&outside).unwrap().count(), 1);

@@ -1,5 +1,5 @@
-//! Messages between the agent and the log export process: a length, then CBOR. Every message except
-//! the first, the [`super::Target`], gets one reply.
+//! Messages between the agent and the log export process, also called the writer. Each is a length
+//! followed by CBOR. Every message except the first, the [`super::ExportTarget`], gets one reply.
 
 use minicbor::{Decode, Encode};
 use std::io::{self, Read, Write};
@@ -14,7 +14,7 @@ pub enum ToWriter {
         /// The file's path below the export directory.
         #[n(0)]
         path: String,
-        /// The length that was acknowledged so far. A longer file is truncated to it.
+        /// The length that was acknowledged so far, if known. A longer file is truncated to it.
         #[n(1)]
         len_max: Option<u64>,
     },
@@ -32,7 +32,7 @@ pub enum ToWriter {
         #[cbor(with = "minicbor::bytes")]
         data: Vec<u8>,
     },
-    /// Flushes and closes a complete file, so that it survives a power loss.
+    /// Flushes and closes the complete file at this path, so that it survives a power loss.
     #[n(2)]
     Close(#[n(0)] String),
 }

@@ -1,12 +1,12 @@
 //! Log export: copies a job's logs to `logs.dir`, a directory of the user that is usually on a
 //! shared file system.
 //!
-//! Ranks write to local files, and are unaffected. A small process that runs as the job's user
-//! writes the data that the agent sends it. So a slow, full or unavailable share blocks only that
-//! process, and root follows no path that a job controls.
+//! Ranks write to local files, and are unaffected by the export. A small process that runs as the
+//! job's user receives the data from the agent, and writes it. So a slow, full or unavailable share
+//! blocks only that process, and root follows no path that a job controls.
 //!
-//! `yard deliver DIR SUBDIR NODE` creates the attempt's subdirectory before the first task, as the
-//! user that the shim starts it as. `yard deliver` without arguments is the writing process; its
+//! The shim runs `yard deliver DIR SUBDIR NODE` as the job's user, to create the attempt's
+//! subdirectory before the first task. `yard deliver` without arguments is the writing process; its
 //! first message names the user.
 
 mod directory;
@@ -30,7 +30,7 @@ const MARKER_FILE: &str = "delivery";
 /// The directory to which logs are exported, and the user who writes them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Target {
-    /// An absolute directory.
+    /// The absolute path of the directory.
     #[n(0)]
     pub dir: String,
     /// The user, group and supplementary groups; `None` if the agent already runs as that user.
@@ -44,8 +44,8 @@ pub struct Target {
 impl Target {
     /// The target directory, with the identity and umask that files are written with.
     pub fn new(dir: String, identity: Option<&Identity>, umask: u32) -> Target {
-        let who = identity.map(|identity| (identity.uid, identity.gid, identity.groups.clone()));
-        Target { dir, identity: who, umask }
+        let ids = identity.map(|identity| (identity.uid, identity.gid, identity.groups.clone()));
+        Target { dir, identity: ids, umask }
     }
 }
 
@@ -68,8 +68,8 @@ pub struct LogExport {
 
 impl LogExport {
     /// Saves this export in the attempt's log directory, unless one is saved there already.
-    pub fn save(&self, attempt: &Path) -> io::Result<()> {
-        let path = attempt.join(MARKER_FILE);
+    pub fn save(&self, attempt_log_dir: &Path) -> io::Result<()> {
+        let path = attempt_log_dir.join(MARKER_FILE);
         if path.exists() {
             return Ok(());
         }
@@ -77,39 +77,42 @@ impl LogExport {
     }
 
     /// Loads the export saved in an attempt's log directory; `None` if no export is pending.
-    pub fn load(attempt: &Path) -> Option<LogExport> {
-        let bytes = files::read(&attempt.join(MARKER_FILE), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
+    pub fn load(attempt_log_dir: &Path) -> Option<LogExport> {
+        let bytes =
+            files::read(&attempt_log_dir.join(MARKER_FILE), LOG_EXPORT_NOTE_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()
     }
 
     /// Marks the attempt's export as finished, by removing the saved file.
-    pub fn mark_finished(attempt: &Path) -> io::Result<()> {
-        match fs::remove_file(attempt.join(MARKER_FILE)) {
+    pub fn mark_finished(attempt_log_dir: &Path) -> io::Result<()> {
+        match fs::remove_file(attempt_log_dir.join(MARKER_FILE)) {
             // The attempt's logs were deleted in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
         }
     }
 
-    /// The path of a stream below the target. Rank numbers are unique in the gang; the other
-    /// writers exist on every node, so their paths include the node's name.
+    /// The path of a log file, relative to the target directory. Rank numbers are unique in the
+    /// gang. The launcher and the prepare steps write logs on every node, so their paths include
+    /// the node's name.
     pub fn path(&self, writer: Writer, kind: Kind) -> String {
         let LogExport { subdirectory, node, .. } = self;
-        let kind = match kind {
+        let extension = match kind {
             Kind::Out => "out",
             Kind::Err => "err",
         };
         match writer {
-            Writer::Rank(rank) => format!("{subdirectory}/{rank}.{kind}"),
-            Writer::Launcher => format!("{subdirectory}/launcher-{node}.{kind}"),
-            Writer::Prepare => format!("{subdirectory}/prepare-{node}.{kind}"),
+            Writer::Rank(rank) => format!("{subdirectory}/{rank}.{extension}"),
+            Writer::Launcher => format!("{subdirectory}/launcher-{node}.{extension}"),
+            Writer::Prepare => format!("{subdirectory}/prepare-{node}.{extension}"),
         }
     }
 }
 
 /// Whether a path is relative, within the length limit, and cannot escape its base directory.
 fn is_below(path: &str) -> bool {
-    let is_plain = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
+    let is_plain =
+        |component: &str| !matches!(component, "" | "." | "..") && !component.contains('\0');
     path.len() <= FILE_PATH_BYTES_MAX && path.split('/').all(is_plain)
 }
 

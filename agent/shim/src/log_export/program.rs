@@ -1,9 +1,9 @@
 //! `yard deliver`: the process that writes exported logs, and the one that creates their directory.
 //!
 //! **Invariant:** acknowledged bytes are on the share, not only in this node's page cache. A share
-//! may accept writes and fail them later, even some but not the following ones. So every write is
-//! flushed: a file's size never includes missing data, and a hung share holds at most one chunk per
-//! directory in the memory that the ranks need.
+//! may accept writes and fail them later, and may lose one write but store the next. So every write
+//! is flushed. A file's size then never includes missing data, and a hung share pins at most one
+//! chunk per export directory in the node's memory, which the ranks need.
 
 use super::Target;
 use super::directory::ExportDirectory;
@@ -20,6 +20,9 @@ use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_sys::{Identity, become_user};
 
+/// The exit code for wrong arguments, `EX_USAGE` of `sysexits.h`.
+const EXIT_USAGE: u8 = 64;
+
 /// Runs the program with the arguments after the subcommand's name.
 #[must_use]
 pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
@@ -29,7 +32,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
         [dir, subdirectory, node] => create_subdirectory(dir, subdirectory, node),
         _ => {
             eprintln!("usage: deliver [DIR SUBDIR NODE]");
-            ExitCode::from(64)
+            ExitCode::from(EXIT_USAGE)
         }
     }
 }
@@ -37,9 +40,9 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
 /// Creates the attempt's subdirectory, and prints any error. A transient error does not fail the
 /// attempt: the logs stay on the node in the meantime.
 fn create_subdirectory(dir: &str, subdirectory: &str, node: &str) -> ExitCode {
-    let created = ExportDirectory::open(Path::new(dir))
+    let result = ExportDirectory::open(Path::new(dir))
         .and_then(|directory| directory.subdirectory(subdirectory).map(drop));
-    let Err(error) = created else { return ExitCode::SUCCESS };
+    let Err(error) = result else { return ExitCode::SUCCESS };
     let errno = Errno::from_raw(error.raw_os_error().unwrap_or(0));
     let is_transient = matches!(errno, Errno::ENOSPC | Errno::EDQUOT | Errno::EROFS);
     eprintln!("logs.dir: cannot create {dir}/{subdirectory} on node {node}: {}", errno.desc());
@@ -66,42 +69,49 @@ fn run_writer() -> ExitCode {
 fn serve() -> io::Result<()> {
     let mut input = io::stdin().lock();
     let mut output = io::stdout().lock();
-    let agent = getppid();
+    let agent_pid = getppid();
     let Some(target) = read_frame::<Target>(&mut input)? else { return Ok(()) };
     if let Some((uid, gid, groups)) = target.identity {
         become_user(&Identity { uid, gid, groups })?;
     }
     umask(Mode::from_bits_truncate(target.umask));
     let mut files = ExportFiles {
-        agent,
+        agent: agent_pid,
         dir: target.dir,
         directory: None,
         open: BTreeMap::new(),
         use_count: 0,
     };
-    while let Some(message) = read_frame::<ToWriter>(&mut input)? {
-        let answer = files.handle(&message).unwrap_or_else(|error| {
-            // The open directory may belong to a share that has been unmounted.
+    while let Some(request) = read_frame::<ToWriter>(&mut input)? {
+        let reply = files.handle(&request).unwrap_or_else(|error| {
+            // Reopen the directory for the next request: its share may have been unmounted.
             files.directory = None;
             FromWriter::Failed(error.raw_os_error().unwrap_or(nix::libc::EIO))
         });
-        write_frame(&mut output, &answer)?;
+        write_frame(&mut output, &reply)?;
     }
     Ok(())
 }
 
-/// Fails if the agent that started this process has exited. A new agent may then have continued the
-/// export while this process was blocked. Both would write the same bytes, but this process must
-/// not truncate the other's data.
-fn ensure_parent_is(agent: Pid) -> io::Result<()> {
-    if getppid() == agent { Ok(()) } else { Err(Errno::ESRCH.into()) }
+/// Fails if the agent that started this process has exited. A new agent may have continued the
+/// export while this process was blocked. Both writers would write the same bytes, but this process
+/// must not truncate the other's data.
+fn ensure_parent_is(agent_pid: Pid) -> io::Result<()> {
+    if getppid() == agent_pid { Ok(()) } else { Err(Errno::ESRCH.into()) }
 }
 
 /// Truncates a file to `len` and flushes it, unless the agent has exited.
-fn truncate_file(file: &File, len: u64, agent: Pid) -> io::Result<()> {
-    ensure_parent_is(agent)?;
+fn truncate_file(file: &File, len: u64, agent_pid: Pid) -> io::Result<()> {
+    ensure_parent_is(agent_pid)?;
     file.set_len(len)?;
     file.sync_all()
+}
+
+/// A file that is kept open.
+struct OpenFile {
+    file: File,
+    /// The value of `ExportFiles::use_count` at the file's last use.
+    last_use: u64,
 }
 
 /// The files being written. The most recently used ones stay open.
@@ -109,42 +119,44 @@ struct ExportFiles {
     /// The agent that started this process.
     agent: Pid,
     dir: String,
+    /// The open directory; `None` until it is first needed, and after an error.
     directory: Option<ExportDirectory>,
-    /// Open files by path, each with the value of `use_count` at its last use.
-    open: BTreeMap<String, (u64, File)>,
+    /// Open files by path.
+    open: BTreeMap<String, OpenFile>,
+    /// Counts the accesses to files, as a clock for finding the least recently used one.
     use_count: u64,
 }
 
 impl ExportFiles {
-    fn handle(&mut self, message: &ToWriter) -> io::Result<FromWriter> {
-        match message {
+    fn handle(&mut self, request: &ToWriter) -> io::Result<FromWriter> {
+        match request {
             ToWriter::Open { path, len_max } => {
                 self.open.remove(path);
-                let agent = self.agent;
+                let agent_pid = self.agent;
                 let file = self.file(path)?;
                 let len = file.metadata()?.len();
                 let len_max = len_max.unwrap_or(len);
                 if len > len_max {
-                    truncate_file(file, len_max, agent)?;
+                    truncate_file(file, len_max, agent_pid)?;
                 }
                 Ok(FromWriter::Size(len.min(len_max)))
             }
             ToWriter::Write { path, offset, data } => {
-                let agent = self.agent;
+                let agent_pid = self.agent;
                 let file = self.file(path)?;
-                ensure_parent_is(agent)?;
-                let written = file.write_all_at(data, *offset).and_then(|()| file.sync_data());
-                if let Err(error) = written {
-                    // A later part of the data may be stored without an earlier one. If this
-                    // truncation fails, the next `Open` repeats it.
-                    let _ = truncate_file(file, *offset, agent);
+                ensure_parent_is(agent_pid)?;
+                let write_result = file.write_all_at(data, *offset).and_then(|()| file.sync_data());
+                if let Err(error) = write_result {
+                    // Remove the partial write, of which a later part may be stored without an
+                    // earlier one. If this truncation fails, the next `Open` repeats it.
+                    let _ = truncate_file(file, *offset, agent_pid);
                     return Err(error);
                 }
                 Ok(FromWriter::Done)
             }
             ToWriter::Close(path) => {
                 let file = match self.open.remove(path) {
-                    Some((_, file)) => file,
+                    Some(OpenFile { file, .. }) => file,
                     None => self.directory()?.file(path)?,
                 };
                 file.sync_all()?;
@@ -164,18 +176,17 @@ impl ExportFiles {
         self.use_count += 1;
         if !self.open.contains_key(path) {
             let file = self.directory()?.file(path)?;
-            self.open.insert(path.to_string(), (0, file));
+            self.open.insert(path.to_string(), OpenFile { file, last_use: 0 });
         }
-        let use_count = self.use_count;
-        if let Some((last_use, _)) = self.open.get_mut(path) {
-            *last_use = use_count;
+        if let Some(open_file) = self.open.get_mut(path) {
+            open_file.last_use = self.use_count;
         }
         while self.open.len() > LOG_EXPORT_FILES_MAX {
-            let oldest = self.open.iter().min_by_key(|(_, (last_use, _))| *last_use);
-            let Some(oldest) = oldest.map(|(path, _)| path.clone()) else { break };
-            self.open.remove(&oldest);
+            let oldest = self.open.iter().min_by_key(|(_, open_file)| open_file.last_use);
+            let Some(oldest_path) = oldest.map(|(path, _)| path.clone()) else { break };
+            self.open.remove(&oldest_path);
         }
-        let file = self.open.get(path).map(|(_, file)| file);
+        let file = self.open.get(path).map(|open_file| &open_file.file);
         file.ok_or_else(|| Errno::ENOENT.into())
     }
 }
@@ -184,9 +195,9 @@ impl ExportFiles {
 mod tests {
     use super::*;
 
-    fn files(dir: &Path, agent: Pid) -> ExportFiles {
+    fn files(dir: &Path, agent_pid: Pid) -> ExportFiles {
         let dir = dir.display().to_string();
-        ExportFiles { agent, dir, directory: None, open: BTreeMap::new(), use_count: 0 }
+        ExportFiles { agent: agent_pid, dir, directory: None, open: BTreeMap::new(), use_count: 0 }
     }
 
     fn write(offset: u64, data: &[u8]) -> ToWriter {
@@ -203,7 +214,7 @@ mod tests {
         let mut files = files(directory.path(), getppid());
         assert_eq!(files.handle(&open(None)).unwrap(), FromWriter::Size(0));
         assert_eq!(files.handle(&write(0, b"abc")).unwrap(), FromWriter::Done);
-        // A write of which the share stored the end, but not the beginning.
+        // Simulate a write of which the share stored the end, but not the beginning.
         let path = directory.path().join("8/0.out");
         std::fs::write(&path, b"abc\0\0\0gh").unwrap();
         assert_eq!(files.handle(&open(Some(3))).unwrap(), FromWriter::Size(3));
@@ -219,9 +230,9 @@ mod tests {
         let mut files = files(directory.path(), getppid());
         files.handle(&write(0, b"abcdef")).unwrap();
         files.agent = nix::unistd::getpid();
-        for message in [write(2, b"xx"), open(Some(2))] {
-            let error = files.handle(&message).unwrap_err();
-            assert_eq!(error.raw_os_error(), Some(nix::libc::ESRCH), "{message:?}");
+        for request in [write(2, b"xx"), open(Some(2))] {
+            let error = files.handle(&request).unwrap_err();
+            assert_eq!(error.raw_os_error(), Some(nix::libc::ESRCH), "{request:?}");
         }
         assert_eq!(std::fs::read(directory.path().join("8/0.out")).unwrap(), b"abcdef");
     }
