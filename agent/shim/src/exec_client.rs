@@ -17,7 +17,7 @@ use yard_common::limits::SHIM_MESSAGE_BYTES_MAX;
 /// Why a request to a shim failed.
 #[derive(Debug, Error)]
 pub enum ExecError {
-    /// No shim listens.
+    /// No shim listens on the socket.
     #[error("the job's ranks are not running on this node, or were started by an earlier release")]
     NoShim,
     /// The connection failed.
@@ -30,27 +30,30 @@ pub enum ExecError {
 
 /// A connection to the exec socket of a shim.
 #[derive(Debug)]
-pub struct ExecClient(tokio::net::UnixStream);
+pub struct ExecClient {
+    stream: tokio::net::UnixStream,
+}
 
-/// Sends a request and its file descriptors to the shim whose directory is `home`. Returns the
+/// Sends a request and its file descriptors to the shim whose directory is `shim_dir`. Returns the
 /// connection without waiting for the reply.
 pub fn send_request(
-    home: &Path,
+    shim_dir: &Path,
     request: &ExecRequest,
-    files: &[OwnedFd],
+    descriptors: &[OwnedFd],
 ) -> Result<UnixStream, ExecError> {
     let classify_error = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ExecError::NoShim,
         _ => ExecError::Io(error),
     };
-    let directory = File::open(home).map_err(classify_error)?;
+    let directory = File::open(shim_dir).map_err(classify_error)?;
     let mut stream =
         UnixStream::connect(short_path(&directory, EXEC_SOCKET)).map_err(classify_error)?;
-    let raw_fds: Vec<_> = files.iter().map(AsRawFd::as_raw_fd).collect();
-    let rights = [ControlMessage::ScmRights(&raw_fds)];
-    let rights = if raw_fds.is_empty() { &[][..] } else { &rights[..] };
-    let parts = [IoSlice::new(&[0])];
-    sendmsg::<()>(stream.as_raw_fd(), &parts, rights, MsgFlags::MSG_NOSIGNAL, None)
+    let raw_fds: Vec<_> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
+    let control_messages = [ControlMessage::ScmRights(&raw_fds)];
+    let control_messages = if raw_fds.is_empty() { &[][..] } else { &control_messages[..] };
+    // Descriptors must accompany at least one byte, which precedes the request.
+    let payload = [IoSlice::new(&[0])];
+    sendmsg::<()>(stream.as_raw_fd(), &payload, control_messages, MsgFlags::MSG_NOSIGNAL, None)
         .map_err(io::Error::from)?;
     stream.write_all(&frame(request))?;
     stream.set_nonblocking(true)?;
@@ -60,17 +63,17 @@ pub fn send_request(
 impl ExecClient {
     /// Wraps a connection that [`send_request`] returned.
     pub fn new(stream: UnixStream) -> Result<ExecClient, ExecError> {
-        Ok(ExecClient(tokio::net::UnixStream::from_std(stream)?))
+        Ok(ExecClient { stream: tokio::net::UnixStream::from_std(stream)? })
     }
 
     /// Receives the shim's next reply.
     pub async fn receive(&mut self) -> Result<ExecReply, ExecError> {
-        let len = self.0.read_u32_le().await? as usize;
+        let len = self.stream.read_u32_le().await? as usize;
         if len > SHIM_MESSAGE_BYTES_MAX {
             return Err(ExecError::InvalidReply);
         }
         let mut body = vec![0; len];
-        self.0.read_exact(&mut body).await?;
+        self.stream.read_exact(&mut body).await?;
         minicbor::decode(&body).map_err(|_| ExecError::InvalidReply)
     }
 }

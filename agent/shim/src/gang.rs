@@ -18,7 +18,7 @@ pub struct LocalGang {
 }
 
 impl LocalGang {
-    /// The gang of an allocation; agents that share the directory share the gang.
+    /// The sockets of an allocation's gang. All agents of the gang must use the same `directory`.
     #[must_use]
     pub fn new(directory: PathBuf, allocation: AllocationId) -> LocalGang {
         LocalGang { directory, allocation }
@@ -36,7 +36,7 @@ impl LocalGang {
     /// Connects to the shim of another node.
     ///
     /// # Errors
-    /// If that shim does not listen.
+    /// If that shim is not listening.
     pub fn dial(&self, node_rank: u32) -> io::Result<UnixStream> {
         UnixStream::connect(short_path(&self.open_directory()?, &self.socket_name(node_rank)))
     }
@@ -69,11 +69,12 @@ mod tests {
     #[test]
     fn nodes_of_a_gang_reach_each_other() {
         let directory = tempfile::tempdir().unwrap();
-        let deep = directory.path().join("x".repeat(120)).join("gang");
-        let gang = LocalGang::new(deep.clone(), AllocationId(7));
+        // The path is too long for a socket address.
+        let long_path = directory.path().join("x".repeat(120)).join("gang");
+        let gang = LocalGang::new(long_path.clone(), AllocationId(7));
         let listener = gang.listen(1).unwrap();
         assert!(gang.dial(0).is_err());
-        assert!(LocalGang::new(deep, AllocationId(8)).dial(1).is_err());
+        assert!(LocalGang::new(long_path, AllocationId(8)).dial(1).is_err());
         gang.dial(1).unwrap().write_all(b"hello").unwrap();
         let (mut stream, _) = listener.accept().unwrap();
         let mut text = String::new();

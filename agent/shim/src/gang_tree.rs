@@ -3,7 +3,7 @@
 /// The maximum number of children per node.
 pub(crate) const FAN_OUT: u32 = 32;
 
-/// The parent of a node rank in the tree; `None` for the root, node 0.
-pub fn parent(node: u32) -> Option<u32> {
-    Some(node.checked_sub(1)? / FAN_OUT)
+/// The node rank of a node's parent in the tree; `None` for the root, node 0.
+pub fn parent(node_rank: u32) -> Option<u32> {
+    Some(node_rank.checked_sub(1)? / FAN_OUT)
 }

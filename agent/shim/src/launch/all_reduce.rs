@@ -1,4 +1,5 @@
-//! The preflight all-reduce across all nodes. It uses the PyTorch of the job's own `python3`.
+//! The all-reduce across all nodes that is part of a job's `preflight` check. It uses the PyTorch
+//! of the job's own `python3`.
 
 use super::sandbox::Sandbox;
 use super::task::{Process, process};
@@ -6,8 +7,8 @@ use yard_agent_base::prepare_error::PrepareError;
 
 /// The Python program that runs on each node.
 const PROGRAM: &str = include_str!("../prepare/all_reduce.py");
-/// Exits with 0 if PyTorch is installed, without the seconds that its import takes. A directory
-/// that is merely called `torch` has no loadable origin.
+/// A Python program that exits with 0 if PyTorch is installed. It does not import PyTorch, which
+/// takes seconds. `has_location` rules out a directory that is merely called `torch`.
 const PROBE: &str = "import importlib.util as u, sys; s = u.find_spec('torch'); \
                      sys.exit(0 if s and s.has_location else 1)";
 /// The most nodes that a message names.
@@ -23,12 +24,13 @@ impl Sandbox {
         self.has_preflight().then(|| self.python(&["-c", PROBE])).transpose()
     }
 
-    /// Why there is no all-reduce, for the log of the first node.
+    /// A note for the first node's log that names the nodes without PyTorch; `None` on other nodes,
+    /// without a preflight, or if the all-reduce runs.
     pub(crate) fn why_no_all_reduce(&self) -> Option<String> {
         let assignment = &self.orders.assignment;
-        let lacking =
+        let nodes_without_torch =
             assignment.nodes.iter().zip(&self.offers).filter(|(_, offer)| !offer.all_reduce);
-        let names: Vec<&str> = lacking.map(|(node, _)| node.name.as_str()).collect();
+        let names: Vec<&str> = nodes_without_torch.map(|(node, _)| node.name.as_str()).collect();
         let suffix = if names.len() > NAMED_MAX { " and others" } else { "" };
         (self.has_preflight() && assignment.node_rank == 0 && !names.is_empty()).then(|| {
             format!(
@@ -44,20 +46,29 @@ impl Sandbox {
         let nodes = &self.orders.assignment.nodes;
         let all_have_torch =
             self.offers.len() > 1 && self.offers.iter().all(|offer| offer.all_reduce);
-        // The network check has finished with this port.
+        // Reuse the first node's preflight port, with which the network check has finished.
         let port = self.offers.first().and_then(|offer| offer.ports.first());
-        let (Some(port), Some(first), true) = (port, nodes.first(), all_have_torch) else {
+        let (Some(port), Some(first_node)) = (port, nodes.first()) else { return Ok(None) };
+        if !all_have_torch {
             return Ok(None);
-        };
-        let rank = self.orders.assignment.node_rank.to_string();
-        let count = nodes.len().to_string();
-        self.python(&["-c", PROGRAM, &rank, &count, &first.address, &port.to_string()]).map(Some)
+        }
+        let node_rank = self.orders.assignment.node_rank.to_string();
+        let node_count = nodes.len().to_string();
+        self.python(&[
+            "-c",
+            PROGRAM,
+            &node_rank,
+            &node_count,
+            &first_node.address,
+            &port.to_string(),
+        ])
+        .map(Some)
     }
 
     fn python(&self, arguments: &[&str]) -> Result<Process, PrepareError> {
         let argv: Vec<String> =
             ["python3"].iter().chain(arguments).map(|argument| (*argument).into()).collect();
-        let task = self.before_first_task()?;
-        process(None, &argv, &self.environment(&task, None), task.files.streams("prepare"))
+        let context = self.before_first_task()?;
+        process(None, &argv, &self.environment(&context, None), context.files.streams("prepare"))
     }
 }

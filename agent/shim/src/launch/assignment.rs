@@ -36,7 +36,7 @@ pub struct Assignment {
     /// The number of tasks in the job.
     #[n(7)]
     pub task_count: u32,
-    /// The job's node group that this node belongs to.
+    /// The index of the job's node group that this node belongs to.
     #[n(8)]
     pub group: u8,
     /// The group's name.
@@ -45,10 +45,10 @@ pub struct Assignment {
     /// Position of this node in `nodes`.
     #[n(10)]
     pub node_rank: u32,
-    /// Every node of the gang in the order of its ranks.
+    /// Every node of the gang, in the order of their ranks.
     #[n(11)]
     pub nodes: Vec<GangNode>,
-    /// GPUs that are granted here, in the order of the node's inventory.
+    /// The GPUs that are granted on this node, in the order of the node's inventory.
     #[n(12)]
     pub gpus: Vec<GrantedGpu>,
     /// The resources that are granted on this node.
@@ -60,36 +60,39 @@ pub struct Assignment {
     /// Always empty. Older agents require the field.
     #[n(15)]
     pub inherited: Vec<(String, String)>,
-    /// Always empty: see [`LaunchSpec::code`].
+    /// Always `None`: the job's code is described by [`LaunchSpec::code`].
     #[n(16)]
     pub code_dir: Option<String>,
     /// The directory from which the job was submitted.
     #[n(17)]
     pub submit_dir: Option<String>,
-    /// How the task's last attempt ended.
+    /// How the task's previous attempt ended.
     #[n(18)]
     pub last_cause: Option<ExitCause>,
-    /// Tasks of the chain whose user-visible index differs from their position within the job.
+    /// The user-visible indexes of those tasks of the chain whose index differs from their position
+    /// within the job.
     #[n(19)]
     #[cbor(default)]
     pub display_indexes: Vec<TaskIndexRun>,
     /// The attempt's time limit, from the job or its queue; `None` if unlimited.
     #[n(20)]
     pub time_limit_ms: Option<u64>,
-    /// The share of each granted GPU, in ten-thousandths.
+    /// The share of each granted GPU, in parts per 10,000.
     #[n(21)]
     #[cbor(default)]
     pub gpu_parts: u16,
-    /// The cluster's feature level. Until it rises, the agent may be rolled back, and the older
-    /// agent must be able to read the exit cause.
+    /// The cluster's feature level. Until it rises, the agent may be rolled back, so the shim
+    /// records only exit causes that an agent of this level can read.
     #[n(22)]
     #[cbor(default)]
     pub level: FeatureLevel,
-    /// The launch spec; `None` from an older coordinator, which sends only [`Assignment::spec`].
+    /// The launch spec; `None` from an older coordinator, which sends only
+    /// [`Assignment::job_file_json`].
     #[n(23)]
     #[cbor(default)]
     pub launch: Option<LaunchSpec>,
-    /// The pool's network restrictions, and the gang's IP addresses, which are exempt.
+    /// The pool's restrictions on outgoing connections, and the gang's IP addresses, which are
+    /// exempt.
     #[n(24)]
     pub egress: Option<(Policy, Vec<String>)>,
 }
@@ -97,7 +100,7 @@ pub struct Assignment {
 /// One node of a gang.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GangNode {
-    /// The job's node group that it belongs to.
+    /// The index of the job's node group that the node belongs to.
     #[n(0)]
     pub group: u8,
     /// The node's name.
@@ -129,7 +132,7 @@ pub struct TaskParams {
     /// The task.
     #[n(0)]
     pub task: TaskIndex,
-    /// Name and value.
+    /// The name and the value of each parameter.
     #[n(1)]
     pub params: Vec<(String, String)>,
 }
@@ -137,7 +140,7 @@ pub struct TaskParams {
 /// A run of tasks with consecutive indexes, in an array whose indexes have gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskIndexRun {
-    /// Their positions within the job.
+    /// The tasks' positions within the job.
     #[n(0)]
     pub tasks: TaskRange,
     /// The user-visible index of the first task.
@@ -146,29 +149,32 @@ pub struct TaskIndexRun {
 }
 
 impl Assignment {
-    /// The user-visible index of a task: `array: 5,10` has the tasks 5 and 10, at positions 0 and
-    /// 1.
+    /// The user-visible index of the task at a position: `array: 5,10` has the tasks 5 and 10, at
+    /// positions 0 and 1.
     #[must_use]
-    pub fn display_index(&self, task: TaskIndex) -> TaskIndex {
-        let shown = self.display_indexes.iter().find(|shown| shown.tasks.contains(task));
-        shown.map_or(task, |shown| shown.first.saturating_add(task - shown.tasks.first))
+    pub fn display_index(&self, position: TaskIndex) -> TaskIndex {
+        let index_run =
+            self.display_indexes.iter().find(|index_run| index_run.tasks.contains(position));
+        index_run.map_or(position, |index_run| {
+            index_run.first.saturating_add(position - index_run.tasks.first)
+        })
     }
 
-    /// This node.
+    /// This node's entry in `nodes`; `None` if it is missing, or belongs to another group.
     #[must_use]
     pub fn node(&self) -> Option<&GangNode> {
         self.nodes.get(self.node_rank as usize).filter(|node| node.group == self.group)
     }
 
-    /// Whether this shim communicates with the shims of the other nodes. `is_local` means that all
-    /// nodes run on this machine.
-    pub fn needs_gang_link(&self, is_local: bool) -> bool {
+    /// Whether this shim communicates with the shims of the other nodes. `is_single_host` means
+    /// that all nodes run on this host, as in `yard dev`.
+    pub fn needs_gang_link(&self, is_single_host: bool) -> bool {
         let needs_link = |launch: LaunchSpec| match launch.starts {
             Starts::Program(_) => true,
-            // The first rank may have its own way to reach the other nodes, so the job also runs if
-            // the agents cannot be linked.
+            // The first rank may have its own way to reach the other nodes. So the link is optional
+            // here, and is skipped if some agent does not listen.
             Starts::FirstRank => {
-                launch.preflight || is_local || self.nodes.iter().all(|node| node.port > 0)
+                launch.preflight || is_single_host || self.nodes.iter().all(|node| node.port > 0)
             }
             Starts::Ranks => launch.preflight,
         };
@@ -177,33 +183,32 @@ impl Assignment {
 
     /// A node that other nodes must connect to, but whose agent does not listen.
     pub(super) fn unreachable_node(&self) -> Option<&GangNode> {
-        let last = (self.nodes.len() as u32).checked_sub(1)?;
+        let last_node_rank = (self.nodes.len() as u32).checked_sub(1)?;
         // In the gang's tree, the nodes up to the last node's parent have children.
-        let last_parent = parent(last).filter(|_| self.needs_gang_link(false))?;
+        let is_single_host = false;
+        let last_parent =
+            parent(last_node_rank).filter(|_| self.needs_gang_link(is_single_host))?;
         self.nodes.iter().take(last_parent as usize + 1).find(|node| node.port == 0)
     }
 
     /// The error for an assignment whose node or gang is inconsistent with the job.
     pub(super) fn shape_error(&self) -> PrepareError {
-        let node = self.node_rank;
-        let nodes = self.nodes.len();
-        let group = self.group;
-        PrepareError::Shape { node, nodes, group }
+        PrepareError::Shape { node: self.node_rank, nodes: self.nodes.len(), group: self.group }
     }
 
-    /// The first rank on this node.
+    /// The global number of the first rank on this node.
     #[must_use]
     pub fn first_rank(&self) -> u32 {
-        let before = self.nodes.iter().take(self.node_rank as usize);
-        before.fold(0, |sum: u32, node| sum.saturating_add(node.ranks))
+        let preceding_nodes = self.nodes.iter().take(self.node_rank as usize);
+        preceding_nodes.fold(0, |sum: u32, node| sum.saturating_add(node.ranks))
     }
 
-    /// The first rank on this node, counted within the node's group.
+    /// The number of the first rank on this node, counted within the node's group.
     #[must_use]
     pub fn first_role_rank(&self) -> u32 {
-        let before = self.nodes.iter().take(self.node_rank as usize);
-        let of_group = before.filter(|node| node.group == self.group);
-        of_group.fold(0, |sum: u32, node| sum.saturating_add(node.ranks))
+        let preceding_nodes = self.nodes.iter().take(self.node_rank as usize);
+        let preceding_in_group = preceding_nodes.filter(|node| node.group == self.group);
+        preceding_in_group.fold(0, |sum: u32, node| sum.saturating_add(node.ranks))
     }
 
     /// The number of ranks in the whole gang.

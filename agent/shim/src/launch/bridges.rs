@@ -18,11 +18,12 @@ pub(super) const RDMA_CLASS: &str = "/sys/class/infiniband";
 /// The network devices of a node.
 #[derive(Debug, Default)]
 pub(super) struct Devices {
-    /// Interfaces that lead only to its containers and VMs.
+    /// Interfaces that lead only to the node's containers and VMs.
     bridges: BTreeSet<String>,
-    /// Its other interfaces, and its RDMA ports as `mlx5_0:1`.
+    /// The node's other interfaces, and its RDMA ports in the form `mlx5_0:1`.
     others: BTreeSet<String>,
-    /// Whether its address in the gang is a local, non-loopback address.
+    /// Whether the node's address in the gang is assigned to one of its interfaces, and is not a
+    /// loopback address.
     has_own_address: bool,
 }
 
@@ -31,9 +32,9 @@ impl Devices {
     pub(super) fn detect(gang_address: &str) -> Devices {
         let gang_address = gang_address.parse::<IpAddr>().ok();
         let mut devices = Devices::default();
-        let up = InterfaceFlags::IFF_UP;
+        let interfaces = getifaddrs().into_iter().flatten();
         for interface in
-            getifaddrs().into_iter().flatten().filter(|interface| interface.flags.contains(up))
+            interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP))
         {
             let Some(address) = interface.address else { continue };
             let v4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
@@ -41,7 +42,7 @@ impl Devices {
             let v6 = v6.filter(|address| !address.is_unicast_link_local()).map(IpAddr::from);
             let Some(address) = v4.or(v6) else { continue };
             devices.has_own_address |= Some(address) == gang_address && !address.is_loopback();
-            // `eth0:1` labels a further address of `eth0`.
+            // A name such as `eth0:1` labels an additional address of `eth0`.
             let name = interface.interface_name.split(':').next().unwrap_or_default().to_string();
             if is_local_interface(&name) && Some(address) != gang_address {
                 devices.bridges.insert(name);
@@ -54,38 +55,50 @@ impl Devices {
         devices
     }
 
-    /// Excludes the bridges, unless the job or its launcher selects interfaces. `command` is the
-    /// job's command, which may do so with flags of `mpirun`. `gang` has the devices of all nodes,
-    /// if the command starts their ranks.
-    pub(super) fn exclude_bridges(&self, command: &str, gang: &[Box<str>], env: &mut Variables) {
-        // With only `lo` left, a bridge is the way to the other nodes, unless they are routed to an
-        // address on `lo`.
+    /// Sets variables that exclude the bridges, unless the job or its launcher selects interfaces.
+    /// `command` is the job's command, which may select them with flags of `mpirun`. `gang_devices`
+    /// lists the devices of all nodes if that command starts their ranks, and is empty otherwise.
+    pub(super) fn exclude_bridges(
+        &self,
+        command: &str,
+        gang_devices: &[Box<str>],
+        env: &mut Variables,
+    ) {
+        // If `lo` is the only other interface, the node must reach the other nodes through a
+        // bridge. The exception is a node whose address in the gang is a routed address on `lo`.
         let needs_bridge = !self.has_own_address && self.others.iter().all(|name| name == "lo");
         if self.bridges.is_empty() || needs_bridge {
             return;
         }
         let bridges = self.bridges.iter().map(String::as_str);
-        // `mpirun` passes its settings on to nodes that have other bridges. The transport matches
-        // prefixes, and its default is the first two entries.
+        // Also exclude the usual name prefixes of bridges, because `mpirun` passes its settings on
+        // to nodes that have other bridges. The TCP transport matches names by prefix.
         let prefixes = BRIDGE_PREFIXES.iter().copied();
         let prefixes =
             prefixes.filter(|prefix| !self.others.iter().any(|name| name.starts_with(prefix)));
-        let transport = ["127.0.0.1/8", "sppp"].into_iter().chain(prefixes).chain(bridges.clone());
-        let transport = list(transport);
-        let daemons = list(bridges);
-        for (setting, value) in [("OMPI_MCA_btl_tcp", &transport), ("OMPI_MCA_oob_tcp", &daemons)] {
-            // Open MPI refuses to start with both.
+        // Setting the variable replaces Open MPI's default, so repeat that default.
+        let default_exclusions = ["127.0.0.1/8", "sppp"];
+        let transport_exclusions =
+            list(default_exclusions.into_iter().chain(prefixes).chain(bridges.clone()));
+        let daemon_exclusions = list(bridges);
+        for (setting, value) in
+            [("OMPI_MCA_btl_tcp", &transport_exclusions), ("OMPI_MCA_oob_tcp", &daemon_exclusions)]
+        {
+            // Open MPI refuses to start if both `if_include` and `if_exclude` are set.
             if !env.contains_key(&format!("{setting}_if_include"))
                 && !command.contains("if_include")
             {
                 env.entry(format!("{setting}_if_exclude")).or_insert_with(|| value.clone());
             }
         }
-        // Older versions of UCX cannot exclude a device. `mpiexec` passes this list on to nodes
-        // whose devices may have other names, and UCX only warns of those that a node lacks.
-        let of_gang = gang.iter().map(|name| &**name).filter(|name| !self.bridges.contains(*name));
-        let usable: BTreeSet<_> = self.others.iter().map(String::as_str).chain(of_gang).collect();
-        env.entry("UCX_NET_DEVICES".into()).or_insert_with(|| list(usable.into_iter()));
+        // Older versions of UCX cannot exclude a device, so list the usable ones. Include those of
+        // the whole gang: `mpiexec` passes the list on to nodes whose devices may have other names,
+        // and UCX only warns about devices that a node lacks.
+        let gang_non_bridges =
+            gang_devices.iter().map(|name| &**name).filter(|name| !self.bridges.contains(*name));
+        let usable_devices: BTreeSet<_> =
+            self.others.iter().map(String::as_str).chain(gang_non_bridges).collect();
+        env.entry("UCX_NET_DEVICES".into()).or_insert_with(|| list(usable_devices.into_iter()));
     }
 }
 
@@ -94,10 +107,10 @@ fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
 }
 
 /// The active ports of the RDMA devices in a sysfs directory.
-pub(super) fn rdma_ports(class: &Path) -> Vec<String> {
+pub(super) fn rdma_ports(sysfs_directory: &Path) -> Vec<String> {
     let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
     let mut ports = Vec::new();
-    for device in entries(class) {
+    for device in entries(sysfs_directory) {
         for port in entries(&device.path().join("ports")) {
             if fs::read_to_string(port.path().join("state"))
                 .is_ok_and(|state| state.contains("ACTIVE"))
@@ -115,10 +128,17 @@ pub(super) fn rdma_ports(class: &Path) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn variables(bridges: &str, others: &str, command: &str, set: &[&str]) -> Variables {
+    /// The variables after excluding the bridges, for a job that sets `job_variables` itself.
+    fn variables(
+        bridges: &str,
+        non_bridges: &str,
+        command: &str,
+        job_variables: &[&str],
+    ) -> Variables {
         let names = |text: &str| text.split_whitespace().map(String::from).collect();
-        let mut env = set.iter().map(|name| (name.to_string(), "own".to_string())).collect();
-        Devices { bridges: names(bridges), others: names(others), has_own_address: false }
+        let mut env =
+            job_variables.iter().map(|name| (name.to_string(), "own".to_string())).collect();
+        Devices { bridges: names(bridges), others: names(non_bridges), has_own_address: false }
             .exclude_bridges(command, &[], &mut env);
         env
     }
@@ -137,16 +157,20 @@ mod tests {
     #[test]
     fn bridges_are_excluded_on_a_node_whose_address_is_on_lo() {
         let bridges = ["docker0".to_string()].into();
-        let others = ["lo".to_string()].into();
+        let non_bridges = ["lo".to_string()].into();
         let mut env = Variables::new();
-        Devices { bridges, others, has_own_address: true }.exclude_bridges("./ring", &[], &mut env);
+        Devices { bridges, others: non_bridges, has_own_address: true }.exclude_bridges(
+            "./ring",
+            &[],
+            &mut env,
+        );
         assert_eq!(env["OMPI_MCA_oob_tcp_if_exclude"], "docker0");
     }
 
     #[test]
     fn a_selection_by_the_job_is_kept() {
-        let set = ["OMPI_MCA_btl_tcp_if_include", "UCX_NET_DEVICES"];
-        let env = variables("docker0", "eth0", "./ring", &set);
+        let job_variables = ["OMPI_MCA_btl_tcp_if_include", "UCX_NET_DEVICES"];
+        let env = variables("docker0", "eth0", "./ring", &job_variables);
         assert!(!env.contains_key("OMPI_MCA_btl_tcp_if_exclude"));
         assert_eq!(env["UCX_NET_DEVICES"], "own");
         let env = variables("docker0", "eth0", "mpirun --mca btl_tcp_if_include eth0 a", &[]);
@@ -155,21 +179,21 @@ mod tests {
 
     #[test]
     fn only_active_rdma_ports_are_listed() {
-        let class = tempfile::tempdir().unwrap();
+        let sysfs = tempfile::tempdir().unwrap();
         for (port, state) in [("mlx5_0/ports/1", "4: ACTIVE\n"), ("mlx5_1/ports/1", "1: DOWN\n")] {
-            fs::create_dir_all(class.path().join(port)).unwrap();
-            fs::write(class.path().join(port).join("state"), state).unwrap();
+            fs::create_dir_all(sysfs.path().join(port)).unwrap();
+            fs::write(sysfs.path().join(port).join("state"), state).unwrap();
         }
-        assert_eq!(rdma_ports(class.path()), ["mlx5_0:1"]);
+        assert_eq!(rdma_ports(sysfs.path()), ["mlx5_0:1"]);
     }
 
     #[test]
     fn mpiexec_gets_the_devices_of_all_nodes_in_a_shared_subnet() {
-        let set = ["HYDRA_LAUNCHER", "OMPI_MCA_btl_tcp_if_include"];
-        let mut env: Variables = set.map(|name| (name.to_string(), String::new())).into();
+        let job_variables = ["HYDRA_LAUNCHER", "OMPI_MCA_btl_tcp_if_include"];
+        let mut env: Variables = job_variables.map(|name| (name.to_string(), String::new())).into();
         let bridges = ["docker0".to_string()].into();
-        let others = ["eth0".to_string()].into();
-        let devices = Devices { bridges, others, has_own_address: true };
+        let non_bridges = ["eth0".to_string()].into();
+        let devices = Devices { bridges, others: non_bridges, has_own_address: true };
         devices.exclude_bridges("mpiexec ./ring", &["ens5".into(), "eth0".into()], &mut env);
         assert_eq!(env["UCX_NET_DEVICES"], "ens5,eth0");
     }

@@ -19,19 +19,19 @@ use yard_core::launch::Checkpoint;
 
 /// The checkpoint request file, in the assignment's scratch directory.
 const REQUEST_FILE: &str = "checkpoint-request";
-/// The file in the shim's directory that holds the input of `checkpoint-files resume`. The program
-/// overwrites it with its result.
+/// The subcommand of `yard checkpoint-files` that chooses a checkpoint. Its input file in the
+/// shim's directory has the same name, and the program overwrites that file with its result.
 const RESUME: &str = "resume";
-/// Bytes that are read of that result.
+/// How many bytes of that result are read.
 const RESUME_BYTES_MAX: u64 = 64 * 1024;
 
 /// The path of the request file, which the job polls.
-pub(super) fn path(scratch: &Path) -> PathBuf {
-    scratch.join(REQUEST_FILE)
+pub(super) fn path(scratch_dir: &Path) -> PathBuf {
+    scratch_dir.join(REQUEST_FILE)
 }
 
 impl Sandbox {
-    /// `$YARD_CHECKPOINT_DIR`.
+    /// The directory in which an attempt saves checkpoints, `$YARD_CHECKPOINT_DIR`.
     pub(crate) fn checkpoint_directory(
         &self,
         checkpoint: &Checkpoint,
@@ -43,7 +43,8 @@ impl Sandbox {
             if !checkpoint.per_task {
                 root.into()
             } else if self.launch.trial.is_some() {
-                // The same index in another search has different parameters.
+                // Include the job's id, since the same trial index in another search has different
+                // parameters.
                 root.join(format!("search-{}/task-{task}", self.orders.assignment.job))
             } else {
                 root.join(format!("task-{}", self.orders.assignment.display_index(task)))
@@ -53,18 +54,18 @@ impl Sandbox {
 
     /// The program that chooses the checkpoint to resume from; `None` if there is nothing to check.
     pub(crate) fn resume_chooser(&self) -> Result<Option<Process>, PrepareError> {
-        let (_, attempt) = self.first_task()?;
+        let (_, AttemptNumber(attempt)) = self.first_task()?;
         let is_needed = |spec: &&Checkpoint| {
             spec.format.is_some()
                 || spec.per_task
                 || spec.checks_sharing
-                || spec.reports && (attempt.0 > 1 || spec.restored)
+                || spec.reports && (attempt > 1 || spec.restored)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         checkpoint.map(|spec| self.checkpoint_program(spec, RESUME)).transpose()
     }
 
-    /// Applies the result of the `resume_chooser` program, if it ran.
+    /// Applies the result of the process from `resume_chooser_process`, if it ran.
     pub(crate) fn adopt_resume(&mut self) -> Result<(), PrepareError> {
         let Some(checkpoint) = &mut self.launch.checkpoint else { return Ok(()) };
         let path = self.shim_dir.join(RESUME);
@@ -73,23 +74,24 @@ impl Sandbox {
             file => file.and_then(|file| io::read_to_string(file.take(RESUME_BYTES_MAX))),
         };
         let result = result.and_then(|text| Ok(serde_json::from_str::<Resume>(&text)?));
-        let resume = result.map_err(|source| PrepareError::Scratch { path, source })?;
-        checkpoint.resume = resume.from;
-        checkpoint.previous = resume.previous;
-        let notes = resume.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
+        let choice = result.map_err(|source| PrepareError::Scratch { path, source })?;
+        checkpoint.resume = choice.from;
+        checkpoint.previous = choice.previous;
+        let notes = choice.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
         self.notes.extend(notes);
         Ok(())
     }
 
     /// The program that watches for new checkpoints; `None` if this node needs none.
     pub(crate) fn checkpoint_watcher(&self) -> Result<Option<Process>, PrepareError> {
-        let is_first = self.orders.assignment.node_rank == 0;
+        let is_first_node = self.orders.assignment.node_rank == 0;
         let is_needed =
-            |spec: &&Checkpoint| is_first && (spec.format.is_some() || spec.checks_sharing);
+            |spec: &&Checkpoint| is_first_node && (spec.format.is_some() || spec.checks_sharing);
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         checkpoint.map(|spec| self.checkpoint_program(spec, "watch")).transpose()
     }
 
+    /// Writes the input file for a subcommand of `yard checkpoint-files`, and returns its process.
     fn checkpoint_program(
         &self,
         spec: &Checkpoint,
@@ -97,7 +99,7 @@ impl Sandbox {
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let assignment = &self.orders.assignment;
-        let order = CheckpointFilesInput {
+        let program_input = CheckpointFilesInput {
             root: spec.dir.to_string(),
             directory: self.checkpoint_directory(spec, task, attempt).to_string_lossy().into(),
             format: spec.format.clone(),
@@ -114,27 +116,28 @@ impl Sandbox {
             display_task: format!("{}.{}", assignment.job, assignment.display_index(task)),
             allocation: self.orders.id.allocation.0,
         };
-        let bytes = minicbor::to_vec(&order).expect("writing to memory does not fail");
+        let bytes = minicbor::to_vec(&program_input).expect("writing to memory does not fail");
         let path = self.shim_dir.join(subcommand);
         let mut options = File::options();
         let file =
             options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
         let file = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
-        let input = Some(file.map_err(|source| PrepareError::Scratch { path, source })?);
+        let stdin = Some(file.map_err(|source| PrepareError::Scratch { path, source })?);
         // The watcher reports checkpoints with the same variables as `yard report`.
         let variables = vec![
             c_string(&format!("YARD_SOCKET={}", self.socket().unwrap_or_default().display()))?,
-            c_string(&format!("YARD_CHECKPOINT_DIR={}", order.directory))?,
+            c_string(&format!("YARD_CHECKPOINT_DIR={}", program_input.directory))?,
             c_string(&super::assignment_marker(
                 &self.orders.settings,
                 &yard_agent_base::paths::tag(self.orders.id),
             ))?,
         ];
-        let tool = self.own_tool(&["yard", "checkpoint-files", subcommand])?;
-        Ok(Process { input, variables, directory: Some(c"/".into()), ..tool })
+        let base = self.own_tool(&["yard", "checkpoint-files", subcommand])?;
+        Ok(Process { input: stdin, variables, directory: Some(c"/".into()), ..base })
     }
 
-    /// `checkpoint.resume_flag` and its value; none: the job has no such flag, or no checkpoint.
+    /// The job's `checkpoint.resume_flag` with the checkpoint to resume from as its value; `None`
+    /// if the job has no such flag, or no checkpoint.
     pub(super) fn resume_arguments(&self) -> Option<Vec<String>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
         let (flag, (path, _)) = checkpoint.resume_flag.as_ref().zip(checkpoint.resume.as_ref())?;
@@ -145,18 +148,19 @@ impl Sandbox {
         })
     }
 
-    /// Adds the notes about checkpoints to the first lines of a rank's standard error.
-    pub(super) fn add_checkpoint_notes(&self, remark: &mut Option<String>) {
+    /// Appends the notes about checkpoints to the text that starts a rank's standard error.
+    pub(super) fn add_checkpoint_notes(&self, stderr_preamble: &mut Option<String>) {
         for note in self.notes.iter().filter(|note| note.starts_with(CHECKPOINT_NOTE_PREFIX)) {
-            remark.get_or_insert_default().push_str(&format!("yard: {note}\n"));
+            stderr_preamble.get_or_insert_default().push_str(&format!("yard: {note}\n"));
         }
     }
 }
 
-/// How to request a checkpoint from the ranks of one assignment.
+/// Requests checkpoints from the ranks of one assignment.
 #[derive(Debug)]
 pub(crate) struct CheckpointRequest<'a> {
     pub(super) scratch: &'a Path,
+    /// The uid and gid of the job's user.
     pub(super) owner: (u32, u32),
     /// The signal to send to the ranks' main processes.
     pub(crate) signal: Option<i32>,
@@ -203,26 +207,26 @@ mod tests {
     #[test]
     fn a_request_does_not_follow_symlinks_that_the_job_plants() {
         let directory = tempfile::tempdir().unwrap();
-        let scratch = directory.path().join("scratch");
-        let other = directory.path().join("other");
-        fs::create_dir(&scratch).unwrap();
-        fs::write(&other, "kept").unwrap();
-        let owner = (geteuid().as_raw(), nix::unistd::getegid().as_raw());
-        let request = CheckpointRequest { scratch: &scratch, owner, signal: None };
-        symlink(&other, path(&scratch)).unwrap();
-        request.write("user").unwrap();
-        assert_eq!(fs::read_to_string(&other).unwrap(), "kept");
-        request.clear();
-        assert!(other.exists() && !path(&scratch).exists());
-        request.write("user").unwrap();
-        request.write("time limit").unwrap();
-        assert_eq!(fs::read_to_string(path(&scratch)).unwrap(), "user\n");
+        let scratch_dir = directory.path().join("scratch");
+        let victim_file = directory.path().join("other");
+        fs::create_dir(&scratch_dir).unwrap();
+        fs::write(&victim_file, "kept").unwrap();
+        let owner_ids = (geteuid().as_raw(), nix::unistd::getegid().as_raw());
+        let requester = CheckpointRequest { scratch: &scratch_dir, owner: owner_ids, signal: None };
+        symlink(&victim_file, path(&scratch_dir)).unwrap();
+        requester.write("user").unwrap();
+        assert_eq!(fs::read_to_string(&victim_file).unwrap(), "kept");
+        requester.clear();
+        assert!(victim_file.exists() && !path(&scratch_dir).exists());
+        requester.write("user").unwrap();
+        requester.write("time limit").unwrap();
+        assert_eq!(fs::read_to_string(path(&scratch_dir)).unwrap(), "user\n");
         // The directory itself must not be a symlink either.
         let link = directory.path().join("link");
-        symlink(&scratch, &link).unwrap();
-        request.clear();
-        let request = CheckpointRequest { scratch: &link, ..request };
-        assert!(request.write("user").is_err());
-        assert!(!path(&scratch).exists());
+        symlink(&scratch_dir, &link).unwrap();
+        requester.clear();
+        let requester = CheckpointRequest { scratch: &link, ..requester };
+        assert!(requester.write("user").is_err());
+        assert!(!path(&scratch_dir).exists());
     }
 }

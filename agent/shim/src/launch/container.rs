@@ -1,4 +1,4 @@
-//! Differences for processes that run in a container image.
+//! Adapts paths, variables and command lines for processes that run in a container image.
 
 use super::Process;
 use super::environment::Variables;
@@ -35,30 +35,31 @@ impl Sandbox {
             return;
         };
         let mut set = |name: &str, value: &str| drop(variables.insert(name.into(), value.into()));
-        let (name, home) =
+        let (user_name, user_home) =
             if image.root { ("root", "/root") } else { (&*self.account.name, &*self.account.home) };
         set("PATH", PATH);
         set("SHELL", &root.info.shell);
         config.env.iter().chain(&root.info.env).for_each(|(name, value)| set(name, value));
-        set("USER", name);
-        set("LOGNAME", name);
-        // The image's `HOME` belongs to its `USER`, and other users cannot write there.
-        set("HOME", if image.home { &self.account.home } else { home });
+        set("USER", user_name);
+        set("LOGNAME", user_name);
+        // Override the image's `HOME`, which belongs to its `USER` and is not writable for others.
+        set("HOME", if image.home { &self.account.home } else { user_home });
     }
 
     /// Adds the image's compatibility libraries for an older GPU driver to `LD_LIBRARY_PATH`. They
     /// come first, unless the job sets that variable itself.
     pub(super) fn set_libraries(&self, variables: &mut Variables) {
-        let libraries =
+        let compat_directory =
             self.container.as_ref().and_then(|container| container.root.info.libraries.as_ref());
-        let Some(libraries) = libraries else { return };
-        let others = variables.get("LD_LIBRARY_PATH").filter(|others| !others.is_empty());
+        let Some(compat_directory) = compat_directory else { return };
+        let existing_path =
+            variables.get("LD_LIBRARY_PATH").filter(|existing_path| !existing_path.is_empty());
         let is_set_by_job =
             self.launch.env.iter().any(|variable| &*variable.name == "LD_LIBRARY_PATH");
-        let path = match others {
-            Some(others) if is_set_by_job => format!("{others}:{libraries}"),
-            Some(others) => format!("{libraries}:{others}"),
-            None => libraries.clone(),
+        let path = match existing_path {
+            Some(existing_path) if is_set_by_job => format!("{existing_path}:{compat_directory}"),
+            Some(existing_path) => format!("{compat_directory}:{existing_path}"),
+            None => compat_directory.clone(),
         };
         variables.insert("LD_LIBRARY_PATH".into(), path);
     }
@@ -77,7 +78,8 @@ impl Sandbox {
         }
     }
 
-    /// The command line of a rank with these variables, including the entrypoint and wrappers.
+    /// The command line of a rank with these variables, including the entrypoint, wrappers and the
+    /// resume flag.
     pub(super) fn rank_words(&self, variables: &Variables) -> Vec<String> {
         let uses_entrypoint = self.launch.image.as_ref().is_some_and(|image| image.entrypoint);
         let entrypoint = self
@@ -85,11 +87,12 @@ impl Sandbox {
             .iter()
             .filter(|_| uses_entrypoint)
             .flat_map(|container| &container.config.entrypoint);
-        let words = entrypoint
+        entrypoint
             .cloned()
             .chain(self.tracker_wrapper())
             .chain(self.worker_wrapper())
-            .chain(self.words(self.program(), variables));
-        words.chain(self.resume_arguments().into_iter().flatten()).collect()
+            .chain(self.words(self.program(), variables))
+            .chain(self.resume_arguments().into_iter().flatten())
+            .collect()
     }
 }

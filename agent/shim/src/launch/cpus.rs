@@ -8,35 +8,39 @@ use yard_core::launch::{CpuGroup, Mpi};
 /// The sysfs directory that describes the CPU topology.
 const DEVICES: &str = "/sys/devices/system";
 
-/// The CPU share of one of a node's `ranks` ranks; `None` if the rank may use all CPUs.
-pub(super) fn share(mpi: &Mpi, local_rank: u32, ranks: u32) -> Option<CpuShare> {
+/// The CPU share of one of a node's `rank_count` ranks; `None` if the rank may use all CPUs.
+pub(super) fn share(mpi: &Mpi, local_rank: u32, rank_count: u32) -> Option<CpuShare> {
     let groups = match (mpi.within, mpi.binds) {
-        // If the kernel reports no topology, the rank is not bound.
         (Some(kind), _) => {
-            Some(groups(kind, Path::new(DEVICES))).filter(|detected| !detected.is_empty())?
+            let detected_groups = groups(kind, Path::new(DEVICES));
+            // If the kernel reports no topology, the rank is not bound.
+            if detected_groups.is_empty() {
+                return None;
+            }
+            detected_groups
         }
         (None, true) => Vec::new(),
         (None, false) => return None,
     };
     let groups = groups.iter().map(|group| group.numbers().collect()).collect();
-    Some(CpuShare { part: local_rank, parts: ranks, groups })
+    Some(CpuShare { part: local_rank, parts: rank_count, groups })
 }
 
 /// The CPUs of each socket, or of each NUMA node.
-fn groups(kind: CpuGroup, devices: &Path) -> Vec<CpuList> {
-    let list = |name: &str| -> Option<CpuList> {
-        std::fs::read_to_string(devices.join(name)).ok()?.parse().ok()
+fn groups(kind: CpuGroup, sysfs_directory: &Path) -> Vec<CpuList> {
+    let read_list = |name: &str| -> Option<CpuList> {
+        std::fs::read_to_string(sysfs_directory.join(name)).ok()?.parse().ok()
     };
-    let online = match kind {
+    let online_file = match kind {
         CpuGroup::Numa => "node/online",
         CpuGroup::Socket => "cpu/online",
     };
     let mut groups: Vec<CpuList> = Vec::new();
-    for number in list(online).unwrap_or_default().numbers() {
+    for number in read_list(online_file).unwrap_or_default().numbers() {
         let group = match kind {
-            CpuGroup::Numa => list(&format!("node/node{number}/cpulist")),
+            CpuGroup::Numa => read_list(&format!("node/node{number}/cpulist")),
             // Each CPU lists all CPUs of its socket.
-            CpuGroup::Socket => list(&format!("cpu/cpu{number}/topology/core_siblings_list")),
+            CpuGroup::Socket => read_list(&format!("cpu/cpu{number}/topology/core_siblings_list")),
         };
         groups.extend(group.filter(|group| !groups.contains(group)));
     }

@@ -1,4 +1,4 @@
-//! Checks the network interface that a job names. With a wrong one, libraries abort or hang.
+//! Checks the network interface that a job names. With a wrong one, NCCL and MPI abort or hang.
 
 use super::bridges::{RDMA_CLASS, rdma_ports};
 use super::sandbox::Sandbox;
@@ -10,8 +10,8 @@ use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_core::launch::{Starts, is_local_interface};
 
-/// Name prefixes of interfaces that cannot reach other nodes. Overlay networks can, so are not
-/// listed.
+/// Name prefixes of interfaces that cannot reach other nodes. The interfaces of overlay networks
+/// can, and are not listed.
 const HOST_ONLY_PREFIXES: [&str; 4] = ["docker", "virbr", "podman", "lxcbr"];
 /// The most interfaces that a message suggests.
 const SUGGESTIONS_MAX: usize = 8;
@@ -26,7 +26,7 @@ pub(crate) struct Address {
 #[derive(Clone, Copy)]
 struct Requirement<'a> {
     name: &'a str,
-    /// NCCL accepts a prefix of the name, and MPI does not.
+    /// Whether the job may use MPI, which needs the exact name. NCCL also accepts a prefix.
     is_mpi: bool,
     /// Whether the gang has a node on another host.
     is_distributed: bool,
@@ -49,13 +49,13 @@ impl Sandbox {
         let is_distributed = assignment.nodes.iter().any(|node| node.address != gang_address);
         let requirement =
             Requirement { name, is_mpi, is_distributed, gang_address: gang_address.parse().ok() };
-        let Some(why) = problem(requirement, &addresses) else { return Ok(()) };
+        let Some(reason) = problem(requirement, &addresses) else { return Ok(()) };
         let node = self.orders.settings.node.clone();
-        let error = PrepareError::Interface { name: name.into(), node, why };
+        let error = PrepareError::Interface { name: name.into(), node, why: reason };
         if is_mpi || assignment.nodes.len() > 1 {
             return Err(error);
         }
-        // The ranks of one node may never use the network.
+        // Only warn: the ranks of a single node may never use the network.
         self.notes.push(error.to_string());
         Ok(())
     }
@@ -63,19 +63,21 @@ impl Sandbox {
 
 /// The addresses of all interfaces that are up; `None` if they cannot be listed.
 pub(crate) fn addresses() -> Option<Vec<Address>> {
-    let up = getifaddrs().ok()?.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP));
-    let listed = up.filter_map(|entry| {
+    let up_entries =
+        getifaddrs().ok()?.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP));
+    let interface_addresses = up_entries.filter_map(|entry| {
         let address = entry.address?;
         let v4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
         let v6 = address.as_sockaddr_in6().map(|address| IpAddr::from(address.ip()));
         Some(Address { interface: entry.interface_name, ip: v4.or(v6)? })
     });
-    Some(listed.collect())
+    Some(interface_addresses.collect())
 }
 
-/// Why ranks cannot use the interface, and which ones they can use.
+/// Why ranks cannot use the interface, followed by the interfaces that they can use; `None` if the
+/// interface is usable.
 fn problem(requirement: Requirement<'_>, addresses: &[Address]) -> Option<String> {
-    let is_named = |entry: &Address| {
+    let matches_name = |entry: &Address| {
         entry.interface == requirement.name
             || !requirement.is_mpi && entry.interface.starts_with(requirement.name)
     };
@@ -84,22 +86,23 @@ fn problem(requirement: Requirement<'_>, addresses: &[Address]) -> Option<String
             || HOST_ONLY_PREFIXES.iter().any(|prefix| entry.interface.starts_with(prefix));
         !requirement.is_distributed || !is_host_only || Some(entry.ip) == requirement.gang_address
     };
-    if addresses.iter().any(|entry| is_named(entry) && is_usable(entry)) {
+    if addresses.iter().any(|entry| matches_name(entry) && is_usable(entry)) {
         return None;
     }
-    let why = if addresses.iter().any(is_named) {
+    let reason = if addresses.iter().any(matches_name) {
         "other nodes cannot reach that interface"
     } else {
         "that interface does not exist, is down or has no IP address"
     };
-    let usable =
+    let suggestions =
         addresses.iter().filter(|entry| is_usable(entry)).map(|entry| entry.interface.as_str());
-    let usable: BTreeSet<&str> = usable.filter(|name| !is_local_interface(name)).collect();
-    let usable: Vec<&str> = usable.into_iter().take(SUGGESTIONS_MAX).collect();
-    Some(if usable.is_empty() {
-        why.into()
+    let suggestions: BTreeSet<&str> =
+        suggestions.filter(|name| !is_local_interface(name)).collect();
+    let suggestions: Vec<&str> = suggestions.into_iter().take(SUGGESTIONS_MAX).collect();
+    Some(if suggestions.is_empty() {
+        reason.into()
     } else {
-        format!("{why} (the node has {})", usable.join(", "))
+        format!("{reason} (the node has {})", suggestions.join(", "))
     })
 }
 
@@ -112,7 +115,7 @@ mod tests {
         let addresses = [("lo", "127.0.0.1"), ("eth0", "10.0.0.1"), ("docker0", "172.17.0.1")]
             .map(|(name, ip)| Address { interface: name.into(), ip: ip.parse().unwrap() });
         let gang_address = "10.0.0.1".parse().ok();
-        let mpi = |name: &'static str| Requirement {
+        let mpi_requirement = |name: &'static str| Requirement {
             name,
             is_mpi: true,
             is_distributed: true,
@@ -120,16 +123,19 @@ mod tests {
         };
         let check =
             |requirement: Requirement<'_>| problem(requirement, &addresses).unwrap_or_default();
-        assert_eq!(check(mpi("eth0")), "");
-        assert!(check(mpi("ib0")).ends_with("has no IP address (the node has eth0)"));
-        assert!(check(mpi("eth")).contains("does not exist"));
-        assert_eq!(check(Requirement { is_mpi: false, ..mpi("eth") }), "");
+        assert_eq!(check(mpi_requirement("eth0")), "");
+        assert!(check(mpi_requirement("ib0")).ends_with("has no IP address (the node has eth0)"));
+        assert!(check(mpi_requirement("eth")).contains("does not exist"));
+        assert_eq!(check(Requirement { is_mpi: false, ..mpi_requirement("eth") }), "");
         for name in ["docker0", "lo"] {
-            assert!(check(mpi(name)).starts_with("other nodes cannot reach"), "{name}");
-            assert_eq!(check(Requirement { is_distributed: false, ..mpi(name) }), "");
+            assert!(check(mpi_requirement(name)).starts_with("other nodes cannot reach"), "{name}");
+            assert_eq!(check(Requirement { is_distributed: false, ..mpi_requirement(name) }), "");
         }
         assert_eq!(
-            check(Requirement { gang_address: "172.17.0.1".parse().ok(), ..mpi("docker0") }),
+            check(Requirement {
+                gang_address: "172.17.0.1".parse().ok(),
+                ..mpi_requirement("docker0")
+            }),
             ""
         );
     }

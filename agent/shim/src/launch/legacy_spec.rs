@@ -19,13 +19,11 @@ impl Assignment {
         }
         let spec = JobSpec::from_json(&self.spec)
             .map_err(|problems| PrepareError::Spec(problems.to_string()))?;
-        let nodes = self.nodes.iter();
-        let nodes = nodes.map(|node| GangNode {
-            group: node.group,
-            address: &node.address,
-            ranks: node.ranks,
-        });
-        let nodes: Vec<GangNode<'_>> = nodes.collect();
+        let nodes: Vec<GangNode<'_>> = self
+            .nodes
+            .iter()
+            .map(|node| GangNode { group: node.group, address: &node.address, ranks: node.ranks })
+            .collect();
         let gang = Gang::new(&nodes, self.node_rank as usize, self.amounts);
         compile(&spec, &gang, &Sources::NONE).map_err(|error| PrepareError::Spec(error.to_string()))
     }

@@ -1,4 +1,4 @@
-//! Metrics in a sandbox: the job's socket, and the program that reads its logs and files.
+//! Sets up the metric reader, the program that finds metrics in a job's logs and files.
 
 use super::Sandbox;
 use super::environment::Variables;
@@ -18,13 +18,14 @@ use yard_core::launch::MetricSources;
 const ORDER: &str = "metric-sources";
 
 impl Sandbox {
-    /// The job's metric sources, if their rank runs on this node. If that rank does not exist, the
-    /// last node gets the sources and reports the problem.
+    /// The job's metric sources, if the rank that they name runs on this node. If that rank does
+    /// not exist, the last node gets the sources and reports the problem.
     fn metric_sources(&self) -> Option<&MetricSources> {
         let assignment = &self.orders.assignment;
         let sources = self.launch.metrics.as_deref()?;
         let rank = sources.rank.min(assignment.world_size().saturating_sub(1));
-        (rank.checked_sub(assignment.first_rank())? < assignment.node()?.ranks).then_some(sources)
+        let local_rank = rank.checked_sub(assignment.first_rank())?;
+        (local_rank < assignment.node()?.ranks).then_some(sources)
     }
 
     /// Writes the metric reader's input file, if this node runs a reader.
@@ -35,25 +36,27 @@ impl Sandbox {
         let variables = self.environment(&context, Some(sources.rank - assignment.first_rank()));
         let mut problems = Vec::new();
         for path in sources.file.iter_mut().chain(&mut sources.tensorboard) {
-            let is_private = self.launch.code.is_some() || self.launch.image.is_some();
+            let has_private_workdir = self.launch.code.is_some() || self.launch.image.is_some();
             if assignment.task_count > 1
                 && !path.contains('$')
-                && (!is_private || path.starts_with('/'))
+                && (!has_private_workdir || path.starts_with('/'))
             {
                 problems.push(format!(
                     "tasks that share {path} record each other's values; \
                      put $YARD_TASK_INDEX in the path"
                 ));
             }
-            let full = Path::new(&*self.workdir.to_string_lossy()).join(expand(path, &variables));
-            *path = full.components().collect::<PathBuf>().to_string_lossy().into();
+            let absolute_path =
+                Path::new(&*self.workdir.to_string_lossy()).join(expand(path, &variables));
+            *path = absolute_path.components().collect::<PathBuf>().to_string_lossy().into();
         }
-        let order = ReaderConfig {
+        let config = ReaderConfig {
             sources,
-            root: self
-                .container
-                .as_ref()
-                .map_or(String::new(), |_| format!("/proc/self/fd/{EXTRA_FD}")),
+            root: if self.container.is_some() {
+                format!("/proc/self/fd/{EXTRA_FD}")
+            } else {
+                String::new()
+            },
             socket: self.shim_dir.join(METRICS_SOCKET),
             agent_directory: self.orders.settings.root.clone(),
             job: assignment.job,
@@ -63,10 +66,16 @@ impl Sandbox {
             baseline: Default::default(),
         };
         let path = self.shim_dir.join(ORDER);
-        let written = minicbor::to_vec(order).map_err(std::io::Error::other).and_then(|bytes| {
-            File::options().write(true).create_new(true).mode(0o600).open(&path)?.write_all(&bytes)
-        });
-        written.map_err(|source| PrepareError::Scratch { path, source })
+        let write_result =
+            minicbor::to_vec(config).map_err(std::io::Error::other).and_then(|bytes| {
+                File::options()
+                    .write(true)
+                    .create_new(true)
+                    .mode(0o600)
+                    .open(&path)?
+                    .write_all(&bytes)
+            });
+        write_result.map_err(|source| PrepareError::Scratch { path, source })
     }
 
     /// The metric reader's process for a subcommand; `None` if this node runs no reader.
@@ -75,9 +84,9 @@ impl Sandbox {
             return Ok(None);
         }
         let path = self.shim_dir.join(ORDER);
-        let order = File::options().read(true).write(true).open(&path);
+        let config_file = File::options().read(true).write(true).open(&path);
         Ok(Some(Process {
-            input: Some(order.map_err(|source| PrepareError::Scratch { path, source })?),
+            input: Some(config_file.map_err(|source| PrepareError::Scratch { path, source })?),
             variables: vec![c_string(&super::assignment_marker(
                 &self.orders.settings,
                 &tag(self.orders.id),
@@ -89,16 +98,22 @@ impl Sandbox {
     }
 }
 
-/// Replaces `~/`, `$NAME` and `${NAME}`. An unknown variable stays, and shows up in warnings.
+/// Expands `~/`, `$NAME` and `${NAME}`. An unknown variable is left as it is, so that it shows up
+/// in warnings.
 fn expand(path: &str, variables: &Variables) -> String {
     let path = path.strip_prefix("~/").map_or(path.into(), |rest| format!("$HOME/{rest}"));
     let mut parts = path.split('$');
     let mut expanded = parts.next().unwrap_or_default().to_string();
     for part in parts {
-        let end = part.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(part.len());
+        let name_len = part
+            .find(|character: char| !character.is_ascii_alphanumeric() && character != '_')
+            .unwrap_or(part.len());
         let braced = part.strip_prefix('{').and_then(|inner| inner.split_once('}'));
-        let (name, rest) = braced.unwrap_or(part.split_at(end));
-        expanded.extend(variables.get(name).map_or(["$", part], |value| [value, rest]));
+        let (name, rest) = braced.unwrap_or(part.split_at(name_len));
+        match variables.get(name) {
+            Some(value) => expanded.extend([value.as_str(), rest]),
+            None => expanded.extend(["$", part]),
+        }
     }
     expanded
 }

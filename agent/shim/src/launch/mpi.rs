@@ -25,13 +25,14 @@ const FABRICS: [&str; 2] = ["/sys/class/infiniband", "/sys/class/cxi"];
 /// The protocol by which MPI ranks that the shim starts find each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
-    /// [`crate::pmi`].
+    /// PMI, for MPICH and its derivatives: see [`crate::pmi`].
     Pmi,
-    /// [`crate::pmix`].
+    /// PMIx, for Open MPI: see [`crate::pmix`].
     Pmix,
 }
 
-/// The PMIx setup for Open MPI ranks, if all nodes of the gang can serve them.
+/// The PMIx setup for Open MPI ranks. It exists only if all nodes of the gang can run a PMIx
+/// server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pmix {
     /// The path of the PMIx library, as the job sees it.
@@ -50,49 +51,65 @@ impl Sandbox {
     }
 
     /// Detects the MPI that a task's ranks use; `None` if it is not an MPI job.
-    pub(super) fn find_mpi(&self, task: &TaskContext) -> Result<Option<DetectedMpi>, PrepareError> {
+    pub(super) fn find_mpi(
+        &self,
+        context: &TaskContext,
+    ) -> Result<Option<DetectedMpi>, PrepareError> {
         let Some(mpi) = self.mpi() else { return Ok(None) };
-        let variables = self.environment(task, None);
-        let words = self.words(self.program(), &variables);
-        let variable = |name: &str| variables.get(name).map_or("", String::as_str);
-        let directory = Path::new(OsStr::from_bytes(self.workdir.to_bytes()));
+        let variables = self.environment(context, None);
+        let arguments = self.words(self.program(), &variables);
+        let value_of = |name: &str| variables.get(name).map_or("", String::as_str);
+        let workdir = Path::new(OsStr::from_bytes(self.workdir.to_bytes()));
         // All nodes use the MPI family of the first node.
-        let kind = self.offers.first().and_then(|offer| offer.mpi).or(mpi.kind);
+        let required_kind = self.offers.first().and_then(|offer| offer.mpi).or(mpi.kind);
         // Search as the job's user, who may have more access to a share than root.
         let fs_identity = FsIdentityGuard::switch_to(self.owner());
-        let outside = &|path: &Path| self.host_path(path);
-        let path = variable("PATH");
-        let libraries = variable("LD_LIBRARY_PATH");
-        let detected =
-            mpi_kind::find(kind, &words, SearchContext { path, libraries, directory, outside })?;
+        let to_shim_path = &|path: &Path| self.host_path(path);
+        let path = value_of("PATH");
+        let library_path = value_of("LD_LIBRARY_PATH");
+        let detected = mpi_kind::find(
+            required_kind,
+            &arguments,
+            SearchContext {
+                path,
+                libraries: library_path,
+                directory: workdir,
+                outside: to_shim_path,
+            },
+        )?;
         drop(fs_identity);
         // A single rank works with any MPI, so a wrong guess is harmless.
         let is_single_rank = self.orders.assignment.world_size() == 1;
         // The PMIx server cannot load an image's library, so the image's `mpirun` starts the ranks.
-        let served = detected.served.filter(|_| self.container.is_none());
-        Ok(Some(DetectedMpi { is_sure: detected.is_sure || is_single_rank, served, ..detected }))
+        let servable_open_mpi = detected.served.filter(|_| self.container.is_none());
+        Ok(Some(DetectedMpi {
+            is_sure: detected.is_sure || is_single_rank,
+            served: servable_open_mpi,
+            ..detected
+        }))
     }
 
-    /// The MPI for this node's offer. Errors are ignored here, and reported when the ranks start.
+    /// The MPI to name in this node's `GangOffer`. Errors are ignored here, and reported when the
+    /// ranks start.
     pub(super) fn offered_mpi(&self) -> Option<DetectedMpi> {
         self.mpi()?;
         let (task, attempt) = self.first_task().ok()?;
-        self.before_task(task, attempt).and_then(|task| self.find_mpi(&task)).ok()?
+        self.before_task(task, attempt).and_then(|context| self.find_mpi(&context)).ok()?
     }
 
-    /// Decides for all tasks whether the shims or `mpirun` start Open MPI ranks. The nodes have
-    /// exchanged their offers, so all reach the same decision.
+    /// Decides for all tasks whether the shims or `mpirun` start Open MPI ranks. Each node has the
+    /// `GangOffer` of every node, so all reach the same decision.
     pub(crate) fn choose_mpi_launcher(&mut self) {
         if self.mpi().is_none() {
             return;
         }
         let offers = if self.offers.is_empty() { vec![self.offer()] } else { self.offers.clone() };
         let nonces = offers.iter().map(|offer| offer.pmix).collect::<Option<Vec<u64>>>();
-        // `offer` stored the libraries that this node detected in `served`.
-        let chosen = nonces.zip(self.served.take());
-        self.pmix = chosen.map(|(nonces, served)| Pmix {
-            library: served.pmix,
-            space: format!("yard-{:016x}", nonces[0]),
+        // `build_offer` has stored this node's libraries in `servable_open_mpi`.
+        let nonces_and_libraries = nonces.zip(self.served.take());
+        self.pmix = nonces_and_libraries.map(|(nonces, libraries)| {
+            let first_node_nonce = nonces[0];
+            Pmix { library: libraries.pmix, space: format!("yard-{first_node_nonce:016x}") }
         });
     }
 
@@ -111,11 +128,11 @@ impl Sandbox {
         (task, attempt): (TaskIndex, AttemptNumber),
         socket: File,
     ) -> Result<(Process, Namespace), PrepareError> {
-        let Some(Pmix { library, space }) = &self.pmix else {
+        let Some(Pmix { library, space: namespace_name }) = &self.pmix else {
             return Err(self.orders.assignment.shape_error());
         };
-        let task = self.before_task(task, attempt)?;
-        let job_env = self.environment(&task, None);
+        let context = self.before_task(task, attempt)?;
+        let job_env = self.environment(&context, None);
         let job_variable = |name: &str| Some((name.to_string(), job_env.get(name)?.clone()));
         let mut variables: Variables =
             ["LD_LIBRARY_PATH", "TMPDIR"].into_iter().filter_map(job_variable).collect();
@@ -128,22 +145,22 @@ impl Sandbox {
         ] {
             variables.insert(name.into(), value.into());
         }
-        let words = ["yard".into(), "pmix-server".into(), library.to_string_lossy().into_owned()];
-        let server = own_process(&words, &variables, task.files.streams("prepare"))?;
+        let argv = ["yard".into(), "pmix-server".into(), library.to_string_lossy().into_owned()];
+        let server = own_process(&argv, &variables, context.files.streams("prepare"))?;
         let assignment = &self.orders.assignment;
         let node_index = assignment.node_rank;
-        let tmp = job_env.get("TMPDIR").map_or("/tmp", String::as_str);
+        let tmp_directory = job_env.get("TMPDIR").map_or("/tmp", String::as_str);
         let nodes = assignment.nodes.iter().map(|node| (node.name.clone(), node.ranks));
-        let space = Namespace {
-            name: space.clone(),
+        let namespace = Namespace {
+            name: namespace_name.clone(),
             nodes: nodes.collect(),
             node_index,
             // Include the node rank, since several nodes may share the directory.
-            directory: format!("{tmp}/{space}-{node_index}"),
+            directory: format!("{tmp_directory}/{namespace_name}-{node_index}"),
         };
-        // In the job's working directory, the server would keep a volume busy.
+        // Start in `/`: in the job's working directory, the server would keep a volume busy.
         let directory = Some(c"/".into());
-        Ok((Process { input: Some(socket), directory, ..server }, space))
+        Ok((Process { input: Some(socket), directory, ..server }, namespace))
     }
 
     /// Keeps the processes of a multi-node job that may use MPI off this node's bridges.
@@ -153,34 +170,34 @@ impl Sandbox {
         let Some(node) = assignment.node().filter(|_| may_use_mpi) else { return };
         let script = self.launch.program.script.iter().map(|script| script.text.to_string());
         let command: String = self.rank_words(env).into_iter().chain(script).collect();
-        let gang = self.launch.gang_devices.as_deref().unwrap_or_default();
-        Devices::detect(&node.address).exclude_bridges(&command, gang, env);
+        let gang_devices = self.launch.gang_devices.as_deref().unwrap_or_default();
+        Devices::detect(&node.address).exclude_bridges(&command, gang_devices, env);
     }
 
     /// The CPUs that a rank is bound to; `None` if it may use all.
     pub(super) fn cpus(&self, local_rank: u32) -> Option<CpuShare> {
-        let ranks = self.orders.assignment.node().map_or(1, |node| node.ranks);
-        cpus::share(self.mpi()?, local_rank, ranks)
+        let rank_count = self.orders.assignment.node().map_or(1, |node| node.ranks);
+        cpus::share(self.mpi()?, local_rank, rank_count)
     }
 
     /// Sets the variables that a rank's MPI library reads for the protocol.
     pub(super) fn set_protocol(&self, protocol: Protocol, local_rank: u32, env: &mut Variables) {
         // Remove another launcher's variables, or the library would try to contact that launcher.
         let foreign_prefixes = ["PMI_", "PMIX_", "I_MPI_PMI", "HYDRA_", "HYDI_"];
-        let is_setting = |name: &str| name.starts_with("PMIX_MCA_");
+        let is_pmix_setting = |name: &str| name.starts_with("PMIX_MCA_");
         env.retain(|name, _| {
-            is_setting(name) || !foreign_prefixes.iter().any(|prefix| name.starts_with(prefix))
+            is_pmix_setting(name) || !foreign_prefixes.iter().any(|prefix| name.starts_with(prefix))
         });
         let assignment = &self.orders.assignment;
         let local_size: i64 = assignment.node().map_or(0, |node| node.ranks).into();
         let rank = assignment.first_rank().saturating_add(local_rank).into();
-        let size = assignment.world_size().into();
+        let world_size = assignment.world_size().into();
         let local_rank = local_rank.into();
         let variables = match protocol {
             Protocol::Pmi => [
                 ("PMI_FD", i64::from(EXTRA_FD)),
                 ("PMI_RANK", rank),
-                ("PMI_SIZE", size),
+                ("PMI_SIZE", world_size),
                 ("PMI_SPAWNED", 0),
                 ("MPI_LOCALRANKID", local_rank),
                 ("MPI_LOCALNRANKS", local_size),
@@ -188,13 +205,14 @@ impl Sandbox {
             .to_vec(),
             Protocol::Pmix => vec![
                 ("OMPI_COMM_WORLD_RANK", rank),
-                ("OMPI_COMM_WORLD_SIZE", size),
+                ("OMPI_COMM_WORLD_SIZE", world_size),
                 ("OMPI_COMM_WORLD_LOCAL_RANK", local_rank),
                 ("OMPI_COMM_WORLD_LOCAL_SIZE", local_size),
                 ("OMPI_COMM_WORLD_NODE_RANK", local_rank),
-                ("OMPI_UNIVERSE_SIZE", size),
-                // Open MPI 4 uses PMIx only under a launcher that it recognizes. Of those, IBM's
-                // JSM is detected by this variable alone, and no other software checks it.
+                ("OMPI_UNIVERSE_SIZE", world_size),
+                // Open MPI 4 uses PMIx only under a launcher that it recognizes, so pose as IBM's
+                // JSM. Open MPI detects JSM by this variable alone, and no other software checks
+                // it.
                 ("JSM_JSRUN_PORT", 0),
             ],
         };
@@ -206,8 +224,9 @@ impl Sandbox {
 
 /// Stops Open MPI from probing for high-speed networks if this node has none.
 pub(super) fn skip_fabrics(env: &mut Variables) {
-    let has_devices =
-        |class: &&str| std::fs::read_dir(class).is_ok_and(|mut devices| devices.next().is_some());
+    let has_devices = |directory: &&str| {
+        std::fs::read_dir(directory).is_ok_and(|mut devices| devices.next().is_some())
+    };
     if !FABRICS.iter().any(has_devices) {
         env.entry("OMPI_MCA_mtl".into()).or_insert_with(|| "^ofi,psm,psm2".into());
     }

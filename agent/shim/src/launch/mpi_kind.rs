@@ -1,8 +1,9 @@
-//! Detects the MPI family of a job without running anything. The launcher must match the family, or
-//! each rank would run as a separate job of size 1.
+//! Detects the MPI family of a job, its `MpiKind`, without running anything. The launcher must
+//! match the family, or each rank would run as a separate job of size 1.
 //!
-//! The job's setting comes first, then the library that its program is linked against, then the
-//! `mpirun` on its `PATH`, which is usually the MPI that a Python binding was built for.
+//! The job's setting takes precedence, then the library that its program is linked against. The
+//! fallback is the `mpirun` on its `PATH`, which usually belongs to the MPI that a Python binding
+//! was built for.
 
 use super::open_mpi::{self, Served};
 use std::path::{Path, PathBuf};
@@ -18,15 +19,15 @@ const WORDS_MAX: usize = 64;
 pub(crate) fn mismatch(
     program: PathBuf,
     library: String,
-    linked: MpiKind,
-    launched: MpiKind,
+    linked_kind: MpiKind,
+    launched_kind: MpiKind,
 ) -> MpiError {
     MpiError::Other {
         program,
         library,
-        built: name(linked),
-        word: word(linked),
-        started: name(launched),
+        built: name(linked_kind),
+        word: word(linked_kind),
+        started: name(launched_kind),
     }
 }
 
@@ -34,7 +35,8 @@ pub(crate) fn mismatch(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DetectedMpi {
     pub(crate) kind: MpiKind,
-    /// Whether the program is linked against this MPI. Otherwise it may load a different one.
+    /// Whether `kind` is certain, because the program is linked against this MPI or has only one
+    /// rank. Otherwise the program may load a different MPI.
     pub(crate) is_sure: bool,
     /// For Open MPI, the libraries with which the shim can start the ranks without `mpirun`.
     pub(crate) served: Option<Served>,
@@ -53,16 +55,16 @@ pub(super) struct SearchContext<'a> {
     pub(super) outside: &'a dyn Fn(&Path) -> Option<PathBuf>,
 }
 
-/// Detects the MPI of the command `words`.
+/// Detects the MPI of a command.
 ///
 /// # Errors
-/// If the program is linked against another family than `wanted`.
+/// If the program is linked against another family than `required_kind`.
 pub(super) fn find(
-    wanted: Option<MpiKind>,
-    words: &[String],
+    required_kind: Option<MpiKind>,
+    arguments: &[String],
     context: SearchContext<'_>,
 ) -> Result<DetectedMpi, MpiError> {
-    let linked = programs(words, context).find_map(|program| {
+    let linked_program = programs(arguments, context).find_map(|program| {
         let mut libraries = elf::needed(&(context.outside)(&program)?).into_iter();
         let (library, kind) = libraries.find_map(|library| {
             let kind = family_of_library(&library)?;
@@ -70,21 +72,21 @@ pub(super) fn find(
         })?;
         Some((program, library, kind))
     });
-    let (kind, program) = match (wanted, linked) {
-        (Some(wanted), Some((program, library, kind))) if kind != wanted => {
-            return Err(mismatch(program, library, kind, wanted));
+    let (kind, program) = match (required_kind, linked_program) {
+        (Some(required_kind), Some((program, library, kind))) if kind != required_kind => {
+            return Err(mismatch(program, library, kind, required_kind));
         }
         (_, Some((program, _, kind))) => (kind, Some(program)),
         // Default to Open MPI: starting it then reports that `mpirun` is missing.
-        (wanted, None) => {
-            (wanted.or_else(|| mpirun_kind(context)).unwrap_or(MpiKind::Openmpi), None)
+        (required_kind, None) => {
+            (required_kind.or_else(|| mpirun_kind(context)).unwrap_or(MpiKind::Openmpi), None)
         }
     };
-    let served = match kind {
+    let servable_open_mpi = match kind {
         MpiKind::Openmpi => open_mpi::find(program.as_deref(), context),
         MpiKind::Mpich => None,
     };
-    Ok(DetectedMpi { kind, is_sure: program.is_some(), served })
+    Ok(DetectedMpi { kind, is_sure: program.is_some(), served: servable_open_mpi })
 }
 
 /// The family of an MPI library, by its soname version. All MPICH derivatives share one version.
@@ -108,8 +110,8 @@ fn name(kind: MpiKind) -> &'static str {
 }
 
 /// Parses a family's name as job files spell it.
-pub(crate) fn parse_family(word: &str) -> Option<MpiKind> {
-    [MpiKind::Openmpi, MpiKind::Mpich].into_iter().find(|kind| self::word(*kind) == word)
+pub(crate) fn parse_family(text: &str) -> Option<MpiKind> {
+    [MpiKind::Openmpi, MpiKind::Mpich].into_iter().find(|kind| word(*kind) == text)
 }
 
 /// The family's name as job files spell it.
@@ -123,13 +125,16 @@ pub(super) fn word(kind: MpiKind) -> &'static str {
 /// The files that a command names, in order. The MPI program is one of them: it may follow a
 /// wrapper such as `env`, or be part of a shell command line.
 fn programs<'a>(
-    words: &'a [String],
+    arguments: &'a [String],
     context: SearchContext<'a>,
 ) -> impl Iterator<Item = PathBuf> + 'a {
-    let is_separator = |c: char| c.is_whitespace() || ";&|()'\"".contains(c);
-    let parts = words.iter().flat_map(move |word| word.split(is_separator));
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-+./".contains(c);
-    let names = parts.filter(move |part| !part.is_empty() && part.chars().all(is_plain));
+    let is_separator =
+        |character: char| character.is_whitespace() || ";&|()'\"".contains(character);
+    let parts = arguments.iter().flat_map(move |argument| argument.split(is_separator));
+    let is_file_name_character =
+        |character: char| character.is_ascii_alphanumeric() || "_-+./".contains(character);
+    let names =
+        parts.filter(move |part| !part.is_empty() && part.chars().all(is_file_name_character));
     names.take(WORDS_MAX).filter_map(move |name| {
         let files = paths(name, context.path).into_iter();
         let mut files = files.map(|file| context.directory.join(file));
@@ -141,18 +146,21 @@ fn programs<'a>(
 fn mpirun_kind(context: SearchContext<'_>) -> Option<MpiKind> {
     let mut files = ["mpirun", "mpiexec"].into_iter().flat_map(|name| paths(name, context.path));
     files.find_map(|file| {
-        // If several MPIs are installed, it is a symlink to the selected one.
+        // If several MPIs are installed, `mpirun` is a symlink to the selected one.
         let file = (context.outside)(Path::new(&file)).filter(|file| file.is_file())?;
         let file = if file.is_symlink() { file.canonicalize().ok()? } else { file };
         let name = file.file_name()?.to_string_lossy().into_owned();
-        let has = |sibling: &str| file.with_file_name(sibling).is_file();
-        match () {
-            () if ["orterun", "prterun", "prte"].contains(&&*name) => Some(MpiKind::Openmpi),
-            () if name.contains("openmpi") => Some(MpiKind::Openmpi),
-            () if name.contains("hydra") || name.contains("mpich") => Some(MpiKind::Mpich),
-            () if has("ompi_info") => Some(MpiKind::Openmpi),
-            () if has("mpiexec.hydra") => Some(MpiKind::Mpich),
-            () => None,
+        let has_sibling = |sibling: &str| file.with_file_name(sibling).is_file();
+        if ["orterun", "prterun", "prte"].contains(&&*name) || name.contains("openmpi") {
+            Some(MpiKind::Openmpi)
+        } else if name.contains("hydra") || name.contains("mpich") {
+            Some(MpiKind::Mpich)
+        } else if has_sibling("ompi_info") {
+            Some(MpiKind::Openmpi)
+        } else if has_sibling("mpiexec.hydra") {
+            Some(MpiKind::Mpich)
+        } else {
+            None
         }
     })
 }
@@ -165,12 +173,12 @@ mod tests {
 
     #[test]
     fn families_are_detected_by_library_version() {
-        let open = Some(MpiKind::Openmpi);
+        let open_mpi = Some(MpiKind::Openmpi);
         let mpich = Some(MpiKind::Mpich);
         for (library, kind) in [
-            ("libmpi.so.40", open),
-            ("libmpi_mpifh.so.40", open),
-            ("libmpi.so.40.30.4", open),
+            ("libmpi.so.40", open_mpi),
+            ("libmpi_mpifh.so.40", open_mpi),
+            ("libmpi.so.40.30.4", open_mpi),
             ("libmpi.so.12", mpich),
             ("libmpich.so.12", mpich),
             ("libmpichfort.so.12", mpich),
@@ -188,13 +196,19 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let train = directory.path().join("train");
         fs::write(&train, "").unwrap();
+        // In `line`, `/` separates the arguments, and `%` stands for a slash.
         let finds_train = |line: &str| {
-            let words: Vec<String> = line.split('/').map(|word| word.replace('%', "/")).collect();
+            let arguments: Vec<String> =
+                line.split('/').map(|argument| argument.replace('%', "/")).collect();
             let path = directory.path().display().to_string();
-            let outside = &|path: &Path| Some(path.to_path_buf());
-            let context =
-                SearchContext { path: &path, libraries: "", directory: directory.path(), outside };
-            programs(&words, context).collect::<Vec<_>>() == [train.clone()]
+            let to_shim_path = &|path: &Path| Some(path.to_path_buf());
+            let context = SearchContext {
+                path: &path,
+                libraries: "",
+                directory: directory.path(),
+                outside: to_shim_path,
+            };
+            programs(&arguments, context).collect::<Vec<_>>() == [train.clone()]
         };
         for line in ["train/-x", ".%train", "bash/-c/cd x && train --rank 1 > out", "env/A=1/train"]
         {
@@ -208,29 +222,33 @@ mod tests {
     #[test]
     fn an_unlinked_program_gets_the_family_of_the_mpirun_on_the_path() {
         let directory = tempfile::tempdir().unwrap();
-        let at = |name: &str| directory.path().join(name);
+        let path_of = |name: &str| directory.path().join(name);
         let path = directory.path().display().to_string();
-        let detect = |wanted| {
-            let outside = &|path: &Path| Some(path.to_path_buf());
-            let context =
-                SearchContext { path: &path, libraries: "", directory: Path::new("/"), outside };
-            let detected = find(wanted, &["python3".into()], context)?;
+        let detect_kind = |required_kind| {
+            let to_shim_path = &|path: &Path| Some(path.to_path_buf());
+            let context = SearchContext {
+                path: &path,
+                libraries: "",
+                directory: Path::new("/"),
+                outside: to_shim_path,
+            };
+            let detected = find(required_kind, &["python3".into()], context)?;
             assert!(!detected.is_sure);
             Ok::<_, MpiError>(detected.kind)
         };
-        assert_eq!(detect(None), Ok(MpiKind::Openmpi));
-        assert_eq!(detect(Some(MpiKind::Mpich)), Ok(MpiKind::Mpich));
-        fs::write(at("orterun"), "").unwrap();
-        fs::write(at("mpiexec.hydra"), "").unwrap();
+        assert_eq!(detect_kind(None), Ok(MpiKind::Openmpi));
+        assert_eq!(detect_kind(Some(MpiKind::Mpich)), Ok(MpiKind::Mpich));
+        fs::write(path_of("orterun"), "").unwrap();
+        fs::write(path_of("mpiexec.hydra"), "").unwrap();
         for (program, kind) in [("orterun", MpiKind::Openmpi), ("mpiexec.hydra", MpiKind::Mpich)] {
-            symlink(program, at("mpirun")).unwrap();
-            assert_eq!(detect(None), Ok(kind));
-            fs::remove_file(at("mpirun")).unwrap();
+            symlink(program, path_of("mpirun")).unwrap();
+            assert_eq!(detect_kind(None), Ok(kind));
+            fs::remove_file(path_of("mpirun")).unwrap();
         }
         // In Python packages, which cannot contain symlinks, `mpirun` is a regular file.
-        fs::write(at("mpirun"), "").unwrap();
-        assert_eq!(detect(None), Ok(MpiKind::Mpich));
-        fs::write(at("ompi_info"), "").unwrap();
-        assert_eq!(detect(None), Ok(MpiKind::Openmpi));
+        fs::write(path_of("mpirun"), "").unwrap();
+        assert_eq!(detect_kind(None), Ok(MpiKind::Mpich));
+        fs::write(path_of("ompi_info"), "").unwrap();
+        assert_eq!(detect_kind(None), Ok(MpiKind::Openmpi));
     }
 }

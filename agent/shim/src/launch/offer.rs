@@ -1,10 +1,10 @@
-//! What the nodes of a gang exchange before their first task.
+//! The information that the nodes of a gang exchange before their first task.
 
 use minicbor::{Decode, Encode};
 use yard_core::launch::MpiKind;
 
-/// A node's contribution to exchange round 0, before its first task. The launcher uses later
-/// rounds.
+/// A node's offer to the rest of its gang: the ports and features that it can provide. It is sent
+/// in round 0 of the gang's all-gather, before the first task. The launcher uses later rounds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Offer {
     /// Ports that the node has reserved for the preflight.

@@ -1,9 +1,10 @@
 //! Finds the PMIx library for a job's Open MPI, without running anything. With that library the
 //! shims start the ranks themselves ([`crate::pmix`]), and need no `mpirun`.
 //!
-//! Open MPI 5 works with any PMIx library. Version 4.1 does if it was built against the system's
-//! PMIx, as distributions build it; two MCA components show that. Other builds must use `mpirun`,
-//! or each rank would assume a world size of 1 and train alone.
+//! Open MPI 5 works with any PMIx library. Version 4.1 does so only if it was built against the
+//! system's PMIx, as distributions build it. Such a build is recognized by two of its plugins (MCA
+//! components). Other builds must use `mpirun`, or each rank would assume a world size of 1 and
+//! train alone.
 
 use super::mpi_kind::SearchContext;
 use std::env::consts::ARCH;
@@ -19,7 +20,8 @@ const COMPONENTS: [&str; 2] = ["mca_pmix_ext3x.so", "mca_schizo_jsm.so"];
 /// The directories of MCA components, relative to an installation's library directory.
 const COMPONENT_DIRECTORIES: [&str; 2] = ["openmpi", "openmpi/lib/openmpi3"];
 
-/// An Open MPI installation whose ranks the shim can serve. Paths are as the job sees them.
+/// An Open MPI installation for whose ranks the shim can run a PMIx server. Paths are as the job
+/// sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Served {
     /// The Open MPI library.
@@ -28,34 +30,42 @@ pub(crate) struct Served {
     pub(crate) pmix: PathBuf,
 }
 
-/// Finds the job's Open MPI and PMIx libraries. `program` is linked against Open MPI, if given.
-/// Also returns `None` if an earlier search directory is on a volume, which only the job can see.
+/// Finds the job's Open MPI and PMIx libraries. `program`, if given, is linked against Open MPI.
+///
+/// Returns `None` if the installation needs `mpirun`. Also returns `None` if the search reaches a
+/// directory on a volume, which only the job can see.
 pub(super) fn find(program: Option<&Path>, context: SearchContext<'_>) -> Option<Served> {
-    let outside = context.outside;
-    let has = |path: &Path| outside(path).is_some_and(|file| file.is_file());
-    // In the search order of the dynamic loader.
-    let named = context.libraries.split(':').filter(|dir| dir.starts_with('/')).map(PathBuf::from);
-    let linked = program.and_then(|program| Some(elf::run_path(program, &outside(program)?)));
-    let directories = named.chain(linked.unwrap_or_default()).chain(libraries(&prefix(context)?));
-    let mut located = None;
+    let to_shim_path = context.outside;
+    let is_file = |path: &Path| to_shim_path(path).is_some_and(|file| file.is_file());
+    // List the directories in the search order of the dynamic loader.
+    let library_path_directories =
+        context.libraries.split(':').filter(|dir| dir.starts_with('/')).map(PathBuf::from);
+    let run_path =
+        program.and_then(|program| Some(elf::run_path(program, &to_shim_path(program)?)));
+    let directories = library_path_directories
+        .chain(run_path.unwrap_or_default())
+        .chain(libraries(&prefix(context)?));
+    let mut installation = None;
     for directory in directories {
-        let library = outside(&directory.join(MPI))?;
+        let library = to_shim_path(&directory.join(MPI))?;
         if library.is_file() {
-            located = Some((directory, library));
+            installation = Some((directory, library));
             break;
         }
     }
-    let (directory, library) = located?;
+    let (directory, library) = installation?;
     let links_pmix = elf::needed(&library).iter().any(|name| name == PMIX);
-    let has_components =
-        |dir: &&str| COMPONENTS.iter().all(|component| has(&directory.join(dir).join(component)));
+    let has_components = |dir: &&str| {
+        COMPONENTS.iter().all(|component| is_file(&directory.join(dir).join(component)))
+    };
     if !links_pmix && !COMPONENT_DIRECTORIES.iter().any(has_components) {
         return None;
     }
-    let bundled = [directory.clone(), directory.join("openmpi")];
-    let mut candidates = bundled.into_iter().chain(libraries(Path::new("/usr")));
-    let pmix = candidates.find(|dir| has(&dir.join(PMIX)))?.join(PMIX);
-    is_known_pmix(&outside(&pmix)?).then(|| Served { mpi: directory.join(MPI), pmix })
+    let bundled_directories = [directory.clone(), directory.join("openmpi")];
+    let mut candidates = bundled_directories.into_iter().chain(libraries(Path::new("/usr")));
+    let pmix_library = candidates.find(|dir| is_file(&dir.join(PMIX)))?.join(PMIX);
+    is_known_pmix(&to_shim_path(&pmix_library)?)
+        .then(|| Served { mpi: directory.join(MPI), pmix: pmix_library })
 }
 
 /// The installation prefix of the first `mpirun` on the job's `PATH`, or `/usr` without one.
@@ -92,10 +102,16 @@ mod tests {
         }
     }
 
-    fn pmix_library(root: &Path, libraries: &str) -> Option<String> {
+    fn pmix_library(root: &Path, library_path: &str) -> Option<String> {
         let path = root.join("bin").display().to_string();
-        let outside = &|path: &Path| (!path.starts_with("/volume")).then(|| path.to_path_buf());
-        let context = SearchContext { path: &path, libraries, directory: Path::new("/"), outside };
+        let to_shim_path =
+            &|path: &Path| (!path.starts_with("/volume")).then(|| path.to_path_buf());
+        let context = SearchContext {
+            path: &path,
+            libraries: library_path,
+            directory: Path::new("/"),
+            outside: to_shim_path,
+        };
         let library = find(None, context)?.pmix;
         Some(library.strip_prefix(root).unwrap_or(&library).display().to_string())
     }
@@ -126,64 +142,72 @@ mod tests {
         assert_eq!(
             pmix_library(root, &other.path().display().to_string()),
             None,
-            "it is loaded first"
+            "the library on LD_LIBRARY_PATH is loaded first"
         );
         assert_eq!(pmix_library(root, "/volume/lib"), None, "a volume cannot be searched");
     }
 
     /// An ELF file with these dynamic entries, by tag and text, and no code.
     fn elf_file(entries: &[(u64, &str)]) -> Vec<u8> {
-        // `PT_LOAD`, `PT_DYNAMIC`, `DT_NULL` and `DT_STRTAB`.
-        const LOAD: u64 = 1;
-        const DYNAMIC: u64 = 2;
-        const END: u64 = 0;
-        const STRINGS: u64 = 5;
-        const STRINGS_AT: u64 = 4_096;
-        let mut table = vec![STRINGS, STRINGS_AT];
+        const PT_LOAD: u64 = 1;
+        const PT_DYNAMIC: u64 = 2;
+        const DT_NULL: u64 = 0;
+        const DT_STRTAB: u64 = 5;
+        const ELF_HEADER_BYTES: usize = 64;
+        const PROGRAM_HEADER_BYTES: usize = 56;
+        const TABLE_OFFSET: usize = 1_024;
+        const STRINGS_OFFSET: u64 = 4_096;
+        let mut table = vec![DT_STRTAB, STRINGS_OFFSET];
         let mut strings = vec![0];
         for (tag, text) in entries {
             table.extend([*tag, strings.len() as u64]);
             strings.extend([text.as_bytes(), b"\0"].concat());
         }
-        table.extend([END, 0]);
-        let mut file = vec![0; STRINGS_AT as usize];
-        let mut put = |at: usize, number: u64, bytes: usize| {
-            file[at..at + bytes].copy_from_slice(&number.to_le_bytes()[..bytes]);
+        table.extend([DT_NULL, 0]);
+        let mut file = vec![0; STRINGS_OFFSET as usize];
+        let mut write_field = |offset: usize, value: u64, width: usize| {
+            file[offset..offset + width].copy_from_slice(&value.to_le_bytes()[..width]);
         };
-        put(0, u64::from_le_bytes(*b"\x7fELF\x02\x01\0\0"), 8);
+        write_field(0, u64::from_le_bytes(*b"\x7fELF\x02\x01\0\0"), 8); // e_ident
+        write_field(32, ELF_HEADER_BYTES as u64, 8); // e_phoff
+        write_field(54, PROGRAM_HEADER_BYTES as u64, 2); // e_phentsize
+        write_field(56, 2, 2); // e_phnum
         // Two program headers follow the ELF header: the whole file, and the dynamic table.
-        for (at, number, bytes) in [(32, 64, 8), (54, 56, 2), (56, 2, 2)] {
-            put(at, number, bytes);
-        }
-        let len = STRINGS_AT + strings.len() as u64;
-        for (at, kind, offset, len) in
-            [(64, LOAD, 0, len), (120, DYNAMIC, 1_024, 8 * table.len() as u64)]
+        let file_len = STRINGS_OFFSET + strings.len() as u64;
+        let table_len = 8 * table.len() as u64;
+        let segments = [(PT_LOAD, 0, file_len), (PT_DYNAMIC, TABLE_OFFSET as u64, table_len)];
+        for (index, (segment_type, segment_offset, segment_len)) in segments.into_iter().enumerate()
         {
-            put(at, kind, 4);
-            for (field, number) in [(8, offset), (16, offset), (32, len)] {
-                put(at + field, number, 8);
-            }
+            let header_offset = ELF_HEADER_BYTES + index * PROGRAM_HEADER_BYTES;
+            write_field(header_offset, segment_type, 4); // p_type
+            write_field(header_offset + 8, segment_offset, 8); // p_offset
+            write_field(header_offset + 16, segment_offset, 8); // p_vaddr
+            write_field(header_offset + 32, segment_len, 8); // p_filesz
         }
-        table.iter().enumerate().for_each(|(at, number)| put(1_024 + 8 * at, *number, 8));
+        for (index, value) in table.iter().enumerate() {
+            write_field(TABLE_OFFSET + 8 * index, *value, 8);
+        }
         file.extend(strings);
         file
     }
 
     #[test]
     fn the_run_path_of_a_program_selects_its_installation() {
+        const DT_RUNPATH: u64 = 29;
         let directory = tempfile::tempdir().unwrap();
         install(directory.path(), &["own/libmpi.so.40", "bin/mpirun"]);
         let program = directory.path().join("bin/solve");
-        fs::write(&program, elf_file(&[(29, "/nowhere:$ORIGIN/../own")])).unwrap();
-        let own = directory.path().join("bin/../own");
-        assert_eq!(elf::run_path(&program, &program), [Path::new("/nowhere"), &own]);
+        fs::write(&program, elf_file(&[(DT_RUNPATH, "/nowhere:$ORIGIN/../own")])).unwrap();
+        let run_path_directory = directory.path().join("bin/../own");
+        assert_eq!(elf::run_path(&program, &program), [Path::new("/nowhere"), &run_path_directory]);
         let path = "/usr/bin";
-        let outside = &|path: &Path| Some(path.to_path_buf());
-        let context = SearchContext { path, libraries: "", directory: Path::new("/"), outside };
+        let to_shim_path = &|path: &Path| Some(path.to_path_buf());
+        let context =
+            SearchContext { path, libraries: "", directory: Path::new("/"), outside: to_shim_path };
         assert_eq!(find(Some(&program), context), None, "its MPI lacks the components");
         assert!(
             find(None, context).is_some(),
-            "Debian's does; as root: apt-get install openmpi-bin"
+            "Debian's Open MPI has the components; install it with apt-get install openmpi-bin"
         );
     }
 }

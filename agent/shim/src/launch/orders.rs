@@ -1,4 +1,4 @@
-//! The orders file in a shim's directory: the shim's assignment, and the node's settings.
+//! The input file in a shim's directory: the shim's assignment, and the node's settings.
 
 use super::assignment::Assignment;
 use minicbor::{Decode, Encode};
@@ -27,7 +27,7 @@ pub struct Orders {
     /// The node's settings.
     #[n(4)]
     pub settings: NodeSettings,
-    /// How much later its lease deadline is than that of other jobs.
+    /// How much later the assignment's lease deadline is than that of other jobs, in milliseconds.
     #[n(5)]
     #[cbor(default)]
     pub lease_extra_ms: u64,
@@ -42,16 +42,16 @@ pub struct NodeSettings {
     /// The agent's data directory.
     #[n(1)]
     pub root: String,
-    /// The boot in which this was written.
+    /// The boot of the node during which these settings were written.
     #[n(2)]
     pub boot: BootId,
-    /// `PATH` of jobs.
+    /// The default `PATH` of jobs.
     #[n(3)]
     pub path: String,
     /// The path of the `yard` executable.
     #[n(4)]
     pub program: String,
-    /// The directory through which a gang's shims communicate if all nodes run on one machine.
+    /// The directory through which a gang's shims communicate if all nodes run on one host.
     #[n(5)]
     pub gang_dir: Option<String>,
     /// The parent directory of the jobs' v2 cgroups.
@@ -63,7 +63,8 @@ pub struct NodeSettings {
     /// The parent directories of the jobs' v1 cgroups, by controller.
     #[n(8)]
     pub cgroup_v1: Vec<(String, String)>,
-    /// Jobs whose owner has no login run as the agent's own account, root included.
+    /// Whether jobs whose owner has no Unix account run as the agent's own account, even if that is
+    /// root.
     #[n(9)]
     pub jobs_as_agent: bool,
     /// Whether BPF programs can be attached to v2 cgroups.
@@ -86,7 +87,7 @@ pub struct NodeSettings {
     #[n(14)]
     #[cbor(default)]
     pub lacks_hole_punching: bool,
-    /// Programs that mount volumes of the kind `custom`, by name.
+    /// The name and the path of each program that mounts volumes of the kind `custom`.
     #[n(15)]
     #[cbor(default)]
     pub volume_programs: Vec<(String, String)>,
@@ -101,7 +102,7 @@ pub struct NodeSettings {
     #[n(18)]
     #[cbor(default)]
     pub dropped_groups: Vec<String>,
-    /// Whether a managed pool has created the machine.
+    /// Whether the node is a machine of a managed pool.
     #[n(19)]
     #[cbor(default)]
     pub is_managed: bool,
@@ -111,11 +112,14 @@ impl NodeSettings {
     /// Stores the node's cgroup support in the settings.
     #[must_use]
     pub fn with_cgroups(mut self, support: &CgroupSupport) -> NodeSettings {
-        let text = |path: &PathBuf| path.to_string_lossy().into_owned();
-        self.cgroup_v2 = support.v2.as_ref().map(text);
+        let to_text = |path: &PathBuf| path.to_string_lossy().into_owned();
+        self.cgroup_v2 = support.v2.as_ref().map(to_text);
         self.cgroup_controllers = support.controllers.clone();
-        self.cgroup_v1 =
-            support.v1.iter().map(|(controller, path)| (controller.clone(), text(path))).collect();
+        self.cgroup_v1 = support
+            .v1
+            .iter()
+            .map(|(controller, path)| (controller.clone(), to_text(path)))
+            .collect();
         self.cgroup_programs = support.has_device_bpf;
         self
     }
@@ -132,14 +136,15 @@ impl NodeSettings {
                 .map(|(controller, path)| (controller.clone(), path.into()))
                 .collect(),
             has_device_bpf: self.cgroup_programs,
-            // This applies to the agent as a whole, which handles it itself.
+            // The agent enforces the address blocklist for all jobs, so the shim has no use for
+            // this flag.
             blocks_addresses: false,
         }
     }
 }
 
 impl Orders {
-    /// Encodes the orders file: a CRC-32, then CBOR.
+    /// Encodes the input file: a CRC-32, then CBOR.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let body = minicbor::to_vec(self).expect("writing to memory does not fail");
@@ -148,15 +153,15 @@ impl Orders {
         bytes
     }
 
-    /// Decodes the orders file.
+    /// Decodes the input file.
     ///
     /// # Errors
     /// If the file is corrupt, or from an incompatible release.
     pub fn from_bytes(bytes: &[u8]) -> Result<Orders, PrepareError> {
-        let (head, body) = bytes
+        let (checksum, body) = bytes
             .split_first_chunk::<4>()
             .ok_or_else(|| PrepareError::Details("the file is empty".into()))?;
-        if u32::from_le_bytes(*head) != crc32fast::hash(body) {
+        if u32::from_le_bytes(*checksum) != crc32fast::hash(body) {
             return Err(PrepareError::Details("the file is corrupt (checksum mismatch)".into()));
         }
         minicbor::decode(body).map_err(|error| PrepareError::Details(error.to_string()))

@@ -4,16 +4,16 @@
 //! communicating. The first node checks whether another program holds it. If so, a single-node gang
 //! takes a spare port, and a multi-node gang is retried with another allocation.
 //!
-//! **Invariant:** a spare port is never in [`PORTS`], where it would be the rendezvous port of
-//! another allocation.
+//! **Invariant:** a spare port is never in [`RENDEZVOUS_PORTS`], where it would be the rendezvous
+//! port of another allocation.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::net::TcpSocket;
 use yard_core::launch::PORTS;
-pub(super) use yard_core::launch::usual_port as usual;
 
-/// How often the kernel is asked for a port. Its range overlaps [`PORTS`] only if it was widened.
+/// How many times the kernel is asked for a port outside [`RENDEZVOUS_PORTS`]. The kernel's
+/// ephemeral range overlaps those ports only if an operator has widened it.
 const TRIES: usize = 64;
 
 /// A port that the kernel gives to no other program while this value exists. A program that sets
@@ -27,18 +27,18 @@ pub(super) struct SparePort {
 impl SparePort {
     /// Reserves a port; `None` if the node has no free port.
     pub(super) fn reserve() -> Option<SparePort> {
-        let reserve = |_| {
+        let try_reserve = |_| {
             let socket =
                 wildcard_addresses(0).into_iter().find_map(|address| bind(address).ok())?;
             Some(SparePort { number: socket.local_addr().ok()?.port(), _socket: socket })
         };
-        (0..TRIES).filter_map(reserve).find(|port| !PORTS.contains(&port.number))
+        (0..TRIES).filter_map(try_reserve).find(|port| !PORTS.contains(&port.number))
     }
 }
 
 /// Whether a program could listen on this port now, on all addresses.
 pub(super) fn is_free(port: u16) -> bool {
-    // A node may lack one address family: only a port in use counts.
+    // Only `AddrInUse` counts: a bind may also fail because the node lacks that address family.
     let is_in_use =
         |address| bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
     !wildcard_addresses(port).into_iter().any(is_in_use)
@@ -54,7 +54,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
         SocketAddr::V6(_) => TcpSocket::new_v6(),
     }?;
-    // Connections that were closed a moment ago do not block the port.
+    // Without this, connections in `TIME_WAIT` would block the port.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     Ok(socket)
@@ -65,15 +65,16 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
     use yard_common::id::AllocationId;
+    use yard_core::launch::usual_port;
 
     #[test]
     fn a_port_with_a_listener_is_not_free() {
-        let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let port = taken.local_addr().unwrap().port();
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
         assert!(!is_free(port));
-        drop(taken);
+        drop(listener);
         assert!(is_free(port));
-        assert_eq!(usual(AllocationId(24_007)), 20_007);
+        assert_eq!(usual_port(AllocationId(24_007)), 20_007);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Where a task saves its results. Paths that the cluster does not store are recorded, see
-//! [`yard_agent_base::result_paths`].
+//! The directories in which a task saves its results. Those that the cluster does not store are
+//! recorded on the node, see [`yard_agent_base::result_paths`].
 
 use super::sandbox::Sandbox;
 use std::path::{Path, PathBuf};
@@ -20,9 +20,9 @@ impl Sandbox {
             OutputPlace::At(path) => PathBuf::from(&**path),
             OutputPlace::Below { prefix, suffix } => {
                 let experiment = assignment.experiment.as_deref().unwrap_or("_");
-                let job = format!("{}-{}", assignment.job_name, assignment.job);
+                let job_directory = format!("{}-{}", assignment.job_name, assignment.job);
                 let mut path = PathBuf::from(&**prefix);
-                path.extend([assignment.workspace.as_str(), experiment, job.as_str()]);
+                path.extend([assignment.workspace.as_str(), experiment, job_directory.as_str()]);
                 if assignment.task_count > 1 {
                     path.push(assignment.display_index(task).to_string());
                 }
@@ -33,7 +33,8 @@ impl Sandbox {
         })
     }
 
-    /// Records the paths that the job's spec names.
+    /// Records the result paths that the launch spec names: checkpoints, outputs that the cluster
+    /// does not store, and the scores of a batch scoring job.
     pub(super) fn record_result_paths(&self, task: TaskIndex, attempt: AttemptNumber) {
         let checkpoints = self.launch.checkpoint.iter();
         let checkpoints =

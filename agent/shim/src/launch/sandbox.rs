@@ -67,7 +67,7 @@ pub(crate) struct Sandbox {
     /// The mount namespace that the job's processes enter, and the shim does not; `None` if they
     /// share the shim's.
     pub(crate) mounts: Option<OwnedFd>,
-    /// Directories that are bind-mounted in that namespace: the job's path, and the shim's.
+    /// Directories that are bind-mounted in that namespace, each as the job's path and the shim's.
     pub(crate) bind_mounts: Vec<(&'static str, PathBuf)>,
     /// While the image is being mounted, the socket pair over which the shim receives its
     /// namespace. The shim's end is first.
@@ -76,29 +76,29 @@ pub(crate) struct Sandbox {
     pub(crate) container: Option<Container>,
     /// The virtual environment of the job's packages; `None` if it has none, or until it exists.
     pub(crate) virtual_env: Option<yard_agent_data::packages::Activation>,
-    /// The secret values to mask in its logs; none: logs are stored as written.
+    /// Masks secret values in the job's logs; `None` if logs are stored as written.
     pub(crate) masker: Option<Arc<Masker>>,
-    /// The offers of all nodes of the gang, by node rank; empty until they are exchanged.
+    /// The information that each node of the gang has sent, by node rank; empty until the exchange.
     pub(crate) offers: Vec<Offer>,
     /// The PMIx setup for Open MPI ranks; `None` if `mpirun` starts them.
     pub(crate) pmix: Option<Pmix>,
-    /// The Open MPI that this node has offered to serve.
+    /// The Open MPI installation for which this node has offered to run a PMIx server.
     pub(super) served: Option<Served>,
     /// Whether the job's `python3` has PyTorch. Checked only for a preflight.
     pub(crate) has_torch: bool,
-    /// The port of the preflight.
+    /// The port that is reserved for the preflight.
     preflight_port: Option<SparePort>,
-    /// When the sandbox was created, on the boot clock.
+    /// When the sandbox was created, in milliseconds on the boot clock.
     since_ms: u64,
 }
 
 impl Sandbox {
-    /// Creates an empty sandbox. `home` is the shim's directory.
+    /// Creates an empty sandbox.
     ///
     /// # Errors
     /// If the assignment is invalid, a required agent does not listen, or the account is unusable.
-    pub(crate) fn new(orders: Orders, home: &Path) -> Result<Sandbox, PrepareError> {
-        let Orders { id, assignment, settings, .. } = &orders;
+    pub(crate) fn new(input: Orders, shim_dir: &Path) -> Result<Sandbox, PrepareError> {
+        let Orders { id, assignment, settings, .. } = &input;
         assignment.node().ok_or_else(|| assignment.shape_error())?;
         let launch = assignment.launch_spec()?;
         if let Some(node) = assignment.unreachable_node().filter(|_| settings.gang_dir.is_none()) {
@@ -122,7 +122,7 @@ impl Sandbox {
         }
         Ok(Sandbox {
             account,
-            shim_dir: home.into(),
+            shim_dir: shim_dir.into(),
             scratch: Paths::new(&settings.root).scratch(assignment.job, *id),
             workdir: c"/".into(),
             variables: Variables::new(),
@@ -143,11 +143,11 @@ impl Sandbox {
             masker: None,
             since_ms: sys::boot_ms(),
             launch,
-            orders,
+            orders: input,
         })
     }
 
-    /// Adds to the environment of all processes.
+    /// Sets a variable in the environment of all processes.
     pub(crate) fn set(&mut self, name: &str, value: impl ToString) {
         self.variables.insert(name.into(), value.to_string());
     }
@@ -160,8 +160,8 @@ impl Sandbox {
 
     /// Whether a path is on one of the job's volumes.
     pub(crate) fn is_on_volume(&self, path: &Path) -> bool {
-        let root = self.scratch.join(yard_agent_volumes::mounts::ROOT);
-        let mut targets = self.launch.mounts.iter().map(|mount| root.join(&*mount.target));
+        let volumes_root = self.scratch.join(yard_agent_volumes::mounts::ROOT);
+        let mut targets = self.launch.mounts.iter().map(|mount| volumes_root.join(&*mount.target));
         targets.any(|target| path.starts_with(target))
     }
 
@@ -171,7 +171,7 @@ impl Sandbox {
         follow(path, |path| self.translate(path))
     }
 
-    /// Like `host_path`, for a path without symlinks.
+    /// Like `to_shim_path`, for a path without symlinks.
     fn translate(&self, path: &Path) -> Option<PathBuf> {
         if self.is_on_volume(path) {
             return None;
@@ -179,16 +179,18 @@ impl Sandbox {
         if let Some(container) = &self.container {
             return Some(container.translate(path));
         }
-        let moved = self.bind_mounts.iter().find_map(|(inside, outside)| {
-            let below = path.strip_prefix(inside).ok()?;
-            Some(outside.join(below))
+        let bind_source = self.bind_mounts.iter().find_map(|(job_path, shim_path)| {
+            let relative_path = path.strip_prefix(job_path).ok()?;
+            Some(shim_path.join(relative_path))
         });
-        Some(moved.unwrap_or_else(|| path.to_path_buf()))
+        Some(bind_source.unwrap_or_else(|| path.to_path_buf()))
     }
 
-    /// Kills every process in the cgroup, once. Later processes join the cgroup themselves instead
-    /// of being cloned into it: Linux 6.14 and later, and kernels with that backport, immediately
-    /// kill a process that is cloned into a cgroup on which `cgroup.kill` was ever used.
+    /// Kills every process that is in the cgroup now.
+    ///
+    /// Later processes join the cgroup themselves instead of being cloned into it: Linux 6.14 and
+    /// later, and kernels with that backport, immediately kill a process that is cloned into a
+    /// cgroup on which `cgroup.kill` was ever used.
     pub(crate) fn kill(&mut self) {
         self.cgroup.kill();
         if let Some(cgroup_handle) = &mut self.cgroup_handle {
@@ -218,15 +220,16 @@ impl Sandbox {
         is_needed.then(|| self.shim_dir.join("job.sock"))
     }
 
-    /// Builds the offer that this node sends to the rest of its gang before the start.
+    /// Reserves the preflight port, detects the job's MPI, and builds the offer that this node
+    /// sends to the rest of its gang before the start.
     pub(crate) fn offer(&mut self) -> Offer {
         self.preflight_port = self.launch.preflight.then(SparePort::reserve).flatten();
-        let (mpi, served) =
+        let (mpi_kind, servable_open_mpi) =
             self.offered_mpi().map(|detected| (detected.kind, detected.served)).unzip();
-        self.served = served.flatten();
+        self.served = servable_open_mpi.flatten();
         Offer {
             ports: self.preflight_port.iter().map(|port| port.number).collect(),
-            mpi,
+            mpi: mpi_kind,
             pmix: self.served.as_ref().map(|_| rand::random()),
             all_reduce: self.has_torch,
         }
@@ -246,8 +249,9 @@ impl Sandbox {
     /// The scripts that must be written to files, with their paths.
     pub(crate) fn scripts(&self) -> impl Iterator<Item = (&Script, PathBuf)> {
         let programs = self.prepare().into_iter().chain([self.program()]);
-        programs
-            .filter_map(move |named| Some((named.program.script.as_ref()?, self.script(named)?)))
+        programs.filter_map(move |named_program| {
+            Some((named_program.program.script.as_ref()?, self.script(named_program)?))
+        })
     }
 
     /// The path of a program's script; `None` if it has no script.
@@ -261,8 +265,8 @@ impl Sandbox {
 
     /// The directory of wrapper programs; `None` if the job needs none.
     pub(crate) fn wrappers(&self) -> Option<PathBuf> {
-        let has_any = !self.launch.wrappers.is_empty() || self.launch.checkpoint.is_some();
-        has_any.then(|| self.shim_dir.join(WRAPPERS))
+        let has_wrappers = !self.launch.wrappers.is_empty() || self.launch.checkpoint.is_some();
+        has_wrappers.then(|| self.shim_dir.join(WRAPPERS))
     }
 
     /// A directory in which the job finds a program named `yard`.
@@ -281,14 +285,14 @@ impl Sandbox {
         }
     }
 
-    /// The working directory, if the job has a Python script. The script is copied elsewhere, but
-    /// must still find the modules that were next to it.
+    /// The directory to add to `PYTHONPATH` if the job has a Python script: the working directory.
+    /// The script is copied elsewhere, but must still find the modules that were next to it.
     pub(super) fn modules(&self) -> Option<&str> {
         let is_python = self.scripts().any(|(script, _)| script.reader == Reader::Python);
         self.workdir.to_str().ok().filter(|_| is_python)
     }
 
-    /// How to request a checkpoint; `None` if the job has no checkpoints.
+    /// The means to request a checkpoint; `None` if the job has no checkpoints.
     pub(crate) fn checkpoint(&self) -> Option<CheckpointRequest<'_>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
         let signal = checkpoint.signal;
@@ -316,14 +320,15 @@ impl Sandbox {
         }
     }
 
-    /// Whether the job has its own rule for this exit cause, and so expects it.
+    /// Whether the job has its own retry rule for this exit cause, and so expects it.
     pub(crate) fn expects_cause(&self, cause: ExitCause) -> bool {
         self.launch.expected.iter().any(|pattern| pattern.matches(cause))
     }
 
     /// The exit cause of an OOM kill, depending on whether the node or the job ran out of memory.
-    pub(crate) fn oom_cause(&self, lack: OomCause) -> ExitCause {
-        match lack {
+    pub(crate) fn oom_cause(&self, oom_cause: OomCause) -> ExitCause {
+        match oom_cause {
+            // Agents of feature level 0 cannot read this exit cause.
             OomCause::Node if self.orders.assignment.level >= FeatureLevel(1) => {
                 ExitCause::NodeOutOfMemory
             }
@@ -336,12 +341,12 @@ impl Sandbox {
         let nodes = || (0..).zip(&self.orders.assignment.nodes);
         let by_name = nodes().find(|(_, node)| node.name == host);
         let mut by_address = nodes().filter(|(_, node)| node.address == host);
-        let (position, _) =
-            by_name.or_else(|| by_address.next().filter(|_| by_address.next().is_none()))?;
-        Some(position)
+        let unique_by_address = || by_address.next().filter(|_| by_address.next().is_none());
+        let (node_rank, _) = by_name.or_else(unique_by_address)?;
+        Some(node_rank)
     }
 
-    /// The directory of an attempt's kept outputs.
+    /// The directory of those outputs of an attempt that the cluster stores.
     pub(crate) fn outputs(&self, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
         let paths = Paths::new(&self.orders.settings.root);
         paths.outputs(self.orders.assignment.job, task, attempt)
@@ -354,35 +359,36 @@ impl Sandbox {
     }
 }
 
-/// Resolves symlinks as a process in another mount namespace would. `translate` maps that process's
-/// paths to this one's.
+/// Resolves symlinks as a process in another mount namespace would, and returns this process's path
+/// for the result. `translate` maps the other process's paths to this one's.
 fn follow(path: &Path, translate: impl Fn(&Path) -> Option<PathBuf>) -> Option<PathBuf> {
-    let parts = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
+    let reversed_components =
+        |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
     let mut resolved = PathBuf::new();
-    let mut remaining = parts(path);
-    let mut links = 0;
-    while let Some(part) = remaining.pop() {
-        if part == ".." {
+    let mut pending_components = reversed_components(path);
+    let mut symlink_count = 0;
+    while let Some(component) = pending_components.pop() {
+        if component == ".." {
             resolved.pop();
             continue;
         }
         // Joining the root component of an absolute path discards the path so far.
-        let next = resolved.join(&part);
-        match std::fs::read_link(translate(&next)?) {
-            Ok(target) if links < LINKS_MAX => {
-                links += 1;
-                remaining.extend(parts(&target));
+        let extended_path = resolved.join(&component);
+        match std::fs::read_link(translate(&extended_path)?) {
+            Ok(target) if symlink_count < LINKS_MAX => {
+                symlink_count += 1;
+                pending_components.extend(reversed_components(&target));
             }
-            _ => resolved = next,
+            _ => resolved = extended_path,
         }
     }
     translate(&resolved)
 }
 
-/// A script's file name. It is the job's name, which users recognize in tracebacks.
-fn script_name(job: &str, extension: &str) -> String {
+/// A script's file name. Its stem is the job's name, which users recognize in tracebacks.
+fn script_name(job_name: &str, extension: &str) -> String {
     // Do not trust the name to be a single path component.
-    let stem = if job.is_empty() || job.contains('/') { "script" } else { job };
+    let stem = if job_name.is_empty() || job_name.contains('/') { "script" } else { job_name };
     match extension {
         "" => stem.to_string(),
         extension => format!("{stem}.{extension}"),
@@ -397,21 +403,21 @@ mod tests {
     #[test]
     fn symlinks_resolve_as_the_job_sees_them() {
         let job_tmp = tempfile::tempdir().unwrap();
-        let at = |name: &str| job_tmp.path().join(name);
-        std::fs::create_dir_all(at("env-1/bin")).unwrap();
-        std::fs::write(at("python3"), "").unwrap();
-        symlink("/tmp/env-1", at("env")).unwrap();
-        symlink("../../python3", at("env-1/bin/python")).unwrap();
-        symlink("/tmp/loop", at("loop")).unwrap();
-        symlink("/data/python3", at("far")).unwrap();
+        let path_of = |name: &str| job_tmp.path().join(name);
+        std::fs::create_dir_all(path_of("env-1/bin")).unwrap();
+        std::fs::write(path_of("python3"), "").unwrap();
+        symlink("/tmp/env-1", path_of("env")).unwrap();
+        symlink("../../python3", path_of("env-1/bin/python")).unwrap();
+        symlink("/tmp/loop", path_of("loop")).unwrap();
+        symlink("/data/python3", path_of("far")).unwrap();
         let translate = |path: &Path| match path.strip_prefix("/tmp") {
-            Ok(below) => Some(job_tmp.path().join(below)),
+            Ok(relative_path) => Some(job_tmp.path().join(relative_path)),
             Err(_) => (!path.starts_with("/data")).then(|| path.to_path_buf()),
         };
-        let follow = |path: &str| follow(Path::new(path), translate);
-        assert_eq!(follow("/tmp/env/bin/python"), Some(at("python3")));
-        assert_eq!(follow("/tmp/env/../none"), Some(at("none")));
-        assert_eq!(follow("/tmp/loop"), Some(at("loop")));
-        assert_eq!([follow("/tmp/far"), follow("/data/x")], [None, None], "volumes may hang");
+        let resolve = |path: &str| follow(Path::new(path), translate);
+        assert_eq!(resolve("/tmp/env/bin/python"), Some(path_of("python3")));
+        assert_eq!(resolve("/tmp/env/../none"), Some(path_of("none")));
+        assert_eq!(resolve("/tmp/loop"), Some(path_of("loop")));
+        assert_eq!([resolve("/tmp/far"), resolve("/data/x")], [None, None], "volumes may hang");
     }
 }

@@ -19,7 +19,7 @@ use yard_agent_base::search_path;
 use yard_agent_base::task_files::{self, TaskFiles};
 use yard_agent_sys::CpuShare;
 use yard_common::id::{AttemptNumber, TaskIndex};
-use yard_core::launch::{RANK_OUTPUT, Starts};
+use yard_core::launch::{RANK_OUTPUT, Starts, usual_port};
 
 /// This node's role in a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,14 +28,14 @@ pub(crate) enum NodeRole {
     Ranks,
     /// The shim starts a launcher, which starts the ranks of the whole gang.
     Launcher,
-    /// The shim runs the programs that the launcher on the first node requests.
+    /// The shim runs the remote commands that the launcher on the first node requests.
     Helpers,
 }
 
 /// One process to start.
 #[derive(Debug)]
 pub(crate) struct Process {
-    /// Its rank on this node; none for a launcher.
+    /// Its rank on this node; `None` for a process that is not a rank, such as a launcher.
     pub(crate) local_rank: Option<u32>,
     /// The executable's candidate paths, in search order.
     pub(crate) paths: Vec<CString>,
@@ -45,9 +45,10 @@ pub(crate) struct Process {
     pub(crate) variables: Vec<CString>,
     /// The log files for stdout and stderr.
     pub(crate) streams: [PathBuf; 2],
-    /// The CPUs that it is bound to; none: it may use all.
+    /// The CPUs that it is bound to; `None` if it may use all.
     pub(crate) cpus: Option<CpuShare>,
-    /// Text to write at the start of its stderr, such as a warning about a missing environment.
+    /// Text to write at the start of its stderr, such as a warning about a missing virtual
+    /// environment.
     pub(crate) stderr_preamble: Option<String>,
     /// Its standard input, if any.
     pub(crate) input: Option<File>,
@@ -57,16 +58,15 @@ pub(crate) struct Process {
     pub(crate) is_privileged: bool,
     /// Whether the executable is on the node, so that it runs outside the job's image.
     pub(crate) runs_outside_image: bool,
-    /// Whether it gets the root directory of the job's image as its extra file descriptor.
+    /// Whether it gets the root directory of the job's image as the file descriptor `EXTRA_FD`.
     pub(crate) reads_image: bool,
 }
 
-/// A named pipe to which a rank that a launcher starts writes its stdout or stderr.
+/// A named pipe for the stdout or stderr of a rank that a launcher starts.
 #[derive(Debug)]
 pub(crate) struct OutputPipe {
-    /// The path of the pipe.
     pub(crate) name: PathBuf,
-    /// The log file of the stream.
+    /// The log file to which the pipe is copied.
     pub(crate) stream: PathBuf,
 }
 
@@ -100,7 +100,8 @@ pub(crate) struct TaskPlan {
     /// The pipes on which those ranks report how they failed, by local rank.
     pub(crate) exit_pipes: Vec<(u32, PathBuf)>,
     context: TaskContext,
-    /// Variables of the gang's launcher and of what it starts; none: there is no launcher.
+    /// The variables of the gang's launcher and of its remote commands; `None` if the shim starts
+    /// the ranks.
     launcher: Option<Variables>,
 }
 
@@ -108,15 +109,15 @@ impl Sandbox {
     /// The attempt's log export; `None` unless the job sets `logs.dir`.
     fn export(&self, task: TaskIndex, attempt: AttemptNumber) -> Option<LogExport> {
         let Orders { settings, .. } = &self.orders;
-        let output = &self.launch.output;
-        let dir = output.dir.as_ref()?.to_string();
+        let log_settings = &self.launch.output;
+        let dir = log_settings.dir.as_ref()?.to_string();
         let subdirectory = self.attempt_subdirectory(task, attempt);
         let target = Target::new(dir, self.account.identity.as_ref(), self.umask());
         Some(LogExport {
             target,
             subdirectory,
             node: settings.node.clone(),
-            bytes_max: output.bytes_max,
+            bytes_max: log_settings.bytes_max,
         })
     }
 
@@ -124,22 +125,23 @@ impl Sandbox {
     fn files(&self, task: TaskIndex, attempt: AttemptNumber) -> Result<TaskFiles, PrepareError> {
         let files = task_files::create_task_logs(self.log_directory(task, attempt), &self.account)?;
         if let Some(export) = self.export(task, attempt) {
-            let path = || files.directory.clone();
-            let noted = export.save(&files.directory);
-            noted.map_err(|source| PrepareError::Scratch { path: path(), source })?;
+            export.save(&files.directory).map_err(|source| PrepareError::Scratch {
+                path: files.directory.clone(),
+                source,
+            })?;
         }
         self.record_result_paths(task, attempt);
         Ok(files)
     }
 
-    /// The port that the job names.
+    /// The rendezvous port that the job sets explicitly, if any.
     fn fixed_port(&self) -> Option<u16> {
         self.launch.port.and_then(|port| port.fixed)
     }
 
     /// The rendezvous port that all nodes derive independently.
     fn usual_port(&self) -> u16 {
-        self.fixed_port().unwrap_or_else(|| port::usual(self.orders.id.allocation))
+        self.fixed_port().unwrap_or_else(|| usual_port(self.orders.id.allocation))
     }
 
     /// Whether the first rank runs on this node and listens on a rendezvous port.
@@ -147,27 +149,27 @@ impl Sandbox {
         self.launch.port.is_some() && self.orders.assignment.node_rank == 0
     }
 
-    /// The rendezvous port. On the first node, checks that it is free.
+    /// Chooses the rendezvous port. On the first node, checks that the port is free.
     fn port(&self) -> Result<u16, PrepareError> {
-        let usual = self.usual_port();
-        if !self.hosts_rendezvous() || port::is_free(usual) {
-            return Ok(usual);
+        let agreed_port = self.usual_port();
+        if !self.hosts_rendezvous() || port::is_free(agreed_port) {
+            return Ok(agreed_port);
         }
         // If no other node needs to know the port, any free port will do.
         let is_single_node = self.orders.assignment.nodes.len() == 1;
         let may_use_spare = is_single_node && self.fixed_port().is_none();
-        let spare =
+        let spare_port =
             may_use_spare.then(port::SparePort::reserve).flatten().map(|spare| spare.number);
-        spare.ok_or_else(|| PrepareError::Port {
-            port: usual,
+        spare_port.ok_or_else(|| PrepareError::Port {
+            port: agreed_port,
             node: self.orders.settings.node.clone(),
         })
     }
 
     /// The arguments of a program, expanded with these variables.
     pub(super) fn words(&self, program: NamedProgram<'_>, variables: &Variables) -> Vec<String> {
-        let script = self.script(program).unwrap_or_default();
-        words(&program.program.words, &script.to_string_lossy(), variables)
+        let script_path = self.script(program).unwrap_or_default();
+        words(&program.program.words, &script_path.to_string_lossy(), variables)
     }
 
     /// Plans this node's processes for a task of the chain.
@@ -179,40 +181,39 @@ impl Sandbox {
         let assignment = &self.orders.assignment;
         let files = self.files(task, attempt)?;
         files.note(&self.notes, &self.account);
-        let end_s = assignment.time_limit_ms.and_then(|ms| wall_s()?.checked_add(ms / 1_000));
-        let context = TaskContext { task, attempt, files, port: self.port()?, end_s };
-        let is_first_node = assignment.node_rank == 0;
+        let time_limit_wall_s =
+            assignment.time_limit_ms.and_then(|limit_ms| wall_s()?.checked_add(limit_ms / 1_000));
+        let context =
+            TaskContext { task, attempt, files, port: self.port()?, end_s: time_limit_wall_s };
         let mpi = self.find_mpi(&context)?;
         let protocol = self.protocol(mpi.as_ref());
-        let part = match &self.launch.starts {
-            Starts::Ranks => NodeRole::Ranks,
-            Starts::Program(_) if protocol.is_some() => NodeRole::Ranks,
-            Starts::FirstRank if is_first_node => NodeRole::Ranks,
-            Starts::Program(_) if is_first_node => NodeRole::Launcher,
-            Starts::FirstRank | Starts::Program(_) => NodeRole::Helpers,
-        };
-        let mut launcher = (part != NodeRole::Ranks).then(|| self.environment(&context, None));
-        if let (Starts::FirstRank, Some(variables)) = (&self.launch.starts, &mut launcher) {
+        let role = self.node_role(protocol);
+        let mut launcher_variables =
+            (role != NodeRole::Ranks).then(|| self.environment(&context, None));
+        if let (Starts::FirstRank, Some(variables)) = (&self.launch.starts, &mut launcher_variables)
+        {
             self.avoid_bridges(variables);
         }
         let mut processes = Vec::new();
-        let mut output_pipes = Vec::new();
+        let mut log_pipes = Vec::new();
         let mut exit_pipes = Vec::new();
-        if let (Starts::Program(starter), Some(variables)) = (&self.launch.starts, &mut launcher) {
+        if let (Starts::Program(starter), Some(variables)) =
+            (&self.launch.starts, &mut launcher_variables)
+        {
             environment::fill(&starter.variables, variables);
             if starter.mpi.is_some() {
                 mpi::skip_fabrics(variables);
             }
             self.avoid_bridges(variables);
-            output_pipes = self.output_pipes(&context.files)?;
+            log_pipes = self.output_pipes(&context.files)?;
             exit_pipes = self.end_pipes();
-            if part == NodeRole::Launcher {
-                let mut line = words(&starter.words, "", variables);
-                line.extend(self.rank_words(variables));
-                processes.push(process(None, &line, variables, context.files.streams("launcher"))?);
+            if role == NodeRole::Launcher {
+                let mut argv = words(&starter.words, "", variables);
+                argv.extend(self.rank_words(variables));
+                processes.push(process(None, &argv, variables, context.files.streams("launcher"))?);
             }
         }
-        for local_rank in self.ranks().filter(|_| part == NodeRole::Ranks) {
+        for local_rank in self.ranks().filter(|_| role == NodeRole::Ranks) {
             let mut variables = self.environment(&context, Some(local_rank));
             if let (Some(protocol), Starts::Program(starter)) = (protocol, &self.launch.starts) {
                 environment::fill(&starter.variables, &mut variables);
@@ -220,58 +221,77 @@ impl Sandbox {
                 self.set_protocol(protocol, local_rank, &mut variables);
             }
             self.avoid_bridges(&mut variables);
-            let words = self.rank_words(&variables);
-            let streams = context.files.streams(&self.log_name(local_rank));
-            let process = process(Some(local_rank), &words, &variables, streams)?;
+            let argv = self.rank_words(&variables);
+            let log_files = context.files.streams(&self.log_name(local_rank));
+            let process = process(Some(local_rank), &argv, &variables, log_files)?;
             processes.push(Process { cpus: self.cpus(local_rank), ..process });
         }
-        if let Some(first) = processes.first_mut().filter(|_| self.container.is_none()) {
-            let outside = |path: &Path| self.host_path(path);
-            first.stderr_preamble = match &self.virtual_env {
-                Some(activation) => activation.warnings_text(),
-                None => virtual_env::remark(&self.launch.env, outside, &self.orders.settings.node),
-            };
-        }
-        if let Some(process) = processes.first_mut() {
-            self.add_checkpoint_notes(&mut process.stderr_preamble);
+        if let Some(first_process) = processes.first_mut() {
+            first_process.stderr_preamble = self.stderr_preamble();
         }
         Ok(TaskPlan {
-            part,
+            part: role,
             processes,
             mpi,
             protocol,
             is_alone: assignment.world_size() == 1,
-            output_pipes,
+            output_pipes: log_pipes,
             exit_pipes,
             context,
-            launcher,
+            launcher: launcher_variables,
         })
     }
 
-    /// The log pipes for ranks that a launcher starts.
+    /// This node's role, given the MPI bootstrap protocol that its shim serves.
+    fn node_role(&self, protocol: Option<Protocol>) -> NodeRole {
+        let is_first_node = self.orders.assignment.node_rank == 0;
+        match &self.launch.starts {
+            Starts::Ranks => NodeRole::Ranks,
+            Starts::Program(_) if protocol.is_some() => NodeRole::Ranks,
+            Starts::FirstRank if is_first_node => NodeRole::Ranks,
+            Starts::Program(_) if is_first_node => NodeRole::Launcher,
+            Starts::FirstRank | Starts::Program(_) => NodeRole::Helpers,
+        }
+    }
+
+    /// The text that starts the stderr of this node's first process: warnings about the virtual
+    /// environment, and notes about checkpoints.
+    fn stderr_preamble(&self) -> Option<String> {
+        let to_shim_path = |path: &Path| self.host_path(path);
+        let mut preamble = match &self.virtual_env {
+            _ if self.container.is_some() => None,
+            Some(activation) => activation.warnings_text(),
+            None => virtual_env::remark(&self.launch.env, to_shim_path, &self.orders.settings.node),
+        };
+        self.add_checkpoint_notes(&mut preamble);
+        preamble
+    }
+
+    /// The log pipes for ranks that a launcher starts. Creates their directory.
     fn output_pipes(&self, files: &TaskFiles) -> Result<Vec<OutputPipe>, PrepareError> {
         let directory = self.shim_dir.join(RANK_OUTPUT);
         task_files::make_dir(&directory, 0o711)?;
-        let streams = self.ranks().flat_map(|rank| files.streams(&self.log_name(rank)));
-        let output_pipe = |stream: PathBuf| {
-            Some(OutputPipe { name: directory.join(stream.file_name()?), stream })
+        let log_files =
+            self.ranks().flat_map(|local_rank| files.streams(&self.log_name(local_rank)));
+        let to_pipe = |log_file: PathBuf| {
+            Some(OutputPipe { name: directory.join(log_file.file_name()?), stream: log_file })
         };
-        Ok(streams.filter_map(output_pipe).collect())
+        Ok(log_files.filter_map(to_pipe).collect())
     }
 
-    /// The pipes on which those ranks report their exit.
+    /// The pipes on which the ranks that a launcher starts report their exit, by local rank.
     fn end_pipes(&self) -> Vec<(u32, PathBuf)> {
         let directory = self.shim_dir.join(RANK_OUTPUT);
-        let name = |rank| directory.join(format!("{}.end", self.log_name(rank)));
-        self.ranks().map(|rank| (rank, name(rank))).collect()
+        let pipe_path = |local_rank| directory.join(format!("{}.end", self.log_name(local_rank)));
+        self.ranks().map(|local_rank| (local_rank, pipe_path(local_rank))).collect()
     }
 
     /// The local ranks that the shim starts, or creates pipes for.
     fn ranks(&self) -> std::ops::Range<u32> {
-        let ranks = self.orders.assignment.node().map_or(0, |node| node.ranks);
+        let rank_count = self.orders.assignment.node().map_or(0, |node| node.ranks);
         match self.launch.starts {
             Starts::FirstRank => 0..1,
-            Starts::Ranks | Starts::Program(_) => 0..ranks,
+            Starts::Ranks | Starts::Program(_) => 0..rank_count,
         }
     }
 
@@ -302,80 +322,88 @@ impl Sandbox {
         let Some(program) = self.prepare() else { return Ok(None) };
         let context = self.before_first_task()?;
         let variables = self.environment(&context, None);
-        let words = self.words(program, &variables);
-        process(None, &words, &variables, context.files.streams("prepare")).map(Some)
+        let argv = self.words(program, &variables);
+        process(None, &argv, &variables, context.files.streams("prepare")).map(Some)
     }
 
-    /// The program that creates the log export directory; `None` without a log export.
+    /// The process that creates the log export directory; `None` without a log export.
     pub(crate) fn log_directory_creator(&self) -> Result<Option<Process>, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let Some(export) = self.export(task, attempt) else { return Ok(None) };
         let LogExport { target, subdirectory, node, .. } = export;
-        let words = ["yard".into(), "deliver".into(), target.dir, subdirectory, node];
-        own_process(&words, &Variables::new(), self.files(task, attempt)?.streams("prepare"))
+        let argv = ["yard".into(), "deliver".into(), target.dir, subdirectory, node];
+        own_process(&argv, &Variables::new(), self.files(task, attempt)?.streams("prepare"))
             .map(Some)
     }
 
     /// A `yard` subcommand that runs as root, before any of the job's own programs.
-    pub(crate) fn root_helper(&self, name: &str, input: File) -> Result<Process, PrepareError> {
+    pub(crate) fn root_helper(
+        &self,
+        subcommand: &str,
+        stdin: File,
+    ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let words = ["yard", name].map(str::to_string);
+        let argv = ["yard", subcommand].map(str::to_string);
         let base =
-            own_process(&words, &Variables::new(), self.files(task, attempt)?.streams("prepare"))?;
+            own_process(&argv, &Variables::new(), self.files(task, attempt)?.streams("prepare"))?;
         let directory = Some(c"/".into());
-        Ok(Process { input: Some(input), directory, is_privileged: true, ..base })
+        Ok(Process { input: Some(stdin), directory, is_privileged: true, ..base })
     }
 
-    /// The program that unpacks the job's code from `stream` into `to`.
-    pub(crate) fn unpacker(&self, to: &Path, stream: File) -> Result<Process, PrepareError> {
+    /// The process that unpacks the job's code from `archive` into `destination`.
+    pub(crate) fn unpacker(
+        &self,
+        destination: &Path,
+        archive: File,
+    ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let words = ["yard".into(), "unpack".into(), to.to_string_lossy().into_owned()];
+        let argv = ["yard".into(), "unpack".into(), destination.to_string_lossy().into_owned()];
         let base =
-            own_process(&words, &Variables::new(), self.files(task, attempt)?.streams("prepare"))?;
+            own_process(&argv, &Variables::new(), self.files(task, attempt)?.streams("prepare"))?;
         // The ranks' working directory does not exist until this program has created it.
-        Ok(Process { input: Some(stream), directory: Some(c"/".into()), ..base })
+        Ok(Process { input: Some(archive), directory: Some(c"/".into()), ..base })
     }
 
-    /// A `yard` subcommand that has the job's environment, and reads `order` on standard input.
+    /// A `yard` subcommand that runs with the job's environment.
     pub(crate) fn job_helper(
         &self,
-        name: &str,
-        order: File,
-        directory: CString,
+        subcommand: &str,
+        stdin: File,
+        workdir: CString,
     ) -> Result<Process, PrepareError> {
         let context = self.before_first_task()?;
         let variables = self.environment(&context, None);
-        let words = ["yard".to_string(), name.to_string()];
-        let base = process(None, &words, &variables, context.files.streams("prepare"))?;
+        let argv = ["yard".to_string(), subcommand.to_string()];
+        let base = process(None, &argv, &variables, context.files.streams("prepare"))?;
         let paths = vec![c"/proc/self/exe".into()];
-        let input = Some(order);
-        Ok(Process { paths, input, directory: Some(directory), ..base })
+        Ok(Process { paths, input: Some(stdin), directory: Some(workdir), ..base })
     }
 
-    /// The program that checks whether this node can reach all nodes listed in the file `table`.
-    pub(crate) fn network_check(&self, table: &Path) -> Result<Process, PrepareError> {
+    /// The process that checks whether this node can reach all nodes listed in `endpoints_file`.
+    pub(crate) fn network_check(&self, endpoints_file: &Path) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let node_rank = self.orders.assignment.node_rank.to_string();
-        let table = table.to_string_lossy().into_owned();
-        let words = ["yard".into(), "network-check".into(), node_rank, table];
-        let streams = self.files(task, attempt)?.streams("prepare");
-        own_process(&words, &Variables::new(), streams)
+        let endpoints_file = endpoints_file.to_string_lossy().into_owned();
+        let argv = ["yard".into(), "network-check".into(), node_rank, endpoints_file];
+        let log_files = self.files(task, attempt)?.streams("prepare");
+        own_process(&argv, &Variables::new(), log_files)
     }
 
-    /// A program that runs as the job's user before the first task. `words[0]` is its path.
-    pub(crate) fn tool(&self, words: &[&str]) -> Result<Process, PrepareError> {
+    /// A program of the node that runs as the job's user before the first task, outside any image.
+    /// `argv[0]` is its path.
+    pub(crate) fn tool(&self, argv: &[&str]) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let words: Vec<String> = words.iter().map(ToString::to_string).collect();
-        let streams = self.files(task, attempt)?.streams("prepare");
+        let argv: Vec<String> = argv.iter().map(ToString::to_string).collect();
+        let log_files = self.files(task, attempt)?.streams("prepare");
         Ok(Process {
             runs_outside_image: true,
-            ..process(None, &words, &Variables::new(), streams)?
+            ..process(None, &argv, &Variables::new(), log_files)?
         })
     }
 
-    /// Like `tool`, but runs the `yard` executable.
-    pub(crate) fn own_tool(&self, words: &[&str]) -> Result<Process, PrepareError> {
-        Ok(Process { paths: vec![c"/proc/self/exe".into()], ..self.tool(words)? })
+    /// Like `tool_process`, but runs the `yard` executable.
+    pub(crate) fn own_tool(&self, argv: &[&str]) -> Result<Process, PrepareError> {
+        Ok(Process { paths: vec![c"/proc/self/exe".into()], ..self.tool(argv)? })
     }
 
     /// The log directory of the first task. Creates it if necessary.
@@ -383,6 +411,7 @@ impl Sandbox {
         Ok(self.before_first_task()?.files.directory)
     }
 
+    /// The first task of the chain, and its attempt.
     pub(crate) fn first_task(&self) -> Result<(TaskIndex, AttemptNumber), PrepareError> {
         let first = self.orders.chain.tasks().next();
         first.ok_or_else(|| self.orders.assignment.shape_error())
@@ -394,15 +423,15 @@ impl Sandbox {
             return container.root.info.shell.clone();
         }
         let login_shell = self.account.shell.as_str();
-        let is_shell = login_shell.starts_with('/')
+        let allows_login = login_shell.starts_with('/')
             && !login_shell.ends_with("/nologin")
             && !login_shell.ends_with("/false");
-        if is_shell { login_shell.into() } else { self.launch.shell.to_string() }
+        if allows_login { login_shell.into() } else { self.launch.shell.to_string() }
     }
 }
 
 impl TaskPlan {
-    /// The port on which the first rank listens, if the launcher has one.
+    /// The port on which the first rank listens, if the job's launcher uses a rendezvous.
     pub(crate) fn rendezvous_port(&self) -> u16 {
         self.context.port
     }
@@ -421,11 +450,11 @@ impl TaskPlan {
     pub(crate) fn port_conflict(&self, sandbox: &Sandbox) -> Option<PrepareError> {
         let port = self.context.port;
         let node = &sandbox.orders.settings.node;
-        let is_stolen = sandbox.hosts_rendezvous() && !port::is_free(port);
-        is_stolen.then(|| PrepareError::Port { port, node: node.clone() })
+        let is_taken = sandbox.hosts_rendezvous() && !port::is_free(port);
+        is_taken.then(|| PrepareError::Port { port, node: node.clone() })
     }
 
-    /// Adds variables to the ranks of this node, indexed by local rank.
+    /// Adds variables to the ranks of this node. `per_rank` is indexed by local rank.
     pub(crate) fn add_variables(
         &mut self,
         per_rank: &[pmix::Variables],
@@ -441,28 +470,29 @@ impl TaskPlan {
     /// Whether the ranks may load a different MPI than they were started for. With PMIx they always
     /// may, since a node can have several Open MPI installations.
     pub(crate) fn may_load_other_mpi(&self) -> bool {
-        let may_load_other = self.protocol == Some(Protocol::Pmix) && !self.is_alone;
-        may_load_other || self.mpi.as_ref().is_some_and(|mpi| !mpi.is_sure)
+        let is_multi_rank_pmix = self.protocol == Some(Protocol::Pmix) && !self.is_alone;
+        is_multi_rank_pmix || self.mpi.as_ref().is_some_and(|mpi| !mpi.is_sure)
     }
 
     /// The process that checks which MPI library the ranks load.
     pub(crate) fn mpi_watch(&self) -> Result<Option<Process>, PrepareError> {
         let Some(mpi) = &self.mpi else { return Ok(None) };
-        let mut words = ["yard", "mpi-watch", mpi_kind::word(mpi.kind)].map(String::from).to_vec();
-        let known = mpi.served.as_ref().filter(|_| self.protocol == Some(Protocol::Pmix));
-        words.extend(known.map(|served| served.mpi.to_string_lossy().into_owned()));
-        own_process(&words, &Variables::new(), self.context.files.streams("prepare")).map(Some)
+        let mut argv = ["yard", "mpi-watch", mpi_kind::word(mpi.kind)].map(String::from).to_vec();
+        let expected_open_mpi =
+            mpi.served.as_ref().filter(|_| self.protocol == Some(Protocol::Pmix));
+        argv.extend(expected_open_mpi.map(|open_mpi| open_mpi.mpi.to_string_lossy().into_owned()));
+        own_process(&argv, &Variables::new(), self.context.files.streams("prepare")).map(Some)
     }
 
-    /// A program that the launcher of the gang asks this node to run.
+    /// The process for a remote command, which the gang's launcher asks this node to run.
     pub(crate) fn helper(
         &self,
         sandbox: &Sandbox,
-        words: &[String],
+        arguments: &[String],
     ) -> Result<Process, PrepareError> {
         // The launcher quotes its arguments for a shell, so join them as `ssh` does.
-        let line = ["/bin/sh".to_string(), "-c".to_string(), words.join(" ")];
-        process(None, &line, &self.variables(sandbox), self.context.files.streams("launcher"))
+        let argv = ["/bin/sh".to_string(), "-c".to_string(), arguments.join(" ")];
+        process(None, &argv, &self.variables(sandbox), self.context.files.streams("launcher"))
     }
 
     /// The variables of a process that is not a rank.
@@ -470,18 +500,21 @@ impl TaskPlan {
         self.launcher.clone().unwrap_or_else(|| sandbox.environment(&self.context, None))
     }
 
-    /// The process of an exec session, with a rank's variables. If `words` is empty, it is a shell.
+    /// The process of an exec session, with a rank's variables. If `arguments` is empty, the
+    /// process is a shell.
     pub(crate) fn exec_process(
         &self,
         sandbox: &Sandbox,
         local_rank: u32,
-        words: &[String],
+        arguments: &[String],
         term: Option<&str>,
     ) -> Result<Process, PrepareError> {
-        let rank = self.processes.iter().find(|process| process.local_rank == Some(local_rank));
+        let rank_process =
+            self.processes.iter().find(|process| process.local_rank == Some(local_rank));
         // For a rank that a launcher such as `mpirun` starts, use the variables common to all
         // ranks.
-        let mut variables = rank.map_or_else(|| self.variables(sandbox), Process::variables);
+        let mut variables =
+            rank_process.map_or_else(|| self.variables(sandbox), Process::variables);
         // The exec session must not use the rank's MPI connection or identity.
         let mpi_prefixes = ["PMI_", "PMIX_", "OMPI_COMM_WORLD_", "JSM_"];
         variables.retain(|name, _| !mpi_prefixes.iter().any(|prefix| name.starts_with(prefix)));
@@ -490,12 +523,12 @@ impl TaskPlan {
         }
         // A shell command arrives as `/bin/bash -c LINE`, but an image may lack bash.
         let replaces_bash = sandbox.container.is_some()
-            && matches!(words, [shell, flag, _] if shell == "/bin/bash" && flag == "-c");
-        let mut words = words.to_vec();
-        if words.is_empty() || replaces_bash {
-            words = [sandbox.shell()].into_iter().chain(words.into_iter().skip(1)).collect();
+            && matches!(arguments, [shell, flag, _] if shell == "/bin/bash" && flag == "-c");
+        let mut argv = arguments.to_vec();
+        if argv.is_empty() || replaces_bash {
+            argv = [sandbox.shell()].into_iter().chain(argv.into_iter().skip(1)).collect();
         }
-        process(Some(local_rank), &words, &variables, Default::default())
+        process(Some(local_rank), &argv, &variables, Default::default())
     }
 }
 
@@ -512,34 +545,35 @@ impl Process {
 
 /// A process that runs the shim's own executable, even if that file has since been replaced.
 pub(super) fn own_process(
-    words: &[String],
+    argv: &[String],
     variables: &Variables,
-    streams: [PathBuf; 2],
+    log_files: [PathBuf; 2],
 ) -> Result<Process, PrepareError> {
-    let base = process(None, words, variables, streams)?;
+    let base = process(None, argv, variables, log_files)?;
     Ok(Process { paths: vec![c"/proc/self/exe".into()], runs_outside_image: true, ..base })
 }
 
+/// A process with default settings, whose executable is searched on the `PATH` in `variables`.
 pub(super) fn process(
     local_rank: Option<u32>,
-    words: &[String],
+    argv: &[String],
     variables: &Variables,
-    streams: [PathBuf; 2],
+    log_files: [PathBuf; 2],
 ) -> Result<Process, PrepareError> {
     let path = variables.get("PATH").map_or("", String::as_str);
-    let program = words.first().map_or("", String::as_str);
-    let texts =
+    let program = argv.first().map_or("", String::as_str);
+    let to_c_strings =
         |list: Vec<String>| list.iter().map(|item| c_string(item)).collect::<Result<_, _>>();
-    let variable = |(name, value): (&String, &String)| {
+    let to_env_entry = |(name, value): (&String, &String)| {
         let bytes = [name, "=", value, "\0"].concat().into_bytes();
         CString::from_vec_with_nul(bytes).map_err(|_| PrepareError::Nul(format!("{name}={value}")))
     };
     Ok(Process {
         local_rank,
-        paths: texts(search_path::paths(program, path))?,
-        argv: texts(words.to_vec())?,
-        variables: variables.iter().map(variable).collect::<Result<_, _>>()?,
-        streams,
+        paths: to_c_strings(search_path::paths(program, path))?,
+        argv: to_c_strings(argv.to_vec())?,
+        variables: variables.iter().map(to_env_entry).collect::<Result<_, _>>()?,
+        streams: log_files,
         cpus: None,
         stderr_preamble: None,
         input: None,

@@ -5,8 +5,9 @@ use super::environment::Variables;
 use yard_common::id::TaskIndex;
 use yard_common::spec::metrics::Tracker;
 
-/// MLflow chooses the id of a run itself. So rank 0 looks it up first, with the job's own client
-/// and credentials. `$0` is the Python program.
+/// A shell script that wraps a rank's command. MLflow chooses the id of a run itself, so rank 0
+/// looks the id up first, with the job's own client and credentials. `$0` is the Python program
+/// that does the lookup.
 const FIND_MLFLOW_RUN: &str = r#"if [ "${YARD_RANK:-0}" = 0 ] && [ -z "$MLFLOW_RUN_ID" ]; then
   if id=$(python3 -c "$0"); then export MLFLOW_RUN_ID="$id"
   else echo "yard: tracker: cannot find the task's MLflow run; this attempt starts a new one" >&2
@@ -17,29 +18,30 @@ exec "$@""#;
 impl Sandbox {
     /// Sets the tracker's variables. The job's own `env` overrides them.
     pub(super) fn set_tracker(&self, task: TaskIndex, env: &mut Variables) {
-        let (Some(tracker), assignment) = (&self.launch.tracker, &self.orders.assignment) else {
-            return;
-        };
+        let Some(tracker) = &self.launch.tracker else { return };
+        let assignment = &self.orders.assignment;
         let mut set = |name: &str, value: &str| drop(env.insert(name.into(), value.into()));
         let job = assignment.job;
         let task = assignment.display_index(task);
-        let id = format!("yard-{}-{job}-{task}", tracker.cluster);
-        let name = if self.launch.output.by_task {
+        let run_id = format!("yard-{}-{job}-{task}", tracker.cluster);
+        let run_name = if self.launch.output.by_task {
             format!("{}-{job}-{task}", assignment.job_name)
         } else {
             format!("{}-{job}", assignment.job_name)
         };
-        set("YARD_RUN_ID", &id);
-        set("YARD_RUN_NAME", &name);
+        set("YARD_RUN_ID", &run_id);
+        set("YARD_RUN_NAME", &run_name);
         if &*tracker.name == Tracker::Wandb.as_str() {
-            set("WANDB_RUN_ID", &id);
-            set("WANDB_NAME", &name);
+            set("WANDB_RUN_ID", &run_id);
+            set("WANDB_NAME", &run_name);
             set("WANDB_RESUME", "allow");
-            assignment.experiment.iter().for_each(|group| set("WANDB_RUN_GROUP", group));
+            if let Some(experiment) = &assignment.experiment {
+                set("WANDB_RUN_GROUP", experiment);
+            }
         }
     }
 
-    /// The arguments in front of a rank's command.
+    /// The arguments in front of a rank's command; empty unless the tracker is MLflow.
     pub(super) fn tracker_wrapper(&self) -> impl Iterator<Item = String> {
         let mlflow =
             self.launch.tracker.iter().filter(|tracker| &*tracker.name == Tracker::Mlflow.as_str());

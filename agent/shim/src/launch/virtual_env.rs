@@ -7,51 +7,52 @@ use std::path::{Path, PathBuf};
 use yard_agent_data::packages::Activation;
 use yard_core::launch::Variable;
 
-/// The variables that name an environment, in order of precedence on `PATH`.
+/// The variables that name a virtual environment, in order of precedence on `PATH`.
 const NAMES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
-/// Prepends the environments' `bin` directories to `PATH`, unless the job sets `PATH` itself.
-/// `outside` maps a path of the job to the shim's path for it, or to `None` if only the job sees
-/// it.
+/// Activates the virtual environments that were active at submission: prepends their `bin`
+/// directories to `PATH`, unless the job sets `PATH` itself. `to_shim_path` maps a path of the job
+/// to the shim's path for it, or to `None` if only the job sees it.
 pub(super) fn activate(
-    env: &[Variable],
-    outside: impl Fn(&Path) -> Option<PathBuf>,
+    job_env: &[Variable],
+    to_shim_path: impl Fn(&Path) -> Option<PathBuf>,
     variables: &mut Variables,
 ) {
-    let is_usable = |directory: &str| unusable_reason(Path::new(directory), &outside).is_none();
-    for (_, directory) in named(env).filter(|(_, directory)| is_usable(directory)).rev() {
+    let is_usable =
+        |directory: &str| unusable_reason(Path::new(directory), &to_shim_path).is_none();
+    for (_, directory) in named(job_env).filter(|(_, directory)| is_usable(directory)).rev() {
         let path = variables.get("PATH").map_or("", String::as_str);
         let path = format!("{directory}/bin:{path}");
         variables.insert("PATH".into(), path);
     }
 }
 
-/// Activates the environment that was prepared for the job.
+/// Activates the virtual environment that the node prepared for the job.
 pub(super) fn enter(activation: &Activation, variables: &mut Variables) {
-    // Python does not start with the modules of another installation.
+    // Remove the variables of other installations: Python fails to start with their modules.
     for name in NAMES.into_iter().chain(["PYTHONHOME"]) {
         variables.remove(name);
     }
     variables.extend(activation.variables.iter().cloned());
     let directory = activation.directory.display();
     let extra_paths: String = activation.paths.iter().map(|path| format!("{path}:")).collect();
-    let others = variables.get("PATH").map_or("", String::as_str);
-    variables.insert("PATH".into(), format!("{extra_paths}{directory}/bin:{others}"));
+    let existing_path = variables.get("PATH").map_or("", String::as_str);
+    variables.insert("PATH".into(), format!("{extra_paths}{directory}/bin:{existing_path}"));
     let name = if activation.is_conda { "CONDA_PREFIX" } else { "VIRTUAL_ENV" };
     variables.insert(name.into(), directory.to_string());
 }
 
-/// A warning about the first named environment that this node lacks.
+/// A warning about the first submitted virtual environment that this node lacks.
 pub(super) fn remark(
-    env: &[Variable],
-    outside: impl Fn(&Path) -> Option<PathBuf>,
+    job_env: &[Variable],
+    to_shim_path: impl Fn(&Path) -> Option<PathBuf>,
     node: &str,
 ) -> Option<String> {
     let with_reason = |(name, directory)| {
-        let reason = unusable_reason(Path::new(directory), &outside)?;
+        let reason = unusable_reason(Path::new(directory), &to_shim_path)?;
         Some((name, directory, reason))
     };
-    let (name, directory, reason) = named(env).find_map(with_reason)?;
+    let (name, directory, reason) = named(job_env).find_map(with_reason)?;
     Some(format!(
         "yard: the virtual environment {directory} was active at submission, but {reason} node \
          {node}: the node's own programs run instead. Put it on shared storage, create it \
@@ -59,32 +60,34 @@ pub(super) fn remark(
     ))
 }
 
-/// The variables that name an environment, with its directory.
-fn named(env: &[Variable]) -> impl DoubleEndedIterator<Item = (&'static str, &str)> {
-    let value = |wanted: &str| {
-        let variable = env.iter().find(|entry| &*entry.name == wanted);
-        variable.map(|entry| &*entry.value)
+/// The virtual environments that were active at submission, each as a variable's name and a
+/// directory. Yields none if the job sets `PATH` itself.
+fn named(job_env: &[Variable]) -> impl DoubleEndedIterator<Item = (&'static str, &str)> {
+    let value_of = |name: &str| {
+        let variable = job_env.iter().find(|variable| &*variable.name == name);
+        variable.map(|variable| &*variable.value)
     };
-    let names = NAMES.into_iter().filter(move |_| value("PATH").is_none());
-    let named = names.filter_map(move |name| Some((name, value(name)?)));
-    named.filter(|(_, directory)| directory.starts_with('/'))
+    let names = NAMES.into_iter().filter(move |_| value_of("PATH").is_none());
+    let environments = names.filter_map(move |name| Some((name, value_of(name)?)));
+    environments.filter(|(_, directory)| directory.starts_with('/'))
 }
 
-/// Why an environment is unusable on this node. An environment that the shim cannot inspect, on a
-/// root-squashed share or on a volume, is assumed to be usable.
+/// Why a virtual environment is unusable on this node, as a fragment of the warning. An environment
+/// that the shim cannot inspect, on a root-squashed share or on a volume, is assumed to be usable.
 fn unusable_reason(
     directory: &Path,
-    outside: impl Fn(&Path) -> Option<PathBuf>,
+    to_shim_path: impl Fn(&Path) -> Option<PathBuf>,
 ) -> Option<&'static str> {
-    let missing = |error| matches!(error, ErrorKind::NotFound | ErrorKind::NotADirectory);
-    let is_gone = |path: Option<PathBuf>| {
-        path.is_some_and(|path| path.metadata().is_err_and(|error| missing(error.kind())))
+    let is_not_found = |error| matches!(error, ErrorKind::NotFound | ErrorKind::NotADirectory);
+    let is_missing = |path: Option<PathBuf>| {
+        path.is_some_and(|path| path.metadata().is_err_and(|error| is_not_found(error.kind())))
     };
     let bin = directory.join("bin");
-    let is_link = || outside(&bin).is_some_and(|bin| bin.join("python").is_symlink());
-    if is_gone(outside(&bin)) {
+    let is_python_symlink =
+        || to_shim_path(&bin).is_some_and(|bin| bin.join("python").is_symlink());
+    if is_missing(to_shim_path(&bin)) {
         Some("is not on")
-    } else if is_link() && is_gone(outside(&bin.join("python"))) {
+    } else if is_python_symlink() && is_missing(to_shim_path(&bin.join("python"))) {
         // `python` is a symlink to the interpreter that created the environment.
         Some("its Python is not on")
     } else {
@@ -96,13 +99,14 @@ fn unusable_reason(
 mod tests {
     use super::*;
 
+    /// The resulting `PATH` and warning for a job whose variables are given as `NAME: value, ...`.
     fn path(env: &str) -> (String, Option<String>) {
         let pairs = env.split(", ").map(|pair| pair.split_once(": ").unwrap());
         let env: Vec<Variable> = pairs.map(|(name, value)| Variable::new(name, value)).collect();
         let mut variables = Variables::from([("PATH".to_string(), "/bin".to_string())]);
-        let outside = |path: &Path| Some(path.to_path_buf());
-        activate(&env, outside, &mut variables);
-        (variables["PATH"].clone(), remark(&env, outside, "n1"))
+        let to_shim_path = |path: &Path| Some(path.to_path_buf());
+        activate(&env, to_shim_path, &mut variables);
+        (variables["PATH"].clone(), remark(&env, to_shim_path, "n1"))
     }
 
     #[test]
@@ -118,14 +122,17 @@ mod tests {
         let both = format!("VIRTUAL_ENV: {venv}, CONDA_PREFIX: {conda}");
         assert_eq!(path(&both), (format!("{venv}/bin:{conda}/bin:/bin"), None));
         assert_eq!(path(&format!("{both}, PATH: /own")), ("/bin".into(), None));
-        let (search_path, remark) =
+        let (search_path, warning) =
             path(&format!("VIRTUAL_ENV: /nowhere/v, CONDA_PREFIX: {conda}"));
         assert_eq!(search_path, format!("{conda}/bin:/bin"));
-        let remark = remark.unwrap();
-        assert!(remark.contains("/nowhere/v") && remark.contains("is not on node n1"), "{remark}");
-        assert!(remark.contains("--env VIRTUAL_ENV="), "{remark}");
-        let (_, remark) = path("CONDA_PREFIX: /nowhere/c");
-        assert!(remark.unwrap().contains("--env CONDA_PREFIX="));
+        let warning = warning.unwrap();
+        assert!(
+            warning.contains("/nowhere/v") && warning.contains("is not on node n1"),
+            "{warning}"
+        );
+        assert!(warning.contains("--env VIRTUAL_ENV="), "{warning}");
+        let (_, warning) = path("CONDA_PREFIX: /nowhere/c");
+        assert!(warning.unwrap().contains("--env CONDA_PREFIX="));
     }
 
     #[test]
@@ -144,8 +151,8 @@ mod tests {
         let bin = root.path().join("bin");
         std::fs::create_dir(&bin).unwrap();
         std::os::unix::fs::symlink("/nowhere/python3", bin.join("python")).unwrap();
-        let (search_path, remark) = path(&format!("VIRTUAL_ENV: {}", root.path().display()));
+        let (search_path, warning) = path(&format!("VIRTUAL_ENV: {}", root.path().display()));
         assert_eq!(search_path, "/bin");
-        assert!(remark.unwrap().contains("its Python is not on node n1"));
+        assert!(warning.unwrap().contains("its Python is not on node n1"));
     }
 }

@@ -1,10 +1,10 @@
-//! Runs the command of a batch scoring job under `run-batches`.
+//! Runs the command of a batch scoring job under `yard run-batches`.
 
 use super::Sandbox;
 use yard_agent_base::shim_dir::WORK_SOCKET;
 
 impl Sandbox {
-    /// The arguments in front of a worker's command; none for other jobs.
+    /// The arguments in front of a worker's command; empty for other jobs.
     pub(super) fn worker_wrapper(&self) -> impl Iterator<Item = String> {
         self.launch.worker.iter().flat_map(|worker| {
             [
