@@ -1,10 +1,11 @@
 //! The record of a shim: an append-only file that the agent reads if the shim has died.
 //!
-//! Format 1: see `yard_agent_base::frames`. The magic is `yardshim`, and a frame's kind is the
-//! number of its [`Entry`]. Numbers are never reused, and older readers skip new ones.
+//! The file uses version 1 of the format in `yard_agent_base::frames`. The magic is `yardshim`, and
+//! a frame's kind is the number of its [`Entry`]. Numbers are never reused, and older readers skip
+//! new ones.
 //!
-//! Order: `Starting` before a fork, `Started` with the processes after it, `RankEnded` and `Ended`
-//! before anything is reaped.
+//! **Write order:** `Starting` is written before the fork, and `Started` after it. `RankExited` and
+//! `TaskExited` are written before any of their processes is reaped.
 
 use crate::limits::{SHIM_RECORD_FILE_BYTES_MAX, SHIM_STARTS_AHEAD};
 use minicbor::{Decode, Encode};
@@ -13,7 +14,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use thiserror::Error;
-use yard_agent_base::frames::{self, Chain as Link, End};
+use yard_agent_base::frames::{self, Chain, End};
 use yard_common::ExitCause;
 use yard_common::id::{BootId, JobId};
 use yard_core::agent::{AssignmentId, Ending, Found};
@@ -21,7 +22,7 @@ use yard_runtime::reserved_space::is_full;
 
 const MAGIC: [u8; 8] = *b"yardshim";
 const VERSION: u32 = 1;
-/// The highest kind that this release knows.
+/// The highest frame kind that this release knows.
 const KIND_MAX: u16 = 14;
 
 /// One entry of the record.
@@ -49,13 +50,14 @@ pub enum Entry {
     /// Preparation failed.
     #[n(3)]
     Failed(#[n(0)] ExitCause),
-    /// The agent ordered the start of this many tasks.
+    /// The agent's start command arrived, for this many tasks of the chain.
     #[n(4)]
     StartGiven(#[n(0)] u32),
-    /// The task at this position is about to start.
+    /// The task at this position in the chain is about to start.
     #[n(5)]
     Starting(#[n(0)] u32),
-    /// The task at this position did not start after all: no process ran under a valid lease.
+    /// The start of the task at this position was cancelled: the lease expired before any process
+    /// ran.
     #[n(6)]
     StartCancelled(#[n(0)] u32),
     /// A task's processes have started.
@@ -93,7 +95,7 @@ pub enum Entry {
         /// The cause of the first failure, or success.
         #[n(1)]
         status: ExitCause,
-        /// Whether a stop or kill had been ordered.
+        /// Whether a stop or a kill had been requested.
         #[n(2)]
         stopped: bool,
         /// The local rank that failed first.
@@ -109,15 +111,15 @@ pub enum Entry {
     /// All processes are being killed.
     #[n(12)]
     Killing(#[n(0)] KillReason),
-    /// The fencing deadline had advanced to this time of the boot clock.
+    /// The fencing deadline has advanced to this time of the boot clock. Only for diagnosis.
     #[n(13)]
     Deadline(#[n(0)] u64),
-    /// No process is left.
+    /// All processes of the assignment have been reaped.
     #[n(14)]
     Reaped,
 }
 
-/// A main process: a rank's, or a launcher's.
+/// A process that the shim itself starts for a task: a rank or a launcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MainProcess {
     /// Its local rank; `None` for a launcher.
@@ -136,10 +138,10 @@ pub struct MainProcess {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum KillReason {
-    /// The agent ordered it.
+    /// The agent requested the kill.
     #[n(0)]
     Ordered,
-    /// The deadline of the lease passed.
+    /// The fencing deadline passed without a renewal of the lease.
     #[n(1)]
     Deadline,
     /// The assignment exceeded its disk quota.
@@ -187,7 +189,7 @@ impl Entry {
 #[derive(Debug)]
 pub(super) struct Writer {
     file: File,
-    chain: Link,
+    chain: Chain,
     /// The file offset of the next frame.
     offset: u64,
     /// Frames that wait for free disk space.
@@ -200,13 +202,13 @@ impl Writer {
         let mut options = OpenOptions::new();
         options.write(true).create_new(true).mode(0o600);
         let file = options.open(path)?;
-        let (header, chain) = frames::header(MAGIC, VERSION);
+        let (header, checksum_chain) = frames::header(MAGIC, VERSION);
         file.write_all_at(&header, 0)?;
-        Ok(Writer { file, chain, offset: header.len() as u64, pending: Vec::new() })
+        Ok(Writer { file, chain: checksum_chain, offset: header.len() as u64, pending: Vec::new() })
     }
 
     /// Appends an entry. It then survives a crash of the shim, though not yet of the node, unless
-    /// it [waits for disk space](Writer::has_unwritten_entries).
+    /// it [waits for disk space](Self::has_unwritten_entries).
     pub(super) fn append(&mut self, entry: &Entry) -> io::Result<()> {
         let body = minicbor::to_vec(entry).map_err(io::Error::other)?;
         self.chain.push(entry.kind(), &body, &mut self.pending);
@@ -218,7 +220,8 @@ impl Writer {
         !self.pending.is_empty()
     }
 
-    /// Writes the pending frames. The next attempt overwrites a partial write.
+    /// Writes the unwritten frames. If the disk is full, they stay in memory, and the next call
+    /// overwrites any partial write.
     fn write_pending(&mut self) -> io::Result<()> {
         match self.file.write_all_at(&self.pending, self.offset) {
             Err(error) if is_full(&error) => Ok(()),
@@ -241,7 +244,7 @@ impl Writer {
     }
 }
 
-/// The state that the entries of a record add up to.
+/// The state of a shim, as obtained by applying the entries of its record in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     /// The boot during which the record was created.
@@ -250,21 +253,21 @@ pub struct History {
     pub prepared: bool,
     /// Why preparation failed.
     pub failed: Option<ExitCause>,
-    /// Whether the agent has ordered the start.
+    /// Whether the agent's start command has arrived.
     pub start_given: bool,
-    /// Tasks that have started or may still start.
+    /// The number of tasks that have started or may still start.
     pub len: u32,
-    /// Tasks that started, or are about to.
+    /// The number of tasks that have started or are about to start.
     pub starting: u32,
-    /// Tasks whose processes ran.
+    /// The number of tasks whose processes have started.
     pub started: u32,
-    /// How each finished task ended, in chain order.
+    /// How each finished task exited, in chain order.
     pub endings: Vec<Ending>,
     /// Whether the stop signal was sent.
     pub signalled: bool,
     /// Why all processes are being killed.
     pub killing: Option<KillReason>,
-    /// Whether no process is left.
+    /// Whether all processes of the assignment have been reaped.
     pub reaped: bool,
     /// Main processes of the last task that started.
     pub processes: Vec<MainProcess>,
@@ -279,9 +282,9 @@ impl History {
             Entry::Created { boot, .. } => self.boot = Some(*boot),
             Entry::Prepared => self.prepared = true,
             Entry::Failed(cause) => self.failed = Some(*cause),
-            Entry::StartGiven(len) => {
+            Entry::StartGiven(task_count) => {
                 self.start_given = true;
-                self.len = *len;
+                self.len = *task_count;
             }
             Entry::Starting(position) => self.starting = self.starting.max(position + 1),
             Entry::StartCancelled(position) => self.starting = *position,
@@ -289,13 +292,14 @@ impl History {
                 self.started = self.started.max(position + 1);
                 self.processes.clone_from(processes);
             }
-            Entry::Ended { position, status, stopped, rank } => {
+            Entry::Ended { position, status, stopped: was_stopped, rank: failed_rank } => {
                 if *position as usize == self.endings.len() {
-                    let ending = Ending { status: *status, stopped: *stopped, rank: *rank };
-                    self.endings.push(ending);
+                    let exit =
+                        Ending { status: *status, stopped: *was_stopped, rank: *failed_rank };
+                    self.endings.push(exit);
                 }
             }
-            Entry::ChainTruncated(len) => self.len = self.len.min(*len),
+            Entry::ChainTruncated(task_count) => self.len = self.len.min(*task_count),
             Entry::Signalled => self.signalled = true,
             Entry::Killing(reason) => self.killing = Some(*reason),
             Entry::Reaped => self.reaped = true,
@@ -308,66 +312,68 @@ impl History {
     /// # Errors
     /// If the file cannot be read, is too large, or has an invalid header.
     pub fn read(path: &Path) -> Result<History, RecordError> {
-        let len = std::fs::metadata(path)?.len();
-        if len > SHIM_RECORD_FILE_BYTES_MAX {
-            return Err(RecordError::TooLong(len));
+        let file_bytes = std::fs::metadata(path)?.len();
+        if file_bytes > SHIM_RECORD_FILE_BYTES_MAX {
+            return Err(RecordError::TooLong(file_bytes));
         }
         let bytes = std::fs::read(path)?;
-        let scan = frames::scan(&bytes, MAGIC, VERSION)?;
-        let mut history = History { damaged: scan.end == End::Damaged, ..History::default() };
-        for (kind, body) in scan.frames {
-            match minicbor::decode(&bytes[body]) {
-                Ok(entry) => history.apply(&entry),
+        let parsed_file = frames::scan(&bytes, MAGIC, VERSION)?;
+        let mut state = History { damaged: parsed_file.end == End::Damaged, ..History::default() };
+        for (kind, body_range) in parsed_file.frames {
+            match minicbor::decode(&bytes[body_range]) {
+                Ok(entry) => state.apply(&entry),
                 Err(_) if kind > KIND_MAX => {}
-                Err(_) => history.damaged = true,
+                Err(_) => state.damaged = true,
             }
         }
-        Ok(history)
+        Ok(state)
     }
 
-    /// The state in which an agent finds this shim, whose chain has `chain_len` tasks. From the
-    /// agent's own record, `ordered` is the number of tasks whose start it ordered, and `ended` the
-    /// number of exits that it knows.
+    /// Returns the state in which an agent finds this shim, whose chain has `chain_len` tasks.
+    /// Every task that may have started counts as started.
+    ///
+    /// `requested_starts` and `durable_exits` come from the agent's own record: the number of tasks
+    /// that the agent told the shim to start, and the number of exits that the agent has saved.
     #[must_use]
     pub fn recovered_state(
         &self,
         id: AssignmentId,
-        alive: bool,
-        boot: BootId,
+        is_alive: bool,
+        current_boot: BootId,
         chain_len: u32,
-        ordered: Option<u32>,
-        ended: u32,
+        requested_starts: Option<u32>,
+        durable_exits: u32,
     ) -> Found {
-        let mut found = Found {
+        let mut observed = Found {
             id,
-            alive,
+            alive: is_alive,
             prepared: self.prepared,
             start_given: self.start_given,
-            started: if alive { self.started } else { self.starting.max(self.started) },
+            started: if is_alive { self.started } else { self.starting.max(self.started) },
             len: self.len,
             endings: self.endings.clone(),
             failed: self.failed,
-            // These have files of their own, so that the record stays small even if a job runs for
-            // weeks.
+            // The checkpoint and the progress have separate files, so that the record stays small
+            // even if a job runs for weeks.
             checkpoint: None,
             progress: None,
         };
-        let rebooted = self.boot != Some(boot);
-        if rebooted && let Some(len) = ordered {
+        let has_rebooted = self.boot != Some(current_boot);
+        if has_rebooted && let Some(requested_len) = requested_starts {
             // The last entries may not have reached the disk. The exits that the agent made durable
             // limit how far the shim can have run ahead.
-            found.start_given = true;
-            found.len = len;
-            let known_exits = ended.max(self.endings.len() as u32);
+            observed.start_given = true;
+            observed.len = requested_len;
+            let known_exits = durable_exits.max(self.endings.len() as u32);
             let started_max = known_exits.saturating_add(SHIM_STARTS_AHEAD);
-            found.started = found.started.max(started_max).min(len);
+            observed.started = observed.started.max(started_max).min(requested_len);
         }
-        if self.damaged && !alive {
-            found.start_given = true;
-            found.len = chain_len;
-            found.started = chain_len;
+        if self.damaged && !is_alive {
+            observed.start_given = true;
+            observed.len = chain_len;
+            observed.started = chain_len;
         }
-        found
+        observed
     }
 }
 
@@ -377,13 +383,14 @@ mod tests {
     use yard_common::id::AllocationId;
 
     const ID: AssignmentId = AssignmentId { allocation: AllocationId(57), group: 0 };
+    const CHAIN_LEN: u32 = 40;
 
     fn boot(number: u128) -> BootId {
         BootId::from_u128(number)
     }
 
     fn sample_entries() -> Vec<Entry> {
-        let ended = |position| Entry::Ended {
+        let task_exited = |position| Entry::Ended {
             position,
             status: ExitCause::Exited(position as i32),
             stopped: false,
@@ -393,11 +400,11 @@ mod tests {
         vec![
             Entry::Created { id: ID, job: JobId(1), boot: boot(1), at_ms: 0 },
             Entry::Prepared,
-            Entry::StartGiven(40),
+            Entry::StartGiven(CHAIN_LEN),
             Entry::Starting(0),
             Entry::Started { position: 0, processes: vec![process] },
             Entry::RankEnded { position: 0, rank: Some(0), status: ExitCause::Exited(0), at_ms: 9 },
-            ended(0),
+            task_exited(0),
             Entry::Starting(1),
         ]
     }
@@ -414,26 +421,33 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("record");
         write(&path, &sample_entries());
-        let history = History::read(&path).unwrap();
-        assert_eq!((history.starting, history.started, history.len), (2, 1, 40));
-        assert_eq!(history.processes[0].pid, 77);
-        let alive = history.recovered_state(ID, true, boot(1), 40, Some(40), 0);
-        assert_eq!((alive.started, alive.endings.len()), (1, 1));
-        let dead = history.recovered_state(ID, false, boot(1), 40, Some(40), 0);
-        assert_eq!(dead.started, 2, "it may have started");
+        let state = History::read(&path).unwrap();
+        assert_eq!((state.starting, state.started, state.len), (2, 1, CHAIN_LEN));
+        assert_eq!(state.processes[0].pid, 77);
+        let recover =
+            |is_alive| state.recovered_state(ID, is_alive, boot(1), CHAIN_LEN, Some(CHAIN_LEN), 0);
+        let live_shim = recover(true);
+        assert_eq!((live_shim.started, live_shim.endings.len()), (1, 1));
+        let dead_shim = recover(false);
+        assert_eq!(dead_shim.started, 2, "the second task may have started");
     }
 
     #[test]
     fn after_a_reboot_tasks_that_may_have_run_ahead_count_as_started() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("record");
-        write(&path, &sample_entries()[..2]);
-        let history = History::read(&path).unwrap();
-        let found = history.recovered_state(ID, false, boot(2), 40, Some(40), 3);
-        assert_eq!((found.start_given, found.len), (true, 40));
-        assert_eq!(found.started, 3 + SHIM_STARTS_AHEAD);
-        let never_ordered = history.recovered_state(ID, false, boot(2), 40, None, 0);
-        assert_eq!((never_ordered.start_given, never_ordered.started), (false, 0));
+        let entries_until_prepared = &sample_entries()[..2];
+        write(&path, entries_until_prepared);
+        let state = History::read(&path).unwrap();
+        let recover_after_reboot = |requested_starts, durable_exits| {
+            let is_alive = false;
+            state.recovered_state(ID, is_alive, boot(2), CHAIN_LEN, requested_starts, durable_exits)
+        };
+        let with_start_request = recover_after_reboot(Some(CHAIN_LEN), 3);
+        assert_eq!((with_start_request.start_given, with_start_request.len), (true, CHAIN_LEN));
+        assert_eq!(with_start_request.started, 3 + SHIM_STARTS_AHEAD);
+        let without_start_request = recover_after_reboot(None, 0);
+        assert_eq!((without_start_request.start_given, without_start_request.started), (false, 0));
     }
 
     #[test]
@@ -442,11 +456,14 @@ mod tests {
         let path = directory.path().join("record");
         write(&path, &sample_entries());
         let mut bytes = std::fs::read(&path).unwrap();
-        bytes[frames::HEADER_LEN + 14] ^= 1;
+        let offset_in_first_frame = frames::HEADER_LEN + 14;
+        bytes[offset_in_first_frame] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
-        let history = History::read(&path).unwrap();
-        assert!(history.damaged);
-        assert_eq!(history.recovered_state(ID, false, boot(1), 40, None, 0).started, 40);
+        let state = History::read(&path).unwrap();
+        assert!(state.damaged);
+        let is_alive = false;
+        let observed = state.recovered_state(ID, is_alive, boot(1), CHAIN_LEN, None, 0);
+        assert_eq!(observed.started, CHAIN_LEN);
     }
 
     #[test]
@@ -454,11 +471,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("record");
         let mut writer = Writer::create(&path).unwrap();
-        let mut bytes = Vec::new();
-        writer.chain.push(KIND_MAX + 1, b"\xff", &mut bytes);
-        writer.pending.extend(bytes);
+        let mut unknown_frame = Vec::new();
+        writer.chain.push(KIND_MAX + 1, b"\xff", &mut unknown_frame);
+        writer.pending.extend(unknown_frame);
         writer.append(&Entry::Prepared).unwrap();
-        let history = History::read(&path).unwrap();
-        assert!(history.prepared && !history.damaged);
+        let state = History::read(&path).unwrap();
+        assert!(state.prepared && !state.damaged);
     }
 }

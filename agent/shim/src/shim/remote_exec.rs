@@ -23,16 +23,17 @@ use yard_agent_sys::WaitStatus;
 
 /// The exit code for a program that did not run, the same as that of `ssh`.
 const EXIT_NOT_RUN: i32 = 255;
-/// Bytes of unanswered requests to other nodes. Every shim on the route buffers them for a while,
-/// even if the requester has exited.
+/// The maximum total size of unanswered requests to other nodes. Every shim on the route buffers
+/// them for a while, even if the requester has exited.
 const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Requests of other nodes that may wait for the task to start here. A launcher sends one per node.
+/// How many requests from other nodes may wait for the task to start here. A launcher sends one per
+/// node.
 const NODE_REQUESTS_MAX: usize = 64;
 
 /// The remote commands that the job's processes, on this or other nodes, have requested.
 #[derive(Default)]
 pub(super) struct RemoteExec {
-    /// Whether the job has asked for a program on another node.
+    /// Whether the job has requested a command on another node.
     pub(super) has_used_other_nodes: bool,
     listener: Option<UnixListener>,
     clients: Vec<Client>,
@@ -41,17 +42,19 @@ pub(super) struct RemoteExec {
     forwarded: BTreeMap<u64, usize>,
 }
 
-/// One request for a program.
+/// A requester and the state of its single request.
 struct Client {
+    /// Identifies the request when it is forwarded to another node.
     number: u64,
     requester: Requester,
     state: ClientState,
 }
 
 enum Requester {
-    /// A process of this node.
+    /// A process on this node, with its connection.
     Process(Wire),
-    /// Another node, with the number of its request.
+    /// Another node, with its node rank, the number of its request, and the reply until that is
+    /// sent.
     Node { node: u32, number: u64, reply: Option<RshReply> },
 }
 
@@ -59,7 +62,8 @@ enum Requester {
 enum ClientState {
     /// The request has not arrived completely.
     Reading,
-    /// The request waits to be served, such as until the task runs on this node.
+    /// The request is complete but cannot be served yet, for example because the task has not
+    /// started on this node.
     Queued(RshRequest),
     /// The program runs on this node with this process id.
     Running(i32),
@@ -70,7 +74,7 @@ enum ClientState {
 }
 
 impl RemoteExec {
-    /// Serves the connections to this listener, and requests from other nodes.
+    /// Creates a server for the connections to `listener`, and for requests from other nodes.
     pub(super) fn new(listener: Option<UnixListener>) -> RemoteExec {
         RemoteExec { listener, ..RemoteExec::default() }
     }
@@ -80,12 +84,12 @@ impl RemoteExec {
         if let Some(listener) = &self.listener {
             fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         }
-        let is_full = self.buffered() >= HELPERS_BUFFERED_MAX;
-        for client in self.clients.iter().filter(|client| !is_full || !client.is_new()) {
+        let is_buffer_full = self.buffered() >= HELPERS_BUFFERED_MAX;
+        for client in self.clients.iter().filter(|client| !is_buffer_full || !client.is_new()) {
             let Requester::Process(wire) = &client.requester else { continue };
-            let writable =
+            let write_flags =
                 if wire.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | writable));
+            fds.push(PollFd::new(wire.fd(), PollFlags::POLLIN | write_flags));
         }
     }
 
@@ -94,16 +98,21 @@ impl RemoteExec {
         self.clients.clear();
     }
 
-    /// Handles a reaped process. Returns whether it is a remote command, whose requester then gets
-    /// the exit code.
+    /// Handles a reaped process. If it ran a remote command, sends the exit code to the requester
+    /// and returns `true`.
     pub(super) fn on_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
         let code = match status {
             WaitStatus::Exited(code) => code,
             WaitStatus::Signaled(signal) => 128 + signal,
         };
-        let runs_pid =
-            |client: &&mut Client| matches!(client.state, ClientState::Running(id) if id == pid);
-        let Some(client) = self.clients.iter_mut().find(runs_pid) else { return false };
+        let has_this_pid = |client: &&mut Client| match client.state {
+            ClientState::Running(running_pid) => running_pid == pid,
+            ClientState::Reading
+            | ClientState::Queued(_)
+            | ClientState::Forwarded
+            | ClientState::Done => false,
+        };
+        let Some(client) = self.clients.iter_mut().find(has_this_pid) else { return false };
         client.answer(RshReply { code, problem: None });
         true
     }
@@ -120,23 +129,24 @@ impl RemoteExec {
 
     /// Reads the requests of local processes, up to the limit on buffered requests.
     fn receive(&mut self) {
-        let mut buffered = self.buffered();
+        let mut buffered_count = self.buffered();
         self.clients.retain_mut(|client| {
-            if client.is_new() && buffered >= HELPERS_BUFFERED_MAX {
+            if client.is_new() && buffered_count >= HELPERS_BUFFERED_MAX {
                 return true;
             }
             let was_buffered = client.is_buffered();
             let is_open = client.receive();
-            buffered += usize::from(is_open && !was_buffered && client.is_buffered());
+            buffered_count += usize::from(is_open && !was_buffered && client.is_buffered());
             is_open
         });
     }
 
-    fn accept(&mut self, owner: u32) {
+    fn accept(&mut self, job_uid: u32) {
         let Some(listener) = &self.listener else { return };
+        let accept_stream = || listener.accept().ok().map(|(stream, _address)| stream);
         let streams: Vec<UnixStream> =
-            std::iter::from_fn(|| Some(listener.accept().ok()?.0)).take(HELPERS_MAX).collect();
-        for stream in streams.into_iter().filter(|stream| is_trusted(stream, Some(owner))) {
+            std::iter::from_fn(accept_stream).take(HELPERS_MAX).collect();
+        for stream in streams.into_iter().filter(|stream| is_trusted(stream, Some(job_uid))) {
             if self.clients.len() < HELPERS_MAX
                 && let Ok(wire) = Wire::with_receive_limit(stream, HELPER_BYTES_MAX)
             {
@@ -164,10 +174,12 @@ impl RemoteExec {
     fn take_replies(&mut self) -> Vec<(u32, u64, RshReply)> {
         let mut replies = Vec::new();
         self.clients.retain_mut(|client| {
-            let Requester::Node { node, number, reply } = &mut client.requester else {
+            let Requester::Node { node: node_rank, number: request_number, reply } =
+                &mut client.requester
+            else {
                 return true;
             };
-            replies.extend(reply.take().map(|reply| (*node, *number, reply)));
+            replies.extend(reply.take().map(|reply| (*node_rank, *request_number, reply)));
             !matches!(client.state, ClientState::Done)
         });
         replies
@@ -175,11 +187,12 @@ impl RemoteExec {
 }
 
 impl Client {
-    /// Whether no byte of the request has been read.
+    /// Whether the client has connected, but no byte of its request has been read.
     fn is_new(&self) -> bool {
         matches!(self.state, ClientState::Reading) && !self.has_begun()
     }
 
+    /// Whether the request, or a part of it, occupies the shim's memory.
     fn is_buffered(&self) -> bool {
         matches!(self.state, ClientState::Queued(_)) || self.has_begun()
     }
@@ -214,40 +227,49 @@ impl Client {
         }
     }
 
-    fn answer(&mut self, answer: RshReply) {
+    fn answer(&mut self, reply: RshReply) {
         self.state = ClientState::Done;
         match &mut self.requester {
             // The client may have disconnected.
-            Requester::Process(wire) => drop(wire.send(&answer)),
-            Requester::Node { reply, .. } => *reply = Some(answer),
+            Requester::Process(wire) => drop(wire.send(&reply)),
+            Requester::Node { reply: pending_reply, .. } => *pending_reply = Some(reply),
         }
     }
 
-    fn refuse(&mut self, problem: String) {
-        self.answer(RshReply { code: EXIT_NOT_RUN, problem: Some(problem) });
+    fn refuse(&mut self, reason: String) {
+        self.answer(RshReply { code: EXIT_NOT_RUN, problem: Some(reason) });
     }
 }
 
 impl Shim {
-    /// Serves the programs that a launcher starts.
+    /// Serves the job socket and the requests of other nodes: accepts connections, handles reports,
+    /// runs or forwards commands, and sends replies.
     pub(super) fn serve_remote_exec(&mut self) -> Result<(), ShimError> {
         let Some(sandbox) = &self.sandbox else { return Ok(()) };
-        self.remote_exec.accept(sandbox.owner().0);
+        let (job_uid, _gid) = sandbox.owner();
+        self.remote_exec.accept(job_uid);
         self.remote_exec.receive();
         for (wire, report) in self.remote_exec.take_reports() {
             self.on_report(wire, &report);
         }
         self.serve_queued()?;
-        for (node, number, reply) in self.remote_exec.take_replies() {
+        for (node_rank, request_number, reply) in self.remote_exec.take_replies() {
             let reply = minicbor::to_vec(&reply).expect("writing to memory does not fail");
-            self.gang.iter_mut().for_each(|gang| gang.answer(node, number, reply.clone()));
+            self.gang
+                .iter_mut()
+                .for_each(|gang| gang.answer(node_rank, request_number, reply.clone()));
         }
         Ok(())
     }
 
     /// Handles another node's request to run a program on this node.
-    pub(super) fn on_remote_exec_request(&mut self, node: u32, number: u64, body: &[u8]) {
-        let problem = match minicbor::decode(body) {
+    pub(super) fn on_remote_exec_request(
+        &mut self,
+        node_rank: u32,
+        request_number: u64,
+        body: &[u8],
+    ) {
+        let refusal = match minicbor::decode(body) {
             Ok(_) if self.remote_exec.clients.len() >= HELPERS_MAX => {
                 format!("too many remote commands on this node; the limit is {HELPERS_MAX}")
             }
@@ -259,23 +281,31 @@ impl Shim {
                 )
             }
             Ok(request) => {
-                let requester = Requester::Node { node, number, reply: None };
+                let requester =
+                    Requester::Node { node: node_rank, number: request_number, reply: None };
                 return self.remote_exec.add(requester, ClientState::Queued(request));
             }
             Err(error) => format!("cannot decode the request: {error}"),
         };
-        let reply = Some(RshReply { code: EXIT_NOT_RUN, problem: Some(problem) });
-        self.remote_exec.add(Requester::Node { node, number, reply }, ClientState::Done);
+        let reply = Some(RshReply { code: EXIT_NOT_RUN, problem: Some(refusal) });
+        self.remote_exec.add(
+            Requester::Node { node: node_rank, number: request_number, reply },
+            ClientState::Done,
+        );
     }
 
     /// Handles another node's reply to a forwarded request.
-    pub(super) fn on_remote_exec_reply(&mut self, number: u64, body: Result<Vec<u8>, String>) {
+    pub(super) fn on_remote_exec_reply(
+        &mut self,
+        client_number: u64,
+        body: Result<Vec<u8>, String>,
+    ) {
         let reply =
             body.and_then(|body| minicbor::decode(&body).map_err(|error| error.to_string()));
-        let failure_reply = |problem| RshReply { code: EXIT_NOT_RUN, problem: Some(problem) };
-        self.remote_exec.forwarded.remove(&number);
+        let failure_reply = |reason| RshReply { code: EXIT_NOT_RUN, problem: Some(reason) };
+        self.remote_exec.forwarded.remove(&client_number);
         if let Some(client) =
-            self.remote_exec.clients.iter_mut().find(|client| client.number == number)
+            self.remote_exec.clients.iter_mut().find(|client| client.number == client_number)
         {
             client.answer(reply.unwrap_or_else(failure_reply));
         }
@@ -283,8 +313,8 @@ impl Shim {
 
     /// Runs or forwards the queued requests that can be served now.
     fn serve_queued(&mut self) -> Result<(), ShimError> {
-        for index in 0..self.remote_exec.clients.len() {
-            let client = &mut self.remote_exec.clients[index];
+        for client_index in 0..self.remote_exec.clients.len() {
+            let client = &mut self.remote_exec.clients[client_index];
             let ClientState::Queued(request) = &client.state else { continue };
             let request = request.clone();
             if request.arguments.is_empty() || request.arguments.len() > HELPER_WORDS_MAX {
@@ -295,25 +325,28 @@ impl Shim {
                 ));
                 continue;
             }
-            let own_rank = self.sandbox.as_ref().map(|sandbox| sandbox.orders.assignment.node_rank);
-            let target = match (&request.host, &self.sandbox) {
+            let own_node_rank =
+                self.sandbox.as_ref().map(|sandbox| sandbox.orders.assignment.node_rank);
+            let target_node_rank = match (&request.host, &self.sandbox) {
                 (Some(host), Some(sandbox)) => sandbox.node_of(host),
-                _ => own_rank,
+                _ => own_node_rank,
             };
-            match target {
+            match target_node_rank {
                 None => client.refuse("the host is not a node of this gang".to_string()),
-                Some(node) if Some(node) == own_rank => self.run_helper(index, &request)?,
-                Some(node) => self.forward_request(index, node, request),
+                Some(node_rank) if Some(node_rank) == own_node_rank => {
+                    self.run_helper(client_index, &request)?;
+                }
+                Some(node_rank) => self.forward_request(client_index, node_rank, request),
             }
         }
         Ok(())
     }
 
     /// Forwards a request to another node of the gang.
-    fn forward_request(&mut self, index: usize, node: u32, request: RshRequest) {
-        let RemoteExec { clients, forwarded, .. } = &mut self.remote_exec;
-        let client = &mut clients[index];
-        if forwarded.values().sum::<usize>() >= FORWARDED_BYTES_MAX {
+    fn forward_request(&mut self, client_index: usize, node_rank: u32, request: RshRequest) {
+        let RemoteExec { clients, forwarded: forwarded_bytes, .. } = &mut self.remote_exec;
+        let client = &mut clients[client_index];
+        if forwarded_bytes.values().sum::<usize>() >= FORWARDED_BYTES_MAX {
             // The request stays queued until others have been answered.
             return;
         }
@@ -323,26 +356,27 @@ impl Shim {
         };
         let request = RshRequest { host: None, ..request };
         let request = minicbor::to_vec(&request).expect("writing to memory does not fail");
-        forwarded.insert(client.number, request.len());
-        gang.ask(node, client.number, request);
+        forwarded_bytes.insert(client.number, request.len());
+        gang.ask(node_rank, client.number, request);
         client.state = ClientState::Forwarded;
         self.remote_exec.has_used_other_nodes = true;
     }
 
-    /// Runs a program on this node. The request stays queued until the task runs here.
-    fn run_helper(&mut self, index: usize, request: &RshRequest) -> Result<(), ShimError> {
-        let client = &mut self.remote_exec.clients[index];
-        let stopping = self.journal.is_stopping();
-        let all_tasks_ended = self.journal.ended() >= self.journal.history.len;
-        if stopping || self.journal.history.start_given && all_tasks_ended {
+    /// Runs a remote command on this node. If the task has not started here yet, the request stays
+    /// queued.
+    fn run_helper(&mut self, client_index: usize, request: &RshRequest) -> Result<(), ShimError> {
+        let client = &mut self.remote_exec.clients[client_index];
+        let is_stopping = self.journal.is_stopping();
+        let have_all_tasks_exited = self.journal.ended() >= self.journal.history.len;
+        if is_stopping || self.journal.history.start_given && have_all_tasks_exited {
             client.refuse("the attempt is being stopped on this node".to_string());
             return Ok(());
         }
         let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else {
             return Ok(());
         };
-        let strict_ms =
-            self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
+        let lease = self.lease.as_ref().and_then(LeaseFile::read);
+        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_ms);
         let process = match running.plan.helper(sandbox, &request.arguments) {
             Ok(process) => process,
             Err(error) => {
@@ -350,7 +384,7 @@ impl Shim {
                 return Ok(());
             }
         };
-        match start_with_log_files(sandbox, &process, strict_ms) {
+        match start_with_log_files(sandbox, &process, lease_expires_at_ms) {
             Ok(pid) => {
                 running.has_run_helper |= running.plan.part == NodeRole::Helpers;
                 client.state = ClientState::Running(pid);
@@ -376,15 +410,16 @@ mod tests {
         remote_exec.add(Requester::Process(wire), ClientState::Reading);
     }
 
-    /// A client that has sent the first half of its request. Returns its socket and the other half.
+    /// Adds a client that has sent the first half of its request. Returns its socket and the second
+    /// half.
     fn half_sent_request(remote_exec: &mut RemoteExec) -> (UnixStream, Vec<u8>) {
-        let (mut ours, theirs) = UnixStream::pair().unwrap();
+        let (mut client_socket, shim_socket) = UnixStream::pair().unwrap();
         let arguments = vec!["x".repeat(HELPER_BYTES_MAX / 2)];
         let request = frame(&RshRequest { host: None, arguments, report: None });
-        let (first, rest) = request.split_at(request.len() / 2);
-        ours.write_all(first).unwrap();
-        add_client(remote_exec, theirs);
-        (ours, rest.to_vec())
+        let (first_half, second_half) = request.split_at(request.len() / 2);
+        client_socket.write_all(first_half).unwrap();
+        add_client(remote_exec, shim_socket);
+        (client_socket, second_half.to_vec())
     }
 
     #[test]
@@ -392,13 +427,17 @@ mod tests {
         let mut remote_exec = RemoteExec::default();
         let senders: Vec<_> =
             (0..3 * HELPERS_BUFFERED_MAX).map(|_| half_sent_request(&mut remote_exec)).collect();
-        for (mut process, rest) in senders {
+        for (mut client_socket, second_half) in senders {
             remote_exec.receive();
             assert!(remote_exec.buffered() <= HELPERS_BUFFERED_MAX);
-            process.write_all(&rest).unwrap();
+            client_socket.write_all(&second_half).unwrap();
             remote_exec.receive();
             let is_queued = |client: &&mut Client| matches!(client.state, ClientState::Queued(_));
-            let client = remote_exec.clients.iter_mut().find(is_queued).expect("each has its turn");
+            let client = remote_exec
+                .clients
+                .iter_mut()
+                .find(is_queued)
+                .expect("the completed request is queued");
             client.answer(RshReply { code: 0, problem: None });
         }
     }
@@ -406,12 +445,12 @@ mod tests {
     #[test]
     fn a_request_that_is_too_long_is_refused() {
         let mut remote_exec = RemoteExec::default();
-        let (mut ours, theirs) = UnixStream::pair().unwrap();
-        add_client(&mut remote_exec, theirs);
-        ours.write_all(&(HELPER_BYTES_MAX as u32 + 1).to_le_bytes()).unwrap();
+        let (mut client_socket, shim_socket) = UnixStream::pair().unwrap();
+        add_client(&mut remote_exec, shim_socket);
+        client_socket.write_all(&(HELPER_BYTES_MAX as u32 + 1).to_le_bytes()).unwrap();
         remote_exec.receive();
         assert!(remote_exec.clients.is_empty());
-        let mut wire = Wire::new(ours).unwrap();
+        let mut wire = Wire::new(client_socket).unwrap();
         let reply = wire.receive::<RshReply>().unwrap().remove(0);
         assert!(reply.problem.unwrap().ends_with("at most 131072 are allowed"));
     }

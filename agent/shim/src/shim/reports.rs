@@ -1,9 +1,11 @@
 //! The checkpoint reports that a job sends with `yard report`, through its job socket.
 //!
-//! **Invariants.** However often a job reports, only one checkpoint is in flight to the Raft log at
-//! a time, except that the answer to a stop may overtake it. A task's last checkpoint is reported
-//! before its exit. That checkpoint is also saved in a file, for an agent that finds this shim
-//! dead.
+//! **Invariants.** However often a job reports, only one checkpoint at a time is in flight to the
+//! Raft log. The exception is a checkpoint that answers a stop's checkpoint request, which is sent
+//! immediately. A task's last checkpoint is reported before its exit. That checkpoint is also saved
+//! in a file, for an agent that finds this shim dead.
+//!
+//! A checkpoint is *published* once the coordinators have committed it to the log.
 
 use super::CHECKPOINT;
 use super::checkpoint_watcher::Watcher;
@@ -22,8 +24,8 @@ use yard_agent_sys as sys;
 use yard_agent_volumes::mounts::Uploads;
 use yard_core::agent::CheckpointReport;
 
-/// Progress is sent at most this many times per notice period, which keeps the period from
-/// expiring.
+/// While a stop waits for a checkpoint, progress is sent at most this many times per notice period.
+/// That is often enough to keep the period from expiring.
 const PROGRESS_PER_NOTICE: u64 = 4;
 /// How often pending uploads are checked.
 const UPLOAD_POLL_MS: u64 = 100;
@@ -33,7 +35,7 @@ const UPLOAD_POLL_MS: u64 = 100;
 pub(super) struct Reports {
     /// The number of the last checkpoint that was sent to the agent, and when it was sent.
     last_sent: Option<(u64, u64)>,
-    /// Whether that checkpoint answered a stop.
+    /// Whether that checkpoint answered a stop's checkpoint request.
     is_stop_answered: bool,
     /// The number of the last published checkpoint.
     pub(super) published: u64,
@@ -42,9 +44,9 @@ pub(super) struct Reports {
     /// When progress was last sent.
     progress_sent_ms: Option<u64>,
     waiters: Vec<Waiter>,
-    /// Reports that wait for a write-back volume, in the order of their arrival.
+    /// Reports that wait for a write-back volume to upload their files, in order of arrival.
     uploading: Vec<Uploading>,
-    /// The process that reports for a job with `checkpoint.format`.
+    /// The process that finds and reports checkpoints for a job with `checkpoint.format`.
     pub(super) watcher: Watcher,
 }
 
@@ -52,44 +54,46 @@ pub(super) struct Reports {
 /// meanwhile, so that the job neither deletes an older checkpoint nor exits.
 #[derive(Debug)]
 struct Uploading {
-    /// `None` if the process has been answered already, because it must close a file first.
+    /// The connection to the reporting process. `None` if the process got its reply early, because
+    /// a file is still open and is uploaded only once the process closes it.
     wire: Option<Wire>,
     report: JobReport,
     uploads: Uploads,
     until_ms: u64,
 }
 
-/// A process that waits for the answer to its report.
+/// A process that waits for the reply to its report.
 #[derive(Debug)]
 struct Waiter {
     wire: Wire,
     /// The number of the checkpoint that must be published first; 0 for none.
     published: u64,
-    /// Whether the report answers a stop. The reply is then delayed until the stop signal, since
-    /// any training step that the job made in the meantime would be lost.
+    /// Whether the report answers a stop's checkpoint request. The reply is then delayed until the
+    /// stop signal, since any training step that the job made in the meantime would be lost.
     awaits_signal: bool,
 }
 
 impl Reports {
     /// When to send the latest checkpoint; `None` if it was sent, or the previous one is in flight.
-    fn checkpoint_due_ms(&self, last: &CheckpointReport) -> Option<u64> {
-        let Some((number, at_ms)) = self.last_sent else { return Some(0) };
-        let is_urgent = last.answers_stop && !self.is_stop_answered;
-        if number >= last.number {
+    fn checkpoint_due_ms(&self, latest: &CheckpointReport) -> Option<u64> {
+        let Some((sent_number, sent_at_ms)) = self.last_sent else { return Some(0) };
+        let is_urgent = latest.answers_stop && !self.is_stop_answered;
+        if sent_number >= latest.number {
             None
         } else if is_urgent {
             Some(0)
         } else {
-            (self.published >= number).then_some(at_ms + CHECKPOINT_PAUSE_MS)
+            (self.published >= sent_number).then_some(sent_at_ms + CHECKPOINT_PAUSE_MS)
         }
     }
 
-    /// When to send progress. Unless a stop waits, it is sent only once, to show that the job
-    /// reports.
-    fn progress_due_ms(&self, notice_ms: u64, stop_waits: bool) -> Option<u64> {
-        let pause_ms = (notice_ms / PROGRESS_PER_NOTICE).max(CHECKPOINT_PAUSE_MS / 2);
-        let next_due_ms = |at_ms: u64| stop_waits.then_some(at_ms.saturating_add(pause_ms));
-        self.progress_sent_ms.map_or(Some(0), next_due_ms).filter(|_| self.has_progress)
+    /// When to send progress; `None` if none is to be sent. Unless a stop is waiting for a
+    /// checkpoint, progress is sent only once, to show that the job uses `yard report`.
+    fn progress_due_ms(&self, notice_ms: u64, is_stop_waiting: bool) -> Option<u64> {
+        let interval_ms = (notice_ms / PROGRESS_PER_NOTICE).max(CHECKPOINT_PAUSE_MS / 2);
+        let next_due_at_ms =
+            |sent_at_ms: u64| is_stop_waiting.then_some(sent_at_ms.saturating_add(interval_ms));
+        self.progress_sent_ms.map_or(Some(0), next_due_at_ms).filter(|_| self.has_progress)
     }
 }
 
@@ -105,10 +109,11 @@ fn check_uri(uri: &str, attempt_directory: Option<&Path>) -> Result<(), String> 
         return Err(format!("--checkpoint {uri:?} contains a control character; remove it"));
     }
     let path = Path::new(uri);
-    let has_parent_component = path.components().any(|part| part == Component::ParentDir);
-    match attempt_directory.filter(|attempt_directory| {
-        path.is_absolute() && (has_parent_component || !path.starts_with(attempt_directory))
-    }) {
+    let has_parent_component = path.components().any(|component| component == Component::ParentDir);
+    let is_outside = |directory: &&Path| {
+        path.is_absolute() && (has_parent_component || !path.starts_with(directory))
+    };
+    match attempt_directory.filter(is_outside) {
         Some(attempt_directory) => Err(format!(
             "--checkpoint {uri} is not in the directory of this attempt, so another attempt \
              could overwrite it; save it under $YARD_CHECKPOINT_DIR ({})",
@@ -118,16 +123,17 @@ fn check_uri(uri: &str, attempt_directory: Option<&Path>) -> Result<(), String> 
     }
 }
 
-fn answer(mut wire: Wire, problem: Option<String>) {
+fn answer(mut wire: Wire, error_message: Option<String>) {
     // The client may have disconnected.
-    let _ = wire.send(&RshReply { code: i32::from(problem.is_some()), problem });
+    let _ =
+        wire.send(&RshReply { code: i32::from(error_message.is_some()), problem: error_message });
 }
 
-/// Refuses a report. If its process has been answered already, only the log says so.
-fn refuse(wire: Option<Wire>, problem: String) {
+/// Refuses a report. If its process already got a reply, the refusal is only logged.
+fn refuse(wire: Option<Wire>, reason: String) {
     match wire {
-        Some(wire) => answer(wire, Some(problem)),
-        None => log(format_args!("checkpoint report rejected: {problem}")),
+        Some(wire) => answer(wire, Some(reason)),
+        None => log(format_args!("checkpoint report rejected: {reason}")),
     }
 }
 
@@ -138,11 +144,12 @@ impl Shim {
         let is_still_waiting =
             |wire: &mut Wire| wire.receive::<()>().is_ok() && !wire.has_partial_message();
         self.reports.waiters.retain_mut(|waiter| is_still_waiting(&mut waiter.wire));
-        let path = report.checkpoint.as_ref().map(|(uri, _)| Path::new(&**uri));
-        let needs_upload = path.map_or(report.wait_for_publish, Path::is_absolute);
+        let checkpoint_path = report.checkpoint.as_ref().map(|(uri, _)| Path::new(&**uri));
+        let needs_upload = checkpoint_path.map_or(report.wait_for_publish, Path::is_absolute);
         let sandbox = self.sandbox.as_ref().filter(|_| needs_upload);
-        let pids = || process::descendants(std::process::id() as i32);
-        let uploads = sandbox.map(|sandbox| Uploads::find(&sandbox.shim_dir, path, pids));
+        let job_pids = || process::descendants(std::process::id() as i32);
+        let uploads =
+            sandbox.map(|sandbox| Uploads::find(&sandbox.shim_dir, checkpoint_path, job_pids));
         let mut uploads = uploads.unwrap_or_default();
         if uploads.are_done() {
             return self.accept_report(Some(wire), report);
@@ -155,11 +162,11 @@ impl Shim {
             );
         }
         let wire = match &uploads.still_open {
-            Some(open) if report.wait_for_publish => {
-                let open = open.display();
-                let problem =
-                    format!("{open} is still open, so it is not uploaded; close it first");
-                return refuse(Some(wire), problem);
+            Some(open_file) if report.wait_for_publish => {
+                let open_file = open_file.display();
+                let reason =
+                    format!("{open_file} is still open, so it is not uploaded; close it first");
+                return refuse(Some(wire), reason);
             }
             Some(_) => {
                 answer(wire, None);
@@ -168,36 +175,42 @@ impl Shim {
             None => Some(wire),
         };
         let report = report.clone();
-        let until_ms = sys::boot_ms() + CHECKPOINT_WAIT_MS_MAX;
-        self.reports.uploading.push(Uploading { wire, report, uploads, until_ms });
+        let timeout_at_ms = sys::boot_ms() + CHECKPOINT_WAIT_MS_MAX;
+        self.reports.uploading.push(Uploading { wire, report, uploads, until_ms: timeout_at_ms });
     }
 
     fn accept_report(&mut self, wire: Option<Wire>, report: &JobReport) {
         match (self.record_report(report), wire) {
             (Ok(Some(checkpoint)), Some(wire)) => {
-                let published = if report.wait_for_publish { checkpoint.number } else { 0 };
-                let awaits_signal = checkpoint.answers_stop;
-                self.reports.waiters.push(Waiter { wire, published, awaits_signal });
+                let awaited_number = if report.wait_for_publish { checkpoint.number } else { 0 };
+                let is_awaiting_stop_signal = checkpoint.answers_stop;
+                self.reports.waiters.push(Waiter {
+                    wire,
+                    published: awaited_number,
+                    awaits_signal: is_awaiting_stop_signal,
+                });
             }
             (Ok(_), wire) => wire.into_iter().for_each(|wire| answer(wire, None)),
-            (Err(problem), wire) => refuse(wire, problem),
+            (Err(reason), wire) => refuse(wire, reason),
         }
     }
 
-    /// Accepts the reports whose files have been uploaded.
+    /// Accepts the reports whose files have been uploaded, and refuses those whose uploads have
+    /// timed out.
     fn serve_uploads(&mut self, now_ms: u64) {
-        for mut upload in std::mem::take(&mut self.reports.uploading) {
-            if self.running.is_none() || upload.uploads.are_done() {
-                self.accept_report(upload.wire, &upload.report);
-            } else if now_ms >= upload.until_ms {
+        for mut pending in std::mem::take(&mut self.reports.uploading) {
+            if self.running.is_none() || pending.uploads.are_done() {
+                self.accept_report(pending.wire, &pending.report);
+            } else if now_ms >= pending.until_ms {
                 let minutes = CHECKPOINT_WAIT_MS_MAX / 60_000;
-                let problem =
+                let reason =
                     format!("uploading the files to the volume timed out after {minutes} minutes");
-                refuse(upload.wire, problem);
+                refuse(pending.wire, reason);
             } else {
-                // A stop waits for the upload as it does for the save.
+                // An upload counts as progress, so that a stop waits for it as it does for the
+                // save.
                 self.reports.has_progress = true;
-                self.reports.uploading.push(upload);
+                self.reports.uploading.push(pending);
             }
         }
     }
@@ -210,12 +223,12 @@ impl Shim {
                  job's command"
                 .into());
         };
-        let Some(checkpoint) = sandbox.launch.checkpoint.as_ref() else {
+        let Some(checkpoint_spec) = sandbox.launch.checkpoint.as_ref() else {
             return Err(
                 "the job has no checkpoints configured: add checkpoint: { dir: /path }".into()
             );
         };
-        if !checkpoint.reports {
+        if !checkpoint_spec.reports {
             return Err(
                 "the job was submitted while the cluster was below feature level 8, which \
                  reports require; run `yard cluster raise-level`, then submit the job again"
@@ -233,15 +246,16 @@ impl Shim {
         let attempt_directory =
             task.and_then(|(task, attempt)| sandbox.attempt_checkpoints(task, attempt));
         // A job that has made no progress may report the checkpoint that it resumed from.
-        let mut inherited = checkpoint.resume.iter().chain(&checkpoint.previous);
-        let is_resumed = inherited.any(|(from, _)| *from == uri);
-        check_uri(&uri, attempt_directory.as_deref().filter(|_| !is_resumed))?;
-        let last = self.journal.checkpoint.as_ref();
-        if let Some(last) = last.filter(|last| last.step > step) {
+        let mut inherited_checkpoints =
+            checkpoint_spec.resume.iter().chain(&checkpoint_spec.previous);
+        let is_inherited = inherited_checkpoints.any(|(inherited_uri, _)| *inherited_uri == uri);
+        check_uri(&uri, attempt_directory.as_deref().filter(|_| !is_inherited))?;
+        let previous = self.journal.checkpoint.as_ref();
+        if let Some(previous) = previous.filter(|previous| previous.step > step) {
             return Err(format!(
                 "--step {step} is below {}, which this attempt already reported; steps must \
                  not decrease",
-                last.step
+                previous.step
             ));
         }
         if self.reports.waiters.len() >= CHECKPOINT_WAITERS_MAX {
@@ -253,7 +267,7 @@ impl Shim {
         if let Some((task, attempt)) = task {
             sandbox.record_result_path(task, attempt, std::path::Path::new(&*uri));
         }
-        let number = last.map_or(0, |last| last.number) + 1;
+        let number = previous.map_or(0, |previous| previous.number) + 1;
         let accepted =
             CheckpointReport { number, uri, step, answers_stop: self.stop_signal_by_ms.is_some() };
         if let Err(error) = saved_report::write(&sandbox.shim_dir.join(CHECKPOINT), &accepted) {
@@ -274,50 +288,54 @@ impl Shim {
 
     fn progress_report_due_ms(&self) -> Option<u64> {
         let notice_ms = self.sandbox.as_ref()?.launch.checkpoint.as_ref()?.notice_ms;
-        let stop_waits = self.stop_signal_by_ms.is_some() && !self.journal.is_stopping();
-        // Progress is not part of the state that a later agent receives, so wait for an agent.
+        let is_stop_waiting = self.stop_signal_by_ms.is_some() && !self.journal.is_stopping();
+        // Progress is not part of the state that is sent to a new agent. So it is kept until an
+        // agent is connected.
         self.journal.agent.as_ref()?;
-        self.reports.progress_due_ms(notice_ms, stop_waits)
+        self.reports.progress_due_ms(notice_ms, is_stop_waiting)
     }
 
     /// When the next report, upload check or watcher signal is due.
     pub(super) fn reports_due_ms(&self) -> Option<u64> {
-        let uploads = self.reports.uploading.first().map(|_| sys::boot_ms() + UPLOAD_POLL_MS);
-        let due = [self.checkpoint_report_due_ms(), self.progress_report_due_ms(), uploads];
-        due.into_iter().chain([self.reports.watcher.due_ms()]).flatten().min()
+        let upload_poll_at_ms =
+            self.reports.uploading.first().map(|_| sys::boot_ms() + UPLOAD_POLL_MS);
+        let due_times =
+            [self.checkpoint_report_due_ms(), self.progress_report_due_ms(), upload_poll_at_ms];
+        due_times.into_iter().chain([self.reports.watcher.due_ms()]).flatten().min()
     }
 
-    /// Sends the due reports to the agent, and answers the processes whose wait is over.
+    /// Sends the due reports to the agent, and replies to the processes that need not wait any
+    /// longer.
     pub(super) fn serve_reports(&mut self) {
         let now_ms = sys::boot_ms();
         self.serve_uploads(now_ms);
-        if self.checkpoint_report_due_ms().is_some_and(|at_ms| now_ms >= at_ms) {
+        if self.checkpoint_report_due_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             self.report_checkpoint();
         }
-        if self.progress_report_due_ms().is_some_and(|at_ms| now_ms >= at_ms) {
+        if self.progress_report_due_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             self.reports.has_progress = false;
             self.reports.progress_sent_ms = Some(now_ms);
             self.journal.report(FromShim::CheckpointProgress);
         }
         let is_healthy = self.running.as_ref().is_some_and(|running| running.failure.is_none());
-        let holds_signal = is_healthy && !self.journal.is_stopping();
-        let published = self.reports.published;
-        let can_answer = |waiter: &mut Waiter| {
-            waiter.published <= published && !(waiter.awaits_signal && holds_signal)
+        let is_stop_signal_pending = is_healthy && !self.journal.is_stopping();
+        let published_number = self.reports.published;
+        let can_reply = |waiter: &mut Waiter| {
+            waiter.published <= published_number
+                && !(waiter.awaits_signal && is_stop_signal_pending)
         };
-        self.reports
-            .waiters
-            .extract_if(.., can_answer)
-            .for_each(|waiter| answer(waiter.wire, None));
+        self.reports.waiters.extract_if(.., can_reply).for_each(|waiter| answer(waiter.wire, None));
     }
 
     /// Sends the latest checkpoint to the agent, unless it has been sent.
     pub(super) fn report_checkpoint(&mut self) {
-        let last_sent = self.reports.last_sent.map_or(0, |(number, _)| number);
-        if let Some(last) = self.journal.checkpoint.clone().filter(|last| last.number > last_sent) {
-            self.reports.last_sent = Some((last.number, sys::boot_ms()));
-            self.reports.is_stop_answered = last.answers_stop;
-            self.journal.report(FromShim::Checkpoint(last));
+        let last_sent_number = self.reports.last_sent.map_or(0, |(number, _)| number);
+        if let Some(latest) =
+            self.journal.checkpoint.clone().filter(|latest| latest.number > last_sent_number)
+        {
+            self.reports.last_sent = Some((latest.number, sys::boot_ms()));
+            self.reports.is_stop_answered = latest.answers_stop;
+            self.journal.report(FromShim::Checkpoint(latest));
         }
     }
 }
@@ -326,70 +344,71 @@ impl Shim {
 mod tests {
     use super::*;
 
-    fn numbered(number: u64, answers_stop: bool) -> CheckpointReport {
-        CheckpointReport { number, uri: "/c/a".into(), step: number, answers_stop }
+    fn numbered(number: u64) -> CheckpointReport {
+        CheckpointReport { number, uri: "/c/a".into(), step: number, answers_stop: false }
+    }
+
+    fn stop_answer(number: u64) -> CheckpointReport {
+        CheckpointReport { answers_stop: true, ..numbered(number) }
     }
 
     #[test]
     fn one_checkpoint_is_in_flight_and_only_a_stop_overtakes_it() {
         let mut reports = Reports::default();
-        assert_eq!(reports.checkpoint_due_ms(&numbered(1, false)), Some(0));
+        assert_eq!(reports.checkpoint_due_ms(&numbered(1)), Some(0));
         reports.last_sent = Some((1, 50));
-        assert_eq!(reports.checkpoint_due_ms(&numbered(900, false)), None);
-        assert_eq!(reports.checkpoint_due_ms(&numbered(900, true)), Some(0));
+        assert_eq!(reports.checkpoint_due_ms(&numbered(900)), None);
+        assert_eq!(reports.checkpoint_due_ms(&stop_answer(900)), Some(0));
         reports.published = 1;
-        assert_eq!(reports.checkpoint_due_ms(&numbered(1, false)), None);
-        assert_eq!(
-            reports.checkpoint_due_ms(&numbered(900, false)),
-            Some(50 + CHECKPOINT_PAUSE_MS)
-        );
+        assert_eq!(reports.checkpoint_due_ms(&numbered(1)), None);
+        assert_eq!(reports.checkpoint_due_ms(&numbered(900)), Some(50 + CHECKPOINT_PAUSE_MS));
         reports.last_sent = Some((900, 60));
         reports.is_stop_answered = true;
-        assert_eq!(
-            reports.checkpoint_due_ms(&numbered(901, true)),
-            None,
-            "a stop is answered once"
-        );
+        assert_eq!(reports.checkpoint_due_ms(&stop_answer(901)), None, "a stop is answered once");
     }
 
     #[test]
     fn progress_is_sent_once_unless_a_stop_waits() {
+        let notice_ms = 8_000;
+        let due_during_stop =
+            |reports: &Reports, notice_ms| reports.progress_due_ms(notice_ms, true);
+        let due_without_stop = |reports: &Reports| reports.progress_due_ms(notice_ms, false);
         let mut reports = Reports::default();
-        assert_eq!(reports.progress_due_ms(8_000, true), None);
+        assert_eq!(due_during_stop(&reports, notice_ms), None);
         reports.has_progress = true;
-        assert_eq!(reports.progress_due_ms(8_000, false), Some(0));
+        assert_eq!(due_without_stop(&reports), Some(0));
         reports.progress_sent_ms = Some(70);
-        assert_eq!(reports.progress_due_ms(8_000, false), None);
-        assert_eq!(reports.progress_due_ms(8_000, true), Some(2_070));
-        assert_eq!(reports.progress_due_ms(1, true), Some(570));
+        assert_eq!(due_without_stop(&reports), None);
+        assert_eq!(due_during_stop(&reports, notice_ms), Some(2_070));
+        assert_eq!(due_during_stop(&reports, 1), Some(570), "the interval has a minimum");
     }
 
     #[test]
     fn a_published_path_must_be_in_its_attempts_directory() {
         let attempt_directory = Some(Path::new("/c/7/attempt-1"));
-        let longest = "x".repeat(CHECKPOINT_URI_BYTES_MAX);
-        for good in ["/c/7/attempt-1", "/c/7/attempt-1/a/b", "s3://bucket/a", &longest] {
-            assert_eq!(check_uri(good, attempt_directory), Ok(()), "{good}");
+        let longest_uri = "x".repeat(CHECKPOINT_URI_BYTES_MAX);
+        for valid_uri in ["/c/7/attempt-1", "/c/7/attempt-1/a/b", "s3://bucket/a", &longest_uri] {
+            assert_eq!(check_uri(valid_uri, attempt_directory), Ok(()), "{valid_uri}");
         }
-        for elsewhere in ["/c/7/attempt-10/a", "/c/7/attempt-1/../attempt-2/a"] {
+        for outside_path in ["/c/7/attempt-10/a", "/c/7/attempt-1/../attempt-2/a"] {
             assert!(
-                check_uri(elsewhere, attempt_directory).is_err()
-                    && check_uri(elsewhere, None).is_ok()
+                check_uri(outside_path, attempt_directory).is_err()
+                    && check_uri(outside_path, None).is_ok()
             );
         }
-        for bad in ["", "/a\0b", "/a\n", &format!("{longest}x")] {
-            assert!(check_uri(bad, None).is_err(), "{bad:?}");
+        for invalid_uri in ["", "/a\0b", "/a\n", &format!("{longest_uri}x")] {
+            assert!(check_uri(invalid_uri, None).is_err(), "{invalid_uri:?}");
         }
     }
 
     #[test]
     fn a_damaged_file_names_no_checkpoint() {
-        let home = tempfile::tempdir().unwrap();
-        saved_report::write(&home.path().join(CHECKPOINT), &numbered(3, false)).unwrap();
-        assert_eq!(saved_report::read_checkpoint(home.path()), Some(numbered(3, false)));
-        let mut bytes = std::fs::read(home.path().join(CHECKPOINT)).unwrap();
+        let shim_dir = tempfile::tempdir().unwrap();
+        saved_report::write(&shim_dir.path().join(CHECKPOINT), &numbered(3)).unwrap();
+        assert_eq!(saved_report::read_checkpoint(shim_dir.path()), Some(numbered(3)));
+        let mut bytes = std::fs::read(shim_dir.path().join(CHECKPOINT)).unwrap();
         bytes[8] ^= 1;
-        std::fs::write(home.path().join(CHECKPOINT), bytes).unwrap();
-        assert_eq!(saved_report::read_checkpoint(home.path()), None);
+        std::fs::write(shim_dir.path().join(CHECKPOINT), bytes).unwrap();
+        assert_eq!(saved_report::read_checkpoint(shim_dir.path()), None);
     }
 }

@@ -38,17 +38,20 @@ use yard_core::agent::Permit;
 
 /// How often the lease is checked while a start waits for it.
 const LEASE_POLL_MS: u64 = 100;
+/// The longest single `poll` while a timer is pending.
+const POLL_TIMEOUT_MS: u64 = 60_000;
 
 /// The state of a shim.
 pub(super) struct Shim {
-    /// Held for as long as the shim lives.
+    /// The lock on the shim's directory, which is held until the shim exits.
     _lock: OwnedFd,
     signals: SignalFd,
     listener: UnixListener,
     /// The record, and the connection to the agent.
     pub(super) journal: Journal,
     pub(super) lease: Option<LeaseFile>,
-    /// The environment of the job's processes; `None` if the orders cannot be carried out.
+    /// The environment of the job's processes; `None` if it could not be created from the shim's
+    /// input.
     pub(super) sandbox: Option<Sandbox>,
     /// The prepare step whose program is about to start or is running, if any.
     pub(super) preparation: Option<Preparation>,
@@ -75,14 +78,14 @@ pub(super) struct Shim {
     pub(super) node_shutdown: NodeShutdown,
     /// How long a task may run, as set by the agent.
     pub(super) time_limit_ms: Option<u64>,
-    /// The latest time of the stop signal, once a stop has requested a checkpoint.
+    /// When the stop signal is sent at the latest. Set once a stop has requested a checkpoint.
     pub(super) stop_signal_by_ms: Option<u64>,
     /// The job's checkpoint reports.
     pub(super) reports: Reports,
     pub(super) metrics: Metrics,
     pub(super) trial: Trial,
     pub(super) work: WorkSocket,
-    /// What a trial or a batch worker may do next.
+    /// The cluster's permission for a trial or a batch worker to continue.
     pub(super) permit: Option<Permit>,
     /// Whether a start is waiting for a valid lease.
     pub(super) waits_for_lease: bool,
@@ -90,26 +93,26 @@ pub(super) struct Shim {
     pub(super) is_killing: bool,
     pub(super) kill_timer: KillTimer,
     pub(super) should_exit: bool,
-    /// The cgroups that the shim entered on standby.
+    /// The cgroups that the shim entered while it was a standby shim.
     pub(super) entered_cgroups: Vec<PathBuf>,
     has_left_agent_cgroup: bool,
 }
 
 impl Shim {
-    /// A shim that has done nothing yet.
+    /// Creates a shim that has not begun its assignment.
     pub(super) fn new(
         lock: OwnedFd,
-        signals: SignalFd,
-        listener: UnixListener,
+        signal_fd: SignalFd,
+        agent_listener: UnixListener,
         journal: Journal,
-        lease: Option<LeaseFile>,
+        lease_file: Option<LeaseFile>,
     ) -> Shim {
         Shim {
             _lock: lock,
-            signals,
-            listener,
+            signals: signal_fd,
+            listener: agent_listener,
             journal,
-            lease,
+            lease: lease_file,
             sandbox: None,
             preparation: None,
             remote_exec: RemoteExec::default(),
@@ -140,14 +143,21 @@ impl Shim {
         }
     }
 
-    /// Takes over an assignment whose orders are valid, and starts preparing it.
-    pub(super) fn on_assigned(&mut self, assigned: Assigned) -> Result<(), ShimError> {
-        let Assigned { sandbox, jobs, gang, exec_sessions, metrics, work } = assigned;
-        self.work.listener = work;
-        self.metrics = Metrics::new(metrics);
-        self.remote_exec = RemoteExec::new(jobs);
+    /// Takes over an assignment whose input is valid, and starts preparing it.
+    pub(super) fn on_assigned(&mut self, resources: Assigned) -> Result<(), ShimError> {
+        let Assigned {
+            sandbox,
+            jobs: job_listener,
+            gang,
+            exec_sessions: exec_listener,
+            metrics: metrics_listener,
+            work: work_listener,
+        } = resources;
+        self.work.listener = work_listener;
+        self.metrics = Metrics::new(metrics_listener);
+        self.remote_exec = RemoteExec::new(job_listener);
         self.gang = gang;
-        self.exec_sessions = ExecSessions::new(exec_sessions);
+        self.exec_sessions = ExecSessions::new(exec_listener);
         self.sandbox = Some(sandbox);
         self.prepare_from(0)
     }
@@ -159,14 +169,15 @@ impl Shim {
         Ok(())
     }
 
-    /// Runs the main loop until the agent orders the shim to exit.
+    /// Runs the main loop until the agent sends the exit command.
     pub(super) fn run(mut self) -> Result<(), ShimError> {
         while !self.should_exit {
             self.wait()?;
             while let Ok(Some(signal)) = self.signals.read_signal() {
                 self.node_shutdown.on_signal(signal.ssi_signo);
             }
-            // Children first, so that an earlier exit is not attributed to a new stop or kill.
+            // Poll the children first, so that an earlier exit is not attributed to a new stop or
+            // kill.
             self.poll_children()?;
             self.serve_agents()?;
             self.serve_gang()?;
@@ -179,7 +190,8 @@ impl Shim {
             self.enforce_time_limit();
             self.request_due_checkpoint();
             self.deliver_checkpoint_signal();
-            self.watch_connections(false);
+            let has_task_exited = false;
+            self.watch_connections(has_task_exited);
             self.serve_reports();
             self.advance()?;
             self.start_checkpoint_watcher();
@@ -188,7 +200,8 @@ impl Shim {
             self.serve_work();
             self.enforce_log_limits();
             self.make_durable()?;
-            self.journal.flush_events(self.running.is_some() || self.may_start());
+            let expects_more_events = self.running.is_some() || self.may_start();
+            self.journal.flush_events(expects_more_events);
             self.leave_agent_cgroup();
         }
         self.remote_exec.close();
@@ -198,13 +211,14 @@ impl Shim {
     }
 
     /// Leaves the agent's cgroup, so that stopping the agent's unit does not kill the shim. Moving
-    /// a process can take milliseconds. So a shim that had no time to move on standby does it after
-    /// its first process has started, or while it waits for the lease.
+    /// a process can take milliseconds. So a shim that did not move while on standby moves only
+    /// after its first process has started, or while it waits for the lease.
     fn leave_agent_cgroup(&mut self) {
         let is_preparing = self.preparation.as_ref().is_some_and(Preparation::has_started);
         let has_started = self.running.is_some() || self.journal.history.started > 0;
-        let due = is_preparing || has_started || self.waits_for_lease;
-        if let Some(sandbox) = self.sandbox.as_ref().filter(|_| due && !self.has_left_agent_cgroup)
+        let is_due = is_preparing || has_started || self.waits_for_lease;
+        if let Some(sandbox) =
+            self.sandbox.as_ref().filter(|_| is_due && !self.has_left_agent_cgroup)
         {
             // The shim works even if it cannot move.
             let _ = sandbox.orders.settings.cgroups().find(GROUP).enter_v2(&self.entered_cgroups);
@@ -212,12 +226,12 @@ impl Shim {
         }
     }
 
-    /// Fails if entries are waiting for disk space. No task may start then, since its start would
-    /// be unknown if the shim died. Running tasks are not affected.
+    /// Fails if entries of the record are waiting for disk space. No task may start then, since its
+    /// start would be unknown if the shim died. Running tasks are not affected.
     pub(super) fn check_record(&self) -> Result<(), PrepareError> {
-        let full = || io::ErrorKind::StorageFull.into();
+        let disk_full_error = || io::ErrorKind::StorageFull.into();
         if self.journal.has_unwritten_entries() {
-            Err(PrepareError::Scratch { path: RECORD.into(), source: full() })
+            Err(PrepareError::Scratch { path: RECORD.into(), source: disk_full_error() })
         } else {
             Ok(())
         }
@@ -228,20 +242,22 @@ impl Shim {
         self.journal.history.killing.is_none() && !self.journal.history.reaped
     }
 
-    /// Sleeps until an event arrives or a timer is due. Meanwhile, it copies the ranks' logs, reads
+    /// Sleeps until an event arrives or a timer is due. Meanwhile, copies the ranks' logs, reads
     /// their metrics and answers their MPI requests, none of which needs a pass of the main loop.
     fn wait(&mut self) -> Result<(), ShimError> {
-        let mut due_ms = self.due_ms();
-        while self.poll_finds_only_rank_io(due_ms)? {
+        let mut due_at_ms = self.due_ms();
+        while self.poll_finds_only_rank_io(due_at_ms)? {
             self.pump_logs();
             self.serve_metrics();
             if self.answer_ranks() {
                 break;
             }
-            // A rank may have entered a barrier, whose timeout must wake the loop. The deadline
-            // only moves earlier, or ranks that write constantly would postpone it forever.
-            let server_due_ms = self.rank_server.as_ref().and_then(RankServer::due_ms);
-            due_ms = due_ms.into_iter().chain(server_due_ms).chain(self.metrics.due_ms()).min();
+            // A rank may have entered a barrier, whose timeout must wake the loop. The wakeup time
+            // only moves earlier, because ranks that write constantly would otherwise postpone it
+            // forever.
+            let server_due_at_ms = self.rank_server.as_ref().and_then(RankServer::due_ms);
+            due_at_ms =
+                due_at_ms.into_iter().chain(server_due_at_ms).chain(self.metrics.due_ms()).min();
         }
         self.pump_logs();
         Ok(())
@@ -249,8 +265,9 @@ impl Shim {
 
     /// Polls once. Returns whether only logs, metrics or MPI requests are ready, and no timer is
     /// due.
-    fn poll_finds_only_rank_io(&self, due_ms: Option<u64>) -> Result<bool, ShimError> {
-        let remaining_ms = due_ms.map(|due_ms| due_ms.saturating_sub(sys::boot_ms()).min(60_000));
+    fn poll_finds_only_rank_io(&self, due_at_ms: Option<u64>) -> Result<bool, ShimError> {
+        let remaining_ms = due_at_ms
+            .map(|due_at_ms| due_at_ms.saturating_sub(sys::boot_ms()).min(POLL_TIMEOUT_MS));
         let timeout = remaining_ms.map_or(PollTimeout::NONE, |remaining_ms| {
             PollTimeout::try_from(remaining_ms).unwrap_or(PollTimeout::MAX)
         });
@@ -259,9 +276,9 @@ impl Shim {
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
         ];
         if let Some(agent) = &self.journal.agent {
-            let writable =
+            let write_flags =
                 if agent.has_pending_output() { PollFlags::POLLOUT } else { PollFlags::empty() };
-            fds.push(PollFd::new(agent.fd(), PollFlags::POLLIN | writable));
+            fds.push(PollFd::new(agent.fd(), PollFlags::POLLIN | write_flags));
         }
         self.work.add_poll_fds(&mut fds);
         self.remote_exec.add_poll_fds(&mut fds);
@@ -289,55 +306,44 @@ impl Shim {
     /// When the earliest timer is due.
     fn due_ms(&self) -> Option<u64> {
         let now_ms = sys::boot_ms();
-        let deadline =
+        let fence_check_at_ms =
             Some(self.fence.check_at_ms).filter(|at_ms| *at_ms > 0 && self.is_fence_armed());
-        // Before the first renewal there is no deadline to wait for.
-        let has_begun = self.journal.history.start_given || self.preparation.is_some();
-        let is_deadline_unknown = self.fence.check_at_ms == 0 && has_begun && self.is_fence_armed();
-        let lease = (self.waits_for_lease || is_deadline_unknown).then(|| now_ms + LEASE_POLL_MS);
-        let kill = self.is_killing.then(|| now_ms + self.kill_timer.pause_ms(now_ms));
-        let background = self.running.as_ref().and_then(|running| running.background.as_ref());
+        // Before the first renewal there is no fencing deadline to wait for, so poll the lease.
+        let has_begun_work = self.journal.history.start_given || self.preparation.is_some();
+        let is_deadline_unknown =
+            self.fence.check_at_ms == 0 && has_begun_work && self.is_fence_armed();
+        let lease_poll_at_ms =
+            (self.waits_for_lease || is_deadline_unknown).then(|| now_ms + LEASE_POLL_MS);
+        let kill_poll_at_ms = self.is_killing.then(|| now_ms + self.kill_timer.pause_ms(now_ms));
+        let task = self.running.as_ref();
         // During a stop, the agent decides when background processes are killed.
-        let is_undisturbed = !self.is_killing && !self.journal.history.signalled;
-        let background = background.filter(|_| is_undisturbed).map(BackgroundProcesses::due_ms);
-        let ranks_kill = self.running.as_ref().and_then(|running| running.kill_at_ms);
-        let prepare = self.preparation.as_ref().and_then(Preparation::due_ms);
-        let events = self.journal.events.due_ms;
-        let log_check = self.log_check_at_ms;
-        let exec_sessions = self.exec_sessions.due_ms();
-        let checkpoint = self.checkpoint_due_ms();
-        let limit = self.time_limit_due_ms();
-        let flush = self.journal.flush_at_ms;
-        let gang = self.gang.as_ref().and_then(Gang::due_ms);
-        let barrier = self.barrier.as_ref().and_then(Barrier::due_ms);
-        let rank_server = self.rank_server.as_ref().and_then(RankServer::due_ms);
-        let mpi_watch = self.running.as_ref().and_then(|running| running.mpi_watch.start_at_ms);
-        let stop = self.running.as_ref().and_then(|running| running.stop.due_ms());
-        let connections = self.running.as_ref().and_then(|running| running.connections.as_ref());
-        let due = [
-            stop,
-            connections.map(|watch| watch.due_ms),
+        let is_stopping = self.is_killing || self.journal.history.signalled;
+        let background_processes =
+            task.and_then(|task| task.background.as_ref()).filter(|_| !is_stopping);
+        let due_times = [
+            fence_check_at_ms,
+            lease_poll_at_ms,
+            kill_poll_at_ms,
+            background_processes.map(BackgroundProcesses::due_ms),
+            task.and_then(|task| task.kill_at_ms),
+            self.preparation.as_ref().and_then(Preparation::due_ms),
+            self.journal.events.due_ms,
+            self.log_check_at_ms,
+            self.exec_sessions.due_ms(),
+            self.checkpoint_due_ms(),
+            self.time_limit_due_ms(),
+            self.journal.flush_at_ms,
+            self.gang.as_ref().and_then(Gang::due_ms),
+            self.barrier.as_ref().and_then(Barrier::due_ms),
+            self.rank_server.as_ref().and_then(RankServer::due_ms),
+            task.and_then(|task| task.mpi_watch.start_at_ms),
+            task.and_then(|task| task.stop.due_ms()),
+            task.and_then(|task| task.connections.as_ref()).map(|watch| watch.due_ms),
             self.checkpoint_signal_due_ms(),
-            rank_server,
-            mpi_watch,
-            gang,
-            barrier,
-            deadline,
-            lease,
-            kill,
-            prepare,
-            ranks_kill,
-            flush,
-            events,
-            log_check,
-            exec_sessions,
-            checkpoint,
             self.reports_due_ms(),
             self.metrics.due_ms(),
-            limit,
-            background,
         ];
-        due.into_iter().flatten().min()
+        due_times.into_iter().flatten().min()
     }
 
     /// Flushes the record when that is due, and reaps the processes whose exits are durable.
@@ -355,11 +361,13 @@ impl Shim {
             }
             self.receive_agent_commands()?;
             let Ok(wire) = Wire::new(stream) else { continue };
-            // An agent of an earlier version would not report changes of the limit.
+            // Forget the time limit, because an agent of an earlier version would not report
+            // changes to it.
             self.time_limit_ms = None;
             self.journal.attach_agent(wire);
             self.node_shutdown.on_agent_connected();
-            // The state does not include stuck processes and slow steps, so report them again.
+            // The state that the new agent receives does not include stuck processes and slow
+            // steps, so report them again.
             self.kill_timer.report_again();
             self.preparation.iter_mut().for_each(Preparation::report_again);
             self.barrier.iter_mut().for_each(Barrier::report_again);

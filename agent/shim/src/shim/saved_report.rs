@@ -1,4 +1,5 @@
-//! The job's latest checkpoint and progress, in files for an agent that finds the shim dead.
+//! Saves the job's latest checkpoint and progress in files, for an agent that finds the shim dead.
+//! Each file holds a CRC-32 checksum, followed by the report in CBOR.
 
 use super::CHECKPOINT;
 use super::message::FromShim;
@@ -13,14 +14,14 @@ use yard_core::agent::{CheckpointReport, Progress};
 
 const PROGRESS: &str = "progress";
 
-/// The last checkpoint that the job in a shim's directory has reported.
-pub fn read_checkpoint(home: &Path) -> Option<CheckpointReport> {
-    read(&home.join(CHECKPOINT))
+/// Reads the job's last reported checkpoint from a shim's directory.
+pub fn read_checkpoint(shim_dir: &Path) -> Option<CheckpointReport> {
+    read(&shim_dir.join(CHECKPOINT))
 }
 
-/// The last progress of the job in a shim's directory.
-pub fn read_progress(home: &Path) -> Option<Progress> {
-    read(&home.join(PROGRESS))
+/// Reads the job's last reported progress from a shim's directory.
+pub fn read_progress(shim_dir: &Path) -> Option<Progress> {
+    read(&shim_dir.join(PROGRESS))
 }
 
 impl Shim {
@@ -29,7 +30,8 @@ impl Shim {
         let is_new = self.journal.progress.as_ref() != Some(&progress);
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_new) else { return };
         if let Err(error) = write(&sandbox.shim_dir.join(PROGRESS), &progress) {
-            // An agent would prefer an older file to the report itself.
+            // Remove the outdated file, or an agent that finds the shim dead would use it instead
+            // of the newer report that it received.
             let _ = fs::remove_file(sandbox.shim_dir.join(PROGRESS));
             log(format_args!("cannot save the job's progress, keeping it in memory: {error}"));
         }
@@ -48,9 +50,13 @@ fn read<T: for<'b> Decode<'b, ()>>(path: &Path) -> Option<T> {
 
 pub(super) fn write(path: &Path, report: &impl Encode<()>) -> io::Result<()> {
     let body = minicbor::to_vec(report).map_err(io::Error::other)?;
-    let temporary = path.with_extension("new");
-    let mut file =
-        fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    let temporary_path = path.with_extension("new");
+    let mut file = fs::File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&temporary_path)?;
     file.write_all(&[&crc32fast::hash(&body).to_le_bytes()[..], &body].concat())?;
-    fs::rename(temporary, path)
+    fs::rename(temporary_path, path)
 }

@@ -22,7 +22,7 @@ use yard_agent_sys as sys;
 /// A shim that waits for an assignment.
 pub(super) struct Standby {
     pub(super) stream: UnixStream,
-    /// The cgroups that it had to enter.
+    /// The cgroups that the agent told it to enter.
     pub(super) groups: Vec<PathBuf>,
     /// The result of entering them.
     pub(super) entered: Result<(), CgroupError>,
@@ -38,9 +38,9 @@ pub(super) struct Handover {
 
 impl Standby {
     /// Enters the cgroups. A failure is reported once the shim has an assignment.
-    pub(super) fn new(stream: OwnedFd, groups: Vec<PathBuf>) -> Standby {
-        let entered = groups.iter().try_for_each(|group| cgroup::enter(group));
-        Standby { stream: UnixStream::from(stream), groups, entered }
+    pub(super) fn new(agent_stream: OwnedFd, cgroups: Vec<PathBuf>) -> Standby {
+        let enter_result = cgroups.iter().try_for_each(|path| cgroup::enter(path));
+        Standby { stream: UnixStream::from(agent_stream), groups: cgroups, entered: enter_result }
     }
 
     /// Waits for an assignment. Returns `None` if the agent has exited.
@@ -48,23 +48,23 @@ impl Standby {
         // If the agent has exited already, the read below detects that.
         let _ = self.stream.write_all(&wire::frame(&FromShim::Standby));
         let mut header = [0; 4];
-        let (count, files) = match sys::receive_files(self.stream.as_fd(), &mut header) {
+        let (received_bytes, fds) = match sys::receive_files(self.stream.as_fd(), &mut header) {
             // The agent died without reading the `Standby` message.
             Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
-            received => received?,
+            result => result?,
         };
-        if count == 0 {
+        if received_bytes == 0 {
             return Ok(None);
         }
-        self.stream.read_exact(&mut header[count..])?;
-        let len = u32::from_le_bytes(header) as usize;
-        let [lock, log] = <[OwnedFd; 2]>::try_from(files).map_err(|files| {
-            io::Error::other(format!("expected 2 file descriptors, received {}", files.len()))
+        self.stream.read_exact(&mut header[received_bytes..])?;
+        let path_len = u32::from_le_bytes(header) as usize;
+        let [lock, log] = <[OwnedFd; 2]>::try_from(fds).map_err(|fds| {
+            io::Error::other(format!("expected 2 file descriptors, received {}", fds.len()))
         })?;
-        if len > SHIM_PATH_BYTES_MAX {
-            return Err(io::Error::other(format!("assignment path too long: {len} bytes")));
+        if path_len > SHIM_PATH_BYTES_MAX {
+            return Err(io::Error::other(format!("assignment path too long: {path_len} bytes")));
         }
-        let mut path = vec![0; len];
+        let mut path = vec![0; path_len];
         self.stream.read_exact(&mut path)?;
         let directory = PathBuf::from(OsString::from_vec(path));
         Ok(Some(Handover { directory, lock, log, standby: self }))
@@ -83,12 +83,14 @@ pub fn assign_standby(
         return Err(io::Error::other(format!("assignment path too long: {} bytes", path.len())));
     }
     let header = (path.len() as u32).to_le_bytes();
-    let files = [lock.as_raw_fd(), log.as_raw_fd()];
-    let files = [ControlMessage::ScmRights(&files)];
+    let fds = [lock.as_raw_fd(), log.as_raw_fd()];
+    let control_messages = [ControlMessage::ScmRights(&fds)];
     let parts = [IoSlice::new(&header), IoSlice::new(path)];
-    let sent = sendmsg::<()>(socket.as_raw_fd(), &parts, &files, MsgFlags::MSG_NOSIGNAL, None)?;
-    // This is the first message, and much smaller than the socket's buffer.
-    if sent == header.len() + path.len() {
+    let sent_bytes =
+        sendmsg::<()>(socket.as_raw_fd(), &parts, &control_messages, MsgFlags::MSG_NOSIGNAL, None)?;
+    // This is the first message, and much smaller than the socket's buffer, so a short write is not
+    // retried.
+    if sent_bytes == header.len() + path.len() {
         Ok(())
     } else {
         Err(io::Error::other("short write while sending the assignment to the shim"))
@@ -101,27 +103,27 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     fn pair() -> (UnixStream, Standby) {
-        let (ours, theirs) = UnixStream::pair().unwrap();
-        (ours, Standby::new(theirs.into(), Vec::new()))
+        let (agent_socket, shim_socket) = UnixStream::pair().unwrap();
+        (agent_socket, Standby::new(shim_socket.into(), Vec::new()))
     }
 
     #[test]
     fn the_lock_is_held_throughout_the_handover() {
         let directory = tempfile::tempdir().unwrap();
-        let open = |name| File::create(directory.path().join(name)).unwrap();
-        let (ours, standby) = pair();
-        let lock = open("lock");
-        let log = open("log");
+        let create_file = |name| File::create(directory.path().join(name)).unwrap();
+        let (agent_socket, standby) = pair();
+        let lock = create_file("lock");
+        let log = create_file("log");
         lock.try_lock().unwrap();
-        assign_standby(ours.as_fd(), directory.path(), &lock, &log).unwrap();
+        assign_standby(agent_socket.as_fd(), directory.path(), &lock, &log).unwrap();
         drop(lock);
-        let is_free = || open("lock").try_lock().is_ok();
-        assert!(!is_free(), "the message holds it");
+        let is_free = || create_file("lock").try_lock().is_ok();
+        assert!(!is_free(), "the message holds the lock");
         let handover = standby.wait().unwrap().unwrap();
         assert_eq!(handover.directory, directory.path());
         let inode = File::from(handover.log).metadata().unwrap().ino();
         assert_eq!(inode, log.metadata().unwrap().ino());
-        assert!(!is_free(), "the shim holds it");
+        assert!(!is_free(), "the shim holds the lock");
         drop(handover.lock);
         assert!(is_free());
     }
@@ -130,9 +132,9 @@ mod tests {
     fn an_unread_handover_releases_the_lock() {
         let directory = tempfile::tempdir().unwrap();
         let lock = File::create(directory.path().join("lock")).unwrap();
-        let (ours, standby) = pair();
+        let (agent_socket, standby) = pair();
         lock.try_lock().unwrap();
-        assign_standby(ours.as_fd(), directory.path(), &lock, &lock).unwrap();
+        assign_standby(agent_socket.as_fd(), directory.path(), &lock, &lock).unwrap();
         drop(lock);
         drop(standby);
         let reopened = File::create(directory.path().join("lock")).unwrap();
@@ -141,19 +143,20 @@ mod tests {
 
     #[test]
     fn a_standby_shim_stops_waiting_when_the_agent_exits() {
-        let (ours, standby) = pair();
-        drop(ours);
+        let (agent_socket, standby) = pair();
+        drop(agent_socket);
         assert!(standby.wait().unwrap().is_none());
     }
 
     #[test]
     fn a_malformed_handover_is_an_error() {
-        let (mut ours, standby) = pair();
-        ours.write_all(&7u32.to_le_bytes()).unwrap();
+        let (mut agent_socket, standby) = pair();
+        // A header without file descriptors.
+        agent_socket.write_all(&7u32.to_le_bytes()).unwrap();
         assert!(standby.wait().is_err());
-        let long = PathBuf::from("x".repeat(SHIM_PATH_BYTES_MAX + 1));
+        let long_path = PathBuf::from("x".repeat(SHIM_PATH_BYTES_MAX + 1));
         let file = File::open("/dev/null").unwrap();
-        let (ours, _standby) = pair();
-        assert!(assign_standby(ours.as_fd(), &long, &file, &file).is_err());
+        let (agent_socket, _standby) = pair();
+        assert!(assign_standby(agent_socket.as_fd(), &long_path, &file, &file).is_err());
     }
 }

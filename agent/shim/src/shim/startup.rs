@@ -1,5 +1,5 @@
-//! The startup of a shim: first its session and signals, then, with an assignment, its record, its
-//! sockets and an empty sandbox.
+//! The startup of a shim. It first sets up its session and its signals. Once it has an assignment,
+//! it creates its record, its sockets and an empty sandbox.
 
 use super::ShimError;
 use super::gang::Gang;
@@ -47,52 +47,52 @@ fn errno_error(step: &'static str) -> impl Fn(nix::errno::Errno) -> ShimError {
 
 /// Does the setup that all assignments share, and waits for one. Returns `None` if the agent has
 /// exited.
-pub(super) fn stand_by(groups: Vec<PathBuf>) -> Result<Option<Startup>, ShimError> {
+pub(super) fn stand_by(cgroups: Vec<PathBuf>) -> Result<Option<Startup>, ShimError> {
     // This fails only for a process group leader, and the agent never starts a shim as one.
     let _ = nix::unistd::setsid();
-    let stream = sys::take_stdin().map_err(io_error("take over the agent connection"))?;
+    let agent_stream = sys::take_stdin().map_err(io_error("take over the agent connection"))?;
     nix::sys::prctl::set_child_subreaper(true).map_err(errno_error("become a subreaper"))?;
-    let signals = signals().map_err(errno_error("set up signals"))?;
+    let signal_fd = signals().map_err(errno_error("set up signals"))?;
     // The OOM killer should choose the shim last. An unprivileged shim cannot set this.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-999");
     sys::leave_keyring();
     // Other users must be able to traverse new directories, whatever the agent's umask is.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
-    let standby = Standby::new(stream, groups);
+    let standby = Standby::new(agent_stream, cgroups);
     let handover = standby.wait().map_err(io_error("wait for an assignment"))?;
-    Ok(handover.map(|handover| Startup { handover, signals }))
+    Ok(handover.map(|handover| Startup { handover, signals: signal_fd }))
 }
 
 /// Does the setup between the handover and the main loop. A full disk is reported to the agent.
 pub(super) fn setup(startup: Startup) -> Result<Shim, ShimError> {
-    let agent = startup.handover.standby.stream.try_clone();
+    let agent_stream = startup.handover.standby.stream.try_clone();
     create_shim(startup).inspect_err(|error| {
         if error.is_full()
-            && let Ok(mut agent) = agent
+            && let Ok(mut agent_stream) = agent_stream
         {
             // The shim cannot run without a record, but it can still report the reason.
-            let failed = FromShim::Failed(ExitCause::PrepareFailed(PrepareStep::Disk));
-            let _ = agent.write_all(&wire::frame(&failed));
+            let failure_message = FromShim::Failed(ExitCause::PrepareFailed(PrepareStep::Disk));
+            let _ = agent_stream.write_all(&wire::frame(&failure_message));
         }
     })
 }
 
 fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
-    let Startup { handover, signals } = startup;
+    let Startup { handover, signals: signal_fd } = startup;
     let Handover { directory, lock, log, standby } = handover;
     let directory = directory.as_path();
     nix::unistd::dup2_stderr(log).map_err(errno_error("open the log"))?;
     std::env::set_current_dir(directory).map_err(io_error("enter the shim directory"))?;
-    let home = File::open(directory).map_err(io_error("open the shim directory"))?;
-    let orders = read_orders(directory);
+    let directory_fd = File::open(directory).map_err(io_error("open the shim directory"))?;
+    let input = read_orders(directory);
     let mut record = Writer::create(&directory.join(RECORD)).map_err(ShimError::Record)?;
-    let mut history = History::default();
-    let listener =
-        listen(&home, directory, SOCKET).map_err(io_error("listen on the shim socket"))?;
-    let first_entry = orders.as_ref().map(|orders| Entry::Created {
-        id: orders.id,
-        job: orders.assignment.job,
-        boot: orders.settings.boot,
+    let mut recorded_state = History::default();
+    let agent_listener =
+        listen(&directory_fd, directory, SOCKET).map_err(io_error("listen on the shim socket"))?;
+    let first_entry = input.as_ref().map(|input| Entry::Created {
+        id: input.id,
+        job: input.assignment.job,
+        boot: input.settings.boot,
         at_ms: sys::boot_ms(),
     });
     if let Ok(first_entry) = &first_entry {
@@ -100,28 +100,33 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
         if record.has_unwritten_entries() {
             return Err(ShimError::Record(io::ErrorKind::StorageFull.into()));
         }
-        history.apply(first_entry);
+        recorded_state.apply(first_entry);
     }
-    let open = |orders: &Orders| {
-        let path = Paths::new(&orders.settings.root).lease();
-        LeaseFile::create(&path, orders.settings.boot)
+    let open_lease_file = |input: &Orders| {
+        let path = Paths::new(&input.settings.root).lease();
+        LeaseFile::create(&path, input.settings.boot)
     };
     // Without the lease file, no task could ever start, and no error would be reported.
-    let lease =
-        orders.as_ref().ok().map(open).transpose().map_err(io_error("open the lease file"))?;
-    let assigned = orders.and_then(|orders| assign(orders, directory, &home, standby.entered));
-    let agent = Wire::new(standby.stream).map_err(io_error("set up the agent connection"))?;
-    let journal = Journal::new(record, history, agent);
-    let mut shim = Shim::new(lock, signals, listener, journal, lease);
+    let lease_file = input
+        .as_ref()
+        .ok()
+        .map(open_lease_file)
+        .transpose()
+        .map_err(io_error("open the lease file"))?;
+    let resources =
+        input.and_then(|input| assign(input, directory, &directory_fd, standby.entered));
+    let agent_wire = Wire::new(standby.stream).map_err(io_error("set up the agent connection"))?;
+    let journal = Journal::new(record, recorded_state, agent_wire);
+    let mut shim = Shim::new(lock, signal_fd, agent_listener, journal, lease_file);
     shim.entered_cgroups = standby.groups;
-    match assigned {
-        Ok(assigned) => shim.on_assigned(assigned)?,
+    match resources {
+        Ok(resources) => shim.on_assigned(resources)?,
         Err(error) => shim.fail_preparation(&error)?,
     }
     Ok(shim)
 }
 
-/// The sandbox and sockets of a shim whose orders can be carried out.
+/// The sandbox and the sockets of an assignment whose input is valid.
 pub(super) struct Assigned {
     pub(super) sandbox: Sandbox,
     /// The job socket, for remote commands and reports.
@@ -141,77 +146,90 @@ fn read_orders(directory: &Path) -> Result<Orders, PrepareError> {
     Orders::from_bytes(&bytes)
 }
 
+/// Creates the assignment's resources, unless the shim could not enter its cgroups. Writes any
+/// error to the logs of the first task.
 fn assign(
-    orders: Orders,
+    input: Orders,
     directory: &Path,
-    home: &File,
-    entered: Result<(), CgroupError>,
+    directory_fd: &File,
+    enter_result: Result<(), CgroupError>,
 ) -> Result<Assigned, PrepareError> {
-    let logs = orders.chain.tasks().next().map(|(task, attempt)| {
-        Paths::new(&orders.settings.root).attempt_logs(orders.assignment.job, task, attempt)
+    let log_directory = input.chain.tasks().next().map(|(task, attempt)| {
+        Paths::new(&input.settings.root).attempt_logs(input.assignment.job, task, attempt)
     });
-    let entered = entered.map_err(PrepareError::from);
-    let assigned = entered.and_then(|()| create_assigned(orders, directory, home));
-    // The failed step alone does not show the user which value was wrong.
-    if let (Err(error), Some(logs)) = (&assigned, logs) {
-        write_prepare_error(&logs, &error.to_string());
+    let enter_result = enter_result.map_err(PrepareError::from);
+    let resources = enter_result.and_then(|()| create_assigned(input, directory, directory_fd));
+    // The agent receives only the failed step, which does not show the user which value was wrong.
+    if let (Err(error), Some(log_directory)) = (&resources, log_directory) {
+        write_prepare_error(&log_directory, &error.to_string());
     }
-    assigned
+    resources
 }
 
 fn create_assigned(
-    orders: Orders,
+    input: Orders,
     directory: &Path,
-    home: &File,
+    directory_fd: &File,
 ) -> Result<Assigned, PrepareError> {
-    let sandbox = Sandbox::new(orders, directory)?;
-    let orders = &sandbox.orders;
-    let mut jobs = None;
+    let sandbox = Sandbox::new(input, directory)?;
+    let input = &sandbox.orders;
+    let mut job_listener = None;
     if let Some(path) = sandbox.socket() {
-        let failed = |source| PrepareError::Scratch { path: path.clone(), source };
+        let scratch_error = |source| PrepareError::Scratch { path: path.clone(), source };
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or("job.sock");
-        jobs = Some(listen(home, directory, name).map_err(failed)?);
+        job_listener = Some(listen(directory_fd, directory, name).map_err(scratch_error)?);
         sandbox.account.chown(&path)?;
     }
-    let is_linked = orders.assignment.needs_gang_link(orders.settings.gang_dir.is_some());
-    let gang = is_linked.then(|| join_gang(orders, home, directory)).transpose()?;
-    let failed = |source| PrepareError::Scratch { path: directory.join(EXEC_SOCKET), source };
-    let exec_sessions = listen(home, directory, EXEC_SOCKET).map_err(failed)?;
+    let needs_gang_link = input.assignment.needs_gang_link(input.settings.gang_dir.is_some());
+    let gang = needs_gang_link.then(|| join_gang(input, directory_fd, directory)).transpose()?;
+    let scratch_error =
+        |source| PrepareError::Scratch { path: directory.join(EXEC_SOCKET), source };
+    let exec_listener = listen(directory_fd, directory, EXEC_SOCKET).map_err(scratch_error)?;
     let listen_for_job = |name| {
         let path = directory.join(name);
-        let failed = |source| PrepareError::Scratch { path: path.clone(), source };
-        let listener = listen(home, directory, name).map_err(failed)?;
+        let scratch_error = |source| PrepareError::Scratch { path: path.clone(), source };
+        let listener = listen(directory_fd, directory, name).map_err(scratch_error)?;
         sandbox.account.chown(&path).map(|()| listener)
     };
-    let metrics = listen_for_job(METRICS_SOCKET)?;
-    let work = sandbox.launch.worker.as_ref().map(|_| listen_for_job(WORK_SOCKET)).transpose()?;
-    Ok(Assigned { sandbox, jobs, gang, exec_sessions, metrics, work })
+    let metrics_listener = listen_for_job(METRICS_SOCKET)?;
+    let work_listener =
+        sandbox.launch.worker.as_ref().map(|_| listen_for_job(WORK_SOCKET)).transpose()?;
+    Ok(Assigned {
+        sandbox,
+        jobs: job_listener,
+        gang,
+        exec_sessions: exec_listener,
+        metrics: metrics_listener,
+        work: work_listener,
+    })
 }
 
 /// Listens for the other nodes of the gang. They connect directly if all run on one host, and
 /// otherwise through the agents.
-fn join_gang(orders: &Orders, home: &File, directory: &Path) -> Result<Gang, PrepareError> {
-    let Orders { id, assignment, settings, .. } = orders;
-    let local = settings.gang_dir.as_ref().map(|path| LocalGang::new(path.into(), id.allocation));
-    let listener = match &local {
-        Some(local) => local.listen(assignment.node_rank),
-        None => listen(home, directory, GANG),
+fn join_gang(input: &Orders, directory_fd: &File, directory: &Path) -> Result<Gang, PrepareError> {
+    let Orders { id, assignment, settings, .. } = input;
+    let local_gang =
+        settings.gang_dir.as_ref().map(|path| LocalGang::new(path.into(), id.allocation));
+    let listener = match &local_gang {
+        Some(local_gang) => local_gang.listen(assignment.node_rank),
+        None => listen(directory_fd, directory, GANG),
     };
-    let failed = |source| PrepareError::Scratch { path: directory.join(GANG), source };
+    let scratch_error = |source| PrepareError::Scratch { path: directory.join(GANG), source };
     // A gang has at most 10,000 nodes, so the cast is safe.
-    let position = (assignment.node_rank, assignment.nodes.len() as u32);
-    Ok(Gang::new(position, Some(listener.map_err(failed)?), local))
+    let rank_and_gang_size = (assignment.node_rank, assignment.nodes.len() as u32);
+    Ok(Gang::new(rank_and_gang_size, Some(listener.map_err(scratch_error)?), local_gang))
 }
 
-fn listen(home: &File, directory: &Path, name: &str) -> io::Result<UnixListener> {
-    let listener = UnixListener::bind(short_path(home, name))?;
+fn listen(directory_fd: &File, directory: &Path, name: &str) -> io::Result<UnixListener> {
+    let listener = UnixListener::bind(short_path(directory_fd, name))?;
     std::fs::set_permissions(directory.join(name), Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;
     Ok(listener)
 }
 
-/// Ignores the signals that stop services, and returns a descriptor for SIGCHLD. SIGTERM is read
-/// from it too, see `node_shutdown`: Linux queues a blocked signal even if it is ignored.
+/// Ignores the signals that stop services, and returns a descriptor for SIGCHLD. The descriptor
+/// also receives SIGTERM, for `node_shutdown`, because Linux queues a blocked signal even if it is
+/// ignored.
 fn signals() -> nix::Result<SignalFd> {
     for signal in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT] {
         sys::ignore(signal)?;

@@ -32,19 +32,26 @@ use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep, start_words};
 use yard_common::id::AttemptNumber;
 
-/// How long after the start a failure may be due to a port conflict. Later, the ranks have met.
+/// How long after the start a failure may be due to a port conflict. After that, the ranks are
+/// assumed to have completed their rendezvous.
 const RENDEZVOUS_WINDOW_MS: u64 = 600_000;
 
 /// The minimum size of the stderr tail that users are shown.
 const LAST_LINES_BYTES: u64 = 1_000;
 
+/// The index of stdout among the log files of a [`Process`].
+const STDOUT: usize = 0;
+/// The index of stderr among the log files of a [`Process`].
+const STDERR: usize = 1;
+
 /// The running task.
 #[derive(Debug)]
 pub(super) struct Running {
+    /// The task's position in the chain.
     pub(super) position: u32,
     pub(super) plan: TaskPlan,
     pub(super) mains: Vec<Main>,
-    /// When it started, by the boot clock.
+    /// When the task started, by the boot clock.
     pub(super) started_ms: u64,
     /// The first failure, which becomes the task's exit cause, and the local rank responsible.
     pub(super) failure: Option<(ExitCause, Option<u32>)>,
@@ -54,11 +61,12 @@ pub(super) struct Running {
     pub(super) has_run_helper: bool,
     /// Whether every process got the stop signal (`stop.to: all`).
     pub(super) has_signalled_all: bool,
-    /// The processes below the main ones that got the stop signal.
+    /// Tracks the descendants of the main processes that got the stop signal.
     pub(super) stop: GracefulStop,
-    /// Whether it was stopped because the node lost its lease. It has until the fencing deadline.
+    /// Whether the task was stopped because the node lost its lease. It is killed at the fencing
+    /// deadline.
     pub(super) is_fenced: bool,
-    /// The processes that outlive its main processes; `None` until there are any.
+    /// The processes that outlive the main processes; `None` until there are any.
     pub(super) background: Option<BackgroundProcesses>,
     /// The daemons that remote commands left behind to serve the launcher.
     pub(super) daemons: BTreeSet<i32>,
@@ -66,33 +74,31 @@ pub(super) struct Running {
     pub(super) unfinalized_rank: Option<u32>,
     /// The exit code pipes of ranks that a launcher starts.
     pub(super) rank_exit_pipes: RankExitPipes,
-    /// Checks that its ranks load the expected MPI library.
+    /// Checks that the ranks load the expected MPI library.
     pub(super) mpi_watch: MpiWatch,
     /// The cgroup's out-of-memory counters before the task started.
     out_of_memory: OomCounters,
-    /// The timed checkpoint requests that it has received.
+    /// The timed checkpoint requests that the task has received.
     pub(super) timed_requests: TimedRequests,
     pub(super) checkpoint_signal: CheckpointSignal,
-    /// Present until its nodes have connected to each other.
+    /// Checks that the gang's nodes connect to each other; `None` once they have.
     pub(super) connections: Option<ConnectionWatch>,
 }
 
-/// A main process of the task.
+/// A process that the shim itself started for the task: a rank or a launcher.
 #[derive(Debug)]
 pub(super) struct Main {
+    /// Its local rank; `None` for a launcher.
     pub(super) rank: Option<u32>,
     pub(super) pid: i32,
+    /// Its exit status; `None` while it runs.
     pub(super) status: Option<WaitStatus>,
 }
 
 impl Running {
-    /// A task that is about to start. `out_of_memory` has the cgroup's current counters.
-    fn new(
-        position: u32,
-        plan: TaskPlan,
-        sandbox: &Sandbox,
-        out_of_memory: OomCounters,
-    ) -> Running {
+    /// Creates a task that is about to start, and removes any earlier checkpoint request file.
+    /// `oom_counters` are the cgroup's current counters.
+    fn new(position: u32, plan: TaskPlan, sandbox: &Sandbox, oom_counters: OomCounters) -> Running {
         sandbox.checkpoint().iter().for_each(CheckpointRequest::clear);
         Running {
             position,
@@ -101,7 +107,7 @@ impl Running {
             checkpoint_signal: CheckpointSignal::default(),
             connections: ConnectionWatch::new(&plan, sandbox),
             stop: GracefulStop::default(),
-            out_of_memory,
+            out_of_memory: oom_counters,
             mains: Vec::new(),
             failure: None,
             kill_at_ms: None,
@@ -117,13 +123,13 @@ impl Running {
         }
     }
 
-    /// Whether every main process has exited. Always false on a helper node, which is finished when
-    /// its remote commands have exited; see `reap`.
+    /// Whether every main process has exited. Always false on a node that only runs remote
+    /// commands, which is finished when those have exited; see `reap`.
     pub(super) fn is_over(&self) -> bool {
         self.plan.part != NodeRole::Helpers && self.mains.iter().all(|main| main.status.is_some())
     }
 
-    /// The main processes that still run.
+    /// The pids of the main processes that still run.
     pub(super) fn live_mains(&self) -> Vec<i32> {
         self.mains.iter().filter(|main| main.status.is_none()).map(|main| main.pid).collect()
     }
@@ -145,7 +151,7 @@ impl Shim {
         if let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) {
             running.stop.poll(sandbox.launch.stop.signal);
         }
-        // The task may have been waiting only for a stop.
+        // The task may have been waiting only for the processes that got the stop signal.
         self.end_task_if_over()?;
         self.advance_preparation()?;
         self.advance_kill()?;
@@ -172,14 +178,14 @@ impl Shim {
     /// starting, and `true` if it runs or has to wait.
     fn start_next(&mut self) -> Result<bool, ShimError> {
         let lease = self.lease.as_ref().and_then(LeaseFile::read);
-        let strict_ms = lease.map_or(0, |lease| lease.strict_ms);
-        if sys::boot_ms() >= strict_ms {
+        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_ms);
+        if sys::boot_ms() >= lease_expires_at_ms {
             self.waits_for_lease = true;
             return Ok(true);
         }
         let position = self.journal.ended();
-        let server_ready = self.ensure_pmix_server(position, strict_ms);
-        if matches!(server_ready, Ok(false)) {
+        let server_readiness = self.ensure_pmix_server(position, lease_expires_at_ms);
+        if matches!(server_readiness, Ok(false)) {
             return Ok(true);
         }
         if self.journal.history.starting <= position {
@@ -189,27 +195,28 @@ impl Shim {
         let Some((task, attempt)) = sandbox.orders.chain.tasks().nth(position as usize) else {
             return Ok(true);
         };
-        let ready = server_ready.and_then(|_| self.check_record());
-        let plan = ready.and_then(|()| sandbox.task(task, attempt));
-        let plan = match plan
-            .and_then(|plan| RankServer::install(plan, &mut self.rank_server, sandbox))
-        {
+        let plan_result = server_readiness
+            .and_then(|_| self.check_record())
+            .and_then(|()| sandbox.task(task, attempt))
+            .and_then(|plan| RankServer::install(plan, &mut self.rank_server, sandbox));
+        let plan = match plan_result {
             Ok(plan) => plan,
             Err(error) => {
                 explain_prepare_error(sandbox, task, attempt, &error);
                 self.waits_for_lease = false;
-                self.record_exit(position, ExitCause::PrepareFailed(error.step()), None, false)?;
+                self.record_start_failure(position, ExitCause::PrepareFailed(error.step()), None)?;
                 return Ok(false);
             }
         };
         // No process of the job runs between two tasks, so the last counters are still current.
-        let oom_counts = self.out_of_memory.unwrap_or_else(|| sandbox.cgroup.out_of_memory());
-        let mut running = Running::new(position, plan, sandbox, oom_counts);
+        let oom_counters = self.out_of_memory.unwrap_or_else(|| sandbox.cgroup.out_of_memory());
+        let mut running = Running::new(position, plan, sandbox, oom_counters);
         let pmi = self.rank_server.as_mut().and_then(RankServer::pmi);
-        let (failed, rank) =
-            start_all(sandbox, &mut running, strict_ms, (&mut self.pipes, pmi)).unzip();
-        let rank = rank.flatten();
-        if running.mains.is_empty() && failed.is_some_and(|error| error.step == StartStep::Deadline)
+        let (first_error, failed_rank) =
+            start_all(sandbox, &mut running, lease_expires_at_ms, (&mut self.pipes, pmi)).unzip();
+        let failed_rank = failed_rank.flatten();
+        if running.mains.is_empty()
+            && first_error.is_some_and(|error| error.step == StartStep::Deadline)
         {
             self.journal.write(&Entry::StartCancelled(position))?;
             self.waits_for_lease = true;
@@ -217,14 +224,14 @@ impl Shim {
         }
         self.waits_for_lease = false;
         if running.mains.is_empty()
-            && let Some(error) = failed
+            && let Some(error) = first_error
         {
-            self.record_exit(position, cause_of_start(error), rank, false)?;
+            self.record_start_failure(position, cause_of_start(error), failed_rank)?;
             return Ok(false);
         }
-        if let Some(error) = failed {
+        if let Some(error) = first_error {
             // Only some processes started: the task has failed, and they are killed.
-            running.failure = Some((cause_of_start(error), rank));
+            running.failure = Some((cause_of_start(error), failed_rank));
             self.is_killing = true;
         }
         let processes = running.mains.iter().map(|main| MainProcess {
@@ -248,8 +255,13 @@ impl Shim {
         let pid = main.pid;
         let rank = main.rank;
         let cause = cause_of(status);
-        let at_ms = sys::boot_ms();
-        self.journal.write(&Entry::RankEnded { position, rank, status: cause, at_ms })?;
+        let exited_at_ms = sys::boot_ms();
+        self.journal.write(&Entry::RankEnded {
+            position,
+            rank,
+            status: cause,
+            at_ms: exited_at_ms,
+        })?;
         self.zombies.push((position, pid));
         if !cause.is_success() {
             self.rank_failed(cause, rank);
@@ -262,13 +274,13 @@ impl Shim {
 
     /// Records the task's first failure, and stops the other ranks, whose exits are not blamed.
     pub(super) fn rank_failed(&mut self, cause: ExitCause, rank: Option<u32>) {
-        let stopped = self.journal.is_stopping();
+        let is_stopping = self.journal.is_stopping();
         let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else { return };
         if running.failure.is_some() {
             return;
         }
         running.failure = Some((cause, rank));
-        if !stopped && !running.is_over() {
+        if !is_stopping && !running.is_over() {
             running.signal(sandbox);
             let grace_ms = sandbox.launch.stop.grace_ms.min(SIBLING_GRACE_MS);
             running.kill_at_ms = Some(sys::boot_ms() + grace_ms);
@@ -285,70 +297,91 @@ impl Shim {
         self.report_checkpoint();
         self.report_trial();
         // A task that saves its state for a stop, and exits with 0, has not finished its work.
-        let stopped = self.journal.is_stopping() || self.stop_signal_by_ms.is_some();
+        let was_stopped = self.journal.is_stopping() || self.stop_signal_by_ms.is_some();
         self.sandbox
             .iter()
-            .filter(|_| !stopped)
+            .filter(|_| !was_stopped)
             .for_each(|sandbox| running.warn_of_early_success(sandbox));
         if let Some(warning) = running.background.as_ref().and_then(BackgroundProcesses::warning)
             && let Some(sandbox) = &self.sandbox
         {
-            let first = running.plan.processes.first();
-            let open = |first: &Process| open_owned_stream(&first.streams[1], sandbox.owner()).ok();
-            let stderr = first.and_then(open);
+            let first_process = running.plan.processes.first();
+            let open_stderr = |process: &Process| {
+                open_owned_stream(&process.streams[STDERR], sandbox.owner()).ok()
+            };
+            let stderr = first_process.and_then(open_stderr);
             // A log that cannot be written is no reason to fail the task.
             let _ = stderr.map(|mut file| file.write_all(warning.as_bytes()));
         }
-        if let Some(error) = self.port_conflict(&running).filter(|_| !stopped) {
+        if let Some(error) = self.port_conflict(&running).filter(|_| !was_stopped) {
             let cause = ExitCause::PrepareFailed(error.step());
-            return self.record_exit(running.position, cause, None, false);
+            return self.record_start_failure(running.position, cause, None);
         }
-        let oom_counts = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.out_of_memory());
-        let oom_counts = oom_counts.unwrap_or_default();
-        self.out_of_memory = Some(oom_counts);
+        let oom_counters = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.out_of_memory());
+        let oom_counters = oom_counters.unwrap_or_default();
+        self.out_of_memory = Some(oom_counters);
         let (mut status, mut rank) = running.failure.unwrap_or((ExitCause::Exited(0), None));
         // Programs report an OOM-killed worker in different ways, such as exit code 137 or 1. So
-        // any failure may be one, unless it follows a stop or the job expects that exit status.
+        // any failure may be an OOM kill, unless it follows a stop or the job expects that exit
+        // status.
         let is_expected =
             self.sandbox.as_ref().is_some_and(|sandbox| sandbox.expects_cause(status));
-        let failed = !status.is_success() && !stopped && !is_expected;
-        let killed = matches!(status, ExitCause::Signaled(9) | ExitCause::Exited(137));
-        let oom_kind = oom_counts.since(running.out_of_memory).filter(|_| failed || killed);
+        let is_unexpected_failure = !status.is_success() && !was_stopped && !is_expected;
+        let was_killed =
+            matches!(status, ExitCause::Signaled(libc::SIGKILL) | ExitCause::Exited(137));
+        let oom_kind = oom_counters
+            .since(running.out_of_memory)
+            .filter(|_| is_unexpected_failure || was_killed);
         if let (Some(oom_kind), Some(sandbox)) = (oom_kind, &self.sandbox) {
             status = sandbox.oom_cause(oom_kind);
             // If the whole cgroup is killed together, the first rank to exit is arbitrary.
             rank = rank.filter(|_| running.mains.len() == 1 || !sandbox.cgroup.has_oom_group());
         }
         match self.journal.history.killing {
-            Some(KillReason::Deadline) if status == ExitCause::Signaled(9) => {
+            Some(KillReason::Deadline) if status == ExitCause::Signaled(libc::SIGKILL) => {
                 status = ExitCause::Lost(LostReason::LeaseExpired);
             }
             Some(KillReason::Disk) if !status.is_success() => status = ExitCause::DiskFull,
             Some(KillReason::Deadline | KillReason::Disk | KillReason::Ordered) | None => {}
         }
-        if !stopped {
+        if !was_stopped {
             status = self.cause_unless_shut_down(status);
         }
-        if let Some(sandbox) = self.sandbox.as_ref().filter(|_| !status.is_success() && !stopped) {
+        if let Some(sandbox) =
+            self.sandbox.as_ref().filter(|_| !status.is_success() && !was_stopped)
+        {
             repeat_remark(&running, rank, sandbox.owner());
         }
-        self.record_exit(running.position, status, rank, stopped)
+        self.record_exit(running.position, status, rank, was_stopped)
     }
 
     /// Detects a task that failed because another program took its rendezvous port after the port
     /// was checked, which is not the job's fault. Also writes the explanation to the logs.
     fn port_conflict(&self, running: &Running) -> Option<PrepareError> {
-        let is_recent = sys::boot_ms().saturating_sub(running.started_ms) < RENDEZVOUS_WINDOW_MS;
+        let has_started_recently =
+            sys::boot_ms().saturating_sub(running.started_ms) < RENDEZVOUS_WINDOW_MS;
         // A program that cannot listen exits with an error, or aborts, as C++ programs do.
-        let failed = matches!(
+        let may_be_listen_failure = matches!(
             running.failure,
             Some((ExitCause::Exited(_) | ExitCause::Signaled(libc::SIGABRT), _))
         );
-        let sandbox = self.sandbox.as_ref().filter(|_| is_recent && failed)?;
+        let sandbox =
+            self.sandbox.as_ref().filter(|_| has_started_recently && may_be_listen_failure)?;
         let error = running.plan.port_conflict(sandbox)?;
         let (task, attempt) = sandbox.orders.chain.tasks().nth(running.position as usize)?;
         explain_prepare_error(sandbox, task, attempt, &error);
         Some(error)
+    }
+
+    /// Records the exit of a task that failed to start, and so was not stopped.
+    fn record_start_failure(
+        &mut self,
+        position: u32,
+        cause: ExitCause,
+        rank: Option<u32>,
+    ) -> Result<(), ShimError> {
+        let was_stopped = false;
+        self.record_exit(position, cause, rank, was_stopped)
     }
 
     fn record_exit(
@@ -356,30 +389,34 @@ impl Shim {
         position: u32,
         status: ExitCause,
         rank: Option<u32>,
-        stopped: bool,
+        was_stopped: bool,
     ) -> Result<(), ShimError> {
-        self.journal.write(&Entry::Ended { position, status, stopped, rank })?;
-        let end = super::message::TaskExit { status, stopped, rank };
-        self.journal.events.ended(position, end);
+        self.journal.write(&Entry::Ended { position, status, stopped: was_stopped, rank })?;
+        let exit = super::message::TaskExit { status, stopped: was_stopped, rank };
+        self.journal.events.ended(position, exit);
         Ok(())
     }
 }
 
-/// Repeats the remark on what the job did not find on this node, if the remark is not among the
-/// last stderr lines of the failed rank, which are the ones that users see.
-fn repeat_remark(running: &Running, rank: Option<u32>, owner: (u32, u32)) {
+/// Repeats the first process's stderr preamble, such as a warning about a missing environment, at
+/// the end of the failed rank's stderr. Users see only the tail of that file, so this is skipped if
+/// the tail already has the preamble.
+fn repeat_remark(running: &Running, failed_rank: Option<u32>, owner: (u32, u32)) {
     let processes = &running.plan.processes;
-    let Some((first, remark)) =
+    let Some((first_process, preamble)) =
         processes.first().and_then(|process| Some((process, process.stderr_preamble.as_ref()?)))
     else {
         return;
     };
-    let blamed = processes.iter().find(|process| process.local_rank == rank).unwrap_or(first);
-    let stderr = &blamed.streams[1];
-    let len = std::fs::metadata(stderr).map_or(0, |metadata| metadata.len());
-    if blamed.local_rank != first.local_rank || len > remark.len() as u64 + LAST_LINES_BYTES {
-        let _ =
-            open_owned_stream(stderr, owner).and_then(|mut file| file.write_all(remark.as_bytes()));
+    let failed_process =
+        processes.iter().find(|process| process.local_rank == failed_rank).unwrap_or(first_process);
+    let stderr = &failed_process.streams[STDERR];
+    let stderr_bytes = std::fs::metadata(stderr).map_or(0, |metadata| metadata.len());
+    if failed_process.local_rank != first_process.local_rank
+        || stderr_bytes > preamble.len() as u64 + LAST_LINES_BYTES
+    {
+        let _ = open_owned_stream(stderr, owner)
+            .and_then(|mut file| file.write_all(preamble.as_bytes()));
     }
 }
 
@@ -388,7 +425,7 @@ fn repeat_remark(running: &Running, rank: Option<u32>, owner: (u32, u32)) {
 fn start_all(
     sandbox: &Sandbox,
     running: &mut Running,
-    strict_ms: u64,
+    lease_expires_at_ms: u64,
     (pipes, mut pmi): (&mut Pipes, Option<&mut PmiRanks>),
 ) -> Option<(StartError, Option<u32>)> {
     for output_pipe in &running.plan.output_pipes {
@@ -398,20 +435,21 @@ fn start_all(
         }
     }
     for process in &running.plan.processes {
-        let socket = pmi.as_mut().map(|pmi| pmi.open()).transpose();
-        let started = socket.map_err(start_error(StartStep::Setup)).and_then(|socket| {
-            let keeps = socket.as_ref().map(AsFd::as_fd);
-            start_piped(sandbox, process, keeps, strict_ms, pipes)
-        });
-        match started {
+        let pmi_socket = pmi.as_mut().map(|pmi| pmi.open()).transpose();
+        let start_result =
+            pmi_socket.map_err(start_error(StartStep::Setup)).and_then(|pmi_socket| {
+                let pmi_fd = pmi_socket.as_ref().map(AsFd::as_fd);
+                start_piped(sandbox, process, pmi_fd, lease_expires_at_ms, pipes)
+            });
+        match start_result {
             Ok(pid) => running.mains.push(Main { rank: process.local_rank, pid, status: None }),
             Err(error) => {
                 if running.mains.is_empty() {
                     pipes.finish();
                 }
                 explain_start_error(sandbox, process, error);
-                let is_ranks_fault = matches!(cause_of_start(error), ExitCause::StartFailed(_));
-                return Some((error, process.local_rank.filter(|_| is_ranks_fault)));
+                let is_rank_at_fault = matches!(cause_of_start(error), ExitCause::StartFailed(_));
+                return Some((error, process.local_rank.filter(|_| is_rank_at_fault)));
             }
         }
     }
@@ -422,7 +460,7 @@ fn start_all(
 /// and problems with its environment to `prepare.err`.
 fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) {
     let os_error = || std::io::Error::from_raw_os_error(error.errno).to_string();
-    let stderr = &process.streams[1];
+    let stderr = &process.streams[STDERR];
     let (path, text) = match error.step {
         StartStep::Deadline => return,
         StartStep::Directory => {
@@ -443,9 +481,9 @@ fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) 
         StartStep::Fork | StartStep::Setup | StartStep::Exec => {
             let program = process.argv.first().map(|word| word.to_string_lossy());
             let program = program.unwrap_or_default();
-            let words = start_words(error.errno).map_or_else(os_error, str::to_string);
-            let fix = sandbox.start_error_hint(process, error.errno);
-            (stderr.clone(), format!("yard: {program} did not start: {words}{fix}"))
+            let reason = start_words(error.errno).map_or_else(os_error, str::to_string);
+            let hint = sandbox.start_error_hint(process, error.errno);
+            (stderr.clone(), format!("yard: {program} did not start: {reason}{hint}"))
         }
     };
     // The cause is reported to the agent even if this write fails.
@@ -456,20 +494,26 @@ fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) 
 pub(super) fn start_piped(
     sandbox: &Sandbox,
     process: &Process,
-    keeps: Option<BorrowedFd<'_>>,
-    strict_ms: u64,
+    extra_fd: Option<BorrowedFd<'_>>,
+    lease_expires_at_ms: u64,
     pipes: &mut Pipes,
 ) -> Result<i32, StartError> {
-    let null = File::open("/dev/null").map_err(start_error(StartStep::Setup))?;
-    let remark = process.stderr_preamble.as_deref().unwrap_or_default();
-    let mut open =
+    let dev_null = File::open("/dev/null").map_err(start_error(StartStep::Setup))?;
+    let stderr_preamble = process.stderr_preamble.as_deref().unwrap_or_default();
+    let mut open_pipe =
         |index: usize, preamble: &str| pipes.open(&process.streams[index], sandbox, preamble);
-    let out = open(0, "").map_err(start_error(StartStep::Setup))?;
-    let err = open(1, remark).map_err(start_error(StartStep::Setup))?;
-    let input = process.input.as_ref().unwrap_or(&null);
-    let stdio = [input.as_fd(), out.as_fd(), err.as_fd()];
-    let pid = start_with_stdio(sandbox, process, (stdio, keeps), SessionKind::Group, strict_ms)?;
-    pipes.keep_open([out, err]);
+    let stdout = open_pipe(STDOUT, "").map_err(start_error(StartStep::Setup))?;
+    let stderr = open_pipe(STDERR, stderr_preamble).map_err(start_error(StartStep::Setup))?;
+    let stdin = process.input.as_ref().unwrap_or(&dev_null);
+    let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
+    let pid = start_with_stdio(
+        sandbox,
+        process,
+        (stdio, extra_fd),
+        SessionKind::Group,
+        lease_expires_at_ms,
+    )?;
+    pipes.keep_open([stdout, stderr]);
     Ok(pid)
 }
 
@@ -481,41 +525,43 @@ fn start_error(step: StartStep) -> impl Fn(std::io::Error) -> StartError {
 pub(super) fn start_with_log_files(
     sandbox: &Sandbox,
     process: &Process,
-    strict_ms: u64,
+    lease_expires_at_ms: u64,
 ) -> Result<i32, StartError> {
-    let null = File::open("/dev/null").map_err(start_error(StartStep::Setup))?;
-    let open = |index: usize| open_owned_stream(&process.streams[index], sandbox.owner());
-    let out = open(0).map_err(start_error(StartStep::Setup))?;
-    let err = open(1).map_err(start_error(StartStep::Setup))?;
-    let input = process.input.as_ref().unwrap_or(&null);
-    let stdio = [input.as_fd(), out.as_fd(), err.as_fd()];
-    start_with_stdio(sandbox, process, (stdio, None), SessionKind::Group, strict_ms)
+    let dev_null = File::open("/dev/null").map_err(start_error(StartStep::Setup))?;
+    let open_log = |index: usize| open_owned_stream(&process.streams[index], sandbox.owner());
+    let stdout = open_log(STDOUT).map_err(start_error(StartStep::Setup))?;
+    let stderr = open_log(STDERR).map_err(start_error(StartStep::Setup))?;
+    let stdin = process.input.as_ref().unwrap_or(&dev_null);
+    let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
+    start_with_stdio(sandbox, process, (stdio, None), SessionKind::Group, lease_expires_at_ms)
 }
 
-/// Starts a process with this stdin, stdout and stderr, unless the lease expires at `strict_ms`
-/// first.
+/// Starts a process with this stdin, stdout and stderr, unless the lease expires first.
 pub(super) fn start_with_stdio(
     sandbox: &Sandbox,
     process: &Process,
     (stdio, extra_fd): ([BorrowedFd<'_>; 3], Option<BorrowedFd<'_>>),
     session_kind: SessionKind,
-    strict_ms: u64,
+    lease_expires_at_ms: u64,
 ) -> Result<i32, StartError> {
-    let root = sandbox
+    let image_root = sandbox
         .container
         .as_ref()
         .filter(|_| !process.runs_outside_image)
         .map(|container| &container.root);
-    let is_privileged = root.is_none() && (process.is_privileged || sandbox.account.uid == 0);
+    let is_privileged = image_root.is_none() && (process.is_privileged || sandbox.account.uid == 0);
     // The ranks' working directory may exist only in their image.
-    let is_outside = sandbox.launch.image.is_some() && root.is_none();
-    let directory = if is_outside { c"/" } else { &sandbox.workdir };
+    let is_outside_image = sandbox.launch.image.is_some() && image_root.is_none();
+    let directory = if is_outside_image { c"/" } else { &sandbox.workdir };
     let identity = sandbox.account.identity.as_ref().filter(|_| !process.is_privileged);
-    let mount_namespace =
-        root.map(|root| &root.mount_namespace).or(sandbox.mounts.as_ref()).map(AsFd::as_fd);
-    let image = sandbox.container.as_ref().filter(|_| process.reads_image);
-    let extra_fd = image.map(|container| container.root.directory.as_fd()).or(extra_fd);
-    // Root's helpers start outside of the job's mounts: see `sys::JobMounts`.
+    let mount_namespace = image_root
+        .map(|image_root| &image_root.mount_namespace)
+        .or(sandbox.mounts.as_ref())
+        .map(AsFd::as_fd);
+    let readable_image = sandbox.container.as_ref().filter(|_| process.reads_image);
+    let extra_fd = readable_image.map(|container| container.root.directory.as_fd()).or(extra_fd);
+    // Privileged processes start outside of the job's mounts, and get the namespace as a descriptor
+    // instead: see `sys::JobMounts`.
     let (mount_namespace, extra_fd) =
         if process.is_privileged { (None, mount_namespace) } else { (mount_namespace, extra_fd) };
     sys::start(&Program {
@@ -529,12 +575,14 @@ pub(super) fn start_with_stdio(
         session_kind,
         cgroup: sandbox.cgroup_handle.as_ref(),
         mount_namespace,
-        user_namespace: root.and_then(|root| root.user_namespace.as_ref()).map(AsFd::as_fd),
+        user_namespace: image_root
+            .and_then(|image_root| image_root.user_namespace.as_ref())
+            .map(AsFd::as_fd),
         limits: &sandbox.limits,
         umask: sandbox.umask(),
         identity,
         is_privileged,
-        not_after_ms: strict_ms,
+        not_after_ms: lease_expires_at_ms,
     })
 }
 
@@ -547,10 +595,10 @@ pub(super) fn cause_of(status: WaitStatus) -> ExitCause {
 }
 
 pub(super) fn cause_of_start(error: StartError) -> ExitCause {
-    let is_full = matches!(error.errno, libc::ENOSPC | libc::EDQUOT);
+    let is_disk_full = matches!(error.errno, libc::ENOSPC | libc::EDQUOT);
     match error.step {
-        // Its log files cannot be created.
-        StartStep::Setup if is_full => ExitCause::PrepareFailed(PrepareStep::Disk),
+        // The process's log files cannot be created.
+        StartStep::Setup if is_disk_full => ExitCause::PrepareFailed(PrepareStep::Disk),
         StartStep::Directory => ExitCause::PrepareFailed(PrepareStep::Workdir),
         StartStep::Identity => ExitCause::PrepareFailed(PrepareStep::Account),
         StartStep::Cgroup | StartStep::Mounts => ExitCause::PrepareFailed(PrepareStep::Limits),

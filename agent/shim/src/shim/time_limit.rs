@@ -8,34 +8,35 @@ use super::task::Running;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
-/// The extra time in which the coordinator, which learns of a start later, can stop the task first.
+/// The shim adds this to the limit, so that the coordinator, which learns of a start later than the
+/// shim, can stop the task first.
 const COORDINATOR_LEAD_MS: u64 = 2_000;
 
 impl Shim {
     /// When the shim stops or kills the running task for exceeding its time limit.
     pub(super) fn time_limit_due_ms(&self) -> Option<u64> {
-        let is_not_killing = self.journal.history.killing.is_none() && !self.is_killing;
+        let is_killing = self.journal.history.killing.is_some() || self.is_killing;
         let is_active = |running: &&Running| {
             running.failure.is_none() && running.kill_at_ms.is_none() && !running.is_over()
         };
-        let running = self.running.as_ref().filter(is_active).filter(|_| is_not_killing)?;
-        // A signalled task gets its grace period. The agent kills it then, unless the agent is
-        // gone.
+        let running = self.running.as_ref().filter(is_active).filter(|_| !is_killing)?;
+        // A task that already got the stop signal keeps its grace period. Normally the agent kills
+        // it afterwards; the shim does so in case the agent has died.
         let grace_ms = match (self.journal.history.signalled, &self.sandbox) {
             (true, Some(sandbox)) => sandbox.launch.stop.grace_ms,
             (true, None) | (false, _) => 0,
         };
         let limit_ms = self.time_limit_ms?.saturating_add(COORDINATOR_LEAD_MS);
-        // A stop that waits for a checkpoint may go beyond the limit.
-        let signal_ms = running.started_ms.saturating_add(limit_ms);
-        Some(signal_ms.max(self.stop_signal_by_ms.unwrap_or(0)).saturating_add(grace_ms))
+        // A stop that waits for a checkpoint may delay the signal beyond the limit.
+        let signal_at_ms = running.started_ms.saturating_add(limit_ms);
+        Some(signal_at_ms.max(self.stop_signal_by_ms.unwrap_or(0)).saturating_add(grace_ms))
     }
 
     /// Stops the running task if it has exceeded its time limit, or kills it after the grace
     /// period.
     pub(super) fn enforce_time_limit(&mut self) {
         let now_ms = sys::boot_ms();
-        if self.time_limit_due_ms().is_none_or(|due_ms| now_ms < due_ms) {
+        if self.time_limit_due_ms().is_none_or(|due_at_ms| now_ms < due_at_ms) {
             return;
         }
         let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else { return };

@@ -1,4 +1,4 @@
-//! Picks the results of a trial out of its metrics, and reports them (docs/adr/0073).
+//! Extracts the results of a trial from its metrics, and reports them (docs/adr/0073).
 
 use super::run::Shim;
 use yard_agent_sys as sys;
@@ -8,11 +8,12 @@ use yard_core::search::{Observation, Score, TrialReport};
 /// How long `yard report` waits at a rung. The trial continues if no coordinator decides by then.
 const DECISION_WAIT_MS: u64 = 10_000;
 
+/// The results of a trial so far.
 #[derive(Default)]
 pub(super) struct Trial {
     report: TrialReport,
     total_steps: Option<u64>,
-    /// When the wait for a decision times out.
+    /// When the wait for the coordinators' decision at a rung times out.
     until_ms: u64,
 }
 
@@ -26,8 +27,9 @@ impl Shim {
         let trial = &mut self.trial;
         trial.total_steps = total_steps.or(trial.total_steps);
         let Some(point) = self.metrics.latest(&spec.objective.metric, spec.rank) else { return };
-        let value = Observation { step: point.step, score: Score::new(point.value) };
-        if trial.report.observe(&spec.objective, value) {
+        let observation = Observation { step: point.step, score: Score::new(point.value) };
+        let should_report = trial.report.observe(&spec.objective, observation);
+        if should_report {
             trial.report.is_finished = trial.total_steps.is_some_and(|total| point.step >= total)
                 || self.running.as_ref().is_some_and(|running| running.is_over());
             trial.until_ms = sys::boot_ms() + DECISION_WAIT_MS;
@@ -35,18 +37,21 @@ impl Shim {
         }
     }
 
-    /// Reports the latest value, if this is a trial that has one.
+    /// Reports the trial's results, if the task is a trial and has reported its objective metric.
     pub(super) fn report_trial(&mut self) {
         if self.trial.report.last.is_some() {
             self.report_progress(Progress::Trial(self.trial.report.clone()));
         }
     }
 
-    /// Until when reporting processes wait for the decision at a rung; `None` if they do not wait.
+    /// When processes in `yard report` stop waiting for the decision at a rung; `None` if they do
+    /// not wait.
     pub(super) fn decision_due_ms(&self) -> Option<u64> {
-        let Some(Permit::Rungs(passed)) = self.permit else { return None };
+        let Some(Permit::Rungs(passed_rungs)) = self.permit else { return None };
         let is_stopping = self.journal.is_stopping() || self.stop_signal_by_ms.is_some();
-        let awaits_decision = self.trial.report.rungs.len() > passed.into() && !is_stopping;
-        Some(self.trial.until_ms).filter(|until_ms| awaits_decision && sys::boot_ms() < *until_ms)
+        let is_awaiting_decision =
+            self.trial.report.rungs.len() > passed_rungs.into() && !is_stopping;
+        Some(self.trial.until_ms)
+            .filter(|timeout_at_ms| is_awaiting_decision && sys::boot_ms() < *timeout_at_ms)
     }
 }

@@ -1,4 +1,5 @@
-//! Relays between a batch worker ([`yard_agent_base::helper::batch`]) and the agent.
+//! Relays reports and work grants between a batch worker ([`yard_agent_base::helper::batch`]) and
+//! the agent.
 
 use super::run::Shim;
 use nix::poll::{PollFd, PollFlags};
@@ -15,9 +16,9 @@ pub(super) struct WorkSocket {
     pub(super) listener: Option<UnixListener>,
     stream: Option<UnixStream>,
     lines: Lines,
-    /// The number of units that the worker has received.
+    /// The number of work units that have been sent to the worker.
     sent: u32,
-    /// Whether it waits for the next one.
+    /// Whether the worker has reported on its last unit, and waits for the next one.
     is_waiting: bool,
 }
 
@@ -28,8 +29,8 @@ impl WorkSocket {
         fds.extend(sockets.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
     }
 
-    /// Reads the worker's report. Only one counts per unit, so a job cannot flood the cluster's
-    /// log.
+    /// Reads the worker's report. Only the first report for each unit is returned, so that a job
+    /// cannot flood the Raft log.
     fn receive(&mut self) -> Option<WorkReport> {
         if let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept) {
             self.listener = None;
@@ -39,24 +40,27 @@ impl WorkSocket {
         let line = match self.stream.as_ref()?.read(&mut buffer) {
             Ok(len @ 1..) => self.lines.push(&buffer[..len]).pop()?,
             Err(error) if error.kind() == ErrorKind::WouldBlock => return None,
-            Ok(0) | Err(_) => return self.stream.take().and(None),
+            Ok(0) | Err(_) => {
+                self.stream = None;
+                return None;
+            }
         };
-        let (listed, failed) = line.split_once(' ')?;
+        let (listed_items, failed_items) = line.split_once(' ')?;
         let report = WorkReport {
             completed: self.sent,
-            listed: listed.parse().ok()?,
-            failed: failed.parse().ok()?,
+            listed: listed_items.parse().ok()?,
+            failed: failed_items.parse().ok()?,
         };
-        (!std::mem::replace(&mut self.is_waiting, true)).then_some(report)
+        let was_waiting = std::mem::replace(&mut self.is_waiting, true);
+        (!was_waiting).then_some(report)
     }
 
+    /// Sends the next unit of `grant`, or the command to exit, if the worker is waiting.
     fn send(&mut self, grant: &WorkGrant) {
         let Some(mut stream) = self.stream.as_ref().filter(|_| self.is_waiting) else { return };
-        let unit = match self
-            .sent
-            .checked_sub(grant.completed)
-            .and_then(|index| grant.units.get(index as usize))
-        {
+        let next_index = self.sent.checked_sub(grant.completed);
+        let next_unit = next_index.and_then(|index| grant.units.get(index as usize));
+        let command = match next_unit {
             Some(Unit::List) => "list".into(),
             Some(Unit::Score(batch)) => batch.to_string(),
             Some(Unit::Merge) => "merge".into(),
@@ -67,8 +71,8 @@ impl WorkSocket {
         };
         self.sent += 1;
         self.is_waiting = false;
-        if stream.write_all(format!("{} {unit}\n", grant.list).as_bytes()).is_err()
-            || unit == "exit"
+        if stream.write_all(format!("{} {command}\n", grant.list).as_bytes()).is_err()
+            || command == "exit"
         {
             self.stream = None;
         }
@@ -76,6 +80,8 @@ impl WorkSocket {
 }
 
 impl Shim {
+    /// Passes the worker's report to the agent, and the next granted unit to the worker.
+    /// Disconnects the worker during a stop.
     pub(super) fn serve_work(&mut self) {
         if let Some(report) = self.work.receive() {
             self.report_progress(Progress::Work(report));

@@ -11,18 +11,20 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_core::launch::{Finding, Program};
 
-/// The shortest and the longest pause between two attempts to deliver, in milliseconds.
-const RETRY_MS: (u64, u64) = (50, 2_000);
+/// The shortest interval between two tries to deliver the signal.
+const RETRY_INTERVAL_MS_MIN: u64 = 50;
+/// The longest interval between two tries to deliver the signal.
+const RETRY_INTERVAL_MS_MAX: u64 = 2_000;
 /// A process has the handlers of its parent between `fork` and `exec`. So it gets the signal only
 /// once it is this old, in milliseconds.
 const AGE_MS_MIN: u64 = 100;
 /// A clock tick of `/proc`, in milliseconds.
 const TICK_MS: u64 = 10;
-/// After how long the user is warned that no process handles the signal, in milliseconds.
+/// How long a request is pending before the user is warned that no process handles the signal.
 const WARN_AFTER_MS: u64 = 10_000;
-/// How long the other workers are waited for once one has got the signal, in milliseconds.
+/// How long delivery to the remaining processes is retried after the first one got the signal.
 const STRAGGLERS_MS: u64 = 600_000;
-/// An exit this soon after the signal may be its result, in milliseconds.
+/// An exit within this time after the signal may have been caused by the signal.
 const KILLED_WITHIN_MS: u64 = 10_000;
 
 /// The checkpoint signal of one task.
@@ -31,32 +33,40 @@ pub(in crate::shim) struct CheckpointSignal {
     pending: Option<Pending>,
     /// When a process last got the signal.
     sent_ms: Option<u64>,
-    /// Whether a warning says that no process handles it.
+    /// Whether the user has been warned that no process handles the signal.
     has_warned: bool,
 }
 
 /// A request whose signal has not reached all its targets.
 #[derive(Debug)]
 struct Pending {
+    /// When the oldest request that has not reached any process was made.
     since_ms: u64,
     due_ms: u64,
-    /// The processes that got the signal, by main process. A completed rank has no entry.
+    /// The processes that got the signal, by the pid of their rank's main process. A rank is
+    /// removed once all its targets got the signal.
     ranks: BTreeMap<i32, BTreeSet<Target>>,
     /// When the first process got the signal.
     first_sent_ms: Option<u64>,
 }
 
 impl CheckpointSignal {
-    /// Starts a request to the ranks with these main processes. It replaces a pending one.
-    pub(in crate::shim) fn request(&mut self, mains: &[i32]) {
+    /// Requests the signal for the ranks with these main processes, and replaces any pending
+    /// request.
+    pub(in crate::shim) fn request(&mut self, main_pids: &[i32]) {
         let now_ms = sys::boot_ms();
-        let unanswered = self.pending.take().filter(|pending| pending.first_sent_ms.is_none());
-        let since_ms = unanswered.map_or(now_ms, |pending| pending.since_ms);
-        let ranks = mains.iter().map(|main| (*main, BTreeSet::new())).collect();
-        self.pending = Some(Pending { since_ms, due_ms: now_ms, ranks, first_sent_ms: None });
+        let undelivered = self.pending.take().filter(|pending| pending.first_sent_ms.is_none());
+        let requested_at_ms = undelivered.map_or(now_ms, |pending| pending.since_ms);
+        let signalled_by_rank = main_pids.iter().map(|pid| (*pid, BTreeSet::new())).collect();
+        self.pending = Some(Pending {
+            since_ms: requested_at_ms,
+            due_ms: now_ms,
+            ranks: signalled_by_rank,
+            first_sent_ms: None,
+        });
     }
 
-    /// Drops the pending request: the job has reported a checkpoint.
+    /// Drops the pending request, because the job has reported a checkpoint.
     pub(in crate::shim) fn cancel(&mut self) {
         self.pending = None;
     }
@@ -74,25 +84,27 @@ impl CheckpointSignal {
             self.sent_ms = Some(now_ms);
         }
         let age_ms = now_ms - pending.since_ms;
-        let first_sent_ms = pending.first_sent_ms;
-        pending.due_ms = now_ms + (age_ms / 8).clamp(RETRY_MS.0, RETRY_MS.1);
-        let Some(first_sent_ms) = first_sent_ms else {
+        let first_sent_at_ms = pending.first_sent_ms;
+        // Back off as the request gets older.
+        pending.due_ms = now_ms + (age_ms / 8).clamp(RETRY_INTERVAL_MS_MIN, RETRY_INTERVAL_MS_MAX);
+        let Some(first_sent_at_ms) = first_sent_at_ms else {
             return (age_ms >= WARN_AFTER_MS).then(|| self.warn(signal)).flatten();
         };
-        if pending.ranks.is_empty() || now_ms >= first_sent_ms + STRAGGLERS_MS {
+        if pending.ranks.is_empty() || now_ms >= first_sent_at_ms + STRAGGLERS_MS {
             self.pending = None;
         }
-        let cleared = Finding::UNHANDLED_SIGNAL.cleared;
+        let cleared_text = Finding::UNHANDLED_SIGNAL.cleared;
         std::mem::take(&mut self.has_warned)
-            .then(|| format!("{cleared} after {} s", age_ms / 1_000))
+            .then(|| format!("{cleared_text} after {} s", age_ms / 1_000))
     }
 
-    /// A warning for the user, if any, once the task has exited with this status.
+    /// Drops the pending request after the task has exited with `status`. Returns a warning for the
+    /// user if the signal probably terminated the task, or never reached a process.
     pub(in crate::shim) fn at_exit(&mut self, signal: i32, status: ExitCause) -> Option<String> {
-        let is_recent =
-            self.sent_ms.is_some_and(|sent_ms| sys::boot_ms() < sent_ms + KILLED_WITHIN_MS);
-        let by_signal = [ExitCause::Signaled(signal), ExitCause::Exited(128 + signal)];
-        if is_recent && by_signal.contains(&status) {
+        let was_sent_recently =
+            self.sent_ms.is_some_and(|sent_at_ms| sys::boot_ms() < sent_at_ms + KILLED_WITHIN_MS);
+        let signal_exit_causes = [ExitCause::Signaled(signal), ExitCause::Exited(128 + signal)];
+        if was_sent_recently && signal_exit_causes.contains(&status) {
             return Some(format!(
                 "the checkpoint request terminated the job: a process caught checkpoint.signal \
                  ({}), and then exited or forwarded it to a process without a handler. A handler \
@@ -104,12 +116,14 @@ impl CheckpointSignal {
         self.warn(signal)
     }
 
+    /// Returns the warning that no process handles the signal, unless the user has already been
+    /// warned.
     fn warn(&mut self, signal: i32) -> Option<String> {
-        let raised = Finding::UNHANDLED_SIGNAL.raised;
+        let prefix = Finding::UNHANDLED_SIGNAL.raised;
         let name = signal_name(signal);
         (!std::mem::replace(&mut self.has_warned, true)).then(|| {
             format!(
-                "{raised} ({name}), so a checkpoint request is pending until the program installs \
+                "{prefix} ({name}), so a checkpoint request is pending until the program installs \
                  a SIG{name} handler. If it checks for $YARD_CHECKPOINT_REQUEST instead, remove \
                  checkpoint.signal"
             )
@@ -118,22 +132,24 @@ impl CheckpointSignal {
 }
 
 impl Pending {
-    /// Returns whether a process was signalled.
+    /// Signals the targets that have not got the signal yet. Returns whether there were any.
     fn send(&mut self, signal: i32, program: &Program, now_ms: u64) -> bool {
         let is_user_signal = matches!(signal, libc::SIGUSR1 | libc::SIGUSR2);
-        let mains: Vec<i32> = self.ranks.keys().copied().collect();
+        let main_pids: Vec<i32> = self.ranks.keys().copied().collect();
         let mut has_sent = false;
-        for tree in tree::read(&mains, signal, program) {
-            let selected = targets::checkpoint(&tree, is_user_signal);
-            let Some(sent) = self.ranks.get_mut(&tree.pid) else { continue };
+        for tree in tree::read(&main_pids, signal, program) {
+            let selection = targets::checkpoint(&tree, is_user_signal);
+            let Some(signalled) = self.ranks.get_mut(&tree.pid) else { continue };
             let is_old_enough = |target: &&Target| target.started * TICK_MS + AGE_MS_MIN <= now_ms;
-            for target in selected.targets.iter().filter(is_old_enough) {
-                if sent.insert(*target) {
+            for target in selection.targets.iter().filter(is_old_enough) {
+                if signalled.insert(*target) {
                     process::send(target.pid, signal);
                     has_sent = true;
                 }
             }
-            if selected.is_complete && selected.targets.iter().all(|target| sent.contains(target)) {
+            if selection.is_complete
+                && selection.targets.iter().all(|target| signalled.contains(target))
+            {
                 self.ranks.remove(&tree.pid);
             }
         }

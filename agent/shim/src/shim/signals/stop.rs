@@ -7,24 +7,26 @@ use nix::libc;
 use yard_agent_base::process;
 use yard_agent_sys as sys;
 
-/// How often the signalled processes are checked, in milliseconds. Most are not our children.
+/// How often the signalled processes are polled, in milliseconds. Most are not children of the
+/// shim, so their exits raise no SIGCHLD.
 const POLL_MS: u64 = 50;
 /// How long a launcher, or a `tee`, has to write its last output after the workers have exited.
 const FLUSH_MS: u64 = 1_000;
-/// `torchrun` and DeepSpeed kill all workers 30 s after one of them has failed, and a worker that
-/// exits on the signal counts as failed. The launcher is paused before that, and no earlier:
-/// `torchrun` serves the key-value store of the workers.
+/// How long after a worker's exit its launcher is paused. `torchrun` and DeepSpeed kill all workers
+/// 30 s after one of them has failed, and a worker that exits on the signal counts as failed. The
+/// launcher is not paused much earlier, because `torchrun` serves the workers' key-value store.
 const PAUSE_AFTER_MS: u64 = 25_000;
 
-/// The state of a stop of one task.
+/// The progress of one task's graceful stop.
 #[derive(Debug, Default)]
 pub(in crate::shim) struct GracefulStop {
-    /// Signalled processes that still run.
+    /// The running processes that the stop waits for: those that got the signal, and deferred
+    /// launchers.
     awaited: Vec<Target>,
     launchers: Vec<Supervised>,
     /// When the last awaited process was found to have exited.
     exited_ms: Option<u64>,
-    /// When the processes are checked next; `None` if none is awaited.
+    /// When the processes are polled next; `None` if the stop waits for none.
     due_ms: Option<u64>,
 }
 
@@ -37,9 +39,9 @@ struct Supervised {
 /// Decides when a launcher is paused, resumed and signalled.
 #[derive(Debug, Default)]
 struct LauncherTimer {
-    /// Since when the launcher may be counting down to the kill of its workers.
+    /// When the launcher may have begun its countdown to kill its workers.
     countdown_ms: Option<u64>,
-    /// Since when all its workers have exited.
+    /// When all its workers were first found to have exited.
     idle_ms: Option<u64>,
     is_paused: bool,
 }
@@ -49,24 +51,28 @@ enum Action {
     Wait,
     Pause,
     Resume,
-    /// The launcher has outlived its workers: it waits for other nodes, or restarts the workers.
+    /// Stop supervising the launcher, and send it the stop signal if that was deferred. It has
+    /// outlived its workers, so it is waiting for other nodes or restarting the workers.
     Release,
 }
 
 impl LauncherTimer {
-    fn next(&mut self, running: usize, workers: usize, now_ms: u64) -> Action {
-        if running == 0 {
-            let idle_ms = *self.idle_ms.get_or_insert(now_ms);
+    /// Updates the timer, and returns the action that is due for the launcher.
+    fn next(&mut self, running_workers: usize, worker_count: usize, now_ms: u64) -> Action {
+        if running_workers == 0 {
+            let workers_exited_at_ms = *self.idle_ms.get_or_insert(now_ms);
             return if std::mem::take(&mut self.is_paused) {
                 Action::Resume
-            } else if now_ms >= idle_ms + FLUSH_MS {
+            } else if now_ms >= workers_exited_at_ms + FLUSH_MS {
                 Action::Release
             } else {
                 Action::Wait
             };
         }
-        self.countdown_ms = self.countdown_ms.or((running < workers).then_some(now_ms));
-        let is_due = self.countdown_ms.is_some_and(|since_ms| now_ms >= since_ms + PAUSE_AFTER_MS);
+        self.countdown_ms =
+            self.countdown_ms.or((running_workers < worker_count).then_some(now_ms));
+        let is_due =
+            self.countdown_ms.is_some_and(|started_at_ms| now_ms >= started_at_ms + PAUSE_AFTER_MS);
         if is_due && !std::mem::replace(&mut self.is_paused, true) {
             Action::Pause
         } else {
@@ -83,46 +89,62 @@ impl Target {
 
 impl GracefulStop {
     /// Sends the stop signal to the task with these main processes.
-    pub(in crate::shim) fn begin(&mut self, sandbox: &Sandbox, part: NodeRole, mains: &[i32]) {
+    pub(in crate::shim) fn begin(
+        &mut self,
+        sandbox: &Sandbox,
+        node_role: NodeRole,
+        main_pids: &[i32],
+    ) {
         let shim_pid = std::process::id() as i32;
-        let stop = sandbox.launch.stop;
-        let read = |roots: &[i32]| tree::read(roots, stop.signal, &sandbox.launch.program);
-        let (plan, pids) = match part {
-            _ if stop.to_all => {
-                let plan = targets::defer_launchers(&read(&process::children(shim_pid)));
-                let mut pids = process::descendants(shim_pid);
-                pids.retain(|pid| {
-                    plan.launchers.iter().all(|launcher| launcher.process.pid != *pid)
+        let stop_spec = sandbox.launch.stop;
+        let read_trees =
+            |root_pids: &[i32]| tree::read(root_pids, stop_spec.signal, &sandbox.launch.program);
+        let (stop_targets, pids_to_signal) = match node_role {
+            _ if stop_spec.to_all => {
+                let stop_targets =
+                    targets::defer_launchers(&read_trees(&process::children(shim_pid)));
+                let mut pids_to_signal = process::descendants(shim_pid);
+                pids_to_signal.retain(|pid| {
+                    stop_targets.launchers.iter().all(|launcher| launcher.process.pid != *pid)
                 });
-                (plan, pids)
+                (stop_targets, pids_to_signal)
             }
             NodeRole::Ranks => {
-                let trees = read(mains);
-                let plan = targets::stop_ranks(&trees);
-                let unread = mains.iter().filter(|pid| trees.iter().all(|tree| tree.pid != **pid));
-                let pids = unread
-                    .chain(plan.signalled.iter().map(|target| &target.pid))
+                let trees = read_trees(main_pids);
+                let stop_targets = targets::stop_ranks(&trees);
+                let mains_without_tree =
+                    main_pids.iter().filter(|pid| trees.iter().all(|tree| tree.pid != **pid));
+                let pids_to_signal = mains_without_tree
+                    .chain(stop_targets.signalled.iter().map(|target| &target.pid))
                     .copied()
                     .collect();
-                (plan, pids)
+                (stop_targets, pids_to_signal)
             }
             // `mpirun` and its daemons forward the signal.
-            NodeRole::Launcher => (StopPlan::default(), mains.to_vec()),
+            NodeRole::Launcher => (StopPlan::default(), main_pids.to_vec()),
             NodeRole::Helpers => (StopPlan::default(), process::children(shim_pid)),
         };
-        pids.into_iter().for_each(|pid| process::send(pid, stop.signal));
-        if plan.launchers.is_empty()
-            && plan.signalled.iter().all(|target| mains.contains(&target.pid))
+        pids_to_signal.into_iter().for_each(|pid| process::send(pid, stop_spec.signal));
+        // The shim sees the exits of main processes anyway, so only other processes need polling.
+        if stop_targets.launchers.is_empty()
+            && stop_targets.signalled.iter().all(|target| main_pids.contains(&target.pid))
         {
             return;
         }
         let now_ms = sys::boot_ms();
-        self.awaited.extend(plan.signalled);
-        for launcher in plan.launchers {
-            if self.launchers.iter().all(|known| known.launcher.process != launcher.process) {
+        self.awaited.extend(stop_targets.signalled);
+        for launcher in stop_targets.launchers {
+            if self
+                .launchers
+                .iter()
+                .all(|supervised| supervised.launcher.process != launcher.process)
+            {
                 self.awaited.extend(Some(launcher.process).filter(|_| launcher.is_deferred));
-                let countdown_ms = (!launcher.is_deferred).then_some(now_ms);
-                let timer = LauncherTimer { countdown_ms, ..LauncherTimer::default() };
+                let countdown_started_at_ms = (!launcher.is_deferred).then_some(now_ms);
+                let timer = LauncherTimer {
+                    countdown_ms: countdown_started_at_ms,
+                    ..LauncherTimer::default()
+                };
                 self.launchers.push(Supervised { launcher, timer });
             }
         }
@@ -143,13 +165,14 @@ impl GracefulStop {
     /// Checks which processes have exited, and signals the launchers that are due.
     pub(in crate::shim) fn poll(&mut self, signal: i32) {
         let now_ms = sys::boot_ms();
-        if self.due_ms.is_none_or(|due_ms| now_ms < due_ms) {
+        if self.due_ms.is_none_or(|poll_at_ms| now_ms < poll_at_ms) {
             return;
         }
         self.launchers.retain(|supervised| supervised.launcher.process.is_running());
         self.launchers.retain_mut(|Supervised { launcher, timer }| {
-            let running = launcher.workers.iter().filter(|worker| worker.is_running()).count();
-            let action = timer.next(running, launcher.workers.len(), now_ms);
+            let running_workers =
+                launcher.workers.iter().filter(|worker| worker.is_running()).count();
+            let action = timer.next(running_workers, launcher.workers.len(), now_ms);
             match action {
                 Action::Pause => process::send(launcher.process.pid, libc::SIGSTOP),
                 Action::Resume => process::send(launcher.process.pid, libc::SIGCONT),
@@ -173,8 +196,9 @@ mod tests {
 
     #[test]
     fn a_launcher_is_paused_before_it_kills_the_workers_that_still_save() {
+        let worker_count = 2;
         let mut timer = LauncherTimer::default();
-        for (running, now_ms, action) in [
+        for (running_workers, now_ms, action) in [
             (2, 100_000, Action::Wait),
             (1, 200_000, Action::Wait),
             (1, 224_999, Action::Wait),
@@ -184,7 +208,7 @@ mod tests {
             (0, 400_999, Action::Wait),
             (0, 401_000, Action::Release),
         ] {
-            assert_eq!(timer.next(running, 2, now_ms), action, "at {now_ms} ms");
+            assert_eq!(timer.next(running_workers, worker_count, now_ms), action, "at {now_ms} ms");
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Decides which processes of a rank get a signal. Pure functions over a [`Tree`].
+//! Decides which processes of a rank get a signal, with pure functions over a [`ProcessTree`].
+//!
+//! Here a *worker* is a child process of a launcher such as `torchrun`.
 
 use super::tree::{Disposition, Kind, Tree};
 
@@ -9,7 +11,7 @@ pub(super) struct Target {
     pub(super) started: u64,
 }
 
-/// The processes that can take a checkpoint signal now.
+/// The processes that are ready to handle a checkpoint signal.
 #[derive(Debug, Default)]
 pub(super) struct CheckpointTargets {
     pub(super) targets: Vec<Target>,
@@ -17,14 +19,16 @@ pub(super) struct CheckpointTargets {
     pub(super) is_complete: bool,
 }
 
-/// How the processes of a task are stopped.
+/// The processes of a task that get the stop signal, now or later.
 #[derive(Debug, Default)]
 pub(super) struct StopPlan {
-    /// These get the signal now, parents first: a shell must not start its next command.
+    /// The processes that get the signal now. Parents come first, so that a shell cannot start its
+    /// next command.
     pub(super) signalled: Vec<Target>,
     pub(super) launchers: Vec<Launcher>,
-    /// Commands of a shell that would just exit. They are spared if another process saves its
-    /// state, since that process may write to them, as in `train | tee log`.
+    /// Childless programs whose parent exits on the signal, and that would just exit too. They get
+    /// no signal if another process handles it, since that process may write to them while it saves
+    /// its state, as in `train | tee log`.
     bystanders: Vec<Target>,
     /// Whether any process handles the signal.
     is_handled: bool,
@@ -35,19 +39,19 @@ pub(super) struct StopPlan {
 pub(super) struct Launcher {
     pub(super) process: Target,
     pub(super) workers: Vec<Target>,
-    /// Whether it is signalled after its workers have exited. Otherwise its parent handles the
-    /// signal, and decides what the launcher gets.
+    /// Whether the shim signals it after its workers have exited. Otherwise an ancestor handles the
+    /// signal, and decides whether to forward it.
     pub(super) is_deferred: bool,
 }
 
-/// Why the stop reaches a process.
+/// The position of a process in its tree, which decides whether it gets the stop signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     /// It is a main process or the worker of a launcher.
     Rank,
     /// Its parent exits on the signal.
     Orphan,
-    /// A shell with a trap waits for it, and may want it to finish.
+    /// A shell with a trap waits for it, and may need it to run to completion.
     BelowTrap,
 }
 
@@ -66,80 +70,91 @@ impl Tree {
     }
 }
 
-/// The topmost processes that handle the signal, other than launchers. Their children get nothing:
-/// forked `DataLoader` workers inherit the handler, and would each write a checkpoint.
+/// Selects the topmost processes that handle the checkpoint signal, other than launchers. A
+/// program's children get no signal: forked `DataLoader` workers inherit the handler, and would
+/// each write a checkpoint.
 ///
-/// `is_user_signal`: USR1 or USR2. Libraries catch the other signals in order to exit.
+/// `is_user_signal` is true for USR1 and USR2. For other signals, the children of a plain program
+/// are not searched unless a launcher is among its descendants: libraries catch those signals only
+/// to exit.
 pub(super) fn checkpoint(tree: &Tree, is_user_signal: bool) -> CheckpointTargets {
-    let handles = tree.disposition == Disposition::Handles;
+    let has_handler = tree.disposition == Disposition::Handles;
     let children: Vec<&Tree> = match tree.kind {
-        Kind::Shell if handles => tree.foreground().collect(),
-        Kind::Program if handles => Vec::new(),
+        Kind::Shell if has_handler => tree.foreground().collect(),
+        Kind::Program if has_handler => Vec::new(),
         Kind::Program if !is_user_signal && !tree.has_launcher() => Vec::new(),
         Kind::Shell | Kind::Launcher | Kind::Mpi | Kind::Program => tree.children.iter().collect(),
     };
-    let below: Vec<_> = children.iter().map(|child| checkpoint(child, is_user_signal)).collect();
-    let is_target = handles && matches!(tree.kind, Kind::Shell | Kind::Program);
+    let child_selections: Vec<_> =
+        children.iter().map(|child| checkpoint(child, is_user_signal)).collect();
+    let is_target = has_handler && matches!(tree.kind, Kind::Shell | Kind::Program);
     let is_complete = match tree.kind {
-        // Between its `trap` and its next command, which may be the program that saves.
+        // The shell may be between its `trap` and its next command, which may be the program that
+        // saves.
         Kind::Shell if tree.children.is_empty() => false,
-        _ if below.is_empty() => is_target,
-        Kind::Launcher | Kind::Mpi => below.iter().all(|child| child.is_complete),
-        Kind::Shell | Kind::Program => below.iter().any(|child| child.is_complete),
+        _ if child_selections.is_empty() => is_target,
+        Kind::Launcher | Kind::Mpi => child_selections.iter().all(|child| child.is_complete),
+        Kind::Shell | Kind::Program => child_selections.iter().any(|child| child.is_complete),
     };
-    let own = is_target.then(|| tree.target());
-    let targets = own.into_iter().chain(below.into_iter().flat_map(|child| child.targets));
+    let own_target = is_target.then(|| tree.target());
+    let targets =
+        own_target.into_iter().chain(child_selections.into_iter().flat_map(|child| child.targets));
     CheckpointTargets { targets: targets.collect(), is_complete }
 }
 
-/// Stops the program of each rank, wherever it is below the main process.
+/// Selects the program of each rank for the stop signal, at any depth below the main process.
 pub(super) fn stop_ranks(trees: &[Tree]) -> StopPlan {
-    let mut plan = StopPlan::default();
-    trees.iter().for_each(|tree| plan.add(tree, Role::Rank));
-    if !plan.is_handled {
-        plan.signalled.append(&mut plan.bystanders);
+    let mut stop_targets = StopPlan::default();
+    trees.iter().for_each(|tree| stop_targets.add(tree, Role::Rank));
+    if !stop_targets.is_handled {
+        stop_targets.signalled.append(&mut stop_targets.bystanders);
     }
-    plan
+    stop_targets
 }
 
-/// For `stop.to: all`: the launchers, which are the only processes that get the signal later.
+/// Selects the launchers for `stop.to: all`. They get the signal after their workers have exited,
+/// while all other processes get it immediately.
 pub(super) fn defer_launchers(trees: &[Tree]) -> StopPlan {
-    let mut plan = StopPlan::default();
-    trees.iter().for_each(|tree| plan.add_all_launchers(tree, true));
-    plan
+    let mut stop_targets = StopPlan::default();
+    let is_deferred = true;
+    trees.iter().for_each(|tree| stop_targets.add_all_launchers(tree, is_deferred));
+    stop_targets
 }
 
 impl StopPlan {
-    fn add(&mut self, tree: &Tree, role: Role) {
-        if self.add_launcher(tree, true) {
+    fn add(&mut self, tree: &Tree, position: Role) {
+        let is_deferred = true;
+        if self.add_launcher(tree, is_deferred) {
             return tree.children.iter().for_each(|worker| self.add(worker, Role::Rank));
         }
         if tree.disposition != Disposition::Exits && tree.kind != Kind::Launcher {
-            return self.add_survivor(tree, role);
+            return self.add_survivor(tree, position);
         }
         let is_bystander = tree.kind == Kind::Program && tree.children.is_empty();
-        match role {
+        match position {
             Role::BelowTrap if tree.kind != Kind::Launcher => {}
             Role::Orphan if is_bystander => self.bystanders.push(tree.target()),
             Role::Rank | Role::Orphan | Role::BelowTrap => self.signalled.push(tree.target()),
         }
-        let role = if role == Role::BelowTrap { role } else { Role::Orphan };
-        tree.children.iter().for_each(|child| self.add(child, role));
+        let position = if position == Role::BelowTrap { position } else { Role::Orphan };
+        tree.children.iter().for_each(|child| self.add(child, position));
     }
 
-    /// A process that handles or ignores the signal is responsible for its children.
-    fn add_survivor(&mut self, tree: &Tree, role: Role) {
-        let handles = tree.disposition == Disposition::Handles;
-        self.is_handled |= handles;
+    /// Adds a process that survives the signal, because it handles or ignores it. Such a process is
+    /// responsible for its children, except for the foreground children of a shell.
+    fn add_survivor(&mut self, tree: &Tree, position: Role) {
+        let has_handler = tree.disposition == Disposition::Handles;
+        self.is_handled |= has_handler;
         // Helpers such as Python's resource tracker ignore the signal, and are not waited for.
-        if handles || role == Role::Rank {
+        if has_handler || position == Role::Rank {
             self.signalled.push(tree.target());
         }
         for child in &tree.children {
             if tree.kind == Kind::Shell && !child.is_background {
                 self.add(child, Role::BelowTrap);
             } else {
-                self.add_all_launchers(child, false);
+                let is_deferred = false;
+                self.add_all_launchers(child, is_deferred);
             }
         }
     }
@@ -149,7 +164,8 @@ impl StopPlan {
         tree.children.iter().for_each(|child| self.add_all_launchers(child, is_deferred));
     }
 
-    /// Returns whether the process is a launcher that has started workers.
+    /// Adds the root of `tree` if it is a launcher that has started workers. Returns whether it was
+    /// added.
     fn add_launcher(&mut self, tree: &Tree, is_deferred: bool) -> bool {
         let has_workers = tree.kind == Kind::Launcher && !tree.children.is_empty();
         if has_workers {
@@ -190,64 +206,70 @@ mod tests {
 
     #[test]
     fn a_checkpoint_signal_goes_to_the_topmost_handlers_that_are_not_launchers() {
-        let with_loader = |pid| tree(pid, Program, Handles, [program(pid + 10, Handles)]);
+        let handler_with_loader = |pid| tree(pid, Program, Handles, [program(pid + 10, Handles)]);
         let launcher = |workers: Vec<Tree>| tree(2, Launcher, Handles, workers);
-        for (rank, targets, is_complete) in [
+        for (rank_tree, expected_pids, is_complete) in [
             (program(1, Exits), vec![], false),
             (program(1, Ignores), vec![], false),
-            (with_loader(1), vec![1], true),
+            (handler_with_loader(1), vec![1], true),
             (launcher(vec![]), vec![], false),
-            (launcher(vec![with_loader(3), with_loader(4)]), vec![3, 4], true),
-            (launcher(vec![with_loader(3), program(4, Exits)]), vec![3], false),
+            (launcher(vec![handler_with_loader(3), handler_with_loader(4)]), vec![3, 4], true),
+            (launcher(vec![handler_with_loader(3), program(4, Exits)]), vec![3], false),
             (tree(1, Mpi, Handles, [program(2, Exits)]), vec![], false),
-            (tree(1, Shell, Exits, [with_loader(2), program(3, Exits)]), vec![2], true),
+            (tree(1, Shell, Exits, [handler_with_loader(2), program(3, Exits)]), vec![2], true),
             (tree(1, Shell, Handles, []), vec![1], false),
             (tree(1, Shell, Handles, [program(2, Exits)]), vec![1], false),
             (tree(1, Shell, Handles, [program(2, Handles)]), vec![1, 2], true),
             (tree(1, Shell, Handles, [background(program(2, Handles))]), vec![1], true),
         ] {
-            let selected = checkpoint(&rank, true);
+            let is_user_signal = true;
+            let selection = checkpoint(&rank_tree, is_user_signal);
             assert_eq!(
-                (pids(&selected.targets), selected.is_complete),
-                (targets, is_complete),
-                "{rank:?}"
+                (pids(&selection.targets), selection.is_complete),
+                (expected_pids, is_complete),
+                "{rank_tree:?}"
             );
         }
     }
 
     #[test]
     fn term_as_a_checkpoint_signal_spares_the_data_loaders_that_catch_it() {
+        let sigusr1_pids = |tree: &Tree| pids(&checkpoint(tree, true).targets);
+        let sigterm_pids = |tree: &Tree| pids(&checkpoint(tree, false).targets);
         let worker = tree(3, Program, Exits, [program(4, Handles)]);
-        assert_eq!(pids(&checkpoint(&worker, true).targets), [4]);
-        assert_eq!(pids(&checkpoint(&worker, false).targets), [0; 0]);
+        assert_eq!(sigusr1_pids(&worker), [4]);
+        assert!(sigterm_pids(&worker).is_empty());
         let launcher = tree(2, Launcher, Handles, [worker, program(5, Handles)]);
-        assert_eq!(pids(&checkpoint(&tree(1, Program, Exits, [launcher]), false).targets), [5]);
+        assert_eq!(sigterm_pids(&tree(1, Program, Exits, [launcher])), [5]);
     }
 
     #[test]
     fn a_stop_signal_reaches_the_program_and_spares_its_pipeline() {
         let launcher = tree(2, Launcher, Handles, [program(3, Handles), program(4, Exits)]);
-        let saves = program(5, Handles);
+        let trainer = program(5, Handles);
         let tee = program(6, Exits);
-        for (rank, signalled, launchers) in [
-            (tree(1, Program, Handles, [saves.clone()]), vec![1], vec![]),
-            (tree(1, Program, Exits, [saves.clone(), program(7, Ignores)]), vec![1, 5], vec![]),
-            (tree(1, Shell, Exits, [saves.clone(), tee.clone()]), vec![1, 5], vec![]),
+        // Each expected launcher is a pair of its pid and `is_deferred`.
+        for (rank_tree, expected_pids, expected_launchers) in [
+            (tree(1, Program, Handles, [trainer.clone()]), vec![1], vec![]),
+            (tree(1, Program, Exits, [trainer.clone(), program(7, Ignores)]), vec![1, 5], vec![]),
+            (tree(1, Shell, Exits, [trainer.clone(), tee.clone()]), vec![1, 5], vec![]),
             (tree(1, Shell, Exits, [tee.clone()]), vec![1, 6], vec![]),
-            (tree(1, Shell, Handles, [saves.clone(), tee.clone()]), vec![1, 5], vec![]),
-            (tree(1, Shell, Handles, [background(saves)]), vec![1], vec![]),
+            (tree(1, Shell, Handles, [trainer.clone(), tee.clone()]), vec![1, 5], vec![]),
+            (tree(1, Shell, Handles, [background(trainer)]), vec![1], vec![]),
             (tree(1, Launcher, Handles, []), vec![1], vec![]),
             (tree(1, Launcher, Exits, [launcher.clone()]), vec![3, 4], vec![(1, true), (2, true)]),
             (tree(1, Shell, Exits, [launcher.clone(), tee]), vec![1, 3, 4], vec![(2, true)]),
             (tree(1, Shell, Handles, [background(launcher)]), vec![1], vec![(2, false)]),
         ] {
-            let plan = stop_ranks(std::slice::from_ref(&rank));
-            let planned =
-                plan.launchers.iter().map(|launcher| (launcher.process.pid, launcher.is_deferred));
+            let stop_targets = stop_ranks(std::slice::from_ref(&rank_tree));
+            let selected_launchers = stop_targets
+                .launchers
+                .iter()
+                .map(|launcher| (launcher.process.pid, launcher.is_deferred));
             assert_eq!(
-                (pids(&plan.signalled), planned.collect()),
-                (signalled, launchers),
-                "{rank:?}"
+                (pids(&stop_targets.signalled), selected_launchers.collect()),
+                (expected_pids, expected_launchers),
+                "{rank_tree:?}"
             );
         }
     }

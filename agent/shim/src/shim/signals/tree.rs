@@ -9,9 +9,9 @@ use yard_agent_sys as sys;
 use yard_common::spec::interpreter::Interpreter;
 use yard_core::launch::{Program, Word};
 
-/// Processes of one node that are examined, nearest to the main processes first.
+/// The maximum number of processes that are examined, breadth-first from the main processes.
 const PROCESSES_MAX: usize = 1_024;
-/// Levels below a main process that are examined.
+/// The maximum number of levels that are examined below a main process.
 const DEPTH_MAX: usize = 32;
 
 /// Scripts and Python modules that start workers, and kill them 30 s after any signal.
@@ -81,26 +81,28 @@ struct Masks {
 }
 
 /// Reads the trees below these children of the shim. Children that have exited are skipped.
-pub(super) fn read(roots: &[i32], signal: i32, program: &Program) -> Vec<Tree> {
+pub(super) fn read(root_pids: &[i32], signal: i32, program: &Program) -> Vec<Tree> {
     let mut stats = process::all();
     stats.retain(|_, stat| !stat.zombie);
     let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
     stats.iter().for_each(|(pid, stat)| children.entry(stat.parent).or_default().push(*pid));
     // The id of a child that was reaped may belong to a foreign process by now.
     let shim_children = children.get(&(std::process::id() as i32)).map_or(&[][..], Vec::as_slice);
-    let roots: Vec<i32> = roots.iter().copied().filter(|pid| shim_children.contains(pid)).collect();
-    let mut pids = roots.clone();
-    let mut next = 0;
-    while next < pids.len() && pids.len() < PROCESSES_MAX {
-        pids.extend(children.get(&pids[next]).into_iter().flatten());
-        next += 1;
+    let root_pids: Vec<i32> =
+        root_pids.iter().copied().filter(|pid| shim_children.contains(pid)).collect();
+    // Collect the descendants breadth-first.
+    let mut pids = root_pids.clone();
+    let mut next_index = 0;
+    while next_index < pids.len() && pids.len() < PROCESSES_MAX {
+        pids.extend(children.get(&pids[next_index]).into_iter().flatten());
+        next_index += 1;
     }
-    pids.truncate(PROCESSES_MAX.max(roots.len()));
-    let lines = sys::command_lines(&pids).into_iter().chain(std::iter::repeat(Vec::new()));
-    let lines = pids.into_iter().zip(lines).collect();
-    let job_traps = job_texts(program).any(|text| has_trap(text, signal));
-    let reader = Reader { stats, children, lines, signal };
-    roots.iter().filter_map(|pid| reader.tree(*pid, job_traps, 0)).collect()
+    pids.truncate(PROCESSES_MAX.max(root_pids.len()));
+    let command_lines = sys::command_lines(&pids).into_iter().chain(std::iter::repeat(Vec::new()));
+    let command_lines = pids.into_iter().zip(command_lines).collect();
+    let job_has_trap = job_texts(program).any(|text| has_trap(text, signal));
+    let reader = Reader { stats, children, lines: command_lines, signal };
+    root_pids.iter().filter_map(|pid| reader.tree(*pid, job_has_trap, 0)).collect()
 }
 
 /// The name of a signal without `SIG`, as in job files.
@@ -116,22 +118,27 @@ struct Reader {
 }
 
 impl Reader {
-    /// `script_traps`: whether the script that this process runs is known to trap the signal.
-    fn tree(&self, pid: i32, script_traps: bool, depth: usize) -> Option<Tree> {
-        let (stat, line) = self.stats.get(&pid).zip(self.lines.get(&pid))?;
+    /// Reads the tree of process `pid`. `script_has_trap` is whether the script of its parent, or
+    /// the job's command for a root, is known to trap the signal.
+    fn tree(&self, pid: i32, script_has_trap: bool, depth: usize) -> Option<Tree> {
+        let (stat, command_line) = self.stats.get(&pid).zip(self.lines.get(&pid))?;
         let masks = Masks::of(pid)?;
-        let kind = if line.is_empty() { kind_of(&[process::name(pid)?]) } else { kind_of(line) };
+        let kind = if command_line.is_empty() {
+            kind_of(&[process::name(pid)?])
+        } else {
+            kind_of(command_line)
+        };
         // A fork has the command line of its parent, but only a subshell does the same work.
         let kind = if stat.is_fork && kind != Kind::Shell { Kind::Program } else { kind };
-        let script_traps = script_traps && (depth == 0 || stat.is_fork)
-            || line.iter().any(|word| has_trap(word, self.signal));
-        let handles = match kind {
-            Kind::Shell => masks.shell_traps(self.signal, script_traps),
+        let script_has_trap = script_has_trap && (depth == 0 || stat.is_fork)
+            || command_line.iter().any(|argument| has_trap(argument, self.signal));
+        let has_handler = match kind {
+            Kind::Shell => masks.shell_traps(self.signal, script_has_trap),
             Kind::Launcher | Kind::Mpi | Kind::Program => {
                 masks.handles(self.signal) || waits_for_signals(pid)
             }
         };
-        let disposition = if handles {
+        let disposition = if has_handler {
             Disposition::Handles
         } else if mask_has(masks.ignored, self.signal) {
             Disposition::Ignores
@@ -139,7 +146,7 @@ impl Reader {
             Disposition::Exits
         };
         let children = self.children.get(&pid).filter(|_| depth < DEPTH_MAX).into_iter().flatten();
-        let children = children.filter_map(|child| self.tree(*child, script_traps, depth + 1));
+        let children = children.filter_map(|child| self.tree(*child, script_has_trap, depth + 1));
         Some(Tree {
             pid,
             started: stat.started,
@@ -155,29 +162,36 @@ impl Masks {
     fn of(pid: i32) -> Option<Masks> {
         let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
         let status = String::from_utf8_lossy(&status);
-        let mask = |name: &str| {
-            let mask = status.lines().find_map(|line| line.strip_prefix(name));
-            mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
+        let parse_mask = |name: &str| {
+            let hex = status.lines().find_map(|line| line.strip_prefix(name));
+            hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)
         };
-        Some(Masks { caught: mask("SigCgt:"), ignored: mask("SigIgn:"), blocked: mask("SigBlk:") })
+        Some(Masks {
+            caught: parse_mask("SigCgt:"),
+            ignored: parse_mask("SigIgn:"),
+            blocked: parse_mask("SigBlk:"),
+        })
     }
 
-    /// A program that blocks a signal collects it with `sigwait` or `signalfd`. But C libraries
-    /// block all signals for a moment whenever they start a thread or a process.
+    /// Whether the process catches the signal, or blocks it to collect it with `sigwait` or
+    /// `signalfd`. C libraries briefly block all signals whenever they start a thread or a process,
+    /// so a mask that also blocks SIGSYS does not count.
     fn handles(self, signal: i32) -> bool {
         mask_has(self.caught, signal)
             || mask_has(self.blocked, signal) && !mask_has(self.blocked, libc::SIGSYS)
     }
 
-    /// Shells catch INT without a trap, and bash catches every fatal signal once it has an EXIT
-    /// trap. They exit on these signals all the same, so only the script shows a real trap.
-    fn shell_traps(self, signal: i32, script_traps: bool) -> bool {
+    /// Whether a shell has a trap for the signal. Shells catch INT without a trap, and bash catches
+    /// every fatal signal, including SIGSYS, once it has an EXIT trap. They still exit on these
+    /// signals, so in these cases only the script shows a real trap.
+    fn shell_traps(self, signal: i32, script_has_trap: bool) -> bool {
         let is_ambiguous = signal == libc::SIGINT || mask_has(self.caught, libc::SIGSYS);
-        mask_has(self.caught, signal) && (script_traps || !is_ambiguous)
+        mask_has(self.caught, signal) && (script_has_trap || !is_ambiguous)
     }
 
-    /// POSIX shells start background commands with INT and QUIT ignored. Bash always ignores QUIT,
-    /// and programs often install a handler for INT.
+    /// Whether a shell started the process with `&`. POSIX shells start background commands with
+    /// INT and QUIT ignored. Only one of them is checked, because bash always ignores QUIT, and
+    /// other programs often install a handler for INT.
     fn is_background(self, kind: Kind) -> bool {
         mask_has(self.ignored, if kind == Kind::Shell { libc::SIGINT } else { libc::SIGQUIT })
     }
@@ -189,17 +203,17 @@ fn mask_has(mask: u64, signal: i32) -> bool {
 
 /// Whether a process is in `sigwait`, during which the kernel shows its signals as unblocked.
 fn waits_for_signals(pid: i32) -> bool {
-    let function = std::fs::read_to_string(format!("/proc/{pid}/wchan"));
-    function.is_ok_and(|function| function.contains("sigtimedwait"))
+    let kernel_function = std::fs::read_to_string(format!("/proc/{pid}/wchan"));
+    kernel_function.is_ok_and(|kernel_function| kernel_function.contains("sigtimedwait"))
 }
 
-fn kind_of(line: &[String]) -> Kind {
-    let base_name = |word: &str| word.rsplit('/').next().unwrap_or_default().to_string();
-    let Some((first, arguments)) = line.split_first() else { return Kind::Program };
-    let name = match Interpreter::of(first) {
+fn kind_of(command_line: &[String]) -> Kind {
+    let base_name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_string();
+    let Some((executable, arguments)) = command_line.split_first() else { return Kind::Program };
+    let name = match Interpreter::of(executable) {
         Some(interpreter) if interpreter.is_shell() => return Kind::Shell,
         Some(interpreter) if interpreter.is_python() => base_name(python_program(arguments)),
-        Some(_) | None => base_name(first),
+        Some(_) | None => base_name(executable),
     };
     if LAUNCHERS.contains(&name.as_str()) || WRAPPERS.contains(&name.as_str()) {
         Kind::Launcher
@@ -212,19 +226,19 @@ fn kind_of(line: &[String]) -> Kind {
 
 /// The script or module that Python runs with these arguments.
 fn python_program(arguments: &[String]) -> &str {
-    let mut words = arguments.iter();
-    while let Some(word) = words.next() {
-        match word.as_str() {
-            "-W" | "-X" => drop(words.next()),
-            word if word.len() > 2 && word.starts_with("-m") => return &word[2..],
-            word if word.starts_with('-') => {}
-            word => return word,
+    let mut remaining_arguments = arguments.iter();
+    while let Some(argument) = remaining_arguments.next() {
+        match argument.as_str() {
+            "-W" | "-X" => drop(remaining_arguments.next()),
+            argument if argument.len() > 2 && argument.starts_with("-m") => return &argument[2..],
+            argument if argument.starts_with('-') => {}
+            argument => return argument,
         }
     }
     ""
 }
 
-/// The texts of a job's command that a shell may read.
+/// The arguments and the script of a job's command, any of which may be shell code.
 fn job_texts(program: &Program) -> impl Iterator<Item = &str> {
     let words = program.words.iter().filter_map(|word| match word {
         Word::Text(text) | Word::Template(text) => Some(&**text),
@@ -240,34 +254,38 @@ fn has_trap(script: &str, signal: i32) -> bool {
     let is_signal = |word: &String| word.trim_start_matches("SIG") == name || *word == number;
     let commands = simple_commands(script);
     commands.iter().any(|words| {
-        let mut from_trap = words.iter().skip_while(|word| *word != "TRAP").skip(2);
-        from_trap.any(is_signal)
+        // Skip `trap` and its action.
+        let mut trap_signals = words.iter().skip_while(|word| *word != "TRAP").skip(2);
+        trap_signals.any(is_signal)
     })
 }
 
-/// The words of each command, in upper case. A quoted text stays within one word.
+/// Splits a shell script into commands, and each command into words in upper case. Quoted text
+/// stays within one word.
 fn simple_commands(script: &str) -> Vec<Vec<String>> {
     let mut commands = Vec::new();
     let mut words = Vec::new();
     let mut word = String::new();
-    let mut quote = None;
-    let mut letters = script.chars().chain(['\n']);
-    while let Some(letter) = letters.next() {
-        match (quote, letter) {
-            (None | Some('"'), '\\') => word.extend(letters.next().filter(|next| *next != '\n')),
-            (Some(open), _) if open == letter => quote = None,
-            (None, '\'' | '"') => quote = Some(letter),
+    let mut open_quote = None;
+    let mut characters = script.chars().chain(['\n']);
+    while let Some(character) = characters.next() {
+        match (open_quote, character) {
+            (None | Some('"'), '\\') => {
+                word.extend(characters.next().filter(|escaped| *escaped != '\n'));
+            }
+            (Some(quote), _) if quote == character => open_quote = None,
+            (None, '\'' | '"') => open_quote = Some(character),
             (None, '#') if word.is_empty() => {
-                letters.find(|letter| *letter == '\n');
+                characters.find(|character| *character == '\n');
                 commands.push(std::mem::take(&mut words));
             }
             (None, ' ' | '\t' | '\n' | ';' | '&' | '|' | '(' | ')') => {
                 words.extend(Some(std::mem::take(&mut word)).filter(|word| !word.is_empty()));
-                if !matches!(letter, ' ' | '\t') {
+                if !matches!(character, ' ' | '\t') {
                     commands.push(std::mem::take(&mut words));
                 }
             }
-            _ => word.push(letter.to_ascii_uppercase()),
+            _ => word.push(character.to_ascii_uppercase()),
         }
     }
     commands
@@ -279,7 +297,7 @@ mod tests {
 
     #[test]
     fn launchers_are_recognized_however_they_are_called() {
-        for (line, kind) in [
+        for (command_line, kind) in [
             ("/env/bin/python3.12 /env/bin/torchrun a.py", Kind::Launcher),
             ("python -u -X dev -m torch.distributed.run a.py", Kind::Launcher),
             ("python3 -mtorch.distributed.launch a.py", Kind::Launcher),
@@ -291,14 +309,14 @@ mod tests {
             ("python -u train.py --launcher torchrun", Kind::Program),
             ("python deepspeed.py", Kind::Program),
         ] {
-            let words: Vec<String> = line.split(' ').map(String::from).collect();
-            assert_eq!(kind_of(&words), kind, "{line}");
+            let words: Vec<String> = command_line.split(' ').map(String::from).collect();
+            assert_eq!(kind_of(&words), kind, "{command_line}");
         }
     }
 
     #[test]
     fn a_trap_counts_only_for_the_signals_that_it_names() {
-        for (script, traps) in [
+        for (script, is_trapped) in [
             ("trap save USR1", true),
             ("# don't\ncd x; trap 'a\nb' EXIT SIGUSR1 # c", true),
             ("if a; then trap \"echo \\\"x\" 10; fi", true),
@@ -306,14 +324,14 @@ mod tests {
             ("trap cleanup EXIT; sleep 10", false),
             ("# trap save USR1", false),
         ] {
-            assert_eq!(has_trap(script, libc::SIGUSR1), traps, "{script}");
+            assert_eq!(has_trap(script, libc::SIGUSR1), is_trapped, "{script}");
         }
     }
 
     #[test]
     fn a_momentary_block_of_all_signals_is_not_a_handler() {
-        let blocking = |blocked| Masks { blocked, ..Masks::default() };
-        assert!(blocking(1 << (libc::SIGUSR1 - 1)).handles(libc::SIGUSR1));
-        assert!(!blocking(u64::MAX).handles(libc::SIGUSR1));
+        let masks_with_blocked = |blocked| Masks { blocked, ..Masks::default() };
+        assert!(masks_with_blocked(1 << (libc::SIGUSR1 - 1)).handles(libc::SIGUSR1));
+        assert!(!masks_with_blocked(u64::MAX).handles(libc::SIGUSR1));
     }
 }
