@@ -1,6 +1,6 @@
 //! Creates the Unix accounts that jobs need, on nodes with `create_accounts`.
 //!
-//! The uid is a function of the login, so all nodes agree on it and files on shared volumes keep
+//! The uid is derived from the login, so all nodes agree on it and files on shared volumes keep
 //! their owner.
 //!
 //! **Invariant:** no existing account, group or home directory is changed.
@@ -20,7 +20,8 @@ use yard_agent_base::account::PUBLIC_CACHE_ID;
 use yard_runtime::config::Section;
 use yard_runtime::digest::{Hash, Sha256, hex};
 
-/// Derived uids. Neither distributions nor systemd allocate from this range, and it fits an `i32`.
+/// The range of derived uids. Neither distributions nor systemd allocate from it, and it fits an
+/// `i32`.
 const DERIVED_UIDS: Range<u32> = 0x7000_0000..0x7ffe_0000;
 /// Lower uids belong to system accounts.
 const UID_MIN: u32 = 1_000;
@@ -29,6 +30,8 @@ const LOGIN_BYTES_MAX: usize = 32;
 /// The prefix of default logins. It keeps users out of the accounts of the machine image, which may
 /// have `sudo`.
 const PREFIX: &str = "yard-";
+/// The number of hex digits in a default login that is made from a hash of the user name.
+const LOGIN_HASH_DIGITS: usize = 24;
 
 /// The settings `create_accounts` and `account_ids`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,18 +45,20 @@ pub struct Options {
 impl Options {
     pub(crate) fn read(root: &mut Section<'_>) -> Options {
         root.about("Whether to create the Unix accounts that jobs need");
-        let create = root.flag("create_accounts", false);
+        let creates_accounts = root.flag("create_accounts", false);
         root.about("UIDs of created accounts; default: derived from the login");
-        let mut ids = BTreeMap::new();
+        let mut pinned_uids = BTreeMap::new();
         for PinnedUid(login, uid) in root.list("account_ids", ACCOUNT_IDS_MAX, "\"login=1001\"") {
-            if ids.contains_key(&login) || ids.values().any(|other| *other == uid) {
+            if pinned_uids.contains_key(&login)
+                || pinned_uids.values().any(|other_uid| *other_uid == uid)
+            {
                 let entry = format!("{login}={uid}");
                 let fix = "give each login one UID of its own";
                 root.refuse("account_ids", &entry, "the login or the UID appears twice", fix);
             }
-            ids.insert(login, uid);
+            pinned_uids.insert(login, uid);
         }
-        Options { create, ids }
+        Options { create: creates_accounts, ids: pinned_uids }
     }
 }
 
@@ -68,25 +73,26 @@ pub(crate) struct Accounts {
 impl Accounts {
     /// Returns `None` if this node creates no accounts.
     pub(crate) fn new(options: &Options) -> Option<Arc<Accounts>> {
-        let accounts = || Accounts { ids: options.ids.clone(), creating: Mutex::new(()) };
-        options.create.then(accounts).map(Arc::new)
+        let new_creator = || Accounts { ids: options.ids.clone(), creating: Mutex::new(()) };
+        options.create.then(new_creator).map(Arc::new)
     }
 
     /// Creates an account unless it exists. The error message is addressed to the job's owner.
     pub(crate) async fn ensure(self: &Arc<Self>, login: &str) -> Result<(), String> {
-        let accounts = self.clone();
-        let name = login.to_string();
-        let result = tokio::task::spawn_blocking(move || accounts.ensure_blocking(&name)).await;
+        let creator = self.clone();
+        let owned_login = login.to_string();
+        let result =
+            tokio::task::spawn_blocking(move || creator.ensure_blocking(&owned_login)).await;
         let result = result.unwrap_or_else(|error| Err(error.to_string()));
-        result.map_err(|why| format!("cannot provide the account {login}: {why}"))
+        result.map_err(|reason| format!("cannot provide the account {login}: {reason}"))
     }
 
     fn ensure_blocking(&self, login: &str) -> Result<(), String> {
-        let _creating = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
         let lookup_error = |errno| format!("the name service failed: {errno}");
-        let pinned = self.ids.get(login).copied();
+        let pinned_uid = self.ids.get(login).copied();
         if let Some(user) = User::from_name(login).map_err(lookup_error)? {
-            return check_existing(user.uid.as_raw(), pinned);
+            return check_existing(user.uid.as_raw(), pinned_uid);
         }
         if !is_valid_login(login) {
             return Err(format!(
@@ -94,14 +100,14 @@ impl Accounts {
                  '.', '_' and '-'; run: yard user set NAME --unix LOGIN"
             ));
         }
-        let uid = pinned.unwrap_or_else(|| derived_uid(login));
-        if let Some(other) = User::from_uid(Uid::from_raw(uid)).map_err(lookup_error)? {
+        let uid = pinned_uid.unwrap_or_else(|| derived_uid(login));
+        if let Some(other_user) = User::from_uid(Uid::from_raw(uid)).map_err(lookup_error)? {
             return Err(format!(
                 "its UID {uid} belongs to {}; set another in account_ids in agent.toml",
-                other.name
+                other_user.name
             ));
         }
-        // Create the home first: once the account exists, no later call would create it.
+        // Create the home directory first: once the account exists, no later call would create it.
         let home = Path::new("/home").join(login);
         create_home(&home, uid)?;
         add_user(login, uid, &home)?;
@@ -112,15 +118,15 @@ impl Accounts {
 
 /// The default login for a user who has none configured.
 pub(crate) fn default_login(user: &str) -> String {
-    let plain = format!("{PREFIX}{user}");
-    if is_valid_login(&plain) {
-        return plain;
+    let prefixed_name = format!("{PREFIX}{user}");
+    if is_valid_login(&prefixed_name) {
+        return prefixed_name;
     }
-    // No user name begins with `_`, so this is no other user's login.
-    format!("{PREFIX}_{}", &hex(&hash(user))[..24])
+    // No user name begins with `_`, so this login cannot collide with another user's.
+    format!("{PREFIX}_{}", &hex(&hash(user))[..LOGIN_HASH_DIGITS])
 }
 
-/// An entry of `account_ids`.
+/// An entry of `account_ids`: a login and its uid.
 struct PinnedUid(String, u32);
 
 impl FromStr for PinnedUid {
@@ -138,6 +144,8 @@ impl FromStr for PinnedUid {
     }
 }
 
+/// Whether the uid is reserved for the system, for the public cache or for `nobody`, or does not
+/// fit an `i32`.
 fn is_system(uid: u32) -> bool {
     uid < UID_MIN || (PUBLIC_CACHE_ID..=65_535).contains(&uid) || i32::try_from(uid).is_err()
 }
@@ -146,46 +154,51 @@ fn is_valid_login(login: &str) -> bool {
     let is_valid_first = |byte: u8| byte.is_ascii_lowercase() || byte == b'_';
     let is_valid_byte =
         |byte: u8| is_valid_first(byte) || byte.is_ascii_digit() || b".-".contains(&byte);
-    let is_valid =
+    let has_valid_bytes =
         login.bytes().next().is_some_and(is_valid_first) && login.bytes().all(is_valid_byte);
-    is_valid && login.len() <= LOGIN_BYTES_MAX && login != "root"
+    has_valid_bytes && login.len() <= LOGIN_BYTES_MAX && login != "root"
 }
 
-/// This function must never change: files on shared volumes are owned by its results.
+/// Derives a uid from the hash of a login. This function must never change, because files on shared
+/// volumes are owned by the uids that it returns.
 fn derived_uid(login: &str) -> u32 {
-    let [a, b, c, d, ..] = hash(login);
-    DERIVED_UIDS.start + u32::from_be_bytes([a, b, c, d]) % (DERIVED_UIDS.end - DERIVED_UIDS.start)
+    let digest = hash(login);
+    let leading_bits = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
+    DERIVED_UIDS.start + leading_bits % (DERIVED_UIDS.end - DERIVED_UIDS.start)
 }
 
 fn hash(text: &str) -> Hash {
-    let mut hash = Sha256::default();
-    hash.update(text.as_bytes());
-    hash.finish()
+    let mut hasher = Sha256::default();
+    hasher.update(text.as_bytes());
+    hasher.finish()
 }
 
 /// Checks that an existing account is usable: a login may coincide with a system account of the
 /// machine image.
-fn check_existing(uid: u32, pinned: Option<u32>) -> Result<(), String> {
+fn check_existing(uid: u32, pinned_uid: Option<u32>) -> Result<(), String> {
     if is_system(uid) {
         return Err(format!(
             "the node has a system account of this name, with UID {uid}; run: yard user set NAME \
              --unix LOGIN"
         ));
     }
-    match pinned.filter(|pinned| *pinned != uid) {
-        Some(pinned) => Err(format!("it exists with UID {uid}, but account_ids sets {pinned}")),
+    match pinned_uid.filter(|pinned_uid| *pinned_uid != uid) {
+        Some(pinned_uid) => {
+            Err(format!("it exists with UID {uid}, but account_ids sets {pinned_uid}"))
+        }
         None => Ok(()),
     }
 }
 
 fn create_home(home: &Path, uid: u32) -> Result<(), String> {
-    let failed = |error: io::Error| format!("cannot create {}: {error}", home.display());
-    DirBuilder::new().recursive(true).mode(0o700).create(home).map_err(failed)?;
-    match fs::metadata(home).map_err(failed)?.uid() {
+    let describe_error = |error: io::Error| format!("cannot create {}: {error}", home.display());
+    DirBuilder::new().recursive(true).mode(0o700).create(home).map_err(describe_error)?;
+    match fs::metadata(home).map_err(describe_error)?.uid() {
         // On a shared /home, another node has created it.
         owner if owner == uid => Ok(()),
-        0 if fs::read_dir(home).map_err(failed)?.next().is_none() => {
-            lchown(home, Some(uid), Some(uid)).map_err(failed)
+        // An empty directory of root's, such as the one just created.
+        0 if fs::read_dir(home).map_err(describe_error)?.next().is_none() => {
+            lchown(home, Some(uid), Some(uid)).map_err(describe_error)
         }
         owner => Err(format!(
             "{} exists and belongs to UID {owner}; set that UID in account_ids in agent.toml",
@@ -201,7 +214,7 @@ fn add_user(login: &str, uid: u32, home: &Path) -> Result<(), String> {
     command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").stdin(Stdio::null());
     // Without --no-log-init, a large uid makes /var/log/lastlog a huge sparse file.
     command.args(["--no-log-init", "--no-create-home", "--user-group", "--shell", "/bin/bash"]);
-    // These give the group the same number as the user.
+    // These settings make the gid equal to the uid.
     for key in ["UID_MIN", "UID_MAX", "GID_MIN", "GID_MAX"] {
         command.arg("--key").arg(format!("{key}={uid}"));
     }
@@ -238,8 +251,8 @@ mod tests {
         for login in ["", "root", "-o", "../x", "a/b", "a:0", "a\n", "1000", &"a".repeat(33)] {
             assert!(!is_valid_login(login), "{login}");
         }
-        for pin in ["ann=0", "ann=999", "ann=65534", "ann=4294967295", "ann", "root=1001"] {
-            assert!(pin.parse::<PinnedUid>().is_err(), "{pin}");
+        for entry in ["ann=0", "ann=999", "ann=65534", "ann=4294967295", "ann", "root=1001"] {
+            assert!(entry.parse::<PinnedUid>().is_err(), "{entry}");
         }
         assert!("ann = 1000".parse::<PinnedUid>().is_ok());
         assert!(check_existing(1, None).is_err() && check_existing(1_001, Some(1_002)).is_err());

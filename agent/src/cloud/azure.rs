@@ -54,26 +54,27 @@ impl Azure {
         let event_type = event["EventType"].as_str()?;
         let id = event["EventId"].as_str()?;
         // Azure sends -1 if the duration is unknown.
-        let lasts_ms =
+        let duration_ms =
             event["DurationInSeconds"].as_u64().map(|seconds| seconds.saturating_mul(1_000));
         // `NotBefore` is empty once the event has started.
-        let at_ms = event["NotBefore"].as_str().and_then(parse_http_date);
-        let has_start_time = at_ms.is_some() || event["EventStatus"] == "Started";
+        let start_wall_ms = event["NotBefore"].as_str().and_then(parse_http_date);
+        let has_start_time = start_wall_ms.is_some() || event["EventStatus"] == "Started";
         let kind = match event_type {
-            "Freeze" if lasts_ms == Some(0) => return None,
+            "Freeze" if duration_ms == Some(0) => return None,
             "Freeze" => NoticeKind::Freeze,
             "Preempt" | "Terminate" if has_start_time => NoticeKind::Gone,
             // Without a start time, an unreachable VM must not be presumed dead.
             "Preempt" | "Terminate" | "Reboot" | "Redeploy" => NoticeKind::Down,
             _ => return None,
         };
-        // Never approve a preemption: it is only seconds away, and output is still being uploaded.
+        // Never approve a preemption: it is only seconds away, and job outputs are still being
+        // uploaded.
         let can_approve = event["EventStatus"] == "Scheduled" && event_type != "Preempt";
         Some(PlannedEvent {
             kind,
             name: format!("Azure {event_type} {id}"),
-            at_ms: response.to_boot_ms(at_ms),
-            lasts_ms,
+            at_ms: response.to_boot_ms(start_wall_ms),
+            lasts_ms: duration_ms,
             approval: can_approve.then(|| id.into()),
             is_shared: !resources.iter().all(is_this_vm),
         })

@@ -1,5 +1,5 @@
-//! Amazon EC2, through `IMDSv2`: Spot Instance interruptions, rebalance recommendations and
-//! scheduled events.
+//! Reads Spot Instance interruptions, rebalance recommendations and scheduled events from Amazon
+//! EC2's metadata service, `IMDSv2`.
 
 use super::metadata::{
     MetadataError, MetadataRequest, MetadataResponse, MetadataService, parse_http_date,
@@ -37,9 +37,13 @@ impl Ec2 {
         }
         let mut events = Vec::new();
         if let Some(response) = self.fetch_item(service, REBALANCE).await? {
-            let since_ms = response.json()?["noticeTime"].as_str().and_then(read_rfc3339);
-            if since_ms.is_some_and(|since_ms| response.age_ms(since_ms) <= NOTICE_EXPIRY_MS) {
-                events.push(event(NoticeKind::AtRisk, "rebalance recommendation", 0));
+            let notice_wall_ms = response.json()?["noticeTime"].as_str().and_then(read_rfc3339);
+            if notice_wall_ms
+                .is_some_and(|notice_wall_ms| response.age_ms(notice_wall_ms) <= NOTICE_EXPIRY_MS)
+            {
+                // A time in the past means that the event may start at any moment.
+                let starts_at_ms = 0;
+                events.push(event(NoticeKind::AtRisk, "rebalance recommendation", starts_at_ms));
             }
         }
         if let Some(response) = self.fetch_item(service, SCHEDULED).await? {
@@ -85,27 +89,38 @@ fn parse_interruption(response: &MetadataResponse) -> Result<Option<PlannedEvent
     let document = response.json()?;
     let action =
         document["action"].as_str().ok_or(MetadataError::Format("the action field is missing"))?;
-    let at_ms = document["time"].as_str().and_then(read_rfc3339);
+    let start_wall_ms = document["time"].as_str().and_then(read_rfc3339);
     // A hibernated VM is not gone: its processes resume when it wakes. And without a time, an
     // unreachable VM must not be presumed dead.
-    let is_gone = matches!(action, "terminate" | "stop") && at_ms.is_some();
+    let is_gone = matches!(action, "terminate" | "stop") && start_wall_ms.is_some();
     let kind = if is_gone { NoticeKind::Gone } else { NoticeKind::Down };
-    let is_current = at_ms.is_none_or(|at_ms| response.age_ms(at_ms) <= NOTICE_EXPIRY_MS);
-    Ok(is_current.then(|| event(kind, &format!("spot {action}"), response.to_boot_ms(at_ms))))
+    let is_current = start_wall_ms
+        .is_none_or(|start_wall_ms| response.age_ms(start_wall_ms) <= NOTICE_EXPIRY_MS);
+    Ok(is_current
+        .then(|| event(kind, &format!("spot {action}"), response.to_boot_ms(start_wall_ms))))
 }
 
-/// Every kind of scheduled event may stop or restart the VM, within a window of several hours.
+/// Parses an active scheduled event. All kinds become `Down`, since each may stop or restart the VM
+/// within a window of several hours.
 fn parse_scheduled_event(document: &Value, response: &MetadataResponse) -> Option<PlannedEvent> {
     if document["State"] != "active" {
         return None;
     }
     let name =
         format!("{} {}", document["Code"].as_str()?, document["EventId"].as_str().unwrap_or(""));
-    let at_ms = response.to_boot_ms(document["NotBefore"].as_str().and_then(parse_http_date));
-    Some(event(NoticeKind::Down, name.trim_end(), at_ms))
+    let starts_at_ms =
+        response.to_boot_ms(document["NotBefore"].as_str().and_then(parse_http_date));
+    Some(event(NoticeKind::Down, name.trim_end(), starts_at_ms))
 }
 
-fn event(kind: NoticeKind, name: &str, at_ms: u64) -> PlannedEvent {
+fn event(kind: NoticeKind, name: &str, starts_at_ms: u64) -> PlannedEvent {
     let name = format!("EC2 {name}");
-    PlannedEvent { kind, name, at_ms, lasts_ms: None, approval: None, is_shared: false }
+    PlannedEvent {
+        kind,
+        name,
+        at_ms: starts_at_ms,
+        lasts_ms: None,
+        approval: None,
+        is_shared: false,
+    }
 }

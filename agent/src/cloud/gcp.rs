@@ -1,4 +1,5 @@
-//! Google Compute Engine: preemption and host maintenance. Its notices carry no timestamps.
+//! Reads preemption and host maintenance notices from Google Compute Engine's metadata service.
+//! These notices carry no timestamps.
 
 use super::metadata::{MetadataError, MetadataRequest, MetadataService};
 use yard_agent_sys::boot_ms;
@@ -23,9 +24,9 @@ impl Gcp {
     ) -> Result<Vec<PlannedEvent>, MetadataError> {
         match &*service.send(MetadataRequest::get(PREEMPTED, HEADER)).await?.text {
             "TRUE" => {
-                let at_ms =
+                let starts_at_ms =
                     *self.preempted_since_ms.get_or_insert_with(boot_ms) + PREEMPTION_NOTICE_MS;
-                return Ok(vec![event(NoticeKind::Gone, "preemption", at_ms)]);
+                return Ok(vec![event(NoticeKind::Gone, "preemption", starts_at_ms)]);
             }
             "FALSE" => self.preempted_since_ms = None,
             _ => return Err(MetadataError::Format("preempted is neither TRUE nor FALSE")),
@@ -34,16 +35,26 @@ impl Gcp {
         let kind = match &*maintenance_event {
             "NONE" => return Ok(Vec::new()),
             "MIGRATE_ON_HOST_MAINTENANCE" => NoticeKind::Freeze,
-            // The VM stops a minute or an hour after the notice, depending on its machine type, and
-            // the age of the notice is unknown.
+            // `Down` rather than `Gone`, because the stop time is unknown: it is a minute or an
+            // hour after the notice, depending on the machine type, and the notice has no
+            // timestamp.
             "TERMINATE_ON_HOST_MAINTENANCE" => NoticeKind::Down,
             _ => return Err(MetadataError::Format("unknown maintenance-event value")),
         };
-        Ok(vec![event(kind, &maintenance_event, 0)])
+        // A time in the past means that the event may start at any moment.
+        let starts_at_ms = 0;
+        Ok(vec![event(kind, &maintenance_event, starts_at_ms)])
     }
 }
 
-fn event(kind: NoticeKind, name: &str, at_ms: u64) -> PlannedEvent {
+fn event(kind: NoticeKind, name: &str, starts_at_ms: u64) -> PlannedEvent {
     let name = format!("GCP {name}");
-    PlannedEvent { kind, name, at_ms, lasts_ms: None, approval: None, is_shared: false }
+    PlannedEvent {
+        kind,
+        name,
+        at_ms: starts_at_ms,
+        lasts_ms: None,
+        approval: None,
+        is_shared: false,
+    }
 }

@@ -18,8 +18,8 @@ use yard_common::spec::time::read_rfc3339;
 
 /// The default timeout of a request.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// From this clock skew on, the service's `Date` header is used instead of the local clock. The
-/// header has a resolution of one second.
+/// If the local clock differs from the service's `Date` header by at least this much, the header is
+/// used instead. The header has a resolution of one second.
 const CLOCK_SKEW_MIN_MS: u64 = 2_000;
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
@@ -37,7 +37,7 @@ pub(super) enum MetadataError {
     Format(&'static str),
 }
 
-/// The address of a metadata service.
+/// A metadata service, identified by its address.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MetadataService(pub(super) SocketAddr);
 
@@ -46,7 +46,7 @@ pub(super) struct MetadataService(pub(super) SocketAddr);
 pub(super) struct MetadataRequest<'a> {
     pub(super) method: Method,
     pub(super) path: &'a str,
-    /// Each provider requires a special header, to reject unintended requests.
+    /// The name and value of the header that each provider requires, to reject unintended requests.
     pub(super) header: (&'static str, &'a str),
     pub(super) body: String,
     pub(super) timeout: Duration,
@@ -68,8 +68,9 @@ impl<'a> MetadataRequest<'a> {
 #[derive(Debug)]
 pub(super) struct MetadataResponse {
     pub(super) text: String,
-    /// When the response arrived, on the wall clock and on the boot clock.
+    /// When the response arrived, on the wall clock.
     wall_ms: u64,
+    /// When the response arrived, on the boot clock.
     boot_ms: u64,
 }
 
@@ -84,7 +85,7 @@ impl MetadataResponse {
         self.boot_ms.saturating_add(wall_ms.unwrap_or(0).saturating_sub(self.wall_ms))
     }
 
-    /// How long before the arrival of the response a wall-clock time was.
+    /// The time from `wall_ms` until the response arrived; 0 if `wall_ms` is later.
     pub(super) fn age_ms(&self, wall_ms: u64) -> u64 {
         self.wall_ms.saturating_sub(wall_ms)
     }
@@ -96,27 +97,33 @@ impl MetadataService {
         request: MetadataRequest<'_>,
     ) -> Result<MetadataResponse, MetadataError> {
         let result = timeout(request.timeout, self.exchange(request)).await;
-        let (status, date, body) =
+        let (status, server_wall_ms, body) =
             result.map_err(|_| MetadataError::TimedOut)?.map_err(MetadataError::Exchange)?;
         if status != StatusCode::OK {
             return Err(MetadataError::Status(status));
         }
-        let local_ms = wall_ms();
-        let wall_ms =
-            date.filter(|ms| ms.abs_diff(local_ms) >= CLOCK_SKEW_MIN_MS).unwrap_or(local_ms);
+        let local_wall_ms = wall_ms();
+        let is_skewed =
+            |server_wall_ms: &u64| server_wall_ms.abs_diff(local_wall_ms) >= CLOCK_SKEW_MIN_MS;
+        let received_wall_ms = server_wall_ms.filter(is_skewed).unwrap_or(local_wall_ms);
         let text = String::from_utf8_lossy(&body).trim().to_string();
-        Ok(MetadataResponse { text, wall_ms, boot_ms: boot_ms() })
+        Ok(MetadataResponse { text, wall_ms: received_wall_ms, boot_ms: boot_ms() })
     }
 
+    /// Sends the request on a new connection. Returns the status, the time in the `Date` header and
+    /// the body of the response.
     async fn exchange(
         self,
         MetadataRequest { method, path, header, body, .. }: MetadataRequest<'_>,
     ) -> Result<(StatusCode, Option<u64>, Bytes), Box<dyn std::error::Error + Send + Sync>> {
-        let address = self.0.to_string();
+        let MetadataService(socket_address) = self;
+        let (header_name, header_value) = header;
+        let address = socket_address.to_string();
         let host = address.strip_suffix(":80").unwrap_or(&address);
         let request = Request::builder().method(method).uri(path).header(HOST, host);
-        let request = request.header(header.0, header.1).body(Full::new(Bytes::from(body)))?;
-        let stream = TokioIo::new(TcpStream::connect(self.0).await?);
+        let request =
+            request.header(header_name, header_value).body(Full::new(Bytes::from(body)))?;
+        let stream = TokioIo::new(TcpStream::connect(socket_address).await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
         let receive_response = async move {
             let (head, body) = sender.send_request(request).await?.into_parts();

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! - `azure`, `ec2` and `gcp` each implement one provider; `metadata` is their HTTP client.
-//! - `relay` carries out what `yard_core::notice` decides.
+//! - `relay` acts on the events, as `yard_core::notice` decides.
 //!
 //! **Invariants:** no request is sent unless `cloud` is configured. Only a valid response changes
 //! the known events; a failed request does not. Nothing else in the agent waits for the service.
@@ -90,12 +90,12 @@ impl EventSource {
 }
 
 /// Watches for the cloud's notices and acts on them, until `stop` is cancelled.
-pub(crate) async fn watch_notices(node: Node<'_>, settings: &Settings, stop: CancellationToken) {
+pub(crate) async fn watch_notices(context: Node<'_>, settings: &Settings, stop: CancellationToken) {
     let (snapshot_tx, snapshot_rx) = watch::channel(None);
     tokio::select! {
         () = stop.cancelled() => {}
         () = poll_events(settings, snapshot_tx) => {}
-        () = Relay::new(node, settings).run(snapshot_rx) => {}
+        () = Relay::new(context, settings).run(snapshot_rx) => {}
     }
 }
 
@@ -105,18 +105,19 @@ async fn poll_events(settings: &Settings, snapshot_tx: watch::Sender<Option<Even
     let service = MetadataService(settings.endpoint);
     let cloud = settings.provider;
     let endpoint = settings.endpoint;
-    let mut last_poll_succeeded = None;
+    let mut was_last_poll_ok = None;
     loop {
-        let events = source.events(service).await;
-        let status_changed = last_poll_succeeded.replace(events.is_ok()) != Some(events.is_ok());
-        match events {
+        let poll_result = source.events(service).await;
+        let has_status_changed =
+            was_last_poll_ok.replace(poll_result.is_ok()) != Some(poll_result.is_ok());
+        match poll_result {
             Ok(events) => {
-                if status_changed {
+                if has_status_changed {
                     tracing::info!(%cloud, %endpoint, "watching for cloud maintenance notices");
                 }
                 snapshot_tx.send_replace(Some(EventSnapshot { events, at_ms: boot_ms() }));
             }
-            Err(error) if status_changed => {
+            Err(error) if has_status_changed => {
                 tracing::warn!(%cloud, %endpoint, %error, "cannot fetch cloud maintenance notices");
             }
             Err(_) => {}
@@ -125,8 +126,9 @@ async fn poll_events(settings: &Settings, snapshot_tx: watch::Sender<Option<Even
     }
 }
 
-/// Polls once more during a system shutdown, and reports to the cluster if the provider caused it.
-/// Google starts to shut a VM down at the same moment that it publishes the notice.
+/// Polls once more during a system shutdown, and reports the notice to the cluster if the provider
+/// caused the shutdown. Google starts to shut a VM down at the same moment that it publishes the
+/// notice.
 pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &Settings) {
     let mut source = EventSource::new(settings.provider);
     let Ok(Ok(events)) =

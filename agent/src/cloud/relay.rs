@@ -1,4 +1,4 @@
-//! Acts on the VM's planned events: reports notices to the cluster, extends the lease over a
+//! Acts on the VM's planned events: reports notices to the cluster, extends the lease to outlast a
 //! freeze, and approves events early once the node is empty.
 
 use super::metadata::MetadataService;
@@ -16,9 +16,9 @@ use yard_core::notice::{NoticePlan, Response, is_news, respond};
 const REEVALUATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a call to the cluster. A retry carries updated times.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long maintenance lasts beyond a freeze. The margin is short, because a node that dies during
-/// maintenance is marked `Lost` only afterwards. Maintenance is renewed when half of the margin has
-/// passed.
+/// How long the maintenance window lasts beyond a freeze. The margin is short, because a node that
+/// dies within the window is marked `Lost` only afterwards. The window is renewed when half of the
+/// margin has passed.
 const MAINTENANCE_MARGIN_MS: u64 = 30_000;
 
 /// The notice that was last sent to the cluster.
@@ -31,6 +31,7 @@ struct SentNotice {
     is_accepted: bool,
 }
 
+/// Relays the polled events to the cluster and to the node's driver.
 #[derive(Debug)]
 pub(super) struct Relay<'a> {
     node: Node<'a>,
@@ -46,9 +47,9 @@ pub(super) struct Relay<'a> {
 }
 
 impl<'a> Relay<'a> {
-    pub(super) fn new(node: Node<'a>, settings: &'a Settings) -> Relay<'a> {
+    pub(super) fn new(context: Node<'a>, settings: &'a Settings) -> Relay<'a> {
         Relay {
-            node,
+            node: context,
             settings,
             sent: None,
             lease_extended_until_ms: 0,
@@ -59,25 +60,28 @@ impl<'a> Relay<'a> {
 
     pub(super) async fn run(mut self, mut snapshot_rx: watch::Receiver<Option<EventSnapshot>>) {
         while !matches!(timeout(REEVALUATE_INTERVAL, snapshot_rx.changed()).await, Ok(Err(_))) {
-            let Some(EventSnapshot { events, at_ms }) = snapshot_rx.borrow_and_update().clone()
+            let Some(EventSnapshot { events, at_ms: polled_at_ms }) =
+                snapshot_rx.borrow_and_update().clone()
             else {
                 continue;
             };
             let now_ms = boot_ms();
-            let Response { notice, freeze_ms, approvals } =
-                respond(&events, at_ms, self.settings.lead_ms, now_ms);
+            let Response { notice, freeze_ms, approvals: approval_ids } =
+                respond(&events, polled_at_ms, self.settings.lead_ms, now_ms);
             if let Some(freeze_ms) = freeze_ms {
                 self.extend_lease(freeze_ms).await;
             }
-            let stops_now = notice.as_ref().is_some_and(NoticePlan::stops_now);
-            let age_ms = |sent: &SentNotice| now_ms.saturating_sub(sent.at_ms);
+            let must_stop_jobs = notice.as_ref().is_some_and(NoticePlan::stops_now);
+            let age_ms = |last_sent: &SentNotice| now_ms.saturating_sub(last_sent.at_ms);
             match &self.sent {
-                Some(sent) if !is_news(sent.notice.as_ref(), age_ms(sent), notice.as_ref()) => {
-                    if sent.is_accepted {
-                        // One iteration after the notice, any assignments that were placed before
-                        // it have arrived.
-                        self.approve(approvals).await;
-                    } else if stops_now {
+                Some(last_sent)
+                    if !is_news(last_sent.notice.as_ref(), age_ms(last_sent), notice.as_ref()) =>
+                {
+                    if last_sent.is_accepted {
+                        // Approve only in an iteration after the one that sent the notice. By then,
+                        // any assignments that were placed before the notice have arrived.
+                        self.approve(approval_ids).await;
+                    } else if must_stop_jobs {
                         self.announce_shutdown().await;
                     }
                 }
@@ -86,7 +90,7 @@ impl<'a> Relay<'a> {
         }
     }
 
-    async fn send_notice(&mut self, notice: Option<NoticePlan>, at_ms: u64) {
+    async fn send_notice(&mut self, notice: Option<NoticePlan>, sent_at_ms: u64) {
         let result = maintenance::request_maintenance(
             self.node.cluster,
             MaintenanceAction::Notice(notice.as_ref()),
@@ -95,9 +99,9 @@ impl<'a> Relay<'a> {
         .await;
         let name = notice.as_ref().map_or("none", |notice| &notice.name);
         self.sent = match result {
-            Ok(()) => Some(SentNotice { notice, at_ms, is_accepted: true }),
+            Ok(()) => Some(SentNotice { notice, at_ms: sent_at_ms, is_accepted: true }),
             Err(error) if error.is_unsupported() => {
-                Some(SentNotice { notice, at_ms, is_accepted: false })
+                Some(SentNotice { notice, at_ms: sent_at_ms, is_accepted: false })
             }
             Err(error) => {
                 tracing::warn!(
@@ -111,31 +115,32 @@ impl<'a> Relay<'a> {
         };
     }
 
-    /// Extends the lease so that ranks and cluster tolerate a freeze of `freeze_ms`, whenever it
-    /// starts.
+    /// Extends the lease so that the ranks and the cluster tolerate a freeze of `freeze_ms`,
+    /// whenever it starts.
     async fn extend_lease(&mut self, freeze_ms: u64) {
         let requested_at_ms = boot_ms();
-        let for_ms = freeze_ms + MAINTENANCE_MARGIN_MS;
+        let window_ms = freeze_ms + MAINTENANCE_MARGIN_MS;
         if requested_at_ms + freeze_ms + MAINTENANCE_MARGIN_MS / 2 < self.lease_extended_until_ms {
             return;
         }
         if let Err(error) = maintenance::request_maintenance(
             self.node.cluster,
-            MaintenanceAction::Leave { for_ms },
+            MaintenanceAction::Leave { for_ms: window_ms },
             CLUSTER_TIMEOUT,
         )
         .await
         {
             return tracing::warn!(%error, "cannot extend the lease for a VM freeze");
         }
-        let maintenance_ms = maintenance_until_ms(requested_at_ms, for_ms);
+        let window_end_at_ms = maintenance_until_ms(requested_at_ms, window_ms);
         let lease = *self.node.lease.borrow();
         // This fails only if the driver has stopped, and then the agent exits.
-        if self.node.driver.lease(Lease { maintenance_ms, ..lease }).await.is_ok() {
-            self.lease_extended_until_ms = maintenance_ms;
+        if self.node.driver.lease(Lease { maintenance_ms: window_end_at_ms, ..lease }).await.is_ok()
+        {
+            self.lease_extended_until_ms = window_end_at_ms;
         }
-        // Keep accepting jobs meanwhile. If this call is lost, the node gets none until maintenance
-        // expires.
+        // Resume accepting jobs during the window. If this call is lost, the node gets no jobs
+        // until the window expires.
         let _ = maintenance::request_maintenance(
             self.node.cluster,
             MaintenanceAction::Back,
@@ -144,8 +149,8 @@ impl<'a> Relay<'a> {
         .await;
     }
 
-    /// The fallback for a cluster that does not support notices. The announcement expires
-    /// automatically.
+    /// Announces a shutdown as a maintenance window, for a cluster that does not support notices.
+    /// The announcement expires automatically.
     async fn announce_shutdown(&mut self) {
         let requested_at_ms = boot_ms();
         if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.down_until_ms {
@@ -163,13 +168,14 @@ impl<'a> Relay<'a> {
         }
     }
 
-    async fn approve(&mut self, mut approvals: Vec<String>) {
-        self.approved.retain(|id| approvals.contains(id));
-        approvals.retain(|id| !self.approved.contains(id));
-        if approvals.is_empty() || !self.settings.approves || !self.is_unused().await {
+    /// Lets the events with these ids start early, if the settings allow it and the node is unused.
+    async fn approve(&mut self, mut approval_ids: Vec<String>) {
+        self.approved.retain(|id| approval_ids.contains(id));
+        approval_ids.retain(|id| !self.approved.contains(id));
+        if approval_ids.is_empty() || !self.settings.approves || !self.is_unused().await {
             return;
         }
-        for id in approvals {
+        for id in approval_ids {
             match azure::approve(MetadataService(self.settings.endpoint), &id).await {
                 Ok(()) => {
                     tracing::info!(?id, "approved a scheduled event: the node is empty");
@@ -184,6 +190,6 @@ impl<'a> Relay<'a> {
     async fn is_unused(&self) -> bool {
         let may_serve_files = self.node.file_server.may_serve();
         !may_serve_files
-            && self.node.driver.statuses().await.is_ok_and(|(_, shares)| shares.is_empty())
+            && self.node.driver.statuses().await.is_ok_and(|(_, statuses)| statuses.is_empty())
     }
 }

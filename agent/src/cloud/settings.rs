@@ -6,9 +6,11 @@ use yard_runtime::config::Section;
 
 /// All three providers use this address for their metadata service.
 const DEFAULT_ENDPOINT: ([u8; 4], u16) = ([169, 254, 169, 254], 80);
-/// Azure's notice period for a reboot. With that or any shorter notice, jobs stop immediately.
+/// The default for `cloud_lead_ms`, which is Azure's notice period for a reboot. So jobs stop
+/// immediately on a notice with that period or a shorter one.
 const DEFAULT_LEAD_MS: u64 = 15 * 60_000;
-/// A shorter lead leaves jobs no time to stop; for a longer one, drain the node instead.
+/// The valid values of `cloud_lead_ms`. Less time is too short for jobs to stop; if they need more,
+/// drain the node instead.
 const LEAD_MS_RANGE: std::ops::RangeInclusive<u64> = 10_000..=24 * 60 * 60_000;
 
 /// The cloud that hosts the node.
@@ -29,9 +31,9 @@ pub struct Settings {
     pub provider: Provider,
     /// The address of the metadata service.
     pub endpoint: SocketAddr,
-    /// How long before an event the node is emptied, in milliseconds.
+    /// How long before an event the node is drained, in milliseconds.
     pub lead_ms: u64,
-    /// Whether an event may begin early once the node is empty.
+    /// Whether the agent lets an event begin early once the node is empty.
     pub approves: bool,
 }
 
@@ -47,10 +49,15 @@ impl Settings {
         let expected = "an address and port such as \"[fd00:ec2::254]:80\"";
         let endpoint = root.value("cloud_endpoint", SocketAddr::from(DEFAULT_ENDPOINT), expected);
         root.about("How long before an announced event jobs are stopped, in milliseconds");
-        let lead_ms = root.number("cloud_lead_ms", DEFAULT_LEAD_MS, LEAD_MS_RANGE);
+        let drain_lead_ms = root.number("cloud_lead_ms", DEFAULT_LEAD_MS, LEAD_MS_RANGE);
         root.about("Whether Azure may begin an event early once the node is empty");
-        let approves = root.flag("cloud_approve", true);
-        provider.map(|provider| Settings { provider, endpoint, lead_ms, approves })
+        let approves_early_start = root.flag("cloud_approve", true);
+        provider.map(|provider| Settings {
+            provider,
+            endpoint,
+            lead_ms: drain_lead_ms,
+            approves: approves_early_start,
+        })
     }
 }
 

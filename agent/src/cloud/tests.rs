@@ -14,28 +14,34 @@ async fn poll_summary(
 ) -> Result<Vec<String>, String> {
     let events =
         source.events(MetadataService(server.address)).await.map_err(|error| error.to_string())?;
-    let line = |event: PlannedEvent| {
+    let summarize = |event: PlannedEvent| {
         // Round up to ten seconds, in case the test machine is slow.
         let starts_in_s = event.at_ms.saturating_sub(boot_ms()).div_ceil(10_000) * 10;
-        let duration = event.lasts_ms.map_or(String::new(), |ms| format!(" for {ms}"));
+        let duration =
+            event.lasts_ms.map_or(String::new(), |duration_ms| format!(" for {duration_ms}"));
         let approval = event.approval.map_or(String::new(), |id| format!(" by {id}"));
-        let shared = if event.is_shared { " shared" } else { "" };
-        format!("{:?} {} in {starts_in_s}{duration}{approval}{shared}", event.kind, event.name)
+        let shared_suffix = if event.is_shared { " shared" } else { "" };
+        format!(
+            "{:?} {} in {starts_in_s}{duration}{approval}{shared_suffix}",
+            event.kind, event.name
+        )
     };
-    Ok(events.into_iter().map(line).collect())
+    Ok(events.into_iter().map(summarize).collect())
 }
 
 #[tokio::test]
 async fn azure_reports_only_events_that_affect_this_vm() {
+    let unknown_duration = -1;
+    let malformed_event = "7".to_string();
     let events = azure_events(&[
-        azure_event("Preempt", &["set_1"], "22:00:30", -1),
-        azure_event("Terminate", &["set_10", "set_2"], "22:05:00", -1),
-        azure_event("Redeploy", &["SET_1"], "22:10:00", -1),
+        azure_event("Preempt", &["set_1"], "22:00:30", unknown_duration),
+        azure_event("Terminate", &["set_10", "set_2"], "22:05:00", unknown_duration),
+        azure_event("Redeploy", &["SET_1"], "22:10:00", unknown_duration),
         azure_event("Freeze", &["set_0", "set_1"], "22:15:00", 9),
         azure_event("Freeze", &["set_1"], "22:15:00", 0),
-        azure_event("Reboot", &["set_1"], "", -1),
+        azure_event("Reboot", &["set_1"], "", unknown_duration),
         azure_event("Polish", &["set_1"], "22:15:00", 1),
-        "7".into(),
+        malformed_event,
     ]);
     let server = MetadataServer::start(&[(AZURE_NAME, "set_1\n"), (AZURE_EVENTS, &events)]);
     let mut azure = EventSource::new(Provider::Azure);
@@ -62,25 +68,25 @@ async fn ec2_renews_its_token_and_reports_current_events() {
     server.put(EC2_TOKEN, "second");
     assert!(poll_summary(&mut ec2, &server).await.unwrap_err().contains("401"));
 
-    let rebalance = "/latest/meta-data/events/recommendations/rebalance";
-    let scheduled = "/latest/meta-data/events/maintenance/scheduled";
-    server.put(rebalance, r#"{"noticeTime": "2022-04-11T21:59:00Z"}"#);
+    let rebalance_path = "/latest/meta-data/events/recommendations/rebalance";
+    let scheduled_path = "/latest/meta-data/events/maintenance/scheduled";
+    server.put(rebalance_path, r#"{"noticeTime": "2022-04-11T21:59:00Z"}"#);
     server.put(
-        scheduled,
+        scheduled_path,
         r#"[{"NotBefore": "12 Apr 2022 22:00:00 GMT", "Code": "system-reboot", "EventId": "e-1",
              "State": "active"},
             {"NotBefore": "1 Apr 2022 09:00:43 GMT", "Code": "instance-stop",
              "State": "canceled"}]"#,
     );
     let reboot = "Down EC2 system-reboot e-1 in 86400";
-    let both = ["AtRisk EC2 rebalance recommendation in 0", reboot];
-    assert_eq!(poll_summary(&mut ec2, &server).await.unwrap(), both);
+    let both_events = ["AtRisk EC2 rebalance recommendation in 0", reboot];
+    assert_eq!(poll_summary(&mut ec2, &server).await.unwrap(), both_events);
     // Notices expire 30 minutes after their timestamps.
-    server.put(rebalance, r#"{"noticeTime": "2022-04-11T21:29:00Z"}"#);
+    server.put(rebalance_path, r#"{"noticeTime": "2022-04-11T21:29:00Z"}"#);
     server.put(EC2_SPOT, r#"{"action": "terminate", "time": "2022-04-11T21:29:00Z"}"#);
     assert_eq!(poll_summary(&mut ec2, &server).await.unwrap(), [reboot]);
 
-    server.put(scheduled, "<html>");
+    server.put(scheduled_path, "<html>");
     for (action, kind) in [("terminate", "Gone"), ("stop", "Gone"), ("hibernate", "Down")] {
         let item = format!(r#"{{"action": "{action}", "time": "2022-04-11T22:02:00Z"}}"#);
         server.put(EC2_SPOT, &item);
@@ -108,20 +114,20 @@ async fn invalid_oversized_and_late_responses_are_errors() {
     let server = MetadataServer::start(&[(AZURE_NAME, "vm")]);
     let mut azure = EventSource::new(Provider::Azure);
     assert!(poll_summary(&mut azure, &server).await.unwrap_err().contains("404"));
-    let padded = |len: usize| {
+    let padded_to = |len: usize| {
         let events = azure_events(&[]);
         " ".repeat(len - events.len()) + &events
     };
     for (text, expected) in [
         ("{", "not valid JSON"),
         ("{}", "Events list is missing"),
-        (&*padded(METADATA_BYTES_MAX + 1), "limit"),
+        (&*padded_to(METADATA_BYTES_MAX + 1), "limit"),
     ] {
         server.put(AZURE_EVENTS, text);
         let error = poll_summary(&mut azure, &server).await.unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
-    server.put(AZURE_EVENTS, &padded(METADATA_BYTES_MAX));
+    server.put(AZURE_EVENTS, &padded_to(METADATA_BYTES_MAX));
     assert_eq!(poll_summary(&mut azure, &server).await, Ok(vec![]));
     server.put(AZURE_EVENTS, HANGS);
     assert_eq!(
@@ -134,7 +140,8 @@ async fn invalid_oversized_and_late_responses_are_errors() {
 fn parses_the_date_formats_of_the_providers() {
     assert_eq!(metadata::parse_http_date("Fri, 02 Jan 1970 00:00:01 GMT"), Some(86_401_000));
     assert_eq!(metadata::parse_http_date("2 Jan 1970 00:00:01 GMT"), Some(86_401_000));
-    for bad in ["", "2 Jan 1970 00:00:01 CET", "32 Jan 1970 00:00:01 GMT", "é Jan 1 é GMT"] {
-        assert_eq!(metadata::parse_http_date(bad), None, "{bad}");
+    for invalid_date in ["", "2 Jan 1970 00:00:01 CET", "32 Jan 1970 00:00:01 GMT", "é Jan 1 é GMT"]
+    {
+        assert_eq!(metadata::parse_http_date(invalid_date), None, "{invalid_date}");
     }
 }
