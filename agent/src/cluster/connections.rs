@@ -1,8 +1,9 @@
 //! One persistent connection to each coordinator, for lease renewals, the control stream and small
 //! uploads. A change of leader then costs the fleet no TLS handshakes.
 //!
-//! Lease renewals test each connection, and remove it from the cache if it fails. Its other users
-//! keep their handles, so a stream that congests it does not delay the next renewal.
+//! Lease renewals test each connection, and remove it from the cache if it fails. Other users of a
+//! removed connection keep their handles to it. The next renewal opens a new connection, so a
+//! stream that congests the old one cannot delay it.
 
 use super::link::{self, Client};
 use super::pacing::Pacing;
@@ -16,14 +17,16 @@ use yard_common::id::MemberId;
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::{ClientTls, ConnectError, Expect};
 
+/// The node's persistent connections, one for each coordinator.
 #[derive(Debug)]
 pub(crate) struct Connections {
     pub(crate) tls: Arc<ClientTls>,
-    /// The certificate generation, which increases each time that the certificate is replaced.
+    /// Increases each time that the node's certificate is replaced.
     pub(crate) certificate: watch::Receiver<u64>,
     pub(crate) roster: watch::Receiver<Roster>,
     pub(crate) pacing: Pacing,
-    /// The heartbeat interval. Sent with each renewal, so that a ping can share its packet.
+    /// The heartbeat interval. It is published again at each lease renewal, so that the control
+    /// stream's ping can share a packet with the renewal.
     pub(crate) interval_ms: watch::Sender<u64>,
     open: Mutex<BTreeMap<MemberId, CachedClient>>,
 }
@@ -38,12 +41,12 @@ struct CachedClient {
 impl Connections {
     pub(crate) fn new(
         tls: Arc<ClientTls>,
-        certificate: watch::Receiver<u64>,
+        certificate_generation: watch::Receiver<u64>,
         roster: watch::Receiver<Roster>,
     ) -> Arc<Connections> {
         Arc::new(Connections {
             tls,
-            certificate,
+            certificate: certificate_generation,
             roster,
             pacing: Pacing::default(),
             interval_ms: watch::Sender::new(INTERVAL_MS_MIN),
@@ -55,6 +58,7 @@ impl Connections {
         Duration::from_millis(*self.interval_ms.borrow())
     }
 
+    /// Whether the fleet is so large that the heartbeat interval is above its minimum.
     pub(crate) fn is_large_fleet(&self) -> bool {
         *self.interval_ms.borrow() > INTERVAL_MS_MIN
     }
@@ -65,28 +69,36 @@ impl Connections {
         Duration::from_millis(rand::random_range(max_ms / 4..=max_ms))
     }
 
-    /// The persistent connection to a coordinator. A new address or certificate replaces it.
+    /// Returns the persistent connection to a coordinator. Creates a new one if there is none, or
+    /// if the address or the certificate has changed.
     pub(crate) fn persistent(
         &self,
         member: MemberId,
         address: &str,
     ) -> Result<Client, ConnectError> {
-        let mut open = self.lock();
-        let certificate = *self.certificate.borrow();
-        let is_current =
-            |cached: &&CachedClient| cached.address == address && cached.certificate == certificate;
-        if let Some(cached) = open.get(&member).filter(is_current) {
+        let mut clients = self.lock();
+        let certificate_generation = *self.certificate.borrow();
+        let is_current = |cached: &&CachedClient| {
+            cached.address == address && cached.certificate == certificate_generation
+        };
+        if let Some(cached) = clients.get(&member).filter(is_current) {
             return Ok(cached.client.clone());
         }
-        let client = link::client_for_member(None, member, address, &self.tls)?;
-        open.insert(
+        let relay_address = None;
+        let client = link::client_for_member(relay_address, member, address, &self.tls)?;
+        clients.insert(
             member,
-            CachedClient { address: address.into(), certificate, client: client.clone() },
+            CachedClient {
+                address: address.into(),
+                certificate: certificate_generation,
+                client: client.clone(),
+            },
         );
         Ok(client)
     }
 
-    /// The persistent connection to an address if that works, or else a new connection.
+    /// Returns the persistent connection to an address if its coordinator is reachable, or else a
+    /// new connection.
     pub(crate) fn to(&self, address: &str) -> Result<Client, ConnectError> {
         match self.reached_at(address) {
             Some(member) => self.persistent(member, address),
@@ -94,15 +106,21 @@ impl Connections {
         }
     }
 
-    /// The coordinator at an address, if its persistent connection works.
+    /// The coordinator at an address, unless its last direct lease renewal failed.
     pub(crate) fn reached_at(&self, address: &str) -> Option<MemberId> {
         self.member_at(address).filter(|_| !self.pacing.unreached.borrow().contains(address))
     }
 
     pub(crate) fn member_at(&self, address: &str) -> Option<MemberId> {
-        self.roster.borrow().members.iter().find(|(_, listed)| listed == address).map(|(id, _)| *id)
+        self.roster
+            .borrow()
+            .members
+            .iter()
+            .find(|(_, listed_address)| listed_address == address)
+            .map(|(id, _)| *id)
     }
 
+    /// Removes a coordinator's connection from the cache.
     pub(crate) fn discard(&self, member: MemberId) {
         self.lock().remove(&member);
     }

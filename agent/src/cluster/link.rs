@@ -1,5 +1,5 @@
-//! Opens connections to coordinators: the persistent ones, one for each request for logs and files,
-//! and short-lived ones for other calls.
+//! Opens connections to coordinators: persistent ones, one per log or file request, and short-lived
+//! ones for other calls.
 //!
 //! If the agent cannot reach a coordinator directly, another coordinator relays the connection.
 
@@ -30,6 +30,11 @@ const LOG_TARGET: &str = "yard_agent::session::link";
 /// How long a coordinator may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The first delay before all coordinators are tried again.
+const RETRY_DELAY_MS_MIN: u64 = 100;
+/// The longest delay before all coordinators are tried again.
+const RETRY_DELAY_MS_MAX: u64 = 5_000;
+
 /// How often an agent that uses a relay checks whether the direct route works again.
 const DIRECT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -55,11 +60,11 @@ impl Route {
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.address)?;
-        self.through.as_ref().map_or(Ok(()), |through| write!(f, " through {through}"))
+        self.through.as_ref().map_or(Ok(()), |relay_address| write!(f, " through {relay_address}"))
     }
 }
 
-/// The relay to a leader that is not reached directly.
+/// The relay to a leader that is not directly reachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LeaderRelay {
     pub(crate) leader: MemberId,
@@ -68,40 +73,40 @@ pub(crate) struct LeaderRelay {
 }
 
 /// Creates a client that connects on first use. It sends no request to a peer that does not match
-/// `expect`.
+/// `expected_peer`.
 pub(crate) fn client(
     address: &str,
     tls: &Arc<ClientTls>,
-    expect: Expect,
+    expected_peer: Expect,
 ) -> Result<Client, ConnectError> {
-    Ok(client_with_limits(channel(address, tls, expect)?))
+    Ok(client_with_limits(channel(address, tls, expected_peer)?))
 }
 
-/// Creates a client whose connection is relayed to coordinator `to`, or to the leader if that is
-/// `None`. TLS runs end to end, so the peer is authenticated as on a direct connection.
+/// Creates a client whose connection is relayed to the coordinator `destination`, or to the leader
+/// if that is `None`. TLS runs end to end, so the peer is authenticated as on a direct connection.
 pub(crate) fn client_through(
     address: &str,
     relay_client: Client,
-    to: Option<MemberId>,
+    destination: Option<MemberId>,
     tls: &Arc<ClientTls>,
-    expect: Expect,
+    expected_peer: Expect,
 ) -> Result<Client, ConnectError> {
-    let dial = move |_host, _port| {
+    let dial_relay = move |_host, _port| {
         let mut relay_client = relay_client.clone();
         async move {
-            let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-            let pieces = ReceiverStream::new(queue).map(|data| RelayPiece { data });
+            let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+            let pieces = ReceiverStream::new(outbound_rx).map(|data| RelayPiece { data });
             let mut request = tonic::Request::new(pieces);
-            if let Some(MemberId(to)) = to {
-                request.metadata_mut().insert(RELAY_TO, to.into());
+            if let Some(MemberId(destination)) = destination {
+                request.metadata_mut().insert(RELAY_TO, destination.into());
             }
-            let opened = relay_client.relay(request).await;
+            let response = relay_client.relay(request).await;
             let inbound =
-                opened.map_err(|status| io::Error::other(describe_status(&status)))?.into_inner();
-            Ok(Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), out))
+                response.map_err(|status| io::Error::other(describe_status(&status)))?.into_inner();
+            Ok(Tunnel::new(inbound.map(|piece| piece.map(|piece| piece.data)), outbound_tx))
         }
     };
-    Ok(client_with_limits(channel_over(address, tls, expect, dial)?))
+    Ok(client_with_limits(channel_over(address, tls, expected_peer, dial_relay)?))
 }
 
 /// Creates a client for one coordinator. It connects through `relay_address`, or directly if that
@@ -112,44 +117,44 @@ pub(crate) fn client_for_member(
     address: &str,
     tls: &Arc<ClientTls>,
 ) -> Result<Client, ConnectError> {
-    let expect = Expect::Only(Principal::Member(member));
+    let expected_peer = Expect::Only(Principal::Member(member));
     match relay_address {
-        Some(through) => {
-            let relay_client = client(through, tls, Expect::Any(PrincipalKind::Member))?;
-            client_through(address, relay_client, Some(member), tls, expect)
+        Some(relay_address) => {
+            let relay_client = client(relay_address, tls, Expect::Any(PrincipalKind::Member))?;
+            client_through(address, relay_client, Some(member), tls, expected_peer)
         }
-        None => client(address, tls, expect),
+        None => client(address, tls, expected_peer),
     }
 }
 
-/// Calls the coordinators in turn until one responds. It retries indefinitely: the cluster stops an
-/// attempt that is not prepared in time, without blaming the job or the node.
+/// Calls the coordinators in turn until one responds. There is no retry limit, because the cluster
+/// stops an attempt that is not prepared in time, without blaming the job or the node.
 ///
 /// Returns an error only for a rejection that every coordinator would give.
 pub(crate) async fn call_any<T, F>(
     cluster: &Cluster,
-    ask: impl Fn(Client) -> F,
+    call: impl Fn(Client) -> F,
 ) -> Result<T, String>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    call_any_with_status(cluster, ask).await.map_err(|status| status.message().into())
+    call_any_with_status(cluster, call).await.map_err(|status| status.message().into())
 }
 
 /// Like [`call_any`], but returns the gRPC status of a rejection.
 pub(crate) async fn call_any_with_status<T, F>(
     cluster: &Cluster,
-    ask: impl Fn(Client) -> F,
+    call: impl Fn(Client) -> F,
 ) -> Result<T, tonic::Status>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    let mut backoff = Backoff::new(100, 5_000);
+    let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     loop {
         for address in cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
-            let why = match client(address, &cluster.tls, Expect::Any(PrincipalKind::Member)) {
-                Ok(client) => match timeout(RESPONSE_TIMEOUT, ask(client)).await {
-                    Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            let reason = match client(address, &cluster.tls, Expect::Any(PrincipalKind::Member)) {
+                Ok(client) => match timeout(RESPONSE_TIMEOUT, call(client)).await {
+                    Ok(Ok(response)) => return Ok(response.into_inner()),
                     Ok(Err(status))
                         if [Code::NotFound, Code::DataLoss].contains(&status.code()) =>
                     {
@@ -163,7 +168,7 @@ where
             tracing::warn!(
                 target: LOG_TARGET,
                 address,
-                why,
+                why = reason,
                 "cannot fetch job data from a coordinator"
             );
         }
@@ -175,18 +180,18 @@ where
 /// the control stream first, which saves a handshake.
 pub(crate) async fn call_on_control_connection<T, F>(
     cluster: &Cluster,
-    ask: impl Fn(Client) -> F,
+    call: impl Fn(Client) -> F,
 ) -> Result<T, String>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
     let control_client = cluster.control.borrow().clone();
     if let Some(client) = control_client
-        && let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, ask(client)).await
+        && let Ok(Ok(response)) = timeout(RESPONSE_TIMEOUT, call(client)).await
     {
-        return Ok(answer.into_inner());
+        return Ok(response.into_inner());
     }
-    call_any(cluster, ask).await
+    call_any(cluster, call).await
 }
 
 /// Waits until the destination of a relayed route is directly reachable. Never returns for a direct

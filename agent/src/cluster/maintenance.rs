@@ -1,9 +1,9 @@
-//! Maintenance requests: before a planned stop, the agent asks the cluster not to mark the node
-//! `Lost` for a while.
+//! Maintenance requests: before a planned stop, the agent asks the cluster for a *window* in which
+//! the node is not marked `Lost`.
 //!
 //! If ranks are running, their shims receive the granted window and rely on its deadline. So the
-//! window can be cancelled early only if no rank was running. Otherwise the agent reports that it
-//! is back: the node receives work again, and the window stays in effect.
+//! window can be cancelled early only if no rank was running. Otherwise the agent requests
+//! `ResumeWork`: the node receives work again, and the window stays in effect.
 
 use crate::cluster::Cluster;
 use std::time::Duration;
@@ -62,7 +62,7 @@ pub(crate) enum MaintenanceAction<'a> {
         /// The length of the window, in milliseconds.
         for_ms: u64,
     },
-    /// Like `Leave`, for a machine that shuts down: its jobs are stopped and rescheduled.
+    /// Like `OpenWindow`, for a node that shuts down: its jobs are stopped and rescheduled.
     GoDown {
         /// The length of the window, in milliseconds.
         for_ms: u64,
@@ -78,16 +78,16 @@ pub(crate) enum MaintenanceAction<'a> {
 /// Retries a request until a coordinator commits it or `time_limit` expires.
 pub(crate) async fn request_maintenance(
     cluster: &Cluster,
-    kind: MaintenanceAction<'_>,
+    action: MaintenanceAction<'_>,
     time_limit: Duration,
 ) -> Result<(), MaintenanceError> {
     // All retries share one request id, so that the request is applied once.
-    let request = RequestId::from_u128(rand::random());
+    let request_id = RequestId::from_u128(rand::random());
     let mut last_error = MaintenanceError::NoCoordinator;
     let retry_loop = async {
         loop {
             for address in cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
-                match ask_one(cluster, address, request, kind).await {
+                match ask_one(cluster, address, request_id, action).await {
                     Ok(()) => return,
                     // An "unsupported" error is more informative than an unreachable coordinator.
                     Err(_) if last_error.is_unsupported() => {}
@@ -97,47 +97,52 @@ pub(crate) async fn request_maintenance(
             sleep(RETRY_DELAY).await;
         }
     };
-    let granted = timeout(time_limit, retry_loop).await.is_ok();
-    if granted { Ok(()) } else { Err(last_error) }
+    let is_committed = timeout(time_limit, retry_loop).await.is_ok();
+    if is_committed { Ok(()) } else { Err(last_error) }
 }
 
 async fn ask_one(
     cluster: &Cluster,
     address: &str,
-    request: RequestId,
-    kind: MaintenanceAction<'_>,
+    request_id: RequestId,
+    action: MaintenanceAction<'_>,
 ) -> Result<(), MaintenanceError> {
     let channel = channel(address, &cluster.tls, Expect::Any(PrincipalKind::Member))?;
     let mut client = NodeServiceClient::new(channel);
-    let request_id = request_id_bytes(request);
+    let request_id = request_id_bytes(request_id);
     let node = cluster.node.clone();
     let call = async {
-        let (for_ms, back, goes_down) = match kind {
-            MaintenanceAction::Leave { for_ms } => (for_ms, false, false),
-            MaintenanceAction::GoDown { for_ms } => (for_ms, false, true),
-            MaintenanceAction::Back => (0, true, false),
-            MaintenanceAction::End => (0, false, false),
-            MaintenanceAction::Notice(plan) => {
-                return client
-                    .set_notice(SetNoticeRequest { request_id, node, ..notice_request(plan) })
-                    .await;
+        let defaults = MaintenanceRequest::default();
+        let request = match action {
+            MaintenanceAction::Leave { for_ms: window_ms } => {
+                MaintenanceRequest { for_ms: window_ms, ..defaults }
+            }
+            MaintenanceAction::GoDown { for_ms: window_ms } => {
+                MaintenanceRequest { for_ms: window_ms, goes_down: true, ..defaults }
+            }
+            MaintenanceAction::Back => MaintenanceRequest { back: true, ..defaults },
+            // A window of length 0 cancels the current one.
+            MaintenanceAction::End => MaintenanceRequest { for_ms: 0, ..defaults },
+            MaintenanceAction::Notice(notice) => {
+                let request = SetNoticeRequest { request_id, node, ..notice_request(notice) };
+                return client.set_notice(request).await;
             }
         };
-        client.maintenance(MaintenanceRequest { request_id, node, for_ms, back, goes_down }).await
+        client.maintenance(MaintenanceRequest { request_id, node, ..request }).await
     };
     let response = timeout(RESPONSE_TIMEOUT, call).await.map_err(|_| MaintenanceError::TimedOut)?;
     response.map_err(|status| MaintenanceError::Status(Box::new(status)))?;
     tracing::info!(
         target: LOG_TARGET,
-        what = ?kind,
+        what = ?action,
         at_wall_ms = wall_ms(),
         "maintenance request committed"
     );
     Ok(())
 }
 
-fn notice_request(plan: Option<&NoticePlan>) -> SetNoticeRequest {
-    let Some(NoticePlan { kind, name, in_ms, lead_ms }) = plan.cloned() else {
+fn notice_request(notice: Option<&NoticePlan>) -> SetNoticeRequest {
+    let Some(NoticePlan { kind, name, in_ms, lead_ms }) = notice.cloned() else {
         return SetNoticeRequest::default();
     };
     let kind = kind.to_proto().into();

@@ -21,7 +21,7 @@ pub(crate) struct Cluster {
     pub(crate) tls: Arc<ClientTls>,
     pub(crate) rosters: Rosters,
     pub(crate) connections: Arc<Connections>,
-    /// The lease duration of the node's pool, according to the leader; 0: not known yet.
+    /// The lease duration of the node's pool, according to the leader; 0 until it is known.
     pub(crate) lease_ms: watch::Sender<u64>,
     /// The connection of the control stream, while that is open.
     pub(crate) control: watch::Sender<Option<link::Client>>,
@@ -29,14 +29,14 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(
-        node: String,
+        node_name: String,
         tls: Arc<ClientTls>,
         rosters: Rosters,
-        certificate: watch::Receiver<u64>,
+        certificate_generation: watch::Receiver<u64>,
     ) -> Arc<Cluster> {
-        let connections = Connections::new(tls.clone(), certificate, rosters.watch());
+        let connections = Connections::new(tls.clone(), certificate_generation, rosters.watch());
         Arc::new(Cluster {
-            node,
+            node: node_name,
             tls,
             rosters,
             connections,
@@ -45,23 +45,24 @@ impl Cluster {
         })
     }
 
-    /// Records the pool's lease duration. Ignores 0, which coordinators before 0.9.0 send in a
-    /// pong.
-    pub(crate) fn learn_lease(&self, lease_ms: u64) {
-        if lease_ms > 0 {
-            self.lease_ms.send_replace(lease_ms);
+    /// Records the pool's lease duration. Ignores 0, which coordinators before 0.9.0 send in reply
+    /// to a ping.
+    pub(crate) fn learn_lease(&self, lease_duration_ms: u64) {
+        if lease_duration_ms > 0 {
+            self.lease_ms.send_replace(lease_duration_ms);
         }
     }
 
     /// The address of a coordinator that can relay connections to `address`. Returns `None` if
     /// `address` is directly reachable, or if no other coordinator is.
     pub(crate) fn relay_for(&self, address: &str) -> Option<String> {
-        let unreached = self.connections.pacing.unreached.borrow();
-        let roster = self.rosters.watch();
+        let unreachable = self.connections.pacing.unreached.borrow();
+        let roster_rx = self.rosters.watch();
         // Seed addresses are not used: one may be another name for the same coordinator.
-        let roster = roster.borrow();
-        let mut others = roster.members.iter().map(|(_, other)| other);
-        let is_reached = |other: &&String| *other != address && !unreached.contains(*other);
-        unreached.contains(address).then(|| others.find(is_reached).cloned()).flatten()
+        let roster = roster_rx.borrow();
+        let mut candidates = roster.members.iter().map(|(_, candidate)| candidate);
+        let can_relay =
+            |candidate: &&String| *candidate != address && !unreachable.contains(*candidate);
+        unreachable.contains(address).then(|| candidates.find(can_relay).cloned()).flatten()
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Which coordinators a node reaches, by address.
+/// The addresses of the coordinators that are unreachable, or whose reconnection is paused.
 #[derive(Debug, Default)]
 pub(crate) struct Pacing {
     /// Coordinators that did not answer their last direct lease renewal.
@@ -16,38 +16,41 @@ pub(crate) struct Pacing {
 }
 
 impl Pacing {
-    /// Delays the next connection attempt, but only while a majority of `members` is reachable
-    /// without this coordinator.
+    /// Waits for `delay` before the next connection attempt to `address`. Returns early if the
+    /// pause is ended, or if no majority of `members` is reachable without this coordinator.
     pub(crate) async fn pause(&self, address: &str, members: &[String], delay: Duration) {
-        let is_needed = |unreached: &BTreeSet<String>| {
-            let others =
-                members.iter().filter(|other| *other != address && !unreached.contains(*other));
-            2 * others.count() <= members.len()
+        let is_needed_for_majority = |unreachable: &BTreeSet<String>| {
+            let reachable_others =
+                members.iter().filter(|other| *other != address && !unreachable.contains(*other));
+            2 * reachable_others.count() <= members.len()
         };
-        let mut unreached = self.unreached.subscribe();
+        let mut unreachable = self.unreached.subscribe();
         let mut paused = self.paused.subscribe();
-        self.paused.send_if_modified(|set| set.insert(address.into()));
+        self.paused.send_if_modified(|addresses| addresses.insert(address.into()));
         tokio::select! {
-            _ = timeout(delay, unreached.wait_for(is_needed)) => {}
-            _ = paused.wait_for(|set| !set.contains(address)) => {}
+            _ = timeout(delay, unreachable.wait_for(is_needed_for_majority)) => {}
+            _ = paused.wait_for(|addresses| !addresses.contains(address)) => {}
         }
         self.end_pause(address);
     }
 
-    /// Ends a pause, and waits for the outcome of the attempt that follows.
-    pub(crate) async fn resume(&self, address: &str, limit: Duration) {
-        let mut unreached = self.unreached.subscribe();
+    /// Ends a pause, and waits up to `wait_timeout` for the outcome of the connection attempt that
+    /// follows.
+    pub(crate) async fn resume(&self, address: &str, wait_timeout: Duration) {
+        let mut unreachable = self.unreached.subscribe();
         let mut paused = self.paused.subscribe();
         if self.end_pause(address) {
+            let is_reachable = |addresses: &BTreeSet<String>| !addresses.contains(address);
             tokio::select! {
-                _ = timeout(limit, unreached.wait_for(|set| !set.contains(address))) => {}
-                _ = paused.wait_for(|set| set.contains(address)) => {}
+                _ = timeout(wait_timeout, unreachable.wait_for(is_reachable)) => {}
+                _ = paused.wait_for(|addresses| addresses.contains(address)) => {}
             }
         }
     }
 
+    /// Ends the pause of `address`. Returns whether it was paused.
     pub(crate) fn end_pause(&self, address: &str) -> bool {
-        self.paused.send_if_modified(|set| set.remove(address))
+        self.paused.send_if_modified(|addresses| addresses.remove(address))
     }
 
     pub(crate) fn is_paused(&self, address: &str) -> bool {
@@ -60,10 +63,10 @@ mod tests {
     use super::*;
     use tokio::time::{Instant, sleep};
 
-    /// How many seconds a pause of 20 s lasts if `event` occurs after 3 s.
+    /// How many seconds a 20 s pause of coordinator `a` lasts if `event` occurs after 3 s.
     async fn pause_seconds(event: impl AsyncFnOnce(&Pacing)) -> u64 {
         let pacing = Pacing::default();
-        let start = Instant::now();
+        let started_at = Instant::now();
         pacing.unreached.send_replace(["a".into()].into());
         let pause = async {
             pacing.pause("a", &["a", "b", "c"].map(String::from), Duration::from_secs(20)).await;
@@ -75,19 +78,21 @@ mod tests {
             assert!(pacing.is_paused("a"));
             event(&pacing).await;
         });
-        start.elapsed().as_secs()
+        started_at.elapsed().as_secs()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_pause_ends_when_the_lease_or_the_control_stream_needs_the_coordinator() {
-        for (address, lost_s, resumed_s) in [("a", 20, 3), ("b", 3, 20), ("removed", 20, 20)] {
-            let lose = async |pacing: &Pacing| {
-                pacing.unreached.send_if_modified(|set| set.insert(address.into()));
+        for (address, pause_if_unreachable_s, pause_if_resumed_s) in
+            [("a", 20, 3), ("b", 3, 20), ("removed", 20, 20)]
+        {
+            let mark_unreachable = async |pacing: &Pacing| {
+                pacing.unreached.send_if_modified(|addresses| addresses.insert(address.into()));
             };
-            assert_eq!(pause_seconds(lose).await, lost_s, "{address}");
+            assert_eq!(pause_seconds(mark_unreachable).await, pause_if_unreachable_s, "{address}");
             let resume =
                 async |pacing: &Pacing| pacing.resume(address, Duration::from_secs(60)).await;
-            assert_eq!(pause_seconds(resume).await, resumed_s, "{address}");
+            assert_eq!(pause_seconds(resume).await, pause_if_resumed_s, "{address}");
         }
     }
 }

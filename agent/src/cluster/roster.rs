@@ -1,5 +1,5 @@
-//! The list of coordinator addresses. The agent receives it from any coordinator, stores it on
-//! disk, and never replaces it with an older list.
+//! The roster: the list of coordinators and their addresses. The agent receives it from any
+//! coordinator, stores it on disk, and never replaces it with an older one.
 
 use std::net::SocketAddr;
 use tokio::sync::watch;
@@ -10,6 +10,9 @@ use yard_proto::internal::Members;
 
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::session::roster";
+
+/// The longest address: a host name, a colon and a port of five digits.
+const ADDRESS_BYTES_MAX: usize = LABEL_BYTES_MAX + 6;
 
 /// A list of coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,7 +26,7 @@ pub(crate) struct Roster {
 impl Roster {
     /// Parses a list. Returns `None` if it is empty or too long, or has an invalid address.
     pub(crate) fn read(message: &Members) -> Option<Roster> {
-        let is_valid = |address: &str| !address.is_empty() && address.len() <= LABEL_BYTES_MAX + 6;
+        let is_valid = |address: &str| !address.is_empty() && address.len() <= ADDRESS_BYTES_MAX;
         let entries = &message.members;
         if entries.is_empty()
             || entries.len() > MEMBERS_MAX
@@ -57,22 +60,28 @@ impl Roster {
     }
 }
 
-/// Where this node reaches a coordinator with an advertised address.
+/// The address at which this node reaches a coordinator that advertises `advertised`. `seeds` are
+/// the coordinator addresses in the agent's configuration.
 ///
-/// A coordinator that advertises a loopback address may run on this VM's hypervisor. If the agent
-/// was configured with that port only at another host, such as `10.0.2.2`, it uses that host.
+/// A coordinator that advertises a loopback address may run on this VM's hypervisor. If only
+/// non-loopback seeds have that port, such as `10.0.2.2`, the first of them is used instead.
 fn reachable(advertised: &str, seeds: &[String]) -> String {
     let is_loopback = |address: &str| match address.parse::<SocketAddr>() {
         Ok(address) => address.ip().is_loopback(),
         Err(_) => address.starts_with("localhost:"),
     };
     let port = advertised.rsplit(':').next();
-    let mut same_port = seeds.iter().filter(|seed| seed.rsplit(':').next() == port);
-    let use_seed = is_loopback(advertised) && !same_port.clone().any(|seed| is_loopback(seed));
-    same_port.next().filter(|_| use_seed).map_or(advertised, String::as_str).to_string()
+    let mut same_port_seeds = seeds.iter().filter(|seed| seed.rsplit(':').next() == port);
+    let should_use_seed =
+        is_loopback(advertised) && !same_port_seeds.clone().any(|seed| is_loopback(seed));
+    same_port_seeds
+        .next()
+        .filter(|_| should_use_seed)
+        .map_or(advertised, String::as_str)
+        .to_string()
 }
 
-/// The newest coordinator list, shared by all tasks that call coordinators.
+/// Stores the newest roster, for all Tokio tasks that call coordinators.
 #[derive(Debug)]
 pub(crate) struct Rosters {
     newest: watch::Sender<Roster>,
@@ -101,14 +110,14 @@ impl Rosters {
         &self.seeds
     }
 
-    /// Where this node reaches a coordinator with an advertised address.
+    /// The address at which this node reaches a coordinator that advertises `advertised`.
     pub(crate) fn reachable(&self, advertised: &str) -> String {
         reachable(advertised, &self.seeds)
     }
 
     /// Adopts and saves a list from a coordinator, if it is valid and newer than the current one.
     pub(crate) async fn learn(&self, message: &Members) -> Result<(), NodeFilesError> {
-        let Some(new) = Roster::read(message) else {
+        let Some(received) = Roster::read(message) else {
             tracing::warn!(
                 target: LOG_TARGET,
                 count = message.members.len(),
@@ -116,21 +125,22 @@ impl Rosters {
             );
             return Ok(());
         };
-        let is_newer = |old: &Roster| new.index > old.index || old.members.is_empty();
+        let is_newer =
+            |current: &Roster| received.index > current.index || current.members.is_empty();
         if !is_newer(&self.newest.borrow()) {
             return Ok(());
         }
         tracing::info!(
             target: LOG_TARGET,
-            index = new.index,
-            members = new.members.len(),
+            index = received.index,
+            members = received.members.len(),
             "coordinator list updated"
         );
         let node_files = self.node_files.clone();
-        let file = new.to_file();
-        self.newest.send_replace(new.reachable(&self.seeds));
-        let saved = tokio::task::spawn_blocking(move || node_files.save_members(&file));
-        saved.await.expect("writing a file does not panic")
+        let file = received.to_file();
+        self.newest.send_replace(received.reachable(&self.seeds));
+        let save_task = tokio::task::spawn_blocking(move || node_files.save_members(&file));
+        save_task.await.expect("writing a file does not panic")
     }
 
     /// All known coordinator addresses: the listed ones, then the seeds.
@@ -187,11 +197,12 @@ mod tests {
 
     #[test]
     fn invalid_lists_are_rejected() {
-        let long = "x".repeat(LABEL_BYTES_MAX + 7);
-        let many: Vec<(u64, &str)> = (0..=MEMBERS_MAX as u64).map(|id| (id, "a:1")).collect();
-        for bad in [&[][..], &[(1, "")], &[(1, &long)], &many] {
-            assert_eq!(Roster::read(&message(9, bad)), None);
+        let too_long_address = "x".repeat(ADDRESS_BYTES_MAX + 1);
+        let too_many_members: Vec<(u64, &str)> =
+            (0..=MEMBERS_MAX as u64).map(|id| (id, "a:1")).collect();
+        for invalid_members in [&[][..], &[(1, "")], &[(1, &too_long_address)], &too_many_members] {
+            assert_eq!(Roster::read(&message(9, invalid_members)), None);
         }
-        assert!(Roster::read(&message(9, &many[1..])).is_some());
+        assert!(Roster::read(&message(9, &too_many_members[..MEMBERS_MAX])).is_some());
     }
 }

@@ -1,6 +1,6 @@
-//! The node's cache of code bundles (`tree` in names). Each is downloaded once, however many
-//! assignments wait for it, and kept for later jobs within a size limit. Other nodes can download
-//! from this cache.
+//! The node's cache of code bundles. Each is downloaded once, however many assignments wait for it,
+//! and kept for later jobs within a size limit. Other nodes can download from this cache, but only
+//! by a bundle's *secret name*: a random value that the coordinators pass on.
 //!
 //! Bundles are not flushed, so that no job waits for the disk. After a reboot they may therefore be
 //! damaged, and are removed.
@@ -50,7 +50,7 @@ pub(crate) struct CodeCache {
 enum SharedBundle {
     /// The download is in progress.
     Partial(SharedDownload),
-    /// The download of the bundle with this hash completed at this time.
+    /// The download has completed. Holds the bundle's hash and the time of completion.
     Complete(Hash, Instant),
 }
 
@@ -61,8 +61,9 @@ fn lock<T>(mutex: &std::sync::Mutex<T>) -> MutexGuard<'_, T> {
 impl CodeCache {
     pub(crate) fn new(paths: &Paths) -> CodeCache {
         // The fallback is never used: an agent that cannot read the boot id does not start.
-        let boot = process::boot_id().map_or_else(|_| "boot".into(), |boot| boot.to_string());
-        let directory = paths.code_bundles().join(boot);
+        let boot_id =
+            process::boot_id().map_or_else(|_| "boot".into(), |boot_id| boot_id.to_string());
+        let directory = paths.code_bundles().join(boot_id);
         CodeCache {
             directory,
             download_locks: Default::default(),
@@ -72,12 +73,13 @@ impl CodeCache {
         }
     }
 
-    /// Locks a bundle, so that one task downloads it while the others wait and then find it cached.
-    pub(crate) async fn lock_download(&self, tree: Hash) -> OwnedMutexGuard<()> {
+    /// Locks a bundle, so that one Tokio task downloads it while the others wait and then find it
+    /// cached.
+    pub(crate) async fn lock_download(&self, bundle_hash: Hash) -> OwnedMutexGuard<()> {
         let mutex = {
             let mut download_locks = lock(&self.download_locks);
             download_locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
-            Arc::clone(download_locks.entry(tree).or_default())
+            Arc::clone(download_locks.entry(bundle_hash).or_default())
         };
         mutex.lock_owned().await
     }
@@ -90,8 +92,9 @@ impl CodeCache {
 
     /// Removes the caches of earlier boots. Blocks.
     pub(crate) fn remove_earlier_boots(&self) {
-        let boots = self.directory.parent().and_then(|boots| std::fs::read_dir(boots).ok());
-        for entry in boots.into_iter().flatten().flatten() {
+        let boot_directories =
+            self.directory.parent().and_then(|parent| std::fs::read_dir(parent).ok());
+        for entry in boot_directories.into_iter().flatten().flatten() {
             let path = entry.path();
             if path != self.directory && std::fs::remove_dir_all(&path).is_err() {
                 // Older agents stored bundles directly in the parent directory.
@@ -101,46 +104,52 @@ impl CodeCache {
     }
 
     /// The path of a bundle during its download.
-    pub(crate) fn partial_path(&self, tree: Hash) -> PathBuf {
-        self.path(tree).with_extension(&self.partial_extension)
+    pub(crate) fn partial_path(&self, bundle_hash: Hash) -> PathBuf {
+        self.path(bundle_hash).with_extension(&self.partial_extension)
     }
 
     /// The path of a complete bundle.
-    pub(crate) fn path(&self, tree: Hash) -> PathBuf {
-        self.directory.join(hex(&tree))
+    pub(crate) fn path(&self, bundle_hash: Hash) -> PathBuf {
+        self.directory.join(hex(&bundle_hash))
     }
 
     /// Shares a download in progress with the nodes that know its secret name.
-    pub(crate) fn share_partial(&self, name: Hash, partial: SharedDownload) {
-        let mut shared = lock(&self.shared_bundles);
-        shared.retain(|_, entry| match entry {
+    pub(crate) fn share_partial(&self, secret_name: Hash, partial: SharedDownload) {
+        let mut shared_bundles = lock(&self.shared_bundles);
+        shared_bundles.retain(|_, entry| match entry {
             SharedBundle::Partial(_) => true,
-            SharedBundle::Complete(_, since) => since.elapsed() <= SHARE_AFTER_COMPLETE,
+            SharedBundle::Complete(_, completed_at) => {
+                completed_at.elapsed() <= SHARE_AFTER_COMPLETE
+            }
         });
-        shared.insert(name, SharedBundle::Partial(partial));
+        shared_bundles.insert(secret_name, SharedBundle::Partial(partial));
     }
 
-    /// Keeps sharing a completed download for `SHARE_AFTER_COMPLETE`.
-    pub(crate) fn share_complete(&self, name: Hash, tree: Hash) {
-        lock(&self.shared_bundles).insert(name, SharedBundle::Complete(tree, Instant::now()));
+    /// Keeps sharing a completed download for `SHARING_GRACE_PERIOD`.
+    pub(crate) fn share_complete(&self, secret_name: Hash, bundle_hash: Hash) {
+        lock(&self.shared_bundles)
+            .insert(secret_name, SharedBundle::Complete(bundle_hash, Instant::now()));
     }
 
     /// Stops sharing a download, unless it has completed.
-    pub(crate) fn unshare_partial(&self, name: Hash) {
-        lock(&self.shared_bundles)
-            .retain(|key, entry| *key != name || matches!(entry, SharedBundle::Complete(..)));
+    pub(crate) fn unshare_partial(&self, secret_name: Hash) {
+        lock(&self.shared_bundles).retain(|key, entry| {
+            *key != secret_name || matches!(entry, SharedBundle::Complete(..))
+        });
     }
 
     /// Opens a bundle for another node; `None` if nothing is shared under this name.
-    pub(crate) fn open(&self, name: Hash) -> Option<SharedDownload> {
-        let tree = match lock(&self.shared_bundles).get(&name)? {
+    pub(crate) fn open(&self, secret_name: Hash) -> Option<SharedDownload> {
+        let bundle_hash = match lock(&self.shared_bundles).get(&secret_name)? {
             SharedBundle::Partial(partial) => return Some(partial.clone()),
-            SharedBundle::Complete(_, since) if since.elapsed() > SHARE_AFTER_COMPLETE => {
+            SharedBundle::Complete(_, completed_at)
+                if completed_at.elapsed() > SHARE_AFTER_COMPLETE =>
+            {
                 return None;
             }
-            SharedBundle::Complete(tree, _) => *tree,
+            SharedBundle::Complete(bundle_hash, _) => *bundle_hash,
         };
-        let file = File::open(self.path(tree)).ok()?;
+        let file = File::open(self.path(bundle_hash)).ok()?;
         let size = file.metadata().ok()?.len();
         let (_, progress) = watch::channel(Progress { downloaded: size, size });
         Some(SharedDownload { file: Arc::new(file), progress })
@@ -158,8 +167,8 @@ impl CodeCache {
 
     /// Hard-links a bundle to `destination`, so that eviction does not affect the assignment. Then
     /// evicts bundles over the size limit. Blocks.
-    pub(crate) fn link_to(&self, tree: Hash, destination: &Path) -> io::Result<()> {
-        let path = self.path(tree);
+    pub(crate) fn link_to(&self, bundle_hash: Hash, destination: &Path) -> io::Result<()> {
+        let path = self.path(bundle_hash);
         // An earlier agent may have created the link already.
         let _ = std::fs::remove_file(destination);
         std::fs::hard_link(&path, destination)?;
@@ -169,33 +178,35 @@ impl CodeCache {
         Ok(())
     }
 
-    /// Evicts the least recently used bundles until the rest fit into `bytes_max`.
+    /// Evicts the least recently used bundles until the rest fit into `bytes_max`, or all but the
+    /// newest if the disk is short of space. Also removes stale partial downloads.
     fn evict(&self, bytes_max: u64) {
         let bytes_max = if disk::shortage(&self.directory).is_some() { 0 } else { bytes_max };
         let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        let (complete, parts): (Vec<_>, Vec<_>) =
+        let (complete_paths, partial_paths): (Vec<_>, Vec<_>) =
             entries.map(|entry| entry.path()).partition(|path| path.extension().is_none());
-        let is_own = |path: &&PathBuf| {
+        let is_from_this_process = |path: &&PathBuf| {
             path.as_os_str().as_bytes().ends_with(self.partial_extension.as_bytes())
         };
-        for stale in parts.iter().filter(|path| !is_own(path)) {
+        for stale_path in partial_paths.iter().filter(|path| !is_from_this_process(path)) {
             // Left by an agent that was killed during the download.
-            let _ = std::fs::remove_file(stale);
+            let _ = std::fs::remove_file(stale_path);
         }
-        let with_age = |path: PathBuf| {
+        let with_last_use = |path: PathBuf| {
             let metadata = path.metadata().ok()?;
             Some((metadata.modified().ok()?, metadata.len(), path))
         };
-        let mut entries: Vec<_> = complete.into_iter().filter_map(with_age).collect();
-        entries.sort();
-        let mut bytes = entries.iter().fold(0, |sum: u64, (_, len, _)| sum.saturating_add(*len));
+        let mut bundles: Vec<_> = complete_paths.into_iter().filter_map(with_last_use).collect();
+        bundles.sort();
+        let mut total_bytes =
+            bundles.iter().fold(0, |sum: u64, (_, len, _)| sum.saturating_add(*len));
         // Keep the most recently used bundle, which was just linked.
-        entries.pop();
-        for (_, len, path) in entries {
-            if bytes <= bytes_max {
+        bundles.pop();
+        for (_, len, path) in bundles {
+            if total_bytes <= bytes_max {
                 break;
             }
-            bytes -= len;
+            total_bytes -= len;
             let _ = std::fs::remove_file(path);
         }
     }
@@ -215,23 +226,26 @@ mod tests {
         code_cache.create_directory().unwrap();
         code_cache.remove_earlier_boots();
         assert!(!earlier_boot.exists(), "the cache of an earlier boot is removed");
-        let stale = code_cache.path([4; 32]).with_extension("1.part");
-        let partial = code_cache.partial_path([5; 32]);
-        std::fs::write(&stale, [0; 100]).unwrap();
-        std::fs::write(&partial, [0; 100]).unwrap();
-        for tree in [1, 2, 3] {
-            let path = code_cache.path([tree; 32]);
+        let stale_partial = code_cache.path([4; 32]).with_extension("1.part");
+        let own_partial = code_cache.partial_path([5; 32]);
+        std::fs::write(&stale_partial, [0; 100]).unwrap();
+        std::fs::write(&own_partial, [0; 100]).unwrap();
+        for hash_byte in [1, 2, 3] {
+            let path = code_cache.path([hash_byte; 32]);
             std::fs::write(&path, [0; 100]).unwrap();
-            let age = Duration::from_secs(100 - u64::from(tree));
+            let age = Duration::from_secs(100 - u64::from(hash_byte));
             let file = File::open(&path).unwrap();
             file.set_modified(SystemTime::now() - age).unwrap();
         }
         let link = temp_dir.path().join("code");
         code_cache.link_to([1; 32], &link).unwrap();
         code_cache.evict(200);
-        let is_cached = |tree| code_cache.path([tree; 32]).exists();
+        let is_cached = |hash_byte| code_cache.path([hash_byte; 32]).exists();
         assert!(is_cached(1) && !is_cached(2) && is_cached(3));
-        assert!(!stale.exists() && partial.exists(), "only the stale partial download is removed");
+        assert!(
+            !stale_partial.exists() && own_partial.exists(),
+            "only the stale partial download is removed"
+        );
         code_cache.evict(0);
         assert!(is_cached(1) && !is_cached(3), "the most recently used bundle stays");
         std::fs::remove_file(code_cache.path([1; 32])).unwrap();

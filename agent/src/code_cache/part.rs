@@ -27,8 +27,8 @@ pub(crate) struct Part<'a> {
     checker: StreamChecker,
 }
 
-fn checker(tree: Hash) -> StreamChecker {
-    StreamChecker::new(tree, CODE_LIST_BYTES_MAX)
+fn checker(bundle_hash: Hash) -> StreamChecker {
+    StreamChecker::new(bundle_hash, CODE_LIST_BYTES_MAX)
 }
 
 /// Creates an empty file that only its owner can access.
@@ -41,14 +41,22 @@ fn create(path: &PathBuf) -> io::Result<Arc<File>> {
 
 impl<'a> Part<'a> {
     /// Starts a download, and shares it with other nodes.
-    pub(crate) fn begin(code_cache: &'a CodeCache, tree: Hash) -> io::Result<Part<'a>> {
-        let path = code_cache.partial_path(tree);
-        let name = rand::random();
+    pub(crate) fn begin(code_cache: &'a CodeCache, bundle_hash: Hash) -> io::Result<Part<'a>> {
+        let path = code_cache.partial_path(bundle_hash);
+        let secret_name = rand::random();
         let file = create(&path)?;
         let progress = watch::Sender::default();
-        let part = Part { code_cache, tree, name, path, file, progress, checker: checker(tree) };
-        part.share();
-        Ok(part)
+        let partial = Part {
+            code_cache,
+            tree: bundle_hash,
+            name: secret_name,
+            path,
+            file,
+            progress,
+            checker: checker(bundle_hash),
+        };
+        partial.share();
+        Ok(partial)
     }
 
     /// Shares the current file with other nodes.
@@ -81,14 +89,14 @@ impl<'a> Part<'a> {
         let progress =
             Progress { downloaded: offset + piece.data.len() as u64, size: piece.size_bytes };
         let mut checker = std::mem::replace(&mut self.checker, checker(self.tree));
-        let work = move || {
-            let written = file.write_all_at(&piece.data, offset);
-            let checked = written.map(|()| checker.take(&piece.data));
-            (checker, checked)
+        let write_and_check = move || {
+            let write_result = file.write_all_at(&piece.data, offset);
+            let check_result = write_result.map(|()| checker.take(&piece.data));
+            (checker, check_result)
         };
-        let result = tokio::task::spawn_blocking(work).await;
-        let (checker, checked) = result.map_err(|error| error.to_string())?;
-        match checked {
+        let task_result = tokio::task::spawn_blocking(write_and_check).await;
+        let (checker, check_result) = task_result.map_err(|error| error.to_string())?;
+        match check_result {
             Ok(Ok(())) => {
                 self.checker = checker;
                 self.progress.send_replace(progress);
@@ -142,33 +150,38 @@ mod tests {
         code_cache.create_directory().unwrap();
         let content = Content { sha256: Manifest::hash_of(b"data"), len: 4 };
         let kind = Kind::File { content, executable: false };
-        let list = Manifest::new(vec![Entry { path: b"a".to_vec(), kind }]).unwrap().to_bytes();
-        let tree = Manifest::hash_of(&list);
-        let head = Manifest::head_of(&list);
+        let manifest_bytes =
+            Manifest::new(vec![Entry { path: b"a".to_vec(), kind }]).unwrap().to_bytes();
+        let bundle_hash = Manifest::hash_of(&manifest_bytes);
+        let bundle_header = Manifest::head_of(&manifest_bytes);
 
-        let mut part = Part::begin(&code_cache, tree).unwrap();
-        let name = part.name();
-        part.append(piece(&head)).await.unwrap();
-        let mut reader = code_cache.open(name).unwrap();
-        assert_eq!(reader.progress.borrow_and_update().downloaded, head.len() as u64);
-        part.append(piece(b"date")).await.unwrap_err();
+        let mut partial = Part::begin(&code_cache, bundle_hash).unwrap();
+        let secret_name = partial.name();
+        partial.append(piece(&bundle_header)).await.unwrap();
+        let mut reader = code_cache.open(secret_name).unwrap();
+        assert_eq!(reader.progress.borrow_and_update().downloaded, bundle_header.len() as u64);
+        let corrupt_content = b"date";
+        partial.append(piece(corrupt_content)).await.unwrap_err();
         assert!(reader.progress.changed().await.is_err(), "the reader is notified");
-        assert_eq!((part.held(), part.is_whole()), (0, false));
+        assert_eq!((partial.held(), partial.is_whole()), (0, false));
 
-        let stream = [&head[..], b"data"].concat();
-        part.append(piece(&stream)).await.unwrap();
-        assert!(part.is_whole() && code_cache.open(name).is_some());
-        part.finish().unwrap();
-        assert_eq!(std::fs::read(code_cache.path(tree)).unwrap(), stream);
+        let bundle_bytes = [&bundle_header[..], b"data"].concat();
+        partial.append(piece(&bundle_bytes)).await.unwrap();
+        assert!(partial.is_whole() && code_cache.open(secret_name).is_some());
+        partial.finish().unwrap();
+        assert_eq!(std::fs::read(code_cache.path(bundle_hash)).unwrap(), bundle_bytes);
         assert_eq!(
-            code_cache.open(name).unwrap().progress.borrow().downloaded,
-            stream.len() as u64
+            code_cache.open(secret_name).unwrap().progress.borrow().downloaded,
+            bundle_bytes.len() as u64
         );
-        assert!(code_cache.open(tree).is_none(), "the hash is not secret");
+        assert!(code_cache.open(bundle_hash).is_none(), "the hash is not secret");
 
-        let abandoned = Part::begin(&code_cache, tree).unwrap();
-        let name = abandoned.name();
+        let abandoned = Part::begin(&code_cache, bundle_hash).unwrap();
+        let secret_name = abandoned.name();
         drop(abandoned);
-        assert!(code_cache.open(name).is_none() && !code_cache.partial_path(tree).exists());
+        assert!(
+            code_cache.open(secret_name).is_none()
+                && !code_cache.partial_path(bundle_hash).exists()
+        );
     }
 }
