@@ -31,7 +31,7 @@ impl EventLoop {
     /// a failure of the agent's own storage stops the driver.
     pub(super) fn act(&mut self, action: Action) {
         match action {
-            // Already handled by `perform`.
+            // Already handled by `persist_and_execute`.
             Action::Persist(_) | Action::Note(_) | Action::BeginAnew(_) => {}
             Action::Prepare(id) => self.prepare(id),
             Action::Start { id, len } => self.with_live_shim(id, |shim| shim.start(len)),
@@ -40,8 +40,8 @@ impl EventLoop {
             Action::Kill(id) => self.kill(id),
             Action::Release(id) => self.release(id),
             Action::Send(report) => {
-                let sent = self.reports.as_ref().map(|reports| reports.try_send(report));
-                if matches!(sent, Some(Err(_))) {
+                let send_result = self.reports.as_ref().map(|report_tx| report_tx.try_send(report));
+                if matches!(send_result, Some(Err(_))) {
                     // The control stream has closed, or its queue is full.
                     self.reports = None;
                 }
@@ -52,14 +52,14 @@ impl EventLoop {
         }
     }
 
-    fn with_live_shim(&mut self, id: AssignmentId, order: impl FnOnce(&mut Shim)) {
+    fn with_live_shim(&mut self, id: AssignmentId, send_command: impl FnOnce(&mut Shim)) {
         if let Some(shim) = self.shims.get_mut(&id).filter(|shim| !shim.is_dead) {
-            order(shim);
+            send_command(shim);
         }
     }
 
-    /// Shortens the assignment's chain to `len` tasks. If there is no shim process yet, the cut is
-    /// confirmed here, since none of the revoked tasks will start.
+    /// Shortens the assignment's chain to `len` tasks. If there is no shim process yet, the
+    /// truncation is confirmed here, since none of the revoked tasks will start.
     fn cut(&mut self, id: AssignmentId, len: u32) {
         self.with_live_shim(id, |shim| shim.cut(len));
         if self.is_waiting(id) {
@@ -67,25 +67,28 @@ impl EventLoop {
         }
     }
 
+    /// Starts the assignment's shim, unless its stages or its preflight check must run first.
     fn prepare(&mut self, id: AssignmentId) {
         if self.shims.contains_key(&id) {
             return;
         }
-        // Unreadable orders are reported later, when the shim is started.
-        let orders = self.orders(id);
-        let is_staging = orders.as_ref().is_some_and(|orders| self.request_staging(id, orders));
-        if !is_staging && !self.request_preflight(id, orders.as_ref()) {
+        // An unreadable shim input is reported later, when the shim is started.
+        let shim_input = self.orders(id);
+        let is_staging =
+            shim_input.as_ref().is_some_and(|shim_input| self.request_staging(id, shim_input));
+        if !is_staging && !self.request_preflight(id, shim_input.as_ref()) {
             self.start_shim(id);
         }
     }
 
-    /// Starts the shim of an assignment, and sends it the orders that arrived while it waited.
+    /// Starts the shim of an assignment, and sends it the commands that its placeholder has
+    /// buffered.
     pub(super) fn start_shim(&mut self, id: AssignmentId) {
-        let waiting = self.shims.remove(&id);
+        let placeholder = self.shims.remove(&id);
         let directory = self.paths.shim(id);
         match self.admit(id, &directory) {
             Ok(mut shim) => {
-                shim.inherit_orders(waiting);
+                shim.inherit_orders(placeholder);
                 self.shims.insert(id, shim);
             }
             Err(refusal) => {
@@ -113,8 +116,9 @@ impl EventLoop {
         match self.shims.get_mut(&id) {
             Some(shim) if !shim.is_dead => shim.kill(),
             Some(shim) => {
-                let history = History::read(&shim.directory().join(RECORD)).unwrap_or_default();
-                self.watch_orphans(id, history);
+                let recorded_state =
+                    History::read(&shim.directory().join(RECORD)).unwrap_or_default();
+                self.watch_orphans(id, recorded_state);
             }
             None => self.watch_orphans(id, History::default()),
         }
@@ -126,32 +130,33 @@ impl EventLoop {
         reported_by_shim.or_else(|| self.orphans.get(&id).and_then(Orphans::stuck))
     }
 
-    /// The assignment's cgroup, as recorded in its orders. The agent may since have been
+    /// The assignment's cgroup, as recorded in its shim input. The agent may since have been
     /// reconfigured with other cgroups, or with none.
-    pub(super) fn group(&self, id: AssignmentId, orders: Option<&Orders>) -> Cgroup {
-        let recorded = orders.map(|orders| orders.settings.cgroups());
-        recorded.as_ref().unwrap_or(&self.options.cgroups).find(&tag(id))
+    pub(super) fn group(&self, id: AssignmentId, shim_input: Option<&Orders>) -> Cgroup {
+        let recorded_cgroups = shim_input.map(|shim_input| shim_input.settings.cgroups());
+        recorded_cgroups.as_ref().unwrap_or(&self.options.cgroups).find(&tag(id))
     }
 
     /// Kills the processes of an assignment that has no shim, and polls until all have exited.
-    fn watch_orphans(&mut self, id: AssignmentId, history: History) {
-        let orders = self.orders(id);
-        let group = self.group(id, orders.as_ref());
-        let mark = yard_agent_shim::launch::assignment_marker(&self.settings, &tag(id));
-        let is_same_boot = history.boot == Some(self.settings.boot);
-        let main_processes = if is_same_boot { history.processes } else { Vec::new() };
-        let mut orphans = Orphans::new(group, mark, main_processes);
-        if let Some(orders) = orders {
-            orphans = orphans.with_scratch(&self.paths.scratch(orders.assignment.job, id));
+    fn watch_orphans(&mut self, id: AssignmentId, recorded_state: History) {
+        let shim_input = self.orders(id);
+        let cgroup = self.group(id, shim_input.as_ref());
+        let marker = yard_agent_shim::launch::assignment_marker(&self.settings, &tag(id));
+        let is_same_boot = recorded_state.boot == Some(self.settings.boot);
+        let main_processes = if is_same_boot { recorded_state.processes } else { Vec::new() };
+        let mut orphans = Orphans::new(cgroup, marker, main_processes);
+        if let Some(shim_input) = shim_input {
+            orphans = orphans.with_scratch(&self.paths.scratch(shim_input.assignment.job, id));
         }
-        if orphans.kill() {
+        let have_all_exited = orphans.kill();
+        if have_all_exited {
             self.on_shim_event(id, ShimEvent::Reaped);
         } else {
             self.orphans.insert(id, orphans);
         }
     }
 
-    /// Removes everything of an assignment from the node, except its logs and outputs.
+    /// Removes an assignment's files and cgroup from the node, except its logs and outputs.
     pub(super) fn release(&mut self, id: AssignmentId) {
         self.cancel_wait(id);
         self.refused.remove(&id);
@@ -159,28 +164,28 @@ impl EventLoop {
         self.cpus.forget(id);
         self.staged.forget(id);
         self.quota_monitor.forget(id);
-        let orders = self.orders(id);
-        self.exiting_shims.push((child, self.group(id, orders.as_ref())));
-        if let Some(orders) = &orders {
+        let shim_input = self.orders(id);
+        self.exiting_shims.push((child, self.group(id, shim_input.as_ref())));
+        if let Some(shim_input) = &shim_input {
             let remove = |path: &Path| self.cleaner.remove(path);
-            undo(&Finished { orders, paths: &self.paths, remove: &remove });
-            self.record_released(orders);
+            undo(&Finished { orders: shim_input, paths: &self.paths, remove: &remove });
+            self.record_released(shim_input);
         }
         // The shim directory is removed last: while it exists, the next agent repeats this cleanup.
-        if !self.request_stage_release(id, orders.as_ref()) {
+        if !self.request_stage_release(id, shim_input.as_ref()) {
             self.cleaner.remove(&self.paths.shim(id));
         }
     }
 
     /// Records a released assignment, whose final logs may not have been processed yet.
-    fn record_released(&mut self, orders: &Orders) {
+    fn record_released(&mut self, shim_input: &Orders) {
         if self.released.len() >= RELEASED_MAX {
             self.released.pop_front();
         }
         self.released.push_back(Released {
-            id: orders.id,
-            job: orders.assignment.job,
-            chain: orders.chain.clone(),
+            id: shim_input.id,
+            job: shim_input.assignment.job,
+            chain: shim_input.chain.clone(),
         });
     }
 
@@ -206,22 +211,28 @@ impl EventLoop {
                 self.set_preparing_step(id, None);
                 self.on_shim_event(id, ShimEvent::Failed(cause));
             }
-            FromShim::Preparing(step, since) => self.set_preparing_step(id, Some((step, since))),
+            FromShim::Preparing(step, started_wall_ms) => {
+                self.set_preparing_step(id, Some((step, started_wall_ms)));
+            }
             FromShim::Started(count) => self.on_shim_event(id, ShimEvent::Started(count)),
-            FromShim::Ended(first, ends) => {
-                let endings: Vec<Ending> = ends.into_iter().map(Ending::from).collect();
-                self.request_check_after_failure(id, &endings);
-                self.on_shim_event(id, ShimEvent::Ended { first, endings });
+            FromShim::Ended(first_position, task_exits) => {
+                let exits: Vec<Ending> = task_exits.into_iter().map(Ending::from).collect();
+                self.request_check_after_failure(id, &exits);
+                self.on_shim_event(id, ShimEvent::Ended { first: first_position, endings: exits });
             }
             FromShim::Checkpoint(report) => self.inputs.push_back(Input::Checkpoint(id, report)),
             FromShim::CheckpointProgress => self.inputs.push_back(Input::CheckpointProgress(id)),
             FromShim::Progress(progress) => self.inputs.push_back(Input::Progress(id, progress)),
             FromShim::ChainTruncated(len) => self.on_shim_event(id, ShimEvent::Cut(len)),
             FromShim::Reaped => self.on_shim_event(id, ShimEvent::Reaped),
-            FromShim::Stuck(text) => {
-                tracing::warn!(assignment = %id, text, "killed processes have not exited");
+            FromShim::Stuck(description) => {
+                tracing::warn!(
+                    assignment = %id,
+                    text = description,
+                    "killed processes have not exited"
+                );
                 if let Some(shim) = self.shims.get_mut(&id) {
-                    shim.stuck = Some(text);
+                    shim.stuck = Some(description);
                 }
             }
             // The shim has already been given its assignment.
@@ -251,9 +262,9 @@ impl EventLoop {
         }
         self.inputs.extend(state.checkpoint.map(|report| Input::Checkpoint(id, report)));
         self.inputs.extend(state.progress.map(|progress| Input::Progress(id, progress)));
-        let endings: Vec<Ending> = state.endings.into_iter().map(Ending::from).collect();
-        if !endings.is_empty() {
-            self.on_shim_event(id, ShimEvent::Ended { first: 0, endings });
+        let exits: Vec<Ending> = state.endings.into_iter().map(Ending::from).collect();
+        if !exits.is_empty() {
+            self.on_shim_event(id, ShimEvent::Ended { first: 0, endings: exits });
         }
         if state.start_given {
             self.on_shim_event(id, ShimEvent::Cut(state.len));
@@ -263,8 +274,8 @@ impl EventLoop {
         }
     }
 
-    /// Handles timers, and checks the things that have no file descriptor to wait on: standby and
-    /// exiting shims, orphans, and disconnected shims.
+    /// Handles timers, and polls for changes that have no file descriptor to wait on: in standby
+    /// and exiting shims, orphans, and disconnected shims.
     pub(super) fn poll_background_work(&mut self) -> Result<(), DriverError> {
         let now_ms = sys::boot_ms();
         if self.timers.first().is_some_and(|at_ms| *at_ms <= now_ms) {
@@ -273,11 +284,11 @@ impl EventLoop {
         }
         self.standby.refill();
         let is_running = |child: &mut Child| matches!(child.try_wait(), Ok(None));
-        let exited =
+        let exited_shims =
             self.exiting_shims.extract_if(.., |(child, _)| !child.as_mut().is_some_and(is_running));
-        exited.for_each(|(_, group)| self.cleaner.remove_group(group));
-        let reaped = self.orphans.extract_if(.., |_, orphans| orphans.kill());
-        for (id, _) in reaped.collect::<Vec<_>>() {
+        exited_shims.for_each(|(_, cgroup)| self.cleaner.remove_group(cgroup));
+        let reaped_assignments = self.orphans.extract_if(.., |_, orphans| orphans.kill());
+        for (id, _) in reaped_assignments.collect::<Vec<_>>() {
             self.on_shim_event(id, ShimEvent::Reaped);
         }
         let disconnected: Vec<AssignmentId> =
@@ -304,37 +315,41 @@ impl EventLoop {
         shim.stuck = None;
         tracing::warn!(assignment = %id, "the shim died");
         let directory = shim.directory().to_path_buf();
-        let record = directory.join(RECORD);
+        let record_path = directory.join(RECORD);
         let chain_len = self.chain_len(id);
-        let history = match History::read(&record) {
-            Ok(history) => history,
+        let recorded_state = match History::read(&record_path) {
+            Ok(recorded_state) => recorded_state,
             // The shim died before it wrote its record, so it has started nothing.
-            Err(_) if !record.exists() && directory.exists() => History::default(),
+            Err(_) if !record_path.exists() && directory.exists() => History::default(),
             Err(_) => {
                 History { damaged: true, boot: Some(self.settings.boot), ..History::default() }
             }
         };
         let state = State {
-            prepared: history.prepared,
-            failed: history.failed,
-            start_given: history.start_given,
-            started: history.started,
-            len: history.len,
-            endings: history.endings.iter().map(|ending| (*ending).into()).collect(),
-            reaped: history.reaped,
+            prepared: recorded_state.prepared,
+            failed: recorded_state.failed,
+            start_given: recorded_state.start_given,
+            started: recorded_state.started,
+            len: recorded_state.len,
+            endings: recorded_state.endings.iter().map(|ending| (*ending).into()).collect(),
+            reaped: recorded_state.reaped,
             checkpoint: read_checkpoint(&directory),
             progress: read_progress(&directory),
             ..State::default()
         };
         self.on_shim_state(id, state);
-        if !history.reaped {
-            let started =
-                if history.damaged { chain_len } else { history.starting.max(history.started) };
-            self.on_shim_event(id, ShimEvent::Died { started });
-            let is_killed = self.kept().records.get(&id).is_some_and(|record| record.killed);
-            if is_killed {
+        if !recorded_state.reaped {
+            let started_count = if recorded_state.damaged {
+                chain_len
+            } else {
+                recorded_state.starting.max(recorded_state.started)
+            };
+            self.on_shim_event(id, ShimEvent::Died { started: started_count });
+            let is_kill_requested =
+                self.kept().records.get(&id).is_some_and(|record| record.killed);
+            if is_kill_requested {
                 // The shim died before it could complete the kill.
-                self.watch_orphans(id, history);
+                self.watch_orphans(id, recorded_state);
             }
         }
     }
@@ -343,8 +358,9 @@ impl EventLoop {
         self.kept().records.get(&id).map_or(0, |record| record.assignment.chain.len())
     }
 
-    /// Writes the details of new assignments into their shim directories, and returns their ids. A
-    /// write error fails only the affected assignment, when it is prepared.
+    /// Writes the shim input of each new assignment, made from its `details`, into its shim
+    /// directory. Returns the ids of those assignments. A write error fails only the affected
+    /// assignment, when it is prepared.
     pub(super) fn write_details(
         &mut self,
         desired: &Desired,
@@ -352,34 +368,36 @@ impl EventLoop {
     ) -> Vec<AssignmentId> {
         let mut written_ids = Vec::new();
         let mut details: BTreeMap<AssignmentId, Assignment> = details.into_iter().collect();
-        let known = &self.kept().records;
-        let is_new = |wanted: &&DesiredAssignment| !known.contains_key(&wanted.id);
-        let mut refused = Vec::new();
-        for wanted in desired.assignments.iter().filter(is_new) {
-            let Some(assignment) = details.remove(&wanted.id) else { continue };
-            let orders = Orders {
-                id: wanted.id,
-                chain: wanted.chain.clone(),
-                isolation: wanted.isolation,
-                lease_extra_ms: wanted.lease_extra_ms.unwrap_or(0),
+        let known_records = &self.kept().records;
+        let is_new = |desired_assignment: &&DesiredAssignment| {
+            !known_records.contains_key(&desired_assignment.id)
+        };
+        let mut refusals = Vec::new();
+        for desired_assignment in desired.assignments.iter().filter(is_new) {
+            let Some(assignment) = details.remove(&desired_assignment.id) else { continue };
+            let shim_input = Orders {
+                id: desired_assignment.id,
+                chain: desired_assignment.chain.clone(),
+                isolation: desired_assignment.isolation,
+                lease_extra_ms: desired_assignment.lease_extra_ms.unwrap_or(0),
                 assignment,
                 settings: self.settings.clone(),
             };
-            let directory = self.paths.shim(wanted.id);
-            if let Err(error) = write_orders(&directory, &orders) {
-                // A partial file must not be mistaken for complete orders.
+            let directory = self.paths.shim(desired_assignment.id);
+            if let Err(error) = write_orders(&directory, &shim_input) {
+                // A partial file must not be mistaken for a complete shim input.
                 let _ = std::fs::remove_dir_all(&directory);
-                refused.push((wanted.id, Refusal::from(error)));
+                refusals.push((desired_assignment.id, Refusal::from(error)));
             }
-            written_ids.push(wanted.id);
+            written_ids.push(desired_assignment.id);
         }
-        self.refused.extend(refused);
+        self.refused.extend(refusals);
         written_ids
     }
 
-    /// Removes the details of assignments that the automaton did not accept.
-    pub(super) fn drop_unused_details(&mut self, written: &[AssignmentId]) {
-        for id in written {
+    /// Removes the shim inputs of assignments that the automaton did not accept.
+    pub(super) fn drop_unused_details(&mut self, written_ids: &[AssignmentId]) {
+        for id in written_ids {
             if !self.kept().records.contains_key(id) && !self.shims.contains_key(id) {
                 let _ = std::fs::remove_dir_all(self.paths.shim(*id));
                 self.refused.remove(id);
@@ -388,14 +406,14 @@ impl EventLoop {
     }
 }
 
-fn write_orders(directory: &Path, orders: &Orders) -> std::io::Result<()> {
-    let bytes = orders.to_bytes();
+fn write_orders(directory: &Path, shim_input: &Orders) -> std::io::Result<()> {
+    let bytes = shim_input.to_bytes();
     if bytes.len() > DETAIL_BYTES_MAX {
-        let text = format!(
+        let message = format!(
             "the assignment details take {} bytes; the limit is {DETAIL_BYTES_MAX}",
             bytes.len()
         );
-        return Err(std::io::Error::other(text));
+        return Err(std::io::Error::other(message));
     }
     make_directory(directory)?;
     write_private(&directory.join(DETAIL), &bytes)

@@ -1,4 +1,5 @@
-//! Admission of an assignment to the node: disk space and CPUs, before it has a shim.
+//! Admits an assignment to the node: checks the free disk space, allocates CPUs, and starts its
+//! shim and the monitoring of its disk quota.
 
 use super::disk_quota::DiskQuota;
 use super::event_loop::EventLoop;
@@ -34,42 +35,43 @@ impl EventLoop {
         if let Some(refusal) = self.refused.remove(&id) {
             return Err(refusal);
         }
-        let orders = match read_orders(directory) {
+        let shim_input = match read_orders(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // The agent drops details that are too new for it, which is not the node's fault.
-                let text = "this agent cannot read the assignment details from the coordinator: \
+                // The agent drops assignment details in a format that is too new for it. That is
+                // not the node's fault.
+                let reason = "this agent cannot read the assignment details from the coordinator: \
                      upgrade the agent";
-                return Err(Refusal { step: PrepareStep::Code, text: text.into() });
+                return Err(Refusal { step: PrepareStep::Code, text: reason.into() });
             }
-            // The shim reports orders that cannot be decoded.
-            orders => orders.ok(),
+            // The shim itself reports an input that cannot be decoded.
+            result => result.ok(),
         };
-        if let Some(orders) = &orders {
-            self.check_free_space(orders)?;
-            let cpu_milli = orders.assignment.amounts.cpu_milli;
+        if let Some(shim_input) = &shim_input {
+            self.check_free_space(shim_input)?;
+            let cpu_milli = shim_input.assignment.amounts.cpu_milli;
             if self.settings.cpus_bound && cpu_milli > 0 && self.options.cgroups.has_cpusets() {
                 self.cpus.choose(id, cpu_milli, directory)?;
             }
         }
         let shim = Shim::make(directory.to_path_buf(), id, &mut self.standby)?;
-        if let Some(orders) = &orders {
-            self.watch_disk_quota(id, orders);
+        if let Some(shim_input) = &shim_input {
+            self.watch_disk_quota(id, shim_input);
         }
         Ok(shim)
     }
 
     /// Refuses the assignment if the disk is low on free space.
-    fn check_free_space(&self, orders: &Orders) -> Result<(), Refusal> {
-        let path = self.paths.root();
-        let Some(shortage) = disk::shortage(path) else { return Ok(()) };
-        let text = format!(
+    fn check_free_space(&self, shim_input: &Orders) -> Result<(), Refusal> {
+        let data_directory = self.paths.root();
+        let Some(shortage) = disk::shortage(data_directory) else { return Ok(()) };
+        let reason = format!(
             "less than {DISK_RESERVE_PERCENT} % of the {shortage} of the disk of node {} are free; \
              no new jobs start there until you free space in {}",
             self.settings.node,
-            path.display()
+            data_directory.display()
         );
-        self.log_refusal(orders, &text);
-        Err(Refusal { step: PrepareStep::Disk, text })
+        self.log_refusal(shim_input, &reason);
+        Err(Refusal { step: PrepareStep::Disk, text: reason })
     }
 
     /// Restores the CPU allocations, disk quotas and stage tracking of adopted assignments.
@@ -78,27 +80,30 @@ impl EventLoop {
             self.shims.iter().map(|(id, shim)| (*id, shim.directory().to_path_buf())).collect();
         for (id, directory) in adopted {
             self.cpus.restore(id, &directory);
-            if let Ok(orders) = read_orders(&directory) {
-                self.watch_disk_quota(id, &orders);
-                self.track_stages(id, &orders);
+            if let Ok(shim_input) = read_orders(&directory) {
+                self.watch_disk_quota(id, &shim_input);
+                self.track_stages(id, &shim_input);
             }
         }
         self.remove_stale_scratch();
     }
 
     /// Starts monitoring the assignment's disk usage, if it has a quota.
-    fn watch_disk_quota(&self, id: AssignmentId, orders: &Orders) {
-        let assignment = &orders.assignment;
+    fn watch_disk_quota(&self, id: AssignmentId, shim_input: &Orders) {
+        let assignment = &shim_input.assignment;
         let bytes_max = assignment.amounts.disk_bytes;
         if bytes_max == 0 {
             return;
         }
-        let logs = orders.chain.tasks();
-        let logs =
-            logs.map(|(task, attempt)| self.paths.attempt_logs(assignment.job, task, attempt));
+        let log_directories = shim_input
+            .chain
+            .tasks()
+            .map(|(task, attempt)| self.paths.attempt_logs(assignment.job, task, attempt));
         let scratch = self.paths.scratch(assignment.job, id);
-        let directories =
-            [scratch, self.paths.shim(id).join(WRITABLE_LAYER)].into_iter().chain(logs).collect();
+        let directories = [scratch, self.paths.shim(id).join(WRITABLE_LAYER)]
+            .into_iter()
+            .chain(log_directories)
+            .collect();
         self.quota_monitor.watch(id, DiskQuota { directories, bytes_max });
     }
 
@@ -108,31 +113,36 @@ impl EventLoop {
             if let Some(shim) = self.shims.get_mut(&id).filter(|shim| !shim.is_dead) {
                 tracing::warn!(assignment = %id, "job exceeded its disk quota");
                 shim.send_quota_exceeded();
-                // An unresponsive shim cannot report why its ranks were killed.
+                // Also notify the automaton, since an unresponsive shim cannot report why its ranks
+                // were killed.
                 self.inputs.push_back(Input::Full(id));
             }
         }
     }
 
     /// Writes the reason for a refusal to the log directory of the assignment's first task.
-    fn log_refusal(&self, orders: &Orders, text: &str) {
-        let Some((task, attempt)) = orders.chain.tasks().next() else { return };
-        write_prepare_error(&self.paths.attempt_logs(orders.assignment.job, task, attempt), text);
+    fn log_refusal(&self, shim_input: &Orders, reason: &str) {
+        let Some((task, attempt)) = shim_input.chain.tasks().next() else { return };
+        write_prepare_error(
+            &self.paths.attempt_logs(shim_input.assignment.job, task, attempt),
+            reason,
+        );
     }
 
     /// Removes the scratch directories of unknown assignments, which an agent crash can leave
     /// behind.
     fn remove_stale_scratch(&mut self) {
-        let list = |directory: &Path| std::fs::read_dir(directory).into_iter().flatten().flatten();
-        for job in list(&self.paths.jobs()).map(|entry| entry.path()) {
-            for scratch in list(&job) {
+        let list_entries =
+            |directory: &Path| std::fs::read_dir(directory).into_iter().flatten().flatten();
+        for job_directory in list_entries(&self.paths.jobs()).map(|entry| entry.path()) {
+            for scratch in list_entries(&job_directory) {
                 let id = scratch.file_name().to_str().and_then(yard_agent_base::paths::from_tag);
                 if id.is_some_and(|id| !self.shims.contains_key(&id)) {
                     self.cleaner.remove(&scratch.path());
                 }
             }
             // Fails unless the job's directory is empty.
-            let _ = std::fs::remove_dir(&job);
+            let _ = std::fs::remove_dir(&job_directory);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Adopts the shims that are found when the agent starts, and recovers what they did meanwhile.
+//! Adopts the shims that exist when the agent starts, and recovers what they did while no agent
+//! ran.
 
 use super::shims::Shim;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -18,6 +19,8 @@ use yard_core::agent::{AssignmentId, Found, Order, PersistentState, Record};
 /// How long a live shim may take to respond. After that, its state is read from its record, and the
 /// driver connects later.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long one `poll` waits for a shim's message, before its lock is checked again.
+const POLL_TIMEOUT_MS: u8 = 20;
 
 /// The assignments that earlier agents left on the node.
 #[derive(Debug, Default)]
@@ -33,48 +36,56 @@ pub(super) struct Adopted {
 /// Scans the shim directories, and connects to the live shims.
 pub(super) fn scan(
     paths: &Paths,
-    state: &PersistentState,
-    boot: BootId,
+    agent_state: &PersistentState,
+    boot_id: BootId,
 ) -> std::io::Result<Adopted> {
     let mut adopted = Adopted::default();
     for entry in std::fs::read_dir(paths.shims())? {
         let entry = entry?;
         let Some(id) = entry.file_name().to_str().and_then(from_tag) else { continue };
         let mut shim = Shim::adopted(entry.path());
-        let mut latest = ShimState::default();
-        let alive = !shim.lock_is_free() && probe_shim(&mut shim, &mut latest);
-        let history_path = entry.path().join(RECORD);
-        let agent_record = state.records.get(&id);
-        if !alive && !history_path.exists() {
-            // The shim never started, so it received no order.
+        let mut live_state = ShimState::default();
+        let is_alive = !shim.lock_is_free() && probe_shim(&mut shim, &mut live_state);
+        let shim_record_path = entry.path().join(RECORD);
+        let agent_record = agent_state.records.get(&id);
+        if !is_alive && !shim_record_path.exists() {
+            // The shim never started, so it received no command.
             if agent_record.is_none_or(|record| record.state == AssignmentState::Reaped) {
                 adopted.to_release.push(id);
-            } else if state.boot == boot && agent_record.is_some_and(needs_shim) {
-                // The agent died after it persisted the order and before it started the shim,
-                // perhaps during the preflight check. The assignment is prepared again from the
-                // beginning. The free lock and the missing record prove that nothing ran.
-                adopted.found.push(History::default().recovered_state(id, true, boot, 0, None, 0));
+            } else if agent_state.boot == boot_id && agent_record.is_some_and(needs_shim) {
+                // The agent died after it persisted the decision to prepare the assignment and
+                // before it started the shim, perhaps during the preflight check. The free lock and
+                // the missing record prove that nothing ran, so the assignment is prepared again
+                // from the beginning.
+                adopted.found.push(unprepared_shim(id, boot_id));
             }
             continue;
         }
         let chain_len = agent_record.map_or(0, |record| record.assignment.chain.len());
-        let ordered_len =
+        let requested_starts =
             agent_record.filter(|record| record.order == Order::Start).map(|record| record.len);
-        let ended = agent_record.map_or(0, |record| record.ended);
+        let durable_exits = agent_record.map_or(0, |record| record.ended);
         // If the record is unreadable, assume that every task may have started.
-        let history = History::read(&history_path).unwrap_or(History {
+        let recorded_state = History::read(&shim_record_path).unwrap_or(History {
             damaged: true,
-            boot: Some(boot),
+            boot: Some(boot_id),
             ..History::default()
         });
-        // Read after the record, so that no exit is reported without the checkpoint that preceded
-        // it. On a full disk, only the shim knows the latest checkpoint.
-        let checkpoints = read_checkpoint(&entry.path()).into_iter().chain(latest.checkpoint);
+        // Read the checkpoint after the record, so that no exit is reported without the checkpoint
+        // that preceded it. On a full disk, only the shim knows the latest checkpoint.
+        let checkpoints = read_checkpoint(&entry.path()).into_iter().chain(live_state.checkpoint);
         let checkpoint = checkpoints.max_by_key(|report| report.number);
-        let found = history.recovered_state(id, alive, boot, chain_len, ordered_len, ended);
-        let progress = read_progress(&entry.path()).or(latest.progress);
-        adopted.found.push(Found { checkpoint, progress, ..found });
-        if !alive {
+        let observed = recorded_state.recovered_state(
+            id,
+            is_alive,
+            boot_id,
+            chain_len,
+            requested_starts,
+            durable_exits,
+        );
+        let progress = read_progress(&entry.path()).or(live_state.progress);
+        adopted.found.push(Found { checkpoint, progress, ..observed });
+        if !is_alive {
             shim = Shim::dead(entry.path());
         }
         adopted.shims.insert(id, shim);
@@ -82,7 +93,23 @@ pub(super) fn scan(
     Ok(adopted)
 }
 
-/// The cgroups of assignments that the agent's directory has no trace of.
+/// The state of a live shim that has done nothing yet.
+fn unprepared_shim(id: AssignmentId, boot_id: BootId) -> Found {
+    let is_alive = true;
+    let chain_len = 0;
+    let requested_starts = None;
+    let durable_exits = 0;
+    History::default().recovered_state(
+        id,
+        is_alive,
+        boot_id,
+        chain_len,
+        requested_starts,
+        durable_exits,
+    )
+}
+
+/// The cgroups of assignments that have neither a record in the agent's state nor a shim directory.
 pub(super) fn unrecorded(
     cgroups: &CgroupSupport,
     paths: &Paths,
@@ -93,20 +120,21 @@ pub(super) fn unrecorded(
     names.map(|name| cgroups.find(&name)).collect()
 }
 
-/// Whether a job's process is in the cgroup. A released shim may still be exiting from it.
-pub(super) fn runs_job(group: &Cgroup) -> bool {
-    group.members().into_iter().any(|pid| !process::has_subcommand(pid, "shim"))
+/// Whether a job's process is in the cgroup. Shims do not count, because a released one may still
+/// be exiting.
+pub(super) fn runs_job(cgroup: &Cgroup) -> bool {
+    cgroup.members().into_iter().any(|pid| !process::has_subcommand(pid, "shim"))
 }
 
-/// Whether the record calls for a shim: one was ordered, and the assignment is neither finished nor
-/// stopping.
+/// Whether the record calls for a shim: the automaton has decided to start one, and the assignment
+/// is neither finished nor stopping.
 fn needs_shim(record: &Record) -> bool {
     record.order > Order::Nothing && record.is_live() && record.stop.is_none()
 }
 
-/// Returns whether the shim is alive, and stores its state in `latest`. The shim sends its state
-/// only after it has processed all orders of the previous agent.
-fn probe_shim(shim: &mut Shim, latest: &mut ShimState) -> bool {
+/// Returns whether the shim is alive, and stores its state in `live_state` if it responds in time.
+/// The shim sends its state only after it has processed all commands of the previous agent.
+fn probe_shim(shim: &mut Shim, live_state: &mut ShimState) -> bool {
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     while Instant::now() < deadline {
         if shim.lock_is_free() {
@@ -119,18 +147,20 @@ fn probe_shim(shim: &mut Shim, latest: &mut ShimState) -> bool {
         }
         let Some(wire) = shim.wire() else { continue };
         let mut fds = [PollFd::new(wire.fd(), PollFlags::POLLIN)];
-        let _ = poll(&mut fds, PollTimeout::from(20u8));
+        let _ = poll(&mut fds, PollTimeout::from(POLL_TIMEOUT_MS));
         let mut has_answered = false;
         for message in shim.receive() {
             match message {
                 FromShim::State(state) => {
                     has_answered = true;
-                    *latest = state;
+                    *live_state = state;
                 }
-                FromShim::Checkpoint(report) => latest.checkpoint = Some(report),
-                FromShim::Progress(progress) => latest.progress = Some(progress),
-                FromShim::Stuck(text) => shim.stuck = Some(text),
-                FromShim::Preparing(step, since) => shim.preparing = Some((step, since)),
+                FromShim::Checkpoint(report) => live_state.checkpoint = Some(report),
+                FromShim::Progress(progress) => live_state.progress = Some(progress),
+                FromShim::Stuck(description) => shim.stuck = Some(description),
+                FromShim::Preparing(step, started_wall_ms) => {
+                    shim.preparing = Some((step, started_wall_ms));
+                }
                 // These events are in the shim's record too.
                 FromShim::Prepared
                 | FromShim::Failed(_)

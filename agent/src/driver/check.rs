@@ -1,7 +1,8 @@
-//! Health checks before an assignment starts and after it failed, and faults of its GPUs.
+//! Requests health checks before an assignment starts and after it has failed, and handles faults
+//! of its GPUs.
 //!
-//! Checks are slow, so another task runs them. Until the result arrives, the assignment has only a
-//! placeholder that buffers the shim's orders, and a kill has no process to signal.
+//! Checks are slow, so another Tokio task runs them. Until the result arrives, the assignment has
+//! only a placeholder that buffers the shim's commands, and a kill has no process to signal.
 
 use super::event_loop::EventLoop;
 use super::shims::Shim;
@@ -22,7 +23,8 @@ use yard_core::agent::{AssignmentId, Ending, Input, Order, ShimEvent, Stop};
 pub struct Checks {
     /// Whether all assignments are checked, rather than only those with GPUs.
     pub checks_all_jobs: bool,
-    /// The queue of the health task, which answers preflight checks with `Handle::checked`.
+    /// The queue of the Tokio task that runs the checks. It answers preflight checks with
+    /// `DriverHandle::report_preflight_result`.
     pub queue: mpsc::Sender<Check>,
 }
 
@@ -46,7 +48,7 @@ pub struct PreflightRequest {
     pub is_exclusive: bool,
 }
 
-/// Why an assignment is not started here.
+/// Why an assignment cannot start on this node: a stage or its preflight check has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreflightFailure {
     /// The step that failed.
@@ -56,22 +58,32 @@ pub struct PreflightFailure {
 }
 
 impl EventLoop {
+    /// Reads the assignment's shim input; `None` if it is missing or cannot be decoded.
     pub(super) fn orders(&self, id: AssignmentId) -> Option<Orders> {
         let bytes = std::fs::read(self.paths.shim(id).join(DETAIL)).ok()?;
         Orders::from_bytes(&bytes).ok()
     }
 
     /// Requests a preflight check, if one applies. Returns whether the assignment must wait for it.
-    pub(super) fn request_preflight(&mut self, id: AssignmentId, orders: Option<&Orders>) -> bool {
-        let (Some(checks), Some(orders)) = (&self.options.checks, orders) else { return false };
-        let assignment = &orders.assignment;
-        if !checks.checks_all_jobs && assignment.gpus.is_empty() {
+    pub(super) fn request_preflight(
+        &mut self,
+        id: AssignmentId,
+        shim_input: Option<&Orders>,
+    ) -> bool {
+        let (Some(check_options), Some(shim_input)) = (&self.options.checks, shim_input) else {
+            return false;
+        };
+        let assignment = &shim_input.assignment;
+        if !check_options.checks_all_jobs && assignment.gpus.is_empty() {
             return false;
         }
-        let gpus = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-        let request =
-            PreflightRequest { id, gpus, is_exclusive: assignment.gpu_parts >= GPU_PARTS };
-        if checks.queue.try_send(Check::Preflight(request)).is_err() {
+        let gpu_uuids = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
+        let request = PreflightRequest {
+            id,
+            gpus: gpu_uuids,
+            is_exclusive: assignment.gpu_parts >= GPU_PARTS,
+        };
+        if check_options.queue.try_send(Check::Preflight(request)).is_err() {
             tracing::warn!(
                 assignment = %id,
                 "skipping the preflight check: the check queue is full"
@@ -86,31 +98,33 @@ impl EventLoop {
 
     /// Requests a health check if one of the tasks failed, since the node may be at fault. The exit
     /// is reported without waiting. Failures in quick succession share one check.
-    pub(super) fn request_check_after_failure(&mut self, id: AssignmentId, endings: &[Ending]) {
-        let Some(checks) = &self.options.checks else { return };
+    pub(super) fn request_check_after_failure(&mut self, id: AssignmentId, exits: &[Ending]) {
+        let Some(check_options) = &self.options.checks else { return };
         let stop = self.kept().records.get(&id).and_then(|record| record.stop);
-        if !endings.iter().any(|ending| is_failure(*ending, stop)) {
+        if !exits.iter().any(|exit| is_failure(*exit, stop)) {
             return;
         }
         let now_ms = boot_ms();
-        if self.checked_after_ms.is_some_and(|at_ms| now_ms < at_ms.saturating_add(CHECK_VALID_MS))
+        if self
+            .checked_after_ms
+            .is_some_and(|checked_at_ms| now_ms < checked_at_ms.saturating_add(CHECK_VALID_MS))
         {
             return;
         }
-        let on_gpus = |orders: Orders| !orders.assignment.gpus.is_empty();
-        if checks.checks_all_jobs || self.orders(id).is_some_and(on_gpus) {
+        let uses_gpus = |shim_input: Orders| !shim_input.assignment.gpus.is_empty();
+        if check_options.checks_all_jobs || self.orders(id).is_some_and(uses_gpus) {
             self.checked_after_ms = Some(now_ms);
             // If the queue is full, preflight checks are pending, and they check the same things.
-            let _ = checks.queue.try_send(Check::AfterFailure(id));
+            let _ = check_options.queue.try_send(Check::AfterFailure(id));
         }
     }
 
     /// Handles the result of a preflight check.
-    pub(super) fn on_checked(&mut self, id: AssignmentId, outcome: Result<(), PreflightFailure>) {
+    pub(super) fn on_checked(&mut self, id: AssignmentId, result: Result<(), PreflightFailure>) {
         if !self.checking.remove(&id) {
             return;
         }
-        match outcome {
+        match result {
             Ok(()) => self.start_shim(id),
             Err(failure) => self.refuse(id, &failure),
         }
@@ -124,10 +138,13 @@ impl EventLoop {
     }
 
     /// Writes the reason to the log directory of the assignment's first task.
-    fn log_preflight_failure(&self, id: AssignmentId, why: &str) {
-        let Some(orders) = self.orders(id) else { return };
-        let Some((task, attempt)) = orders.chain.tasks().next() else { return };
-        write_prepare_error(&self.paths.attempt_logs(orders.assignment.job, task, attempt), why);
+    fn log_preflight_failure(&self, id: AssignmentId, reason: &str) {
+        let Some(shim_input) = self.orders(id) else { return };
+        let Some((task, attempt)) = shim_input.chain.tasks().next() else { return };
+        write_prepare_error(
+            &self.paths.attempt_logs(shim_input.assignment.job, task, attempt),
+            reason,
+        );
     }
 
     /// Whether the assignment is waiting for a stage or a preflight check, and so has no shim yet.
@@ -148,24 +165,26 @@ impl EventLoop {
 
     /// After a prepare timeout, logs which stage was still in progress.
     fn log_stage_timeout(&self, id: AssignmentId, stage: Option<(String, u64)>) {
-        if let Some(why) = self.prepare_timeout_message(id, stage) {
-            self.log_preflight_failure(id, &why);
+        if let Some(reason) = self.prepare_timeout_message(id, stage) {
+            self.log_preflight_failure(id, &reason);
         }
     }
 
     /// After a prepare timeout, appends the shim's unfinished step to `prepare.err`, once.
     pub(super) fn log_prepare_timeout(&mut self, id: AssignmentId) {
         let step = self.shims.get(&id).and_then(|shim| shim.preparing.clone());
-        let Some(why) = self.prepare_timeout_message(id, step) else { return };
+        let Some(reason) = self.prepare_timeout_message(id, step) else { return };
         self.set_preparing_step(id, None);
-        let Some(orders) = self.orders(id) else { return };
-        let Some((task, attempt)) = orders.chain.tasks().next() else { return };
-        let logs = self.paths.attempt_logs(orders.assignment.job, task, attempt);
+        let Some(shim_input) = self.orders(id) else { return };
+        let Some((task, attempt)) = shim_input.chain.tasks().next() else { return };
+        let log_directory = self.paths.attempt_logs(shim_input.assignment.job, task, attempt);
         // Best effort: the exit cause is reported in any case.
-        let file = open_stream(&logs.join("prepare.err"));
-        let _ = file.and_then(|mut file| writeln!(file, "{why}"));
+        let file = open_stream(&log_directory.join("prepare.err"));
+        let _ = file.and_then(|mut file| writeln!(file, "{reason}"));
     }
 
+    /// The message for a step, given by its name and start time, that was still in progress when
+    /// the prepare timeout stopped the assignment. `None` if there is no such step or stop.
     fn prepare_timeout_message(
         &self,
         id: AssignmentId,
@@ -173,32 +192,38 @@ impl EventLoop {
     ) -> Option<String> {
         let stop = self.kept().records.get(&id).and_then(|record| record.stop);
         let timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-        let (step, since_ms) =
+        let (step, started_wall_ms) =
             step.filter(|_| stop.is_some_and(|stop| stop.cause == timeout_cause))?;
-        let seconds = wall_ms().saturating_sub(since_ms) / 1_000;
+        let seconds = wall_ms().saturating_sub(started_wall_ms) / 1_000;
         Some(format!("{step}: not ready after {seconds} s; raise prepare_timeout"))
     }
 
     /// Reports a GPU fault to the automaton, for each assignment that uses one of the devices.
-    pub(super) fn on_gpu_fault(&mut self, devices: &[String], xid: u32, ends: bool) {
+    pub(super) fn on_gpu_fault(&mut self, gpu_uuids: &[String], xid: u32, is_fatal: bool) {
         let records = self.kept().records.values();
-        let live = records.filter(|record| record.is_live() && record.order > Order::Nothing);
-        let ids: Vec<AssignmentId> = live.map(yard_core::agent::Record::id).collect();
+        let active_records =
+            records.filter(|record| record.is_live() && record.order > Order::Nothing);
+        let ids: Vec<AssignmentId> = active_records.map(yard_core::agent::Record::id).collect();
         for id in ids {
-            let Some(orders) = self.orders(id) else { continue };
-            if orders.assignment.gpus.iter().any(|gpu| devices.contains(&gpu.uuid)) {
-                tracing::warn!(assignment = %id, xid, ends, "a GPU assigned to the job failed");
-                self.inputs.push_back(Input::Fault { id, xid, ends });
+            let Some(shim_input) = self.orders(id) else { continue };
+            if shim_input.assignment.gpus.iter().any(|gpu| gpu_uuids.contains(&gpu.uuid)) {
+                tracing::warn!(
+                    assignment = %id,
+                    xid,
+                    ends = is_fatal,
+                    "a GPU assigned to the job failed"
+                );
+                self.inputs.push_back(Input::Fault { id, xid, ends: is_fatal });
             }
         }
     }
 }
 
 /// Whether a task failed, as opposed to succeeding or being stopped on request.
-fn is_failure(ending: Ending, stop: Option<Stop>) -> bool {
+fn is_failure(exit: Ending, stop: Option<Stop>) -> bool {
     let cause = match stop {
-        Some(stop) if ending.stopped => stop.cause,
-        _ => ending.status,
+        Some(stop) if exit.stopped => stop.cause,
+        _ => exit.status,
     };
     match cause.fault() {
         // If another node of the gang failed, that node runs the check.
@@ -213,16 +238,16 @@ mod tests {
 
     #[test]
     fn a_task_that_was_stopped_on_request_has_not_failed() {
-        let ending = |status, stopped| Ending { status, stopped, rank: None };
+        let own_exit = |status| Ending { status, stopped: false, rank: None };
+        let stopped_exit = Ending { status: ExitCause::Signaled(15), stopped: true, rank: None };
         let stop = |cause| Some(Stop { cause, kill_at_ms: 0, asked: true });
-        let killed = ExitCause::Signaled(15);
-        let failed = ExitCause::Exited(1);
-        assert!(is_failure(ending(failed, false), None));
-        assert!(is_failure(ending(failed, false), stop(ExitCause::Cancelled)), "before the stop");
-        assert!(is_failure(ending(killed, true), stop(ExitCause::TimedOut)));
-        assert!(!is_failure(ending(ExitCause::Exited(0), false), None));
+        let failed_exit = own_exit(ExitCause::Exited(1));
+        assert!(is_failure(failed_exit, None));
+        assert!(is_failure(failed_exit, stop(ExitCause::Cancelled)), "it failed before the stop");
+        assert!(is_failure(stopped_exit, stop(ExitCause::TimedOut)));
+        assert!(!is_failure(own_exit(ExitCause::Exited(0)), None));
         for cause in [ExitCause::Cancelled, ExitCause::Preempted, ExitCause::StoppedWithGang] {
-            assert!(!is_failure(ending(killed, true), stop(cause)), "{cause}");
+            assert!(!is_failure(stopped_exit, stop(cause)), "{cause}");
         }
     }
 }

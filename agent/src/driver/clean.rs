@@ -1,5 +1,5 @@
 //! Removes directories and cgroups on a dedicated thread, because these calls can block.
-//! Directories that are large or resist removal are handed to the [`Sweeper`].
+//! Directories that are large or cannot be removed are handed to the [`Sweeper`].
 
 use super::trash::{CleanupFailure, Sweeper};
 use crate::limits::{CLEAN_ENTRIES_MAX, NODE_ASSIGNMENTS_MAX, SWEEP_RETRY_MS};
@@ -17,8 +17,9 @@ use tokio::sync::watch;
 use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::tree::{Removed, remove};
 
-/// The interval and the number of attempts to remove the cgroup of an exiting shim.
+/// The interval between tries to remove the cgroup of an exiting shim.
 const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// How often that removal is tried.
 const CGROUP_REMOVE_ATTEMPTS: u32 = 200;
 
 /// A request to the cleanup thread.
@@ -45,37 +46,46 @@ impl Cleaner {
     /// are reported on `status_tx`.
     pub(super) fn start(
         program: PathBuf,
-        trash: PathBuf,
+        trash_directory: PathBuf,
         status_tx: watch::Sender<Option<CleanupFailure>>,
     ) -> io::Result<Cleaner> {
-        make_trash(&trash)?;
-        let sweeper = Sweeper::start(program, trash.clone(), status_tx)?;
-        let (queue, queued) = sync_channel(NODE_ASSIGNMENTS_MAX);
+        make_trash(&trash_directory)?;
+        let sweeper = Sweeper::start(program, trash_directory.clone(), status_tx)?;
+        let (request_tx, request_rx) = sync_channel(NODE_ASSIGNMENTS_MAX);
         let is_stopping = Arc::new(AtomicBool::new(false));
-        let failed = BTreeMap::new();
-        let mut worker =
-            Worker { trash: trash.clone(), sweeper, is_stopping: is_stopping.clone(), failed };
-        let run = move || worker.run(&queued, Duration::from_millis(SWEEP_RETRY_MS));
+        let failed_removals = BTreeMap::new();
+        let mut worker = Worker {
+            trash: trash_directory.clone(),
+            sweeper,
+            is_stopping: is_stopping.clone(),
+            failed: failed_removals,
+        };
+        let run = move || worker.run(&request_rx, Duration::from_millis(SWEEP_RETRY_MS));
         let thread = std::thread::Builder::new().name("yard-clean".into()).spawn(run)?;
-        Ok(Cleaner { trash, queue: Some(queue), thread: Some(thread), is_stopping })
+        Ok(Cleaner {
+            trash: trash_directory,
+            queue: Some(request_tx),
+            thread: Some(thread),
+            is_stopping,
+        })
     }
 
     /// Removes a directory, if it exists.
     pub(super) fn remove(&self, path: &Path) {
         let trash_path = trash_path(&self.trash);
-        let location = match rename(path, &trash_path) {
+        let path_to_remove = match rename(path, &trash_path) {
             Ok(()) => trash_path,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
             // Remove it in place: the disk may be too full for a new entry in the trash, or the
             // directory may be on another file system or be a mount point.
             Err(_) => path.to_path_buf(),
         };
-        self.queue(Removal::Directory(location));
+        self.queue(Removal::Directory(path_to_remove));
     }
 
     /// Removes the cgroup of a shim that has exited or is exiting.
-    pub(super) fn remove_group(&self, group: Cgroup) {
-        self.queue(Removal::Group(group));
+    pub(super) fn remove_group(&self, cgroup: Cgroup) {
+        self.queue(Removal::Group(cgroup));
     }
 
     /// Retries all failed removals, including quarantined entries.
@@ -83,10 +93,10 @@ impl Cleaner {
         self.queue(Removal::RetryAll);
     }
 
-    fn queue(&self, removal: Removal) {
+    fn queue(&self, request: Removal) {
         // A full queue is harmless: the next agent finds the leftovers when it starts.
-        if let Some(queue) = &self.queue {
-            let _ = queue.try_send(removal);
+        if let Some(request_tx) = &self.queue {
+            let _ = request_tx.try_send(request);
         }
     }
 }
@@ -125,11 +135,11 @@ struct Worker {
 
 impl Worker {
     /// Handles requests, and retries failed removals every `retry_interval`.
-    fn run(&mut self, queued: &Receiver<Removal>, retry_interval: Duration) {
+    fn run(&mut self, request_rx: &Receiver<Removal>, retry_interval: Duration) {
         let mut retry_at = Instant::now() + retry_interval;
         loop {
-            match queued.recv_timeout(retry_at.saturating_duration_since(Instant::now())) {
-                Ok(removal) => self.handle(removal),
+            match request_rx.recv_timeout(retry_at.saturating_duration_since(Instant::now())) {
+                Ok(request) => self.handle(request),
                 Err(RecvTimeoutError::Timeout) => {
                     self.retry_failed();
                     self.sweeper.set_external_failures(&self.failed);
@@ -144,10 +154,10 @@ impl Worker {
         std::mem::take(&mut self.failed).into_keys().for_each(|path| self.remove(path));
     }
 
-    fn handle(&mut self, removal: Removal) {
-        match removal {
+    fn handle(&mut self, request: Removal) {
+        match request {
             Removal::Directory(path) => self.remove(path),
-            Removal::Group(group) => return remove_group(&group),
+            Removal::Group(cgroup) => return remove_group(&cgroup),
             Removal::RetryAll => {
                 self.retry_failed();
                 self.sweeper.retry_all();
@@ -158,14 +168,14 @@ impl Worker {
 
     fn remove(&mut self, path: PathBuf) {
         loop {
-            let mut entries_left = CLEAN_ENTRIES_MAX;
+            let mut remaining_entries = CLEAN_ENTRIES_MAX;
             let mut should_continue = || {
-                entries_left = entries_left.saturating_sub(1);
-                entries_left > 0 && !self.is_stopping.load(Ordering::Relaxed)
+                remaining_entries = remaining_entries.saturating_sub(1);
+                remaining_entries > 0 && !self.is_stopping.load(Ordering::Relaxed)
             };
-            let removed = remove(&path, &mut should_continue);
+            let outcome = remove(&path, &mut should_continue);
             // Shutdown must be quick; the next agent finds the leftovers.
-            if removed == Removed::All || self.is_stopping.load(Ordering::Relaxed) {
+            if outcome == Removed::All || self.is_stopping.load(Ordering::Relaxed) {
                 return;
             }
             // The partial removal may have freed enough space for the rename.
@@ -173,16 +183,17 @@ impl Worker {
                 return self.sweeper.notify_new_entry();
             }
             // A directory that cannot be moved is removed here in batches, until an error.
-            if let Removed::Failed(reason) = removed {
-                return drop(self.failed.insert(path, reason));
+            if let Removed::Failed(reason) = outcome {
+                self.failed.insert(path, reason);
+                return;
             }
         }
     }
 }
 
-fn remove_group(group: &Cgroup) {
+fn remove_group(cgroup: &Cgroup) {
     for _ in 0..CGROUP_REMOVE_ATTEMPTS {
-        if group.remove() {
+        if cgroup.remove() {
             return;
         }
         sleep(CGROUP_RETRY_INTERVAL);
@@ -196,14 +207,14 @@ mod tests {
     /// A scratch directory on a separate file system cannot be moved to the trash.
     #[test]
     fn a_directory_on_another_file_system_is_removed_in_batches() {
-        let memory = Path::new("/dev/shm");
-        assert!(memory.is_dir(), "this test needs a tmpfs at /dev/shm");
+        let tmpfs = Path::new("/dev/shm");
+        assert!(tmpfs.is_dir(), "this test needs a tmpfs at /dev/shm");
         let agent_dir = tempfile::tempdir().unwrap();
-        let other_disk = tempfile::tempdir_in(memory).unwrap();
+        let other_disk = tempfile::tempdir_in(tmpfs).unwrap();
         let path = other_disk.path().join("57-0");
         std::fs::create_dir(&path).unwrap();
-        for nth in 0..3 * CLEAN_ENTRIES_MAX {
-            std::fs::write(path.join(nth.to_string()), "").unwrap();
+        for index in 0..3 * CLEAN_ENTRIES_MAX {
+            std::fs::write(path.join(index.to_string()), "").unwrap();
         }
         let (status_tx, status_rx) = watch::channel(None);
         let cleaner =
@@ -225,16 +236,18 @@ mod tests {
         std::fs::create_dir(&leftover).unwrap();
         let (status_tx, _status_rx) = watch::channel(None);
         let sweeper = Sweeper::start("/bin/true".into(), trash.clone(), status_tx).unwrap();
-        let failed = BTreeMap::from([(leftover.clone(), "it contains a mount point".into())]);
-        let mut worker = Worker { trash, sweeper, is_stopping: Arc::default(), failed };
-        let (queue, queued) = sync_channel(1);
-        let thread = std::thread::spawn(move || worker.run(&queued, Duration::from_millis(1)));
+        let failed_removals =
+            BTreeMap::from([(leftover.clone(), "it contains a mount point".into())]);
+        let mut worker =
+            Worker { trash, sweeper, is_stopping: Arc::default(), failed: failed_removals };
+        let (request_tx, request_rx) = sync_channel(1);
+        let thread = std::thread::spawn(move || worker.run(&request_rx, Duration::from_millis(1)));
         let deadline = Instant::now() + Duration::from_secs(30);
         while leftover.exists() {
             assert!(Instant::now() < deadline, "the directory was not removed");
             std::thread::sleep(Duration::from_millis(2));
         }
-        drop(queue);
+        drop(request_tx);
         thread.join().unwrap();
     }
 }

@@ -20,22 +20,22 @@ pub(super) struct Cpus {
 impl Cpus {
     /// Reads the node's topology. No CPU is allocated yet.
     pub(super) fn read() -> Cpus {
-        let usable = CpuList::of_this_process();
-        let topology = Topology::read(Path::new("/sys/devices/system"), &usable);
+        let usable_cpus = CpuList::of_this_process();
+        let topology = Topology::read(Path::new("/sys/devices/system"), &usable_cpus);
         Cpus { topology, taken: BTreeMap::new() }
     }
 
     /// Restores the allocation of an adopted assignment from its shim directory.
-    pub(super) fn restore(&mut self, id: AssignmentId, directory: &Path) {
-        let text = std::fs::read_to_string(directory.join(CPUS)).ok();
+    pub(super) fn restore(&mut self, id: AssignmentId, shim_dir: &Path) {
+        let text = std::fs::read_to_string(shim_dir.join(CPUS)).ok();
         if let Some(cpus) = text.and_then(|text| text.parse().ok()) {
             self.taken.insert(id, cpus);
         }
     }
 
     /// Allocates `cpu_milli` thousandths of a CPU, and records the result in `shim_dir`. Allocates
-    /// nothing for a fractional request, or if too few CPUs are free, as can happen on a machine
-    /// with two agents.
+    /// nothing for a fractional request, or if too few CPUs are free, as can happen on a host with
+    /// two agents.
     ///
     /// # Errors
     /// If the allocation cannot be written.
@@ -48,10 +48,10 @@ impl Cpus {
         if !cpu_milli.is_multiple_of(1_000) {
             return Ok(());
         }
-        let mut taken = CpuList::default();
-        self.taken.values().for_each(|cpus| taken.add(cpus));
+        let mut allocated_cpus = CpuList::default();
+        self.taken.values().for_each(|cpus| allocated_cpus.add(cpus));
         let count = usize::try_from(cpu_milli / 1_000).unwrap_or(usize::MAX);
-        let Some(cpus) = self.topology.choose(&taken, count) else { return Ok(()) };
+        let Some(cpus) = self.topology.choose(&allocated_cpus, count) else { return Ok(()) };
         std::fs::write(shim_dir.join(CPUS), cpus.to_string())?;
         self.taken.insert(id, cpus);
         Ok(())
@@ -73,26 +73,26 @@ mod tests {
         let id = |number| AssignmentId { allocation: AllocationId(number), group: 0 };
         let first_dir = tempfile::tempdir().unwrap();
         let second_dir = tempfile::tempdir().unwrap();
-        let mut cpus = Cpus::read();
-        cpus.choose(id(1), 1_500, first_dir.path()).unwrap();
+        let mut allocator = Cpus::read();
+        allocator.choose(id(1), 1_500, first_dir.path()).unwrap();
         assert!(!first_dir.path().join(CPUS).exists(), "fractional CPUs are not exclusive");
-        cpus.choose(id(1), 1_000, first_dir.path()).unwrap();
+        allocator.choose(id(1), 1_000, first_dir.path()).unwrap();
         let first_cpus = std::fs::read_to_string(first_dir.path().join(CPUS)).unwrap();
-        let mut restarted = Cpus::read();
-        restarted.restore(id(1), first_dir.path());
+        let mut restarted_allocator = Cpus::read();
+        restarted_allocator.restore(id(1), first_dir.path());
         let cpu_count = CpuList::of_this_process().len() as u64;
-        restarted.choose(id(2), cpu_count * 1_000, second_dir.path()).unwrap();
+        restarted_allocator.choose(id(2), cpu_count * 1_000, second_dir.path()).unwrap();
         assert!(!second_dir.path().join(CPUS).exists(), "one CPU is already allocated");
         if cpu_count > 1 {
-            restarted.choose(id(2), (cpu_count - 1) * 1_000, second_dir.path()).unwrap();
-            let mut combined: CpuList =
+            restarted_allocator.choose(id(2), (cpu_count - 1) * 1_000, second_dir.path()).unwrap();
+            let mut combined_cpus: CpuList =
                 std::fs::read_to_string(second_dir.path().join(CPUS)).unwrap().parse().unwrap();
-            assert_eq!(combined.len() as u64, cpu_count - 1);
-            combined.add(&first_cpus.parse().unwrap());
-            assert_eq!(combined, CpuList::of_this_process());
+            assert_eq!(combined_cpus.len() as u64, cpu_count - 1);
+            combined_cpus.add(&first_cpus.parse().unwrap());
+            assert_eq!(combined_cpus, CpuList::of_this_process());
         }
-        restarted.forget(id(1));
-        restarted.choose(id(3), 1_000, first_dir.path()).unwrap();
+        restarted_allocator.forget(id(1));
+        restarted_allocator.choose(id(3), 1_000, first_dir.path()).unwrap();
         assert_eq!(std::fs::read_to_string(first_dir.path().join(CPUS)).unwrap(), first_cpus);
     }
 }

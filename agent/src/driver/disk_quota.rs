@@ -88,34 +88,34 @@ impl QuotaMonitor {
 
     /// Stops monitoring an assignment.
     pub(super) fn forget(&self, id: AssignmentId) {
-        let mut quotas = self.shared.state();
-        quotas.watched.remove(&id);
-        quotas.exceeded.retain(|other| *other != id);
+        let mut state = self.shared.state();
+        state.watched.remove(&id);
+        state.exceeded.retain(|other_id| *other_id != id);
     }
 
-    /// Becomes readable when an assignment has exceeded its quota.
+    /// A descriptor that becomes readable when an assignment has exceeded its quota.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.wake_rx.as_fd()
     }
 
     /// The assignments that were found over their quota since the last call.
     pub(super) fn take_exceeded(&mut self) -> Vec<AssignmentId> {
-        let mut sink = [0; 64];
-        while self.wake_rx.read(&mut sink).is_ok_and(|count| count > 0) {}
+        let mut wake_bytes = [0; 64];
+        while self.wake_rx.read(&mut wake_bytes).is_ok_and(|count| count > 0) {}
         std::mem::take(&mut self.shared.state().exceeded)
     }
 }
 
 impl Drop for QuotaMonitor {
     fn drop(&mut self) {
-        let mut quotas = self.shared.state();
-        quotas.is_stopping = true;
+        let mut state = self.shared.state();
+        state.is_stopping = true;
         self.shared.changed.notify_all();
-        let waited = self
-            .shared
-            .changed
-            .wait_timeout_while(quotas, SHUTDOWN_TIMEOUT, |quotas| quotas.is_measuring);
-        let is_hung = waited.map_or(true, |(quotas, _)| quotas.is_measuring);
+        let wait_result =
+            self.shared
+                .changed
+                .wait_timeout_while(state, SHUTDOWN_TIMEOUT, |state| state.is_measuring);
+        let is_hung = wait_result.map_or(true, |(state, _)| state.is_measuring);
         // A hung disk must not block shutdown: the thread then exits with the process.
         if let Some(thread) = self.thread.take().filter(|_| !is_hung) {
             let _ = thread.join();
@@ -128,69 +128,71 @@ fn run(shared: &Shared, wake_tx: &UnixStream) {
         let started_at = Instant::now();
         let should_continue = measure(shared, id, &quota, wake_tx);
         let duration = started_at.elapsed();
-        let mut quotas = shared.state();
-        let interval = measurement_interval(duration, quotas.watched.len());
-        if let Some(watched) = quotas.watched.get_mut(&id) {
+        let mut state = shared.state();
+        let interval = measurement_interval(duration, state.watched.len());
+        if let Some(watched) = state.watched.get_mut(&id) {
             watched.due = Instant::now() + interval;
         }
-        drop(quotas);
+        drop(state);
         if !should_continue {
             return;
         }
     }
 }
 
-/// The interval after a measurement that took `duration`, with `watched` assignments monitored.
-fn measurement_interval(duration: Duration, watched: usize) -> Duration {
-    let factor = IDLE_RATIO.saturating_mul(u32::try_from(watched).unwrap_or(u32::MAX));
+/// The interval after a measurement that took `duration`, with `watched_count` assignments
+/// monitored.
+fn measurement_interval(duration: Duration, watched_count: usize) -> Duration {
+    let factor = IDLE_RATIO.saturating_mul(u32::try_from(watched_count).unwrap_or(u32::MAX));
     duration.saturating_mul(factor).max(Duration::from_millis(DISK_SCAN_INTERVAL_MS))
 }
 
 /// Waits for the next measurement that is due. Returns `None` at shutdown.
 fn wait_until_due(shared: &Shared) -> Option<(AssignmentId, DiskQuota)> {
-    let mut quotas = shared.state();
+    let mut state = shared.state();
     loop {
-        if quotas.is_stopping {
+        if state.is_stopping {
             return None;
         }
-        let next = quotas.watched.iter().min_by_key(|(_, watched)| watched.due);
-        let time_left =
-            next.map(|(_, watched)| watched.due.saturating_duration_since(Instant::now()));
-        if let (Some((id, watched)), Some(Duration::ZERO)) = (next, time_left) {
+        let earliest = state.watched.iter().min_by_key(|(_, watched)| watched.due);
+        let remaining =
+            earliest.map(|(_, watched)| watched.due.saturating_duration_since(Instant::now()));
+        if let (Some((id, watched)), Some(Duration::ZERO)) = (earliest, remaining) {
             return Some((*id, watched.quota.clone()));
         }
-        let time_left = time_left.unwrap_or(Duration::MAX);
-        let waited = shared.changed.wait_timeout(quotas, time_left);
-        quotas = waited.map_or_else(|poisoned| poisoned.into_inner().0, |(quotas, _)| quotas);
+        let remaining = remaining.unwrap_or(Duration::MAX);
+        let wait_result = shared.changed.wait_timeout(state, remaining);
+        (state, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
     }
 }
 
-/// Measures one assignment. Returns false at shutdown.
+/// Measures one assignment, and wakes the driver if it exceeds its quota. Returns false at
+/// shutdown.
 fn measure(shared: &Shared, id: AssignmentId, quota: &DiskQuota, mut wake_tx: &UnixStream) -> bool {
     {
-        let mut quotas = shared.state();
-        if quotas.is_stopping {
+        let mut state = shared.state();
+        if state.is_stopping {
             return false;
         }
-        quotas.is_measuring = true;
+        state.is_measuring = true;
     }
     let mut remaining_bytes = quota.bytes_max;
-    let is_over = quota.directories.iter().any(|directory| {
-        let used = disk::usage(directory, remaining_bytes);
-        let exceeds = used > remaining_bytes;
-        remaining_bytes = remaining_bytes.saturating_sub(used);
-        exceeds
+    let is_over_quota = quota.directories.iter().any(|directory| {
+        let used_bytes = disk::usage(directory, remaining_bytes);
+        let is_exceeded = used_bytes > remaining_bytes;
+        remaining_bytes = remaining_bytes.saturating_sub(used_bytes);
+        is_exceeded
     });
-    let mut quotas = shared.state();
-    quotas.is_measuring = false;
+    let mut state = shared.state();
+    state.is_measuring = false;
     shared.changed.notify_all();
     // The assignment may have been released during the measurement.
-    if is_over && quotas.watched.contains_key(&id) && !quotas.exceeded.contains(&id) {
-        quotas.exceeded.push(id);
+    if is_over_quota && state.watched.contains_key(&id) && !state.exceeded.contains(&id) {
+        state.exceeded.push(id);
         // A full socket buffer means that a wakeup is already pending.
         let _ = wake_tx.write(&[1]);
     }
-    !quotas.is_stopping
+    !state.is_stopping
 }
 
 #[cfg(test)]
@@ -201,12 +203,17 @@ mod tests {
 
     #[test]
     fn measuring_takes_a_twentieth_of_the_time() {
-        let quick = Duration::from_millis(1);
-        assert_eq!(measurement_interval(quick, 10), Duration::from_millis(DISK_SCAN_INTERVAL_MS));
-        for (duration, count) in [(Duration::from_secs(3), 1), (Duration::from_secs(2), 100)] {
+        let short_duration = Duration::from_millis(1);
+        assert_eq!(
+            measurement_interval(short_duration, 10),
+            Duration::from_millis(DISK_SCAN_INTERVAL_MS)
+        );
+        for (duration, watched_count) in
+            [(Duration::from_secs(3), 1), (Duration::from_secs(2), 100)]
+        {
             assert_eq!(
-                measurement_interval(duration, count),
-                duration * 20 * u32::try_from(count).unwrap()
+                measurement_interval(duration, watched_count),
+                duration * 20 * u32::try_from(watched_count).unwrap()
             );
         }
     }
@@ -215,15 +222,15 @@ mod tests {
     fn only_the_assignment_over_its_quota_is_reported() {
         let directory = tempfile::tempdir().unwrap();
         let id = |number| AssignmentId { allocation: AllocationId(number), group: 0 };
-        let quota = |name: &str, bytes_max| {
+        let create_files_with_quota = |name: &str, bytes_max| {
             let path = directory.path().join(name);
             std::fs::create_dir(&path).unwrap();
             std::fs::write(path.join("file"), vec![1; 50_000]).unwrap();
             DiskQuota { directories: vec![directory.path().join("missing"), path], bytes_max }
         };
         let mut quota_monitor = QuotaMonitor::start().unwrap();
-        quota_monitor.watch(id(1), quota("a", 1 << 20));
-        quota_monitor.watch(id(2), quota("b", 40_000));
+        quota_monitor.watch(id(1), create_files_with_quota("a", 1 << 20));
+        quota_monitor.watch(id(2), create_files_with_quota("b", 40_000));
         let mut fds = [PollFd::new(quota_monitor.fd(), PollFlags::POLLIN)];
         assert_eq!(poll(&mut fds, PollTimeout::from(20_000u16)), Ok(1));
         assert_eq!(quota_monitor.take_exceeded(), [id(2)]);

@@ -1,4 +1,5 @@
-//! The event loop of the driver: wait, let the automaton decide, persist, act.
+//! The driver's event loop. Each pass waits for events, steps the automaton, persists its state
+//! changes, and executes its actions.
 
 use super::admission::Refusal;
 use super::adopt;
@@ -36,19 +37,21 @@ use yard_runtime::reserved_space::is_full;
 const POLL_INTERVAL_MS: u64 = 5;
 /// How long a new agent waits for the previous one to release the directory lock.
 const LOCK_TIMEOUT_MS: u64 = 2_000;
+/// The longest single `poll` while a timer is pending.
+const POLL_TIMEOUT_MS: u64 = 60_000;
 
 /// The state of the driver's thread.
 pub(super) struct EventLoop {
     pub(super) options: Options,
     pub(super) settings: NodeSettings,
     pub(super) paths: Paths,
-    /// Held for as long as the driver lives.
+    /// The lock on the agent's data directory, which is held until the driver stops.
     _lock: File,
     agent: Agent,
     store: Store,
     pub(super) lease_file: LeaseFile,
     pub(super) shims: BTreeMap<AssignmentId, Shim>,
-    /// Assignments whose details could not be written. They fail when they are prepared.
+    /// Assignments whose shim input could not be written. They fail when they are prepared.
     pub(super) refused: BTreeMap<AssignmentId, Refusal>,
     /// The progress of assignments that have stages.
     pub(super) staged: Staged,
@@ -63,14 +66,17 @@ pub(super) struct EventLoop {
     /// Released shims that are still exiting: the child process (unless an earlier agent started
     /// it), and the cgroup to remove afterwards.
     pub(super) exiting_shims: Vec<(Option<Child>, Cgroup)>,
-    /// Released assignments, until `Handle::released` collects them to process their logs.
+    /// Released assignments, until `DriverHandle::take_released` collects them to process their
+    /// logs.
     pub(super) released: VecDeque<Released>,
     pub(super) cleaner: Cleaner,
     pub(super) cpus: Cpus,
     pub(super) quota_monitor: QuotaMonitor,
     /// Pending inputs of the automaton.
     pub(super) inputs: VecDeque<Input>,
+    /// The queue of the control stream, while that is open.
     pub(super) reports: Option<mpsc::Sender<Report>>,
+    /// When the automaton's timers are due, by the boot clock.
     pub(super) timers: BTreeSet<u64>,
     requests: Receiver<Request>,
     wake_rx: UnixStream,
@@ -79,19 +85,19 @@ pub(super) struct EventLoop {
 /// Locks the agent's directory. If the previous agent was killed while it spawned a shim, the
 /// forked child holds the lock until it calls `exec`.
 fn lock(paths: &Paths) -> Result<File, DriverError> {
-    let io = |source| DriverError::Io { step: "lock the agent's directory", source };
-    let lock = File::create(paths.root().join("lock")).map_err(io)?;
-    let deadline_ms = sys::boot_ms() + LOCK_TIMEOUT_MS;
+    let io_error = |source| DriverError::Io { step: "lock the agent's directory", source };
+    let lock = File::create(paths.root().join("lock")).map_err(io_error)?;
+    let timeout_at_ms = sys::boot_ms() + LOCK_TIMEOUT_MS;
     loop {
         match lock.try_lock() {
             Ok(()) => return Ok(lock),
-            Err(TryLockError::WouldBlock) if sys::boot_ms() < deadline_ms => {
+            Err(TryLockError::WouldBlock) if sys::boot_ms() < timeout_at_ms => {
                 std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
             }
             Err(TryLockError::WouldBlock) => {
                 return Err(DriverError::InUse { root: paths.root().into() });
             }
-            Err(TryLockError::Error(error)) => return Err(io(error)),
+            Err(TryLockError::Error(error)) => return Err(io_error(error)),
         }
     }
 }
@@ -100,42 +106,46 @@ impl EventLoop {
     /// Loads the persistent state, and adopts the existing shims.
     pub(super) fn start(
         options: Options,
-        requests: Receiver<Request>,
+        request_rx: Receiver<Request>,
         wake_rx: UnixStream,
         cleanup_status_tx: watch::Sender<Option<CleanupFailure>>,
     ) -> Result<EventLoop, DriverError> {
-        let io = |step| move |source| DriverError::Io { step, source };
+        let io_error = |step| move |source| DriverError::Io { step, source };
         let paths = options.paths();
-        super::shims::make_directory(&paths.shims()).map_err(io("create the shim directory"))?;
+        super::shims::make_directory(&paths.shims())
+            .map_err(io_error("create the shim directory"))?;
         let lock = lock(&paths)?;
         let settings = options.settings()?;
-        let boot = settings.boot;
+        let boot_id = settings.boot;
         let (fence, last_sequence) = options.initial_state;
-        let (store, kept) =
-            Store::open(&paths.store(), || PersistentState::new(boot, fence, last_sequence))?;
+        let (store, persistent_state) =
+            Store::open(&paths.store(), || PersistentState::new(boot_id, fence, last_sequence))?;
         let lease_file =
-            LeaseFile::create(&paths.lease(), boot).map_err(io("open the lease file"))?;
+            LeaseFile::create(&paths.lease(), boot_id).map_err(io_error("open the lease file"))?;
         let cleaner = Cleaner::start(options.program.clone(), paths.trash(), cleanup_status_tx);
-        let cleaner = cleaner.map_err(io("start the cleanup thread"))?;
+        let cleaner = cleaner.map_err(io_error("start the cleanup thread"))?;
         // Create the cgroup that the shims join.
         let _ = options
             .cgroups
             .group(yard_agent_shim::shim::GROUP, &yard_agent_base::cgroup::GroupLimits::default());
-        let standby = StandbyShims::new(&options.program, &options.cgroups);
-        let adopted = adopt::scan(&paths, &kept, boot).map_err(io("scan for running shims"))?;
+        let standby_shims = StandbyShims::new(&options.program, &options.cgroups);
+        let adopted = adopt::scan(&paths, &persistent_state, boot_id)
+            .map_err(io_error("scan for running shims"))?;
         // Remove the cgroups of shims that an earlier agent released.
         let is_known = |id| adopted.shims.contains_key(&id);
         options.cgroups.remove_empty(|name| from_tag(name).is_some_and(|id| !is_known(id)));
-        let unrecorded = adopt::unrecorded(&options.cgroups, &paths, &kept);
-        let quota_monitor = QuotaMonitor::start().map_err(io("start the disk quota monitor"))?;
+        let unrecorded_cgroups = adopt::unrecorded(&options.cgroups, &paths, &persistent_state);
+        let quota_monitor =
+            QuotaMonitor::start().map_err(io_error("start the disk quota monitor"))?;
         let lease = lease_file.read();
-        let (agent, actions) = Agent::restore(kept, boot, adopted.found, lease, sys::boot_ms());
+        let (automaton, actions) =
+            Agent::restore(persistent_state, boot_id, adopted.found, lease, sys::boot_ms());
         let mut event_loop = EventLoop {
             options,
             settings,
             paths,
             _lock: lock,
-            agent,
+            agent: automaton,
             store,
             lease_file,
             shims: adopted.shims,
@@ -143,9 +153,9 @@ impl EventLoop {
             staged: Staged::default(),
             checking: BTreeSet::new(),
             checked_after_ms: None,
-            standby,
+            standby: standby_shims,
             orphans: BTreeMap::new(),
-            unrecorded,
+            unrecorded: unrecorded_cgroups,
             exiting_shims: Vec::new(),
             released: VecDeque::new(),
             cleaner,
@@ -154,13 +164,14 @@ impl EventLoop {
             inputs: VecDeque::new(),
             reports: None,
             timers: BTreeSet::new(),
-            requests,
+            requests: request_rx,
             wake_rx,
         };
         event_loop.restore_adopted();
         adopted.to_release.into_iter().for_each(|id| event_loop.release(id));
-        // Their cgroups were removed above. The coordinator may send the same assignment again, and
-        // a removal in the background would then hit the cgroup of its new shim.
+        // The cgroups of the assignments just released were removed above. The coordinator may send
+        // the same assignment again, and a removal in the background would then hit the cgroup of
+        // its new shim.
         event_loop.exiting_shims.clear();
         event_loop.perform(vec![actions])?;
         event_loop.process_inputs()?;
@@ -174,8 +185,8 @@ impl EventLoop {
 
     /// The fence and the maintenance window that were recovered from disk.
     pub(super) fn recovered(&self) -> Recovered {
-        let maintenance_ms = self.lease_file.read().map_or(0, |lease| lease.maintenance_ms);
-        Recovered { fence: self.fence(), maintenance_ms }
+        let maintenance_until_ms = self.lease_file.read().map_or(0, |lease| lease.maintenance_ms);
+        Recovered { fence: self.fence(), maintenance_ms: maintenance_until_ms }
     }
 
     /// The automaton's persistent state.
@@ -187,13 +198,14 @@ impl EventLoop {
     pub(super) fn run(mut self) -> Result<(), DriverError> {
         loop {
             self.wait()?;
-            let mut sink = [0; 64];
-            while self.wake_rx.read(&mut sink).is_ok_and(|count| count > 0) {}
+            let mut wake_bytes = [0; 64];
+            while self.wake_rx.read(&mut wake_bytes).is_ok_and(|count| count > 0) {}
             self.receive_from_shims();
             self.enforce_disk_quotas();
             self.poll_background_work()?;
             self.kill_unresponsive();
-            if !self.handle_requests()? {
+            let should_continue = self.handle_requests()?;
+            if !should_continue {
                 return Ok(());
             }
             self.process_inputs()?;
@@ -217,12 +229,12 @@ impl EventLoop {
     fn perform(&mut self, action_lists: Vec<Vec<Action>>) -> Result<(), DriverError> {
         let mut changes = Vec::new();
         let mut actions = Vec::new();
-        let mut flush = false;
+        let mut must_flush = false;
         for action in action_lists.into_iter().flatten() {
             match action {
                 Action::Persist(new_changes) => {
                     changes.extend(new_changes);
-                    flush = true;
+                    must_flush = true;
                 }
                 Action::Note(new_changes) => changes.extend(new_changes),
                 Action::BeginAnew(last_received) => {
@@ -231,7 +243,7 @@ impl EventLoop {
                 other => actions.push(other),
             }
         }
-        if flush {
+        if must_flush {
             self.store.persist(&changes, self.agent.kept())?;
             self.send_saved();
         } else if !changes.is_empty() {
@@ -257,13 +269,13 @@ impl EventLoop {
 
     /// Notifies shims of stops that wait for a checkpoint, and of published checkpoints.
     fn send_checkpoint_orders(&mut self) {
-        let kept = self.agent.kept();
-        for (id, record) in &kept.records {
+        let persistent_state = self.agent.kept();
+        for (id, record) in &persistent_state.records {
             let Some(shim) = self.shims.get_mut(id) else { continue };
-            if let Some((stop, signal_by_ms)) = record.stop.zip(record.signal_at_ms) {
-                shim.ask_before_stop(stop.cause, signal_by_ms);
+            if let Some((stop, signal_at_ms)) = record.stop.zip(record.signal_at_ms) {
+                shim.ask_before_stop(stop.cause, signal_at_ms);
             }
-            if let Some(number) = kept.published(record) {
+            if let Some(number) = persistent_state.published(record) {
                 shim.send_published(number);
             }
         }
@@ -287,11 +299,11 @@ impl EventLoop {
             || self.shims.values().any(|shim| shim.is_disconnected);
         let poll_at_ms = needs_polling.then_some(now_ms + POLL_INTERVAL_MS);
         let kill_check_at_ms = self.shims.values().filter_map(Shim::kill_check_due_ms).min();
-        let due =
+        let due_times =
             [poll_at_ms, kill_check_at_ms, self.timers.first().copied(), self.standby.due_ms()];
-        let wake_at_ms = due.into_iter().flatten().min();
+        let wake_at_ms = due_times.into_iter().flatten().min();
         let timeout = wake_at_ms.map_or(PollTimeout::NONE, |at_ms| {
-            let wait_ms = at_ms.saturating_sub(now_ms).min(60_000);
+            let wait_ms = at_ms.saturating_sub(now_ms).min(POLL_TIMEOUT_MS);
             PollTimeout::try_from(wait_ms).unwrap_or(PollTimeout::MAX)
         });
         let mut fds = vec![
@@ -312,16 +324,16 @@ impl EventLoop {
     fn on_connected(
         &mut self,
         last_received: Sequence,
-        reports: mpsc::Sender<Report>,
+        report_tx: mpsc::Sender<Report>,
     ) -> Result<(), DriverError> {
-        // Detect a directory that was restored from a backup. Report numbers reveal that only if a
-        // later report reached the leader; without this check, the agent could start a second copy
-        // of an attempt that is still running.
+        // Detect a data directory that was restored from a backup. The sequence numbers of reports
+        // reveal that only if a later report reached the leader. Without this check, the agent
+        // could start a second copy of an attempt that is still running.
         if std::mem::take(&mut self.unrecorded).iter().any(adopt::runs_job) {
             return Err(DriverError::StaleState { last_received });
         }
         self.process_inputs()?;
-        self.reports = Some(reports);
+        self.reports = Some(report_tx);
         self.inputs.push_back(Input::Connected(last_received));
         Ok(())
     }
@@ -331,17 +343,17 @@ impl EventLoop {
         loop {
             match self.requests.try_recv() {
                 Ok(Request::Desired(desired, details, reply)) => {
-                    let written = self.write_details(&desired, details);
+                    let written_ids = self.write_details(&desired, details);
                     self.inputs.push_back(Input::Desired(desired));
                     // Apply and persist the set before replying.
                     self.process_inputs()?;
                     self.shorten_save_deadlines();
-                    self.drop_unused_details(&written);
+                    self.drop_unused_details(&written_ids);
                     let _ = reply.send(());
                 }
                 Ok(Request::Lease(lease)) => self.renew(lease)?,
-                Ok(Request::Connected(last_received, reports)) => {
-                    self.on_connected(last_received, reports)?;
+                Ok(Request::Connected(last_received, report_tx)) => {
+                    self.on_connected(last_received, report_tx)?;
                 }
                 Ok(Request::Disconnected) => self.reports = None,
                 Ok(Request::Acknowledged(up_to)) => {
@@ -354,18 +366,18 @@ impl EventLoop {
                 Ok(Request::Released(reply)) => {
                     drop(reply.send(std::mem::take(&mut self.released).into()));
                 }
-                Ok(Request::GpuFault { devices, xid, ends }) => {
-                    self.on_gpu_fault(&devices, xid, ends);
+                Ok(Request::GpuFault { devices: gpu_uuids, xid, ends: is_fatal }) => {
+                    self.on_gpu_fault(&gpu_uuids, xid, is_fatal);
                 }
-                Ok(Request::Stall(id, position, news)) => {
-                    self.inputs.push_back(Input::Silence { id, position, news });
+                Ok(Request::Stall(id, position, report)) => {
+                    self.inputs.push_back(Input::Silence { id, position, news: report });
                 }
-                Ok(Request::Checked(id, outcome)) => self.on_checked(id, outcome),
-                Ok(Request::StageSlow(id, stage, since_ms)) => {
-                    self.on_stage_slow(id, stage, since_ms);
+                Ok(Request::Checked(id, result)) => self.on_checked(id, result),
+                Ok(Request::StageSlow(id, stage, started_wall_ms)) => {
+                    self.on_stage_slow(id, stage, started_wall_ms);
                 }
-                Ok(Request::Fetched(id, outcome)) => self.on_fetched(id, outcome),
-                Ok(Request::Saved(id, lost)) => self.on_saved(id, &lost),
+                Ok(Request::Fetched(id, result)) => self.on_fetched(id, result),
+                Ok(Request::Saved(id, losses)) => self.on_saved(id, &losses),
                 Ok(Request::StagesReleased(id)) => self.on_stages_released(id),
                 Ok(Request::RetryCleanup) => self.cleaner.retry_all(),
                 Ok(Request::Shutdown) | Err(mpsc::error::TryRecvError::Disconnected) => {
@@ -380,9 +392,10 @@ impl EventLoop {
     /// Applies new lease deadlines. They are written to the lease file first, because the shims
     /// enforce them.
     fn renew(&mut self, lease: Lease) -> Result<(), DriverError> {
-        let old = self.lease_file.read();
-        let moves_earlier = |new: Lease, old: Lease| {
-            new.fenced_ms < old.fenced_ms || new.tolerant_ms < old.tolerant_ms
+        let old_lease = self.lease_file.read();
+        let moves_earlier = |new_lease: Lease, old_lease: Lease| {
+            new_lease.fenced_ms < old_lease.fenced_ms
+                || new_lease.tolerant_ms < old_lease.tolerant_ms
         };
         let lease = match self.lease_file.advance(lease) {
             Ok(lease) => lease,
@@ -390,17 +403,20 @@ impl EventLoop {
             // deadlines, which is safe, and the next renewal tries again.
             Err(error)
                 if is_full(&error)
-                    && old.is_none_or(|old| !moves_earlier(lease.after(old), old)) =>
+                    && old_lease.is_none_or(|old_lease| {
+                        !moves_earlier(lease.after(old_lease), old_lease)
+                    }) =>
             {
                 tracing::warn!(%error, "cannot record the renewed lease: the disk is full");
                 return Ok(());
             }
             Err(source) => return Err(DriverError::Io { step: "write the lease file", source }),
         };
-        // Shims reread the file only when the deadline that they know expires. Notify them if a
-        // deadline moved earlier, or if the old lease had already expired.
-        let must_notify =
-            old.is_none_or(|old| moves_earlier(lease, old) || old.strict_ms <= sys::boot_ms());
+        // Shims reread the file only when the last deadline that they read expires. Notify them if
+        // a deadline moved earlier, or if the old lease had already expired.
+        let must_notify = old_lease.is_none_or(|old_lease| {
+            moves_earlier(lease, old_lease) || old_lease.strict_ms <= sys::boot_ms()
+        });
         if must_notify {
             self.shims.values_mut().for_each(Shim::send_lease_moved);
         }
@@ -409,18 +425,19 @@ impl EventLoop {
     }
 
     fn statuses(&self) -> Vec<AssignmentStatus> {
-        let status = |(id, record): (&AssignmentId, &yard_core::agent::Record)| AssignmentStatus {
-            id: *id,
-            job: record.assignment.job,
-            state: record.state,
-            started: record.started,
-            ended: record.ended,
-            connected: self.shims.get(id).is_some_and(|shim| shim.wire().is_some()),
-            is_stopping: record.stop.is_some(),
-            is_stalled: record.silent,
-            stuck: self.stuck(*id),
-            preparing: self.shims.get(id).and_then(|shim| shim.preparing.clone()),
-        };
-        self.kept().records.iter().map(status).collect()
+        let to_status =
+            |(id, record): (&AssignmentId, &yard_core::agent::Record)| AssignmentStatus {
+                id: *id,
+                job: record.assignment.job,
+                state: record.state,
+                started: record.started,
+                ended: record.ended,
+                connected: self.shims.get(id).is_some_and(|shim| shim.wire().is_some()),
+                is_stopping: record.stop.is_some(),
+                is_stalled: record.silent,
+                stuck: self.stuck(*id),
+                preparing: self.shims.get(id).and_then(|shim| shim.preparing.clone()),
+            };
+        self.kept().records.iter().map(to_status).collect()
     }
 }

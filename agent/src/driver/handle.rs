@@ -1,4 +1,4 @@
-//! The driver's handle for the rest of the agent.
+//! Starts the driver, and defines the handle through which the rest of the agent calls it.
 
 use super::check::{Checks, PreflightFailure};
 use super::event_loop::EventLoop;
@@ -26,7 +26,7 @@ use yard_core::stall::StallReport;
 /// The settings of a driver.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The agent's directory; absolute.
+    /// The absolute path of the agent's data directory.
     pub root: PathBuf,
     /// The node's name.
     pub node: String,
@@ -36,29 +36,29 @@ pub struct Options {
     pub job_path: String,
     /// Programs that mount volumes of the kind `custom`, by name.
     pub volume_programs: Vec<(String, String)>,
-    /// The rendezvous directory of a gang's shims, if all nodes share this machine.
+    /// The directory in which the shims of a gang find each other, if all nodes run on this host.
     pub gang_dir: Option<PathBuf>,
     /// The cgroup hierarchies to use.
     pub cgroups: CgroupSupport,
-    /// Run jobs whose owner has no login as the agent's own account, even if that is root.
+    /// Whether jobs whose owner has no login run as the agent's own account, even if that is root.
     pub jobs_as_agent: bool,
-    /// Whether whole CPUs are exclusive to a job, and fractional ones a CPU quota. Otherwise a CPU
-    /// request is only a weight.
+    /// Whether a CPU request is a limit: whole CPUs are then exclusive to the job, and a fractional
+    /// request becomes a CPU quota. Otherwise a CPU request is only a weight.
     pub cpus_bound: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
-    /// Names or GIDs of the groups that jobs do not get.
+    /// Names or GIDs of the Unix groups that are removed from the processes of jobs.
     pub dropped_groups: Vec<String>,
     /// Whether a managed pool has created the machine.
     pub is_managed: bool,
-    /// Where the device files of GPUs are described.
+    /// Where to look up the device files of GPUs.
     pub gpu_nodes: GpuDeviceFiles,
-    /// The initial fence and report number of an agent that has no stored state; see
+    /// The initial fence and report sequence number of an agent that has no stored state; see
     /// `yard_core::agent::PersistentState::new`.
     pub initial_state: (Fence, Sequence),
     /// Which assignments get health checks; `None` disables them.
     pub checks: Option<Checks>,
-    /// The connection to the staging task; `None` skips all stages.
+    /// The connection to the Tokio task that runs stages; `None` skips all stages.
     pub stages: Option<Stages>,
     /// Where Python packages come from.
     pub packages: packages::Settings,
@@ -90,14 +90,14 @@ pub enum DriverError {
         #[source]
         source: io::Error,
     },
-    /// Another agent uses the directory.
+    /// Another agent uses the data directory.
     #[error("{root} is in use by another agent")]
     InUse {
         /// The directory.
         root: PathBuf,
     },
-    /// The directory lacks a report that the coordinator has received, or a job that still runs;
-    /// see `yard_core::agent::Action::BeginAnew`.
+    /// The data directory has no record of a report that the coordinator has received, or of a job
+    /// that still runs; see `yard_core::agent::Action::ResetState`.
     #[error("the agent's state is out of date: its directory lacks recent jobs of this node")]
     StaleState {
         /// The last report that the coordinator has received.
@@ -123,7 +123,7 @@ pub struct AssignmentStatus {
     pub ended: u32,
     /// Whether its shim is connected.
     pub connected: bool,
-    /// Whether it has been ordered to stop.
+    /// Whether a stop has been requested for it.
     pub is_stopping: bool,
     /// Whether it has been reported to the coordinator as stalled.
     pub is_stalled: bool,
@@ -145,7 +145,7 @@ pub struct Released {
     pub chain: Chain,
 }
 
-/// A request to the driver's thread.
+/// A request to the driver's thread. The methods of [`DriverHandle`] describe the requests.
 pub(super) enum Request {
     Desired(Desired, Vec<(AssignmentId, Assignment)>, oneshot::Sender<()>),
     Lease(Lease),
@@ -154,7 +154,7 @@ pub(super) enum Request {
     Acknowledged(Sequence),
     Statuses(oneshot::Sender<(Fence, Vec<AssignmentStatus>)>),
     Released(oneshot::Sender<Vec<Released>>),
-    /// See [`Handle::gpu_fault`].
+    /// See [`DriverHandle::report_gpu_fault`].
     GpuFault {
         devices: Vec<String>,
         xid: u32,
@@ -168,7 +168,7 @@ pub(super) enum Request {
     StageSlow(AssignmentId, &'static str, u64),
     /// The stages have fetched everything that an assignment needs, or one has failed.
     Fetched(AssignmentId, Result<(), PreflightFailure>),
-    /// The save stages have finished; the messages describe what could not be saved.
+    /// The stages have finished saving; the messages describe the data that could not be saved.
     Saved(AssignmentId, Vec<String>),
     /// The assignment's staged data has been released.
     StagesReleased(AssignmentId),
@@ -207,11 +207,11 @@ impl Driver {
     /// # Errors
     /// If another agent uses the directory, or the persistent state cannot be read.
     pub async fn start(options: Options) -> Result<Handle, DriverError> {
-        let (requests, request_rx) = mpsc::channel(DRIVER_QUEUE_LEN_MAX);
-        let (wake, wake_rx) = wake_socket_pair()?;
+        let (request_tx, request_rx) = mpsc::channel(DRIVER_QUEUE_LEN_MAX);
+        let (wake_tx, wake_rx) = wake_socket_pair()?;
         let (ready_tx, ready_rx) = oneshot::channel();
-        let (result_tx, ended) = oneshot::channel();
-        let (cleanup_status_tx, cleanup_failure) = watch::channel(None);
+        let (result_tx, result_rx) = oneshot::channel();
+        let (cleanup_status_tx, cleanup_failure_rx) = watch::channel(None);
         let run = move || match EventLoop::start(options, request_rx, wake_rx, cleanup_status_tx) {
             Err(error) => drop(ready_tx.send(Err(error))),
             Ok(event_loop) => {
@@ -227,12 +227,12 @@ impl Driver {
             .map_err(|source| DriverError::Io { step: "start the event loop thread", source })?;
         let recovered = ready_rx.await.map_err(|_| DriverError::Ended)??;
         Ok(Handle {
-            requests,
-            wake,
+            requests: request_tx,
+            wake: wake_tx,
             thread: Some(thread),
-            ended: Some(ended),
+            ended: Some(result_rx),
             recovered,
-            cleanup_failure,
+            cleanup_failure: cleanup_failure_rx,
         })
     }
 }
@@ -265,8 +265,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Applies a desired set, with the details of its new assignments. Returns once the set is
-    /// applied and persisted.
+    /// Applies a desired set. `details` has the launch details of its new assignments. Returns once
+    /// the set is applied and persisted.
     ///
     /// # Errors
     /// If the set exceeds a limit, or the driver has stopped.
@@ -276,12 +276,12 @@ impl Handle {
         details: Vec<(AssignmentId, Assignment)>,
     ) -> Result<(), DriverError> {
         desired.check()?;
-        let (reply, reply_rx) = oneshot::channel();
-        self.send(Request::Desired(desired, details, reply)).await?;
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.send(Request::Desired(desired, details, reply_tx)).await?;
         reply_rx.await.map_err(|_| DriverError::Ended)
     }
 
-    /// Passes on the deadlines of a renewed lease.
+    /// Applies the deadlines of a renewed lease.
     ///
     /// # Errors
     /// If the driver has stopped.
@@ -300,9 +300,9 @@ impl Handle {
         last_received: Sequence,
     ) -> Result<mpsc::Receiver<Report>, DriverError> {
         let capacity = crate::limits::AGENT_SENDS_MAX as usize;
-        let (reports, stream) = mpsc::channel(capacity);
-        self.send(Request::Connected(last_received, reports)).await?;
-        Ok(stream)
+        let (report_tx, report_rx) = mpsc::channel(capacity);
+        self.send(Request::Connected(last_received, report_tx)).await?;
+        Ok(report_rx)
     }
 
     /// Reports that the control stream has closed.
@@ -326,22 +326,23 @@ impl Handle {
     /// # Errors
     /// If the driver has stopped.
     pub async fn statuses(&self) -> Result<(Fence, Vec<AssignmentStatus>), DriverError> {
-        let (reply, reply_rx) = oneshot::channel();
-        self.send(Request::Statuses(reply)).await?;
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.send(Request::Statuses(reply_tx)).await?;
         reply_rx.await.map_err(|_| DriverError::Ended)
     }
 
-    /// The assignments released since the last call, at most the latest `RELEASED_MAX`.
+    /// Takes the assignments that were released since the last call, at most the latest
+    /// `RELEASED_MAX`.
     ///
     /// # Errors
     /// If the driver has stopped.
     pub async fn released(&self) -> Result<Vec<Released>, DriverError> {
-        let (reply, reply_rx) = oneshot::channel();
-        self.send(Request::Released(reply)).await?;
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.send(Request::Released(reply_tx)).await?;
         reply_rx.await.map_err(|_| DriverError::Ended)
     }
 
-    /// Reports a slow stage, which started at `since_ms`, in UTC milliseconds.
+    /// Reports a slow stage, which started at `started_wall_ms`, in UTC milliseconds.
     ///
     /// # Errors
     /// If the driver has stopped.
@@ -349,9 +350,9 @@ impl Handle {
         &self,
         id: AssignmentId,
         stage: &'static str,
-        since_ms: u64,
+        started_wall_ms: u64,
     ) -> Result<(), DriverError> {
-        self.send(Request::StageSlow(id, stage, since_ms)).await
+        self.send(Request::StageSlow(id, stage, started_wall_ms)).await
     }
 
     /// Reports that the stages have fetched everything that an assignment needs, or that one
@@ -362,18 +363,18 @@ impl Handle {
     pub async fn fetched(
         &self,
         id: AssignmentId,
-        outcome: Result<(), PreflightFailure>,
+        result: Result<(), PreflightFailure>,
     ) -> Result<(), DriverError> {
-        self.send(Request::Fetched(id, outcome)).await
+        self.send(Request::Fetched(id, result)).await
     }
 
-    /// Reports that an assignment's data is saved, except as described in `lost`. The assignment
+    /// Reports that an assignment's data is saved, except as described in `losses`. The assignment
     /// can now be reported as reaped.
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn saved(&self, id: AssignmentId, lost: Vec<String>) -> Result<(), DriverError> {
-        self.send(Request::Saved(id, lost)).await
+    pub async fn saved(&self, id: AssignmentId, losses: Vec<String>) -> Result<(), DriverError> {
+        self.send(Request::Saved(id, losses)).await
     }
 
     /// Reports that an assignment's staged data has been released.
@@ -391,23 +392,23 @@ impl Handle {
     pub async fn checked(
         &self,
         id: AssignmentId,
-        outcome: Result<(), PreflightFailure>,
+        result: Result<(), PreflightFailure>,
     ) -> Result<(), DriverError> {
-        self.send(Request::Checked(id, outcome)).await
+        self.send(Request::Checked(id, result)).await
     }
 
-    /// Reports a fault of these GPUs. With `ends`, their assignments are stopped; otherwise a later
-    /// failure of those assignments is attributed to the GPU.
+    /// Reports a fault of these GPUs. If it is fatal, their assignments are stopped; otherwise a
+    /// later failure of those assignments is attributed to the GPU.
     ///
     /// # Errors
     /// If the driver has stopped.
     pub async fn gpu_fault(
         &self,
-        devices: Vec<String>,
+        gpu_uuids: Vec<String>,
         xid: u32,
-        ends: bool,
+        is_fatal: bool,
     ) -> Result<(), DriverError> {
-        self.send(Request::GpuFault { devices, xid, ends }).await
+        self.send(Request::GpuFault { devices: gpu_uuids, xid, ends: is_fatal }).await
     }
 
     /// Reports that the ranks of the task at this position of the chain have stalled, or are active
@@ -444,13 +445,14 @@ impl Handle {
         self.requests.closed().await;
     }
 
-    /// Waits until the driver stops. Without a shutdown request, only an error stops it.
+    /// Waits until the driver stops, and takes its result. Without a shutdown request, only an
+    /// error stops it.
     ///
     /// # Errors
     /// The error that stopped the driver.
     pub async fn ended(&mut self) -> Result<(), DriverError> {
         match self.ended.take() {
-            Some(ended) => ended.await.unwrap_or(Err(DriverError::Ended)),
+            Some(result_rx) => result_rx.await.unwrap_or(Err(DriverError::Ended)),
             None => Err(DriverError::Ended),
         }
     }
@@ -474,16 +476,16 @@ impl Handle {
 impl Options {
     /// The node settings that are passed to shims.
     pub(super) fn settings(&self) -> Result<NodeSettings, DriverError> {
-        let text = |path: &PathBuf| path.to_string_lossy().into_owned();
-        let boot = process::boot_id()
+        let path_to_string = |path: &PathBuf| path.to_string_lossy().into_owned();
+        let boot_id = process::boot_id()
             .map_err(|source| DriverError::Io { step: "read the boot id", source })?;
         let settings = NodeSettings {
             node: self.node.clone(),
-            root: text(&self.root),
-            boot,
+            root: path_to_string(&self.root),
+            boot: boot_id,
             path: self.job_path.clone(),
-            program: text(&self.program),
-            gang_dir: self.gang_dir.as_ref().map(text),
+            program: path_to_string(&self.program),
+            gang_dir: self.gang_dir.as_ref().map(path_to_string),
             cgroup_v2: None,
             cgroup_controllers: Vec::new(),
             cgroup_v1: Vec::new(),
@@ -494,7 +496,8 @@ impl Options {
             dropped_groups: self.dropped_groups.clone(),
             is_managed: self.is_managed,
             gpu_nodes: self.gpu_nodes.clone(),
-            // If the probe fails, assume support; the first log file will show otherwise.
+            // If the probe fails, assume that hole punching works. The first log file that needs it
+            // shows whether that is true.
             lacks_hole_punching: !supports_holes(&self.root).unwrap_or(true),
             volume_programs: self.volume_programs.clone(),
             packages: self.packages.clone(),

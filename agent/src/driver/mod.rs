@@ -1,9 +1,9 @@
 //! Executes the decisions of the agent's automaton. One thread owns the automaton, the store and
-//! the connections to shims; the rest of the agent uses a [`Handle`].
+//! the connections to shims; the rest of the agent uses a [`DriverHandle`].
 //!
 //! ```text
-//!   Handle --desired, lease, connected, acknowledged--> thread --step--> automaton
-//!          <--reports--------------------------------         \--orders--> shims
+//!   DriverHandle --desired sets, leases, acknowledgements--> thread --step------> automaton
+//!                <--reports--------------------------------         \--commands--> shims
 //! ```
 //!
 //! The thread collects all pending inputs, steps the automaton for each, persists all changes with

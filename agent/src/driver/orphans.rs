@@ -1,6 +1,6 @@
 //! Finds and kills orphans: the processes that a dead shim leaves behind. They are found through
-//! the shim's cgroup and its record. Only without cgroups is the assignment's mark, an environment
-//! variable, used too: any process can forge it.
+//! the assignment's cgroup and the shim's record. The assignment's *marker*, an environment
+//! variable, is used only on nodes without cgroups, because any process can forge it.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -26,13 +26,14 @@ pub(crate) struct Orphans {
     user: Option<u32>,
     /// When the first kill was attempted, by the boot clock.
     since_ms: u64,
-    /// The time of the next scan, and the current interval between scans.
+    /// When the next scan is due, by the boot clock.
     next_scan_ms: u64,
     scan_interval_ms: u64,
+    /// The processes that the last scan to find any has killed or is waiting for.
     remaining: Vec<i32>,
 }
 
-/// A search for processes that carry a mark. Reading the environment of every process is slow, so
+/// A search for processes that carry a marker. Reading the environment of every process is slow, so
 /// it runs on its own thread. A pid may be reused meanwhile, so results include the start time.
 #[derive(Debug)]
 struct Search {
@@ -46,7 +47,7 @@ impl Search {
     fn poll(&mut self) -> Option<Marked> {
         if let Some(result_rx) = self.pending.take() {
             match result_rx.try_recv() {
-                Ok(found) => return Some(found),
+                Ok(result) => return Some(result),
                 Err(TryRecvError::Empty) => {
                     self.pending = Some(result_rx);
                     return None;
@@ -55,8 +56,8 @@ impl Search {
             }
         }
         let (result_tx, result_rx) = sync_channel(1);
-        let mark = self.mark.clone();
-        let search = move || drop(result_tx.send(process::marked(&mark)));
+        let marker = self.mark.clone();
+        let search = move || drop(result_tx.send(process::marked(&marker)));
         // If the thread cannot be spawned, the next scan tries again.
         self.pending =
             Builder::new().name("yard-marks".into()).spawn(search).ok().map(|_| result_rx);
@@ -65,15 +66,16 @@ impl Search {
 }
 
 impl Orphans {
-    pub(crate) fn new(group: Cgroup, mark: String, main_processes: Vec<MainProcess>) -> Orphans {
-        let since_ms = sys::boot_ms();
-        let search = (!group.is_available()).then_some(Search { mark, pending: None });
+    pub(crate) fn new(cgroup: Cgroup, marker: String, main_processes: Vec<MainProcess>) -> Orphans {
+        let first_kill_at_ms = sys::boot_ms();
+        let marker_search =
+            (!cgroup.is_available()).then_some(Search { mark: marker, pending: None });
         Orphans {
-            group,
-            search,
+            group: cgroup,
+            search: marker_search,
             main_processes,
             user: None,
-            since_ms,
+            since_ms: first_kill_at_ms,
             next_scan_ms: 0,
             scan_interval_ms: FIRST_SCAN_INTERVAL_MS,
             remaining: Vec::new(),
@@ -83,24 +85,28 @@ impl Orphans {
     /// Takes the job's uid from the owner of its scratch directory.
     pub(crate) fn with_scratch(self, scratch: &Path) -> Orphans {
         let owner = std::fs::metadata(scratch).ok().map(|metadata| metadata.uid());
-        // Most processes of root belong to no job.
+        // Ignore root: most of its processes belong to no job.
         Orphans { user: owner.filter(|uid| *uid != 0), ..self }
     }
 
-    /// Processes whose environment is unreadable, and which the job's user started after the
-    /// assignment began. They may belong to it, so they are waited for, but not killed.
-    fn suspects(&self, unknown: &[(i32, u64)]) -> Vec<i32> {
-        let Some(since) = self.main_processes.iter().map(|main| main.started).min() else {
+    /// Selects, from the processes whose environment is unreadable, those that the job's user
+    /// started after the assignment's main processes. They may belong to the assignment, so they
+    /// are waited for, but not killed.
+    fn suspects(&self, unreadable: &[(i32, u64)]) -> Vec<i32> {
+        let Some(first_start_ticks) = self.main_processes.iter().map(|main| main.started).min()
+        else {
             return Vec::new();
         };
-        let is_suspect = |(pid, started_at): &&(i32, u64)| {
-            *started_at >= since && self.user.is_some() && process::user(*pid) == self.user
+        let may_be_orphan = |(pid, start_ticks): &&(i32, u64)| {
+            *start_ticks >= first_start_ticks
+                && self.user.is_some()
+                && process::user(*pid) == self.user
         };
-        let living = unknown
+        let running = unreadable
             .iter()
-            .filter(is_suspect)
-            .filter(|(pid, started_at)| process::is_running(*pid, *started_at));
-        living.map(|(pid, _)| *pid).collect()
+            .filter(may_be_orphan)
+            .filter(|(pid, start_ticks)| process::is_running(*pid, *start_ticks));
+        running.map(|(pid, _)| *pid).collect()
     }
 
     /// Kills the remaining processes, if a scan is due. Returns true once none remains.
@@ -112,36 +118,38 @@ impl Orphans {
         if now_ms < self.next_scan_ms {
             return false;
         }
-        let marked = match &mut self.search {
+        let search_result = match &mut self.search {
             Some(search) => search.poll(),
             None => Some(Marked::default()),
         };
         self.next_scan_ms = now_ms + self.scan_interval_ms;
-        let found_none = marked.as_ref().is_some_and(|marked| marked.found.is_empty());
-        if marked.is_some() {
+        let is_search_empty =
+            search_result.as_ref().is_some_and(|search_result| search_result.found.is_empty());
+        if search_result.is_some() {
             self.scan_interval_ms = (2 * self.scan_interval_ms).min(KILL_LOOK_MS_MAX);
         }
-        let mut remaining = self.group.members();
+        let mut remaining_pids = self.group.members();
         let main_processes = self.main_processes.iter().map(|main| (main.pid, main.started));
-        let marked = marked.unwrap_or_default();
-        let known = marked.found.into_iter().chain(main_processes);
-        remaining.extend(
-            known
-                .filter(|(pid, started_at)| process::is_running(*pid, *started_at))
+        let search_result = search_result.unwrap_or_default();
+        let known_processes = search_result.found.into_iter().chain(main_processes);
+        remaining_pids.extend(
+            known_processes
+                .filter(|(pid, start_ticks)| process::is_running(*pid, *start_ticks))
                 .map(|(pid, _)| pid),
         );
-        let suspects = self.suspects(&marked.unknown);
-        if remaining.is_empty() && suspects.is_empty() {
-            // A marked process may have forked before it exited, so only an empty search counts.
-            if found_none {
+        let possible_orphans = self.suspects(&search_result.unknown);
+        if remaining_pids.is_empty() && possible_orphans.is_empty() {
+            // A process with the marker may have forked before it exited, so only a search that
+            // found none proves that all have exited.
+            if is_search_empty {
                 self.group.remove();
             }
-            return found_none;
+            return is_search_empty;
         }
         self.group.kill();
-        process::kill_all(&remaining);
-        remaining.extend(suspects);
-        self.remaining = remaining;
+        process::kill_all(&remaining_pids);
+        remaining_pids.extend(possible_orphans);
+        self.remaining = remaining_pids;
         false
     }
 
@@ -164,16 +172,16 @@ mod tests {
     use std::time::{Duration, Instant};
     use yard_agent_base::cgroup::CgroupSupport;
 
-    fn spawn_marked(mark: &str) -> Child {
-        let (name, value) = mark.split_once('=').unwrap();
+    fn spawn_marked(marker: &str) -> Child {
+        let (name, value) = marker.split_once('=').unwrap();
         Command::new("sleep").arg("1000").env(name, value).spawn().unwrap()
     }
 
     #[test]
     fn a_marked_process_is_killed_without_cgroups() {
-        let mark = format!("YARD_ASSIGNMENT=/of/a/test/{}-0", std::process::id());
-        let mut child = spawn_marked(&mark);
-        let mut orphans = Orphans::new(CgroupSupport::none().find("57-0"), mark, Vec::new());
+        let marker = format!("YARD_ASSIGNMENT=/of/a/test/{}-0", std::process::id());
+        let mut child = spawn_marked(&marker);
+        let mut orphans = Orphans::new(CgroupSupport::none().find("57-0"), marker, Vec::new());
         assert!(!orphans.kill(), "the search has not finished");
         let deadline = Instant::now() + Duration::from_secs(60);
         while !orphans.kill() {
@@ -187,13 +195,16 @@ mod tests {
     /// Reading the environment of a process blocks while that process hangs on a network share.
     #[test]
     fn an_unreadable_process_of_the_same_user_is_waited_for() {
-        let mark = format!("YARD_ASSIGNMENT=/of/a/test/{}-2", std::process::id());
-        let mut child = spawn_marked(&mark);
+        let marker = format!("YARD_ASSIGNMENT=/of/a/test/{}-2", std::process::id());
+        let mut child = spawn_marked(&marker);
         let pid = child.id() as i32;
-        process::simulate_hang(pid, true);
-        let started = process::stat(pid).unwrap().started;
-        let exited = MainProcess { rank: Some(0), pid: i32::MAX, started };
-        let mut orphans = Orphans::new(CgroupSupport::none().find("57-2"), mark, vec![exited]);
+        let set_hanging = |is_hanging| process::simulate_hang(pid, is_hanging);
+        set_hanging(true);
+        let start_ticks = process::stat(pid).unwrap().started;
+        let exited_main_process =
+            MainProcess { rank: Some(0), pid: i32::MAX, started: start_ticks };
+        let mut orphans =
+            Orphans::new(CgroupSupport::none().find("57-2"), marker, vec![exited_main_process]);
         orphans.user = process::user(pid);
         let deadline = Instant::now() + Duration::from_secs(60);
         while !orphans.remaining.contains(&pid) {
@@ -201,7 +212,7 @@ mod tests {
             std::thread::sleep(Duration::from_millis(2));
         }
         assert!(matches!(child.try_wait(), Ok(None)), "an unidentified process is not killed");
-        process::simulate_hang(pid, false);
+        set_hanging(false);
         while !orphans.kill() {
             assert!(Instant::now() < deadline);
             let _ = child.try_wait();
@@ -210,14 +221,14 @@ mod tests {
         assert_eq!(child.wait().unwrap().code(), None, "it was killed");
     }
 
-    /// A process that forges the mark is not killed, and does not keep the assignment alive.
+    /// A process that forges the marker is not killed, and does not keep the assignment alive.
     #[test]
     fn a_mark_is_ignored_with_cgroups() {
         let temp_dir = tempfile::tempdir().unwrap();
         let support = CgroupSupport { v2: Some(temp_dir.path().into()), ..CgroupSupport::none() };
-        let mark = format!("YARD_ASSIGNMENT=/of/a/test/{}-1", std::process::id());
-        let mut child = spawn_marked(&mark);
-        assert!(Orphans::new(support.find("57-1"), mark, Vec::new()).kill());
+        let marker = format!("YARD_ASSIGNMENT=/of/a/test/{}-1", std::process::id());
+        let mut child = spawn_marked(&marker);
+        assert!(Orphans::new(support.find("57-1"), marker, Vec::new()).kill());
         assert!(matches!(child.try_wait(), Ok(None)));
         child.kill().unwrap();
         child.wait().unwrap();

@@ -1,4 +1,4 @@
-//! The driver's view of one shim: its process, its connection, and the orders sent to it.
+//! The driver's view of one shim: its process, its connection, and the commands sent to it.
 
 use super::standby::{Process, StandbyShims};
 use super::unresponsive::{KillProgress, KillTarget};
@@ -18,28 +18,31 @@ use yard_agent_sys::boot_ms;
 use yard_common::ExitCause;
 use yard_core::agent::{AssignmentId, Permit};
 
-/// One shim.
+/// The driver's handle for one shim, which may be live, dead or not started yet.
 #[derive(Debug)]
 pub(super) struct Shim {
     directory: PathBuf,
     wire: Option<Wire>,
     child: Option<Child>,
-    /// There is no connection, and it is not known yet whether the shim is alive.
+    /// Whether the connection is lost, and it is not known yet whether the shim is alive.
     pub(super) is_disconnected: bool,
-    /// The shim has died, or will never be started.
+    /// Whether the shim has died, or will never be started.
     pub(super) is_dead: bool,
-    /// This field and the next seven hold the orders so far, to resend after a reconnect.
+    /// The number of tasks to start. This field and the next seven hold the commands so far, which
+    /// are resent after a reconnect.
     start: Option<u32>,
     cut: Option<u32>,
     stop: bool,
     kill: bool,
     time_limit_ms: Option<u64>,
+    /// The cause of a stop that waits for a checkpoint, and the latest time of its signal.
     ask_before_stop: Option<(ExitCause, u64)>,
     published: Option<u64>,
     permit: Option<Permit>,
-    /// The progress of a kill; `None` if none was ordered, or it is complete.
+    /// The progress of a kill; `None` if none was requested, or it is complete.
     kill_progress: Option<KillProgress>,
-    /// All processes of the assignment have exited, and the shim waits to be released.
+    /// Whether all processes of the assignment have exited, so that the shim only waits to be
+    /// released.
     is_done: bool,
     /// The number of task exits that the agent has persisted, as last sent to the shim.
     pub(super) saved: u32,
@@ -73,11 +76,12 @@ impl Shim {
         }
     }
 
-    /// Assigns a shim process to an assignment. `directory` must hold the details, and no record.
+    /// Hands an assignment to a standby shim or a new one. `directory` must hold the shim input,
+    /// and no record.
     pub(super) fn make(
         directory: PathBuf,
         id: AssignmentId,
-        standby: &mut StandbyShims,
+        standby_shims: &mut StandbyShims,
     ) -> io::Result<Shim> {
         let lock = open_lock(&directory)?;
         match lock.try_lock() {
@@ -91,11 +95,13 @@ impl Shim {
         options.append(true).create(true).mode(0o600);
         let log = options.open(directory.join(LOG))?;
         let Process { wire, child, .. } = loop {
-            let process = standby.take(id)?;
+            let process = standby_shims.take(id)?;
             match assign_standby(process.wire.fd(), &directory, &lock, &log) {
                 Ok(()) => break process,
                 // The standby shim has just exited; take another.
-                Err(error) if process.was_standby => standby.discard_taken(process, id, &error),
+                Err(error) if process.was_standby => {
+                    standby_shims.discard_taken(process, id, &error);
+                }
                 Err(error) => return Err(error),
             }
         };
@@ -112,17 +118,20 @@ impl Shim {
         Shim { is_dead: true, ..Shim::new(directory) }
     }
 
-    /// A placeholder that buffers orders until the shim is started.
+    /// A placeholder that buffers commands until the shim is started.
     pub(super) fn waiting(directory: PathBuf) -> Shim {
         Shim::new(directory)
     }
 
-    /// Takes over the orders that a placeholder has buffered, and sends them.
+    /// Takes over the commands that a placeholder has buffered, and sends them.
     pub(super) fn inherit_orders(&mut self, placeholder: Option<Shim>) {
         let Some(placeholder) = placeholder else { return };
-        // Tasks that were cut meanwhile have been returned to the scheduler, and must not start.
-        let len = placeholder.start.map(|len| placeholder.cut.map_or(len, |cut| len.min(cut)));
-        self.start = len;
+        // Tasks that were removed from the chain meanwhile have been returned to the scheduler, and
+        // must not start.
+        let start_len = placeholder.start.map(|start_len| {
+            placeholder.cut.map_or(start_len, |truncated_len| start_len.min(truncated_len))
+        });
+        self.start = start_len;
         self.cut = placeholder.cut;
         self.permit = placeholder.permit;
         self.stop = placeholder.stop;
@@ -144,19 +153,20 @@ impl Shim {
     pub(super) fn pid(&self) -> Option<i32> {
         // The first connection is a socket pair, whose peer credentials are the agent's own. On
         // later connections, they are those of the listening shim.
-        let listener = || getsockopt(&self.wire.as_ref()?.fd(), PeerCredentials).ok();
+        let peer_credentials = || getsockopt(&self.wire.as_ref()?.fd(), PeerCredentials).ok();
         match &self.child {
             Some(child) => i32::try_from(child.id()).ok(),
-            None => listener().map(|listener| listener.pid()).filter(|pid| *pid > 0),
+            None => peer_credentials().map(|credentials| credentials.pid()).filter(|pid| *pid > 0),
         }
     }
 
-    /// Returns what the agent must kill now, if the shim has not completed an ordered kill.
+    /// Returns the processes that the agent must kill now, if the shim has not completed a
+    /// requested kill.
     pub(super) fn poll_kill(&mut self, now_ms: u64) -> Option<KillTarget> {
         self.kill_progress.as_mut().filter(|_| !self.is_dead)?.poll(now_ms)
     }
 
-    /// When [`Shim::poll_kill`] is next due.
+    /// When [`Self::poll_kill`] is next due.
     pub(super) fn kill_check_due_ms(&self) -> Option<u64> {
         self.kill_progress.as_ref().filter(|_| !self.is_dead).map(KillProgress::due_ms)
     }
@@ -173,7 +183,7 @@ impl Shim {
         }
     }
 
-    /// Reconnects and resends the orders. The shim's first message is its full state.
+    /// Reconnects and resends the commands. The shim's first message is its full state.
     pub(super) fn connect(&mut self) -> io::Result<()> {
         let directory = File::open(&self.directory)?;
         let stream = UnixStream::connect(short_path(&directory, SOCKET))?;
@@ -186,8 +196,8 @@ impl Shim {
     /// Returns the pending messages. An error or EOF marks the shim as disconnected.
     pub(super) fn receive(&mut self) -> Vec<FromShim> {
         let Some(wire) = &mut self.wire else { return Vec::new() };
-        let received: Result<Vec<FromShim>, WireError> = wire.flush().and_then(|()| wire.receive());
-        let Ok(messages) = received else {
+        let result: Result<Vec<FromShim>, WireError> = wire.flush().and_then(|()| wire.receive());
+        let Ok(messages) = result else {
             self.disconnect();
             return Vec::new();
         };
@@ -221,7 +231,7 @@ impl Shim {
     }
 
     pub(super) fn cut(&mut self, len: u32) {
-        self.cut = Some(self.cut.map_or(len, |old| old.min(len)));
+        self.cut = Some(self.cut.map_or(len, |old_len| old_len.min(len)));
         self.send(&ToShim::TruncateChain(len));
     }
 
@@ -236,23 +246,25 @@ impl Shim {
         self.send(&ToShim::Kill);
     }
 
-    /// Notifies the shim that its job exceeds the disk quota. Repeated for as long as it does.
+    /// Notifies the shim that its job exceeds the disk quota. This is repeated while the job does
+    /// so.
     pub(super) fn send_quota_exceeded(&mut self) {
         self.track_kill();
         self.send(&ToShim::DiskQuotaExceeded);
     }
 
-    /// Starts tracking a kill, unless the shim is done and so would never confirm it.
+    /// Starts tracking a kill, unless the shim has reaped all processes and so would never confirm
+    /// it.
     fn track_kill(&mut self) {
         if !self.is_done {
             self.kill_progress.get_or_insert_with(|| KillProgress::new(boot_ms()));
         }
     }
 
-    pub(super) fn send_saved(&mut self, ended: u32) {
-        if ended > self.saved {
-            self.saved = ended;
-            self.send(&ToShim::Saved(ended));
+    pub(super) fn send_saved(&mut self, durable_exits: u32) {
+        if durable_exits > self.saved {
+            self.saved = durable_exits;
+            self.send(&ToShim::Saved(durable_exits));
         }
     }
 
@@ -263,9 +275,10 @@ impl Shim {
         }
     }
 
-    pub(super) fn ask_before_stop(&mut self, cause: ExitCause, signal_by_ms: u64) {
-        if self.ask_before_stop.replace((cause, signal_by_ms)) != self.ask_before_stop {
-            self.send(&ToShim::CheckpointBeforeStop(cause, signal_by_ms));
+    pub(super) fn ask_before_stop(&mut self, cause: ExitCause, signal_at_ms: u64) {
+        let previous = self.ask_before_stop.replace((cause, signal_at_ms));
+        if previous != self.ask_before_stop {
+            self.send(&ToShim::CheckpointBeforeStop(cause, signal_at_ms));
         }
     }
 
@@ -286,18 +299,19 @@ impl Shim {
         self.send(&ToShim::LeaseChanged);
     }
 
-    /// Orders the shim to exit. The caller must reap the returned child.
+    /// Sends the exit command. The caller must reap the returned child.
     pub(super) fn leave(mut self) -> Option<Child> {
         self.send(&ToShim::Exit);
         self.child
     }
 
-    /// Resends the orders that may have been lost with a connection. All are idempotent.
+    /// Resends the commands that may have been lost with a connection. All are idempotent.
     fn resend_orders(&mut self) {
-        let orders = [
+        let commands = [
             self.start.map(ToShim::Start),
             self.cut.map(ToShim::TruncateChain),
-            self.ask_before_stop.map(|(cause, by_ms)| ToShim::CheckpointBeforeStop(cause, by_ms)),
+            self.ask_before_stop
+                .map(|(cause, signal_at_ms)| ToShim::CheckpointBeforeStop(cause, signal_at_ms)),
             self.published.map(ToShim::Published),
             self.permit.clone().map(ToShim::Permit),
             self.stop.then_some(ToShim::SignalStop),
@@ -306,8 +320,8 @@ impl Shim {
             self.time_limit_ms.map(|limit_ms| ToShim::TimeLimit(Some(limit_ms))),
             Some(ToShim::LeaseChanged),
         ];
-        for order in orders.into_iter().flatten() {
-            self.send(&order);
+        for command in commands.into_iter().flatten() {
+            self.send(&command);
         }
     }
 
@@ -350,11 +364,12 @@ mod tests {
 
     #[test]
     fn a_shim_that_is_done_is_not_waited_for() {
-        let (ours, theirs) = UnixStream::pair().unwrap();
-        let mut shim = Shim { wire: Some(Wire::new(ours).unwrap()), ..Shim::new("/none".into()) };
+        let (agent_socket, shim_socket) = UnixStream::pair().unwrap();
+        let mut shim =
+            Shim { wire: Some(Wire::new(agent_socket).unwrap()), ..Shim::new("/none".into()) };
         shim.send_quota_exceeded();
         assert!(shim.kill_check_due_ms().is_some());
-        Wire::new(theirs).unwrap().send(&FromShim::Reaped).unwrap();
+        Wire::new(shim_socket).unwrap().send(&FromShim::Reaped).unwrap();
         assert_eq!(shim.receive(), [FromShim::Reaped]);
         // The job's files still exceed the quota after its processes have exited.
         shim.send_quota_exceeded();

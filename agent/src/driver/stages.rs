@@ -1,10 +1,10 @@
 //! The driver's side of stages (see `staging`). An assignment's data is fetched before its shim
 //! starts, saved before the assignment is reported as reaped, and released afterwards.
 //!
-//! Stages are slow, so the staging task runs them. During a fetch, the assignment has only a
-//! placeholder that buffers the shim's orders, and a stop or a kill has no process to signal. Rank
-//! exits are reported immediately; consumers of the saved data wait for `Reaped`. None of this
-//! state is persisted: the shims replay their events to the next agent.
+//! Stages are slow, so a separate Tokio task, the staging task, runs them. During a fetch, the
+//! assignment has only a placeholder that buffers the shim's commands, and a stop or a kill has no
+//! process to signal. Rank exits are reported immediately; consumers of the saved data wait for
+//! `Reaped`. None of this state is persisted: the shims replay their events to the next agent.
 
 use super::check::PreflightFailure;
 use super::event_loop::EventLoop;
@@ -23,29 +23,30 @@ const SAVE_MS_MAX: u64 = 600_000;
 /// The timeout for saving if the assignment was stopped, in milliseconds.
 const STOPPED_SAVE_MS_MAX: u64 = 120_000;
 
-/// Which assignments have stages, and where their orders are sent.
+/// Which assignments have stages, and where the requests are sent.
 #[derive(Clone, Debug)]
 pub struct Stages {
     /// Whether an assignment has any stage.
     pub applies: fn(&Assignment) -> bool,
-    /// Where the driver sends its orders.
+    /// The queue of the staging task.
     pub queue: mpsc::Sender<StageOrder>,
 }
 
-/// An order from the driver to the staging task.
+/// A request from the driver to the staging task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StageOrder {
-    /// Fetch the data that the assignment needs. The reply is `Handle::fetched`.
+    /// Fetch the data that the assignment needs. The reply is `DriverHandle::report_fetch_result`.
     Fetch(AssignmentId),
-    /// Save the data that the ranks wrote. The reply is `Handle::saved`. A repeated order can only
-    /// shorten the timeout.
+    /// Save the data that the ranks wrote. The reply is `DriverHandle::report_save_result`. A
+    /// repeated request can only shorten the timeout.
     Save {
         /// The assignment.
         id: AssignmentId,
         /// The timeout, in milliseconds.
         within_ms: u64,
     },
-    /// Release the fetched data, even if it is incomplete. The reply is `Handle::stages_released`.
+    /// Release the fetched data, even if it is incomplete. The reply is
+    /// `DriverHandle::report_stages_released`.
     Release(AssignmentId),
 }
 
@@ -83,57 +84,58 @@ impl Staged {
 }
 
 impl EventLoop {
-    fn has_stages(&self, orders: &Orders) -> bool {
-        self.options.stages.as_ref().is_some_and(|stages| (stages.applies)(&orders.assignment))
+    fn has_stages(&self, shim_input: &Orders) -> bool {
+        self.options.stages.as_ref().is_some_and(|stages| (stages.applies)(&shim_input.assignment))
     }
 
-    /// Tracks an assignment if it has stages, and returns whether it has.
-    pub(super) fn track_stages(&mut self, id: AssignmentId, orders: &Orders) -> bool {
-        let is_staged = self.has_stages(orders);
-        if is_staged {
+    /// Starts tracking an assignment if it has stages. Returns whether it has any.
+    pub(super) fn track_stages(&mut self, id: AssignmentId, shim_input: &Orders) -> bool {
+        let has_stages = self.has_stages(shim_input);
+        if has_stages {
             self.staged.unsaved.insert(id);
         }
-        is_staged
+        has_stages
     }
 
-    /// Returns false if the queue is full, or there is no staging task. A closed queue counts as
-    /// success: the agent is stopping, and the next one repeats the order.
-    fn send_stage_order(&self, order: StageOrder) -> bool {
-        let sent = self.options.stages.as_ref().map(|stages| stages.queue.try_send(order));
-        !matches!(sent, None | Some(Err(TrySendError::Full(_))))
+    /// Queues a request for the staging task. Returns false if the queue is full, or there is no
+    /// staging task. A closed queue counts as success: the agent is stopping, and the next agent
+    /// repeats the request.
+    fn send_stage_order(&self, request: StageOrder) -> bool {
+        let send_result = self.options.stages.as_ref().map(|stages| stages.queue.try_send(request));
+        !matches!(send_result, None | Some(Err(TrySendError::Full(_))))
     }
 
-    /// Orders the fetch of an assignment's data. Returns false if it has no stages.
-    pub(super) fn request_staging(&mut self, id: AssignmentId, orders: &Orders) -> bool {
-        if !self.track_stages(id, orders) {
+    /// Requests the fetch of an assignment's data. Returns false if it has no stages.
+    pub(super) fn request_staging(&mut self, id: AssignmentId, shim_input: &Orders) -> bool {
+        if !self.track_stages(id, shim_input) {
             return false;
         }
         self.shims.insert(id, Shim::waiting(self.paths.shim(id)));
         self.staged.fetching.insert(id);
         if !self.send_stage_order(StageOrder::Fetch(id)) {
-            let why = "too many jobs are waiting for their data on this node".into();
-            self.on_fetched(id, Err(PreflightFailure { step: PrepareStep::Limits, why }));
+            let reason = "too many jobs are waiting for their data on this node".into();
+            self.on_fetched(id, Err(PreflightFailure { step: PrepareStep::Limits, why: reason }));
         }
         true
     }
 
     /// Records a slow stage, for status reports.
-    pub(super) fn on_stage_slow(&mut self, id: AssignmentId, stage: &str, since_ms: u64) {
+    pub(super) fn on_stage_slow(&mut self, id: AssignmentId, stage: &str, started_wall_ms: u64) {
         if self.staged.fetching.contains(&id) {
-            self.set_preparing_step(id, Some((stage.into(), since_ms)));
+            self.set_preparing_step(id, Some((stage.into(), started_wall_ms)));
         }
     }
 
     /// Handles the result of a fetch.
-    pub(super) fn on_fetched(&mut self, id: AssignmentId, outcome: Result<(), PreflightFailure>) {
+    pub(super) fn on_fetched(&mut self, id: AssignmentId, result: Result<(), PreflightFailure>) {
         if !self.staged.fetching.remove(&id) {
             return;
         }
         self.set_preparing_step(id, None);
-        match outcome {
+        match result {
             Ok(()) => {
-                let orders = self.orders(id);
-                if !self.request_preflight(id, orders.as_ref()) {
+                let shim_input = self.orders(id);
+                if !self.request_preflight(id, shim_input.as_ref()) {
                     self.start_shim(id);
                 }
             }
@@ -147,24 +149,27 @@ impl EventLoop {
         match event {
             // No rank has started, so there is nothing to save.
             ShimEvent::Failed(_) => drop(self.staged.unsaved.remove(&id)),
-            ShimEvent::Reaped if self.staged.saving.contains_key(&id) || self.request_save(id) => {
-                return;
+            ShimEvent::Reaped => {
+                let is_saving = self.staged.saving.contains_key(&id) || self.request_save(id);
+                if is_saving {
+                    return;
+                }
             }
             _ => {}
         }
         self.inputs.push_back(Input::Shim(id, event));
     }
 
-    /// Orders the save of an assignment's data, if needed. Returns whether a save is now pending.
+    /// Requests the save of an assignment's data, if needed. Returns whether a save is now pending.
     fn request_save(&mut self, id: AssignmentId) -> bool {
         if !self.staged.unsaved.remove(&id) || !self.has_started(id) {
             return false;
         }
         let is_stopped = self.kept().records.get(&id).is_some_and(|record| record.stop.is_some());
-        let within_ms = if is_stopped { STOPPED_SAVE_MS_MAX } else { SAVE_MS_MAX };
-        let is_queued = self.send_stage_order(StageOrder::Save { id, within_ms });
+        let save_timeout_ms = if is_stopped { STOPPED_SAVE_MS_MAX } else { SAVE_MS_MAX };
+        let is_queued = self.send_stage_order(StageOrder::Save { id, within_ms: save_timeout_ms });
         if is_queued {
-            self.staged.saving.insert(id, within_ms);
+            self.staged.saving.insert(id, save_timeout_ms);
         } else {
             tracing::warn!(
                 assignment = %id,
@@ -185,8 +190,8 @@ impl EventLoop {
         };
         let long_saves =
             self.staged.saving.iter().filter(|(_, timeout_ms)| **timeout_ms > STOPPED_SAVE_MS_MAX);
-        let ids: Vec<_> = long_saves.map(|(id, _)| *id).filter(is_urgent).collect();
-        for id in ids {
+        let urgent_ids: Vec<_> = long_saves.map(|(id, _)| *id).filter(is_urgent).collect();
+        for id in urgent_ids {
             if self.send_stage_order(StageOrder::Save { id, within_ms: STOPPED_SAVE_MS_MAX }) {
                 self.staged.saving.insert(id, STOPPED_SAVE_MS_MAX);
             }
@@ -211,26 +216,30 @@ impl EventLoop {
             })
     }
 
-    /// Handles a finished save. `lost` describes the data that could not be saved.
-    pub(super) fn on_saved(&mut self, id: AssignmentId, lost: &[String]) {
-        if let Some(orders) = self.orders(id).filter(|_| !lost.is_empty())
-            && let Some((task, attempt)) = orders.chain.tasks().last()
+    /// Handles a finished save. `losses` describes the data that could not be saved.
+    pub(super) fn on_saved(&mut self, id: AssignmentId, losses: &[String]) {
+        if let Some(shim_input) = self.orders(id).filter(|_| !losses.is_empty())
+            && let Some((task, attempt)) = shim_input.chain.tasks().last()
         {
-            let logs = self.paths.attempt_logs(orders.assignment.job, task, attempt);
+            let log_directory = self.paths.attempt_logs(shim_input.assignment.job, task, attempt);
             // Show the losses in the logs of the last task.
-            let file = open_stream(&logs.join("prepare.err"));
-            let _ = file.and_then(|mut file| writeln!(file, "{}", lost.join("\n")));
+            let file = open_stream(&log_directory.join("prepare.err"));
+            let _ = file.and_then(|mut file| writeln!(file, "{}", losses.join("\n")));
         }
         if self.staged.saving.remove(&id).is_some() {
             self.inputs.push_back(Input::Shim(id, ShimEvent::Reaped));
         }
     }
 
-    /// Orders the release of an assignment's staged data. Returns false if it has no stages.
+    /// Requests the release of an assignment's staged data. Returns false if it has no stages.
     /// Otherwise the shim directory must remain until the release, so that the next agent can
     /// repeat it.
-    pub(super) fn request_stage_release(&self, id: AssignmentId, orders: Option<&Orders>) -> bool {
-        let has_stages = orders.is_some_and(|orders| self.has_stages(orders));
+    pub(super) fn request_stage_release(
+        &self,
+        id: AssignmentId,
+        shim_input: Option<&Orders>,
+    ) -> bool {
+        let has_stages = shim_input.is_some_and(|shim_input| self.has_stages(shim_input));
         if !has_stages {
             return false;
         }

@@ -1,8 +1,8 @@
 //! Standby shims are started in advance, so that a job does not wait for the executable to load or
 //! for the kernel to move the shim into its cgroups, which takes milliseconds.
 //!
-//! Each has its own cgroup v1 groups, which are renamed when it gets an assignment. Ranks are
-//! spawned directly into their cgroup v2 group, so that one need not exist in advance.
+//! Each standby shim has its own v1 cgroups, which are renamed when it gets an assignment. Ranks
+//! are spawned directly into their v2 cgroup, so that cgroup need not exist in advance.
 
 use crate::limits::standby_shims;
 use std::io;
@@ -23,7 +23,7 @@ use yard_core::agent::AssignmentId;
 const START_DELAY_MS: u64 = 5;
 /// The delay after a failed start.
 const RETRY_DELAY_MS: u64 = 1_000;
-/// The prefix of the standby shims' cgroup names. No assignment tag starts with it.
+/// The prefix of the standby shims' cgroup names. No assignment's cgroup name starts with it.
 const CGROUP_PREFIX: &str = "ready-";
 
 /// A shim process, which may still be starting.
@@ -45,7 +45,8 @@ struct StandbyShim {
 }
 
 impl StandbyShim {
-    /// Reads the pending messages. An error means that the shim has exited, even if it was ready.
+    /// Reads the pending messages, to learn whether the shim is ready. An error means that the shim
+    /// has exited, even if it was ready.
     fn receive(&mut self) -> Result<(), WireError> {
         loop {
             let messages = self.process.wire.receive::<FromShim>()?;
@@ -74,7 +75,7 @@ pub(super) struct StandbyShims {
 }
 
 impl StandbyShims {
-    /// Creates an empty pool, and removes the standby cgroups of earlier agents.
+    /// Creates an empty set of standby shims, and removes the standby cgroups of earlier agents.
     pub(super) fn new(program: &Path, cgroups: &CgroupSupport) -> StandbyShims {
         cgroups.remove_empty(|name| name.starts_with(CGROUP_PREFIX));
         StandbyShims {
@@ -100,19 +101,19 @@ impl StandbyShims {
 
     /// Reaps discarded shims, and starts a new one if it is due.
     pub(super) fn refill(&mut self) {
-        let exited = self
+        let exited_shims = self
             .exiting
             .extract_if(.., |(child, _)| matches!(child.try_wait(), Ok(Some(_)) | Err(_)));
-        for (_, group) in exited {
-            group.remove();
+        for (_, cgroup) in exited_shims {
+            cgroup.remove();
         }
         let now_ms = sys::boot_ms();
         if self.due_ms().is_none_or(|at_ms| at_ms > now_ms) {
             return;
         }
         self.name_counter += 1;
-        let name = format!("{CGROUP_PREFIX}{}-{}", std::process::id(), self.name_counter);
-        match self.start(&name) {
+        let cgroup_name = format!("{CGROUP_PREFIX}{}-{}", std::process::id(), self.name_counter);
+        match self.start(&cgroup_name) {
             Ok(standby) => {
                 self.waiting.push(standby);
                 self.next_start_ms = now_ms + START_DELAY_MS;
@@ -120,46 +121,45 @@ impl StandbyShims {
             Err(error) => {
                 // Each job then starts its own shim, and reports the error if that fails too.
                 tracing::warn!(%error, "cannot start a standby shim");
-                self.cgroups.find(&name).remove();
+                self.cgroups.find(&cgroup_name).remove();
                 self.next_start_ms = now_ms + RETRY_DELAY_MS;
             }
         }
     }
 
-    fn start(&self, name: &str) -> io::Result<StandbyShim> {
-        let group = self.cgroups.group_v1(name).map_err(io::Error::other)?;
-        let shims = self.cgroups.find(GROUP);
-        let process = start(&self.program, group.v1().chain(shims.v2()), true)?;
-        Ok(StandbyShim { process, group, is_ready: false })
+    fn start(&self, cgroup_name: &str) -> io::Result<StandbyShim> {
+        let cgroup = self.cgroups.group_v1(cgroup_name).map_err(io::Error::other)?;
+        let shims_cgroup = self.cgroups.find(GROUP);
+        let was_standby = true;
+        let process = start(&self.program, cgroup.v1().chain(shims_cgroup.v2()), was_standby)?;
+        Ok(StandbyShim { process, group: cgroup, is_ready: false })
     }
 
     /// Returns a shim process for an assignment: a ready standby shim, whose cgroups are renamed
     /// for the assignment, or else a new process.
     pub(super) fn take(&mut self, id: AssignmentId) -> io::Result<Process> {
         self.next_start_ms = self.next_start_ms.max(sys::boot_ms() + START_DELAY_MS);
-        let assignment_group = self.cgroups.find(&tag(id));
+        let assignment_cgroup = self.cgroups.find(&tag(id));
         while let Some(index) = self.next_ready() {
-            let StandbyShim { process, group, .. } = self.waiting.remove(index);
-            match group.rename_v1(&assignment_group) {
+            let StandbyShim { process, group: cgroup, .. } = self.waiting.remove(index);
+            match cgroup.rename_v1(&assignment_cgroup) {
                 Ok(()) => return Ok(process),
-                Err(error) => self.discard(process, group, &error),
+                Err(error) => self.discard(process, cgroup, &error),
             }
         }
-        let assignment_group = self.cgroups.group_v1(&tag(id)).map_err(io::Error::other)?;
-        start(&self.program, assignment_group.v1(), false)
+        let assignment_cgroup = self.cgroups.group_v1(&tag(id)).map_err(io::Error::other)?;
+        let was_standby = false;
+        start(&self.program, assignment_cgroup.v1(), was_standby)
     }
 
     /// The index of the first ready shim. Discards those that have exited.
     fn next_ready(&mut self) -> Option<usize> {
         let mut index = 0;
         while let Some(standby) = self.waiting.get_mut(index) {
-            match standby.receive() {
-                Ok(()) => {}
-                Err(error) => {
-                    let StandbyShim { process, group, .. } = self.waiting.remove(index);
-                    self.discard(process, group, &error);
-                    continue;
-                }
+            if let Err(error) = standby.receive() {
+                let StandbyShim { process, group: cgroup, .. } = self.waiting.remove(index);
+                self.discard(process, cgroup, &error);
+                continue;
             }
             if self.waiting[index].is_ready {
                 return Some(index);
@@ -172,27 +172,27 @@ impl StandbyShims {
     /// Discards a shim that exited after it was taken, and removes its cgroups so that the next one
     /// can use their names.
     pub(super) fn discard_taken(&mut self, process: Process, id: AssignmentId, error: &io::Error) {
-        let assignment_group = self.cgroups.find(&tag(id));
-        assignment_group.v1().for_each(|group| drop(std::fs::remove_dir(group)));
-        self.discard(process, assignment_group, error);
+        let assignment_cgroup = self.cgroups.find(&tag(id));
+        assignment_cgroup.v1().for_each(|directory| drop(std::fs::remove_dir(directory)));
+        self.discard(process, assignment_cgroup, error);
     }
 
     /// Discards a shim. It exits when its connection is closed.
-    fn discard(&mut self, process: Process, group: Cgroup, error: &dyn std::fmt::Display) {
+    fn discard(&mut self, process: Process, cgroup: Cgroup, error: &dyn std::fmt::Display) {
         tracing::warn!(%error, "lost a standby shim");
-        self.exiting.push((process.child, group));
+        self.exiting.push((process.child, cgroup));
     }
 }
 
 impl Drop for StandbyShims {
     /// Kills the standby shims, which have no work to lose.
     fn drop(&mut self) {
-        let waiting = self.waiting.drain(..).map(|shim| (shim.process.child, shim.group));
-        for (mut child, group) in waiting.chain(self.exiting.drain(..)) {
+        let idle_shims = self.waiting.drain(..).map(|shim| (shim.process.child, shim.group));
+        for (mut child, cgroup) in idle_shims.chain(self.exiting.drain(..)) {
             // These calls fail only if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
-            group.remove();
+            cgroup.remove();
         }
     }
 }
@@ -200,17 +200,17 @@ impl Drop for StandbyShims {
 /// Spawns a shim that joins these cgroups.
 fn start<'a>(
     program: &Path,
-    groups: impl Iterator<Item = &'a PathBuf>,
+    cgroup_directories: impl Iterator<Item = &'a PathBuf>,
     was_standby: bool,
 ) -> io::Result<Process> {
-    let (ours, theirs) = UnixStream::pair()?;
+    let (agent_socket, shim_socket) = UnixStream::pair()?;
     let child = Command::new(program)
         .arg("shim")
-        .args(groups)
+        .args(cgroup_directories)
         .env_clear()
         .current_dir("/")
-        .stdin(Stdio::from(OwnedFd::from(theirs)))
+        .stdin(Stdio::from(OwnedFd::from(shim_socket)))
         .stdout(Stdio::null())
         .spawn()?;
-    Ok(Process { wire: Wire::new(ours)?, child, was_standby })
+    Ok(Process { wire: Wire::new(agent_socket)?, child, was_standby })
 }

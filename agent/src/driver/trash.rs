@@ -1,9 +1,10 @@
-//! Empties the trash in a separate process, and reports the files that cannot be removed.
+//! Empties the trash directory in a separate *sweep process*, and reports the files that cannot be
+//! removed.
 //!
 //! **Invariant:** a job's leftover files cannot stop the agent repeatedly. The sweep process marks
-//! the entry that it is removing. That entry is quarantined if the process crashes or hangs, or if
-//! the agent or the node stops abruptly during its removal twice. A quarantined entry is reported,
-//! and is not touched again until an operator requests it.
+//! the entry that it is removing with a suffix. That entry is quarantined if the process crashes or
+//! hangs, or if the agent or the node has twice stopped abruptly during its removal. A quarantined
+//! entry is reported, and is not touched again until an operator requests a retry.
 
 use crate::limits::{CONDITION_BYTES_MAX, SWEEP_HANG_MS, SWEEP_RETRY_MS};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -28,8 +29,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const LINE_BYTES_MAX: usize = 1_024;
 /// The reason given for entries that an earlier agent was removing, or had quarantined.
 const INTERRUPTED_REASON: &str = "the agent or the node stopped during its removal";
-/// The commands that are sent on the wakeup socket.
+/// The command, on the wakeup socket, to sweep new entries.
 const SWEEP: u8 = b'm';
+/// The command to retry quarantined entries too.
 const RETRY_ALL: u8 = b'a';
 
 /// A report of job files that could not be removed.
@@ -56,7 +58,7 @@ impl Sweeper {
     /// Starts the thread, which first sweeps the entries that earlier agents left.
     pub(super) fn start(
         program: PathBuf,
-        trash: PathBuf,
+        trash_directory: PathBuf,
         status_tx: watch::Sender<Option<CleanupFailure>>,
     ) -> io::Result<Sweeper> {
         let (wake_tx, wake_rx) = UnixStream::pair()?;
@@ -65,7 +67,7 @@ impl Sweeper {
         let supervisor = Supervisor {
             external_failures: external_failures.clone(),
             program,
-            trash,
+            trash: trash_directory,
             status_tx,
             wake_rx,
             quarantined: BTreeMap::new(),
@@ -91,7 +93,7 @@ impl Sweeper {
     /// Replaces the list of failed removals outside the trash, which are reported with the others.
     pub(super) fn set_external_failures(&self, failures: &BTreeMap<PathBuf, String>) {
         let with_text_path =
-            |(path, why): (&PathBuf, &String)| (path.display().to_string(), why.clone());
+            |(path, reason): (&PathBuf, &String)| (path.display().to_string(), reason.clone());
         let failures: BTreeMap<String, String> = failures.iter().map(with_text_path).collect();
         let mut external_failures =
             self.external_failures.lock().unwrap_or_else(PoisonError::into_inner);
@@ -129,6 +131,7 @@ struct SweepProcess {
     failed: BTreeMap<String, String>,
 }
 
+/// The state of the thread that starts and watches the sweep process.
 #[derive(Debug)]
 struct Supervisor {
     external_failures: ExternalFailures,
@@ -185,11 +188,11 @@ impl Supervisor {
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         // Keep the agent's terminal signals, such as Ctrl-C, from reaching the sweep process.
         command.process_group(0);
-        let spawned = command.spawn().and_then(|mut child| {
+        let spawn_result = command.spawn().and_then(|mut child| {
             let stdout = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
             Ok((child, stdout))
         });
-        match spawned {
+        match spawn_result {
             Ok((child, stdout)) => {
                 self.running = Some(SweepProcess {
                     child,
@@ -213,38 +216,38 @@ impl Supervisor {
     /// Waits for the next event, and handles it. Returns false at shutdown.
     fn wait(&mut self) -> bool {
         let hang_timeout = Duration::from_millis(SWEEP_HANG_MS);
-        let due = self
+        let wake_at = self
             .running
             .as_ref()
-            .map(|running| running.last_output_at + hang_timeout)
+            .map(|process| process.last_output_at + hang_timeout)
             .or(self.retry_at);
-        let timeout = due.map_or(PollTimeout::NONE, |due| {
+        let timeout = wake_at.map_or(PollTimeout::NONE, |wake_at| {
             // Round up, so that the poll does not return before the deadline.
-            let wait_ms = due.saturating_duration_since(Instant::now()).as_millis() + 1;
+            let wait_ms = wake_at.saturating_duration_since(Instant::now()).as_millis() + 1;
             PollTimeout::try_from(wait_ms).unwrap_or(PollTimeout::MAX)
         });
         let mut fds = vec![PollFd::new(self.wake_rx.as_fd(), PollFlags::POLLIN)];
         fds.extend(
             self.running
                 .iter()
-                .map(|running| PollFd::new(running.stdout.as_fd(), PollFlags::POLLIN)),
+                .map(|process| PollFd::new(process.stdout.as_fd(), PollFlags::POLLIN)),
         );
         if poll(&mut fds, timeout).is_err() {
             // Interrupted by a signal; the next poll sees any pending event.
             return true;
         }
-        let ready: Vec<bool> = fds.iter().map(|fd| fd.any() == Some(true)).collect();
+        let is_ready = |fd: &PollFd<'_>| fd.any() == Some(true);
+        let mut readiness = fds.iter().map(is_ready);
+        let has_commands = readiness.next() == Some(true);
+        let has_output = readiness.next() == Some(true);
         drop(fds);
-        if ready.get(1) == Some(&true) {
+        let is_hung = |process: &SweepProcess| is_past(process.last_output_at + hang_timeout);
+        if has_output {
             self.read_output();
-        } else if self
-            .running
-            .as_ref()
-            .is_some_and(|running| is_past(running.last_output_at + hang_timeout))
-        {
+        } else if self.running.as_ref().is_some_and(is_hung) {
             self.kill_hung_process();
         }
-        !ready[0] || self.read_commands()
+        !has_commands || self.read_commands()
     }
 
     /// Reads commands from the wakeup socket. Returns false at shutdown.
@@ -266,17 +269,17 @@ impl Supervisor {
 
     /// Reads the output of the sweep process, and handles its exit.
     fn read_output(&mut self) {
-        let Some(running) = &mut self.running else { return };
+        let Some(process) = &mut self.running else { return };
         let mut bytes = [0; 4_096];
-        match running.stdout.read(&mut bytes) {
+        match process.stdout.read(&mut bytes) {
             Ok(0) => {}
-            Ok(count) => return running.parse_output(&bytes[..count]),
+            Ok(count) => return process.parse_output(&bytes[..count]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return,
             Err(_) => {}
         }
-        let Some(mut running) = self.running.take() else { return };
-        self.failed = running.failed;
-        match running.child.wait() {
+        let Some(mut process) = self.running.take() else { return };
+        self.failed = process.failed;
+        match process.child.wait() {
             Ok(status) if status.success() => {}
             Ok(status) if was_terminated(status) => {
                 self.unmark();
@@ -294,25 +297,25 @@ impl Supervisor {
 
     /// Kills a hung sweep process. It may not exit if it is blocked in the kernel.
     fn kill_hung_process(&mut self) {
-        let Some(mut running) = self.running.take() else { return };
-        let _ = running.child.kill();
-        self.failed = running.failed;
+        let Some(mut process) = self.running.take() else { return };
+        let _ = process.child.kill();
+        self.failed = process.failed;
         let seconds = SWEEP_HANG_MS / 1_000;
         self.on_process_failure(&format!("its removal has hung for {seconds} s"));
         // Reap it on another thread, since the wait may block forever.
         let builder = std::thread::Builder::new().name("yard-sweep-end".into());
-        let _ = builder.spawn(move || running.child.wait());
+        let _ = builder.spawn(move || process.child.wait());
     }
 
     /// Quarantines the entry that the failed process was removing, and sweeps the rest again.
-    fn on_process_failure(&mut self, why: &str) {
-        match self.quarantine(why) {
+    fn on_process_failure(&mut self, reason: &str) {
+        let quarantined_count = self.quarantine(reason);
+        if quarantined_count == 0 {
             // The process failed before its first entry, and an immediate retry would too.
-            0 => {
-                tracing::warn!(why, "cannot remove leftover job files");
-                self.schedule_retry();
-            }
-            _ => self.sweep_pending = true,
+            tracing::warn!(why = reason, "cannot remove leftover job files");
+            self.schedule_retry();
+        } else {
+            self.sweep_pending = true;
         }
     }
 
@@ -331,11 +334,11 @@ impl Supervisor {
     }
 
     /// Quarantines the entries that are marked as in progress. Returns their number.
-    fn quarantine(&mut self, why: &str) -> usize {
+    fn quarantine(&mut self, reason: &str) -> usize {
         let mut count = 0;
         for name in &self.marked(IN_PROGRESS_SUFFIX) {
-            let quarantined = format!("{}{QUARANTINE_SUFFIX}", stem(name));
-            if let Err(error) = rename(self.trash.join(name), self.trash.join(&quarantined)) {
+            let quarantined_name = format!("{}{QUARANTINE_SUFFIX}", stem(name));
+            if let Err(error) = rename(self.trash.join(name), self.trash.join(&quarantined_name)) {
                 tracing::warn!(
                     %error,
                     name,
@@ -344,11 +347,11 @@ impl Supervisor {
                 continue;
             }
             tracing::warn!(
-                name = quarantined,
-                why,
+                name = quarantined_name,
+                why = reason,
                 "set aside leftover job files that cannot be removed"
             );
-            self.quarantined.insert(quarantined, why.into());
+            self.quarantined.insert(quarantined_name, reason.into());
             count += 1;
         }
         count
@@ -371,13 +374,13 @@ impl Supervisor {
 
     /// The names of the entries in the trash. Only the agent creates them, so they are UTF-8.
     fn names(&self) -> impl Iterator<Item = String> + use<> {
-        let names = std::fs::read_dir(&self.trash).into_iter().flatten().flatten();
-        names.filter_map(|entry| entry.file_name().into_string().ok())
+        let entries = std::fs::read_dir(&self.trash).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok())
     }
 
     /// The names of the entries that have this suffix.
-    fn marked(&self, mark: &str) -> Vec<String> {
-        self.names().filter(|name| name.ends_with(mark)).collect()
+    fn marked(&self, suffix: &str) -> Vec<String> {
+        self.names().filter(|name| name.ends_with(suffix)).collect()
     }
 
     /// Publishes the failed removals, if the report has changed.
@@ -386,15 +389,17 @@ impl Supervisor {
             self.external_failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let failures = external_failures.iter().chain(&self.quarantined).chain(&self.failed);
         let reason = failures.clone().next().map(|(name, reason)| {
-            let suffix = match failures.count() {
+            let others_note = match failures.count() {
                 1 => String::new(),
                 count => format!("; and {} more in that directory", count - 1),
             };
             // `join` leaves the absolute path of an external failure unchanged.
             let path = self.trash.join(name);
-            let text =
-                format!("cannot remove leftover job files in {}: {reason}{suffix}", path.display());
-            text[..text.floor_char_boundary(CONDITION_BYTES_MAX)].to_string()
+            let message = format!(
+                "cannot remove leftover job files in {}: {reason}{others_note}",
+                path.display()
+            );
+            message[..message.floor_char_boundary(CONDITION_BYTES_MAX)].to_string()
         });
         self.status_tx.send_if_modified(|current| {
             if current.as_ref().map(|current| &current.reason) == reason.as_ref() {
@@ -407,13 +412,13 @@ impl Supervisor {
         });
     }
 
-    /// Kills the sweep process at shutdown. The next agent sweeps the current entry normally,
-    /// unless the process hangs on it: then the entry keeps its in-progress mark.
+    /// Kills the sweep process at shutdown, and clears its in-progress mark so that the next agent
+    /// sweeps that entry normally. If the process does not exit in time, the entry keeps its mark.
     fn shut_down(mut self) {
-        let Some(mut running) = self.running.take() else { return };
-        let _ = running.child.kill();
+        let Some(mut process) = self.running.take() else { return };
+        let _ = process.child.kill();
         let deadline = Instant::now() + EXIT_TIMEOUT;
-        while matches!(running.child.try_wait(), Ok(None)) {
+        while matches!(process.child.try_wait(), Ok(None)) {
             if Instant::now() > deadline {
                 return;
             }
@@ -424,6 +429,8 @@ impl Supervisor {
 }
 
 impl SweepProcess {
+    /// Handles the next bytes of the output. Each line has the name of an entry that could not be
+    /// removed, a space, and the reason.
     fn parse_output(&mut self, bytes: &[u8]) {
         self.last_output_at = Instant::now();
         for byte in bytes {
@@ -433,8 +440,8 @@ impl SweepProcess {
                 continue;
             }
             let line = String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned();
-            if let Some((name, why)) = line.split_once(' ') {
-                self.failed.insert(name.into(), why.into());
+            if let Some((name, reason)) = line.split_once(' ') {
+                self.failed.insert(name.into(), reason.into());
             }
         }
     }
@@ -449,14 +456,15 @@ fn stem(name: &str) -> &str {
     name.strip_suffix(RETRY_SUFFIX).unwrap_or(name)
 }
 
-/// Whether the process was terminated on request, rather than by the entry that it was removing.
+/// Whether the process was terminated by a signal that requests a stop, rather than crashed by the
+/// entry that it was removing.
 fn was_terminated(status: ExitStatus) -> bool {
     use nix::libc::{SIGHUP, SIGINT, SIGTERM};
     status.signal().is_some_and(|signal| [SIGHUP, SIGINT, SIGTERM].contains(&signal))
 }
 
-fn is_past(at: Instant) -> bool {
-    at <= Instant::now()
+fn is_past(instant: Instant) -> bool {
+    instant <= Instant::now()
 }
 
 #[cfg(test)]
@@ -465,9 +473,8 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
-    /// A fake sweep program. A file in an entry selects its behavior: `bad` crashes it until the
-    /// file `mended` exists, `slow` hangs it, `asked` terminates it with SIGTERM, and `kept` makes
-    /// the removal fail. It also checks that it has its own process group.
+    /// A fake sweep program. The name of a file in an entry selects its behavior: see the constants
+    /// below. The script also checks that it has its own process group.
     const SCRIPT: &str = "#!/bin/sh
 read -r _ _ _ _ group _ </proc/$$/stat
 [ $group = $$ ] || exit 1
@@ -483,11 +490,28 @@ for one in *; do
 done
 ";
 
-    struct Fixture(tempfile::TempDir);
+    /// In an entry: crashes the sweep, until `REPAIRED_FLAG` exists.
+    const CRASH_TRIGGER: &str = "bad";
+    /// In an entry: hangs the sweep.
+    const HANG_TRIGGER: &str = "slow";
+    /// In an entry: makes the sweep create `TERMINATED_FLAG`, and terminate itself with SIGTERM.
+    const SIGTERM_TRIGGER: &str = "asked";
+    /// In an entry: makes its removal fail.
+    const FAILURE_TRIGGER: &str = "kept";
+    /// In an entry: has no special effect.
+    const PLAIN_FILE: &str = "x";
+    /// Next to the trash: disables `CRASH_TRIGGER`.
+    const REPAIRED_FLAG: &str = "mended";
+    /// Next to the trash: shows that the sweep has reached `SIGTERM_TRIGGER`.
+    const TERMINATED_FLAG: &str = "ended";
+
+    struct Fixture {
+        root: tempfile::TempDir,
+    }
 
     impl Fixture {
         fn new() -> Fixture {
-            let fixture = Fixture(tempfile::tempdir().unwrap());
+            let fixture = Fixture { root: tempfile::tempdir().unwrap() };
             fs::create_dir(fixture.trash()).unwrap();
             fs::write(fixture.program(), SCRIPT).unwrap();
             fs::set_permissions(fixture.program(), fs::Permissions::from_mode(0o755)).unwrap();
@@ -495,19 +519,19 @@ done
         }
 
         fn trash(&self) -> PathBuf {
-            self.0.path().join("trash")
+            self.root.path().join("trash")
         }
 
         fn program(&self) -> PathBuf {
-            self.0.path().join("program")
+            self.root.path().join("program")
         }
 
         /// Adds an entry with one file to the trash, atomically, as the agent does.
-        fn add_entry(&self, name: &str, file: &str) {
-            let new = self.0.path().join("new");
-            fs::create_dir(&new).unwrap();
-            fs::write(new.join(file), "").unwrap();
-            rename(new, self.trash().join(name)).unwrap();
+        fn add_entry(&self, name: &str, file_name: &str) {
+            let new_entry = self.root.path().join("new");
+            fs::create_dir(&new_entry).unwrap();
+            fs::write(new_entry.join(file_name), "").unwrap();
+            rename(new_entry, self.trash().join(name)).unwrap();
         }
 
         fn names(&self) -> Vec<String> {
@@ -524,10 +548,14 @@ done
             (Sweeper::start(self.program(), self.trash(), status_tx).unwrap(), status_rx)
         }
 
-        fn wait_for_entries(&self, names: &[&str]) {
+        fn wait_for_entries(&self, expected_names: &[&str]) {
             let deadline = Instant::now() + Duration::from_secs(30);
-            while self.names() != names {
-                assert!(Instant::now() < deadline, "{:?}, and not {names:?}", self.names());
+            while self.names() != expected_names {
+                assert!(
+                    Instant::now() < deadline,
+                    "{:?}, and not {expected_names:?}",
+                    self.names()
+                );
                 std::thread::sleep(Duration::from_millis(2));
             }
         }
@@ -538,9 +566,9 @@ done
         is_expected: impl Fn(&str) -> bool,
     ) {
         let deadline = Instant::now() + Duration::from_secs(30);
-        let text =
+        let reason_of =
             |status: &Option<CleanupFailure>| status.as_ref().map(|failure| failure.reason.clone());
-        while !is_expected(&text(&status_rx.borrow()).unwrap_or_default()) {
+        while !is_expected(&reason_of(&status_rx.borrow()).unwrap_or_default()) {
             assert!(Instant::now() < deadline, "{:?}", status_rx.borrow());
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -549,22 +577,22 @@ done
     #[test]
     fn an_entry_that_crashes_the_sweep_is_quarantined_until_a_retry_is_requested() {
         let fixture = Fixture::new();
-        fixture.add_entry("1", "bad");
-        fixture.add_entry("2", "x");
+        fixture.add_entry("1", CRASH_TRIGGER);
+        fixture.add_entry("2", PLAIN_FILE);
         let (sweeper, mut status_rx) = fixture.start();
         fixture.wait_for_entries(&["1.aside"]);
-        wait_for_report(&mut status_rx, |why| {
-            why.contains("trash/1.aside") && why.contains("signal: 9")
+        wait_for_report(&mut status_rx, |reason| {
+            reason.contains("trash/1.aside") && reason.contains("signal: 9")
         });
         drop(sweeper);
         let (sweeper, mut status_rx) = fixture.start();
-        fixture.add_entry("3", "x");
+        fixture.add_entry("3", PLAIN_FILE);
         sweeper.notify_new_entry();
         fixture.wait_for_entries(&["1.aside"]);
-        wait_for_report(&mut status_rx, |why| {
-            why.contains("trash/1.aside") && why.contains(INTERRUPTED_REASON)
+        wait_for_report(&mut status_rx, |reason| {
+            reason.contains("trash/1.aside") && reason.contains(INTERRUPTED_REASON)
         });
-        fs::write(fixture.0.path().join("mended"), "").unwrap();
+        fs::write(fixture.root.path().join(REPAIRED_FLAG), "").unwrap();
         sweeper.retry_all();
         fixture.wait_for_entries(&[]);
         wait_for_report(&mut status_rx, str::is_empty);
@@ -574,27 +602,27 @@ done
     #[test]
     fn an_entry_whose_removal_is_interrupted_twice_is_quarantined() {
         let fixture = Fixture::new();
-        fixture.add_entry("1.now", "slow");
+        fixture.add_entry("1.now", HANG_TRIGGER);
         let (sweeper, status_rx) = fixture.start();
         fixture.wait_for_entries(&["1.again.now"]);
         assert_eq!(*status_rx.borrow(), None);
         drop(sweeper);
         fixture.wait_for_entries(&["1"]);
-        fixture.add_entry("2.now", "x");
-        fixture.add_entry("3.again.now", "x");
+        fixture.add_entry("2.now", PLAIN_FILE);
+        fixture.add_entry("3.again.now", PLAIN_FILE);
         fs::remove_dir_all(fixture.trash().join("1")).unwrap();
         let (_sweeper, mut status_rx) = fixture.start();
         fixture.wait_for_entries(&["3.aside"]);
-        wait_for_report(&mut status_rx, |why| why.contains(INTERRUPTED_REASON));
+        wait_for_report(&mut status_rx, |reason| reason.contains(INTERRUPTED_REASON));
     }
 
     #[test]
     fn a_terminated_sweep_quarantines_nothing() {
         let fixture = Fixture::new();
-        fixture.add_entry("1", "asked");
+        fixture.add_entry("1", SIGTERM_TRIGGER);
         let (_sweeper, status_rx) = fixture.start();
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !fixture.0.path().join("ended").exists() {
+        while !fixture.root.path().join(TERMINATED_FLAG).exists() {
             assert!(Instant::now() < deadline, "the sweep has not started");
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -605,9 +633,9 @@ done
     #[test]
     fn a_manually_removed_entry_is_no_longer_reported() {
         let fixture = Fixture::new();
-        fixture.add_entry("1.aside", "x");
+        fixture.add_entry("1.aside", PLAIN_FILE);
         let (sweeper, mut status_rx) = fixture.start();
-        wait_for_report(&mut status_rx, |why| why.contains("trash/1.aside"));
+        wait_for_report(&mut status_rx, |reason| reason.contains("trash/1.aside"));
         fs::remove_dir_all(fixture.trash().join("1.aside")).unwrap();
         sweeper.notify_new_entry();
         wait_for_report(&mut status_rx, str::is_empty);
@@ -616,7 +644,7 @@ done
     #[test]
     fn a_shutdown_leaves_unfinished_entries_for_the_next_agent() {
         let fixture = Fixture::new();
-        fixture.add_entry("1", "slow");
+        fixture.add_entry("1", HANG_TRIGGER);
         let (sweeper, _status_rx) = fixture.start();
         fixture.wait_for_entries(&["1.now"]);
         drop(sweeper);
@@ -626,10 +654,10 @@ done
     #[test]
     fn a_failed_removal_is_reported_and_does_not_block_others() {
         let fixture = Fixture::new();
-        fixture.add_entry("1", "kept");
-        fixture.add_entry("2", "x");
+        fixture.add_entry("1", FAILURE_TRIGGER);
+        fixture.add_entry("2", PLAIN_FILE);
         let (_sweeper, mut status_rx) = fixture.start();
         fixture.wait_for_entries(&["1"]);
-        wait_for_report(&mut status_rx, |why| why.ends_with("trash/1: it is kept"));
+        wait_for_report(&mut status_rx, |reason| reason.ends_with("trash/1: it is kept"));
     }
 }
