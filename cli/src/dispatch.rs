@@ -44,7 +44,12 @@ pub(crate) async fn run(
             backup::run(&cli.global, command).await
         }
         Command::Report(args) => report::report(args),
-        Command::Schema => {
+        Command::Schema { json_schema: true } => {
+            let schema: serde_json::Value =
+                yard_common::spec::json_schema().parse().expect("the schema is JSON");
+            put(&format!("{schema:#}\n")).map(|()| 0)
+        }
+        Command::Schema { json_schema: false } => {
             put(&yard_common::spec::schema(&yard_coordinator::features())).map(|()| 0)
         }
         _ => {

@@ -3,6 +3,7 @@
 use super::declare::record;
 use super::each::{Each, check_names, read_params};
 use super::json::Json;
+use super::json_schema::Schema;
 use super::problem::Issue;
 use super::scalar::{Count, parse_integer};
 use super::text::{Ident, Text};
@@ -179,6 +180,10 @@ impl Part for Array {
     fn type_name() -> String {
         "indices or mapping".into()
     }
+
+    fn schema() -> Schema {
+        Schema::record(Array::fields()).or_scalar().or_list()
+    }
 }
 
 /// The values of one parameter.
@@ -354,6 +359,10 @@ impl Part for Sweep {
             (UserKey::as_str(name).to_string(), values.write(detail))
         };
         Json::Map(self.0.iter().map(entry).collect())
+    }
+
+    fn schema() -> Schema {
+        Schema::map(Schema::scalar().or_list())
     }
 }
 

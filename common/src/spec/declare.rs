@@ -39,6 +39,10 @@ macro_rules! record {
                 format!("mapping, or only its `{}`", $short)
             }
 
+            fn schema() -> $crate::spec::json_schema::Schema {
+                $crate::spec::json_schema::Schema::record($name::fields()).or_scalar()
+            }
+
             fn outline() -> Vec<$crate::spec::walk::Outline> {
                 $name::fields()
             }
@@ -62,6 +66,10 @@ macro_rules! record {
 
             fn type_name() -> String {
                 format!("mapping, or only its `{}`", $short)
+            }
+
+            fn schema() -> $crate::spec::json_schema::Schema {
+                $crate::spec::json_schema::Schema::record($name::fields()).or_scalar()
             }
 
             fn outline() -> Vec<$crate::spec::walk::Outline> {
@@ -110,6 +118,7 @@ macro_rules! record {
                     default: record!(@default $type $(, $default)?),
                     about: concat!($($about),*).trim().to_string(),
                     inner: <$type as Part>::outline(),
+                    schema: <$type as Part>::schema,
                 }),*]
             }
         }
@@ -199,6 +208,10 @@ macro_rules! words {
 
             fn scalar_name() -> String {
                 [$(concat!("`", $word, "`")),*].join(", ")
+            }
+
+            fn scalar_schema() -> $crate::spec::json_schema::Schema {
+                $crate::spec::json_schema::Schema::words(&[$($word),*])
             }
         }
     };

@@ -6,6 +6,7 @@
 use super::declare::{record, words};
 use super::feature::Feature;
 use super::json::Json;
+use super::json_schema::Schema;
 use super::problem::Issue;
 use super::scalar::{is_all, parse_integer, without_exponent};
 use super::tree::{Key, Node, Value};
@@ -241,6 +242,10 @@ impl Part for Gpus {
 
     fn type_name() -> String {
         "count, `MODEL:COUNT`, list or mapping".into()
+    }
+
+    fn schema() -> Schema {
+        Schema::record(Gpus::fields()).or_scalar().or_list()
     }
 }
 

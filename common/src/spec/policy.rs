@@ -6,6 +6,7 @@ pub use checkpoint_format::{CheckpointFormat, StepPattern};
 
 use super::declare::{record, words};
 use super::json::Json;
+use super::json_schema::Schema;
 use super::problem::Issue;
 use super::scalar::parse_integer;
 use super::text::{AbsPath, Name, Word};
@@ -136,6 +137,10 @@ impl Part for After {
 
     fn type_name() -> String {
         "job id, list or mapping".into()
+    }
+
+    fn schema() -> Schema {
+        Schema::record(After::fields()).or_scalar().or_list()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::declare::record;
 use super::json::Json;
+use super::json_schema::Schema;
 use super::problem::{Issue, Problems};
 use super::text::RelPath;
 use super::tree::{Node, Origin, Style, Value, parse_yaml};
@@ -140,6 +141,10 @@ impl Part for Python {
 
     fn type_name() -> String {
         "path or mapping".into()
+    }
+
+    fn schema() -> Schema {
+        Schema::record(Python::fields()).or_scalar()
     }
 }
 

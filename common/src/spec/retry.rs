@@ -2,6 +2,7 @@
 
 use super::declare::record;
 use super::json::Json;
+use super::json_schema::Schema;
 use super::problem::Issue;
 use super::scalar::{Count, is_unlimited, parse_integer};
 use super::time::DurationMs;
@@ -319,6 +320,10 @@ impl Part for Retry {
 
     fn type_name() -> String {
         "mapping or `none`".into()
+    }
+
+    fn schema() -> Schema {
+        Schema::record(Retry::fields()).or_scalar()
     }
 }
 

@@ -3,6 +3,7 @@
 use super::declare::{record, words};
 use super::job::JobFields;
 use super::json::Json;
+use super::json_schema::Schema;
 use super::problem::Issue;
 use super::scalar::{Count, Limit};
 use super::text::{EnvPattern, ImageRef, Interface, Name, Text, Word};
@@ -218,6 +219,10 @@ impl Part for Command {
 
     fn type_name() -> String {
         "string or list of strings".into()
+    }
+
+    fn schema() -> Schema {
+        Schema::scalar().or_list()
     }
 }
 

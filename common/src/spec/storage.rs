@@ -2,6 +2,7 @@
 
 use super::declare::{record, words};
 use super::json::Json;
+use super::json_schema::Schema;
 use super::problem::Issue;
 use super::producer::{Producer, check_input};
 use super::scalar::Count;
@@ -279,6 +280,10 @@ impl Part for Outputs {
 
     fn type_name() -> String {
         "list of names, or mapping".into()
+    }
+
+    fn schema() -> Schema {
+        Schema::map(OutputForm::schema().or_scalar()).or_scalar().or_list()
     }
 }
 

@@ -9,6 +9,7 @@
 
 use super::feature::{Feature, Features};
 use super::json::Json;
+use super::json_schema::Schema;
 use super::nearest::nearest;
 use super::problem::{Issue, Problems, Warning, shown};
 use super::scalar::{check_ambiguous, check_base};
@@ -49,6 +50,13 @@ pub(crate) trait Part: Sized + Clone + PartialEq {
     fn outline() -> Vec<Outline> {
         Vec::new()
     }
+
+    /// The values that `read` accepts, for the JSON Schema. The default is a mapping with the
+    /// fields of `outline`, or any value if there are none.
+    fn schema() -> Schema {
+        let fields = Self::outline();
+        if fields.is_empty() { Schema::default() } else { Schema::record(fields) }
+    }
 }
 
 /// What a field of a mapping is.
@@ -63,6 +71,8 @@ pub(crate) struct Outline {
     pub(crate) about: String,
     /// Its own fields, if it is a mapping or a list of them.
     pub(crate) inner: Vec<Outline>,
+    /// See [`Part::schema`].
+    pub(crate) schema: fn() -> Schema,
 }
 
 /// What a scalar's text is to its reader.
@@ -98,6 +108,11 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
     fn scalar_name() -> String {
         let noun = Self::WHAT.strip_prefix("a ").or(Self::WHAT.strip_prefix("an "));
         noun.unwrap_or(Self::WHAT).replace('*', "\\*")
+    }
+
+    /// See [`Part::schema`].
+    fn scalar_schema() -> Schema {
+        if Self::IS_LIST { Schema::scalar().or_list() } else { Schema::scalar() }
     }
 
     /// See [`Part::split`]. Forms and names have no commas.
@@ -146,6 +161,10 @@ impl<T: Scalar> Part for T {
 
     fn type_name() -> String {
         T::scalar_name()
+    }
+
+    fn schema() -> Schema {
+        T::scalar_schema()
     }
 }
 
@@ -480,6 +499,10 @@ impl<T: Part> Part for Option<T> {
     fn type_name() -> String {
         T::type_name()
     }
+
+    fn schema() -> Schema {
+        T::schema().or_none()
+    }
 }
 
 impl<T: Part> Part for Vec<T> {
@@ -522,6 +545,10 @@ impl<T: Part> Part for Vec<T> {
 
     fn type_name() -> String {
         format!("list ({})", T::type_name())
+    }
+
+    fn schema() -> Schema {
+        Schema::list(T::schema())
     }
 }
 
@@ -570,12 +597,23 @@ impl<K: UserKey, V: Part> Part for BTreeMap<K, V> {
     fn outline() -> Vec<Outline> {
         let inner = V::outline();
         let about = "One entry per name.".to_string();
-        let named = Outline { key: "NAME", type_name: V::type_name(), default: None, about, inner };
+        let named = Outline {
+            key: "NAME",
+            type_name: V::type_name(),
+            default: None,
+            about,
+            inner,
+            schema: V::schema,
+        };
         if named.inner.is_empty() { Vec::new() } else { vec![named] }
     }
 
     fn type_name() -> String {
         format!("mapping ({} to {})", K::scalar_name(), V::type_name())
+    }
+
+    fn schema() -> Schema {
+        Schema::map(V::schema())
     }
 }
 

@@ -247,7 +247,11 @@ pub enum Command {
     #[command(subcommand)]
     Import(ImportCommand),
     /// Print every job file field with its default
-    Schema,
+    Schema {
+        /// Print a JSON Schema of the job file, for editors that use yaml-language-server
+        #[arg(long)]
+        json_schema: bool,
+    },
     /// Explain an error code and how to fix the error
     Explain {
         /// Error code, e.g. Y2001

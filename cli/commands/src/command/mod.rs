@@ -92,7 +92,7 @@ pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
         | Command::Agent(_)
         | Command::Provider(_)
         | Command::Cluster(ClusterCommand::Snapshot(_))
-        | Command::Schema
+        | Command::Schema { .. }
         | Command::Report(_) => return Err(needs_linux()),
         Command::Exec(args) if exec_pipes::is_due(args) => return exec_pipes::lead(),
         Command::Explain { code } => return local::explain(code),
@@ -207,7 +207,7 @@ async fn run_on_cluster(
         | Command::Doctor
         | Command::Init(_)
         | Command::Import(_)
-        | Command::Schema
+        | Command::Schema { .. }
         | Command::Report(_)
         | Command::Explain { .. }
         | Command::Completion(_) => Ok(0),

@@ -6,6 +6,7 @@ pub use space::{Distribution, Parameter, Real, Space};
 
 use super::declare::{record, words};
 use super::json::Json;
+use super::json_schema::Schema;
 use super::nearest::nearest;
 use super::problem::Issue;
 use super::scalar::Count;
@@ -243,5 +244,10 @@ impl Part for Search {
 
     fn outline() -> Vec<Outline> {
         Search::fields()
+    }
+
+    fn schema() -> Schema {
+        // Any other key is a parameter.
+        Schema::map(Schema::scalar().or_list()).with_fields(Search::fields())
     }
 }

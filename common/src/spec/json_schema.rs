@@ -1,0 +1,140 @@
+//! The JSON Schema of the job file, for editors. It is derived from the `record!` declarations.
+//!
+//! The schema accepts every valid job file, and rejects unknown fields, unknown keywords and
+//! misplaced lists and mappings. Formats, ranges and rules between fields are left to validation.
+
+use super::job::JobFields;
+use super::json::Json;
+use super::walk::Outline;
+
+/// The newest draft that all versions of yaml-language-server support.
+const DRAFT: &str = "http://json-schema.org/draft-07/schema#";
+
+/// The JSON types of a YAML scalar. Our parser reads a scalar's text, whatever its type.
+const SCALAR_TYPES: [&str; 3] = ["string", "number", "boolean"];
+
+/// The JSON Schema of the job file, as compact JSON.
+#[must_use]
+pub fn json_schema() -> String {
+    let extensions = vec![(r"^(x-|\$schema$)".into(), Json::Bool(true))];
+    Schema::record(JobFields::fields())
+        .with("$schema", text(DRAFT))
+        .with("title", text("Trainyard job file"))
+        .with("patternProperties", Json::Map(extensions))
+        .into_json()
+        .to_string()
+}
+
+/// The values that a field accepts. The default accepts any value.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Schema {
+    types: Vec<&'static str>,
+    keywords: Vec<(String, Json)>,
+}
+
+impl Schema {
+    pub(crate) fn scalar() -> Schema {
+        Schema::default().or_scalar()
+    }
+
+    /// One of `words`, in any case. Editors suggest the lowercase spelling.
+    pub(crate) fn words(words: &[&str]) -> Schema {
+        let patterns: Vec<String> = words.iter().map(|word| case_insensitive(word)).collect();
+        let listed = Json::List(words.iter().map(|word| text(word)).collect());
+        let pattern = text(&format!("^({})$", patterns.join("|")));
+        Schema::any_of([
+            Schema::default().with("enum", listed),
+            Schema::of_types(&["string"]).with("pattern", pattern),
+        ])
+    }
+
+    /// A list, or its items as one scalar with commas.
+    pub(crate) fn list(item: Schema) -> Schema {
+        Schema::of_types(&["array", "null"]).with("items", item.into_json()).or_scalar()
+    }
+
+    /// A mapping whose keys the user chooses.
+    pub(crate) fn map(value: Schema) -> Schema {
+        Schema::of_types(&["object", "null"]).with("additionalProperties", value.into_json())
+    }
+
+    /// A mapping that has only these fields.
+    pub(crate) fn record(fields: Vec<Outline>) -> Schema {
+        let required = fields.iter().filter(|field| field.default.is_none());
+        let required: Vec<Json> = required.map(|field| text(field.key)).collect();
+        let schema = Schema::of_types(&["object", "null"])
+            .with_fields(fields)
+            .with("additionalProperties", Json::Bool(false));
+        if required.is_empty() { schema } else { schema.with("required", Json::List(required)) }
+    }
+
+    /// Describes some keys of a mapping.
+    pub(crate) fn with_fields(self, fields: Vec<Outline>) -> Schema {
+        self.with("properties", Json::Map(fields.into_iter().map(property).collect()))
+    }
+
+    pub(crate) fn or_scalar(mut self) -> Schema {
+        self.types.extend(SCALAR_TYPES);
+        self
+    }
+
+    /// Also accepts a list of scalars.
+    pub(crate) fn or_list(mut self) -> Schema {
+        self.types.push("array");
+        self.with("items", Schema::scalar().into_json())
+    }
+
+    /// Also accepts the values that leave an optional field unset.
+    pub(crate) fn or_none(self) -> Schema {
+        let unset = Json::List(vec![Json::Null, text("none")]);
+        Schema::any_of([self, Schema::default().with("enum", unset)])
+    }
+
+    fn of_types(types: &[&'static str]) -> Schema {
+        Schema { types: types.to_vec(), keywords: Vec::new() }
+    }
+
+    fn any_of(choices: [Schema; 2]) -> Schema {
+        Schema::default().with("anyOf", Json::List(choices.map(Schema::into_json).into()))
+    }
+
+    fn with(mut self, keyword: &str, value: Json) -> Schema {
+        self.keywords.push((keyword.into(), value));
+        self
+    }
+
+    fn into_json(mut self) -> Json {
+        if !self.types.is_empty() {
+            let types = Json::List(self.types.into_iter().map(text).collect());
+            self.keywords.push(("type".into(), types));
+        }
+        Json::Map(self.keywords)
+    }
+}
+
+fn property(field: Outline) -> (String, Json) {
+    let description = format!("{}\n\nType: {}", field.about, field.type_name);
+    let schema = (field.schema)().with("description", Json::Text(description));
+    let schema = match field.default {
+        // The fields of a mapping have their own defaults.
+        None | Some(Json::Null | Json::Map(_)) => schema,
+        Some(default) => schema.with("default", default),
+    };
+    (field.key.into(), schema.into_json())
+}
+
+/// A pattern that matches `word` in any case; the patterns of JSON Schema have no flags.
+fn case_insensitive(word: &str) -> String {
+    let class = |character: char| {
+        if character.is_ascii_alphabetic() {
+            format!("[{}{}]", character.to_ascii_lowercase(), character.to_ascii_uppercase())
+        } else {
+            format!("[{character}]")
+        }
+    };
+    word.chars().map(class).collect()
+}
+
+fn text(text: &str) -> Json {
+    Json::Text(text.into())
+}
