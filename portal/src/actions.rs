@@ -19,6 +19,7 @@ pub(crate) struct Outcome {
     pub(crate) message: String,
     /// The jobs that the action has submitted.
     pub(crate) job_ids: Vec<u64>,
+    /// Problems that did not prevent the action.
     pub(crate) warnings: Vec<String>,
 }
 

@@ -13,11 +13,13 @@ pub(crate) type Result<T> = std::result::Result<T, WebError>;
 
 /// Why a request failed.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Error")]
 pub(crate) struct WebError {
     #[serde(skip)]
     pub(crate) status: StatusCode,
     /// The stable error code, such as `Y2003`.
     pub(crate) code: Option<String>,
+    /// What is wrong.
     pub(crate) message: String,
     /// What to do about it; may be empty.
     pub(crate) fix: String,
@@ -25,13 +27,18 @@ pub(crate) struct WebError {
     pub(crate) problems: Vec<Problem>,
 }
 
+/// A problem of a job file.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Problem {
+    /// The field's path, such as `resources.memory`.
     pub(crate) field: String,
-    /// From 1; 0: unknown.
+    /// The line in the job file, from 1; 0 if it is unknown.
     pub(crate) line: usize,
+    /// The rejected value.
     pub(crate) value: String,
+    /// What is wrong.
     pub(crate) message: String,
+    /// What to do about it.
     pub(crate) fix: String,
 }
 

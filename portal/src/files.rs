@@ -21,6 +21,8 @@ use yard_proto::v1;
 use yard_runtime::download::join;
 
 const PAGE_SIZE: u32 = 500;
+/// Pages of a directory that are searched for a symlink. Beyond them, its download is `Forbidden`.
+const SEARCHED_PAGES_MAX: usize = 100;
 const BLOCK_BYTES: u64 = 512;
 
 /// An error aborts the response, so that an incomplete download never looks complete.
@@ -122,7 +124,7 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> R
         }
         Err(error) => yard_sdk::Error::from(error),
     };
-    if error.message.contains("through a symlink") {
+    if error.kind == yard_sdk::ErrorKind::Denied && crosses_symlink(&client, &place).await {
         return Err(WebError::invalid(error.message, "request its target, or its directory"));
     }
     if error.kind != yard_sdk::ErrorKind::NotFound {
@@ -137,6 +139,37 @@ pub(crate) async fn download(viewer: Viewer, job_id: u64, query: FileQuery) -> R
         copy(file, offset, size_bytes, &sink).await
     });
     Ok(([(CONTENT_LENGTH, size_bytes)], response).into_response())
+}
+
+/// Whether a symlink is the reason why a node refuses to open `place`.
+async fn crosses_symlink(client: &Client, place: &v1::FilePlace) -> bool {
+    let mut path = place.path.as_str();
+    // The deepest directory that can be listed has the entry that cannot be opened.
+    while let Some((parent, name)) = path.rsplit_once('/') {
+        let directory = v1::FilePlace { path: parent.into(), ..place.clone() };
+        if let Some(entry) = find_entry(client, directory, name).await {
+            return entry.kind() == v1::FileKind::Link;
+        }
+        path = parent;
+    }
+    false
+}
+
+/// None if the directory cannot be listed, or its first pages lack the name.
+async fn find_entry(
+    client: &Client,
+    directory: v1::FilePlace,
+    name: &str,
+) -> Option<v1::FileEntry> {
+    let mut after_key = String::new();
+    for _ in 0..SEARCHED_PAGES_MAX {
+        let answer = client.list_files(listing(directory.clone(), after_key)).await.ok()?;
+        if let Some(entry) = answer.entries.into_iter().find(|entry| entry.name == name) {
+            return Some(entry);
+        }
+        after_key = answer.page.map(|page| page.next_key).filter(|key| !key.is_empty())?;
+    }
+    None
 }
 
 /// A download of what `write` sends.

@@ -54,6 +54,13 @@ def test_one_task_is_not_presented_as_the_whole_array(ui):
     assert "Task 3" in page and "download?task=3" in page
 
 
+def test_a_download_through_a_symlink_names_the_fix(ui: Api) -> None:
+    job = yard("submit --outputs m -- 'cd $YARD_OUTPUT_M; mkdir d; touch d/f; ln -s d link'")
+    yard(f"wait {job}")
+    for path in "m/link", "m/link/f":
+        assert "its target" in ui(f"jobs/{job}/download?path={path}", status=400)["fix"]
+
+
 def test_foreign_requests_are_refused(ui, ui_home):
     Api(ui.url, "wrong")("jobs", status=401)
     job, browser = submit("protected", "true", hold=True), requests.Session()

@@ -1,8 +1,10 @@
 //! Errors as the user reads them, with the exit codes that scripts read.
 
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 use std::fmt::Write;
 use yard_client::ClientError;
+use yard_present::json::to_value;
 use yard_present::problems::Problem;
 use yard_present::text::harmless;
 use yard_sdk::error::chain;
@@ -67,13 +69,17 @@ impl Failure {
 
     /// One line of JSON, for `YARD_ERROR_FORMAT=json`.
     pub fn to_json(&self) -> String {
-        let problems = self.problems.iter().map(|Problem { code, field, value, message, fix, .. }| {
-            json!({ "code": code, "field": field, "value": value, "message": message, "fix": fix })
-        });
-        let Failure { code, message, hint, .. } = self;
-        let problems = Vec::from_iter(problems);
-        let error = json!({ "code": code, "message": message, "fix": hint, "problems": problems });
-        format!("{}\n", json!({ "yard_error": error }))
+        let problem = |Problem { code, field, value, message, fix, .. }| JsonProblem {
+            code,
+            field,
+            value,
+            message,
+            fix,
+        };
+        let Failure { code, message, hint, problems, .. } = self.clone();
+        let problems = problems.into_iter().map(problem).collect();
+        let yard_error = JsonError { code, message, fix: hint, problems };
+        format!("{}\n", to_value(ErrorLine { yard_error }))
     }
 
     /// The lines for standard error.
@@ -120,6 +126,41 @@ impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Failure {
         Error::from(error).into()
     }
+}
+
+/// The line that reports an error to a program.
+#[derive(Serialize, JsonSchema)]
+struct ErrorLine {
+    /// The error.
+    yard_error: JsonError,
+}
+
+/// Why a command failed.
+#[derive(Serialize, JsonSchema)]
+struct JsonError {
+    /// The stable error code, such as `Y2003`.
+    code: Option<String>,
+    /// What is wrong.
+    message: String,
+    /// What to do about it; may be empty.
+    fix: String,
+    /// For an invalid job, each problem with its field.
+    problems: Vec<JsonProblem>,
+}
+
+/// A problem of a job file.
+#[derive(Serialize, JsonSchema)]
+struct JsonProblem {
+    /// The stable error code, such as `Y1002`.
+    code: String,
+    /// The field's path, such as `resources.memory`.
+    field: String,
+    /// The rejected value.
+    value: String,
+    /// What is wrong.
+    message: String,
+    /// What to do about it.
+    fix: String,
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! `yard cluster snapshot`: saves and verifies backups.
 
+mod json;
 pub(crate) mod progress;
 mod save;
 pub(crate) mod view;

@@ -1,10 +1,11 @@
-//! The text and JSON that describe a backup.
+//! The text that describes a backup.
 
-use serde_json::{Value, json};
+use super::json::Backup;
 use std::path::Path;
 use yard_cli::failure::{Failure, exit};
 use yard_common::ErrorCode;
-use yard_coordinator::backup::{BackupHead, Loss, Losses, Report};
+use yard_coordinator::backup::{BackupHead, Report};
+use yard_present::json::to_value;
 use yard_present::output::Item;
 use yard_present::text;
 use yard_present::view::facts;
@@ -51,39 +52,8 @@ pub(crate) fn verified(head: &BackupHead, report: &Report) -> Item {
     let mut rows = head_facts(head, report.secrets);
     rows.push(("stored", stored(report)));
     rows.push(("complete", if report.is_complete() { "yes" } else { "no" }.into()));
-    let members = head.members.iter();
-    let members = members.map(|(id, at)| json!({ "id": id.0, "address": at }));
-    let members: Vec<Value> = members.collect();
-    let value = json!({
-        "cluster_id": id,
-        "incarnation": head.incarnation.0,
-        "made": text::moment(head.wall_ms),
-        "index": head.last.index.0,
-        "jobs": head.jobs,
-        "jobs_live": head.jobs_live,
-        "nodes": head.nodes,
-        "has_secret_keys": head.has_secret_keys,
-        "members": members,
-        "version": head.version,
-        "feature_level": head.feature_level.0,
-        "format": report.format,
-        "complete": report.is_complete(),
-        "secrets": report.secrets,
-        "code_uploads": report.code,
-        "output_copies": report.outputs,
-        "log_copies": report.logs,
-        "missing": losses(&report.missing),
-        "omitted": losses(&report.omitted),
-    });
+    let value = to_value(Backup::new(head, report));
     Item::new("Backup", id, value, facts(&rows))
-}
-
-fn losses(losses: &Losses) -> Vec<Value> {
-    let value = |Loss { data, why, jobs }: Loss<'_>| {
-        let jobs: Vec<u64> = jobs.iter().map(|job| job.0).collect();
-        json!({ "data": data.name(), "job_ids": jobs, "why": why })
-    };
-    losses.iter().map(value).collect()
 }
 
 /// The numbers of stored items.

@@ -10,7 +10,8 @@ mod up;
 pub(crate) use providers::start_for_pool;
 
 use layout::{COORDINATOR, Layout};
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 use std::time::Duration;
 use tokio::time::sleep;
 use yard_cli::args::{DevArgs, DevCommand, Global};
@@ -18,6 +19,7 @@ use yard_cli::failure::{Failure, exit};
 use yard_cli::input::confirm;
 use yard_cli::output::{put, say};
 use yard_coordinator::Build;
+use yard_present::json::to_value;
 use yard_present::output::{Listing, Row, column};
 use yard_runtime::files::{self, FolderLock};
 use yard_runtime::shutdown::{Signal, Signals};
@@ -114,6 +116,21 @@ fn parts(layout: &Layout) -> Vec<(String, Option<process::Running>)> {
     found.collect()
 }
 
+/// The JSON of a process of the development cluster.
+#[derive(Serialize, JsonSchema)]
+struct DevProcess {
+    /// The process's name.
+    name: String,
+    /// `running` or `stopped`.
+    state: &'static str,
+    /// The process id, while it is running.
+    pid: Option<i32>,
+    /// The path of its log.
+    log: String,
+    /// A coordinator's address; otherwise empty.
+    address: String,
+}
+
 /// Shows the processes; the exit code is 1 if one does not run.
 fn status(layout: &Layout, global: &Global) -> Result<u8, Failure> {
     if !layout.exists() {
@@ -131,8 +148,12 @@ fn status(layout: &Layout, global: &Global) -> Result<u8, Failure> {
         } else {
             String::new()
         };
-        let value = json!({
-            "name": name, "state": state, "pid": pid, "log": log, "address": address,
+        let value = to_value(DevProcess {
+            name: name.clone(),
+            state,
+            pid,
+            log: log.clone(),
+            address: address.clone(),
         });
         let pid = pid.map_or(String::new(), |pid| pid.to_string());
         let cells = vec![name.clone(), state.into(), pid, address, log];

@@ -3,7 +3,8 @@
 //! Everything here is a pure function of its arguments, with no I/O and no clock, so that the CLI,
 //! the SDKs and the coordinator produce the same text and the same JSON.
 //!
-//! - [`view`] has a module for each kind of object.
+//! - [`json`] has the types of the stable JSON, with their schemas.
+//! - [`view`] has a module for each kind of object, which builds its rows and its text.
 //! - [`output`] renders its rows as a table, JSON, YAML or CSV; `csv` keeps formulas out.
 //! - [`problems`] formats the problems of a job file.
 //! - [`text`] formats amounts, times and enums.
@@ -11,6 +12,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
 mod csv;
+pub mod json;
 pub mod output;
 pub mod problems;
 pub mod text;

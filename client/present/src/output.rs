@@ -1,8 +1,9 @@
 //! How results are written: tables for people, and forms for machines that carry a version.
 
 use crate::csv::csv_line;
+use crate::json;
 use crate::text::harmless;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
@@ -136,7 +137,7 @@ impl Listing {
     /// The value that `-o json` prints.
     pub fn to_json(&self) -> Value {
         let items: Vec<&Value> = self.rows.iter().map(|row| &row.value).collect();
-        json!({ "api_version": API_VERSION, "kind": format!("{}List", self.kind), "items": items })
+        json::to_value(json::List::new(self.kind, items))
     }
 
     /// The whole, in one form. Tables carry colours: whoever writes them strips those if need be.
@@ -283,12 +284,7 @@ pub fn render_one(kind: &'static str, row: &Row, text: &str, format: Format) -> 
 
 /// An object with version and kind.
 fn marked(kind: &str, value: &Value) -> Value {
-    let mut marked = value.clone();
-    if let Value::Object(fields) = &mut marked {
-        fields.insert("api_version".into(), API_VERSION.into());
-        fields.insert("kind".into(), kind.into());
-    }
-    marked
+    if value.is_object() { json::to_value(json::Object::new(kind, value)) } else { value.clone() }
 }
 
 fn pretty(value: &Value) -> String {
@@ -349,6 +345,7 @@ pub(crate) fn plain(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn tables_name_signals_and_csv_keeps_their_numbers() {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
+use yard_present::json::JobDetails;
 use yard_present::output::Item;
 use yard_present::view::{self, diff::Side, history::Run, state::has_ended};
 use yard_proto::v1;
@@ -22,6 +23,45 @@ const COLLECTION_WAIT: Duration = Duration::from_secs(1);
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
 pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
+    let JobData { answer, latest, outputs, task, warnings, series } =
+        read_job(cluster, job_id).await?;
+    let mut item = view::job_details::item(answer, &latest, &outputs, task.as_ref(), &warnings);
+    if let Some(attempt) = last_attempt(&latest) {
+        view::utilization::add(&mut item, attempt, &series);
+    }
+    Ok(item)
+}
+
+/// A job as `yard show -o json` prints it.
+///
+/// # Errors
+/// If the job is unknown, or no coordinator answers.
+pub async fn typed_details(cluster: &Cluster, job_id: u64) -> Result<JobDetails, Error> {
+    let JobData { answer, latest, outputs, task, warnings, series } =
+        read_job(cluster, job_id).await?;
+    let measure = |attempt| view::utilization::measure(attempt, &series);
+    Ok(JobDetails {
+        utilization: last_attempt(&latest).and_then(measure),
+        ..JobDetails::new(&answer, &latest.attempts, &outputs, task.as_ref(), &warnings)
+    })
+}
+
+/// The responses from which the details of a job are built.
+struct JobData {
+    answer: v1::GetJobResponse,
+    latest: v1::AttemptsResponse,
+    outputs: v1::ListOutputsResponse,
+    task: Option<v1::TaskMetrics>,
+    warnings: Vec<String>,
+    /// The resource metrics of the last attempt.
+    series: Vec<v1::MetricSeries>,
+}
+
+fn last_attempt(latest: &v1::AttemptsResponse) -> Option<&v1::Attempt> {
+    latest.attempts.iter().max_by_key(|attempt| attempt.allocation_id)
+}
+
+async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
     let page = v1::Page {
         size: u32::try_from(view::timeline::ATTEMPTS_SHOWN).unwrap_or(0),
         ..v1::Page::default()
@@ -47,8 +87,8 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
     let task =
         metrics::latest_or_warn(cluster, has_metrics.then_some(job_id).as_slice()).await.pop();
     warnings.extend(view::metrics::warnings(&task));
-    let mut item = view::job_details::item(answer, &latest, &outputs, task.as_ref(), &warnings);
-    if let Some(attempt) = latest.attempts.iter().max_by_key(|attempt| attempt.allocation_id) {
+    let mut series = Vec::new();
+    if let Some(attempt) = last_attempt(&latest) {
         let request = v1::ReadMetricsRequest {
             job_id,
             tasks: attempt.tasks,
@@ -58,10 +98,9 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
             ..Default::default()
         };
         // Coordinators before 0.6.0 record no metrics.
-        let series = cluster.client.metrics(request).await.unwrap_or_default().series;
-        view::utilization::add(&mut item, attempt, &series);
+        series = cluster.client.metrics(request).await.unwrap_or_default().series;
     }
-    Ok(item)
+    Ok(JobData { answer, latest, outputs, task, warnings, series })
 }
 
 /// The state of a word, in any case.
@@ -92,7 +131,7 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
     // The rest of the output is useful without them.
     let answer = cluster.client.explain(v1::ExplainRequest { job_id, task_index: None }).await;
     let explanation = answer.ok().and_then(|answer| answer.explanation).unwrap_or_default();
-    let warnings = explanation.remarks.iter().filter_map(|remark| remark.strip_prefix("warning: "));
+    let warnings = view::remark::warnings(&explanation);
     // Workers report skipped files with their metrics.
     let workers =
         metrics::latest_or_warn(cluster, spec.batch.as_ref().map(|_| job_id).as_slice()).await;

@@ -1,11 +1,11 @@
 //! The REST API. Registering an operation adds both its route and its OpenAPI description.
 
+mod openapi;
 mod reads;
-mod schema;
 
 use crate::actions::{self, Outcome};
 use crate::app::{App, Viewer};
-use crate::error::{Result, WebError};
+use crate::error::Result;
 use crate::input::{self, Query};
 use crate::{files, logs, submit};
 use axum::Router;
@@ -14,11 +14,13 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post};
 use bytes::Bytes;
+use openapi::OpenApi;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::sync::Arc;
+use yard_present::json::to_value;
 use yard_present::output::Tone;
 
 const ROOT: &str = "/api/v1";
@@ -29,11 +31,21 @@ pub(crate) fn json(value: &impl Serialize) -> Response {
 }
 
 pub(crate) fn routes() -> Router<Arc<App>> {
-    let mut api = Api { router: Router::new(), paths: json!({}) };
+    let Api { router, openapi } = operations();
+    let document = Arc::new(openapi.finish());
+    let describe = move |State(app): State<Arc<App>>| {
+        let mut document = (*document).clone();
+        document["servers"] = json!([{"url": format!("{}{}", app.site.base(), &ROOT[1..])}]);
+        std::future::ready(json(&document))
+    };
+    router.route(&format!("{ROOT}/openapi.json"), get(describe))
+}
+
+fn operations() -> Api {
+    let mut api = Api { router: Router::new(), openapi: OpenApi::new() };
     reads::register(&mut api);
-    let bytes = json!({"application/octet-stream": {}});
-    api.get("/jobs/{id}/logs", "Download the log of a rank", bytes.clone(), logs::download);
-    api.get("/jobs/{id}/download", "Download an output file or directory", bytes, files::download);
+    api.download("/jobs/{id}/logs", "Download the log of a rank", logs::download);
+    api.download("/jobs/{id}/download", "Download an output file or directory", files::download);
     api.post("/jobs", "Submit a job", |viewer, (), job| async move {
         submit::submit(&viewer, job).await
     });
@@ -46,24 +58,7 @@ pub(crate) fn routes() -> Router<Arc<App>> {
     api.action("/nodes/{name}/drain", "Drain a node", actions::drain);
     api.action("/nodes/{name}/undrain", "Undrain a node", actions::undrain);
     api.action("/pools/{name}/resize", "Resize a pool", actions::resize);
-    let paths = Arc::new(api.paths);
-    let describe =
-        move |State(app): State<Arc<App>>| std::future::ready(json(&document(&app, &paths)));
-    api.router.route(&format!("{ROOT}/openapi.json"), get(describe))
-}
-
-fn document(app: &App, paths: &Value) -> Value {
-    json!({
-        "openapi": "3.1.0",
-        "info": {"title": "Trainyard", "version": env!("CARGO_PKG_VERSION")},
-        "servers": [{"url": format!("{}{}", app.site.base(), &ROOT[1..])}],
-        "security": [{"token": []}],
-        "paths": paths,
-        "components": {
-            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-            "schemas": {"Error": schema::of::<WebError>(), "Outcome": schema::of::<Outcome>()},
-        },
-    })
+    api
 }
 
 /// A path parameter, a query or a request body.
@@ -72,26 +67,39 @@ impl<T: DeserializeOwned + JsonSchema + Send + 'static> Input for T {}
 
 struct Api {
     router: Router<Arc<App>>,
-    paths: Value,
+    openapi: OpenApi,
 }
 
 impl Api {
-    /// `content` describes the response.
-    fn get<P: Input, Q: Input, F>(
+    /// The response's schema is that of the type that `run` returns.
+    fn get<P: Input, Q: Input, R, F>(
         &mut self,
         path: &str,
         summary: &str,
-        content: Value,
+        run: fn(Viewer, P, Q) -> F,
+    ) where
+        R: Serialize + JsonSchema + 'static,
+        F: Future<Output = Result<R>> + Send + 'static,
+    {
+        let handler = move |viewer, Path(id), Query(query)| async move {
+            run(viewer, id, query).await.map(|response| json(&to_value(response)))
+        };
+        self.route(&format!("{ROOT}{path}"), get(handler));
+        let content = self.openapi.json_response::<R>();
+        self.openapi.get::<P, Q>(path, summary, content);
+    }
+
+    fn download<P: Input, Q: Input, F>(
+        &mut self,
+        path: &str,
+        summary: &str,
         run: fn(Viewer, P, Q) -> F,
     ) where
         F: Future<Output = Result<Response>> + Send + 'static,
     {
-        self.route(
-            &format!("{ROOT}{path}"),
-            get(move |viewer, Path(id), Query(query)| run(viewer, id, query)),
-        );
-        self.paths[path]["get"] =
-            operation(path, summary, schema::of::<P>(), &schema::of::<Q>(), content);
+        let handler = move |viewer, Path(id), Query(query)| run(viewer, id, query);
+        self.route(&format!("{ROOT}{path}"), get(handler));
+        self.openapi.get::<P, Q>(path, summary, json!({"application/octet-stream": {}}));
     }
 
     fn post<P: Input, B: Input, F>(&mut self, path: &str, summary: &str, run: fn(Viewer, P, B) -> F)
@@ -103,12 +111,7 @@ impl Api {
             run(viewer, id, input::json(&body)?).await.map(|outcome| json(&outcome))
         };
         self.route(&format!("{ROOT}{path}"), post(handler));
-        let mut operation =
-            operation(path, summary, schema::of::<P>(), &Value::Null, component("Outcome"));
-        let body = schema::of::<B>();
-        let required = body["required"].is_array();
-        operation["requestBody"] = json!({"required": required, "content": schema::content(body)});
-        self.paths[path]["post"] = operation;
+        self.openapi.post::<P, B, Outcome>(path, summary);
     }
 
     /// Also accepts the action from a form, and returns to the page of its object.
@@ -141,30 +144,24 @@ impl Api {
     }
 }
 
-fn operation(path: &str, summary: &str, id: Value, query: &Value, content: Value) -> Value {
-    let name = path.split(['{', '}']).nth(1);
-    let id = name.map(|name| json!({"name": name, "in": "path", "required": true, "schema": id}));
-    let fields = query["properties"].as_object().into_iter().flatten().map(|(name, schema)| {
-        let mut schema = schema.clone();
-        // A query has no null; an optional parameter is left out.
-        if schema["type"].is_array() {
-            schema["type"] = schema["type"][0].take();
-            schema.as_object_mut().and_then(|it| it.remove("default"));
-        }
-        json!({"name": name, "in": "query", "schema": schema})
-    });
-    let words = summary.split(' ').filter(|word| !["a", "an", "the"].contains(word));
-    json!({
-        "summary": summary,
-        "operationId": words.collect::<Vec<_>>().join("_").to_lowercase(),
-        "parameters": id.into_iter().chain(fields).collect::<Vec<_>>(),
-        "responses": {
-            "200": {"description": "Success", "content": content},
-            "default": {"description": "Failure", "content": component("Error")},
-        },
-    })
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn component(name: &str) -> Value {
-    schema::content(json!({"$ref": format!("#/components/schemas/{name}")}))
+    #[test]
+    fn responses_have_named_schemas_with_required_and_described_keys() {
+        let document = operations().openapi.finish();
+        let content = &document["paths"]["/jobs"]["get"]["responses"]["200"]["content"];
+        assert_eq!(content["application/json"]["schema"]["$ref"], "#/components/schemas/JobPage");
+        let schemas = &document["components"]["schemas"];
+        let held = &schemas["Job"]["properties"]["held"];
+        assert_eq!(held["type"], json!(["string", "null"]));
+        assert!(held["description"].is_string());
+        let required = schemas["JobDetailsObject"]["required"].as_array().unwrap();
+        assert!(required.contains(&json!("held")) && !required.contains(&json!("search")));
+        for reference in document.to_string().split("\"$ref\":\"#").skip(1) {
+            let (pointer, _) = reference.split_once('"').unwrap();
+            assert!(document.pointer(pointer).is_some(), "{pointer} does not exist");
+        }
+    }
 }

@@ -1,122 +1,76 @@
 //! The reading operations. Each returns what its CLI command prints with `-o json`.
 
-use super::schema::{Sampler, response};
-use super::{Api, json};
+use super::Api;
 use crate::actions::Nothing;
 use crate::app::Viewer;
 use crate::error::Result;
 use crate::files::{self, FileQuery};
 use crate::queries::{self, JobFilter, Paging, UsageFilter};
-use axum::response::Response;
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde_json::Value;
-use yard_present::output::{Format, Item, Listing};
-use yard_present::view::{self, admin, history};
+use serde::{Deserialize, Serialize};
+use yard_present::json::{self, List, Object, all};
+use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::inspect;
 
 const POINTS_MAX: u32 = 1_000;
 
 pub(super) fn register(api: &mut Api) {
-    let list = |of: fn(Sampler) -> Listing| response(&|it| page(&of(it), "", vec![String::new()]));
-    let one = |of: fn(Sampler) -> Item| response(&|it| of(it).to_json());
-    api.get("/user", "Get the current user", one(|it| user_item(it.get())), user);
-    api.get("/jobs", "List jobs", list(|it| view::job::listing(&[it.get()], &it.get())), jobs);
-    let details = |it: Sampler| {
-        let metrics = Some(it.get()).filter(|metrics| *metrics != v1::TaskMetrics::default());
-        view::job_details::item(it.get(), &it.get(), &it.get(), metrics.as_ref(), &[String::new()])
-    };
-    api.get("/jobs/{id}", "Get a job", one(details), job);
-    api.get("/jobs/{id}/why", "Explain a job", one(|it| explanation(&it.get())), why);
-    api.get("/jobs/{id}/tasks", "List tasks", list(|it| view::job::tasks(&[it.get()])), tasks);
-    api.get(
-        "/jobs/{id}/attempts",
-        "List attempts",
-        list(|it| view::job::attempts(&[it.get()], &it.get())),
-        attempts,
-    );
-    api.get(
-        "/jobs/{id}/trials",
-        "List trials",
-        list(|it| view::search::listing(&it.get(), Format::Json)),
-        trials,
-    );
-    api.get(
-        "/jobs/{id}/metrics",
-        "List metric values",
-        list(|it| view::metrics::points(&[it.get()])),
-        metrics,
-    );
-    api.get(
-        "/jobs/{id}/files",
-        "List output files",
-        list(|it| view::file::listing(&[it.get()])),
-        outputs,
-    );
-    api.get(
-        "/experiments",
-        "List experiments",
-        list(|it| history::experiments(&[it.get()])),
-        experiments,
-    );
-    api.get("/nodes", "List nodes", list(|it| view::node::listing(&[it.get()])), nodes);
-    api.get("/nodes/{name}", "Get a node", one(|it| view::node::details(it.get())), node);
-    api.get("/pools", "List pools", list(|it| admin::pools(&[it.get()])), pools);
-    api.get(
-        "/machines",
-        "List machines",
-        list(|it| view::vm::listing(&[it.get()], &it.get())),
-        machines,
-    );
-    api.get("/queues", "List queues", list(|it| admin::queues(&[it.get()])), queues);
-    api.get(
-        "/workspaces",
-        "List workspaces",
-        list(|it| admin::workspaces(&[it.get()])),
-        workspaces,
-    );
-    api.get("/usage", "Get usage", list(|it| history::usage("", &[it.get()], Format::Json)), usage);
+    api.get("/user", "Get the current user", user);
+    api.get("/jobs", "List jobs", jobs);
+    api.get("/jobs/{id}", "Get a job", job);
+    api.get("/jobs/{id}/why", "Explain a job", why);
+    api.get("/jobs/{id}/tasks", "List tasks", tasks);
+    api.get("/jobs/{id}/attempts", "List attempts", attempts);
+    api.get("/jobs/{id}/trials", "List trials", trials);
+    api.get("/jobs/{id}/metrics", "List metric values", metrics);
+    api.get("/jobs/{id}/files", "List output files", outputs);
+    api.get("/experiments", "List experiments", experiments);
+    api.get("/nodes", "List nodes", nodes);
+    api.get("/nodes/{name}", "Get a node", node);
+    api.get("/pools", "List pools", pools);
+    api.get("/machines", "List machines", machines);
+    api.get("/queues", "List queues", queues);
+    api.get("/workspaces", "List workspaces", workspaces);
+    api.get("/usage", "Get usage", usage);
 }
 
-/// A list, with the key of its next page and what the CLI would print on stderr.
-fn page(listing: &Listing, next: &str, warnings: Vec<String>) -> Value {
-    let mut value = listing.to_json();
-    (value["next"], value["warnings"]) = (next.into(), warnings.into());
-    value
+/// A page of a list.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "{T}Page")]
+struct Page<T> {
+    #[serde(flatten)]
+    list: List<T>,
+    /// The `after` parameter that requests the next page; empty on the last one.
+    next: String,
+    /// What the CLI would print on stderr.
+    warnings: Vec<String>,
 }
 
-fn part(viewer: &Viewer, listing: &Listing, info: Option<v1::PageInfo>) -> Result<Response> {
-    Ok(json(&page(listing, &info.unwrap_or_default().next_key, viewer.warnings())))
-}
-
-fn all(viewer: &Viewer, listing: &Listing) -> Result<Response> {
-    part(viewer, listing, None)
-}
-
-fn user_item(user: v1::User) -> Item {
-    Item { kind: "User", row: admin::users(&[user]).rows.remove(0), text: String::new() }
-}
-
-fn explanation(answer: &v1::ExplainResponse) -> Item {
-    Item::new("Explanation", String::new(), view::explain::value(answer), String::new())
-}
-
-async fn user(viewer: Viewer, (): (), _: Nothing) -> Result<Response> {
-    Ok(json(&user_item(viewer.user).to_json()))
-}
-
-async fn jobs(viewer: Viewer, (): (), filter: JobFilter) -> Result<Response> {
-    let found = queries::jobs(&viewer, filter.request()?).await?;
-    Ok(json(&page(&view::job::listing(&found.jobs, &found.now), &found.next, viewer.warnings())))
-}
-
-async fn job(viewer: Viewer, id: u64, _: Nothing) -> Result<Response> {
-    let mut value = inspect::details(&viewer, id).await?.to_json();
-    if let Some(warnings) = value["warnings"].as_array_mut() {
-        warnings.extend(viewer.warnings().into_iter().map(Value::from));
+impl<T> Page<T> {
+    /// The only page of a list. `kind` is that of an item.
+    fn new(viewer: &Viewer, kind: &str, items: Vec<T>) -> Self {
+        Page { list: List::new(kind, items), next: String::new(), warnings: viewer.warnings() }
     }
-    Ok(json(&value))
+
+    fn with_next(self, info: Option<v1::PageInfo>) -> Self {
+        Page { next: info.unwrap_or_default().next_key, ..self }
+    }
+}
+
+async fn user(viewer: Viewer, (): (), _: Nothing) -> Result<Object<json::User>> {
+    Ok(Object::new("User", (&viewer.user).into()))
+}
+
+async fn jobs(viewer: Viewer, (): (), filter: JobFilter) -> Result<Page<json::Job>> {
+    let found = queries::jobs(&viewer, filter.request()?).await?;
+    Ok(Page { next: found.next, ..Page::new(&viewer, "Job", all(&found.jobs)) })
+}
+
+async fn job(viewer: Viewer, id: u64, _: Nothing) -> Result<Object<json::JobDetails>> {
+    let mut details = inspect::typed_details(&viewer, id).await?;
+    details.warnings.extend(viewer.warnings());
+    Ok(Object::new("Job", details))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -126,42 +80,43 @@ struct Task {
     task: Option<u32>,
 }
 
-async fn why(viewer: Viewer, id: u64, Task { task }: Task) -> Result<Response> {
-    Ok(json(&explanation(&queries::explain(&viewer, id, task).await?).to_json()))
+async fn why(viewer: Viewer, id: u64, Task { task }: Task) -> Result<Object<json::Explanation>> {
+    let answer = queries::explain(&viewer, id, task).await?;
+    Ok(Object::new("Explanation", (&answer).into()))
 }
 
 fn after(paging: Paging) -> Option<v1::Page> {
     Some(v1::Page { after_key: paging.after, ..Default::default() })
 }
 
-async fn tasks(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Response> {
+async fn tasks(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::TaskRun>> {
     let answer = viewer
         .client
         .tasks(v1::ListTasksRequest { job_id, page: after(paging), ..Default::default() })
         .await?;
-    part(&viewer, &view::job::tasks(&answer.runs), answer.page)
+    Ok(Page::new(&viewer, "TaskRun", all(&answer.runs)).with_next(answer.page))
 }
 
-async fn attempts(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Response> {
+async fn attempts(viewer: Viewer, job_id: u64, paging: Paging) -> Result<Page<json::Attempt>> {
     let answer = viewer
         .client
         .attempts(v1::AttemptsRequest { job_id, page: after(paging), tasks: None })
         .await?;
-    part(&viewer, &view::job::attempts(&answer.attempts, &v1::Stamp::default()), answer.page)
+    Ok(Page::new(&viewer, "Attempt", all(&answer.attempts)).with_next(answer.page))
 }
 
-async fn trials(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Response> {
+async fn trials(viewer: Viewer, job_id: u64, _: Nothing) -> Result<Page<json::TrialWithMetrics>> {
     let search = viewer.client.job(v1::GetJobRequest { job_id }).await?.search;
     let message = format!("job {job_id} is not a hyperparameter search");
     let mut search = search
         .ok_or_else(|| crate::error::WebError::invalid(message, "list its tasks and metrics"))?;
     let latest = yard_sdk::metrics::latest_or_warn(&viewer, &[job_id]).await;
     view::search::update(&mut search, &latest);
-    let mut listing = view::search::listing(&search, Format::Json);
-    for (row, trial) in listing.rows.iter_mut().zip(&search.trials) {
-        view::metrics::add_json(&mut row.value, latest.iter().find(|it| it.task == trial.task));
-    }
-    all(&viewer, &listing)
+    let with_metrics = |trial: &v1::Trial| json::TrialWithMetrics {
+        trial: json::Trial::new(&search, trial),
+        latest: latest.iter().find(|metrics| metrics.task == trial.task).into(),
+    };
+    Ok(Page::new(&viewer, "Trial", search.trials.iter().map(with_metrics).collect()))
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -177,7 +132,11 @@ struct MetricFilter {
     after: String,
 }
 
-async fn metrics(viewer: Viewer, job_id: u64, filter: MetricFilter) -> Result<Response> {
+async fn metrics(
+    viewer: Viewer,
+    job_id: u64,
+    filter: MetricFilter,
+) -> Result<Page<json::MetricPoint>> {
     let request = v1::ReadMetricsRequest {
         job_id,
         tasks: filter.task.map(|first| v1::TaskRange { first, len: 1 }),
@@ -197,48 +156,54 @@ async fn metrics(viewer: Viewer, job_id: u64, filter: MetricFilter) -> Result<Re
         .filter(|it| it.downsampled)
         .map(|it| format!("{} is downsampled", it.name));
     viewer.add_warnings(reduced.chain(answer.warnings));
-    part(&viewer, &view::metrics::points(&answer.series), answer.page)
+    let points = answer.series.iter().flat_map(|series| {
+        series.points.iter().map(move |point| json::MetricPoint::new(series, point))
+    });
+    Ok(Page::new(&viewer, "MetricPoint", points.collect()).with_next(answer.page))
 }
 
-async fn outputs(viewer: Viewer, id: u64, query: FileQuery) -> Result<Response> {
+async fn outputs(viewer: Viewer, id: u64, query: FileQuery) -> Result<Page<json::File>> {
     let answer = files::list(&viewer, id, &query).await?;
-    part(&viewer, &view::file::listing(&answer.entries), answer.page)
+    Ok(Page::new(&viewer, "File", all(&answer.entries)).with_next(answer.page))
 }
 
-async fn experiments(viewer: Viewer, (): (), paging: Paging) -> Result<Response> {
+async fn experiments(viewer: Viewer, (): (), paging: Paging) -> Result<Page<json::Experiment>> {
     let answer = queries::experiments(&viewer, paging).await?;
-    part(&viewer, &history::experiments(&answer.experiments), answer.page)
+    Ok(Page::new(&viewer, "Experiment", all(&answer.experiments)).with_next(answer.page))
 }
 
-async fn nodes(viewer: Viewer, (): (), _: Nothing) -> Result<Response> {
-    all(&viewer, &view::node::listing(&queries::nodes(&viewer).await?))
+async fn nodes(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Node>> {
+    let nodes = queries::nodes(&viewer).await?;
+    Ok(Page::new(&viewer, "Node", all(&nodes)))
 }
 
-async fn node(viewer: Viewer, node: String, _: Nothing) -> Result<Response> {
+async fn node(viewer: Viewer, node: String, _: Nothing) -> Result<Object<json::NodeDetails>> {
     viewer.client.prefer_leader().await?;
-    Ok(json(&view::node::details(viewer.client.node(v1::GetNodeRequest { node }).await?).to_json()))
+    let answer = viewer.client.node(v1::GetNodeRequest { node }).await?;
+    Ok(Object::new("Node", (&answer).into()))
 }
 
-async fn pools(viewer: Viewer, (): (), _: Nothing) -> Result<Response> {
-    all(&viewer, &admin::pools(&queries::pools(&viewer).await?))
+async fn pools(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Pool>> {
+    let pools = queries::pools(&viewer).await?;
+    Ok(Page::new(&viewer, "Pool", all(&pools)))
 }
 
-async fn machines(viewer: Viewer, (): (), _: Nothing) -> Result<Response> {
+async fn machines(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Machine>> {
     let found = queries::machines(&viewer, false).await?;
-    all(&viewer, &view::vm::listing(&found.rows, &found.now))
+    Ok(Page::new(&viewer, "Machine", all(&found.rows)))
 }
 
-async fn queues(viewer: Viewer, (): (), _: Nothing) -> Result<Response> {
-    all(&viewer, &admin::queues(&queries::queues(&viewer).await?))
+async fn queues(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Queue>> {
+    let queues = queries::queues(&viewer).await?;
+    Ok(Page::new(&viewer, "Queue", all(&queues)))
 }
 
-async fn workspaces(viewer: Viewer, (): (), _: Nothing) -> Result<Response> {
-    all(&viewer, &admin::workspaces(&queries::workspaces(&viewer).await?))
+async fn workspaces(viewer: Viewer, (): (), _: Nothing) -> Result<Page<json::Workspace>> {
+    let workspaces = queries::workspaces(&viewer).await?;
+    Ok(Page::new(&viewer, "Workspace", all(&workspaces)))
 }
 
-async fn usage(viewer: Viewer, (): (), filter: UsageFilter) -> Result<Response> {
-    all(
-        &viewer,
-        &history::usage(&filter.by, &queries::usage(&viewer, &filter).await?.rows, Format::Json),
-    )
+async fn usage(viewer: Viewer, (): (), filter: UsageFilter) -> Result<Page<json::Usage>> {
+    let report = queries::usage(&viewer, &filter).await?;
+    Ok(Page::new(&viewer, "Usage", all(view::history::largest_first(&report.rows))))
 }

@@ -3,6 +3,7 @@
 //! A notification stays in the replicated state until its delivery is reported, so a restart can
 //! repeat one but cannot lose it.
 
+pub(crate) mod payload;
 mod webhook;
 
 use crate::config::WebhookConfig;

@@ -1,14 +1,16 @@
 //! One webhook: its payload, its signature (Standard Webhooks), its rate limit and its retries.
 
+use super::payload::{BudgetEvent, JobEvent, Payload, SlackMessage};
 use crate::config::{WebhookConfig, read_secret};
 use crate::outbound;
 use crate::site::{self, PublicUrl};
 use data_encoding::BASE64;
 use ring::hmac;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use url::Url;
+use yard_present::json::to_value;
 use yard_present::{text, view};
 use yard_proto::internal::Notification;
 use yard_proto::v1::BudgetChanged;
@@ -131,12 +133,14 @@ fn payload(notification: &Notification, portal: &PublicUrl, is_slack: bool) -> V
     };
     let rest = format!("of {} {verb}{cause}", job.owner);
     if is_slack {
-        return json!({ "text": format!("<{url}|{}> {}", for_slack(&title), for_slack(&rest)) });
+        return to_value(SlackMessage {
+            text: format!("<{url}|{}> {}", for_slack(&title), for_slack(&rest)),
+        });
     }
-    json!({
-        "type": format!("job.{event}"),
-        "timestamp": text::moment(notification.wall_ms),
-        "data": { "url": url, "text": format!("{title} {rest}"), "job": view::job::value(&job) },
+    to_value(Payload {
+        event: format!("job.{event}"),
+        timestamp: text::moment(notification.wall_ms),
+        data: JobEvent { url, text: format!("{title} {rest}"), job: (&job).into() },
     })
 }
 
@@ -148,13 +152,14 @@ fn budget_payload(
 ) -> Value {
     let message = view::budget::change(change);
     if is_slack {
-        return json!({ "text": format!("<{portal}|Trainyard>: {}", for_slack(&message)) });
+        return to_value(SlackMessage {
+            text: format!("<{portal}|Trainyard>: {}", for_slack(&message)),
+        });
     }
-    let budget = view::budget::change_value(change);
-    json!({
-        "type": format!("budget.{}", notification.event),
-        "timestamp": text::moment(notification.wall_ms),
-        "data": { "url": portal.to_string(), "text": message, "budget": budget },
+    to_value(Payload {
+        event: format!("budget.{}", notification.event),
+        timestamp: text::moment(notification.wall_ms),
+        data: BudgetEvent { url: portal.to_string(), text: message, budget: change.into() },
     })
 }
 

@@ -12,6 +12,8 @@ use crate::queries;
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
+use yard_present::view::explain::Report;
+use yard_present::view::report::Block;
 use yard_present::{output, text, view};
 use yard_proto::v1;
 
@@ -58,37 +60,50 @@ async fn why(viewer: &Viewer, Frame { job, details, task }: &Frame) -> Markup {
     viewer.add_warnings(details.leaving.clone());
     let whole = (job.is_array && task.is_none())
         .then(|| view::progress::summary(details).unwrap_or_else(|| view::job::counts(job)));
-    let text = if job.archived {
-        format!("{}\nIts logs, outputs and code have expired.", view::job::summary(job))
-    } else {
-        queries::explain(viewer, job.id, *task)
-            .await
-            .map_or_else(|error| error.line(), |it| view::explain::render(&it))
-    };
-    let (warnings, lines): (Vec<_>, Vec<_>) =
-        text.lines().partition(|it| it.starts_with("  - warning: "));
-    viewer.add_warnings(warnings.iter().map(|it| it.replacen("  - warning: ", "", 1)));
+    let report = report(viewer, job, *task).await;
+    viewer.add_warnings(report.blocks.iter().filter_map(|block| match block {
+        Block::Warning(text) => Some(text.clone()),
+        _ => None,
+    }));
     let needs_task = job.state() == v1::JobState::Queued
-        || job.counts.is_some_and(|it| it.failed > 0)
-        || text.contains("\nestimated start: ");
+        || job.counts.is_some_and(|counts| counts.failed > 0)
+        || report.has_start_estimate;
     html! {
         @if let Some(whole) = &whole {
             p.lead { (whole) }
             @if let Some(result) = view::progress::result(details) { p { (result) } }
         }
-        @if let ([first, rest @ ..], true) = (&*lines, whole.is_none() || needs_task) {
-            p.lead { (first) }
-            div.why { @for line in rest { (explanation_line(line)) } }
+        @if whole.is_none() || needs_task {
+            p.lead { (report.headline) }
+            div.why { @for block in &report.blocks { (explanation_block(block)) } }
         }
     }
 }
 
-/// Replaces the indentation of the CLI's text by markup.
-fn explanation_line(line: &str) -> Markup {
-    html! {
-        @if let Some(log) = line.strip_prefix("    |") { pre { (log) } }
-        @else if let Some(item) = line.strip_prefix("  - ") { p.item { (html::prose(item)) } }
-        @else { p.detail[line.starts_with(' ')] { (html::prose(line.trim_start())) } }
+async fn report(viewer: &Viewer, job: &v1::Job, task: Option<u32>) -> Report {
+    let plain = |headline, blocks| Report { headline, blocks, has_start_estimate: false };
+    if job.archived {
+        let expired = Block::Statement("Its logs, outputs and code have expired.".into());
+        return plain(view::job::summary(job), vec![expired]);
+    }
+    match queries::explain(viewer, job.id, task).await {
+        Ok(answer) => Report::from(&answer),
+        Err(error) => plain(error.line(), Vec::new()),
+    }
+}
+
+fn explanation_block(block: &Block) -> Markup {
+    match block {
+        Block::Statement(text) => html! { p { (html::prose(text)) } },
+        Block::Detail(text) | Block::Subdetail(text) => html! { p.detail { (html::prose(text)) } },
+        Block::Item(text) => html! {
+            @for (index, line) in text.lines().enumerate() {
+                p.item[index == 0].detail[index > 0] { (html::prose(line.trim())) }
+            }
+        },
+        Block::Log(text) => html! { pre { " " (text) } },
+        // Warnings are shown at the top of the page.
+        Block::Warning(_) => Markup::default(),
     }
 }
 

@@ -5,11 +5,13 @@ use crate::failure::{Failure, exit};
 use crate::input;
 use crate::output::say;
 use crate::session::Session;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 use std::path::Path;
 use yard_client::ClientError;
 use yard_common::id::PrincipalId;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
+use yard_present::json::to_value;
 use yard_present::output::Item;
 use yard_present::text;
 use yard_present::view::access;
@@ -17,6 +19,17 @@ use yard_proto::{convert, v1};
 use yard_runtime::files;
 use yard_runtime::identity::{CREDENTIAL_LIFE_MS, Credential, KeyRequest, Principal, Trust};
 use zeroize::Zeroizing;
+
+/// The JSON of a new credential.
+#[derive(Serialize, JsonSchema)]
+struct IssuedCredential<'a> {
+    /// The service account's name.
+    user: &'a str,
+    /// The value for `YARD_CREDENTIAL`.
+    credential: &'a str,
+    /// When it expires.
+    expires_wall_ms: u64,
+}
 
 /// Creates a credential, and prints it or writes it to a file.
 pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(), Failure> {
@@ -41,7 +54,7 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
         }
         None => {
             let value =
-                json!({ "user": name, "credential": *secret, "expires_wall_ms": expires_wall_ms });
+                to_value(IssuedCredential { user: name, credential: &secret, expires_wall_ms });
             let line = format!("{}\n", *secret);
             session.show(&Item::new("Credential", secret.to_string(), value, line))?;
             "store it as a secret, and pass it in YARD_CREDENTIAL".into()

@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+use yard_present::view::remark::Remark;
 use yard_proto::v1;
 
 /// How long the checks of all jobs may take together.
@@ -44,7 +45,7 @@ async fn warnings(session: &Session, job_id: u64) -> Vec<String> {
         tokio::join!(session.client.explain(request), output_report::warnings(session, job_id));
     let explanation = explained.ok().and_then(|answer| answer.explanation);
     let mut lines = explanation.as_ref().map(explained_warnings).unwrap_or_default();
-    lines.extend(files.iter().flat_map(|text| text.lines()).map(String::from));
+    lines.extend(files.iter().filter(|text| !text.is_empty()).map(|text| text.trim_end().into()));
     if explanation.is_none() || files.is_none() {
         lines.push(format!("note: cannot check job {job_id} for warnings: yard why {job_id}"));
     }
@@ -57,12 +58,9 @@ fn explained_warnings(explanation: &v1::Explanation) -> Vec<String> {
     let tail = String::from_utf8_lossy(tail.unwrap_or_default());
     let quoted = tail.lines().filter_map(|line| line.strip_prefix("yard: "));
     let remarks = explanation.remarks.iter().map(String::as_str);
-    let warning = |text: &str| {
-        if text.starts_with(MOUNTS) {
-            Some(format!("warning: {text}"))
-        } else {
-            text.starts_with("warning: ").then(|| text.to_string())
-        }
+    let warning = |line: &str| match Remark::decode(line) {
+        Remark::Warning(text) => Some(format!("warning: {text}")),
+        Remark::Note(text) => text.starts_with(MOUNTS).then(|| format!("warning: {text}")),
     };
     remarks.chain(quoted).filter_map(warning).collect()
 }

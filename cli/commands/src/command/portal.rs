@@ -4,10 +4,12 @@ use crate::args::{Global, UiArgs};
 use crate::failure::{Failure, exit};
 use crate::output::{put, say};
 use crate::session::Session;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 use yard_common::limits::SESSION_LIFE_MS;
 use yard_common::spec::time::DurationMs;
 use yard_portal::device::{self, Approval};
+use yard_present::json::to_value;
 use yard_present::output::Item;
 use yard_present::{text, view};
 use yard_proto::v1;
@@ -15,6 +17,15 @@ use yard_runtime::identity::Credential;
 use yard_sdk::context::Environment;
 
 const DAY_MS: u64 = 86_400_000;
+
+/// The JSON of a single-use link that signs in to the portal.
+#[derive(Serialize, JsonSchema)]
+struct PortalLink {
+    /// The link.
+    url: String,
+    /// When it expires.
+    expires_wall_ms: u64,
+}
 
 pub(super) async fn ui(session: &Session, args: &UiArgs) -> Result<u8, Failure> {
     let user = session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default();
@@ -36,7 +47,7 @@ pub(super) async fn link(session: &Session) -> Result<u8, Failure> {
         return Err(Failure::new(exit::NOT_FOUND, "this cluster has no shared portal", fix));
     }
     let url = format!("{}login#{}", answer.portal_url, answer.token.unwrap_or_default().text);
-    let value = json!({ "url": url, "expires_wall_ms": answer.expires_wall_ms });
+    let value = to_value(PortalLink { url: url.clone(), expires_wall_ms: answer.expires_wall_ms });
     session.show(&Item::new("PortalLink", url.clone(), value, url + "\n"))?;
     say(&format!("note: the link works once, until {}", text::moment(answer.expires_wall_ms)));
     Ok(0)

@@ -1,9 +1,10 @@
 //! Queues, pools, users, settings, contexts, and the cluster as a whole.
 
-use super::{amounts, managed_pool, quota};
+use super::{managed_pool, quota};
+use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_proto::v1;
 
 fn yes(flag: bool) -> String {
@@ -47,38 +48,12 @@ pub fn queues(queues: &[v1::Queue]) -> Listing {
                 quota::cell(queue.limit.as_ref(), Some(&held)),
                 quota::cell(queue.limit_each_owner.as_ref(), None),
             ],
-            value: queue_value(queue),
+            value: to_value(json::Queue::from(queue)),
             name: queue.name.clone(),
             tones: vec![(3, if settings.starts { Tone::Plain } else { Tone::Bad })],
         }
     };
     Listing { kind: "Queue", columns, rows: queues.iter().map(row).collect() }
-}
-
-fn queue_value(queue: &v1::Queue) -> Value {
-    let settings = queue.settings.clone().unwrap_or_default();
-    let held = queue.held.unwrap_or_default();
-    json!({
-        "id": queue.id,
-        "name": queue.name,
-        "priority": settings.priority,
-        "pools": settings.pools,
-        "accepts": settings.accepts,
-        "starts": settings.starts,
-        "job_priority_max": settings.job_priority_max,
-        "time_limit_default_ms": settings.time_limit_default_ms,
-        "time_limit_max_ms": settings.time_limit_max_ms,
-        "preemptible": settings.preemptible,
-        "policy": queue.policy.as_ref().map(super::scheduling::policy_value),
-        "capacity_order": (queue.capacity_order != 0)
-            .then(|| text::capacity_order(queue.capacity_order)),
-        "jobs": queue.jobs,
-        "jobs_pending": queue.jobs_pending,
-        "held": { "amounts": amounts(held.amounts.as_ref()), "gpus": text::gpus(held.gpu_parts),
-                  "tasks": held.tasks, "jobs": held.jobs, "job_bytes": held.job_bytes },
-        "limit": limit_value(queue.limit.as_ref()),
-        "limit_each_user": limit_value(queue.limit_each_owner.as_ref()),
-    })
 }
 
 /// The line of `yard queue show` for a queue that prefers spot pools; otherwise empty.
@@ -87,19 +62,6 @@ pub fn capacity_line(queue: &v1::Queue) -> &'static str {
         v1::CapacityOrder::SpotFirst => "prefers spot pools, then reserved, then dedicated\n",
         v1::CapacityOrder::DedicatedFirst | v1::CapacityOrder::Unspecified => "",
     }
-}
-
-/// What jobs may have together; null: nobody set it.
-fn limit_value(limit: Option<&v1::HolderLimit>) -> Value {
-    limit.map_or(Value::Null, |limit| {
-        json!({
-            "jobs": limit.jobs,
-            "job_bytes": limit.job_bytes,
-            "tasks": limit.tasks,
-            "gpus": limit.gpu_parts.map(text::gpus),
-            "amounts": amounts(limit.amounts.as_ref()),
-        })
-    })
 }
 
 /// Workspaces as a list.
@@ -121,16 +83,7 @@ pub fn workspaces(workspaces: &[v1::Workspace]) -> Listing {
                 text::gpus(held.gpu_parts),
                 quota::cell(workspace.limit.as_ref(), Some(&held)),
             ],
-            value: json!({
-                "id": workspace.id,
-                "name": workspace.name,
-                "jobs": held.jobs,
-                "job_bytes": held.job_bytes,
-                "tasks": held.tasks,
-                "gpus": text::gpus(held.gpu_parts),
-                "amounts": amounts(held.amounts.as_ref()),
-                "limit": limit_value(workspace.limit.as_ref()),
-            }),
+            value: to_value(json::Workspace::from(workspace)),
             name: workspace.name.clone(),
             tones: Vec::new(),
         }
@@ -170,27 +123,7 @@ pub fn pools(pools: &[v1::Pool]) -> Listing {
                 settings.image.clone().filter(|it| !it.is_empty()).unwrap_or(NONE.into()),
                 settings.description.clone(),
             ],
-            value: json!({
-                "id": pool.id,
-                "name": pool.name,
-                "description": settings.description,
-                "lease_ms": settings.lease_ms,
-                "fence_ms": settings.fence_ms,
-                "isolation": (settings.isolation != 0).then(|| text::isolation(settings.isolation)),
-                "needs": settings.needs.unwrap_or_default().paths,
-                "mounts": settings.mounts.unwrap_or_default().mounts.iter().map(pool_mount)
-                    .collect::<Vec<_>>(),
-                "allow_networks": settings.networks.clone().unwrap_or_default().allow,
-                "deny_networks": settings.networks.unwrap_or_default().deny,
-                "image": settings.image,
-                "preload": settings.preload.unwrap_or_default().references,
-                "image_status": super::images::pool_status_value(&pool.image_status),
-                "nodes": pool.nodes,
-                "floor": amounts(floor),
-                "floor_gpus": pool.floor_gpus,
-                "setup": super::setup::value(pool),
-                "managed": managed_pool::value(pool.managed.as_ref()),
-            }),
+            value: to_value(json::Pool::from(pool)),
             name: pool.name.clone(),
             tones: Vec::new(),
         }
@@ -203,10 +136,6 @@ pub fn pools(pools: &[v1::Pool]) -> Listing {
         }
     }
     Listing { kind: "Pool", columns, rows }
-}
-
-fn pool_mount(mount: &v1::PoolMount) -> Value {
-    json!({ "workspace": mount.workspace, "name": mount.name, "path": mount.path })
 }
 
 /// Volumes as a list.
@@ -224,8 +153,6 @@ pub fn volumes(volumes: &[v1::Volume]) -> Listing {
             (true, false) => "read",
             (true, true) => "read, public",
         };
-        let mut whole = value.clone();
-        whole["name"] = json!(volume.name);
         Row {
             cells: vec![
                 volume.name.clone(),
@@ -235,7 +162,7 @@ pub fn volumes(volumes: &[v1::Volume]) -> Listing {
                 text("secret"),
                 mode.into(),
             ],
-            value: whole,
+            value: to_value(json::Volume::from(volume)),
             name: volume.name.clone(),
             tones: Vec::new(),
         }
@@ -249,11 +176,7 @@ pub fn volumes(volumes: &[v1::Volume]) -> Listing {
 pub fn secrets(secrets: &[v1::SecretInfo]) -> Listing {
     let row = |secret: &v1::SecretInfo| Row {
         cells: vec![secret.name.clone(), secret.version.to_string(), secret.set_by.clone()],
-        value: json!({
-            "name": secret.name,
-            "version": secret.version,
-            "set_by": secret.set_by,
-        }),
+        value: to_value(json::Secret::from(secret)),
         name: secret.name.clone(),
         tones: Vec::new(),
     };
@@ -276,17 +199,7 @@ pub fn users(users: &[v1::User]) -> Listing {
     let row = |user: &v1::User| {
         let grants: Vec<String> = user.grants.iter().map(grant).collect();
         let held = user.held.unwrap_or_default();
-        let sso = match user.sso() {
-            v1::Sso::Unspecified => None,
-            v1::Sso::Groups => Some("groups"),
-            v1::Sso::Local => Some("local"),
-        };
         let state = if user.disabled { "disabled" } else { "enabled" };
-        let values: Vec<Value> = user
-            .grants
-            .iter()
-            .map(|grant| json!({ "workspace": grant.workspace, "role": text::role(grant.role) }))
-            .collect();
         Row {
             cells: vec![
                 user.name.clone(),
@@ -298,22 +211,7 @@ pub fn users(users: &[v1::User]) -> Listing {
                 held.tasks.to_string(),
                 quota::cell(user.limit.as_ref(), Some(&held)),
             ],
-            value: json!({
-                "id": user.id,
-                "name": user.name,
-                "unix": user.unix_login,
-                "grants": values,
-                "disabled": user.disabled,
-                "sso": sso,
-                "sso_subject": user.sso_subject,
-                "sso_needs_link": user.sso_needs_link,
-                "jobs": held.jobs,
-                "job_bytes": held.job_bytes,
-                "tasks": held.tasks,
-                "gpus": text::gpus(held.gpu_parts),
-                "amounts": amounts(held.amounts.as_ref()),
-                "limit": limit_value(user.limit.as_ref()),
-            }),
+            value: to_value(json::User::from(user)),
             name: user.name.clone(),
             tones: vec![(3, if user.disabled { Tone::Bad } else { Tone::Plain })],
         }
@@ -334,7 +232,7 @@ fn grant(grant: &v1::Grant) -> String {
 pub fn settings(settings: &[v1::Setting]) -> Listing {
     let row = |setting: &v1::Setting| Row {
         cells: vec![setting.name.clone(), setting.value.clone()],
-        value: json!({ "name": setting.name, "value": setting.value }),
+        value: to_value(json::Setting::from(setting)),
         name: setting.name.clone(),
         tones: Vec::new(),
     };
@@ -357,7 +255,11 @@ pub struct ContextSummary<'a> {
 pub fn contexts(contexts: &[ContextSummary<'_>]) -> Listing {
     let rows = contexts.iter().map(|&ContextSummary { name, current, addresses }| Row {
         cells: vec![if current { "*" } else { "" }.into(), name.into(), addresses.join(",")],
-        value: json!({ "name": name, "current": current, "addresses": addresses }),
+        value: to_value(json::Context {
+            name: name.into(),
+            current,
+            addresses: addresses.to_vec(),
+        }),
         name: name.into(),
         tones: Vec::new(),
     });
@@ -367,7 +269,7 @@ pub fn contexts(contexts: &[ContextSummary<'_>]) -> Listing {
 
 /// An invitation token.
 pub fn token(token: &str, expires_wall_ms: u64) -> Item {
-    let value = json!({ "token": token, "expires_wall_ms": expires_wall_ms });
+    let value = to_value(json::Invitation { token: token.into(), expires_wall_ms });
     Item::new("Token", token.into(), value, format!("{token}\n"))
 }
 

@@ -1,10 +1,11 @@
 //! Budgets, as rows, alarms and messages.
 
+use super::bar;
 use super::doctor::{Finding, finding};
-use super::{bar, vm};
+use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_proto::v1::{self, BudgetLevel, BudgetPeriod};
 
 /// An alert that has waited this long for its webhook is reported, in milliseconds.
@@ -50,21 +51,7 @@ pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
 
 /// A budget as JSON.
 pub fn value(budget: &v1::Budget) -> Value {
-    let key = budget.key.clone().unwrap_or_default();
-    let settings = budget.settings.clone().unwrap_or_default();
-    let nonempty = |text: String| (!text.is_empty()).then_some(text);
-    json!({
-        "period": period_name(key.period()),
-        "pool": nonempty(key.pool),
-        "workspace": nonempty(key.workspace),
-        "limit_micros": settings.limit_micros,
-        "warn_percent": settings.warn_percent,
-        "stops_jobs": settings.stops_jobs,
-        "webhook": nonempty(settings.webhook),
-        "state": text::budget_level(budget.level),
-        "spent": vm::time_value(budget.spent.as_ref()),
-        "period_end_wall_ms": budget.period_end_wall_ms,
-    })
+    to_value(json::Budget::from(budget))
 }
 
 /// `12.50 of 100.00 per day (12%)`.
@@ -146,17 +133,9 @@ pub fn change(change: &v1::BudgetChanged) -> String {
     )
 }
 
-/// The same as JSON.
+/// A budget's change of state, as JSON.
 pub fn change_value(change: &v1::BudgetChanged) -> Value {
-    let key = change.key.clone().unwrap_or_default();
-    json!({
-        "period": period_name(key.period()),
-        "pool": (!key.pool.is_empty()).then_some(&key.pool),
-        "workspace": (!key.workspace.is_empty()).then_some(&key.workspace),
-        "state": text::budget_level(change.level),
-        "spent_micros": change.spent_micros,
-        "limit_micros": change.limit_micros,
-    })
+    to_value(json::BudgetChange::from(change))
 }
 
 /// `the daily budget of pool gpu`.
@@ -178,7 +157,7 @@ fn raise(key: &v1::BudgetKey) -> String {
     format!("yard budget set --{} AMOUNT/{}", scope(key), period_name(key.period()))
 }
 
-fn period_name(period: BudgetPeriod) -> &'static str {
+pub(crate) fn period_name(period: BudgetPeriod) -> &'static str {
     if period == BudgetPeriod::Day { "day" } else { "month" }
 }
 

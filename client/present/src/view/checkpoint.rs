@@ -1,7 +1,6 @@
 //! The last checkpoint of a task.
 
 use crate::text;
-use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// For people: how far, how old, and where.
@@ -13,15 +12,4 @@ pub(crate) fn line(last: &v1::Checkpoint, names_task: bool, now: &v1::Stamp) -> 
     let attempt = last.attempt;
     let uri = text::harmless(&last.uri);
     format!("step {step}, {age} ago ({task}attempt {attempt}): {uri}")
-}
-
-/// For machines.
-pub(crate) fn value(last: &v1::Checkpoint) -> Value {
-    json!({
-        "step": last.step,
-        "uri": last.uri,
-        "task_index": last.task_index,
-        "attempt": last.attempt,
-        "reported": super::stamp(last.reported.as_ref()),
-    })
 }

@@ -1,9 +1,9 @@
 //! The cluster as a whole, and its members.
 
 use super::{facts, replication};
+use crate::json::{self, to_value};
 use crate::output::{Column, Format, Item, Listing, Row, Tone, column};
 use crate::text;
-use serde_json::{Value, json};
 use yard_common::ErrorCode;
 use yard_proto::v1;
 
@@ -16,7 +16,7 @@ pub fn quorum_alarm(status: &v1::StatusResponse) -> Option<&v1::Alarm> {
 
 /// The cluster: one row, whose text lists the members.
 pub fn cluster(status: &v1::StatusResponse) -> Item {
-    let id: String = status.cluster_id.iter().map(|byte| format!("{byte:02x}")).collect();
+    let id = id(status);
     let has_quorum = quorum_alarm(status).is_none();
     let stale = if has_quorum { "" } else { " (last known)" };
     let leader = match &status.leader {
@@ -46,34 +46,10 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
         let member = if member == 0 { String::new() } else { format!("member {member}: ") };
         out.push_str(&format!("alarm[{code}]: {member}{message}\n"));
     }
-    let alarms = status.alarms.iter().map(|alarm| {
-        let code = &alarm.code;
-        let message = &alarm.message;
-        json!({ "member": alarm.member_id, "code": code, "message": message })
-    });
-    let alarms: Vec<Value> = alarms.collect();
     for note in notes(status) {
         out.push_str(&format!("note: {note}\n"));
     }
-    let values: Vec<Value> = members.rows.into_iter().map(|row| row.value).collect();
-    let value = json!({
-        "cluster_id": id,
-        "incarnation": status.incarnation,
-        "leader": status.leader.as_ref().map(|leader| leader.member_id),
-        "term": status.leader.as_ref().map(|leader| leader.term),
-        "members": values,
-        "applied_index": status.applied_index,
-        "committed_index": status.committed_index,
-        "feature_level": status.feature_level,
-        "version": status.version,
-        "nodes": counts.nodes,
-        "nodes_up": counts.nodes_up,
-        "jobs": counts.jobs,
-        "jobs_live": counts.jobs_live,
-        "gpus": counts.gpus,
-        "gpus_free": counts.gpus_free,
-        "alarms": alarms,
-    });
+    let value = to_value(json::Cluster::from(status));
     Item::new("Cluster", id, value, out)
 }
 
@@ -83,8 +59,10 @@ pub fn cluster_with_data(
     data: Option<&v1::ReplicationStatusResponse>,
 ) -> Item {
     let mut item = cluster(status);
-    item.row.value["replication"] =
-        json!(data.map(|data| replication::value(data, &status.members)));
+    item.row.value = to_value(json::ClusterWithReplication {
+        cluster: status.into(),
+        replication: data.map(|data| json::Replication::new(data, &status.members)),
+    });
     item.text.extend(data.map(|data| replication::lines(data, &status.members)));
     item
 }
@@ -136,20 +114,7 @@ fn row(member: &v1::Member, now_wall_ms: u64) -> Row {
             member.version.clone(),
             known(member.feature_level_max.map(levels)),
         ],
-        value: json!({
-            "id": member.id,
-            "role": text::member_role(member.role),
-            "address": member.address,
-            "reachable": !away,
-            "leaves": member.leaves,
-            "matched_index": member.matched_index,
-            "applied_index": member.applied_index,
-            "lag_entries": member.lag_entries,
-            "flush_p99_us": member.flush_p99_us,
-            "certificate_expires_wall_ms": member.certificate_expires_wall_ms,
-            "version": member.version,
-            "feature_level_max": member.feature_level_max,
-        }),
+        value: to_value(json::Coordinator::from(member)),
         name: member.id.to_string(),
         tones: vec![(1, if away || member.leaves { Tone::Bad } else { Tone::Plain })],
     }
@@ -232,9 +197,15 @@ fn notes(status: &v1::StatusResponse) -> Vec<String> {
     notes
 }
 
+/// The cluster's id in hexadecimal.
+pub(crate) fn id(status: &v1::StatusResponse) -> String {
+    status.cluster_id.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::Value;
 
     #[test]
     fn a_cluster_without_a_leader_says_so() {

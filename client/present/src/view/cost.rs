@@ -2,9 +2,9 @@
 
 use super::managed_pool::hours;
 use super::{bar, vm};
+use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
-use serde_json::json;
 use yard_proto::v1::{self, CostGroup};
 
 /// A cost report whose rows are distinguished by `groups`.
@@ -31,10 +31,14 @@ pub fn listing(groups: &[CostGroup], rows: &[v1::CostRow], format: Format) -> Li
             cells.push(text::cost(time.cost_micros));
             cells.push(bar(time.cost_micros, largest_micros));
         }
-        let mut value = json!({ "time": vm::time_value(Some(&time)), "outage_ms": row.outage_ms });
-        for (group, label) in groups.iter().zip(&labels) {
-            value[title(*group).to_lowercase()] = json!((!label.is_empty()).then_some(label));
-        }
+        let group = |(group, label): (&CostGroup, &String)| {
+            (title(*group).to_lowercase(), (!label.is_empty()).then(|| label.clone()))
+        };
+        let value = to_value(json::Cost {
+            groups: groups.iter().zip(&labels).map(group).collect(),
+            time: (&time).into(),
+            outage_ms: row.outage_ms,
+        });
         let tones = vec![(groups.len() + amounts.len(), Tone::Busy)];
         Row { cells, value, name: labels.join(" "), tones }
     };

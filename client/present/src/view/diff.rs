@@ -1,9 +1,10 @@
 //! What differs between two jobs.
 
 use super::job;
+use crate::json::{self, to_value};
 use crate::output::{Listing, Row, column};
 use crate::text::{self, NONE, harmless};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use yard_common::spec::JobSpec;
@@ -157,7 +158,12 @@ pub fn listing(sides: &[Side; 2], differences: &[Difference], is_table: bool) ->
     };
     let row = |Difference { field, values: [a, b], patch }: &Difference| Row {
         cells: vec![field.clone(), cell(a), cell(b)],
-        value: json!({ "field": field, "a": a, "b": b, "patch": patch }),
+        value: to_value(json::Difference {
+            field: field.clone(),
+            a: a.clone(),
+            b: b.clone(),
+            patch: patch.clone(),
+        }),
         name: harmless(field),
         tones: Vec::new(),
     };

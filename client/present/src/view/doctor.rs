@@ -1,8 +1,8 @@
 //! The findings of `yard doctor`: problems of a cluster, each with its fix.
 
+use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, column};
 use crate::text;
-use serde_json::json;
 use std::collections::BTreeMap;
 use yard_common::heartbeat;
 use yard_common::limits::LEASE_MS;
@@ -37,7 +37,7 @@ pub fn render(findings: &[Finding], format: Format) -> String {
         let columns = vec![column("PROBLEM"), column("FIX")];
         let row = |found: &Finding| Row {
             cells: vec![found.problem.clone(), found.fix.clone()],
-            value: json!({ "problem": found.problem, "fix": found.fix }),
+            value: to_value(json::Finding::from(found)),
             name: found.problem.clone(),
             tones: Vec::new(),
         };

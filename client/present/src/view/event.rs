@@ -1,8 +1,8 @@
 //! Events, one line each.
 
+use crate::json::{self, to_value};
 use crate::output::Item;
 use crate::text;
-use serde_json::{Value, json};
 use yard_common::id::TaskRange;
 use yard_proto::v1::event::What;
 use yard_proto::v1::{Event, ExitCause};
@@ -80,12 +80,12 @@ pub fn item(event: &Event) -> Item {
     let at = event.at.as_ref().map_or(String::new(), |at| text::moment(at.wall_ms));
     let shown = text::with_signal_name(&what);
     let line = format!("{at}  {:>8}  {kind:<9}  {shown}\n", event.index);
-    let value: Value = json!({
-        "index": event.index,
-        "position": event.position,
-        "at": super::stamp(event.at.as_ref()),
-        "event": kind,
-        "text": what,
+    let value = to_value(json::Event {
+        index: event.index,
+        position: event.position,
+        at: event.at.as_ref().map(json::Stamp::from),
+        event: kind,
+        text: what,
     });
     let name = format!("{}.{}", event.index, event.position);
     Item::new("Event", name, value, line)

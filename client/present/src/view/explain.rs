@@ -1,36 +1,62 @@
 //! `why`: in any state, with numbers and the next step.
 
 use super::constraint;
+use super::remark::Remark;
+use super::report::{self, Block};
+use crate::json::{self, to_value};
 use crate::text;
-use serde_json::{Value, json};
-use std::fmt::Write;
+use serde_json::Value;
 use yard_proto::v1;
 use yard_proto::v1::constraint::What;
 
 /// Lines of standard error that are shown.
 const TAIL_LINES_MAX: usize = 20;
 
-/// The whole explanation for people.
-pub fn render(answer: &v1::ExplainResponse) -> String {
-    let explanation = answer.explanation.clone().unwrap_or_default();
-    let job = answer.job.clone().unwrap_or_default();
-    let state = text::task_state(explanation.state);
-    let name = name(&job, &explanation);
-    let others = other_failures(&job, &explanation);
-    format!("job {name} ({}) is {state}\n{}{others}", job.name, details(answer))
+/// An explanation for people.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    /// The task and its state.
+    pub headline: String,
+    /// Why the task is in that state, and what to do.
+    pub blocks: Vec<Block>,
+    /// Whether the blocks include an estimate of the task's start.
+    pub has_start_estimate: bool,
 }
 
-/// A line about the other failed tasks of an array; empty if there are none.
-fn other_failures(job: &v1::Job, explanation: &v1::Explanation) -> String {
+impl From<&v1::ExplainResponse> for Report {
+    fn from(answer: &v1::ExplainResponse) -> Report {
+        let explanation = answer.explanation.clone().unwrap_or_default();
+        let job = answer.job.clone().unwrap_or_default();
+        let state = text::task_state(explanation.state);
+        let mut blocks = blocks(answer);
+        blocks.extend(other_failures(&job, &explanation).map(Block::Statement));
+        Report {
+            headline: format!("job {} ({}) is {state}", name(&job, &explanation), job.name),
+            blocks,
+            has_start_estimate: explanation.start.is_some(),
+        }
+    }
+}
+
+/// The whole explanation as text.
+pub fn render(answer: &v1::ExplainResponse) -> String {
+    let Report { headline, blocks, .. } = answer.into();
+    format!("{headline}\n{}", report::render(&blocks))
+}
+
+/// A line about the other failed tasks of an array, if there are any.
+fn other_failures(job: &v1::Job, explanation: &v1::Explanation) -> Option<String> {
     let failed = job.counts.as_ref().map_or(0, |counts| counts.failed);
     let is_failed = explanation.state == v1::TaskState::Failed as i32;
     let others = failed.saturating_sub(u32::from(is_failed));
     if !job.is_array || others == 0 {
-        return String::new();
+        return None;
     }
     let id = job.id;
     let tasks = text::count(u64::from(others), "other task");
-    format!("{tasks} failed; list all: yard results {id}; explain one: yard why '{id}[INDEX]'\n")
+    Some(format!(
+        "{tasks} failed; list all: yard results {id}; explain one: yard why '{id}[INDEX]'"
+    ))
 }
 
 /// The job, or the task of it that is explained.
@@ -44,24 +70,33 @@ fn name(job: &v1::Job, explanation: &v1::Explanation) -> String {
 
 /// The explanation without the state, for callers that have just printed it.
 pub fn details(answer: &v1::ExplainResponse) -> String {
+    report::render(&blocks(answer))
+}
+
+fn blocks(answer: &v1::ExplainResponse) -> Vec<Block> {
     let explanation = answer.explanation.clone().unwrap_or_default();
     let now = answer.now.unwrap_or_default();
     let job = answer.job.clone().unwrap_or_default();
-    let mut out = String::new();
+    let mut out = Vec::new();
     match v1::Outlook::try_from(explanation.outlook) {
-        Ok(v1::Outlook::Starts) => out.push_str("the job starts in the next scheduling round\n"),
+        Ok(v1::Outlook::Starts) => {
+            out.push(Block::Statement("the job starts in the next scheduling round".into()))
+        }
         Ok(v1::Outlook::Waits) => waits(&mut out, &job, &explanation, now),
         Ok(v1::Outlook::NotPending | v1::Outlook::Unspecified) | Err(_) => {}
     }
     for remark in &explanation.remarks {
-        bullet(&mut out, remark);
+        out.push(match Remark::decode(remark) {
+            Remark::Note(note) => item(note),
+            Remark::Warning(warning) => Block::Warning(text::harmless(warning)),
+        });
     }
-    out.extend(explanation.start.as_ref().map(super::start::lines));
+    out.extend(explanation.start.iter().flat_map(super::start::lines));
     // After the remarks, which would otherwise read as changes.
     if explanation.outlook == v1::Outlook::Waits as i32 && !explanation.changes.is_empty() {
-        out.push_str("any of these would let it start immediately:\n");
+        out.push(Block::Statement("any of these would let it start immediately:".into()));
         for change in &explanation.changes {
-            bullet(&mut out, &change_text(change));
+            out.push(item(&change_text(change)));
         }
     }
     if let Some(progress) = &explanation.progress {
@@ -69,7 +104,10 @@ pub fn details(answer: &v1::ExplainResponse) -> String {
         size_lines(&mut out, &job, progress);
     }
     if let Some(last) = &explanation.checkpoint {
-        let _ = writeln!(out, "last checkpoint: {}", super::checkpoint::line(last, false, &now));
+        out.push(Block::Statement(format!(
+            "last checkpoint: {}",
+            super::checkpoint::line(last, false, &now)
+        )));
     }
     if let Some(failure) = &explanation.failure {
         failure_lines(&mut out, failure, now, &name(&job, &explanation));
@@ -77,29 +115,25 @@ pub fn details(answer: &v1::ExplainResponse) -> String {
     out
 }
 
-fn waits(out: &mut String, job: &v1::Job, explanation: &v1::Explanation, now: v1::Stamp) {
-    let _ = writeln!(out, "pending reason: {}", text::reason(explanation.reason));
+fn waits(out: &mut Vec<Block>, job: &v1::Job, explanation: &v1::Explanation, now: v1::Stamp) {
+    out.push(Block::Statement(format!("pending reason: {}", text::reason(explanation.reason))));
     for constraint in &explanation.constraints {
-        bullet(out, &constraint::text(constraint, now.cluster_ms));
+        out.push(item(&constraint::text(constraint, now.cluster_ms)));
     }
     let has =
         |is: fn(&What) -> bool| explanation.constraints.iter().flat_map(|it| &it.what).any(is);
     let counts_spares =
         has(|what| matches!(what, What::Nodes(_))) && !has(|what| matches!(what, What::Repair(_)));
     if job.spares > 0 && counts_spares {
-        bullet(out, &format!("the requested nodes include spares: {}", job.spares));
+        out.push(item(&format!("the requested nodes include spares: {}", job.spares)));
     }
 }
 
-/// A text of one or more lines, as a point of a list.
-fn bullet(out: &mut String, what: &str) {
-    for (at, line) in text::harmless(what).lines().enumerate() {
-        let mark = if at == 0 { "- " } else { "  " };
-        let _ = writeln!(out, "  {mark}{}", line.trim_end());
-    }
+fn item(text: &str) -> Block {
+    Block::Item(text::harmless(text))
 }
 
-fn change_text(change: &v1::Change) -> String {
+pub(crate) fn change_text(change: &v1::Change) -> String {
     match (change.text.as_str(), &change.what) {
         ("", Some(what)) => constraint::change(what),
         ("", None) => "a change unknown to this version".into(),
@@ -107,18 +141,19 @@ fn change_text(change: &v1::Change) -> String {
     }
 }
 
-fn progress_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stamp) {
+fn progress_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
     let state = text::attempt_state(progress.state).to_lowercase();
-    let _ = write!(out, "attempt {} is {state}", progress.attempt);
-    if let Some(at) = progress.granted_cluster_ms {
-        let _ = match now.cluster_ms.saturating_sub(at) {
-            0..1_000 => write!(out, ", scheduled just now"),
-            ms => write!(out, ", scheduled {} ago", text::duration(ms)),
-        };
-    }
-    out.push('\n');
+    let scheduled = match progress.granted_cluster_ms.map(|at| now.cluster_ms.saturating_sub(at)) {
+        None => String::new(),
+        Some(0..1_000) => ", scheduled just now".into(),
+        Some(ms) => format!(", scheduled {} ago", text::duration(ms)),
+    };
+    out.push(Block::Statement(format!("attempt {} is {state}{scheduled}", progress.attempt)));
     if progress.ready < progress.shares {
-        let _ = writeln!(out, "  {} of {} nodes are ready", progress.ready, progress.shares);
+        out.push(Block::Detail(format!(
+            "{} of {} nodes are ready",
+            progress.ready, progress.shares
+        )));
     }
     if let Some(deadline) = progress.deadline_cluster_ms {
         let left = text::duration(deadline.saturating_sub(now.cluster_ms));
@@ -127,46 +162,45 @@ fn progress_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stam
         } else {
             "time limit"
         };
-        let _ = writeln!(out, "  {left} left until its {limit}");
+        out.push(Block::Detail(format!("{left} left until its {limit}")));
     }
-    out.extend(progress.unheard.as_ref().map(super::isolation::unheard));
+    out.extend(progress.unheard.iter().flat_map(super::isolation::unreachable_nodes));
     let waits = progress.checkpoint_until_cluster_ms.zip(progress.checkpoint_until_max_cluster_ms);
     if let Some((until_ms, until_max_ms)) = waits {
         let left = |at_ms: u64| text::duration(at_ms.saturating_sub(now.cluster_ms));
         let cause = progress.stop_cause.as_ref().map(text::cause).unwrap_or_default();
-        let _ = write!(out, "  {cause}: a checkpoint is awaited for {} more", left(until_ms));
+        let mut line = format!("{cause}: a checkpoint is awaited for {} more", left(until_ms));
         if until_max_ms > until_ms {
-            let _ = write!(out, ", or {} if the job reports progress", left(until_max_ms));
+            line += &format!(", or {} if the job reports progress", left(until_max_ms));
         }
-        out.push('\n');
+        out.push(Block::Detail(line));
     }
     for one in &progress.preparing {
-        let _ = writeln!(out, "  {}", step(one, now));
+        out.push(Block::Detail(step(one, now)));
     }
-    out.push_str(&super::mounts::away(&progress.mounts, now.wall_ms));
+    out.extend(super::mounts::away(&progress.mounts, now.wall_ms));
     silence_lines(out, progress, now);
     for one in &progress.stuck {
         let what = text::harmless(&one.text);
-        let _ = writeln!(out, "  killed on {} and does not end: {what}", one.node);
+        out.push(Block::Detail(format!("killed on {} and does not end: {what}", one.node)));
     }
     for one in &progress.late {
         let what = text::harmless(&one.text);
-        let _ = writeln!(out, "  output does not arrive from {}: {what}", one.node);
+        out.push(Block::Detail(format!("output does not arrive from {}: {what}", one.node)));
     }
 }
 
 /// Where an attempt has fewer nodes than its job could use, and which spares it has.
-fn size_lines(out: &mut String, job: &v1::Job, progress: &v1::ProgressReport) {
+fn size_lines(out: &mut Vec<Block>, job: &v1::Job, progress: &v1::ProgressReport) {
     let most: u32 = job.groups.iter().map(|group| group.nodes_max).sum();
     if progress.shares < most {
         let nodes = progress.shares;
-        let _ = writeln!(
-            out,
-            "  using {nodes} of up to {most} nodes; grows at a checkpoint if more are free"
-        );
+        out.push(Block::Detail(format!(
+            "using {nodes} of up to {most} nodes; grows at a checkpoint if more are free"
+        )));
     }
     if job.spares > 0 {
-        let _ = writeln!(out, "  spares: {}", super::job::spares(job));
+        out.push(Block::Detail(format!("spares: {}", super::job::spares(job))));
     }
 }
 
@@ -183,39 +217,40 @@ pub fn step(one: &v1::PreparingStep, now: v1::Stamp) -> String {
 }
 
 /// That its ranks do nothing, or which of them do not.
-fn silence_lines(out: &mut String, progress: &v1::ProgressReport, now: v1::Stamp) {
+fn silence_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
     if let Some(silent) = progress.silent_ms {
         let span = text::duration(silent);
         let since = now.wall_ms.saturating_sub(silent);
         let since = text::moment(since);
-        let _ =
-            writeln!(out, "  no rank wrote, computed or moved anything for {span}, since {since}");
+        out.push(Block::Detail(format!(
+            "no rank wrote, computed or moved anything for {span}, since {since}"
+        )));
     }
     if let Some(at) = progress.stall_cluster_ms {
         let left = text::duration(at.saturating_sub(now.cluster_ms));
-        let _ = writeln!(out, "  the attempt is killed in {left} (stall.kill)");
+        out.push(Block::Detail(format!("the attempt is killed in {left} (stall.kill)")));
     }
     if !progress.silent_nodes.is_empty() {
         let nodes = progress.silent_nodes.join(", ");
-        let _ = writeln!(out, "  all ranks on {nodes} are stalled; others are not");
+        out.push(Block::Detail(format!("all ranks on {nodes} are stalled; others are not")));
     }
     let Some(contrast) = &progress.contrast else { return };
     let ranks: Vec<String> = contrast.ranks.iter().map(silent_rank).collect();
     let ranks = ranks.join(", ");
     let known = contrast.ranks_known;
-    let _ = match v1::RankContrastKind::try_from(contrast.kind) {
+    match v1::RankContrastKind::try_from(contrast.kind) {
         Ok(v1::RankContrastKind::FellSilentFirst) => {
             let lead = text::duration(contrast.lead_ms);
-            writeln!(out, "  first to stall was {ranks}, {lead} before the next of {known}")
+            out.push(Block::Detail(format!(
+                "first to stall was {ranks}, {lead} before the next of {known}"
+            )))
         }
-        Ok(v1::RankContrastKind::Silent) => {
-            writeln!(out, "  stalled, while most of {known} ranks are not: {ranks}")
-        }
-        Ok(v1::RankContrastKind::Active) => {
-            writeln!(out, "  not stalled, while most of {known} ranks are: {ranks}")
-        }
-        Ok(v1::RankContrastKind::Unspecified) | Err(_) => Ok(()),
-    };
+        Ok(v1::RankContrastKind::Silent) => out
+            .push(Block::Detail(format!("stalled, while most of {known} ranks are not: {ranks}"))),
+        Ok(v1::RankContrastKind::Active) => out
+            .push(Block::Detail(format!("not stalled, while most of {known} ranks are: {ranks}"))),
+        Ok(v1::RankContrastKind::Unspecified) | Err(_) => {}
+    }
 }
 
 fn silent_rank(one: &v1::SilentRank) -> String {
@@ -223,7 +258,7 @@ fn silent_rank(one: &v1::SilentRank) -> String {
     format!("rank {} on {} (stalled for {span})", one.rank, text::harmless(&one.node))
 }
 
-fn failure_lines(out: &mut String, failure: &v1::FailureReport, now: v1::Stamp, name: &str) {
+fn failure_lines(out: &mut Vec<Block>, failure: &v1::FailureReport, now: v1::Stamp, name: &str) {
     let cause = failure.cause.unwrap_or_default();
     let never = cause.kind == v1::ExitKind::DependencyFailed as i32 || failure.attempt == 0;
     let what = if never {
@@ -231,45 +266,47 @@ fn failure_lines(out: &mut String, failure: &v1::FailureReport, now: v1::Stamp, 
     } else {
         format!("attempt {} ended", failure.attempt)
     };
-    let _ = write!(out, "{what}: {}", text::cause(&cause));
+    let mut line = format!("{what}: {}", text::cause(&cause));
     if let Some(rank) = failure.rank {
-        let _ = write!(out, ", first at rank {rank}");
+        line += &format!(", first at rank {rank}");
     }
     if !failure.node.is_empty() {
-        let _ = write!(out, " on {}", failure.node);
+        line += &format!(" on {}", failure.node);
     }
     if let Some(ended) = &failure.ended {
         let ago = text::duration(now.wall_ms.saturating_sub(ended.wall_ms));
-        let _ = write!(out, ", {ago} ago");
+        line += &format!(", {ago} ago");
     }
-    let _ = writeln!(out, "\n  whose fault: {}", text::whose_fault(&cause));
+    out.push(Block::Statement(line));
+    out.push(Block::Detail(format!("whose fault: {}", text::whose_fault(&cause))));
     for fact in &failure.facts {
-        let _ = writeln!(out, "  {}", text::harmless(fact));
+        out.push(Block::Detail(text::harmless(fact)));
     }
     if let Some(peak) = failure.memory_peak_bytes {
         let limit = failure.memory_limit_bytes.map(text::bytes);
         let limit = limit.map_or(String::new(), |limit| format!(" of {limit}"));
-        let _ = writeln!(out, "  memory at its peak: {}{limit}", text::bytes(peak));
+        out.push(Block::Detail(format!("memory at its peak: {}{limit}", text::bytes(peak))));
     }
     let tail = String::from_utf8_lossy(&failure.stderr_tail);
     let lines: Vec<&str> = tail.lines().collect();
     let shown = &lines[lines.len().saturating_sub(TAIL_LINES_MAX)..];
     if !shown.is_empty() {
-        out.push_str(match v1::ExitKind::try_from(cause.kind) {
-            Ok(v1::ExitKind::PrepareFailed) => "  the last lines of the preparation log:\n",
-            Ok(_) | Err(_) => "  the last lines of its standard error:\n",
-        });
+        let is_preparation = cause.kind() == v1::ExitKind::PrepareFailed;
+        let log = if is_preparation { "the preparation log" } else { "its standard error" };
+        out.push(Block::Detail(format!("the last lines of {log}:")));
         for line in shown {
-            let _ = writeln!(out, "    | {}", text::harmless(line));
+            out.push(Block::Log(text::harmless(line)));
         }
     }
     match v1::NextStep::try_from(failure.next) {
         Ok(v1::NextStep::Retry) => {
             let wait = failure.retry_cluster_ms.map(|at| at.saturating_sub(now.cluster_ms));
             let when = wait.map_or(String::new(), |ms| format!(" in {}", text::duration(ms)));
-            let _ = writeln!(out, "  next: the task is retried{when}");
+            out.push(Block::Detail(format!("next: the task is retried{when}")));
         }
-        Ok(v1::NextStep::None) => out.push_str("  next: nothing; the task is not retried\n"),
+        Ok(v1::NextStep::None) => {
+            out.push(Block::Detail("next: nothing; the task is not retried".into()))
+        }
         Ok(v1::NextStep::Unspecified) | Err(_) => {}
     }
     match failure.hint.as_str() {
@@ -277,92 +314,17 @@ fn failure_lines(out: &mut String, failure: &v1::FailureReport, now: v1::Stamp, 
         "" => {
             let name = text::quoted(name);
             let attempt = failure.attempt;
-            let _ = writeln!(out, "  try: yard logs {name} --stderr --attempt {attempt}");
+            out.push(Block::Detail(format!("try: yard logs {name} --stderr --attempt {attempt}")));
         }
         hint => {
-            let _ = writeln!(out, "  try: {}", text::harmless(hint));
+            out.push(Block::Detail(format!("try: {}", text::harmless(hint))));
         }
     }
 }
 
-fn rank_value(one: &v1::SilentRank) -> Value {
-    json!({ "rank": one.rank, "node": one.node, "silent_ms": one.silent_ms })
-}
-
-fn contrast(contrast: &v1::RankContrast) -> Value {
-    let kind = match v1::RankContrastKind::try_from(contrast.kind) {
-        Ok(v1::RankContrastKind::FellSilentFirst) => "FellSilentFirst",
-        Ok(v1::RankContrastKind::Silent) => "Silent",
-        Ok(v1::RankContrastKind::Active) => "Active",
-        Ok(v1::RankContrastKind::Unspecified) | Err(_) => "Unknown",
-    };
-    json!({
-        "kind": kind,
-        "ranks": contrast.ranks.iter().map(rank_value).collect::<Vec<_>>(),
-        "lead_ms": contrast.lead_ms,
-        "ranks_known": contrast.ranks_known,
-    })
-}
-
-/// The explanation as machines read it.
+/// The explanation as JSON.
 pub fn value(answer: &v1::ExplainResponse) -> Value {
-    let explanation = answer.explanation.clone().unwrap_or_default();
-    let now_ms = answer.now.unwrap_or_default().cluster_ms;
-    let constraints: Vec<String> =
-        explanation.constraints.iter().map(|one| constraint::text(one, now_ms)).collect();
-    let changes: Vec<String> = explanation.changes.iter().map(change_text).collect();
-    let waits = explanation.reason != v1::PendingReason::Unspecified as i32;
-    let failure = explanation.failure.as_ref().map(|failure| {
-        json!({
-            "attempt": failure.attempt,
-            "cause": super::cause(failure.cause.as_ref()),
-            "rank": failure.rank,
-            "node": failure.node,
-            "ended": super::stamp(failure.ended.as_ref()),
-            "stderr_tail": String::from_utf8_lossy(&failure.stderr_tail),
-            "memory_peak_bytes": failure.memory_peak_bytes,
-            "memory_limit_bytes": failure.memory_limit_bytes,
-            "retry_cluster_ms": failure.retry_cluster_ms,
-            "hint": failure.hint,
-            "facts": failure.facts,
-        })
-    });
-    let progress = explanation.progress.as_ref().map(|progress| {
-        json!({
-            "attempt": progress.attempt,
-            "state": text::attempt_state(progress.state),
-            "granted_cluster_ms": progress.granted_cluster_ms,
-            "deadline_cluster_ms": progress.deadline_cluster_ms,
-            "ready": progress.ready,
-            "shares": progress.shares,
-            "silent_ms": progress.silent_ms,
-            "stuck": progress.stuck.iter().map(super::machine::stuck_value).collect::<Vec<_>>(),
-            "late": progress.late.iter().map(super::machine::late_value).collect::<Vec<_>>(),
-            "preparing":
-                progress.preparing.iter().map(super::machine::preparing_value).collect::<Vec<_>>(),
-            "mounts": progress.mounts.iter().map(super::mounts::value).collect::<Vec<_>>(),
-            "unheard": progress.unheard.as_ref().map(super::isolation::unheard_value),
-            "stall_cluster_ms": progress.stall_cluster_ms,
-            "stop_cause": super::cause(progress.stop_cause.as_ref()),
-            "checkpoint_until_cluster_ms": progress.checkpoint_until_cluster_ms,
-            "checkpoint_until_max_cluster_ms": progress.checkpoint_until_max_cluster_ms,
-            "silent_nodes": progress.silent_nodes,
-            "contrast": progress.contrast.as_ref().map(contrast),
-        })
-    });
-    json!({
-        "job_id": explanation.job_id,
-        "task_index": explanation.task_index,
-        "state": text::task_state(explanation.state),
-        "reason": waits.then(|| text::reason(explanation.reason)),
-        "constraints": constraints,
-        "changes": changes,
-        "failure": failure,
-        "progress": progress,
-        "checkpoint": explanation.checkpoint.as_ref().map(super::checkpoint::value),
-        "start": explanation.start.as_ref().map(super::start::value),
-        "remarks": explanation.remarks,
-    })
+    to_value(json::Explanation::from(answer))
 }
 
 #[cfg(test)]
@@ -403,12 +365,27 @@ mod tests {
     }
 
     #[test]
+    fn a_report_distinguishes_warnings_from_logs_that_resemble_them() {
+        let stderr_tail = b"estimated start: never".to_vec().into();
+        let report = Report::from(&answer(v1::Explanation {
+            remarks: vec!["warning: the GPUs\nare idle".into(), "n1 is drained".into()],
+            failure: Some(v1::FailureReport { stderr_tail, ..Default::default() }),
+            ..Default::default()
+        }));
+        assert_eq!(report.blocks[0], Block::Warning("the GPUs\nare idle".into()));
+        assert_eq!(report.blocks[1], Block::Item("n1 is drained".into()));
+        assert!(report.blocks.contains(&Block::Log("estimated start: never".into())));
+        assert!(!report.has_start_estimate);
+    }
+
+    #[test]
     fn the_other_failed_tasks_of_an_array_are_counted() {
         let state = v1::TaskState::Failed.into();
         let explanation = v1::Explanation { state, ..v1::Explanation::default() };
         let line = |failed| {
             let counts = Some(v1::TaskCounts { failed, ..v1::TaskCounts::default() });
             other_failures(&v1::Job { is_array: true, counts, ..sample() }, &explanation)
+                .unwrap_or_default()
         };
         assert_eq!(line(1), "");
         assert!(line(2).starts_with("1 other task failed; "));
@@ -526,9 +503,9 @@ mod tests {
                 contrast: Some(contrast),
                 ..v1::ProgressReport::default()
             };
-            let mut out = String::new();
+            let mut out = Vec::new();
             silence_lines(&mut out, &progress, now());
-            out
+            report::render(&out)
         };
         let since = text::moment(now().wall_ms - 90_000);
         let said = text(v1::RankContrastKind::FellSilentFirst);

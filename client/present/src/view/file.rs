@@ -1,8 +1,8 @@
 //! Files of a job.
 
+use crate::json::{self, to_value};
 use crate::output::{Column, Listing, Row, column};
 use crate::text::{self, NONE};
-use serde_json::json;
 use yard_proto::v1;
 
 fn columns() -> Vec<Column> {
@@ -28,27 +28,23 @@ pub fn roots(outputs: &[v1::FileEntry]) -> Listing {
 }
 
 fn row(entry: &v1::FileEntry) -> Row {
-    let kind = match entry.kind() {
-        v1::FileKind::File => "file",
-        v1::FileKind::Directory => "directory",
-        v1::FileKind::Link => "link",
-        v1::FileKind::Other | v1::FileKind::Unspecified => "other",
-    };
     let is_file = entry.kind() == v1::FileKind::File;
     let size = if is_file { text::bytes(entry.size_bytes) } else { NONE.into() };
     let at_ms = entry.modified_wall_ms;
     let changed = if at_ms == 0 { NONE.into() } else { text::moment(at_ms) };
     Row {
-        cells: vec![entry.name.clone(), kind.into(), size, changed],
-        value: json!({
-            "name": entry.name,
-            "kind": kind,
-            "size_bytes": entry.size_bytes,
-            "modified_wall_ms": at_ms,
-            "executable": entry.executable,
-            "link_target": Some(&entry.link_target).filter(|target| !target.is_empty()),
-        }),
+        cells: vec![entry.name.clone(), kind_name(entry).into(), size, changed],
+        value: to_value(json::File::from(entry)),
         name: entry.name.clone(),
         tones: Vec::new(),
+    }
+}
+
+pub(crate) fn kind_name(entry: &v1::FileEntry) -> &'static str {
+    match entry.kind() {
+        v1::FileKind::File => "file",
+        v1::FileKind::Directory => "directory",
+        v1::FileKind::Link => "link",
+        v1::FileKind::Other | v1::FileKind::Unspecified => "other",
     }
 }

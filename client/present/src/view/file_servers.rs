@@ -1,9 +1,9 @@
 //! File servers, as people and machines read of them.
 
 use super::facts;
+use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
 use crate::text;
-use serde_json::{Value, json};
 use std::fmt::Write;
 use yard_proto::v1;
 
@@ -31,13 +31,13 @@ fn row(server: &v1::FileServer) -> Row {
             or_none(server.problem.clone()),
             server.workspace.clone(),
         ],
-        value: value(server),
+        value: to_value(json::FileServer::from(server)),
         name: server.name.clone(),
         tones: vec![(3, tone)],
     }
 }
 
-fn state(server: &v1::FileServer) -> (&'static str, Tone) {
+pub(crate) fn state(server: &v1::FileServer) -> (&'static str, Tone) {
     match (server.problem.is_empty(), server.starts) {
         (true, _) => ("Serving", Tone::Good),
         (false, true) => ("Starting", Tone::Busy),
@@ -70,23 +70,6 @@ fn users(server: &v1::FileServer) -> String {
     out
 }
 
-fn value(server: &v1::FileServer) -> Value {
-    json!({
-        "name": server.name,
-        "workspace": server.workspace,
-        "node": server.node,
-        "path": server.directory,
-        "read_only": server.read_only,
-        "state": state(server).0,
-        "reason": server.problem,
-        "bytes": server.bytes,
-        "free_bytes": server.free_bytes,
-        "job_ids": server.job_ids,
-        "jobs": server.jobs,
-        "pools": server.pools,
-    })
-}
-
 /// One for people.
 pub fn describe(server: &v1::FileServer) -> String {
     facts(&[
@@ -115,18 +98,6 @@ pub(super) fn lines(served: &[v1::ServedDirectory]) -> String {
         text::harmless(&format!("serves  {}{state}", one.directory)) + "\n"
     };
     served.iter().map(line).collect()
-}
-
-/// The same as machines read it.
-pub(super) fn served(one: &v1::ServedDirectory) -> Value {
-    json!({
-        "name": one.name,
-        "path": one.directory,
-        "problem": one.problem,
-        "since_wall_ms": one.since_wall_ms,
-        "bytes": one.bytes,
-        "free_bytes": one.free_bytes,
-    })
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! The tables of `yard audit`, `yard usage` and `yard experiment`.
 
+use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
-use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_proto::v1;
 
@@ -11,41 +11,44 @@ const BAR_COLUMNS: f64 = 20.0;
 /// Audit records.
 #[must_use]
 pub fn audit(records: &[v1::AuditRecord]) -> Listing {
-    let row =
-        |v1::AuditRecord { wall_ms, user, action, object, detail, error }: &v1::AuditRecord| {
-            let result = if error.is_empty() { "ok".into() } else { format!("rejected: {error}") };
-            Row {
-                cells: vec![
-                    text::moment(*wall_ms),
-                    user.clone(),
-                    action.clone(),
-                    object.clone(),
-                    detail.clone(),
-                    result,
-                ],
-                value: json!({
-                    "wall_ms": wall_ms,
-                    "user": user,
-                    "action": action,
-                    "object": object,
-                    "detail": detail,
-                    "error": (!error.is_empty()).then_some(error),
-                }),
-                name: text::harmless(object),
-                tones: Vec::from_iter((!error.is_empty()).then_some((5, Tone::Bad))),
-            }
-        };
+    let row = |record: &v1::AuditRecord| {
+        let v1::AuditRecord { wall_ms, user, action, object, detail, error } = record;
+        let result = if error.is_empty() { "ok".into() } else { format!("rejected: {error}") };
+        Row {
+            cells: vec![
+                text::moment(*wall_ms),
+                user.clone(),
+                action.clone(),
+                object.clone(),
+                detail.clone(),
+                result,
+            ],
+            value: to_value(json::AuditRecord::from(record)),
+            name: text::harmless(object),
+            tones: Vec::from_iter((!error.is_empty()).then_some((5, Tone::Bad))),
+        }
+    };
     let columns = ["TIME", "USER", "ACTION", "OBJECT", "DETAIL", "RESULT"].map(column).into();
     Listing { kind: "AuditRecord", columns, rows: records.iter().map(row).collect() }
+}
+
+/// The rows of a usage report, sorted by GPU-hours and then by CPU-hours.
+#[must_use]
+pub fn largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRow> {
+    let mut rows = Vec::from_iter(rows);
+    rows.sort_by(|left, right| {
+        let left = left.amounts.unwrap_or_default();
+        let right = right.amounts.unwrap_or_default();
+        right.gpu_hours.total_cmp(&left.gpu_hours).then(right.cpu_hours.total_cmp(&left.cpu_hours))
+    });
+    rows
 }
 
 /// A usage report, the largest rows first. `group` is the title of the first column.
 #[must_use]
 pub fn usage(group: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
-    let mut rows: Vec<_> = rows.iter().map(|row| (row, row.amounts.unwrap_or_default())).collect();
-    rows.sort_by(|(_, a), (_, b)| {
-        b.gpu_hours.total_cmp(&a.gpu_hours).then(b.cpu_hours.total_cmp(&a.cpu_hours))
-    });
+    let rows = largest_first(rows).into_iter().map(|row| (row, row.amounts.unwrap_or_default()));
+    let rows: Vec<_> = rows.collect();
     let largest = rows.first().map(|(_, amounts)| *amounts).unwrap_or_default();
     let size =
         |it: v1::UsageAmounts| if largest.gpu_hours > 0.0 { it.gpu_hours } else { it.cpu_hours };
@@ -75,17 +78,7 @@ pub fn usage(group: &str, rows: &[v1::UsageReportRow], format: Format) -> Listin
         ];
         let bar = share(size(it), size(largest)).unwrap_or(0.0) * BAR_COLUMNS;
         cells.extend((!is_csv).then(|| "█".repeat(bar.round() as usize)));
-        let value = json!({
-            "name": row.name,
-            "gpu_model": row.gpu_model,
-            "gpu_hours": it.gpu_hours,
-            "cpu_hours": it.cpu_hours,
-            "lost_gpu_hours": it.lost_gpu_hours,
-            "lost_cpu_hours": it.lost_cpu_hours,
-            "idle_gpu_hours": it.idle_gpu_hours,
-            "cost": cost,
-            "priced_cpu_hours": it.priced_cpu_hours,
-        });
+        let value = to_value(json::Usage::from(row));
         Row { cells, value, name: row.name.clone(), tones: vec![(7, Tone::Busy)] }
     };
     let mut columns = vec![column(group.to_uppercase()), column("GPU")];
@@ -119,14 +112,7 @@ pub fn experiments(all: &[v1::ExperimentSummary]) -> Listing {
             [it.jobs, it.unfinished_jobs, it.failed_jobs, it.last_job_id].map(|n| n.to_string());
         Row {
             cells: [it.name.clone(), it.workspace.clone()].into_iter().chain(counts).collect(),
-            value: json!({
-                "name": it.name,
-                "workspace": it.workspace,
-                "jobs": it.jobs,
-                "unfinished_jobs": it.unfinished_jobs,
-                "failed_jobs": it.failed_jobs,
-                "last_job": it.last_job_id,
-            }),
+            value: to_value(json::Experiment::from(it)),
             name: it.name.clone(),
             tones: Vec::new(),
         }
@@ -155,14 +141,14 @@ pub fn runs(runs: &[Run<'_>]) -> Listing {
         let name = task.map_or(job.id.to_string(), |(task, _)| format!("{}[{task}]", job.id));
         let state = task.map_or(text::job_state(job.state), |(_, state)| text::task_state(state));
         let submitted = job.submitted.unwrap_or_default();
-        let value = json!({
-            "job": job.id,
-            "task": task.map(|(task, _)| task),
-            "name": job.name,
-            "owner": job.owner,
-            "state": state,
-            "submitted": super::stamp(Some(&submitted)),
-            "parameters": parameters,
+        let value = to_value(json::Run {
+            job: job.id,
+            task: task.map(|(task, _)| task),
+            name: job.name.clone(),
+            owner: job.owner.clone(),
+            state: state.clone(),
+            submitted: (&submitted).into(),
+            parameters: parameters.clone(),
         });
         let mut cells = vec![
             name.clone(),

@@ -1,8 +1,8 @@
 //! Images: those of a node, those of a job, and how far one has come.
 
+use crate::json::{self, to_value};
 use crate::output::{Listing, Row, column};
 use crate::text;
-use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// Characters of a bar.
@@ -22,15 +22,15 @@ pub fn list(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
                 text::bytes(image.size_bytes),
                 if image.preloaded { format!("{used}, preloaded") } else { used },
             ],
-            value: json!({
-                "node": node,
-                "reference": image.reference,
-                "digest": image.digest,
-                "layers": image.layers,
-                "size_bytes": image.size_bytes,
-                "used_wall_ms": image.used_wall_ms,
-                "in_use": image.in_use,
-                "preloaded": image.preloaded,
+            value: to_value(json::NodeImage {
+                node: node.clone(),
+                reference: image.reference.clone(),
+                digest: image.digest.clone(),
+                layers: image.layers,
+                size_bytes: image.size_bytes,
+                used_wall_ms: image.used_wall_ms,
+                in_use: image.in_use,
+                preloaded: image.preloaded,
             }),
             name: image.reference.clone(),
             tones: Vec::new(),
@@ -63,21 +63,6 @@ pub fn pool_warnings(pool: &v1::Pool) -> Vec<String> {
     pool.image_status.iter().filter(|status| status.failed_nodes > 0).map(warning).collect()
 }
 
-/// The results for the images of a pool, as JSON.
-pub(super) fn pool_status_value(all: &[v1::PoolImageStatus]) -> Value {
-    let one = |status: &v1::PoolImageStatus| {
-        let has_failed = status.failed_nodes > 0;
-        json!({
-            "reference": status.reference,
-            "checked_nodes": status.checked_nodes,
-            "failed_nodes": status.failed_nodes,
-            "node": has_failed.then_some(&status.node),
-            "problem": has_failed.then_some(&status.problem),
-        })
-    };
-    all.iter().map(one).collect()
-}
-
 /// What a job has run, for people: the last first.
 pub(super) fn line(digests: &[v1::ImageDigest]) -> String {
     let each = digests.iter().rev().map(|one| match digests.len() {
@@ -85,13 +70,6 @@ pub(super) fn line(digests: &[v1::ImageDigest]) -> String {
         _ => format!("{} from attempt {}", one.digest, one.first_attempt),
     });
     each.collect::<Vec<_>>().join("; before: ")
-}
-
-/// The same as machines read it.
-pub(super) fn value(digests: &[v1::ImageDigest]) -> Value {
-    let one =
-        |one: &v1::ImageDigest| json!({ "digest": one.digest, "first_attempt": one.first_attempt });
-    digests.iter().map(one).collect()
 }
 
 /// `[#######-------------] 3.1 of 8.2 GiB`.

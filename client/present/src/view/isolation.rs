@@ -1,7 +1,9 @@
 //! Isolation: what becomes of ranks whose machine is not heard.
 
+use super::report::{self, Block};
+use crate::json::{self, to_value};
 use crate::text;
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_common::egress::Policy;
 use yard_proto::v1;
 
@@ -26,8 +28,12 @@ pub fn of_pool(pool: &v1::Pool) -> String {
     class.into_iter().chain(fence).chain(networks.map(|it| format!("jobs {it}\n"))).collect()
 }
 
-/// Machines of an attempt that are not heard, as lines of `why`.
+/// The unreachable nodes of an attempt, as lines of `why`.
 pub fn unheard(unheard: &v1::UnheardNodes) -> String {
+    report::render(&unreachable_nodes(unheard))
+}
+
+pub(super) fn unreachable_nodes(unheard: &v1::UnheardNodes) -> [Block; 3] {
     let names: Vec<String> = unheard.nodes.iter().map(|name| text::harmless(name)).collect();
     let more = (unheard.count as usize).saturating_sub(names.len());
     let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
@@ -37,15 +43,14 @@ pub fn unheard(unheard: &v1::UnheardNodes) -> String {
         "if you are sure that they are powered off: yard node confirm-dead {}",
         names.join(" ")
     );
-    format!("  unreachable: {list}{rest}\n    {why}\n    {hint}\n")
+    [
+        Block::Detail(format!("unreachable: {list}{rest}")),
+        Block::Subdetail(why),
+        Block::Subdetail(hint),
+    ]
 }
 
-/// The same as machines read it.
+/// The unreachable nodes of an attempt, as JSON.
 pub fn unheard_value(unheard: &v1::UnheardNodes) -> Value {
-    json!({
-        "nodes": unheard.nodes,
-        "count": unheard.count,
-        "waits_for": text::loss_wait(unheard.waits_for),
-        "text": unheard.text,
-    })
+    to_value(json::UnreachableNodes::from(unheard))
 }

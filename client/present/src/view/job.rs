@@ -1,9 +1,10 @@
 //! Jobs, tasks and attempts.
 
-use super::{amounts, cause, facts, stamp};
+use super::facts;
+use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
 use crate::text::{self, NONE};
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_common::id::TaskRange;
 use yard_common::spec::confidential::{HIDDEN, is_confidential};
 use yard_proto::v1;
@@ -183,64 +184,9 @@ pub(super) fn spares(job: &v1::Job) -> String {
     }
 }
 
-/// A job as machines read it.
+/// A job as JSON.
 pub fn value(job: &v1::Job) -> Value {
-    let counts = job.counts.as_ref().map(|counts| {
-        json!({
-            "blocked": counts.blocked,
-            "queued": counts.queued,
-            "backoff": counts.backoff,
-            "preparing": counts.preparing,
-            "running": counts.running,
-            "stopping": counts.stopping,
-            "succeeded": counts.succeeded,
-            "failed": counts.failed,
-            "cancelled": counts.cancelled,
-        })
-    });
-    let waits = job.reason != v1::PendingReason::Unspecified as i32;
-    json!({
-        "id": job.id,
-        "name": job.name,
-        "workspace": job.workspace,
-        "owner": job.owner,
-        "queue": job.queue,
-        "experiment": job.experiment,
-        "pool": job.pool,
-        "state": text::job_state(job.state),
-        "reason": waits.then(|| text::reason(job.reason)),
-        "cause": cause(job.cause.as_ref()),
-        "priority": job.priority,
-        "time_limit_ms": job.time_limit_ms,
-        "isolation": text::isolation(job.isolation),
-        "cut_off_ms": job.cut_off_ms,
-        "nodes": job.nodes,
-        "gpus": text::gpus(job.gpu_parts),
-        "is_array": job.is_array,
-        "archived": job.archived,
-        "task_count": job.task_count,
-        "counts": counts,
-        "running_max": job.running_max,
-        "attempt": job.attempt,
-        "revision": job.revision,
-        "submitted": stamp(job.submitted.as_ref()),
-        "ended": stamp(job.ended.as_ref()),
-        "held": job.held,
-        "suspended": job.suspended,
-        "cancelled_by": job.cancelled_by,
-        "cancel_reason": job.cancel_reason,
-        "deadline_cluster_ms": job.deadline_cluster_ms,
-        "granted_cluster_ms": job.granted_cluster_ms,
-        "nodes_held": job.nodes_held,
-        "nodes_held_count": job.nodes_held_count,
-        "spares": job.spares,
-        "spares_held": job.spares_held,
-        "spares_held_count": job.spares_held_count,
-        "silent_attempts": job.silent_attempts,
-        "silent_cluster_ms": job.silent_cluster_ms,
-        "checkpoint": job.checkpoint.as_ref().map(super::checkpoint::value),
-        "image_digests": super::images::value(&job.image_digests),
-    })
+    to_value(json::Job::from(job))
 }
 
 /// One job for people: what it is, where it is, its timeline, and its spec.
@@ -323,19 +269,12 @@ pub fn code(code: &v1::CodeRef) -> String {
     format!("{hash}: {files}, {bytes}{revision}")
 }
 
-/// The same as machines read it.
+/// A job's uploaded code, as JSON.
 pub fn code_value(code: Option<&v1::CodeRef>) -> Value {
-    code.map_or(Value::Null, |code| {
-        json!({
-            "hash": hash(code),
-            "files": code.files,
-            "bytes": code.bytes,
-            "revision": code.revision,
-        })
-    })
+    to_value(code.map(json::Code::from))
 }
 
-fn hash(code: &v1::CodeRef) -> String {
+pub(crate) fn hash(code: &v1::CodeRef) -> String {
     code.tree.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -386,27 +325,16 @@ pub fn tasks(runs: &[v1::TaskRun]) -> Listing {
         let tasks = range(run.tasks.as_ref());
         let params = run.parameters.iter().map(|one| format!("{}={}", one.key, one.value));
         let params: Vec<String> = params.collect();
-        let state = text::task_state(run.state);
-        let map: serde_json::Map<String, Value> =
-            run.parameters.iter().map(|one| (one.key.clone(), one.value.clone().into())).collect();
         Row {
             cells: vec![
                 tasks.clone(),
-                state.clone(),
+                text::task_state(run.state),
                 run.attempt.to_string(),
                 run.cause.as_ref().map_or(NONE.into(), text::cause_code),
                 if run.nodes.is_empty() { NONE.into() } else { run.nodes.join(",") },
                 if params.is_empty() { NONE.into() } else { params.join(" ") },
             ],
-            value: json!({
-                "first": run.tasks.as_ref().map(|range| range.first),
-                "len": run.tasks.as_ref().map(|range| range.len),
-                "state": state,
-                "attempt": run.attempt,
-                "cause": cause(run.cause.as_ref()),
-                "nodes": run.nodes,
-                "parameters": map,
-            }),
+            value: to_value(json::TaskRun::from(run)),
             name: tasks,
             tones: Vec::new(),
         }
@@ -459,37 +387,9 @@ pub fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
     Listing { kind: "Attempt", columns, rows: list.iter().map(row).collect() }
 }
 
-/// An attempt as machines read it.
+/// An attempt as JSON.
 pub fn attempt(attempt: &v1::Attempt) -> Value {
-    let shares: Vec<Value> = attempt.shares.iter().map(share).collect();
-    json!({
-        "first": attempt.tasks.as_ref().map(|range| range.first),
-        "len": attempt.tasks.as_ref().map(|range| range.len),
-        "attempt": attempt.attempt,
-        "state": text::attempt_state(attempt.state),
-        "cause": cause(attempt.cause.as_ref()),
-        "granted_cluster_ms": attempt.granted_cluster_ms,
-        "deadline_cluster_ms": attempt.deadline_cluster_ms,
-        "silent_cluster_ms": attempt.silent_cluster_ms,
-        "started": stamp(attempt.started.as_ref()),
-        "ended": stamp(attempt.ended.as_ref()),
-        "network": attempt.network,
-        "shares": shares,
-        "spares": attempt.spares,
-    })
-}
-
-fn share(share: &v1::AttemptShare) -> Value {
-    json!({
-        "node": share.node,
-        "group": share.group,
-        "amounts": amounts(share.amounts.as_ref()),
-        "gpu_uuids": share.gpu_uuids,
-        "state": text::assignment_state(share.state),
-        "exit": cause(share.exit.as_ref()),
-        "ranks": share.ranks,
-        "first_rank": share.first_rank,
-    })
+    to_value(json::Attempt::from(attempt))
 }
 
 #[cfg(test)]

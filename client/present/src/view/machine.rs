@@ -1,114 +1,32 @@
 //! Facts of a node's machine, beyond what jobs are placed by.
 
 use super::facts;
+use crate::json::{self, to_value};
 use crate::text::{self, harmless};
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_proto::v1;
 
 /// More GPUs than that make a table that is wider than a screen.
 const WAYS_SHOWN_MAX: usize = 16;
 
-/// The machine as machines read it.
+/// The facts of a node, as JSON.
 pub fn value(machine: &v1::NodeFacts) -> Value {
-    let networks = machine.networks.iter().map(|one| {
-        json!({
-            "name": one.name,
-            "speed_mbit": one.speed_mbit,
-            "up": one.up,
-            "rdma": one.rdma,
-        })
-    });
-    let disks = machine.disks.iter().map(|one| {
-        json!({
-            "mounted_at": one.mounted_at,
-            "kind": one.kind,
-            "bytes": one.bytes,
-            "free_bytes": one.free_bytes,
-        })
-    });
-    json!({
-        "told_wall_ms": machine.told_wall_ms,
-        "hostname": machine.hostname,
-        "kernel": machine.kernel,
-        "cgroups": machine.cgroups,
-        "cpu_model": machine.cpu_model,
-        "numa_cpus": machine.numa_cpus,
-        "networks": networks.collect::<Vec<_>>(),
-        "disks": disks.collect::<Vec<_>>(),
-        "gpu_source": machine.gpu_source,
-        "driver_version": machine.driver_version,
-        "nvml_version": machine.nvml_version,
-        "cuda_version": machine.cuda_version,
-        "gpus": machine.gpus.iter().map(gpu_value).collect::<Vec<_>>(),
-        "stuck": machine.stuck.iter().map(stuck_value).collect::<Vec<_>>(),
-        "late": machine.late.iter().map(late_value).collect::<Vec<_>>(),
-        "preparing": machine.preparing.iter().map(preparing_value).collect::<Vec<_>>(),
-        "memory_reserved_bytes": machine.memory_reserved_bytes,
-        "mounts": machine.mounts.iter().map(super::mounts::value).collect::<Vec<_>>(),
-        "served": machine.served.iter().map(super::file_servers::served).collect::<Vec<_>>(),
-    })
+    to_value(json::NodeFacts::from(machine))
 }
 
-fn gpu_value(gpu: &v1::GpuFacts) -> Value {
-    let peers = gpu
-        .peers
-        .iter()
-        .map(|peer| json!({ "uuid": peer.uuid, "path": peer.path, "links": peer.links }));
-    json!({
-        "uuid": gpu.uuid,
-        "name": gpu.name,
-        "pci_address": gpu.pci_address,
-        "parent_uuid": gpu.parent_uuid,
-        "minor": gpu.minor,
-        "numa_node": gpu.numa_node,
-        "memory_used_bytes": gpu.memory_used_bytes,
-        "ecc": gpu.ecc,
-        "ecc_corrected": gpu.ecc_corrected,
-        "ecc_uncorrected": gpu.ecc_uncorrected,
-        "temperature_c": gpu.temperature_c,
-        "power_mw": gpu.power_mw,
-        "power_limit_mw": gpu.power_limit_mw,
-        "busy_percent": gpu.busy_percent,
-        "sm_clock_mhz": gpu.sm_clock_mhz,
-        "sm_clock_max_mhz": gpu.sm_clock_max_mhz,
-        "memory_clock_mhz": gpu.memory_clock_mhz,
-        "throttled_by": gpu.throttled_by,
-        "pcie_width": gpu.pcie_width,
-        "pcie_width_max": gpu.pcie_width_max,
-        "pcie_generation": gpu.pcie_generation,
-        "pcie_generation_max": gpu.pcie_generation_max,
-        "peers": peers.collect::<Vec<_>>(),
-        "processes": gpu.processes,
-        "foreign_pids": gpu.foreign_pids,
-    })
-}
-
-/// What does not end, as machines read it.
+/// Killed processes that have not exited, as JSON.
 pub fn stuck_value(one: &v1::StuckProcesses) -> Value {
-    json!({ "job_id": one.job_id, "node": one.node, "text": one.text })
+    to_value(json::StuckProcesses::from(one))
 }
 
-/// A step of preparing that takes its time, as machines read it.
+/// A slow preparation step, as JSON.
 pub fn preparing_value(one: &v1::PreparingStep) -> Value {
-    json!({
-        "job_id": one.job_id,
-        "node": one.node,
-        "step": one.step,
-        "done_bytes": one.done_bytes,
-        "total_bytes": one.total_bytes,
-        "since_wall_ms": one.since_wall_ms,
-    })
+    to_value(json::PreparingStep::from(one))
 }
 
-/// Output that does not arrive, as machines read it.
+/// Logs whose export is delayed, as JSON.
 pub fn late_value(one: &v1::LateOutput) -> Value {
-    json!({
-        "job_id": one.job_id,
-        "task_index": one.task_index,
-        "attempt": one.attempt,
-        "node": one.node,
-        "text": one.text,
-    })
+    to_value(json::LateOutput::from(one))
 }
 
 /// The machine for people.

@@ -2,9 +2,8 @@
 
 use super::doctor::{Finding, finding};
 use super::vm::{self, one_line};
-use super::{amounts, budget, facts, pool_waste};
+use super::{budget, facts, pool_waste};
 use crate::text::{self, NONE};
-use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// Milliseconds in an hour.
@@ -152,7 +151,7 @@ pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
     out + &unknown_vms(&settings.provider, &pool.unknown_vms) + &errors(&pool.errors)
 }
 
-fn keep_ms(settings: &v1::Provisioning) -> Option<u64> {
+pub(crate) fn keep_ms(settings: &v1::Provisioning) -> Option<u64> {
     settings.keep_limit?.for_ms
 }
 
@@ -271,93 +270,6 @@ fn errors(errors: &[v1::MachineError]) -> String {
     });
     let title = "recent errors (`yard machine show MACHINE` prints the boot log):\n";
     std::iter::once(title.to_string()).chain(lines).collect()
-}
-
-fn resources_value(resources: Option<&v1::ShapeResources>) -> Value {
-    resources.map_or(Value::Null, |resources| {
-        json!({
-            "amounts": amounts(resources.amounts.as_ref()),
-            "gpus": resources.gpus,
-            "gpu_model": resources.gpu_model,
-            "gpu_memory_bytes": resources.gpu_memory_bytes,
-        })
-    })
-}
-
-/// The number of machines in each state, with a key for every state that this version knows.
-fn machines_value(pool: &v1::ManagedPool) -> Value {
-    let known = v1::MachineState::Requested as i32..=v1::MachineState::Deleting as i32;
-    let counts = pool.machines.iter().map(|it| (it.state, it.count));
-    let entry = |(state, count): (i32, u32)| (text::machine_state(state).to_lowercase(), count);
-    known.map(|state| (state, 0)).chain(counts).map(entry).collect()
-}
-
-/// The `managed` object of a pool's JSON; null for a pool without a provider.
-pub(super) fn value(pool: Option<&v1::ManagedPool>) -> Value {
-    let Some(pool) = pool else { return Value::Null };
-    let settings = pool.settings.clone().unwrap_or_default();
-    let shapes = settings.shapes.iter().zip(&pool.shapes).map(|(choice, status)| {
-        json!({
-            "name": choice.name,
-            "price_micros": choice.price_micros,
-            "fallback_price_micros": choice.fallback_price_micros,
-            "resources": resources_value(choice.resources.as_ref()),
-            "described": resources_value(status.described.as_ref()),
-            "measured": resources_value(status.measured.as_ref()),
-            "measured_machine": status.measured_wall_ms.map(|_| &status.measured_machine),
-            "measured_wall_ms": status.measured_wall_ms,
-            "missing_gpus": status.missing_gpus.as_ref().map(|missing| json!({
-                "machine": missing.machine, "expected": missing.expected, "found": missing.found,
-            })),
-            "error": vm::provider_error_value(status.error.as_ref()),
-        })
-    });
-    let backoffs = pool.backoffs.iter().map(|it| {
-        json!({
-            "shape": it.shape,
-            "zone": it.zone,
-            "fallback": it.fallback,
-            "error": vm::provider_error_value(it.error.as_ref()),
-            "failures": it.failures,
-            "for_ms": it.for_ms,
-        })
-    });
-    let instance = pool.instance.as_ref().map(|it| {
-        json!({
-            "host": it.host,
-            "version": it.version,
-            "driver": it.driver,
-            "since_wall_ms": it.since_wall_ms,
-        })
-    });
-    json!({
-        "provider": settings.provider,
-        "shapes": shapes.collect::<Value>(),
-        "zones": settings.zones,
-        "on_demand_fallback": settings.on_demand_fallback,
-        "capacity": text::capacity(settings.capacity),
-        "min": settings.min,
-        "max": settings.max,
-        "running": text::running_jobs(settings.running),
-        "idle_ms": settings.idle_ms,
-        "boot_timeout_ms": settings.boot_timeout_ms,
-        "vm_image": settings.vm_image,
-        "create_accounts": settings.create_accounts,
-        "target": pool.target,
-        "machines": machines_value(pool),
-        "instance": instance,
-        "backoffs": backoffs.collect::<Value>(),
-        "failures": pool.failures,
-        "paused_for_ms": pool.paused_for_ms,
-        "errors": pool.errors.iter().map(vm::error_value).collect::<Value>(),
-        "stuck": pool.stuck.iter().map(vm::value).collect::<Value>(),
-        "unknown_vms": pool.unknown_vms,
-        "time": vm::time_value(pool.time.as_ref()),
-        "hourly_micros": pool.hourly_micros,
-        "keep_at_most_ms": keep_ms(&settings),
-        "waste": pool_waste::value(pool),
-        "budgets": pool.budgets.iter().map(budget::value).collect::<Value>(),
-    })
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! Metrics as text and JSON: points, latest values, and columns of other tables.
 
+use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, column};
 use crate::text::NONE;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use yard_proto::v1::{MetricPoint, MetricSeries, MetricValue, TaskMetrics};
@@ -30,37 +31,24 @@ pub fn number(value: f64) -> String {
 }
 
 /// A value that Python's `float` and JavaScript's `Number` read back unchanged.
-pub(super) fn exact(value: f64) -> String {
+pub(crate) fn exact(value: f64) -> String {
     format!("{value:?}").replace("inf", "Infinity")
-}
-
-/// JSON has no NaN and no infinity, so these are strings.
-pub(super) fn json_number(value: f64) -> Value {
-    if value.is_finite() { value.into() } else { exact(value).into() }
 }
 
 /// A row per point.
 #[must_use]
 pub fn points(series: &[MetricSeries]) -> Listing {
-    let row = |of: &MetricSeries, &MetricPoint { step, wall_ms, value, .. }| Row {
+    let row = |of: &MetricSeries, point: &MetricPoint| Row {
         cells: vec![
             of.task.to_string(),
             of.attempt.to_string(),
             of.rank.to_string(),
             of.name.clone(),
-            u64::to_string(&step),
-            u64::to_string(&wall_ms),
-            exact(value),
+            point.step.to_string(),
+            point.wall_ms.to_string(),
+            exact(point.value),
         ],
-        value: json!({
-            "task": of.task,
-            "attempt": of.attempt,
-            "rank": of.rank,
-            "name": of.name,
-            "step": step,
-            "wall_ms": wall_ms,
-            "value": json_number(value),
-        }),
+        value: to_value(json::MetricPoint::new(of, point)),
         ..Row::default()
     };
     Listing {
@@ -106,12 +94,7 @@ pub fn brief(task: &TaskMetrics, count: usize) -> String {
 
 /// Adds the keys `metrics` and `progress` to the JSON of a job or task.
 pub fn add_json(value: &mut Value, task: Option<&TaskMetrics>) {
-    let values = task.iter().flat_map(|task| &task.values);
-    value["metrics"] =
-        values.map(|it| (it.name.clone(), json_number(it.value))).collect::<Map<_, _>>().into();
-    let task = task.filter(|task| !task.values.is_empty());
-    value["progress"] =
-        task.map(|it| json!({ "step": it.step, "total_steps": it.total_steps })).into();
+    json::extend(value, json::LatestMetrics::from(task));
 }
 
 /// Adds the columns of `ls -o wide`. `tasks` has an entry per row.

@@ -38,7 +38,9 @@ pub mod price;
 pub mod progress;
 pub mod quota;
 pub mod references;
+pub mod remark;
 pub mod replication;
+pub mod report;
 pub mod results;
 pub mod scheduling;
 pub mod search;
@@ -56,40 +58,23 @@ pub mod utilization;
 pub mod vm;
 pub mod volume;
 
-use serde_json::{Value, json};
+use crate::json::{self, to_value};
+use serde_json::Value;
 use yard_proto::v1;
 
-/// Amounts as machines read them.
+/// Resource amounts as JSON.
 pub fn amounts(amounts: Option<&v1::ResourceAmounts>) -> Value {
-    match amounts {
-        None => Value::Null,
-        Some(amounts) => json!({
-            "cpu_milli": amounts.cpu_milli,
-            "memory_bytes": amounts.memory_bytes,
-            "disk_bytes": amounts.disk_bytes,
-        }),
-    }
+    to_value(amounts.map(json::Amounts::from))
 }
 
-/// A cause as machines read it.
+/// An exit cause as JSON.
 pub fn cause(cause: Option<&v1::ExitCause>) -> Value {
-    match cause {
-        None => Value::Null,
-        Some(cause) => json!({
-            "text": crate::text::cause_code(cause),
-            "kind": crate::text::exit_kind(cause.kind),
-            "number": cause.number,
-            "fault": crate::text::fault(cause.fault),
-        }),
-    }
+    to_value(cause.map(json::Cause::from))
 }
 
-/// Both times of a moment, as machines read them.
+/// A point in time as JSON.
 pub fn stamp(stamp: Option<&v1::Stamp>) -> Value {
-    match stamp {
-        None => Value::Null,
-        Some(stamp) => json!({ "cluster_ms": stamp.cluster_ms, "wall_ms": stamp.wall_ms }),
-    }
+    to_value(stamp.map(json::Stamp::from))
 }
 
 /// A horizontal bar for a part of a whole, as the last column of a table.

@@ -1,24 +1,9 @@
 //! Volumes on machines, as people and machines read of them.
 
+use super::report::Block;
 use crate::text::{self, harmless};
-use serde_json::{Value, json};
 use std::fmt::Write;
 use yard_proto::v1;
-
-/// One as machines read it.
-pub(super) fn value(mount: &v1::MountFacts) -> Value {
-    let uses = mount.uses.iter().map(|one| json!({ "job_id": one.job_id, "path": one.path }));
-    json!({
-        "kind": mount.kind,
-        "source": mount.source,
-        "node": mount.node,
-        "bytes": mount.bytes,
-        "free_bytes": mount.free_bytes,
-        "problem": mount.problem,
-        "since_wall_ms": mount.since_wall_ms,
-        "uses": uses.collect::<Vec<_>>(),
-    })
-}
 
 /// The volumes of a node, a line each. `now_ms`: its time, in milliseconds since 1970.
 pub(super) fn lines(mounts: &[v1::MountFacts], now_ms: u64) -> String {
@@ -46,14 +31,14 @@ pub(super) fn lines(mounts: &[v1::MountFacts], now_ms: u64) -> String {
 }
 
 /// What a job waits for: `/data: 10.0.0.4:/sets does not answer on n1, for 40s`.
-pub(super) fn away(mounts: &[v1::MountFacts], now_ms: u64) -> String {
-    let mut out = String::new();
+pub(super) fn away(mounts: &[v1::MountFacts], now_ms: u64) -> Vec<Block> {
+    let mut out = Vec::new();
     for one in mounts {
         let paths: Vec<&str> = one.uses.iter().map(|one| one.path.as_str()).collect();
         let paths = paths.join(", ");
         let span = span(one, now_ms);
         let line = format!("{paths}: {} {} on {}, for {span}", one.source, one.problem, one.node);
-        let _ = writeln!(out, "  {}", harmless(&line));
+        out.push(Block::Detail(harmless(&line)));
     }
     out
 }
@@ -90,8 +75,9 @@ mod tests {
         let expected = "volume  nfs nas:/sets, 1TiB of 4TiB free, 2 jobs\n\
                         volume  nfs nas:/sets does not answer, for 40s, not in use\n";
         assert_eq!(rendered, expected);
-        let rendered = away(&[mount("does not answer", &[8])], 50_000);
+        let rendered =
+            crate::view::report::render(&away(&[mount("does not answer", &[8])], 50_000));
         assert_eq!(rendered, "  /data: nas:/sets does not answer on n1, for 40s\n");
-        assert_eq!(value(&mount("", &[8]))["uses"][0]["path"], "/data");
+        assert_eq!(crate::json::Mount::from(&mount("", &[8])).uses[0].path, "/data");
     }
 }

@@ -1,9 +1,10 @@
 //! Nodes as rows and text.
 
-use super::{amounts, facts};
+use super::facts;
+use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_proto::v1;
 
 /// The width of the capability list, so that a line with its key fits in 100 columns.
@@ -121,93 +122,9 @@ fn models(node: &v1::Node) -> String {
     if texts.is_empty() { NONE.into() } else { texts.join(", ") }
 }
 
-/// A node as machines read it.
+/// A node as JSON.
 pub fn value(node: &v1::Node) -> Value {
-    let gpus: Vec<Value> = node
-        .gpus
-        .iter()
-        .map(|gpu| {
-            json!({
-                "uuid": gpu.uuid,
-                "model": gpu.model,
-                "memory_bytes": gpu.memory_bytes,
-                "mig_profile": gpu.mig_profile,
-                "healthy": gpu.healthy,
-                "parts_used": gpu.parts_used,
-                "held_back": gpu.held_back,
-            })
-        })
-        .collect();
-    let labels: serde_json::Map<String, Value> =
-        node.labels.iter().map(|label| (label.key.clone(), label.value.clone().into())).collect();
-    let conditions: Vec<String> =
-        node.conditions.iter().map(|condition| text::node_condition(*condition)).collect();
-    let health = node.health.iter().map(|one| {
-        json!({
-            "kind": text::condition_kind(one.kind),
-            "gpu": one.gpu,
-            "since_wall_ms": one.since_wall_ms,
-            "why": one.why,
-            "until_boot": one.until_boot,
-            "bars": text::bars(one.bars),
-        })
-    });
-    let health: Vec<Value> = health.collect();
-    let held_back = node.held_back.iter().map(
-        |one| json!({ "gpu": one.gpu, "reason": one.reason, "since_wall_ms": one.since_wall_ms }),
-    );
-    let held_back: Vec<Value> = held_back.collect();
-    let capabilities = node.capabilities.iter();
-    let capabilities =
-        capabilities.map(|one| json!({ "name": one.name, "found": one.found, "lacks": one.lacks }));
-    let capabilities: Vec<Value> = capabilities.collect();
-    json!({
-        "id": node.id,
-        "name": node.name,
-        "pool": node.pool,
-        "state": text::node_state(node.state),
-        "conditions": conditions,
-        "amounts": amounts(node.amounts.as_ref()),
-        "used": amounts(node.used.as_ref()),
-        "gpus": gpus,
-        "gpus_free": node.gpus_free,
-        "gpus_bad": node.gpus_bad,
-        "labels": labels,
-        "address": node.address,
-        "agent_version": node.agent_version,
-        "drain_reason": node.drain.as_ref().map(|drain| drain.reason.clone()),
-        "drain": node.drain.as_ref().map(drain_value),
-        "notice": node.notice.as_ref().map(notice_value),
-        "cordoned": node.cordoned,
-        "cordon_reason": node.cordon.as_ref().map(|cordon| cordon.reason.clone()),
-        "health": health,
-        "held_back": held_back,
-        "check_asked": node.check_asked,
-        "check_done": node.check_done,
-        "setup": super::setup::node_value(node),
-        "job_ids": node.job_ids,
-        "spare_of_job_ids": node.spares.iter().map(|spare| spare.job_id).collect::<Vec<_>>(),
-        "reserved_for_job_ids": node.reserved_for_job_ids,
-        "silent_ms": node.silent_ms,
-        "through_member": node.through_member_id,
-        "capabilities": capabilities,
-    })
-}
-
-fn drain_value(drain: &v1::Drain) -> Value {
-    json!({
-        "at_cluster_ms": drain.at_cluster_ms,
-        "deadline_cluster_ms": drain.deadline_cluster_ms,
-    })
-}
-
-fn notice_value(notice: &v1::Notice) -> Value {
-    json!({
-        "kind": text::notice_kind(notice.kind),
-        "name": notice.name,
-        "at_cluster_ms": notice.at_cluster_ms,
-        "drain_cluster_ms": notice.drain_cluster_ms,
-    })
+    to_value(json::Node::from(node))
 }
 
 /// One node for people.
@@ -369,12 +286,9 @@ fn health_lines(node: &v1::Node) -> String {
 
 /// One node with the facts of its machine, as `yard node show` prints it.
 pub fn details(answer: v1::GetNodeResponse) -> Item {
+    let value = to_value(json::NodeDetails::from(&answer));
     let node = answer.node.unwrap_or_default();
     let facts = answer.facts.as_ref();
-    let mut value = value(&node);
-    value["facts"] = facts.map(super::machine::value).unwrap_or_default();
-    value["kept_bytes"] = json!(answer.kept_bytes);
-    value["machine"] = answer.machine.as_ref().map(super::vm::value).unwrap_or_default();
     let vm = answer.machine.as_ref().map(super::vm::of_node).unwrap_or_default();
     let kept = match answer.kept_bytes {
         0 => String::new(),

@@ -1,10 +1,11 @@
 //! Warnings about a job's files: outputs that are empty or have no copy, and files in the working
 //! directory that are in no output.
 
-use super::outputs::{day, line, no_copy_reason, row_value};
+use super::outputs::{day, line, no_copy_reason};
+use crate::json::{self, to_value};
 use crate::text;
 use crate::view::state::has_ended;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -200,13 +201,7 @@ fn written(rows: &[&v1::JobOutput]) -> (String, String) {
 
 /// The undeclared files as JSON.
 pub fn value(found: &v1::ListOutputsResponse) -> Value {
-    let entry = |one: &v1::FileEntry| json!({"name": one.name, "size_bytes": one.size_bytes});
-    let row = |one: &v1::JobOutput| {
-        let mut row = row_value(one);
-        row["largest"] = one.largest.iter().map(entry).collect();
-        row
-    };
-    found.undeclared.iter().map(row).collect()
+    to_value(json::all::<_, json::UndeclaredFiles>(&found.undeclared))
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! The outputs of a job in `yard show`: their size, location, expiry and download command.
 
 use super::output_warnings::{LISTED_MAX, problems, undeclared};
+use crate::json::{self, to_value};
 use crate::text;
 use crate::view::state::has_ended;
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX};
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
@@ -170,27 +171,7 @@ pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
 
 /// The outputs as JSON: those of the last attempt, and none for an array.
 pub fn value(job: &v1::Job, spec: &str, found: &v1::ListOutputsResponse) -> Value {
-    let keeps =
-        JobSpec::from_json(spec).is_ok_and(|spec| spec.outputs.0.values().any(Output::is_stored));
-    found.outputs.iter().filter(|_| keeps && !job.is_array).map(row_value).collect()
-}
-
-pub(super) fn row_value(one: &v1::JobOutput) -> Value {
-    json!({
-        "name": one.name,
-        "node": one.node,
-        "task": one.task,
-        "attempt": one.attempt,
-        "size_bytes": one.size_bytes,
-        "files": one.files,
-        "node_until_wall_ms": one.node_until_wall_ms,
-        "copies": one.copies,
-        "copies_until_wall_ms": one.copies_until_wall_ms,
-        "problem": one.problem,
-        "note": one.note,
-        "copy_problem": one.copy_problem,
-        "evacuated": one.evacuated,
-    })
+    to_value(json::JobOutput::of_job(job, spec, found))
 }
 
 #[cfg(test)]

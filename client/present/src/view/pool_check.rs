@@ -1,7 +1,7 @@
 //! The findings of `yard pool check`.
 
+use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
-use serde_json::json;
 use yard_proto::v1::{FindingOutcome, PoolFinding};
 
 /// The table of findings, grouped by their subject.
@@ -24,7 +24,11 @@ fn row(finding: &PoolFinding) -> Row {
     let PoolFinding { subject, message, .. } = finding;
     Row {
         cells: vec![subject.clone(), outcome.into(), message.clone()],
-        value: json!({"subject": subject, "outcome": outcome, "message": message}),
+        value: to_value(json::PoolFinding {
+            subject: subject.clone(),
+            outcome,
+            message: message.clone(),
+        }),
         name: subject.clone(),
         tones: vec![(1, tone)],
     }

@@ -3,7 +3,6 @@
 use super::doctor::{Finding, finding};
 use super::vm;
 use crate::text;
-use serde_json::{Value, json};
 use yard_proto::v1::{self, BreakerCause};
 
 /// Everything that makes the pool with this name spend in vain. Each finding is an alarm.
@@ -122,41 +121,6 @@ pub(super) fn avoided(pool: &v1::ManagedPool) -> String {
     let names: Vec<String> = all.iter().map(name).collect();
     let for_text = text::duration(first.for_ms);
     format!("{}, for {for_text}: VMs were lost there soon after their boot", names.join(", "))
-}
-
-/// The `waste` object of a pool's JSON.
-pub(super) fn value(pool: &v1::ManagedPool) -> Value {
-    let waste = pool.waste.clone().unwrap_or_default();
-    let avoided = waste.avoided.iter().map(|offering| {
-        json!({
-            "shape": offering.shape,
-            "zone": offering.zone,
-            "fallback": offering.fallback,
-            "for_ms": offering.for_ms,
-        })
-    });
-    let gangs = pool.failed_gangs.iter().map(|gang| {
-        json!({
-            "job_id": gang.job_id,
-            "reason": text::machine_reason(gang.reason),
-            "error": vm::provider_error_value(gang.error.as_ref()),
-            "failed_machines": gang.failed_machines,
-            "releases": gang.releases,
-            "cost_micros": gang.cost_micros,
-            "paused_for_ms": gang.paused_for_ms,
-            "stopped": gang.stopped,
-        })
-    });
-    json!({
-        "cause": (waste.cause != 0).then(|| text::breaker_cause(waste.cause)),
-        "reason": (waste.reason != 0).then(|| text::machine_reason(waste.reason)),
-        "stopped": waste.stopped,
-        "machines": waste.machines,
-        "cost_micros": waste.cost_micros,
-        "early_losses": waste.early_losses,
-        "avoided": avoided.collect::<Value>(),
-        "failed_gangs": gangs.collect::<Value>(),
-    })
 }
 
 fn fix(name: &str, pool: &v1::ManagedPool) -> String {

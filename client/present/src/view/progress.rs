@@ -3,7 +3,6 @@
 use super::metrics::number;
 use super::search;
 use crate::text;
-use serde_json::{Value, json};
 use yard_common::spec::JobSpec;
 use yard_proto::v1::{BatchStatus, GetJobResponse};
 
@@ -62,24 +61,13 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
     all.into_iter().flatten().collect()
 }
 
-/// The section of `yard show`. Adds the key `search` or `batch` to its JSON.
-pub(super) fn describe(details: &GetJobResponse, value: &mut Value) -> String {
+/// The section of `yard show`.
+pub(super) fn describe(details: &GetJobResponse) -> String {
     let mut lines = Vec::from_iter(summary(details).into_iter().chain(result(details)));
     let title = if let Some(status) = &details.search {
         lines.extend(search::leaderboard(status).lines().map(String::from));
-        value["search"] = search::value(status);
         "search"
-    } else if let Some(BatchStatus { items, done, failed, items_per_second, merged }) =
-        details.batch
-    {
-        value["batch"] = json!({
-            "items": (items > 0).then_some(items),
-            "done": done,
-            "failed": failed,
-            "items_per_second": items_per_second,
-            "remaining_ms": remaining_ms(details),
-            "merged": merged,
-        });
+    } else if details.batch.is_some() {
         "batch"
     } else {
         return String::new();
@@ -94,7 +82,7 @@ fn failure_limit(details: &GetJobResponse) -> Option<String> {
         .then(|| format!("search.max_failures ({limit}) is reached, so no more trials start"))
 }
 
-fn remaining_ms(details: &GetJobResponse) -> Option<u64> {
+pub(crate) fn remaining_ms(details: &GetJobResponse) -> Option<u64> {
     let batch = details.batch.filter(|it| it.items_per_second > 0.0 && it.done < it.items)?;
     let seconds = f64::from(batch.items - batch.done) / batch.items_per_second;
     (details.job.as_ref()?.allocations > 0).then_some((seconds * 1_000.0) as u64)

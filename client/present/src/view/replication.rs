@@ -2,7 +2,6 @@
 
 use super::doctor::{Finding, finding};
 use crate::text::{self, count, harmless};
-use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// The jobs and secrets that items belong to: `secret a/b; jobs 4, 7 and 9 more`.
@@ -146,38 +145,11 @@ pub(super) fn lines(status: &v1::ReplicationStatusResponse, members: &[v1::Membe
     lines.iter().map(|line| harmless(line).replace('\n', " ") + "\n").collect()
 }
 
-/// The same as JSON.
-pub(super) fn value(status: &v1::ReplicationStatusResponse, members: &[v1::Member]) -> Value {
-    let mut kinds = serde_json::Map::new();
-    let mut is_healthy = true;
-    for kind in &status.kinds {
-        let mut value = json!({ "items": kind.items });
-        for (state, affected) in states(kind) {
-            is_healthy &= affected.is_none_or(|affected| affected.items == 0);
-            value[state] = affected_value(affected);
-        }
-        kinds.insert(kind.name.clone(), value);
-    }
-    let storage = |storage: &v1::MemberStorage| {
-        let member = members.iter().find(|member| member.id == storage.member_id);
-        json!({
-            "id": storage.member_id,
-            "listed": storage.unreachable.is_empty() && !storage.is_partly_listed,
-            "lacks_required": affected_value(storage.lacks_required.as_ref()),
-            "vote_blocked": member.and_then(|member| blocks_vote(member, storage)).is_some(),
-            "problems": storage.problems,
-        })
-    };
-    let storages: Vec<Value> = status.members.iter().map(storage).collect();
-    let uncopied = affected_value(status.uncopied.as_ref());
-    json!({ "healthy": is_healthy, "kinds": kinds, "members": storages, "uncopied": uncopied })
-}
-
 fn replication_problems(storage: &v1::MemberStorage) -> impl Iterator<Item = &String> {
     storage.problems.iter().filter(|problem| !storage.history_problems.contains(problem))
 }
 
-fn states(kind: &v1::StoredKind) -> [(&'static str, Option<&v1::AffectedData>); 3] {
+pub(crate) fn states(kind: &v1::StoredKind) -> [(&'static str, Option<&v1::AffectedData>); 3] {
     [
         ("lost", kind.lost.as_ref()),
         ("unavailable", kind.unavailable.as_ref()),
@@ -186,7 +158,7 @@ fn states(kind: &v1::StoredKind) -> [(&'static str, Option<&v1::AffectedData>); 
 }
 
 /// The data that a learner needs before it votes.
-fn blocks_vote<'a>(
+pub(crate) fn blocks_vote<'a>(
     member: &v1::Member,
     storage: &'a v1::MemberStorage,
 ) -> Option<&'a v1::AffectedData> {
@@ -194,20 +166,10 @@ fn blocks_vote<'a>(
     storage.lacks_required.as_ref().filter(|lacks| is_learner && lacks.items > 0)
 }
 
-fn affected_value(affected: Option<&v1::AffectedData>) -> Value {
-    let affected = affected.cloned().unwrap_or_default();
-    json!({
-        "items": affected.items,
-        "jobs": affected.jobs,
-        "job_ids": affected.job_ids,
-        "secrets": affected.secrets,
-        "secret_names": affected.secret_names,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     fn jobs(total: u64, job_ids: &[u64]) -> v1::AffectedData {
         v1::AffectedData { items: 2, jobs: total, job_ids: job_ids.into(), ..Default::default() }
@@ -247,7 +209,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(lines(&status, &[]), "stored data: 3 items, fully replicated\n");
-        assert_eq!(value(&status, &[])["healthy"], true);
+        assert!(crate::json::Replication::new(&status, &[]).healthy);
         assert_eq!(findings(&status), []);
 
         status.kinds[0].lost = Some(jobs(1, &[4]));
@@ -274,7 +236,7 @@ mod tests {
         let problems: Vec<String> = findings(&status).into_iter().map(|it| it.problem).collect();
         let full = "coordinator 2 cannot replicate data: the disk is full";
         assert_eq!(problems, ["lost: 2 code bundles (job 4)", full]);
-        let value = value(&status, &members);
+        let value = crate::json::to_value(crate::json::Replication::new(&status, &members));
         assert_eq!(value["healthy"], false);
         assert_eq!(value["kinds"]["code"]["lost"]["job_ids"], json!([4]));
         assert_eq!(value["members"][0]["vote_blocked"], true);

@@ -1,8 +1,8 @@
 //! Results of the tasks of a job: a row for each, with its parameters.
 
+use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, column};
 use crate::text::{self, NONE};
-use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use yard_common::spec::JobSpec;
 use yard_proto::v1;
@@ -95,10 +95,6 @@ fn row(
         let found = parameters.iter().find(|(known, _)| *known == name);
         found.map_or(String::new(), |(_, value)| value.clone())
     };
-    let map: Map<String, Value> = parameters
-        .iter()
-        .map(|(name, value)| ((*name).to_string(), value.clone().into()))
-        .collect();
     let state = text::task_state(run.state);
     let duration = took.map_or(NONE.into(), |took| {
         let most = if took.together { "<" } else { "" };
@@ -120,14 +116,17 @@ fn row(
     ]);
     Row {
         cells,
-        value: json!({
-            "task": task,
-            "state": state,
-            "cause": super::cause(run.cause.as_ref()),
-            "attempt": run.attempt,
-            "duration_ms": took.map(|took| took.ms),
-            "duration_is_bound": took.is_some_and(|took| took.together),
-            "parameters": map,
+        value: to_value(json::TaskResult {
+            task,
+            state,
+            cause: run.cause.as_ref().map(json::Cause::from),
+            attempt: run.attempt,
+            duration_ms: took.map(|took| took.ms),
+            duration_is_bound: took.is_some_and(|took| took.together),
+            parameters: parameters
+                .iter()
+                .map(|(name, value)| (name.to_string(), value.clone()))
+                .collect(),
         }),
         name: task.to_string(),
         tones: Vec::new(),

@@ -1,34 +1,20 @@
 //! Queue policies, scheduler settings, fair shares and reservations.
 
 use super::start::some_of;
+use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, column};
 use crate::text::{self, NONE};
-use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// The width of the longest bar.
 const BAR: u64 = 20;
 
-fn backfill(policy: &v1::QueuePolicy) -> &'static str {
+pub(crate) fn backfill(policy: &v1::QueuePolicy) -> &'static str {
     match policy.backfill() {
         v1::Backfill::Easy | v1::Backfill::Unspecified => "easy",
         v1::Backfill::ShortestFirst => "shortest-first",
         v1::Backfill::Off => "off",
     }
-}
-
-pub(super) fn policy_value(policy: &v1::QueuePolicy) -> Value {
-    json!({
-        "backfill": backfill(policy),
-        "backfill_depth": policy.backfill_depth,
-        "fair_share": policy.fair_share,
-        "aging_ms": policy.aging_ms,
-        "preemption": policy.preemption,
-        "min_run_ms": policy.min_run_ms,
-        "idle_gpu_below_percent": policy.idle_gpu_below_percent,
-        "idle_gpu_warn_ms": policy.idle_gpu_warn_ms,
-        "idle_gpu_stop_ms": policy.idle_gpu_stop_ms,
-    })
 }
 
 /// The scheduling settings of a queue, for `yard queue show`.
@@ -55,19 +41,12 @@ pub fn policy_lines(queue: &v1::Queue) -> String {
 #[must_use]
 pub fn settings(answer: &v1::GetSchedulingResponse) -> Item {
     let mut out = format!("fair-share half-life: {}\n", text::span(answer.half_life_ms));
-    let mut levels = Vec::new();
     for v1::TopologyLevel { label, domains, nodes } in &answer.topology {
-        levels.push(json!({ "label": label, "domains": domains, "nodes": nodes }));
         let nodes = text::count((*nodes).into(), "node");
         let domains = text::count((*domains).into(), "domain");
         out += &format!("topology level {}: {nodes} in {domains}\n", text::harmless(label));
     }
-    Item::new(
-        "Scheduler",
-        "scheduler".into(),
-        json!({ "half_life_ms": answer.half_life_ms, "topology": levels }),
-        out,
-    )
+    Item::new("Scheduler", "scheduler".into(), to_value(json::Scheduler::from(answer)), out)
 }
 
 /// Workspaces and their users. The bar shows the usage per weight, of which the lowest goes first.
@@ -106,15 +85,7 @@ pub fn shares(shares: &[v1::FairShare]) -> Listing {
                 format!("{average:.2}"),
                 "#".repeat((usage(it).unwrap_or(0) * BAR).div_ceil(most) as usize),
             ],
-            value: json!({
-                "workspace": it.workspace,
-                "user": Some(&it.user).filter(|user| !user.is_empty()),
-                "weight": weight,
-                "guaranteed_gpus": it.guaranteed_gpu_parts as f64 / 1e4,
-                "guaranteed_cpus": it.guaranteed_cpu_milli as f64 / 1e3,
-                "running": running,
-                "average": average,
-            }),
+            value: to_value(json::FairShare::from(it)),
             name: format!("{}/{}", it.workspace, it.user).trim_end_matches('/').into(),
             ..Row::default()
         }
@@ -137,17 +108,7 @@ pub fn reservations(all: &[v1::Reservation], time: impl Fn(u64) -> String) -> Li
             it.pool.clone(),
             some_of(&it.nodes),
         ],
-        value: json!({
-            "name": it.name,
-            "workspace": it.workspace,
-            "pool": it.pool,
-            "active": it.active,
-            "from": text::moment(it.from_wall_ms),
-            "until": text::moment(it.until_wall_ms),
-            "nodes_requested": it.nodes_requested,
-            "nodes": it.nodes,
-            "conflicting_job_ids": it.conflicting_job_ids,
-        }),
+        value: to_value(json::Reservation::from(it)),
         name: it.name.clone(),
         ..Row::default()
     };

@@ -1,9 +1,9 @@
 //! The leaderboard of a hyperparameter search, and its warnings.
 
-use super::metrics::{json_number, number};
+use super::metrics::number;
+use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, column};
 use crate::text::{self, NONE};
-use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use yard_proto::v1::{self, SearchStatus, Trial, TrialState};
 
@@ -60,32 +60,12 @@ pub fn listing(search: &SearchStatus, format: Format) -> Listing {
         let cells = [&cells[..], &result, &trial.values].concat();
         Row {
             cells,
-            value: trial_value(search, trial),
+            value: to_value(json::Trial::new(search, trial)),
             name: trial.task.to_string(),
             ..Row::default()
         }
     };
     Listing { kind: "Trial", columns, rows: search.trials.iter().map(row).collect() }
-}
-
-fn trial_value(search: &SearchStatus, trial: &Trial) -> Value {
-    let parameters =
-        parameters(search, trial).into_iter().map(|(name, value)| (name.into(), value.into()));
-    json!({
-        "job": trial.job_id,
-        "task": trial.task,
-        "state": state(trial),
-        "value": trial.value.map(json_number),
-        "step": trial.value.map(|_| trial.step),
-        "rungs_passed": trial.rungs_passed,
-        "parameters": parameters.collect::<Map<_, _>>(),
-    })
-}
-
-/// The key `search` of `yard show`.
-pub(super) fn value(search: &SearchStatus) -> Value {
-    let best = best(search).map(|trial| trial_value(search, trial));
-    json!({ "metric": search.metric, "best": best, "gpu_hours": search.gpu_hours })
 }
 
 /// The job's own trials by state, as in `2 running, 9 stopped of 60 trials`.

@@ -1,8 +1,8 @@
 //! Services and their instances.
 
+use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text;
-use serde_json::{Value, json};
 use yard_proto::v1;
 
 /// The table of `yard service ls`.
@@ -35,43 +35,27 @@ pub fn unknown_machines(service: &v1::Service) -> Option<String> {
 
 /// A login token of a service. Without the token, it was written to a file.
 pub fn token(service: &str, token: Option<&str>, expires_wall_ms: u64, server: &str) -> Item {
-    let value = json!({
-        "service": service,
-        "token": token,
-        "expires_wall_ms": expires_wall_ms,
-        "server": server,
+    let value = to_value(json::ServiceToken {
+        service: service.into(),
+        token: token.map(String::from),
+        expires_wall_ms,
+        server: server.into(),
     });
     let text = token.map(|token| format!("{token}\n")).unwrap_or_default();
     Item::new("ServiceToken", token.unwrap_or(service).into(), value, text)
 }
 
 fn row(service: &v1::Service, now_wall_ms: u64) -> Row {
-    let known = v1::ServiceKind::try_from(service.kind).ok();
-    let kind = known.as_ref().map(v1::ServiceKind::as_str_name);
-    let kind = text::word(kind, service.kind, "SERVICE_KIND_").to_lowercase();
-    let (state, tone) = match service.active {
-        Some(_) => ("Active", Tone::Good),
-        None => ("Down", Tone::Bad),
-    };
+    let (state, tone) = state(service);
     let since = match service.changed_wall_ms {
         0 => String::new(),
         changed => text::duration(now_wall_ms.saturating_sub(changed)),
     };
     let active = service.active.clone().unwrap_or_default();
-    let value = json!({
-        "name": service.name,
-        "service_kind": kind,
-        "state": state,
-        "changed_wall_ms": service.changed_wall_ms,
-        "active": service.active.as_ref().map(instance),
-        "standby": service.standby.iter().map(instance).collect::<Vec<_>>(),
-        "machines": service.machines,
-        "pools": service.pools,
-        "unknown_machines": service.unknown_machines,
-    });
+    let value = to_value(json::Service::from(service));
     let cells = vec![
         service.name.clone(),
-        kind,
+        kind_name(service),
         state.into(),
         since,
         active.host,
@@ -85,9 +69,14 @@ fn row(service: &v1::Service, now_wall_ms: u64) -> Row {
     Row { cells, value, name: service.name.clone(), tones: vec![(2, tone)] }
 }
 
-fn instance(instance: &v1::ServiceInstance) -> Value {
-    let v1::ServiceInstance { host, version, driver, account } = instance;
-    json!({ "host": host, "version": version, "driver": driver, "account": account })
+pub(crate) fn kind_name(service: &v1::Service) -> String {
+    let known = v1::ServiceKind::try_from(service.kind).ok();
+    let name = known.as_ref().map(v1::ServiceKind::as_str_name);
+    text::word(name, service.kind, "SERVICE_KIND_").to_lowercase()
+}
+
+pub(crate) fn state(service: &v1::Service) -> (&'static str, Tone) {
+    if service.active.is_some() { ("Active", Tone::Good) } else { ("Down", Tone::Bad) }
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! The setup of a pool's machines, and how far they are.
 
 use super::facts;
+use crate::json::{self, to_value};
 use crate::text::{self, NONE, harmless};
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_proto::v1;
 
 /// How far the machines of a pool are, in a list.
@@ -15,23 +16,9 @@ pub fn cell(pool: &v1::Pool) -> String {
     format!("{}/{}{failed}", setup.nodes_done, pool.nodes)
 }
 
-/// The setup of a pool as machines read it.
+/// A pool's setup, as JSON.
 pub fn value(pool: &v1::Pool) -> Value {
-    let Some(setup) = &pool.setup else { return Value::Null };
-    let mut value = json!({
-        "revision": setup.revision,
-        "nodes_done": setup.nodes_done,
-        "nodes_failed": setup.nodes_failed,
-        "nodes_due": setup.nodes_due,
-    });
-    if let Some(text) = &setup.setup {
-        let variables =
-            text.variables.iter().map(|one| (one.name.clone(), one.value.clone().into()));
-        value["command"] = text.command.clone().into();
-        value["variables"] = Value::Object(variables.collect());
-        value["timeout_ms"] = text.timeout_ms.into();
-    }
-    value
+    to_value(pool.setup.as_ref().map(json::PoolSetup::from))
 }
 
 /// The setup of a pool for people, below the rest; nothing if it has none.
@@ -58,16 +45,9 @@ pub fn describe(pool: &v1::Pool) -> String {
     out
 }
 
-/// How far a machine is with it, as machines read it.
+/// The progress of a node's setup, as JSON.
 pub fn node_value(node: &v1::Node) -> Value {
-    let Some(setup) = &node.setup else { return Value::Null };
-    json!({
-        "revision": setup.revision,
-        "told_revision": setup.told_revision,
-        "stage": text::setup_stage(setup.stage),
-        "since_wall_ms": setup.since_wall_ms,
-        "due": setup.due,
-    })
+    to_value(node.setup.as_ref().map(json::NodeSetup::from))
 }
 
 /// How far a machine is with it, for people; empty if there is none.

@@ -2,9 +2,9 @@
 
 use super::access::listed;
 use super::doctor::{Finding, finding};
+use crate::json::{self, to_value};
 use crate::output::Item;
 use crate::text::harmless;
-use serde_json::json;
 use yard_proto::v1::{LinkSsoResponse, Sso, User};
 
 /// Describes a user's `sso_subject`.
@@ -30,7 +30,11 @@ pub fn link(answer: &LinkSsoResponse) -> Item {
     let token = answer.token.as_ref().map_or("", |token| &token.text);
     let url =
         (!answer.portal_url.is_empty()).then(|| format!("{}login#{token}", answer.portal_url));
-    let value = json!({ "url": url, "token": token, "expires_wall_ms": answer.expires_wall_ms });
+    let value = to_value(json::SsoLink {
+        url: url.clone(),
+        token: token.into(),
+        expires_wall_ms: answer.expires_wall_ms,
+    });
     let shown = url.unwrap_or_else(|| token.into());
     Item::new("SsoLink", shown.clone(), value, shown + "\n")
 }

@@ -1,8 +1,9 @@
 //! Where and when a job is expected to start: `yard why` and `yard plan`.
 
+use super::report::{self, Block};
+use crate::json::{self, to_value};
 use crate::output::Item;
 use crate::text;
-use serde_json::{Value, json};
 use yard_proto::v1::{self, StartBasis};
 
 /// Nodes or victims that are named; the JSON has all.
@@ -25,7 +26,7 @@ pub(super) fn some_of(items: impl IntoIterator<Item = impl ToString>) -> String 
 }
 
 /// An estimate for people.
-pub(super) fn lines(start: &v1::StartEstimate) -> String {
+pub(super) fn lines(start: &v1::StartEstimate) -> Vec<Block> {
     let time = start.in_ms.map(text::duration);
     let when = match (start.basis(), time) {
         (StartBasis::Free, _) => "now".into(),
@@ -50,12 +51,12 @@ pub(super) fn lines(start: &v1::StartEstimate) -> String {
         }
         _ => "unknown; it depends on jobs that have no time limit or have not started".into(),
     };
-    let mut out = format!("estimated start: {when}\n");
+    let mut out = vec![Block::Statement(format!("estimated start: {when}"))];
     if !start.nodes.is_empty() {
-        out += &format!("  nodes: {}\n", some_of(&start.nodes));
+        out.push(Block::Detail(format!("nodes: {}", some_of(&start.nodes))));
     }
     if start.alternative > 0 {
-        out += &format!("  with entry {} of any_of\n", start.alternative);
+        out.push(Block::Detail(format!("with entry {} of any_of", start.alternative)));
     }
     let victims = start.victims.iter().map(|victim| {
         let task = victim.task_index.map(|index| format!("[{index}]")).unwrap_or_default();
@@ -64,38 +65,18 @@ pub(super) fn lines(start: &v1::StartEstimate) -> String {
     let hidden =
         format!("{} of other workspaces", text::count(start.hidden_victims.into(), "task"));
     let victims = some_of(victims.chain((start.hidden_victims > 0).then_some(hidden)));
-    if victims.is_empty() { out } else { format!("{out}  preempts: {victims}\n") }
-}
-
-/// An estimate for programs.
-pub(super) fn value(start: &v1::StartEstimate) -> Value {
-    let victim = |it: &v1::Victim| {
-        let v1::Victim { job_id, task_index, unsaved_ms } = it;
-        json!({ "job_id": job_id, "task_index": task_index, "unsaved_ms": unsaved_ms })
-    };
-    json!({
-        "in_ms": start.in_ms,
-        "basis": text::start_basis(start.basis),
-        "nodes": start.nodes,
-        "alternative": start.alternative,
-        "victims": start.victims.iter().map(victim).collect::<Vec<_>>(),
-        "hidden_victims": start.hidden_victims,
-        "unlimited_job_ids": start.unlimited_job_ids,
-    })
+    if !victims.is_empty() {
+        out.push(Block::Detail(format!("preempts: {victims}")));
+    }
+    out
 }
 
 /// What would happen to the first task of a job that is submitted now.
 #[must_use]
 pub fn plan(name: &str, explanation: v1::Explanation) -> Item {
-    let starts = explanation.start.as_ref().filter(|it| it.basis() == StartBasis::Free).map(lines);
+    let start = explanation.start.as_ref().filter(|start| start.basis() == StartBasis::Free);
+    let text = start.map(|start| report::render(&lines(start)));
     let answer = v1::ExplainResponse { explanation: Some(explanation), ..Default::default() };
-    let all = super::explain::value(&answer);
-    let keys = ["reason", "constraints", "changes", "start"];
-    let value = keys.iter().map(|key| ((*key).to_string(), all[key].clone())).collect();
-    Item::new(
-        "Plan",
-        name.into(),
-        Value::Object(value),
-        starts.unwrap_or_else(|| super::explain::details(&answer)),
-    )
+    let value = to_value(json::Plan::from(json::Explanation::from(&answer)));
+    Item::new("Plan", name.into(), value, text.unwrap_or_else(|| super::explain::details(&answer)))
 }

@@ -1,34 +1,29 @@
 //! Results of submissions.
 
+use crate::json::{self, to_value};
 use crate::output::Item;
-use crate::text;
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_common::spec::JobSpec;
 use yard_proto::v1;
 
 /// A job that was submitted.
 pub fn submitted(answer: &v1::SubmitResponse) -> Item {
     let id = answer.job_id;
-    let value = json!({
-        "id": id,
-        "applied_index": answer.applied_index,
-        "isolation": text::isolation(answer.isolation),
-        "cut_off_ms": answer.cut_off_ms,
-    });
+    let value = to_value(json::Submitted::from(answer));
     Item::new("Submitted", id.to_string(), value, format!("{id}\n"))
 }
 
 /// A job that repeats the job `retry_of`.
 pub fn retried(answer: &v1::SubmitResponse, retry_of: u64) -> Item {
     let id = answer.job_id;
-    let value = json!({ "id": id, "applied_index": answer.applied_index, "retry_of": retry_of });
+    let value = to_value(json::Resubmitted { id, applied_index: answer.applied_index, retry_of });
     Item::new("Submitted", id.to_string(), value, format!("{id}\n"))
 }
 
 /// A job that was only checked. `code` describes its upload, if it has one.
 pub fn dry_run(spec: &JobSpec, code: Option<Value>, text: String) -> Item {
     let fields: Value = serde_json::from_str(&spec.to_json()).unwrap_or_default();
-    Item::new("JobSpec", spec.name().into(), json!({ "spec": fields, "code": code }), text)
+    Item::new("JobSpec", spec.name().into(), to_value(json::DryRun { spec: fields, code }), text)
 }
 
 /// A coordinator's warning about a job, with its fix on a second line.

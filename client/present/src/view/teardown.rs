@@ -2,9 +2,9 @@
 
 use super::doctor::{Finding, finding};
 use super::vm::{self, one_line};
+use crate::json::{self, to_value};
 use crate::output::Item;
 use crate::text;
-use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_proto::v1::{self, MachineState};
 
@@ -139,32 +139,25 @@ impl Survey {
 
     /// The result of `yard pool stop`.
     pub fn report(&self, sizes: &[PreviousSize]) -> Item {
-        let pools = sizes.iter().map(|size| {
-            json!({
-                "name": size.pool,
-                "previous_min": size.min,
-                "previous_max": size.max,
-                "undo": size.undo(),
-            })
+        let pools = sizes.iter().map(|size| json::StoppedPool {
+            name: size.pool.clone(),
+            previous_min: size.min,
+            previous_max: size.max,
+            undo: size.undo(),
         });
-        let vms = self.vms.iter().map(|vm| {
-            json!({
-                "name": vm.name,
-                "pool": (!vm.pool.is_empty()).then_some(&vm.pool),
-                "provider": vm.provider,
-                "status": vm.status,
-                "price_micros": vm.price_micros,
-                "problem": vm.why.problem,
-                "fix": vm.why.fix,
-            })
+        let vms = self.vms.iter().map(|vm| json::RemainingVm {
+            name: vm.name.clone(),
+            pool: (!vm.pool.is_empty()).then(|| vm.pool.clone()),
+            provider: vm.provider.clone(),
+            status: vm.status,
+            price_micros: vm.price_micros,
+            why: (&vm.why).into(),
         });
-        let problems = self.problems.iter();
-        let problems = problems.map(|(_, why)| json!({ "problem": why.problem, "fix": why.fix }));
-        let value = json!({
-            "complete": self.outlook().is_none(),
-            "pools": pools.collect::<Value>(),
-            "vms": vms.collect::<Value>(),
-            "problems": problems.collect::<Value>(),
+        let value = to_value(json::PoolStop {
+            complete: self.outlook().is_none(),
+            pools: pools.collect(),
+            vms: vms.collect(),
+            problems: self.problems.iter().map(|(_, problem)| problem.into()).collect(),
         });
         let mut lines = self.summary() + "\n";
         for Finding { problem, fix } in self.findings() {

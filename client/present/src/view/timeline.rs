@@ -1,8 +1,8 @@
 //! What became of a job, in order: when it was submitted, where its attempts ran, and how it ended.
 
-use super::stamp;
+use crate::json::{self, to_value};
 use crate::text;
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_common::id::TaskRange;
 use yard_proto::v1;
 
@@ -22,7 +22,7 @@ struct Moment {
 }
 
 /// The attempts that are shown, the oldest first. They come newest first.
-fn latest(attempts: &[v1::Attempt]) -> impl Iterator<Item = &v1::Attempt> {
+pub(crate) fn latest(attempts: &[v1::Attempt]) -> impl Iterator<Item = &v1::Attempt> {
     attempts[..attempts.len().min(ATTEMPTS_SHOWN)].iter().rev()
 }
 
@@ -129,23 +129,25 @@ pub fn render(job: &v1::Job, attempts: &[v1::Attempt], more: bool) -> String {
     out
 }
 
-/// The timeline as machines read it.
+/// The timeline as JSON.
 pub fn value(job: &v1::Job, attempts: &[v1::Attempt]) -> Value {
-    let one = |moment: Moment| {
-        json!({
-            "event": moment.event,
-            "attempt": moment.attempt,
-            "at": stamp(Some(&moment.at)),
-            "since_submit_ms": since_ms(job, &moment),
-            "text": moment.text,
-        })
-    };
-    moments(job, attempts).into_iter().map(one).collect()
+    to_value(entries(job, attempts))
 }
 
-/// The shown attempts as machines read them, the oldest first.
+/// The shown attempts as JSON, oldest first.
 pub fn attempts(attempts: &[v1::Attempt]) -> Value {
-    latest(attempts).map(super::job::attempt).collect()
+    to_value(json::all::<_, json::Attempt>(latest(attempts)))
+}
+
+pub(crate) fn entries(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<json::TimelineEntry> {
+    let entry = |moment: Moment| json::TimelineEntry {
+        event: moment.event,
+        attempt: moment.attempt,
+        at: (&moment.at).into(),
+        since_submit_ms: since_ms(job, &moment),
+        text: moment.text,
+    };
+    moments(job, attempts).into_iter().map(entry).collect()
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! What running jobs use: a row for each task, or for each of its machines.
 
+use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
 use crate::text::{self, NONE};
-use serde_json::{Value, json};
 use yard_proto::v1::Sample;
 
 /// From when on silence is pointed out: 10 minutes, the default of `stall.warn`.
@@ -155,35 +155,35 @@ impl Sum {
         if self.silent_ms >= SILENT_MS {
             tones.push((15, Tone::Bad));
         }
-        Row { cells, value: self.value(), name, tones }
+        Row { cells, value: to_value(self.sample()), name, tones }
     }
 
-    fn value(&self) -> Value {
+    fn sample(&self) -> json::Sample {
         let first = &self.first;
-        json!({
-            "job": first.job_id,
-            "task": first.task_index,
-            "attempt": first.attempt,
-            "name": first.job_name,
-            "owner": first.owner,
-            "nodes": self.nodes,
-            "ranks": self.ranks,
-            "cpu_milli": self.cpu_milli,
-            "granted_cpu_milli": self.granted_cpu_milli,
-            "memory_bytes": self.memory_bytes,
-            "memory_peak_bytes": self.memory_peak_bytes,
-            "granted_memory_bytes": self.granted_memory_bytes,
-            "read_bytes_per_s": self.read_bytes_per_s,
-            "write_bytes_per_s": self.write_bytes_per_s,
-            "net_bytes_per_s": self.net_bytes_per_s,
-            "gpus": self.gpus,
-            "gpu_busy_percent": self.gpu_busy(),
-            "gpu_memory_bytes": self.gpu_memory_bytes,
-            "log_bytes_per_s": self.log_bytes_per_s,
-            "processes": self.processes,
-            "silent_ms": self.silent_ms,
-            "age_ms": first.age_ms,
-        })
+        json::Sample {
+            job: first.job_id,
+            task: first.task_index,
+            attempt: first.attempt,
+            name: first.job_name.clone(),
+            owner: first.owner.clone(),
+            nodes: self.nodes.clone(),
+            gpu_busy_percent: self.gpu_busy(),
+            ranks: self.ranks,
+            cpu_milli: self.cpu_milli,
+            granted_cpu_milli: self.granted_cpu_milli,
+            memory_bytes: self.memory_bytes,
+            memory_peak_bytes: self.memory_peak_bytes,
+            granted_memory_bytes: self.granted_memory_bytes,
+            read_bytes_per_s: self.read_bytes_per_s,
+            write_bytes_per_s: self.write_bytes_per_s,
+            net_bytes_per_s: self.net_bytes_per_s,
+            gpus: self.gpus,
+            gpu_memory_bytes: self.gpu_memory_bytes,
+            log_bytes_per_s: self.log_bytes_per_s,
+            processes: self.processes,
+            silent_ms: self.silent_ms,
+            age_ms: first.age_ms,
+        }
     }
 }
 
@@ -191,6 +191,7 @@ impl Sum {
 mod tests {
     use super::*;
     use crate::output::Format;
+    use serde_json::json;
 
     fn sample(node: &str, task_index: u32, silent_ms: u64) -> Sample {
         Sample {

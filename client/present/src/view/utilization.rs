@@ -1,13 +1,33 @@
 //! What an attempt requested per node, compared with what it used.
 
+use crate::json::{self, to_value};
 use crate::output::Item;
 use crate::text;
-use serde_json::json;
 use yard_proto::v1;
 
 /// Adds the comparison to a job's details, for the nodes of the attempt's first role.
 pub fn add(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) {
-    let Some(share) = attempt.shares.first() else { return };
+    let Some(used) = measure(attempt, series) else { return };
+    let amounts = attempt.shares.first().and_then(|share| share.amounts);
+    let of = |requested: Option<String>| {
+        requested.map_or_else(String::new, |amount| format!(" of {amount}"))
+    };
+    let of_gpus = used.requested_gpus.map_or("its GPUs".into(), |gpus| text::count(gpus, "GPU"));
+    let of_cpus = of(amounts.map(|amounts| text::cpus(amounts.cpu_milli)));
+    let of_memory = of(amounts.map(|amounts| text::bytes(amounts.memory_bytes)));
+    let parts = [
+        used.gpu_percent.map(|percent| format!("{percent:.0}% of {of_gpus}")),
+        used.cpus.map(|cpus| format!("{cpus:.2}{of_cpus} CPUs")),
+        used.memory_bytes.map(|bytes| format!("at most {}{of_memory} memory", text::bytes(bytes))),
+    ];
+    let parts = super::start::some_of(parts.into_iter().flatten());
+    item.text += &format!("\nused per node in the latest attempt: {parts}\n");
+    item.row.value["utilization"] = to_value(used);
+}
+
+/// The comparison for the nodes of the attempt's first role; none if nothing was measured.
+pub fn measure(attempt: &v1::Attempt, series: &[v1::MetricSeries]) -> Option<json::Utilization> {
+    let share = attempt.shares.first()?;
     let is_of_role =
         |rank| attempt.shares.iter().any(|it| it.first_rank == rank && it.group == share.group);
     let values = |name: &str| -> Vec<f64> {
@@ -22,27 +42,13 @@ pub fn add(item: &mut Item, attempt: &v1::Attempt, series: &[v1::MetricSeries]) 
     // The GPUs of a finished attempt are not known, nor are the amounts on a removed node.
     let amounts = share.amounts;
     let gpus = Some(share.gpu_uuids.len() as u64).filter(|gpus| *gpus > 0);
-    let of =
-        |requested: Option<String>| requested.map_or_else(String::new, |it| format!(" of {it}"));
-    let of_gpus = gpus.map_or("its GPUs".into(), |gpus| text::count(gpus, "GPU"));
-    let of_cpus = of(amounts.map(|it| text::cpus(it.cpu_milli)));
-    let of_memory = of(amounts.map(|it| text::bytes(it.memory_bytes)));
-    let parts = [
-        gpu_percent.map(|percent| format!("{percent:.0}% of {of_gpus}")),
-        cpus.map(|used| format!("{used:.2}{of_cpus} CPUs")),
-        memory.map(|used| format!("at most {}{of_memory} memory", text::bytes(used))),
-    ];
-    let parts = super::start::some_of(parts.into_iter().flatten());
-    if parts.is_empty() {
-        return;
-    }
-    item.text += &format!("\nused per node in the latest attempt: {parts}\n");
-    item.row.value["utilization"] = json!({
-        "requested_gpus": gpus,
-        "gpu_percent": gpu_percent,
-        "requested_cpus": amounts.map(|it| it.cpu_milli as f64 / 1e3),
-        "cpus": cpus,
-        "requested_memory_bytes": amounts.map(|it| it.memory_bytes),
-        "memory_bytes": memory,
-    });
+    let is_measured = gpu_percent.is_some() || cpus.is_some() || memory.is_some();
+    is_measured.then_some(json::Utilization {
+        requested_gpus: gpus,
+        gpu_percent,
+        requested_cpus: amounts.map(|amounts| amounts.cpu_milli as f64 / 1e3),
+        cpus,
+        requested_memory_bytes: amounts.map(|amounts| amounts.memory_bytes),
+        memory_bytes: memory,
+    })
 }

@@ -1,9 +1,10 @@
 //! The machines of managed pools, as rows and text.
 
 use super::facts;
+use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text::{self, NONE, harmless};
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
 
 /// Machines as a list. `now` is the cluster's time.
@@ -181,14 +182,8 @@ pub(super) fn problem_lines(machine: &v1::Machine) -> String {
 
 /// One machine with its errors and boot logs, as `yard machine show` prints it.
 pub fn details(answer: v1::GetMachineResponse) -> Item {
+    let value = to_value(json::MachineDetails::from(&answer));
     let machine = answer.machine.unwrap_or_default();
-    let mut value = value(&machine);
-    let with_log = |error: &v1::MachineError| {
-        let mut value = error_value(error);
-        value["boot_log"] = json!((!error.boot_log.is_empty()).then_some(&error.boot_log));
-        value
-    };
-    value["errors"] = answer.errors.iter().map(with_log).collect();
     let mut text = describe(&machine) + &problem_lines(&machine);
     for error in &answer.errors {
         let when = text::moment(error.wall_ms);
@@ -274,72 +269,12 @@ pub(super) fn of_node(machine: &v1::Machine) -> String {
 
 /// A machine as JSON.
 pub fn value(machine: &v1::Machine) -> Value {
-    let unsaved = machine.unsaved.as_ref();
-    let unsaved =
-        unsaved.map(|it| json!({ "bytes": it.bytes, "job_ids": it.job_ids, "why": it.why }));
-    json!({
-        "name": machine.name,
-        "pool": machine.pool,
-        "provider": machine.provider,
-        "state": text::machine_state(machine.state),
-        "reason": (machine.reason != 0).then(|| text::machine_reason(machine.reason)),
-        "error": provider_error_value(machine.error.as_ref()),
-        "shape": machine.shape,
-        "zone": machine.zone,
-        "capacity": (machine.capacity != 0).then(|| text::capacity(machine.capacity)),
-        "price_micros": machine.price_micros,
-        "vm_image": machine.vm_image,
-        "ordered_wall_ms": Some(machine.ordered_wall_ms).filter(|ms| *ms > 0),
-        "created_wall_ms": machine.created_wall_ms,
-        "ready_wall_ms": machine.ready_wall_ms,
-        "deleted_wall_ms": machine.deleted_wall_ms,
-        "idle_ms": machine.idle_ms,
-        "reboots": machine.reboots,
-        "has_node": machine.has_node,
-        "job_ids": machine.job_ids,
-        "gang_job_id": machine.gang_job_id,
-        "unsaved": unsaved,
-        "retrying": provider_error_value(machine.retrying.as_ref()),
-        "time": time_value(machine.time.as_ref()),
-    })
-}
-
-pub(super) fn provider_error_value(error: Option<&v1::ProviderError>) -> Value {
-    error.map_or(
-        Value::Null,
-        |error| json!({ "kind": text::provider_error_kind(error.kind), "message": error.message }),
-    )
-}
-
-pub(super) fn error_value(error: &v1::MachineError) -> Value {
-    json!({
-        "wall_ms": error.wall_ms,
-        "machine": error.machine,
-        "shape": error.shape,
-        "zone": error.zone,
-        "reason": text::machine_reason(error.reason),
-        "error": provider_error_value(error.error.as_ref()),
-        "has_boot_log": error.has_boot_log,
-        "count": error.count,
-    })
+    to_value(json::Machine::from(machine))
 }
 
 /// The time in which machines were ready and ran no job.
-pub(super) fn idle_ms(time: &v1::MachineTime) -> u64 {
+pub(crate) fn idle_ms(time: &v1::MachineTime) -> u64 {
     time.total_ms.saturating_sub(time.busy_ms).saturating_sub(time.boot_ms)
-}
-
-pub(super) fn time_value(time: Option<&v1::MachineTime>) -> Value {
-    time.map_or(Value::Null, |time| {
-        json!({
-            "total_ms": time.total_ms,
-            "busy_ms": time.busy_ms,
-            "idle_ms": idle_ms(time),
-            "boot_ms": time.boot_ms,
-            "unpriced_ms": time.unpriced_ms,
-            "cost_micros": time.cost_micros,
-        })
-    })
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! One volume, and what jobs can do on it.
 
+use crate::json::{self, to_value};
 use crate::output::{Format, Item};
-use serde_json::{Value, json};
+use serde_json::Value;
 use yard_common::capability::version_numbers;
 use yard_common::spec::volume::kinds::Abilities;
 use yard_common::spec::volume::{VolumeKind, bucket};
@@ -19,22 +20,25 @@ pub fn details(volume: &v1::Volume) -> Item {
     let listing = super::admin::volumes(std::slice::from_ref(volume));
     let mut text = listing.render(Format::Wide);
     let mut row = listing.rows.into_iter().next().unwrap_or_default();
-    if let Some(abilities) = abilities(&row.value) {
-        text += &describe(&abilities);
-        row.value["can"] = json!({
-            "rename_in_one_step": abilities.renames,
-            "append": abilities.appends,
-            "overwrite": abilities.overwrites,
-            "lock_between_nodes": abilities.locks,
-            "seen_by_other_nodes_within_s": abilities.seen_after_s,
-        });
-    }
+    let abilities = abilities(&row.value);
+    text.extend(abilities.as_ref().map(describe));
     if let Some(users) = users(volume) {
         text += &format!("mounted by       {users}\n");
     }
-    row.value["running_jobs"] = json!(volume.running_jobs);
-    row.value["running_job_ids"] = json!(volume.running_job_ids);
-    row.value["pools"] = json!(volume.pools);
+    let can = abilities.map(|abilities| json::VolumeAbilities {
+        rename_in_one_step: abilities.renames,
+        append: abilities.appends,
+        overwrite: abilities.overwrites,
+        lock_between_nodes: abilities.locks,
+        seen_by_other_nodes_within_s: abilities.seen_after_s,
+    });
+    row.value = to_value(json::VolumeDetails {
+        volume: volume.into(),
+        can,
+        running_jobs: volume.running_jobs,
+        running_job_ids: volume.running_job_ids.clone(),
+        pools: volume.pools.clone(),
+    });
     Item { kind: listing.kind, row, text }
 }
 
@@ -137,6 +141,7 @@ fn describe(abilities: &Abilities) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     fn volume(definition: Value, running_jobs: u32) -> v1::Volume {
         v1::Volume {

@@ -15,9 +15,12 @@ mod tests;
 mod toolkit;
 mod volumes;
 
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::{Value, json};
 use source::{Field, Source};
 use yard_common::spec::JobSpec;
+use yard_present::json::to_value;
 use yard_present::output::{Item, yaml};
 use yard_present::text;
 
@@ -30,6 +33,17 @@ pub struct Import {
     pub commands: Vec<String>,
     /// The settings that have no equivalent, or that need attention.
     pub notes: Vec<String>,
+}
+
+/// The JSON of `yard import batchai`.
+#[derive(Serialize, JsonSchema)]
+struct ImportedJob {
+    /// The fields of the job file.
+    job: Value,
+    /// The commands to run before submitting the job.
+    commands: Vec<String>,
+    /// Notes about the translation, for people.
+    notes: Vec<String>,
 }
 
 /// Translates a job file, and optionally the file of its cluster. `provider` is the name of the
@@ -130,7 +144,11 @@ impl Import {
         Item::new(
             "Import",
             name,
-            json!({"job": job, "commands": self.commands, "notes": self.notes}),
+            to_value(ImportedJob {
+                job,
+                commands: self.commands.clone(),
+                notes: self.notes.clone(),
+            }),
             self.job_file(),
         )
     }

@@ -2,12 +2,28 @@
 
 use super::CodeBundle;
 use super::select::{ALWAYS, Excluded};
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+use yard_present::json::to_value;
 use yard_present::text;
 use yard_runtime::archive::{Entry, Kind};
 
 /// Exclusions that the summary names.
 const SUMMARIZED_MAX: usize = 5;
+
+/// The JSON of the files that a job uploads.
+#[derive(Serialize, JsonSchema)]
+struct CodeListing {
+    /// The local directory.
+    root: String,
+    /// The total size of the files.
+    bytes: u64,
+    /// Their paths, relative to the root.
+    uploaded: Vec<String>,
+    /// The files and directories that are left out.
+    excluded: Vec<Excluded>,
+}
 
 impl Excluded {
     /// Whether the user's own rules exclude it, or its type does.
@@ -62,11 +78,11 @@ impl CodeBundle {
 
     /// The listing for programs.
     pub fn value(&self) -> Value {
-        json!({
-            "root": self.root.to_string_lossy(),
-            "bytes": self.code.bytes,
-            "uploaded": self.uploaded().map(name).collect::<Vec<_>>(),
-            "excluded": self.excluded,
+        to_value(CodeListing {
+            root: self.root.to_string_lossy().into_owned(),
+            bytes: self.code.bytes,
+            uploaded: self.uploaded().map(name).collect(),
+            excluded: self.excluded.clone(),
         })
     }
 

@@ -6,6 +6,7 @@
 use super::git::{Repository, Tracked};
 use super::ignore_file::{IgnoreFile, Rule, YARDIGNORE};
 use crate::error::Error;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::{DirEntry, Metadata};
@@ -28,7 +29,7 @@ pub(super) struct SelectedEntry {
 }
 
 /// A file or directory that is not uploaded.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Excluded {
     /// Relative to the root; a directory ends with `/`.
     pub path: String,

@@ -1,6 +1,7 @@
 use super::*;
 use crate::output::Format;
 use crate::view::admin::pools;
+use serde_json::json;
 
 fn healthy() -> v1::ManagedPool {
     let amounts = v1::ResourceAmounts { cpu_milli: 96_000, memory_bytes: 1 << 40, disk_bytes: 0 };
@@ -61,7 +62,7 @@ usage         10.00 machine-hours: 80% busy, 15% idle, 5% booting
 cost          30.60 so far, now 9.18/h
 ";
     assert_eq!(describe("gpu", &healthy()), expected);
-    let value = value(Some(&healthy()));
+    let value = crate::json::to_value(crate::json::ManagedPool::from(&healthy()));
     assert_eq!((&value["machines"]["busy"], &value["machines"]["idle"]), (&json!(2), &json!(0)));
     assert_eq!(value["time"]["idle_ms"], 3 * HOUR_MS / 2);
 }

@@ -1,4 +1,5 @@
 use super::*;
+use serde_json::Value;
 
 fn pool(max: u32, is_connected: bool) -> v1::Pool {
     let managed = v1::ManagedPool {

@@ -1,0 +1,105 @@
+//! The JSON of a verified backup.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use yard_coordinator::backup::{BackupHead, Loss, Losses, Report};
+use yard_present::text;
+
+/// A backup that was read completely.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Backup {
+    /// The cluster's id, in hexadecimal.
+    cluster_id: String,
+    /// The cluster's incarnation, which changes with each restore.
+    incarnation: u32,
+    /// When the backup was made, as in RFC 3339.
+    made: String,
+    /// The last log entry that it includes.
+    index: u64,
+    /// The number of jobs.
+    jobs: u64,
+    /// The number of unfinished jobs.
+    jobs_live: u64,
+    /// The number of nodes.
+    nodes: u64,
+    /// Whether it includes the keys of the secrets.
+    has_secret_keys: bool,
+    /// The coordinators at that time.
+    members: Vec<Coordinator>,
+    /// The version that made it.
+    version: String,
+    /// The cluster's feature level.
+    feature_level: u32,
+    /// The version of the file format.
+    format: Option<u8>,
+    /// Whether no data is missing.
+    complete: bool,
+    /// The number of secrets.
+    secrets: u64,
+    /// The number of code uploads.
+    code_uploads: u64,
+    /// The number of copies of outputs.
+    output_copies: u64,
+    /// The number of copies of logs.
+    log_copies: u64,
+    /// The data that should be included, but is not.
+    missing: Vec<AbsentData>,
+    /// The data that was left out on purpose.
+    omitted: Vec<AbsentData>,
+}
+
+/// A coordinator of the cluster.
+#[derive(Serialize, JsonSchema)]
+struct Coordinator {
+    /// The coordinator's id.
+    id: u64,
+    /// Its address, as `HOST:PORT`.
+    address: String,
+}
+
+/// Data that a backup does not include.
+#[derive(Serialize, JsonSchema)]
+struct AbsentData {
+    /// The kind of data.
+    data: &'static str,
+    /// The jobs that it belongs to.
+    job_ids: Vec<u64>,
+    /// The reason, for people.
+    why: String,
+}
+
+impl Backup {
+    pub(super) fn new(head: &BackupHead, report: &Report) -> Backup {
+        let members = head.members.iter().cloned();
+        Backup {
+            cluster_id: head.cluster.to_string(),
+            incarnation: head.incarnation.0,
+            made: text::moment(head.wall_ms),
+            index: head.last.index.0,
+            jobs: head.jobs,
+            jobs_live: head.jobs_live,
+            nodes: head.nodes,
+            has_secret_keys: head.has_secret_keys,
+            members: members.map(|(id, address)| Coordinator { id: id.0, address }).collect(),
+            version: head.version.clone(),
+            feature_level: head.feature_level.0,
+            format: report.format,
+            complete: report.is_complete(),
+            secrets: report.secrets,
+            code_uploads: report.code,
+            output_copies: report.outputs,
+            log_copies: report.logs,
+            missing: absent(&report.missing),
+            omitted: absent(&report.omitted),
+        }
+    }
+}
+
+fn absent(losses: &Losses) -> Vec<AbsentData> {
+    let convert = |Loss { data, why, jobs }: Loss<'_>| AbsentData {
+        data: data.name(),
+        job_ids: jobs.iter().map(|job| job.0).collect(),
+        why: why.into(),
+    };
+    losses.iter().map(convert).collect()
+}

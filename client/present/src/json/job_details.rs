@@ -1,0 +1,279 @@
+//! A job with its spec, timeline and outputs, and the files of outputs.
+
+use super::{Attempt, Job, LatestMetrics, SearchSummary, Stamp, all, nonempty};
+use crate::view;
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+use yard_common::spec::JobSpec;
+use yard_common::spec::storage::Output;
+use yard_proto::v1;
+
+/// A job as `yard show` prints it.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct JobDetails {
+    /// The keys that lists also have.
+    #[serde(flatten)]
+    pub job: Job,
+    /// The latest metrics of a job that is not an array.
+    #[serde(flatten)]
+    pub latest: LatestMetrics,
+    /// Problems that did not fail the job.
+    pub warnings: Vec<String>,
+    /// The job file's fields that differ from their defaults.
+    pub spec: Value,
+    /// The uploaded source directory.
+    pub code: Option<Code>,
+    /// The outputs of the last attempt; empty for an array.
+    pub outputs: Vec<JobOutput>,
+    /// Files that the job wrote outside of its outputs.
+    pub undeclared_files: Vec<UndeclaredFiles>,
+    /// The job's events, oldest first.
+    pub timeline: Vec<TimelineEntry>,
+    /// The latest attempts, oldest first.
+    pub attempts: Vec<Attempt>,
+    /// Only for a hyperparameter search.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub search: Option<SearchSummary>,
+    /// Only for a batch scoring job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub batch: Option<BatchProgress>,
+    /// Only if the latest attempt has resource metrics.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub utilization: Option<Utilization>,
+}
+
+impl JobDetails {
+    /// `attempts` are the latest ones, newest first. The result has no `utilization`.
+    pub fn new(
+        answer: &v1::GetJobResponse,
+        attempts: &[v1::Attempt],
+        files: &v1::ListOutputsResponse,
+        metrics: Option<&v1::TaskMetrics>,
+        warnings: &[String],
+    ) -> Self {
+        let job = answer.job.clone().unwrap_or_default();
+        Self {
+            job: Job::from(&job),
+            latest: LatestMetrics::from(metrics),
+            warnings: warnings.to_vec(),
+            spec: serde_json::from_str(&answer.spec).unwrap_or_default(),
+            code: answer.code.as_ref().map(Code::from),
+            outputs: JobOutput::of_job(&job, &answer.spec, files),
+            undeclared_files: all(&files.undeclared),
+            timeline: view::timeline::entries(&job, attempts),
+            attempts: all(view::timeline::latest(attempts)),
+            search: answer.search.as_ref().map(SearchSummary::from),
+            batch: BatchProgress::of_job(answer),
+            utilization: None,
+        }
+    }
+}
+
+/// A source directory that was uploaded with a job.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Code {
+    /// The hash of its content, in hexadecimal.
+    pub hash: String,
+    /// The number of files, directories and symlinks.
+    pub files: u32,
+    /// Their total size.
+    pub bytes: u64,
+    /// The Git revision; empty if it is unknown.
+    pub revision: String,
+}
+
+impl From<&v1::CodeRef> for Code {
+    fn from(code: &v1::CodeRef) -> Self {
+        Self {
+            hash: view::job::hash(code),
+            files: code.files,
+            bytes: code.bytes,
+            revision: code.revision.clone(),
+        }
+    }
+}
+
+/// An event in the life of a job.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct TimelineEntry {
+    /// Such as `submitted`.
+    pub event: &'static str,
+    /// The number of the attempt that it belongs to.
+    pub attempt: Option<u32>,
+    /// When it happened.
+    pub at: Stamp,
+    /// The time since the submission.
+    pub since_submit_ms: u64,
+    /// A description for people; its wording may change.
+    pub text: String,
+}
+
+/// The files of an output on one node.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct JobOutput {
+    /// The output's name.
+    pub name: String,
+    /// The node's name.
+    pub node: String,
+    /// The task's index.
+    pub task: u32,
+    /// The attempt's number, from 1.
+    pub attempt: u32,
+    /// The total size of the files.
+    pub size_bytes: u64,
+    /// The number of files.
+    pub files: u32,
+    /// When the node deletes the files.
+    pub node_until_wall_ms: Option<u64>,
+    /// The number of coordinators that have a copy.
+    pub copies: u32,
+    /// When the coordinators delete their copies.
+    pub copies_until_wall_ms: Option<u64>,
+    /// Why the node could not be queried; otherwise empty.
+    pub problem: String,
+    /// A note from the collection of the files; may be empty.
+    pub note: String,
+    /// Why the last copy to a coordinator failed; may be empty.
+    pub copy_problem: String,
+    /// Whether the files were moved to the coordinators before the node's removal.
+    pub evacuated: bool,
+}
+
+impl From<&v1::JobOutput> for JobOutput {
+    fn from(output: &v1::JobOutput) -> Self {
+        Self {
+            name: output.name.clone(),
+            node: output.node.clone(),
+            task: output.task,
+            attempt: output.attempt,
+            size_bytes: output.size_bytes,
+            files: output.files,
+            node_until_wall_ms: output.node_until_wall_ms,
+            copies: output.copies,
+            copies_until_wall_ms: output.copies_until_wall_ms,
+            problem: output.problem.clone(),
+            note: output.note.clone(),
+            copy_problem: output.copy_problem.clone(),
+            evacuated: output.evacuated,
+        }
+    }
+}
+
+impl JobOutput {
+    /// The outputs of the last attempt, and none for an array.
+    pub(crate) fn of_job(job: &v1::Job, spec: &str, files: &v1::ListOutputsResponse) -> Vec<Self> {
+        let stores_outputs = JobSpec::from_json(spec)
+            .is_ok_and(|spec| spec.outputs.0.values().any(Output::is_stored));
+        if stores_outputs && !job.is_array { all(&files.outputs) } else { Vec::new() }
+    }
+}
+
+/// The files that a job wrote on one node outside of its outputs.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct UndeclaredFiles {
+    /// The keys that outputs also have.
+    #[serde(flatten)]
+    pub output: JobOutput,
+    /// The largest files and directories.
+    pub largest: Vec<FileSize>,
+}
+
+impl From<&v1::JobOutput> for UndeclaredFiles {
+    fn from(output: &v1::JobOutput) -> Self {
+        Self { output: output.into(), largest: all(&output.largest) }
+    }
+}
+
+/// A file or directory with its size.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct FileSize {
+    /// Its name.
+    pub name: String,
+    /// Its size.
+    pub size_bytes: u64,
+}
+
+impl From<&v1::FileEntry> for FileSize {
+    fn from(entry: &v1::FileEntry) -> Self {
+        Self { name: entry.name.clone(), size_bytes: entry.size_bytes }
+    }
+}
+
+/// An entry of a directory.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct File {
+    /// The name within the directory.
+    pub name: String,
+    /// `file`, `directory`, `link` or `other`.
+    pub kind: &'static str,
+    /// The size of a file.
+    pub size_bytes: u64,
+    /// When it was last modified; 0 if that is unknown.
+    pub modified_wall_ms: u64,
+    /// Whether a file is executable; null if the node does not report that.
+    pub executable: Option<bool>,
+    /// The target of a symlink.
+    pub link_target: Option<String>,
+}
+
+impl From<&v1::FileEntry> for File {
+    fn from(entry: &v1::FileEntry) -> Self {
+        Self {
+            name: entry.name.clone(),
+            kind: view::file::kind_name(entry),
+            size_bytes: entry.size_bytes,
+            modified_wall_ms: entry.modified_wall_ms,
+            executable: entry.executable,
+            link_target: nonempty(&entry.link_target),
+        }
+    }
+}
+
+/// The progress of a batch scoring job.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct BatchProgress {
+    /// The number of items, once it is known.
+    pub items: Option<u32>,
+    /// The number of finished items.
+    pub done: u32,
+    /// The number of failed items.
+    pub failed: u32,
+    /// The throughput of all workers.
+    pub items_per_second: f64,
+    /// The estimated remaining time.
+    pub remaining_ms: Option<u64>,
+    /// Whether the results were merged.
+    pub merged: bool,
+}
+
+impl BatchProgress {
+    fn of_job(answer: &v1::GetJobResponse) -> Option<Self> {
+        let batch = answer.batch.filter(|_| answer.search.is_none())?;
+        Some(Self {
+            items: (batch.items > 0).then_some(batch.items),
+            done: batch.done,
+            failed: batch.failed,
+            items_per_second: batch.items_per_second,
+            remaining_ms: view::progress::remaining_ms(answer),
+            merged: batch.merged,
+        })
+    }
+}
+
+/// The per-node resources that an attempt requested, and those that it used.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Utilization {
+    /// The number of GPUs; unknown once the attempt has finished.
+    pub requested_gpus: Option<u64>,
+    /// The mean GPU utilization.
+    pub gpu_percent: Option<f64>,
+    /// The number of CPUs.
+    pub requested_cpus: Option<f64>,
+    /// The mean number of busy CPUs.
+    pub cpus: Option<f64>,
+    /// The memory limit.
+    pub requested_memory_bytes: Option<u64>,
+    /// The peak memory use.
+    pub memory_bytes: Option<u64>,
+}

@@ -1,0 +1,358 @@
+//! Queues, workspaces, users, their quotas, and scheduler settings.
+
+use super::{Amounts, all, nonempty};
+use crate::text;
+use crate::view;
+use schemars::JsonSchema;
+use serde::Serialize;
+use yard_proto::v1;
+
+/// A queue.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Queue {
+    /// The queue's id.
+    pub id: u32,
+    /// The queue's name.
+    pub name: String,
+    /// Order among queues; higher runs first.
+    pub priority: i32,
+    /// The pools that its jobs may use; empty for all.
+    pub pools: Vec<String>,
+    /// Whether it accepts new jobs.
+    pub accepts: bool,
+    /// Whether it starts jobs.
+    pub starts: bool,
+    /// The highest priority that a job may have.
+    pub job_priority_max: i32,
+    /// The time limit of jobs that set none.
+    pub time_limit_default_ms: Option<u64>,
+    /// The longest time limit that a job may have.
+    pub time_limit_max_ms: Option<u64>,
+    /// Whether its jobs may be preempted by default.
+    pub preemptible: bool,
+    /// Its scheduling policy.
+    pub policy: Option<QueuePolicy>,
+    /// Which pools its jobs use first.
+    pub capacity_order: Option<String>,
+    /// The number of jobs, including finished ones that are not archived.
+    pub jobs: u64,
+    /// The number of jobs with waiting tasks.
+    pub jobs_pending: u64,
+    /// What counts toward its quota.
+    pub held: QuotaUsage,
+    /// The quota of all its jobs together.
+    pub limit: Option<Quota>,
+    /// The quota of each user's jobs in it.
+    pub limit_each_user: Option<Quota>,
+}
+
+impl From<&v1::Queue> for Queue {
+    fn from(queue: &v1::Queue) -> Self {
+        let settings = queue.settings.clone().unwrap_or_default();
+        Self {
+            id: queue.id,
+            name: queue.name.clone(),
+            priority: settings.priority,
+            pools: settings.pools.clone(),
+            accepts: settings.accepts,
+            starts: settings.starts,
+            job_priority_max: settings.job_priority_max,
+            time_limit_default_ms: settings.time_limit_default_ms,
+            time_limit_max_ms: settings.time_limit_max_ms,
+            preemptible: settings.preemptible,
+            policy: queue.policy.as_ref().map(QueuePolicy::from),
+            capacity_order: (queue.capacity_order != 0)
+                .then(|| text::capacity_order(queue.capacity_order)),
+            jobs: queue.jobs,
+            jobs_pending: queue.jobs_pending,
+            held: QuotaUsage::from(&queue.held.unwrap_or_default()),
+            limit: queue.limit.as_ref().map(Quota::from),
+            limit_each_user: queue.limit_each_owner.as_ref().map(Quota::from),
+        }
+    }
+}
+
+/// The scheduling policy of a queue.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct QueuePolicy {
+    /// `easy`, `shortest-first` or `off`.
+    pub backfill: &'static str,
+    /// The number of waiting tasks for which nodes are held, per pool and GPU model.
+    pub backfill_depth: Option<u32>,
+    /// Whether jobs are ordered by the recent usage of workspaces and users.
+    pub fair_share: Option<bool>,
+    /// The waiting time that raises a job's priority.
+    pub aging_ms: Option<u64>,
+    /// Whether its jobs may preempt others.
+    pub preemption: Option<bool>,
+    /// How long an attempt runs before it can be preempted.
+    pub min_run_ms: Option<u64>,
+    /// The utilization below which a GPU counts as idle.
+    pub idle_gpu_below_percent: Option<u32>,
+    /// The idle time after which a job gets a warning.
+    pub idle_gpu_warn_ms: Option<u64>,
+    /// The idle time after which a job is stopped.
+    pub idle_gpu_stop_ms: Option<u64>,
+}
+
+impl From<&v1::QueuePolicy> for QueuePolicy {
+    fn from(policy: &v1::QueuePolicy) -> Self {
+        Self {
+            backfill: view::scheduling::backfill(policy),
+            backfill_depth: policy.backfill_depth,
+            fair_share: policy.fair_share,
+            aging_ms: policy.aging_ms,
+            preemption: policy.preemption,
+            min_run_ms: policy.min_run_ms,
+            idle_gpu_below_percent: policy.idle_gpu_below_percent,
+            idle_gpu_warn_ms: policy.idle_gpu_warn_ms,
+            idle_gpu_stop_ms: policy.idle_gpu_stop_ms,
+        }
+    }
+}
+
+/// The limits on the jobs of a queue, a workspace or a user. Null means no limit.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Quota {
+    /// The number of unfinished jobs.
+    pub jobs: Option<u64>,
+    /// The total size of their specs.
+    pub job_bytes: Option<u64>,
+    /// The number of running tasks.
+    pub tasks: Option<u64>,
+    /// The allocated GPUs, as a decimal number.
+    pub gpus: Option<String>,
+    /// The allocated CPUs, memory and disk; an amount of 0 means no limit.
+    pub amounts: Option<Amounts>,
+}
+
+impl From<&v1::HolderLimit> for Quota {
+    fn from(limit: &v1::HolderLimit) -> Self {
+        Self {
+            jobs: limit.jobs,
+            job_bytes: limit.job_bytes,
+            tasks: limit.tasks,
+            gpus: limit.gpu_parts.map(text::gpus),
+            amounts: limit.amounts.as_ref().map(Amounts::from),
+        }
+    }
+}
+
+/// The jobs and resources that count toward a quota.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct QuotaUsage {
+    /// The number of unfinished jobs.
+    pub jobs: u64,
+    /// The total size of their specs.
+    pub job_bytes: u64,
+    /// The number of running tasks.
+    pub tasks: u64,
+    /// The allocated GPUs, as a decimal number.
+    pub gpus: String,
+    /// The allocated CPUs, memory and disk.
+    pub amounts: Option<Amounts>,
+}
+
+impl From<&v1::Holding> for QuotaUsage {
+    fn from(held: &v1::Holding) -> Self {
+        Self {
+            jobs: held.jobs,
+            job_bytes: held.job_bytes,
+            tasks: held.tasks,
+            gpus: text::gpus(held.gpu_parts),
+            amounts: held.amounts.as_ref().map(Amounts::from),
+        }
+    }
+}
+
+/// A workspace.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Workspace {
+    /// The workspace's id.
+    pub id: u32,
+    /// The workspace's name.
+    pub name: String,
+    /// What counts toward its quota.
+    #[serde(flatten)]
+    pub usage: QuotaUsage,
+    /// The quota of all its jobs together.
+    pub limit: Option<Quota>,
+}
+
+impl From<&v1::Workspace> for Workspace {
+    fn from(workspace: &v1::Workspace) -> Self {
+        Self {
+            id: workspace.id,
+            name: workspace.name.clone(),
+            usage: QuotaUsage::from(&workspace.held.unwrap_or_default()),
+            limit: workspace.limit.as_ref().map(Quota::from),
+        }
+    }
+}
+
+/// A user.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct User {
+    /// The user's id.
+    pub id: u32,
+    /// The user's name.
+    pub name: String,
+    /// The Unix account of the user's jobs; may be empty.
+    pub unix: String,
+    /// The user's roles.
+    pub grants: Vec<Grant>,
+    /// Whether the user is disabled.
+    pub disabled: bool,
+    /// With single sign-on, where the roles come from: `groups` or `local`.
+    pub sso: Option<&'static str>,
+    /// The linked account at the identity provider.
+    pub sso_subject: String,
+    /// Whether the user needs a single-use link to sign in.
+    pub sso_needs_link: bool,
+    /// What counts toward the user's quota.
+    #[serde(flatten)]
+    pub usage: QuotaUsage,
+    /// The quota of all the user's jobs together.
+    pub limit: Option<Quota>,
+}
+
+impl From<&v1::User> for User {
+    fn from(user: &v1::User) -> Self {
+        let sso = match user.sso() {
+            v1::Sso::Unspecified => None,
+            v1::Sso::Groups => Some("groups"),
+            v1::Sso::Local => Some("local"),
+        };
+        Self {
+            id: user.id,
+            name: user.name.clone(),
+            unix: user.unix_login.clone(),
+            grants: all(&user.grants),
+            disabled: user.disabled,
+            sso,
+            sso_subject: user.sso_subject.clone(),
+            sso_needs_link: user.sso_needs_link,
+            usage: QuotaUsage::from(&user.held.unwrap_or_default()),
+            limit: user.limit.as_ref().map(Quota::from),
+        }
+    }
+}
+
+/// A role of a user.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Grant {
+    /// The workspace in which it applies; empty for the whole cluster.
+    pub workspace: String,
+    /// The role's name.
+    pub role: String,
+}
+
+impl From<&v1::Grant> for Grant {
+    fn from(grant: &v1::Grant) -> Self {
+        Self { workspace: grant.workspace.clone(), role: text::role(grant.role) }
+    }
+}
+
+/// The cluster-wide scheduler settings.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Scheduler {
+    /// The half-life of past usage, for fair share.
+    pub half_life_ms: u64,
+    /// The levels of the network topology.
+    pub topology: Vec<TopologyLevel>,
+}
+
+impl From<&v1::GetSchedulingResponse> for Scheduler {
+    fn from(answer: &v1::GetSchedulingResponse) -> Self {
+        Self { half_life_ms: answer.half_life_ms, topology: all(&answer.topology) }
+    }
+}
+
+/// A level of the network topology, such as racks.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct TopologyLevel {
+    /// The node label that defines it.
+    pub label: String,
+    /// The number of distinct values of that label.
+    pub domains: u32,
+    /// The number of nodes that have it.
+    pub nodes: u32,
+}
+
+impl From<&v1::TopologyLevel> for TopologyLevel {
+    fn from(level: &v1::TopologyLevel) -> Self {
+        Self { label: level.label.clone(), domains: level.domains, nodes: level.nodes }
+    }
+}
+
+/// The share and the usage of a workspace, or of a user in it.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct FairShare {
+    /// The workspace's name.
+    pub workspace: String,
+    /// The user's name; null for the whole workspace.
+    pub user: Option<String>,
+    /// The workspace's weight.
+    pub weight: Option<u32>,
+    /// The guaranteed number of GPUs.
+    pub guaranteed_gpus: f64,
+    /// The guaranteed number of CPUs.
+    pub guaranteed_cpus: f64,
+    /// The current usage.
+    pub running: f64,
+    /// The decayed average of past usage.
+    pub average: f64,
+}
+
+impl From<&v1::FairShare> for FairShare {
+    fn from(share: &v1::FairShare) -> Self {
+        Self {
+            workspace: share.workspace.clone(),
+            user: nonempty(&share.user),
+            weight: share.user.is_empty().then_some(share.weight),
+            guaranteed_gpus: share.guaranteed_gpu_parts as f64 / 1e4,
+            guaranteed_cpus: share.guaranteed_cpu_milli as f64 / 1e3,
+            running: share.running_milli as f64 / 1e3,
+            average: share.average_milli as f64 / 1e3,
+        }
+    }
+}
+
+/// Nodes that are reserved for a workspace during a period.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Reservation {
+    /// The reservation's name.
+    pub name: String,
+    /// The workspace's name.
+    pub workspace: String,
+    /// The pool's name.
+    pub pool: String,
+    /// Whether the period has begun.
+    pub active: bool,
+    /// The start, as in RFC 3339.
+    pub from: String,
+    /// The end, as in RFC 3339.
+    pub until: String,
+    /// The requested number of nodes.
+    pub nodes_requested: u32,
+    /// The names of the reserved nodes.
+    pub nodes: Vec<String>,
+    /// The jobs that may still run on them at the start.
+    pub conflicting_job_ids: Vec<u64>,
+}
+
+impl From<&v1::Reservation> for Reservation {
+    fn from(reservation: &v1::Reservation) -> Self {
+        Self {
+            name: reservation.name.clone(),
+            workspace: reservation.workspace.clone(),
+            pool: reservation.pool.clone(),
+            active: reservation.active,
+            from: text::moment(reservation.from_wall_ms),
+            until: text::moment(reservation.until_wall_ms),
+            nodes_requested: reservation.nodes_requested,
+            nodes: reservation.nodes.clone(),
+            conflicting_job_ids: reservation.conflicting_job_ids.clone(),
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! An explanation for people, as blocks that the CLI prints as text and the portal as HTML.
+
+/// A part of an explanation. Its text has no control characters from jobs or nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Block {
+    /// A statement, which the following blocks elaborate.
+    Statement(String),
+    /// A fact about the preceding statement.
+    Detail(String),
+    /// A fact about the preceding detail.
+    Subdetail(String),
+    /// An item of a list; may have several lines.
+    Item(String),
+    /// A warning; may have several lines.
+    Warning(String),
+    /// A line of a job's log.
+    Log(String),
+}
+
+/// The blocks as indented text.
+pub fn render(blocks: &[Block]) -> String {
+    let text = |block: &Block| match block {
+        Block::Statement(text) => format!("{text}\n"),
+        Block::Detail(text) => format!("  {text}\n"),
+        Block::Subdetail(text) => format!("    {text}\n"),
+        Block::Item(text) => bullet(text),
+        Block::Warning(text) => bullet(&format!("warning: {text}")),
+        Block::Log(text) => format!("    | {text}\n"),
+    };
+    blocks.iter().map(text).collect()
+}
+
+fn bullet(text: &str) -> String {
+    let line = |(index, line): (usize, &str)| {
+        let mark = if index == 0 { "- " } else { "  " };
+        format!("  {mark}{}\n", line.trim_end())
+    };
+    text.lines().enumerate().map(line).collect()
+}

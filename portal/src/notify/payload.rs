@@ -1,0 +1,47 @@
+//! The JSON that webhooks receive.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use yard_present::json;
+
+/// A notification in the format of Standard Webhooks.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "{T}Payload")]
+pub(crate) struct Payload<T> {
+    /// Such as `job.failed`.
+    #[serde(rename = "type")]
+    pub(super) event: String,
+    /// When the event happened, as in RFC 3339.
+    pub(super) timestamp: String,
+    /// The object of the event.
+    pub(super) data: T,
+}
+
+/// An event of a job.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct JobEvent {
+    /// The job's page in the portal.
+    pub(super) url: String,
+    /// A description for people; its wording may change.
+    pub(super) text: String,
+    /// The job at that time.
+    pub(super) job: json::Job,
+}
+
+/// An event of a budget.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct BudgetEvent {
+    /// The portal's address.
+    pub(super) url: String,
+    /// A description for people; its wording may change.
+    pub(super) text: String,
+    /// The budget at that time.
+    pub(super) budget: json::BudgetChange,
+}
+
+/// A notification for an incoming webhook of Slack.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct SlackMessage {
+    /// The message, in Slack's markup.
+    pub(super) text: String,
+}
