@@ -45,6 +45,14 @@ def test_python_values_become_fields():
     assert "Succeeded" in job._repr_html_() and "<é" not in job._repr_html_()
 
 
+def test_logs_have_the_lines_of_the_job_and_no_messages(capsys: pytest.CaptureFixture[str]) -> None:
+    lines = ["note: from the job", "warning: from the job", '{"yard_error": "from the job"}']
+    job = yard.submit(["sh", "-c", 'printf "%s\\n" "$@" >&2', "sh", *lines], array="0-1").wait()
+    capsys.readouterr()
+    assert list(job.logs()) == lines
+    assert capsys.readouterr().err.startswith("note: showing the first of 2 tasks")
+
+
 def test_errors_have_code_field_and_fix():
     with pytest.raises(yard.InvalidError) as caught:
         yard.submit("true", nodse=2)

@@ -6,7 +6,7 @@
 //! - [`input`] and [`output`] use the standard streams; `output_writer` writes the logs of ranks.
 //! - [`failure`] is an error with its exit code.
 //!
-//! Results go to standard output, messages to standard error.
+//! Results go to standard output, messages to standard error or to `message_file`.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
@@ -15,6 +15,7 @@ mod command;
 mod error_pages;
 pub mod failure;
 pub mod input;
+mod message_file;
 mod outcome;
 pub mod output;
 mod output_writer;

@@ -1,6 +1,7 @@
 //! Writes results to standard output and messages to standard error.
 
 use crate::failure::Failure;
+use crate::message_file;
 use std::io::{self, Write};
 use yard_present::text::harmless;
 
@@ -20,7 +21,9 @@ pub fn put(text: &str) -> Result<(), Failure> {
 
 /// Says something to the user, on standard error. Nobody fails because nobody listens.
 pub fn say(text: &str) {
-    let _ = writeln!(anstream::stderr().lock(), "{}", harmless(text));
+    if !message_file::send(text) {
+        let _ = writeln!(anstream::stderr().lock(), "{}", harmless(text));
+    }
 }
 
 /// Prints each text as a warning.

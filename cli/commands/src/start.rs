@@ -2,6 +2,7 @@
 
 use crate::args::{Cli, typos};
 use crate::failure::{Failure, exit};
+use crate::message_file;
 use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
@@ -23,7 +24,7 @@ pub fn start(
             if let Some(failure) = typos::advice(&words, &error, |file| Path::new(file).is_file()) {
                 return report(&failure);
             }
-            if error.use_stderr() && wants_json() {
+            if error.use_stderr() && (wants_json() || message_file::is_set()) {
                 let text = error.to_string();
                 let message = text.split("\n\nUsage:").next().unwrap_or_default();
                 return report(&Failure::usage(message.trim_start_matches("error: "), ""));
@@ -58,6 +59,9 @@ fn wants_json() -> bool {
 }
 
 fn report(failure: &Failure) -> ExitCode {
+    if message_file::append(&failure.to_json()) {
+        return failure.exit.into();
+    }
     let text = if wants_json() { failure.to_json() } else { failure.render() };
     let _ = anstream::stderr().lock().write_all(text.as_bytes());
     failure.exit.into()

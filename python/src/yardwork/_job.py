@@ -128,11 +128,10 @@ class Job(Task):
                 print(shown, end="\r", file=sys.stderr, flush=True)
 
         try:
-            messages = list(self._program.lines("wait", str(self), merge=True, tick=tick))
+            list(self._program.lines("wait", str(self), levels=("note", "warning"), tick=tick))
         finally:
             if shown:
                 print(" " * len(shown), end="\r", file=sys.stderr)
-        sys.stderr.writelines(it for it in messages if it.startswith(("warning", " ")))
         if check and self.state != "Succeeded":
             raise JobFailedError(self.why())
         return self

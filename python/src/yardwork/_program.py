@@ -5,12 +5,13 @@ This process keeps no connection and starts no thread, so it may fork at any tim
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import selectors
 import subprocess
 import sys
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import suppress
 from functools import cache
 from typing import Any
@@ -18,6 +19,7 @@ from typing import Any
 from . import _errors
 
 _ERROR = '{"yard_error":'
+_LEVELS = ("info", "note", "warning")
 _TICK_SECONDS = 0.25
 _LINE_BYTES_MAX = 16 << 20
 
@@ -63,38 +65,47 @@ class Program:
         return list(self.json(*words)["items"])
 
     def run(self, *words: str, stdin: bytes = b"", quiet: bool = False) -> str:
-        return "".join(self.lines(*words, stdin=stdin, quiet=quiet))
+        """With `quiet`, only warnings are printed."""
+        levels = ("warning",) if quiet else _LEVELS
+        return "".join(self.lines(*words, stdin=stdin, levels=levels))
 
     def lines(
         self,
         *words: str,
         stdin: bytes = b"",
         merge: bool = False,
-        quiet: bool = False,
+        levels: Collection[str] = _LEVELS,
         tick: Callable[[], None] | None = None,
     ) -> Generator[str, None, None]:
-        """Yields the lines of stdout. Those of stderr are printed; with `merge`, only notes are.
+        """Yields the lines of stdout, and with `merge` those of stderr, which has a job's logs.
 
-        With `quiet`, only warnings are printed. With `tick`, which is called regularly, the exit
-        code is that of a job.
+        The program's own messages arrive on a third pipe, and those of `levels` are printed.
+        With `tick`, which is called regularly, the exit code is that of a job.
         """
-        owner, pipe, last = os.getpid(), subprocess.PIPE, ""
-        environment = {**os.environ, "YARD_ERROR_FORMAT": "json", "NO_COLOR": "1"}
-        command = [_path(), *self._options, *words]
-        process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
+        owner = os.getpid()
+        error: dict[str, Any] | None = None
+        last = ""
+        process, messages = _start([_path(), *self._options, *words])
         assert process.stdin and process.stdout and process.stderr
         try:
             with suppress(BrokenPipeError), process.stdin:
                 process.stdin.write(stdin)
-            for descriptor, line in _read([process.stdout.fileno(), process.stderr.fileno()], tick):
-                is_message = descriptor == process.stderr.fileno()
-                last = line if is_message else last
-                if is_message and line.startswith(_ERROR):
-                    continue
-                if not is_message or (merge and not line.startswith("note: ")):
+            stdout = process.stdout.fileno()
+            for descriptor, line in _read([stdout, process.stderr.fileno(), messages], tick):
+                if descriptor == stdout:
                     yield line
-                elif not quiet or line.startswith(("warning", "missing")):
-                    sys.stderr.write(line)
+                elif descriptor == messages:
+                    record = json.loads(line)
+                    error = record.get("yard_error", error)
+                    message = record.get("yard_message")
+                    if message and message["level"] in levels:
+                        print(message["text"], file=sys.stderr)
+                else:
+                    last = line
+                    if merge:
+                        yield line
+                    elif not line.startswith(_ERROR):
+                        sys.stderr.write(line)
             code = process.wait()
         finally:
             # A forked child may inherit this generator, but the process is not its own.
@@ -103,10 +114,39 @@ class Program:
                 process.wait()
             process.stdout.close()
             process.stderr.close()
-        if code and last.startswith(_ERROR):
-            raise _errors.from_json(code, json.loads(last)["yard_error"])
+            os.close(messages)
+        # A program that cannot use the pipe, such as an older one, reports its error on stderr.
+        if code and not error and last.startswith(_ERROR):
+            error = json.loads(last)["yard_error"]
+        if code and error:
+            raise _errors.from_json(code, error)
         if code < 0 or (code and not tick):
             raise _errors.from_json(code, {"message": last.strip() or f"yard exited with {code}"})
+
+
+def _start(command: list[str]) -> tuple[subprocess.Popen[bytes], int]:
+    """Returns the process, and the descriptor from which its messages are read."""
+    reader, first_writer = os.pipe()
+    # If a standard stream is closed, the pipe gets its number, which the child needs for itself.
+    writer = fcntl.fcntl(first_writer, fcntl.F_DUPFD_CLOEXEC, 3)
+    os.close(first_writer)
+    environment = {
+        **os.environ,
+        "YARD_MESSAGE_FILE": f"/dev/fd/{writer}",
+        "YARD_ERROR_FORMAT": "json",
+        "NO_COLOR": "1",
+    }
+    pipe = subprocess.PIPE
+    try:
+        process = subprocess.Popen(
+            command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment, pass_fds=[writer]
+        )
+    except BaseException:
+        os.close(reader)
+        raise
+    finally:
+        os.close(writer)
+    return process, reader
 
 
 def _read(descriptors: list[int], tick: Callable[[], None] | None) -> Iterator[tuple[int, str]]:

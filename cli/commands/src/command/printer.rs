@@ -5,6 +5,7 @@
 //! text, and messages stand on lines of their own.
 
 use crate::failure::Failure;
+use crate::message_file;
 use crate::output_writer::{OutputWriter, Pipe};
 use crate::terminal;
 use std::collections::BTreeSet;
@@ -212,6 +213,9 @@ impl Printer {
 
     /// Says something beside the output, on standard error.
     pub(crate) fn say(&mut self, text: &str) {
+        if message_file::send(text) {
+            return;
+        }
         BOTH.into_iter().for_each(|pipe| self.hide(pipe));
         if is_terminal(Pipe::Err) {
             let line_end = self.screen.end_line();

@@ -1,0 +1,93 @@
+//! `YARD_MESSAGE_FILE`: our own messages as JSON lines, apart from a job's logs.
+//!
+//! On standard error, a program cannot distinguish our messages from the lines that a job wrote.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use std::fs::File;
+use std::io::Write;
+use yard_present::json::to_value;
+use yard_present::text::harmless;
+
+const VARIABLE: &str = "YARD_MESSAGE_FILE";
+
+/// Whether a program has asked for messages in a file.
+pub(crate) fn is_set() -> bool {
+    std::env::var_os(VARIABLE).is_some_and(|path| !path.is_empty())
+}
+
+/// Appends the messages in `text`. Returns false if the caller must print them instead.
+pub(crate) fn send(text: &str) -> bool {
+    let line = |yard_message| format!("{}\n", to_value(MessageLine { yard_message }));
+    is_set() && append(&messages(&harmless(text)).into_iter().map(line).collect::<String>())
+}
+
+/// Appends JSON lines. Returns false if there is no file, or it cannot be written.
+pub(crate) fn append(lines: &str) -> bool {
+    let Some(path) = std::env::var_os(VARIABLE) else { return false };
+    let file = File::options().append(true).create(true).open(path);
+    file.and_then(|mut file| file.write_all(lines.as_bytes())).is_ok()
+}
+
+/// The line that reports a message to a program.
+#[derive(Serialize, JsonSchema)]
+struct MessageLine {
+    /// The message.
+    yard_message: Message,
+}
+
+/// A message of `yard` itself.
+#[derive(Serialize, JsonSchema)]
+struct Message {
+    /// How important it is.
+    level: Level,
+    /// The text that standard error would have; may have several lines.
+    text: String,
+}
+
+/// The importance of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum Level {
+    /// Progress, or a confirmation.
+    Info,
+    /// Something that the user may not expect.
+    Note,
+    /// A problem that does not stop the command.
+    Warning,
+}
+
+/// Each message starts a line with its label, such as `note:`. Indented lines continue it.
+fn messages(text: &str) -> Vec<Message> {
+    let mut messages: Vec<Message> = Vec::new();
+    for line in text.lines() {
+        if let Some(last) = messages.last_mut().filter(|_| line.starts_with(' ')) {
+            last.text += &format!("\n{line}");
+            continue;
+        }
+        let level = match line.split_once([':', '[']) {
+            Some(("warning" | "missing" | "error", _)) => Level::Warning,
+            Some(("note", _)) => Level::Note,
+            _ => Level::Info,
+        };
+        messages.push(Message { level, text: line.into() });
+    }
+    messages
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn indented_lines_belong_to_the_preceding_message() {
+        let found = messages("job 8:\nwarning: lost\n  fix: retry\nnote: a warning: none");
+        let found: Vec<_> = found.iter().map(|message| (message.level, &*message.text)).collect();
+        let expected = [
+            (Level::Info, "job 8:"),
+            (Level::Warning, "warning: lost\n  fix: retry"),
+            (Level::Note, "note: a warning: none"),
+        ];
+        assert_eq!(found, expected);
+    }
+}
