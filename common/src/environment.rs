@@ -335,11 +335,22 @@ pub const TOOLS: &[Group] = &[
                 "With `json`, an error is one line on stderr: an object whose `yard_error` has \
                  `code`, `message`, `fix` and `problems`.",
             ),
+            (
+                "YARD_MESSAGE_FILE",
+                "A file or pipe to which `yard` appends its own messages and errors, so that \
+                 stderr has only a job's logs. Each line is an object with `yard_error`, or with \
+                 `yard_message`, which has `level` (`info`, `note` or `warning`) and `text`.",
+            ),
             ("YARD_ADDR", "Coordinator addresses that override the context's, as `HOST:PORT,...`."),
             (
                 "YARD_CREDENTIAL YARD_CREDENTIAL_FILE",
                 "The credential of a [service account](../operating/teams.md#service-accounts), \
                  or the path of its file. Either takes precedence over `YARD_CONTEXT`.",
+            ),
+            (
+                "YARD_PORTAL_ASSETS",
+                "For developers: the path of `portal/assets`. The portal then reads its style \
+                 sheet and scripts from there for each request.",
             ),
             (
                 "YARD_LOG",

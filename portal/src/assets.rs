@@ -1,35 +1,77 @@
 //! The style sheet, the script and the icon, which are compiled into the program.
+//!
+//! For development, `YARD_PORTAL_ASSETS=portal/assets` reads them from disk for each request.
 
 use crate::sessions::sha256;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
+use std::path::PathBuf;
 use std::sync::LazyLock;
 
-const STYLE: &str =
-    concat!(include_str!("../assets/vendor/uPlot.min.css"), include_str!("../assets/portal.css"));
-const SCRIPT: &str = concat!(
-    include_str!("../assets/vendor/uPlot.iife.min.js"),
-    include_str!("../assets/vendor/idiomorph.min.js"),
-    include_str!("../assets/charts.js"),
-    include_str!("../assets/portal.js"),
-);
-const ICON: &str = include_str!("../assets/icon.svg");
+/// Several source files that are served as one.
+struct Asset {
+    name: &'static str,
+    content_type: &'static str,
+    /// Relative to `portal/assets`.
+    sources: &'static [&'static str],
+    content: &'static str,
+}
+
+macro_rules! asset {
+    ($name:literal, $content_type:literal, [$($source:literal),+]) => {
+        Asset {
+            name: $name,
+            content_type: $content_type,
+            sources: &[$($source),+],
+            content: concat!($(include_str!(concat!("../assets/", $source))),+),
+        }
+    };
+}
+
+static ASSETS: [Asset; 3] = [
+    asset!("portal.css", "text/css; charset=utf-8", ["vendor/uPlot.min.css", "portal.css"]),
+    asset!(
+        "portal.js",
+        "text/javascript; charset=utf-8",
+        ["vendor/uPlot.iife.min.js", "vendor/idiomorph.min.js", "charts.js", "portal.js"]
+    ),
+    asset!("icon.svg", "image/svg+xml", ["icon.svg"]),
+];
 
 /// The address of an asset. It changes with the content, so browsers can cache it forever.
 pub(crate) fn address(name: &str) -> String {
-    static VERSION: LazyLock<String> =
-        LazyLock::new(|| yard_runtime::digest::hex(&sha256([STYLE, SCRIPT, ICON].concat())));
-    format!("assets/{}/{name}", &VERSION[..12])
+    static VERSION: LazyLock<String> = LazyLock::new(|| {
+        let all: String = ASSETS.iter().map(|asset| asset.content).collect();
+        yard_runtime::digest::hex(&sha256(all))
+    });
+    let version = if development_directory().is_some() { "development" } else { &VERSION[..12] };
+    format!("assets/{version}/{name}")
 }
 
 pub(crate) async fn serve(Path((_, name)): Path<(String, String)>) -> Response {
-    let (kind, text) = match name.as_str() {
-        "portal.css" => ("text/css; charset=utf-8", STYLE),
-        "portal.js" => ("text/javascript; charset=utf-8", SCRIPT),
-        "icon.svg" => ("image/svg+xml", ICON),
-        _ => return StatusCode::NOT_FOUND.into_response(),
+    let Some(asset) = ASSETS.iter().find(|asset| asset.name == name) else {
+        return StatusCode::NOT_FOUND.into_response();
     };
-    ([(CONTENT_TYPE, kind), (CACHE_CONTROL, "max-age=31536000, immutable")], text).into_response()
+    let headers = |caching| [(CONTENT_TYPE, asset.content_type), (CACHE_CONTROL, caching)];
+    let Some(directory) = development_directory() else {
+        return (headers("max-age=31536000, immutable"), asset.content).into_response();
+    };
+    let mut content = String::new();
+    for source in asset.sources {
+        let path = directory.join(source);
+        match tokio::fs::read_to_string(&path).await {
+            Ok(text) => content += &text,
+            Err(error) => {
+                tracing::warn!(%error, path = %path.display(), "cannot read a portal asset");
+                return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+            }
+        }
+    }
+    (headers("no-store"), content).into_response()
+}
+
+fn development_directory() -> Option<PathBuf> {
+    std::env::var_os("YARD_PORTAL_ASSETS").filter(|path| !path.is_empty()).map(PathBuf::from)
 }
