@@ -11,6 +11,7 @@
 
 use super::feature::{Feature, Features};
 use super::json::Json;
+use super::json_schema::Schema;
 use super::nearest::nearest;
 use super::problem::{Issue, Problems, Warning, shown};
 use super::scalar::{check_ambiguous, check_base};
@@ -53,6 +54,13 @@ pub(crate) trait Part: Sized + Clone + PartialEq {
     fn outline() -> Vec<Outline> {
         Vec::new()
     }
+
+    /// The values that `read` accepts, for the JSON Schema. The default is a mapping with the
+    /// fields of `outline`, or any value if there are none.
+    fn schema() -> Schema {
+        let fields = Self::outline();
+        if fields.is_empty() { Schema::default() } else { Schema::record(fields) }
+    }
 }
 
 /// The description of a field, for `yard schema` and the job file reference.
@@ -67,6 +75,8 @@ pub(crate) struct Outline {
     pub(crate) about: String,
     /// The subfields, if the field is a mapping or a list of mappings.
     pub(crate) inner: Vec<Outline>,
+    /// See [`Part::schema`].
+    pub(crate) schema: fn() -> Schema,
 }
 
 /// How the text of a scalar is checked and normalized before it is parsed.
@@ -107,7 +117,12 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
         noun.unwrap_or(Self::WHAT).replace('*', "\\*")
     }
 
-    /// See [`SpecValue::split`]. The default splits at commas, which names and structured values do
+    /// See [`SpecValue::schema`].
+    fn scalar_schema() -> Schema {
+        if Self::IS_LIST { Schema::scalar().or_list() } else { Schema::scalar() }
+    }
+
+    /// See [`Part::split`]. The default splits at commas, which names and structured values do
     /// not contain.
     fn split(text: &str) -> Result<Vec<String>, String> {
         Ok(text.split(',').map(|item| item.trim().to_string()).collect())
@@ -154,6 +169,10 @@ impl<T: Scalar> Part for T {
 
     fn type_name() -> String {
         T::scalar_name()
+    }
+
+    fn schema() -> Schema {
+        T::scalar_schema()
     }
 }
 
@@ -504,6 +523,10 @@ impl<T: Part> Part for Option<T> {
     fn type_name() -> String {
         T::type_name()
     }
+
+    fn schema() -> Schema {
+        T::schema().or_none()
+    }
 }
 
 impl<T: Part> Part for Vec<T> {
@@ -548,6 +571,10 @@ impl<T: Part> Part for Vec<T> {
 
     fn type_name() -> String {
         format!("list ({})", T::type_name())
+    }
+
+    fn schema() -> Schema {
+        Schema::list(T::schema())
     }
 }
 
@@ -600,12 +627,17 @@ impl<K: UserKey, V: Part> Part for BTreeMap<K, V> {
             default: None,
             about: "One entry per name.".to_string(),
             inner: V::outline(),
+            schema: V::schema,
         };
         if entry.inner.is_empty() { Vec::new() } else { vec![entry] }
     }
 
     fn type_name() -> String {
         format!("mapping ({} to {})", K::scalar_name(), V::type_name())
+    }
+
+    fn schema() -> Schema {
+        Schema::map(V::schema())
     }
 }
 
