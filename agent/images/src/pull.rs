@@ -604,7 +604,6 @@ impl<'a> Pull<'a> {
             layers: vec![key.clone()],
             documents: Vec::new(),
             config: Config::default(),
-            config,
             is_squashed: true,
             largest: key,
             stack: None,
