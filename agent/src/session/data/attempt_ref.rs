@@ -23,7 +23,7 @@ use yard_runtime::files;
 /// The size limit of a first-rank file, which holds one number.
 const FIRST_RANK_BYTES_MAX: usize = 32;
 
-/// One task of one assignment.
+/// One attempt of a task, in one assignment of this node.
 #[derive(Clone, Debug)]
 pub(super) struct AttemptRef {
     shared: Arc<Shared>,
@@ -35,14 +35,14 @@ pub(super) struct AttemptRef {
     position: Option<u32>,
 }
 
-/// The state of a task on this node.
+/// The state of an attempt on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AttemptPhase {
     /// The node has neither the assignment nor its logs.
     Unknown,
-    /// The task has not finished.
+    /// The attempt has not finished.
     Active,
-    /// The task's ranks have exited.
+    /// The attempt's ranks have exited.
     Finished,
 }
 
@@ -82,33 +82,34 @@ impl AttemptRef {
         self.shared.paths.scratch(self.job, self.id)
     }
 
-    /// The orders of the assignment's shim; `None` once the assignment is released.
+    /// Reads the input of the assignment's shim; `None` once the assignment is released.
     pub(super) fn orders(&self) -> Option<Orders> {
         let path = self.shared.paths.shim(self.id).join(DETAIL);
-        Orders::from_bytes(&files::read(&path, 2 * DETAIL_BYTES_MAX).ok()?).ok()
+        let bytes = files::read(&path, 2 * DETAIL_BYTES_MAX).ok()?;
+        Orders::from_bytes(&bytes).ok()
     }
 
-    /// The uid of the ranks, if known. A file system that they mounted over the scratch directory
-    /// is not accessed, since it may hang.
+    /// The uid of the ranks, who own the scratch directory; `None` if it is unknown. A file system
+    /// that the ranks mounted over that directory is not accessed, since it may hang.
     pub(super) fn owner(&self) -> Option<u32> {
-        let open = Root::of(&self.scratch()).and_then(|root| root.entry().enter()).ok()?;
-        Some(File::from(open).metadata().ok()?.uid())
+        let scratch_fd = Root::of(&self.scratch()).and_then(|root| root.entry().enter()).ok()?;
+        Some(File::from(scratch_fd).metadata().ok()?.uid())
     }
 
-    /// The gang rank of the assignment's first rank; `None` if that is not known yet.
+    /// The gang-wide number of the assignment's first rank; `None` if that is not known yet.
     ///
-    /// The shim's orders are deleted when the assignment is released, but a first-rank file stays
+    /// The shim's input is deleted when the assignment is released, but a first-rank file stays
     /// with the logs. Without that file, all logs of the attempt on this node belong to one
-    /// assignment, whose ranks are consecutive.
+    /// assignment, so the lowest rank that has a log is the first.
     pub(super) fn first_rank(&self) -> Result<Option<u32>, DataError> {
-        if let Some(orders) = self.orders() {
-            return Ok(Some(orders.assignment.first_rank()));
+        if let Some(shim_input) = self.orders() {
+            return Ok(Some(shim_input.assignment.first_rank()));
         }
         let path = first_rank_path(&self.shared.paths, self.id, self.job);
         if let Ok(text) = files::read_text(&path, FIRST_RANK_BYTES_MAX)
-            && let Ok(first) = text.trim().parse()
+            && let Ok(first_rank) = text.trim().parse()
         {
-            return Ok(Some(first));
+            return Ok(Some(first_rank));
         }
         let logs = AttemptLogs::new(&self.shared.paths, self.job, self.task, self.attempt);
         let streams = match logs.streams() {
@@ -116,17 +117,17 @@ impl AttemptRef {
             Err(LogError::Missing) => return Ok(None),
             Err(error) => return Err(DataError::io(error.to_string())),
         };
-        let rank = |stream: &Stream| match stream.writer {
+        let rank_of_stream = |stream: &Stream| match stream.writer {
             Writer::Rank(rank) => Some(rank),
             Writer::Launcher | Writer::Prepare => None,
         };
-        Ok(streams.iter().filter_map(rank).min())
+        Ok(streams.iter().filter_map(rank_of_stream).min())
     }
 
-    /// Asks the driver for the state of the task.
+    /// Asks the driver for the state of the attempt.
     pub(super) async fn phase(&mut self) -> Result<AttemptPhase, DataError> {
         let statuses = self.shared.driver.statuses().await;
-        let (_, statuses) = statuses.map_err(|error| DataError::io(error.to_string()))?;
+        let (_fence, statuses) = statuses.map_err(|error| DataError::io(error.to_string()))?;
         let Some(status) = statuses.into_iter().find(|status| status.id == self.id) else {
             let has_logs = self.logs().exists();
             return Ok(if has_logs { AttemptPhase::Finished } else { AttemptPhase::Unknown });
@@ -147,17 +148,18 @@ impl AttemptRef {
     }
 
     fn find_position(&self) -> Option<u32> {
-        let orders = self.orders()?;
-        let position = orders.chain.tasks().position(|entry| entry == (self.task, self.attempt))?;
+        let shim_input = self.orders()?;
+        let position =
+            shim_input.chain.tasks().position(|entry| entry == (self.task, self.attempt))?;
         u32::try_from(position).ok()
     }
 
     /// A local rank's number in the gang.
-    pub(super) fn global_rank(first: u32, local_rank: u32) -> Result<u32, DataError> {
+    pub(super) fn global_rank(first_rank: u32, local_rank: u32) -> Result<u32, DataError> {
         if local_rank >= RANKS_PER_NODE_MAX {
             return Err(DataError::not_found(format!("local rank {local_rank} is out of range")));
         }
-        Ok(first.saturating_add(local_rank))
+        Ok(first_rank.saturating_add(local_rank))
     }
 }
 
@@ -165,10 +167,11 @@ fn first_rank_path(paths: &Paths, id: AssignmentId, job: JobId) -> PathBuf {
     paths.logs().join(job.to_string()).join(format!("{}.first", tag(id)))
 }
 
-/// Whether a node has several assignments of one gang, whose logs then share a directory.
+/// Whether this node has several assignments of the gang. Their logs share a directory, so the logs
+/// alone do not show the first rank of each.
 pub(in crate::session) fn needs_first_rank_file(assignment: &Assignment) -> bool {
-    let own_name = assignment.node().map(|node| &node.name);
-    assignment.nodes.iter().filter(|node| Some(&node.name) == own_name).count() > 1
+    let this_node_name = assignment.node().map(|node| &node.name);
+    assignment.nodes.iter().filter(|node| Some(&node.name) == this_node_name).count() > 1
 }
 
 /// Saves an assignment's first rank, for reading its logs after it is released.

@@ -20,15 +20,15 @@ pub(super) async fn answer(
 ) -> Result<(), ServeError> {
     let tasks = convert::range(request.tasks.as_ref());
     let tasks = tasks.map_err(|_| DataError::not_found("invalid task range"))?;
-    let mut asked = CheckpointAsked::default();
+    let mut summary = CheckpointAsked::default();
     for reference in request.assignments.into_iter().take(SAMPLES_MAX) {
         match request_checkpoint(shared, reference, ExecRequest::Checkpoint(tasks)).await {
-            Ok(ranks) => asked.ranks += ranks,
-            Err(problem) if asked.problem.is_empty() => asked.problem = problem,
+            Ok(rank_count) => summary.ranks += rank_count,
+            Err(problem) if summary.problem.is_empty() => summary.problem = problem,
             Err(_) => {}
         }
     }
-    replies.send(Reply::Checkpoint(asked)).await?;
+    replies.send(Reply::Checkpoint(summary)).await?;
     Ok(())
 }
 
@@ -40,15 +40,16 @@ async fn request_checkpoint(
 ) -> Result<u32, String> {
     let attempt_ref = AttemptRef::new(shared, Some(reference)).map_err(|error| error.message)?;
     let shim_dir = shared.paths.shim(attempt_ref.id);
-    let connected = blocking(move || match exec_client::send_request(&shim_dir, &request, &[]) {
-        Ok(stream) => Ok(Some(stream)),
-        Err(ExecError::NoShim) => Ok(None),
-        Err(error) => Err(error.into()),
-    });
-    let Some(stream) = connected.await.map_err(|error| error.message)? else { return Ok(0) };
+    let connect_to_shim =
+        blocking(move || match exec_client::send_request(&shim_dir, &request, &[]) {
+            Ok(stream) => Ok(Some(stream)),
+            Err(ExecError::NoShim) => Ok(None),
+            Err(error) => Err(error.into()),
+        });
+    let Some(stream) = connect_to_shim.await.map_err(|error| error.message)? else { return Ok(0) };
     let reply = async { ExecClient::new(stream)?.receive().await }.await;
     match reply.map_err(|error| DataError::from(error).message)? {
-        ExecReply::CheckpointRequested(ranks) => Ok(ranks),
+        ExecReply::CheckpointRequested(rank_count) => Ok(rank_count),
         ExecReply::Refused(problem) => Err(problem),
         ExecReply::Started | ExecReply::Exited(_) | ExecReply::Members(_) => {
             Err(ExecError::InvalidReply.to_string())

@@ -27,8 +27,8 @@ use yard_proto::v1::exec_output::What as Output;
 use yard_proto::v1::{ExecEnded, ExecInput, ExecOutput, ExecStarted, TerminalSize, VisitGrant};
 use yard_runtime::shutdown::CancellationToken;
 
-/// The limit on bytes read after the program has exited: more than a pipe or a terminal holds. Its
-/// background processes may keep writing forever.
+/// The limit on bytes read after the program has exited, since its background processes may keep
+/// writing forever. The limit is larger than the buffer of a pipe or a terminal.
 const DRAIN_BYTES_MAX: usize = 1 << 20;
 
 /// The agent's ends of a program's standard streams.
@@ -59,29 +59,29 @@ pub(super) async fn answer(
     inputs: &mut Streaming<MemberData>,
 ) -> Result<(), ServeError> {
     let attempt_ref = AttemptRef::new(shared, request.assignment)?;
-    let start = request.start.unwrap_or_default();
+    let start_request = request.start.unwrap_or_default();
     let program = ExecProgram {
         task: attempt_ref.task,
         attempt: attempt_ref.attempt,
         local_rank: request.local_rank,
-        arguments: start.words,
-        on_terminal: start.terminal.is_some(),
-        term: Some(start.term).filter(|term| !term.is_empty()),
+        arguments: start_request.words,
+        on_terminal: start_request.terminal.is_some(),
+        term: Some(start_request.term).filter(|term| !term.is_empty()),
     };
     let shim_dir = shared.paths.shim(attempt_ref.id);
-    let owner = attempt_ref.owner();
-    let opened = blocking(move || {
-        let (files, child_fds) = match start.terminal {
-            Some(size) => terminal(size, owner),
-            None => pipes(owner),
+    let owner_uid = attempt_ref.owner();
+    let send_to_shim = blocking(move || {
+        let (agent_fds, child_fds) = match start_request.terminal {
+            Some(size) => terminal(size, owner_uid),
+            None => pipes(owner_uid),
         }
         .map_err(|error| {
             DataError::io(format!("cannot create the command's terminal or pipes: {error}"))
         })?;
         let stream = exec_client::send_request(&shim_dir, &ExecRequest::Run(program), &child_fds)?;
-        Ok((files, stream))
+        Ok((agent_fds, stream))
     });
-    let (files, stream) = opened.await?;
+    let (agent_fds, stream) = send_to_shim.await?;
     let mut shim = ExecClient::new(stream).map_err(DataError::from)?;
     match shim.receive().await.map_err(DataError::from)? {
         ExecReply::Started => {}
@@ -90,16 +90,16 @@ pub(super) async fn answer(
             return Err(DataError::from(ExecError::InvalidReply).into());
         }
     }
-    let stdio = AsyncStdio::new(files).map_err(|error| DataError::io(error.to_string()))?;
-    let started = ExecStarted { attempt: attempt_ref.attempt.0, node: String::new() };
-    send_reply(replies, Output::Started(started)).await?;
-    let code = relay(stdio, &mut shim, replies, inputs).await?;
-    send_reply(replies, Output::Ended(ExecEnded { code })).await?;
+    let stdio = AsyncStdio::new(agent_fds).map_err(|error| DataError::io(error.to_string()))?;
+    let started_reply = ExecStarted { attempt: attempt_ref.attempt.0, node: String::new() };
+    send_reply(replies, Output::Started(started_reply)).await?;
+    let exit_code = relay(stdio, &mut shim, replies, inputs).await?;
+    send_reply(replies, Output::Ended(ExecEnded { code: exit_code })).await?;
     Ok(())
 }
 
-async fn send_reply(replies: &ReplySender, what: Output) -> Result<(), Disconnected> {
-    replies.send(Reply::Exec(ExecOutput { what: Some(what) })).await
+async fn send_reply(replies: &ReplySender, output: Output) -> Result<(), Disconnected> {
+    replies.send(Reply::Exec(ExecOutput { what: Some(output) })).await
 }
 
 /// Relays input and output. Returns the exit code once all output has been queued.
@@ -110,34 +110,35 @@ async fn relay(
     inputs: &mut Streaming<MemberData>,
 ) -> Result<i32, ServeError> {
     let exited = CancellationToken::new();
-    let AsyncStdio { input, output, errors, terminal } = stdio;
-    let outputs = async {
-        let output = send_output(&output, &exited, Output::Stdout, replies);
-        let errors = async {
-            match &errors {
-                Some(errors) => send_output(errors, &exited, Output::Stderr, replies).await,
+    let AsyncStdio { input: stdin, output: stdout, errors: stderr, terminal: terminal_master } =
+        stdio;
+    let send_streams = async {
+        let send_stdout = send_output(&stdout, &exited, Output::Stdout, replies);
+        let send_stderr = async {
+            match &stderr {
+                Some(stderr) => send_output(stderr, &exited, Output::Stderr, replies).await,
                 None => Ok(()),
             }
         };
-        tokio::try_join!(output, errors).map(drop)
+        tokio::try_join!(send_stdout, send_stderr).map(drop)
     };
-    let ended = async {
+    let wait_for_exit = async {
         loop {
-            if let ExecReply::Exited(code) = shim.receive().await? {
+            if let ExecReply::Exited(exit_code) = shim.receive().await? {
                 exited.cancel();
-                return Ok::<i32, ExecError>(code);
+                return Ok::<i32, ExecError>(exit_code);
             }
         }
     };
-    let finished = async {
-        let (written, code) = tokio::join!(outputs, ended);
-        written?;
-        Ok(code.map_err(DataError::from)?)
+    let run_to_completion = async {
+        let (send_result, exit_code) = tokio::join!(send_streams, wait_for_exit);
+        send_result?;
+        Ok(exit_code.map_err(DataError::from)?)
     };
-    let classify = |data| classify_input(data, terminal.as_ref());
-    let sink = Sink::Program(input);
+    let classify = |message| classify_input(message, terminal_master.as_ref());
+    let sink = Sink::Program(stdin);
     tokio::select! {
-        code = finished => code,
+        exit_code = run_to_completion => exit_code,
         error = flow_control::forward_input(sink, inputs, replies, grant_reply, classify) => {
             Err(error)
         }
@@ -147,36 +148,36 @@ async fn relay(
 /// Sends one stream of the program until the program has exited and the stream is drained. It does
 /// not wait for background processes, which may keep the stream open forever.
 async fn send_output(
-    from: &AsyncFd<File>,
+    stream: &AsyncFd<File>,
     exited: &CancellationToken,
-    wrap: fn(Bytes) -> Output,
+    to_output: fn(Bytes) -> Output,
     replies: &ReplySender,
 ) -> Result<(), Disconnected> {
     let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
-    let mut drain_budget = DRAIN_BYTES_MAX;
+    let mut drain_bytes_remaining = DRAIN_BYTES_MAX;
     loop {
-        let read = if exited.is_cancelled() {
-            from.get_ref().read(&mut buffer)
+        let read_result = if exited.is_cancelled() {
+            stream.get_ref().read(&mut buffer)
         } else {
             let mut ready = tokio::select! {
-                ready = from.readable() => match ready {
+                ready = stream.readable() => match ready {
                     Ok(ready) => ready,
                     Err(_) => return Ok(()),
                 },
                 () = exited.cancelled() => continue,
             };
-            match ready.try_io(|from| from.get_ref().read(&mut buffer)) {
-                Ok(read) => read,
+            match ready.try_io(|stream| stream.get_ref().read(&mut buffer)) {
+                Ok(read_result) => read_result,
                 Err(_) => continue,
             }
         };
-        match read {
+        match read_result {
             Ok(0) => return Ok(()),
             Ok(count) => {
-                send_reply(replies, wrap(Bytes::copy_from_slice(&buffer[..count]))).await?;
+                send_reply(replies, to_output(Bytes::copy_from_slice(&buffer[..count]))).await?;
                 if exited.is_cancelled() {
-                    drain_budget = drain_budget.saturating_sub(count);
-                    if drain_budget == 0 {
+                    drain_bytes_remaining = drain_bytes_remaining.saturating_sub(count);
+                    if drain_bytes_remaining == 0 {
                         return Ok(());
                     }
                 }
@@ -189,9 +190,9 @@ async fn send_output(
 }
 
 /// Classifies a message from the client, and applies a terminal resize.
-fn classify_input(data: MemberData, terminal: Option<&File>) -> Received {
+fn classify_input(message: MemberData, terminal: Option<&File>) -> Received {
     // A message from a newer version decodes without an input.
-    let Some(Request::ExecInput(ExecInput { what: Some(input) })) = data.what else {
+    let Some(Request::ExecInput(ExecInput { what: Some(input) })) = message.what else {
         return Received::Ignored;
     };
     match input {
@@ -220,42 +221,49 @@ fn window(size: TerminalSize) -> Winsize {
     Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 }
 }
 
-/// Opens a pseudo-terminal that belongs to the job's user.
-fn terminal(size: TerminalSize, owner: Option<u32>) -> io::Result<(StdioFds, [OwnedFd; 3])> {
+/// Opens a pseudo-terminal that belongs to the job's user. Returns the agent's ends, and the
+/// program's stdin, stdout and stderr.
+fn terminal(size: TerminalSize, owner_uid: Option<u32>) -> io::Result<(StdioFds, [OwnedFd; 3])> {
     let pty = openpty(Some(&window(size)), None)?;
     close_on_exec(&pty.master)?;
     close_on_exec(&pty.slave)?;
-    if let Some(uid) = owner
+    if let Some(uid) = owner_uid
         && nix::unistd::geteuid().is_root()
     {
         // Keep the `tty` group, which has write access.
         fchown(&pty.slave, Some(Uid::from_raw(uid)), None)?;
     }
     let child_fds = [pty.slave.try_clone()?, pty.slave.try_clone()?, pty.slave];
-    let files = StdioFds {
+    let agent_fds = StdioFds {
         input: pty.master.try_clone()?,
         terminal: Some(pty.master.try_clone()?),
         output: pty.master,
         errors: None,
     };
-    Ok((files, child_fds))
+    Ok((agent_fds, child_fds))
 }
 
 /// Creates pipes that belong to the job's user, so that the program can reopen `/dev/stdout`.
-fn pipes(owner: Option<u32>) -> io::Result<(StdioFds, [OwnedFd; 3])> {
-    let owner = owner.filter(|_| nix::unistd::geteuid().is_root()).map(Uid::from_raw);
-    let pipe = || {
-        let (read, write) = pipe2(OFlag::O_CLOEXEC)?;
-        if owner.is_some() {
-            fchown(&read, owner, None)?;
+/// Returns the agent's ends, and the program's stdin, stdout and stderr.
+fn pipes(owner_uid: Option<u32>) -> io::Result<(StdioFds, [OwnedFd; 3])> {
+    let owner_uid = owner_uid.filter(|_| nix::unistd::geteuid().is_root()).map(Uid::from_raw);
+    let open_pipe = || {
+        let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC)?;
+        if owner_uid.is_some() {
+            fchown(&read_end, owner_uid, None)?;
         }
-        Ok::<_, io::Error>((read, write))
+        Ok::<_, io::Error>((read_end, write_end))
     };
-    let (stdin, input) = pipe()?;
-    let (output, stdout) = pipe()?;
-    let (errors, stderr) = pipe()?;
-    let files = StdioFds { input, output, errors: Some(errors), terminal: None };
-    Ok((files, [stdin, stdout, stderr]))
+    let (stdin, stdin_writer) = open_pipe()?;
+    let (stdout_reader, stdout) = open_pipe()?;
+    let (stderr_reader, stderr) = open_pipe()?;
+    let agent_fds = StdioFds {
+        input: stdin_writer,
+        output: stdout_reader,
+        errors: Some(stderr_reader),
+        terminal: None,
+    };
+    Ok((agent_fds, [stdin, stdout, stderr]))
 }
 
 fn close_on_exec(fd: &OwnedFd) -> Result<(), Errno> {
@@ -263,12 +271,12 @@ fn close_on_exec(fd: &OwnedFd) -> Result<(), Errno> {
 }
 
 impl AsyncStdio {
-    fn new(files: StdioFds) -> io::Result<AsyncStdio> {
+    fn new(fds: StdioFds) -> io::Result<AsyncStdio> {
         Ok(AsyncStdio {
-            input: sys::register_async(files.input)?,
-            output: sys::register_async(files.output)?,
-            errors: files.errors.map(sys::register_async).transpose()?,
-            terminal: files.terminal.map(File::from),
+            input: sys::register_async(fds.input)?,
+            output: sys::register_async(fds.output)?,
+            errors: fds.errors.map(sys::register_async).transpose()?,
+            terminal: fds.terminal.map(File::from),
         })
     }
 }

@@ -33,7 +33,8 @@ use yard_runtime::digest::{Hash, Sha256, hex};
 
 /// How often a followed file is checked for new data.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How often an empty frame shows that the process is alive while the file does not grow.
+/// How often an empty frame is sent while a followed file does not grow, to show the agent that
+/// this process is alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// New files and directories are writable only by their owner.
 const UMASK: u32 = 0o022;
@@ -44,8 +45,8 @@ const UPLOAD_ID_BYTES: usize = 16;
 pub(super) struct FileRequest {
     #[n(0)]
     pub(super) base: BaseDir,
-    /// The uid, gid and supplementary groups to switch to. If `None`, the owner of an attempt's
-    /// directory is used; in other directories the user does not change.
+    /// The uid, gid and supplementary groups to switch to. If `None`, the process switches to the
+    /// owner of an attempt's directory, and keeps its user for other base directories.
     #[n(1)]
     pub(super) identity: Option<(u32, u32, Vec<u32>)>,
     #[n(2)]
@@ -71,7 +72,9 @@ pub(super) enum Operation {
     #[n(0)]
     List {
         #[n(0)]
+        /// The directory to list.
         path: String,
+        /// Only names that sort after this one are listed.
         #[n(1)]
         after: String,
         #[n(2)]
@@ -83,7 +86,7 @@ pub(super) enum Operation {
         path: String,
         #[n(1)]
         offset: u64,
-        /// 0 reads to the end of the file.
+        /// The number of bytes to read; 0 reads to the end of the file.
         #[n(2)]
         len: u64,
         #[n(3)]
@@ -104,11 +107,11 @@ pub(crate) fn main() -> ExitCode {
         let bytes = bytes.ok_or(io::ErrorKind::UnexpectedEof)?;
         minicbor::decode::<FileRequest>(&bytes).map_err(io::Error::other)
     });
-    let done = match request {
+    let result = match request {
         Ok(request) => request.execute(&mut input, &mut output),
         Err(error) => Err(DataError::io(error.to_string()).into()),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(AccessError::Request(DataError { kind, message })) => {
             let error = yard_proto::internal::DataError { kind: kind.into(), message };
@@ -117,13 +120,14 @@ pub(crate) fn main() -> ExitCode {
                 Err(_) => ExitCode::FAILURE,
             }
         }
-        // There is no reader for an error message.
+        // The agent cannot receive an error message.
         Err(AccessError::AgentGone) => ExitCode::FAILURE,
     }
 }
 
 /// Why a request did not complete.
 enum AccessError {
+    /// The request failed, and the agent receives this error.
     Request(DataError),
     /// The agent has exited, or has abandoned the request.
     AgentGone,
@@ -142,19 +146,19 @@ impl From<io::Error> for AccessError {
 }
 
 /// Reads a length-prefixed message; `None` at the end of the input.
-pub(super) fn read_frame(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
-    let mut len = [0; 4];
-    let prefix_read = from.read(&mut len)?;
-    if prefix_read == 0 {
+pub(super) fn read_frame(reader: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
+    let mut length_prefix = [0; 4];
+    let prefix_bytes_read = reader.read(&mut length_prefix)?;
+    if prefix_bytes_read == 0 {
         return Ok(None);
     }
-    from.read_exact(&mut len[prefix_read..])?;
-    let len = u32::from_le_bytes(len) as usize;
+    reader.read_exact(&mut length_prefix[prefix_bytes_read..])?;
+    let len = u32::from_le_bytes(length_prefix) as usize;
     if len > INTERNAL_FRAME_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut bytes = vec![0; len];
-    from.read_exact(&mut bytes)?;
+    reader.read_exact(&mut bytes)?;
     Ok(Some(bytes))
 }
 
@@ -164,21 +168,22 @@ pub(super) fn frame(message: &[u8]) -> Vec<u8> {
     [&len.to_le_bytes()[..], message].concat()
 }
 
-fn send_reply(to: &mut dyn Write, what: Reply) -> io::Result<()> {
-    to.write_all(&frame(&AgentData { what: Some(what) }.encode_to_vec()))?;
-    to.flush()
+fn send_reply(output: &mut dyn Write, reply: Reply) -> io::Result<()> {
+    output.write_all(&frame(&AgentData { what: Some(reply) }.encode_to_vec()))?;
+    output.flush()
 }
 
 impl FileRequest {
     fn execute(self, input: &mut dyn Read, output: &mut dyn Write) -> Result<(), AccessError> {
-        let (root, is_volume) = open(self.base, self.identity)?;
+        let is_volume = !matches!(self.base, BaseDir::Attempt(_));
+        let root = open(self.base, self.identity)?;
         match self.operation {
-            Operation::List { path, after, count_max } => {
-                let list = entries(&root.directory(&path)?, &after, count_max as usize)?;
+            Operation::List { path, after: after_name, count_max } => {
+                let list = entries(&root.directory(&path)?, &after_name, count_max as usize)?;
                 Ok(send_reply(output, Reply::Files(list))?)
             }
-            Operation::Read { path, offset, len, follow } => {
-                read(FileReader::open(root, path, offset)?, len, follow, output)
+            Operation::Read { path, offset, len, follow: should_follow } => {
+                read(FileReader::open(root, path, offset)?, len, should_follow, output)
             }
             Operation::Write(path) => {
                 Writer { root, path, is_volume, file: None }.run(input, output)
@@ -188,14 +193,15 @@ impl FileRequest {
 }
 
 /// Opens the base directory and switches to the user. A directory that only root can access is
-/// opened before the switch, and a local one after it. Also returns whether it is a volume.
-fn open(base: BaseDir, identity: Option<(u32, u32, Vec<u32>)>) -> Result<(Root, bool), DataError> {
+/// opened before the switch, and a local one after it.
+fn open(base: BaseDir, identity: Option<(u32, u32, Vec<u32>)>) -> Result<Root, DataError> {
     let switch_user = |identity: Option<(u32, u32, Vec<u32>)>| {
         let Some((uid, gid, groups)) = identity.filter(|_| geteuid().is_root()) else {
             return Ok(());
         };
-        let switched = become_user(&Identity { uid, gid, groups });
-        switched.map_err(|error| DataError::io(format!("cannot switch to user {uid}: {error}")))
+        let switch_result = become_user(&Identity { uid, gid, groups });
+        switch_result
+            .map_err(|error| DataError::io(format!("cannot switch to user {uid}: {error}")))
     };
     match base {
         BaseDir::Attempt(base_path) => {
@@ -204,62 +210,68 @@ fn open(base: BaseDir, identity: Option<(u32, u32, Vec<u32>)>) -> Result<(Root, 
             let metadata = metadata.map_err(|error| DataError::io(error.to_string()))?;
             let uid = metadata.uid();
             let gid = metadata.gid();
-            // Root owns it until preparation ends; after that the job can change its contents.
+            // Root owns the directory until it is prepared. Only then does it belong to the job's
+            // user.
             if identity.as_ref().is_some_and(|(requested_uid, ..)| *requested_uid != uid) {
                 return Err(DataError::busy(
                     "the job's directory is still being prepared; try again later",
                 ));
             }
-            switch_user(identity.or((uid != 0).then(|| (uid, gid, vec![gid]))))?;
-            Ok((root, false))
+            let owner_identity = (uid != 0).then(|| (uid, gid, vec![gid]));
+            switch_user(identity.or(owner_identity))?;
+            Ok(root)
         }
         BaseDir::Volume(base_path) => {
             let root = Root::of_volume(base_path.as_ref())?;
             switch_user(identity)?;
-            Ok((root, true))
+            Ok(root)
         }
         BaseDir::Local(base_path) => {
             switch_user(identity)?;
-            Ok((Root::of_volume(base_path.as_ref())?, true))
+            Root::of_volume(base_path.as_ref())
         }
     }
 }
 
+/// Sends up to `len` bytes of a file, or all if `len` is 0. With `should_follow`, also sends
+/// appended data until the agent closes the pipe.
 fn read(
     mut reader: FileReader,
     len: u64,
-    follow: bool,
+    should_follow: bool,
     output: &mut dyn Write,
 ) -> Result<(), AccessError> {
-    let end = if len == 0 { u64::MAX } else { reader.offset.saturating_add(len) };
-    let mut is_first = true;
-    let mut last_sent = Instant::now();
+    let end_offset = if len == 0 { u64::MAX } else { reader.offset.saturating_add(len) };
+    let mut is_first_reply = true;
+    let mut last_sent_at = Instant::now();
     loop {
-        let remaining = usize::try_from(end.saturating_sub(reader.offset)).unwrap_or(usize::MAX);
+        let remaining_bytes =
+            usize::try_from(end_offset.saturating_sub(reader.offset)).unwrap_or(usize::MAX);
         let offset = reader.offset;
-        let (data, size_bytes) = reader.read_chunk(remaining.min(LOG_READ_BYTES_MAX))?;
+        let (data, size_bytes) = reader.read_chunk(remaining_bytes.min(LOG_READ_BYTES_MAX))?;
         let is_empty = data.is_empty();
-        if !is_empty || is_first {
+        if !is_empty || is_first_reply {
             send_reply(output, Reply::File(FileData { offset, data: data.into(), size_bytes }))?;
-            is_first = false;
-            last_sent = Instant::now();
+            is_first_reply = false;
+            last_sent_at = Instant::now();
         }
-        match (is_empty || reader.offset >= end, follow) {
-            (false, _) => {}
-            (true, false) => return Ok(()),
-            (true, true) => {
-                if last_sent.elapsed() >= HEARTBEAT_INTERVAL {
-                    output.write_all(&frame(&[])).and_then(|()| output.flush())?;
-                    last_sent = Instant::now();
-                }
-                std::thread::sleep(POLL_INTERVAL);
-                reader.reopen_if_replaced()?;
-            }
+        let is_at_end = is_empty || reader.offset >= end_offset;
+        if !is_at_end {
+            continue;
         }
+        if !should_follow {
+            return Ok(());
+        }
+        if last_sent_at.elapsed() >= HEARTBEAT_INTERVAL {
+            output.write_all(&frame(&[])).and_then(|()| output.flush())?;
+            last_sent_at = Instant::now();
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        reader.reopen_if_replaced()?;
     }
 }
 
-/// Writes files below a directory.
+/// Writes uploaded files below a directory.
 struct Writer {
     root: Root,
     /// The destination directory, relative to the root.
@@ -271,8 +283,8 @@ struct Writer {
 /// An upload in progress.
 struct PartialFile {
     parent: File,
-    /// The temporary name and the final name.
-    names: [String; 2],
+    temporary_name: String,
+    final_name: String,
     /// The path for error messages.
     display_path: String,
     file: File,
@@ -282,8 +294,9 @@ struct PartialFile {
 
 impl Writer {
     fn run(mut self, input: &mut dyn Read, output: &mut dyn Write) -> Result<(), AccessError> {
-        let mut respond =
-            |what| send_reply(output, Reply::FileWritten(WriteFilesResponse { what: Some(what) }));
+        let mut respond = |response| {
+            send_reply(output, Reply::FileWritten(WriteFilesResponse { what: Some(response) }))
+        };
         // An interrupted upload leaves its partial file, so that the next one can resume.
         while let Some(bytes) = read_frame(input)? {
             let message = WriteFilesRequest::decode(&*bytes).map_err(io::Error::other)?;
@@ -307,9 +320,9 @@ impl Writer {
 
     /// Returns the open parent directory of a path, the file name, and the path from the root.
     fn locate(&self, path: &str) -> Result<(File, String, String), DataError> {
-        let full_path = [self.path.trim_matches('/'), path.trim_matches('/')];
-        let full_path: Vec<&str> = full_path.into_iter().filter(|part| !part.is_empty()).collect();
-        let full_path = full_path.join("/");
+        let parts = [self.path.trim_matches('/'), path.trim_matches('/')];
+        let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+        let full_path = parts.join("/");
         let (parent, name) = full_path.rsplit_once('/').unwrap_or(("", &full_path));
         if matches!(name, "" | "." | "..") {
             return Err(DataError::not_allowed(format!("{path:?} is not a file name")));
@@ -318,9 +331,9 @@ impl Writer {
         Ok((self.root.directory(parent)?, name, full_path))
     }
 
-    fn make_directory(&self, begin: &FileBegin) -> Result<(), DataError> {
-        let (parent, name, display_path) = self.locate(&begin.path)?;
-        let mode = if begin.is_private { 0o700 } else { 0o777 };
+    fn make_directory(&self, header: &FileBegin) -> Result<(), DataError> {
+        let (parent, name, display_path) = self.locate(&header.path)?;
+        let mode = if header.is_private { 0o700 } else { 0o777 };
         match mkdirat(&parent, &*name, Mode::from_bits_truncate(mode)) {
             Ok(()) => Ok(()),
             // Fails if the existing entry is not a directory.
@@ -330,63 +343,71 @@ impl Writer {
     }
 
     /// Starts or resumes an upload. Returns the number of bytes that are already stored.
-    fn begin(&mut self, begin: &FileBegin) -> Result<u64, DataError> {
-        if begin.id.len() != UPLOAD_ID_BYTES {
+    fn begin(&mut self, header: &FileBegin) -> Result<u64, DataError> {
+        if header.id.len() != UPLOAD_ID_BYTES {
             return Err(DataError::not_allowed(format!(
                 "an upload id must be {UPLOAD_ID_BYTES} bytes long"
             )));
         }
-        let (parent, name, display_path) = self.locate(&begin.path)?;
-        let id: String = begin.id.iter().map(|byte| format!("{byte:02x}")).collect();
-        let part = format!(".yard-{id}.part");
+        let (parent, final_name, display_path) = self.locate(&header.path)?;
+        let upload_id: String = header.id.iter().map(|byte| format!("{byte:02x}")).collect();
+        let temporary_name = format!(".yard-{upload_id}.part");
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
         let mode = Mode::from_bits_truncate(0o600);
-        let opened = openat(&parent, &*part, flags | OFlag::O_CLOEXEC, mode);
-        let mut file = File::from(opened.map_err(|errno| write_error(&display_path, errno))?);
+        let open_result = openat(&parent, &*temporary_name, flags | OFlag::O_CLOEXEC, mode);
+        let mut file = File::from(open_result.map_err(|errno| write_error(&display_path, errno))?);
         if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
-            return Err(DataError::not_allowed(format!("{part} is not a regular file")));
+            return Err(DataError::not_allowed(format!("{temporary_name} is not a regular file")));
         }
         // Other errors are ignored: some file servers do not support locks.
         if let Err(std::fs::TryLockError::WouldBlock) = file.try_lock() {
             return Err(DataError::busy(format!("{display_path} is already being written")));
         }
         let mut hash = Sha256::default();
-        let mut len = 0;
+        let mut stored_bytes = 0;
         let mut buffer = vec![0; LOG_READ_BYTES_MAX];
         loop {
             match file.read(&mut buffer).map_err(|error| io_write_error(&display_path, &error))? {
                 0 => break,
-                read => {
-                    hash.update(&buffer[..read]);
-                    len += read as u64;
+                count => {
+                    hash.update(&buffer[..count]);
+                    stored_bytes += count as u64;
                 }
             }
         }
-        let mode = if begin.is_executable { 0o777 } else { 0o666 };
-        let mode = if begin.is_private { mode & 0o700 } else { mode };
-        self.file =
-            Some(PartialFile { parent, names: [part, name], display_path, file, hash, mode });
-        Ok(len)
+        let mode = if header.is_executable { 0o777 } else { 0o666 };
+        let mode = if header.is_private { mode & 0o700 } else { mode };
+        self.file = Some(PartialFile {
+            parent,
+            temporary_name,
+            final_name,
+            display_path,
+            file,
+            hash,
+            mode,
+        });
+        Ok(stored_bytes)
     }
 
     fn write(&mut self, data: &Bytes) -> Result<(), DataError> {
-        let part =
+        let upload =
             self.file.as_mut().ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
-        part.hash.update(data);
-        part.file.write_all(data).map_err(|error| io_write_error(&part.display_path, &error))
+        upload.hash.update(data);
+        upload.file.write_all(data).map_err(|error| io_write_error(&upload.display_path, &error))
     }
 
     /// Verifies the hash of the upload, and renames it to its final name.
-    fn end(&mut self, sha256: &[u8]) -> Result<(), DataError> {
-        let part =
+    fn end(&mut self, expected_sha256: &[u8]) -> Result<(), DataError> {
+        let upload =
             self.file.take().ok_or_else(|| DataError::not_allowed("no upload is in progress"))?;
-        let PartialFile { parent, names: [part, name], display_path, file, hash, mode } = part;
-        let actual: Hash = hash.finish();
-        if actual[..] != *sha256 {
-            let _ = unlinkat(&parent, &*part, UnlinkatFlags::NoRemoveDir);
-            let actual = hex(&actual);
+        let PartialFile { parent, temporary_name, final_name, display_path, file, hash, mode } =
+            upload;
+        let actual_sha256: Hash = hash.finish();
+        if actual_sha256[..] != *expected_sha256 {
+            let _ = unlinkat(&parent, &*temporary_name, UnlinkatFlags::NoRemoveDir);
+            let actual_sha256 = hex(&actual_sha256);
             return Err(DataError::io(format!(
-                "{display_path} was damaged in transit: its SHA-256 is {actual}"
+                "{display_path} was damaged in transit: its SHA-256 is {actual_sha256}"
             )));
         }
         let mode = Mode::from_bits_truncate(mode & !UMASK);
@@ -400,8 +421,8 @@ impl Writer {
             file.sync_all().map_err(|error| io_write_error(&display_path, &error))?;
         }
         drop(file);
-        renameat(&parent, &*part, &parent, &*name).map_err(|errno| {
-            let _ = unlinkat(&parent, &*part, UnlinkatFlags::NoRemoveDir);
+        renameat(&parent, &*temporary_name, &parent, &*final_name).map_err(|errno| {
+            let _ = unlinkat(&parent, &*temporary_name, UnlinkatFlags::NoRemoveDir);
             match errno {
                 Errno::EISDIR | Errno::ENOTEMPTY | Errno::EEXIST => {
                     DataError::not_allowed(format!("{display_path} is a directory"))
@@ -444,9 +465,10 @@ mod tests {
         base_path: &std::path::Path,
         messages: &[Input],
     ) -> Result<Vec<Written>, DataErrorKind> {
-        let message =
-            |what: &Input| frame(&WriteFilesRequest { what: Some(what.clone()) }.encode_to_vec());
-        let input: Vec<u8> = messages.iter().flat_map(message).collect();
+        let encode_message = |message: &Input| {
+            frame(&WriteFilesRequest { what: Some(message.clone()) }.encode_to_vec())
+        };
+        let input: Vec<u8> = messages.iter().flat_map(encode_message).collect();
         let request = FileRequest {
             base: BaseDir::Attempt(base_path.display().to_string()),
             identity: None,
@@ -462,8 +484,8 @@ mod tests {
         let mut replies = Vec::new();
         while let Some(bytes) = read_frame(&mut output).unwrap() {
             match AgentData::decode(&*bytes).unwrap().what {
-                Some(Reply::FileWritten(WriteFilesResponse { what: Some(what) })) => {
-                    replies.push(what);
+                Some(Reply::FileWritten(WriteFilesResponse { what: Some(response) })) => {
+                    replies.push(response);
                 }
                 other => panic!("{other:?}"),
             }
@@ -472,7 +494,11 @@ mod tests {
     }
 
     fn begin(path: &str) -> Input {
-        Input::Begin(FileBegin { path: path.into(), id: vec![7; 16].into(), ..Default::default() })
+        Input::Begin(FileBegin {
+            path: path.into(),
+            id: vec![7; UPLOAD_ID_BYTES].into(),
+            ..Default::default()
+        })
     }
 
     fn data(text: &'static str) -> Input {
@@ -492,20 +518,20 @@ mod tests {
         std::fs::create_dir(&base_path).unwrap();
         assert_eq!(write(&base_path, &[begin("a"), data("abc")]), Ok(vec![Written::Offset(0)]));
         assert!(!base_path.join("a").exists());
-        let stored = Written::Stored(FileStored {});
-        let rest = [begin("a"), data("de"), end("abcde")];
-        assert_eq!(write(&base_path, &rest), Ok(vec![Written::Offset(3), stored]));
+        let stored_reply = Written::Stored(FileStored {});
+        let resumed_upload = [begin("a"), data("de"), end("abcde")];
+        assert_eq!(write(&base_path, &resumed_upload), Ok(vec![Written::Offset(3), stored_reply]));
         assert_eq!(std::fs::read_to_string(base_path.join("a")).unwrap(), "abcde");
         assert_eq!(base_path.join("a").metadata().unwrap().permissions().mode() & 0o777, 0o644);
         let path = "b".into();
-        let id = vec![8; 16].into();
-        let private = FileBegin { path, id, is_private: true, ..FileBegin::default() };
-        write(&base_path, &[Input::Begin(private), end("")]).unwrap();
+        let id = vec![8; UPLOAD_ID_BYTES].into();
+        let private_file = FileBegin { path, id, is_private: true, ..FileBegin::default() };
+        write(&base_path, &[Input::Begin(private_file), end("")]).unwrap();
         assert_eq!(base_path.join("b").metadata().unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::remove_file(base_path.join("b")).unwrap();
         // A damaged upload does not replace the existing file.
-        let damaged = [begin("a"), data("xy"), end("x")];
-        assert_eq!(write(&base_path, &damaged), Err(DataErrorKind::Io));
+        let damaged_upload = [begin("a"), data("xy"), end("x")];
+        assert_eq!(write(&base_path, &damaged_upload), Err(DataErrorKind::Io));
         assert_eq!(std::fs::read_to_string(base_path.join("a")).unwrap(), "abcde");
         assert_eq!(std::fs::read_dir(&base_path).unwrap().count(), 1, "no partial file remains");
     }

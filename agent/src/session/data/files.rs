@@ -28,37 +28,37 @@ use yard_runtime::download::relative_to_link;
 
 /// How often a followed file is checked for new data.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Bytes of link targets after which a page of a listing ends, so that it fits in one message.
+/// A page of a listing ends after this many bytes of link targets, so that it fits in one message.
 const LINK_BYTES_MAX: usize = 256 * 1024;
 
-/// Maps a requested root and path to the base directory, the creator of its entries, and the path
-/// relative to it.
+/// Maps a requested root and path to three values: the base directory, the creator of its entries,
+/// and the path relative to the base directory.
 fn resolve_root(
     attempt_ref: &AttemptRef,
     root: FileRoot,
     path: &str,
 ) -> Result<(PathBuf, Creator, String), DataError> {
-    let first = Path::new(path).components().find(|part| *part != Component::CurDir);
+    let first_component = Path::new(path).components().find(|part| *part != Component::CurDir);
     match root {
         // The job controls the entries of `outputs`, so they need the checks of `FileRoot::Output`.
-        FileRoot::Logs if first.is_some_and(|part| part.as_os_str() == OUTPUTS) => {
+        FileRoot::Logs if first_component.is_some_and(|part| part.as_os_str() == OUTPUTS) => {
             Err(DataError::not_allowed(
                 "outputs cannot be read through the log directory; use the output's name",
             ))
         }
         FileRoot::Logs => Ok((attempt_ref.logs(), Creator::Agent, path.into())),
         FileRoot::Temp => Ok((attempt_ref.scratch(), Creator::Job, path.into())),
-        // Each output is a directory of the job's user, inside a directory of root.
+        // Each output is a directory that the job's user owns, inside one that root owns.
         FileRoot::Output => match path.trim_matches('/').split_once('/') {
             _ if path.trim_matches('/').is_empty() => {
                 Ok((attempt_ref.outputs(), Creator::Agent, String::new()))
             }
             split => {
-                let (name, rest) = split.unwrap_or((path.trim_matches('/'), ""));
-                if matches!(name, "." | "..") {
+                let (output_name, path_in_output) = split.unwrap_or((path.trim_matches('/'), ""));
+                if matches!(output_name, "." | "..") {
                     return Err(DataError::not_allowed("the path escapes its directory"));
                 }
-                Ok((attempt_ref.outputs().join(name), Creator::Job, rest.into()))
+                Ok((attempt_ref.outputs().join(output_name), Creator::Job, path_in_output.into()))
             }
         },
         FileRoot::Code => Err(DataError::not_allowed(
@@ -80,14 +80,14 @@ pub(super) async fn list(
 ) -> Result<(), ServeError> {
     if let Some(volume) = request.volume {
         let path = request.path;
-        let after = request.after_name;
+        let after_name = request.after_name;
         let count_max = request.entries_max;
-        let operation = Operation::List { path, after, count_max };
+        let operation = Operation::List { path, after: after_name, count_max };
         return visit(shared, volume, operation, replies, None).await;
     }
-    let attempt = AttemptRef::new(shared, request.assignment)?;
-    let (base_path, creator, path) = resolve_root(&attempt, request.root(), &request.path)?;
-    let listed = blocking(move || {
+    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
+    let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
+    let read_directory = blocking(move || {
         let directory = Root::open(&base_path, creator)?.directory(&path)?;
         let mut list = entries(&directory, &request.after_name, request.entries_max as usize)?;
         for entry in &mut list.entries {
@@ -100,41 +100,44 @@ pub(super) async fn list(
         }
         Ok(list)
     });
-    let listed = listed.await?;
-    Ok(replies.send(Reply::Files(listed)).await?)
+    let list = read_directory.await?;
+    Ok(replies.send(Reply::Files(list)).await?)
 }
 
-/// The first entries whose names sort after `after`. Names that are not UTF-8 are escaped.
+/// Lists up to `count_max` entries whose names sort after `after_name`; 0 selects the default
+/// limit. Names that are not UTF-8 are escaped.
 pub(super) fn entries(
     directory: &File,
-    after: &str,
+    after_name: &str,
     count_max: usize,
 ) -> Result<FileList, DataError> {
     let count_max = if count_max == 0 { FILE_ENTRIES_MAX } else { count_max.min(FILE_ENTRIES_MAX) };
-    let failed =
+    let list_error =
         |error: std::io::Error| DataError::io(format!("cannot list the directory: {error}"));
-    let base_path = path_of(directory);
-    let mut names = BTreeMap::new();
-    for (count, entry) in std::fs::read_dir(&base_path).map_err(failed)?.enumerate() {
-        if count >= FILE_ENTRIES_SCAN_MAX {
+    let directory_path = path_of(directory);
+    let mut raw_names = BTreeMap::new();
+    for (scanned_count, entry) in
+        std::fs::read_dir(&directory_path).map_err(list_error)?.enumerate()
+    {
+        if scanned_count >= FILE_ENTRIES_SCAN_MAX {
             return Err(DataError::limit(format!(
                 "the directory has more than {FILE_ENTRIES_SCAN_MAX} entries"
             )));
         }
-        let raw_name = entry.map_err(failed)?.file_name();
-        let escaped = || raw_name.as_encoded_bytes().escape_ascii().to_string();
-        let name = raw_name.to_str().map_or_else(escaped, String::from);
-        if name.as_str() > after {
-            names.insert(name, raw_name);
-            if names.len() > count_max + 1 {
-                names.pop_last();
+        let raw_name = entry.map_err(list_error)?.file_name();
+        let escape_name = || raw_name.as_encoded_bytes().escape_ascii().to_string();
+        let name = raw_name.to_str().map_or_else(escape_name, String::from);
+        if name.as_str() > after_name {
+            raw_names.insert(name, raw_name);
+            if raw_names.len() > count_max + 1 {
+                raw_names.pop_last();
             }
         }
     }
-    let is_truncated = names.len() > count_max;
+    let is_truncated = raw_names.len() > count_max;
     let mut list = FileList::default();
     let mut link_bytes = 0;
-    for (name, raw_name) in names {
+    for (name, raw_name) in raw_names {
         list.more = list.entries.len() >= count_max || link_bytes > LINK_BYTES_MAX;
         if list.more {
             break;
@@ -144,7 +147,7 @@ pub(super) fn entries(
         link_bytes += entry.link_target.len();
         list.entries.push(entry);
     }
-    // If entries were removed, the page is short, and names beyond it were still dropped.
+    // If entries were removed, the loop may not fill the page although more names follow.
     list.more |= is_truncated;
     Ok(list)
 }
@@ -159,15 +162,15 @@ fn entry(directory: &File, name: String, raw_name: &OsStr) -> Option<FileEntry> 
     };
     let seconds = u64::try_from(stat.stx_mtime.tv_sec).unwrap_or(0);
     let millis = u64::from(stat.stx_mtime.tv_nsec) / 1_000_000;
-    let target = match kind {
+    let link_target = match kind {
         FileKind::Link => readlinkat(directory, raw_name, Vec::new()).ok()?.into_string().ok(),
         _ => Some(String::new()),
     };
     Some(FileEntry {
         name,
         executable: (kind == FileKind::File).then_some(stat.stx_mode & 0o111 != 0),
-        not_utf8: raw_name.to_str().is_none() || target.is_none(),
-        link_target: target.unwrap_or_default(),
+        not_utf8: raw_name.to_str().is_none() || link_target.is_none(),
+        link_target: link_target.unwrap_or_default(),
         kind: kind.into(),
         size_bytes: stat.stx_size,
         modified_wall_ms: seconds.saturating_mul(1_000).saturating_add(millis),
@@ -192,11 +195,11 @@ impl FileReader {
     /// Returns up to `len` bytes, and the size of the file. No bytes means the current end of the
     /// file.
     pub(super) fn read_chunk(&mut self, len: usize) -> Result<(Vec<u8>, u64), DataError> {
-        let failed =
+        let read_error =
             |error: std::io::Error| DataError::io(format!("cannot read the file: {error}"));
-        let size = self.file.metadata().map_err(failed)?.len();
+        let size = self.file.metadata().map_err(read_error)?.len();
         let mut bytes = vec![0; len];
-        let count = self.file.read_at(&mut bytes, self.offset).map_err(failed)?;
+        let count = self.file.read_at(&mut bytes, self.offset).map_err(read_error)?;
         bytes.truncate(count);
         self.offset += count as u64;
         Ok((bytes, size))
@@ -205,13 +208,15 @@ impl FileReader {
     /// Restarts at offset 0 if the file was truncated, or replaced by another one.
     pub(super) fn reopen_if_replaced(&mut self) -> Result<(), DataError> {
         // A missing file may be about to be replaced.
-        let Ok(current) = self.root.file(&self.path) else { return Ok(()) };
-        let failed =
+        let Ok(current_file) = self.root.file(&self.path) else { return Ok(()) };
+        let read_error =
             |error: std::io::Error| DataError::io(format!("cannot read the file: {error}"));
-        let old = self.file.metadata().map_err(failed)?;
-        let new = current.metadata().map_err(failed)?;
-        if (old.dev(), old.ino()) != (new.dev(), new.ino()) || new.len() < self.offset {
-            self.file = current;
+        let old_metadata = self.file.metadata().map_err(read_error)?;
+        let new_metadata = current_file.metadata().map_err(read_error)?;
+        if (old_metadata.dev(), old_metadata.ino()) != (new_metadata.dev(), new_metadata.ino())
+            || new_metadata.len() < self.offset
+        {
+            self.file = current_file;
             self.offset = 0;
         }
         Ok(())
@@ -224,43 +229,44 @@ pub(super) async fn read(
     request: FileWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let FileWant { offset, len, follow, .. } = request;
+    let FileWant { offset, len, follow: should_follow, .. } = request;
     if let Some(volume) = request.volume {
-        let operation = Operation::Read { path: request.path, offset, len, follow };
+        let operation = Operation::Read { path: request.path, offset, len, follow: should_follow };
         return visit(shared, volume, operation, replies, None).await;
     }
-    let mut attempt = AttemptRef::new(shared, request.assignment)?;
-    let (base_path, creator, path) = resolve_root(&attempt, request.root(), &request.path)?;
-    let open = move || FileReader::open(Root::open(&base_path, creator)?, path, offset);
-    let mut reader = blocking(open).await?;
-    let end = if len == 0 { u64::MAX } else { offset.saturating_add(len) };
-    let mut is_first = true;
+    let mut attempt_ref = AttemptRef::new(shared, request.assignment)?;
+    let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
+    let open_reader = move || FileReader::open(Root::open(&base_path, creator)?, path, offset);
+    let mut reader = blocking(open_reader).await?;
+    let end_offset = if len == 0 { u64::MAX } else { offset.saturating_add(len) };
+    let mut is_first_reply = true;
     let mut has_finished = false;
     loop {
         let chunk_offset = reader.offset;
-        let remaining = end.saturating_sub(reader.offset);
-        let len = usize::try_from(remaining).unwrap_or(usize::MAX).min(LOG_READ_BYTES_MAX);
-        let read = move || {
-            let chunk = reader.read_chunk(len)?;
+        let remaining_bytes = end_offset.saturating_sub(reader.offset);
+        let chunk_len =
+            usize::try_from(remaining_bytes).unwrap_or(usize::MAX).min(LOG_READ_BYTES_MAX);
+        let read_chunk = move || {
+            let chunk = reader.read_chunk(chunk_len)?;
             Ok((reader, chunk))
         };
-        let (returned_reader, (data, size_bytes)) = blocking(read).await?;
+        let (returned_reader, (data, size_bytes)) = blocking(read_chunk).await?;
         reader = returned_reader;
         let is_empty = data.is_empty();
         // The first reply is sent even if it is empty, to report the size.
-        if !is_empty || is_first {
+        if !is_empty || is_first_reply {
             let data = data.into();
             replies.send(Reply::File(FileData { offset: chunk_offset, data, size_bytes })).await?;
-            is_first = false;
+            is_first_reply = false;
         }
-        if !is_empty && reader.offset < end {
+        if !is_empty && reader.offset < end_offset {
             continue;
         }
         // The file is read once more after the attempt finishes, so that no data is missed.
-        if !follow || has_finished {
+        if !should_follow || has_finished {
             return Ok(());
         }
-        has_finished = attempt.phase().await? != AttemptPhase::Active;
+        has_finished = attempt_ref.phase().await? != AttemptPhase::Active;
         if !has_finished {
             sleep(POLL_INTERVAL).await;
         }
@@ -279,33 +285,36 @@ pub(super) async fn write(
     if let Some(volume) = request.volume {
         return visit(shared, volume, Operation::Write(request.path), replies, Some(inputs)).await;
     }
-    let attempt = AttemptRef::new(shared, request.assignment)?;
+    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
     if request.root() == FileRoot::Logs {
         return Err(
             DataError::not_allowed("only the job's ranks can write to the log directory").into()
         );
     }
-    let (base_path, creator, path) = resolve_root(&attempt, request.root(), &request.path)?;
-    let first = Path::new(&path).components().find(|part| *part != Component::CurDir);
-    if request.root() == FileRoot::Temp && first.is_some_and(|part| part.as_os_str() == MOUNTS) {
-        let why = "volumes are mounted there only inside the job: write to mount:NAME/PATH";
-        return Err(DataError::not_allowed(why).into());
+    let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
+    let first_component = Path::new(&path).components().find(|part| *part != Component::CurDir);
+    if request.root() == FileRoot::Temp
+        && first_component.is_some_and(|part| part.as_os_str() == MOUNTS)
+    {
+        let message = "volumes are mounted there only inside the job: write to mount:NAME/PATH";
+        return Err(DataError::not_allowed(message).into());
     }
     if creator == Creator::Agent {
         return Err(DataError::not_allowed("the destination must be an output or scratch").into());
     }
-    let Some(orders) = attempt.orders() else {
+    let Some(shim_input) = attempt_ref.orders() else {
         return Err(DataError::not_found("cannot write to an attempt that has finished").into());
     };
-    let login = orders.assignment.login;
-    let dropped_groups = orders.settings.dropped_groups;
+    let login = shim_input.assignment.login;
+    let dropped_groups = shim_input.settings.dropped_groups;
     // The user lookup (NSS) may block.
-    let identity = move || {
+    let look_up_identity = move || {
         let identity = login.map_or(Ok(None), |login| identity_of(&login, &dropped_groups));
         identity.map_err(|error| DataError::not_allowed(error.to_string()))
     };
-    let identity =
-        blocking(identity).await?.map(|identity| (identity.uid, identity.gid, identity.groups));
+    let identity = blocking(look_up_identity)
+        .await?
+        .map(|identity| (identity.uid, identity.gid, identity.groups));
     let base = BaseDir::Attempt(base_path.to_string_lossy().into_owned());
     let file_request = FileRequest { base, identity, operation: Operation::Write(path) };
     run(&shared.program, &file_request, None, replies, Some(inputs)).await
@@ -324,21 +333,21 @@ mod tests {
         std::fs::write(&file, "abc").unwrap();
         let mut reader =
             FileReader::open(Root::open(&root, Creator::Job).unwrap(), "a".into(), 1).unwrap();
-        let next = |reader: &mut FileReader| {
+        let read_next = |reader: &mut FileReader| {
             reader.reopen_if_replaced().unwrap();
             let offset = reader.offset;
             let (bytes, _) = reader.read_chunk(9).unwrap();
             (offset, String::from_utf8(bytes).unwrap())
         };
-        assert_eq!(next(&mut reader), (1, "bc".into()));
-        assert_eq!(next(&mut reader), (3, String::new()));
+        assert_eq!(read_next(&mut reader), (1, "bc".into()));
+        assert_eq!(read_next(&mut reader), (3, String::new()));
         std::fs::write(root.join("b"), "other").unwrap();
         std::fs::remove_file(&file).unwrap();
-        assert_eq!(next(&mut reader), (3, String::new()), "the file is briefly missing");
+        assert_eq!(read_next(&mut reader), (3, String::new()), "the file is briefly missing");
         std::fs::rename(root.join("b"), &file).unwrap();
-        assert_eq!(next(&mut reader), (0, "other".into()));
+        assert_eq!(read_next(&mut reader), (0, "other".into()));
         std::fs::write(&file, "x").unwrap();
-        assert_eq!(next(&mut reader), (0, "x".into()));
+        assert_eq!(read_next(&mut reader), (0, "x".into()));
     }
 
     #[test]
@@ -349,20 +358,22 @@ mod tests {
         }
         std::fs::create_dir(directory.path().join("c")).unwrap();
         std::os::unix::fs::symlink("a", directory.path().join("e")).unwrap();
-        let open = File::open(directory.path()).unwrap();
-        let page = |after: &str| {
-            let list = entries(&open, after, 2).unwrap();
+        let open_directory = File::open(directory.path()).unwrap();
+        let page_after = |after_name: &str| {
+            let list = entries(&open_directory, after_name, 2).unwrap();
             let names: Vec<_> =
                 list.entries.iter().map(|entry| (entry.name.clone(), entry.kind())).collect();
             (names, list.more)
         };
-        let file = FileKind::File;
-        let subdirectory = FileKind::Directory;
-        let link = FileKind::Link;
-        assert_eq!(page(""), (vec![("a".into(), file), ("b".into(), file)], true));
-        assert_eq!(page("b"), (vec![("c".into(), subdirectory), ("d".into(), file)], true));
-        assert_eq!(page("d"), (vec![("e".into(), link)], false));
-        assert_eq!(page("e"), (vec![], false));
-        assert_eq!(entries(&open, "", 9).unwrap().entries[0].size_bytes, 2);
+        let file = |name: &str| (name.to_string(), FileKind::File);
+        let subdirectory = ("c".to_string(), FileKind::Directory);
+        let link = ("e".to_string(), FileKind::Link);
+        let with_more = |page| (page, true);
+        let last_page = |page| (page, false);
+        assert_eq!(page_after(""), with_more(vec![file("a"), file("b")]));
+        assert_eq!(page_after("b"), with_more(vec![subdirectory, file("d")]));
+        assert_eq!(page_after("d"), last_page(vec![link]));
+        assert_eq!(page_after("e"), last_page(vec![]));
+        assert_eq!(entries(&open_directory, "", 9).unwrap().entries[0].size_bytes, 2);
     }
 }

@@ -1,4 +1,5 @@
-//! Flow control for the input of `exec` and `forward`, whose program or port may not read it.
+//! Flow control for the client's input to `exec` and `forward`. The program or the port may stop
+//! reading, so the client may send only as many bytes as the agent has granted.
 //!
 //! **Invariants.** No more bytes are buffered than were granted: a client that sends more is
 //! disconnected. The stream is always read, so that unread input never hides a client's disconnect.
@@ -81,10 +82,11 @@ impl Window {
         self.buffered = VecDeque::new();
     }
 
+    /// Turns the consumed bytes into credit, and returns their number.
     fn grant(&mut self) -> u64 {
-        let granted = std::mem::take(&mut self.consumed);
-        self.credit += granted;
-        granted as u64
+        let granted_bytes = std::mem::take(&mut self.consumed);
+        self.credit += granted_bytes;
+        granted_bytes as u64
     }
 }
 
@@ -98,30 +100,31 @@ pub(super) async fn forward_input(
 ) -> ServeError {
     let mut sink = Some(sink);
     let mut window = Window::new();
-    let mut input_ended = false;
+    let mut has_input_ended = false;
     loop {
-        if input_ended && window.buffered.is_empty() {
+        if has_input_ended && window.buffered.is_empty() {
             sink = None;
         }
         tokio::select! {
             message = inputs.message() => match message {
                 Ok(Some(data)) => match classify(data) {
                     Received::Bytes(bytes) => {
-                        if let Err(error) = window.receive(&bytes, sink.is_some() && !input_ended) {
+                        let is_sink_open = sink.is_some() && !has_input_ended;
+                        if let Err(error) = window.receive(&bytes, is_sink_open) {
                             return error.into();
                         }
                     }
-                    Received::End => input_ended = true,
+                    Received::End => has_input_ended = true,
                     Received::Ignored => {}
                 },
                 Ok(None) | Err(_) => return ServeError::Disconnected,
             },
-            written = write(&mut sink, window.buffered.as_slices().0),
+            write_result = write(&mut sink, front_slice(&window.buffered)),
                 if !window.buffered.is_empty() =>
             {
-                match written {
+                match write_result {
                     Ok(count) => window.consume(count),
-                    // The peer has closed its input, but may still produce output.
+                    // The program or port has closed its input, but may still produce output.
                     Err(_) => {
                         sink = None;
                         window.discard_buffered();
@@ -136,49 +139,59 @@ pub(super) async fn forward_input(
     }
 }
 
+/// The oldest bytes of a buffer that are contiguous in memory.
+fn front_slice(buffer: &VecDeque<u8>) -> &[u8] {
+    let (front, _back) = buffer.as_slices();
+    front
+}
+
 /// Writes at least one byte, and as many as fit. Cancel-safe.
 async fn write(sink: &mut Option<Sink>, bytes: &[u8]) -> io::Result<usize> {
-    let written = match sink {
+    let written_bytes = match sink {
         None => return Err(io::ErrorKind::BrokenPipe.into()),
         Some(Sink::Port(port)) => port.write(bytes).await?,
         Some(Sink::Program(file)) => loop {
             let mut ready = file.writable().await?;
             match ready.try_io(|file| file.get_ref().write(bytes)) {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
-                Ok(written) => break written?,
+                Ok(write_result) => break write_result?,
                 Err(_) => {}
             }
         },
     };
-    if written == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(written) }
+    if written_bytes == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(written_bytes) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Values of the `is_sink_open` argument of `receive`.
+    const SINK_OPEN: bool = true;
+    const SINK_CLOSED: bool = false;
+
     #[test]
     fn a_client_sends_no_more_than_was_granted() {
         let mut window = Window::new();
-        assert!(window.receive(b"x", true).is_err(), "nothing was granted");
+        assert!(window.receive(b"x", SINK_OPEN).is_err(), "nothing was granted");
         let window_bytes = EXEC_WINDOW_BYTES as u64;
         assert_eq!(window.grant(), window_bytes);
         let full_window = vec![7; EXEC_WINDOW_BYTES];
-        window.receive(&full_window[1..], true).unwrap();
-        let error = window.receive(b"xy", true).unwrap_err();
+        window.receive(&full_window[1..], SINK_OPEN).unwrap();
+        let error = window.receive(b"xy", SINK_OPEN).unwrap_err();
         assert_eq!(error.message, "received 2 bytes, but the flow control window allows only 1");
-        window.receive(b"x", true).unwrap();
-        assert!(window.receive(b"y", true).is_err());
+        window.receive(b"x", SINK_OPEN).unwrap();
+        assert!(window.receive(b"y", SINK_OPEN).is_err());
         assert_eq!((window.buffered.len(), window.grant()), (EXEC_WINDOW_BYTES, 0));
         // Consumed bytes are granted again.
         window.consume(10);
         assert_eq!(window.grant(), 10);
-        window.receive(b"0123456789", true).unwrap();
+        window.receive(b"0123456789", SINK_OPEN).unwrap();
         assert_eq!((window.buffered.len(), window.credit), (EXEC_WINDOW_BYTES, 0));
         // Nothing is buffered for a closed sink.
         window.discard_buffered();
         assert_eq!(window.grant(), window_bytes);
-        window.receive(&full_window, false).unwrap();
+        window.receive(&full_window, SINK_CLOSED).unwrap();
         assert_eq!((window.buffered.len(), window.grant()), (0, window_bytes));
     }
 }

@@ -31,6 +31,8 @@ use yard_proto::v1::{ForwardEnd, ForwardInput, ForwardOpened, ForwardOutput, Vis
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check whether a process listens on the port yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of ports that an error message lists.
+const LISTED_PORTS_MAX: usize = 16;
 
 /// Connects to the port, and relays data until the process closes it or the client disconnects.
 pub(super) async fn answer(
@@ -46,25 +48,25 @@ pub(super) async fn answer(
     let address =
         wait_for_listener(shared, &attempt_ref, port, Duration::from_millis(request.wait_ms))
             .await?;
-    let opened =
+    let opened_reply =
         Output::Opened(ForwardOpened { attempt: attempt_ref.attempt.0, node: String::new() });
     // A probe must not connect: debuggers such as debugpy serve only their first connection.
     if request.probe {
-        return Ok(send_reply(replies, opened).await?);
+        return Ok(send_reply(replies, opened_reply).await?);
     }
-    let refused = |error| DataError::io(format!("cannot connect to port {port}: {error}"));
-    let timed_out = |_| DataError::io(format!("cannot connect to port {port}: timed out"));
+    let connect_error = |error| DataError::io(format!("cannot connect to port {port}: {error}"));
+    let timeout_error = |_| DataError::io(format!("cannot connect to port {port}: timed out"));
     let stream =
         timeout(CONNECT_TIMEOUT, TcpStream::connect(listening_ports::connect_address(address)))
             .await;
-    let stream = stream.map_err(timed_out)?.map_err(refused)?;
+    let stream = stream.map_err(timeout_error)?.map_err(connect_error)?;
     // Disable Nagle's algorithm, which would delay interactive traffic.
     let _ = stream.set_nodelay(true);
-    send_reply(replies, opened).await?;
-    let (from, to) = stream.into_split();
-    let sink = Sink::Port(to);
+    send_reply(replies, opened_reply).await?;
+    let (port_reader, port_writer) = stream.into_split();
+    let sink = Sink::Port(port_writer);
     tokio::select! {
-        result = send_output(from, replies) => Ok(result?),
+        result = send_output(port_reader, replies) => Ok(result?),
         error = flow_control::forward_input(sink, inputs, replies, grant_reply, classify_input) => {
             Err(error)
         }
@@ -78,33 +80,35 @@ async fn wait_for_listener(
     port: u16,
     time_limit: Duration,
 ) -> Result<SocketAddr, ServeError> {
-    let start = Instant::now();
+    let started_at = Instant::now();
     loop {
         let shim_dir = shared.paths.shim(attempt_ref.id);
-        let connected =
+        let connect_to_shim =
             blocking(move || Ok(exec_client::send_request(&shim_dir, &ExecRequest::Members, &[])?));
-        let mut shim = ExecClient::new(connected.await?).map_err(DataError::from)?;
-        let ExecReply::Members(members) = shim.receive().await.map_err(DataError::from)? else {
+        let mut shim = ExecClient::new(connect_to_shim.await?).map_err(DataError::from)?;
+        let ExecReply::Members(pids) = shim.receive().await.map_err(DataError::from)? else {
             return Err(DataError::from(ExecError::InvalidReply).into());
         };
-        let listening =
-            blocking(move || Ok(listening_ports::listening_addresses(&members))).await?;
-        if let Some(address) = listening.iter().find(|address| address.port() == port) {
+        let listening_addresses =
+            blocking(move || Ok(listening_ports::listening_addresses(&pids))).await?;
+        if let Some(address) = listening_addresses.iter().find(|address| address.port() == port) {
             return Ok(*address);
         }
-        if start.elapsed() >= time_limit {
-            return Err(DataError::not_found(no_listener_message(port, &listening)).into());
+        if started_at.elapsed() >= time_limit {
+            return Err(
+                DataError::not_found(no_listener_message(port, &listening_addresses)).into()
+            );
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The error for a port without a listener. It lists the ports that have one.
-fn no_listener_message(port: u16, listening: &[SocketAddr]) -> String {
-    let mut ports: Vec<u16> = listening.iter().map(SocketAddr::port).collect();
+fn no_listener_message(port: u16, listening_addresses: &[SocketAddr]) -> String {
+    let mut ports: Vec<u16> = listening_addresses.iter().map(SocketAddr::port).collect();
     ports.sort_unstable();
     ports.dedup();
-    let ports: Vec<String> = ports.iter().take(16).map(u16::to_string).collect();
+    let ports: Vec<String> = ports.iter().take(LISTED_PORTS_MAX).map(u16::to_string).collect();
     if ports.is_empty() {
         format!("no process of the job listens on port {port}, or on any other")
     } else {
@@ -115,14 +119,17 @@ fn no_listener_message(port: u16, listening: &[SocketAddr]) -> String {
     }
 }
 
-async fn send_reply(replies: &ReplySender, what: Output) -> Result<(), Disconnected> {
-    replies.send(Reply::Forward(ForwardOutput { what: Some(what) })).await
+async fn send_reply(replies: &ReplySender, output: Output) -> Result<(), Disconnected> {
+    replies.send(Reply::Forward(ForwardOutput { what: Some(output) })).await
 }
 
-async fn send_output(mut from: OwnedReadHalf, replies: &ReplySender) -> Result<(), Disconnected> {
+async fn send_output(
+    mut port_reader: OwnedReadHalf,
+    replies: &ReplySender,
+) -> Result<(), Disconnected> {
     let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
     loop {
-        match from.read(&mut buffer).await {
+        match port_reader.read(&mut buffer).await {
             Ok(count) if count > 0 => {
                 send_reply(replies, Output::Data(Bytes::copy_from_slice(&buffer[..count]))).await?;
             }
@@ -132,9 +139,9 @@ async fn send_output(mut from: OwnedReadHalf, replies: &ReplySender) -> Result<(
 }
 
 /// Classifies a message from the client.
-fn classify_input(data: MemberData) -> Received {
+fn classify_input(message: MemberData) -> Received {
     // A message from a newer version decodes without an input.
-    let Some(Request::ForwardInput(ForwardInput { what: Some(input) })) = data.what else {
+    let Some(Request::ForwardInput(ForwardInput { what: Some(input) })) = message.what else {
         return Received::Ignored;
     };
     match input {

@@ -21,36 +21,36 @@ pub(super) async fn answer(
     shared: &Arc<Shared>,
     request: GangWant,
     replies: &ReplySender,
-    inbound: &mut Streaming<MemberData>,
+    inputs: &mut Streaming<MemberData>,
 ) -> Result<(), ServeError> {
-    let not_running = || DataError::not_found("the gang is not running on this node");
-    let group = u8::try_from(request.group).map_err(|_| not_running())?;
-    let id = AssignmentId { allocation: AllocationId(request.allocation_id), group };
-    let shim = peers::connect_relayed_link(&shared.paths, id, request.node_rank)
+    let not_running_error = || DataError::not_found("the gang is not running on this node");
+    let group = u8::try_from(request.group).map_err(|_| not_running_error())?;
+    let assignment_id = AssignmentId { allocation: AllocationId(request.allocation_id), group };
+    let shim = peers::connect_relayed_link(&shared.paths, assignment_id, request.node_rank)
         .await
-        .ok_or_else(not_running)?;
-    let (mut from, mut to) = shim.into_split();
+        .ok_or_else(not_running_error)?;
+    let (mut shim_reader, mut shim_writer) = shim.into_split();
     let send_reply = |data| replies.send(Reply::GangPiece(data));
     // An empty message confirms that the shim is connected.
     send_reply(Bytes::new()).await?;
-    let from_shim = async {
+    let relay_from_shim = async {
         let mut buffer = vec![0; EXEC_CHUNK_BYTES_MAX];
-        while let Ok(count @ 1..) = from.read(&mut buffer).await {
+        while let Ok(count @ 1..) = shim_reader.read(&mut buffer).await {
             send_reply(Bytes::copy_from_slice(&buffer[..count])).await?;
         }
         Ok::<(), Disconnected>(())
     };
-    let to_shim = async {
+    let relay_to_shim = async {
         while let Ok(Some(MemberData { what: Some(Request::GangPiece(data)) })) =
-            inbound.message().await
+            inputs.message().await
         {
-            if to.write_all(&data).await.is_err() {
+            if shim_writer.write_all(&data).await.is_err() {
                 break;
             }
         }
     };
     tokio::select! {
-        result = from_shim => Ok(result?),
-        () = to_shim => Ok(()),
+        result = relay_from_shim => Ok(result?),
+        () = relay_to_shim => Ok(()),
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use yard_agent_images as images;
 use yard_agent_images::{Failure, ImageInfo};
 use yard_proto::internal::agent_data::What as Reply;
-use yard_proto::internal::image_want::What;
+use yard_proto::internal::image_want::What as ImageRequest;
 use yard_proto::internal::{AgentData, ImageWant};
 use yard_proto::v1;
 
@@ -16,19 +16,19 @@ pub(super) async fn answer(
     request: ImageWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let failed = |name: &str, failure: Failure| {
-        let Failure { blame, why } = failure;
-        let error = if blame.is_refusal() { DataError::not_found } else { DataError::io };
-        error(format!("{name}: {why}"))
+    let to_data_error = |name: &str, failure: Failure| {
+        let Failure { blame, why: reason } = failure;
+        let build_error = if blame.is_refusal() { DataError::not_found } else { DataError::io };
+        build_error(format!("{name}: {reason}"))
     };
     let reply = match request.what {
-        Some(What::List(_)) => {
+        Some(ImageRequest::List(_)) => {
             let images = images::list(shared.images.clone(), shared.cache.clone()).await;
-            let images = images.map_err(|failure| failed("images", failure))?;
+            let images = images.map_err(|failure| to_data_error("images", failure))?;
             let images = images.into_iter().map(node_image).collect();
             Reply::Images(v1::ListImagesResponse { images })
         }
-        Some(What::Pull(v1::PullImageRequest { reference, .. })) => {
+        Some(ImageRequest::Pull(v1::PullImageRequest { reference, .. })) => {
             let report_progress = |done_bytes, total_bytes| {
                 let progress =
                     v1::PullImageResponse { done_bytes, total_bytes, digest: String::new() };
@@ -42,14 +42,16 @@ pub(super) async fn answer(
                 report_progress,
             )
             .await;
-            let digest = digest.map_err(|failure| failed(&reference, failure))?.to_string();
+            let digest = digest.map_err(|failure| to_data_error(&reference, failure))?.to_string();
             Reply::ImagePulled(v1::PullImageResponse { digest, ..Default::default() })
         }
-        Some(What::Remove(v1::RemoveImageRequest { reference, .. })) => {
+        Some(ImageRequest::Remove(v1::RemoveImageRequest { reference, .. })) => {
             let images = shared.images.clone();
             let cache = shared.cache.clone();
-            let freed = images::remove(images, cache, shared.name.clone(), reference.clone()).await;
-            let freed_bytes = freed.map_err(|failure| failed(&reference, failure))?;
+            let remove_result =
+                images::remove(images, cache, shared.name.clone(), reference.clone()).await;
+            let freed_bytes =
+                remove_result.map_err(|failure| to_data_error(&reference, failure))?;
             Reply::ImageRemoved(v1::RemoveImageResponse { freed_bytes })
         }
         None => return Err(DataError::not_allowed("invalid image request").into()),

@@ -1,8 +1,8 @@
 //! Streams the logs of ranks to a reader, from the requested offsets.
 //!
 //! **Invariants:** offsets are those of the log files, so that a reader can resume after a
-//! reconnect. The exit of the ranks is checked before the last read of a file, so that no data is
-//! missed.
+//! reconnect. Each file is read once more after the ranks are known to have exited, so that no data
+//! is missed.
 
 use super::attempt_ref::{AttemptPhase, AttemptRef};
 use super::merged::{NextPiece, Source, next};
@@ -17,8 +17,9 @@ use yard_core::launch::Finding;
 use yard_proto::internal::{LogData, LogEnd, LogGap, LogSource, LogWant};
 use yard_proto::v1::LogStream;
 
-/// The shortest and the longest interval between polls of files that do not grow.
-const POLL_MS: (u64, u64) = (20, 500);
+/// The interval between polls of files that do not grow doubles from this value to the maximum.
+const POLL_INTERVAL_MS_MIN: u64 = 20;
+const POLL_INTERVAL_MS_MAX: u64 = 500;
 /// How long to wait for an assignment that this node does not know: its desired set may be in
 /// transit.
 const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,27 +99,27 @@ struct StartFilter {
 
 impl LogFollower {
     async fn run(mut self, replies: &ReplySender) -> Result<(), ServeError> {
-        let start = Instant::now();
-        let mut wait_ms = POLL_MS.0;
+        let started_at = Instant::now();
+        let mut poll_interval_ms = POLL_INTERVAL_MS_MIN;
         let mut phase = self.attempt_ref.phase().await?;
         loop {
-            let unknown = phase == AttemptPhase::Unknown;
-            if unknown && (!self.follow || start.elapsed() > UNKNOWN_TIMEOUT) {
+            let is_unknown = phase == AttemptPhase::Unknown;
+            if is_unknown && (!self.follow || started_at.elapsed() > UNKNOWN_TIMEOUT) {
                 let message = "the node has no logs of this attempt: it has not started, \
                                or its logs were deleted";
                 return Err(DataError::not_found(message).into());
             }
-            let is_last_poll = !unknown && (!self.follow || phase == AttemptPhase::Finished);
-            let sent_data = self.poll_streams(phase, replies).await?;
-            if is_last_poll && !sent_data {
+            let is_last_poll = !is_unknown && (!self.follow || phase == AttemptPhase::Finished);
+            let has_sent_data = self.poll_streams(phase, replies).await?;
+            if is_last_poll && !has_sent_data {
                 return self.end(phase, replies).await;
             }
-            if sent_data {
-                wait_ms = POLL_MS.0;
+            if has_sent_data {
+                poll_interval_ms = POLL_INTERVAL_MS_MIN;
                 continue;
             }
-            sleep(Duration::from_millis(wait_ms)).await;
-            wait_ms = (wait_ms * 2).min(POLL_MS.1);
+            sleep(Duration::from_millis(poll_interval_ms)).await;
+            poll_interval_ms = (poll_interval_ms * 2).min(POLL_INTERVAL_MS_MAX);
             phase = self.attempt_ref.phase().await?;
         }
     }
@@ -136,14 +137,15 @@ impl LogFollower {
         }
         self.has_scanned |= self.prepare || self.first_rank.is_some();
         let mut sources = std::mem::take(&mut self.sources);
-        let times = self.times;
-        let read = move || {
-            let next = next(&mut sources, times)?;
-            Ok((sources, next))
+        let should_split_by_time = self.times;
+        let read_piece = move || {
+            let next_piece = next(&mut sources, should_split_by_time)?;
+            Ok((sources, next_piece))
         };
-        let (sources, next) = blocking(read).await?;
+        let (sources, next_piece) = blocking(read_piece).await?;
         self.sources = sources;
-        let Some(NextPiece { local_rank, kind, offset, piece, written_wall_ms }) = next else {
+        let Some(NextPiece { local_rank, kind, offset, piece, written_wall_ms }) = next_piece
+        else {
             return Ok(false);
         };
         let stream = stream_of(kind);
@@ -153,9 +155,9 @@ impl LogFollower {
                 let written_wall_ms = written_wall_ms.unwrap_or(0);
                 Reply::Log(LogData { local_rank, stream, offset, data, written_wall_ms })
             }
-            Piece::Gap { upto, reason: why } => {
-                let len = upto.saturating_sub(offset);
-                let reason = why.to_string();
+            Piece::Gap { upto: end_offset, reason } => {
+                let len = end_offset.saturating_sub(offset);
+                let reason = reason.to_string();
                 Reply::LogGap(LogGap { local_rank, stream, offset, len, reason })
             }
         };
@@ -165,52 +167,55 @@ impl LogFollower {
 
     /// Sends the end marker of each stream.
     async fn end(&self, phase: AttemptPhase, replies: &ReplySender) -> Result<(), ServeError> {
-        let complete = phase == AttemptPhase::Finished;
+        let is_complete = phase == AttemptPhase::Finished;
         for Source { local_rank, kind, offset, .. } in &self.sources {
             let stream = stream_of(*kind);
-            let end = LogEnd { local_rank: *local_rank, stream, offset: *offset, complete };
+            let end =
+                LogEnd { local_rank: *local_rank, stream, offset: *offset, complete: is_complete };
             replies.send(Reply::LogEnd(end)).await?;
         }
         Ok(())
     }
 
     /// Opens the file of a stream, if it exists yet.
-    async fn open(&mut self, index: usize, has_finished: bool) -> Result<(), DataError> {
+    async fn open(&mut self, source_index: usize, has_finished: bool) -> Result<(), DataError> {
         if self.first_rank.is_none() {
             let attempt_ref = self.attempt_ref.clone();
             self.first_rank = blocking(move || attempt_ref.first_rank()).await?;
         }
-        let Source { local_rank, kind, offset, .. } = self.sources[index];
+        let Source { local_rank, kind, offset, .. } = self.sources[source_index];
         let logs = self.logs.clone();
         let start_filter = self.start_filter;
         let first_rank = self.first_rank;
-        let prepare = self.prepare;
-        let has_scanned = self.has_scanned;
-        let opened = blocking(move || {
-            let own_log = match first_rank {
-                _ if prepare && local_rank == Finding::LOG_SOURCE => logs.findings(),
-                _ if prepare => open(&logs, Writer::Prepare, kind)?,
-                Some(first) => {
-                    open(&logs, Writer::Rank(AttemptRef::global_rank(first, local_rank)?), kind)?
-                }
+        let is_prepare_log = self.prepare;
+        let has_opened_existing_files = self.has_scanned;
+        let open_reader = blocking(move || {
+            let requested_log = match first_rank {
+                _ if is_prepare_log && local_rank == Finding::LOG_SOURCE => logs.findings(),
+                _ if is_prepare_log => open(&logs, Writer::Prepare, kind)?,
+                Some(first_rank) => open(
+                    &logs,
+                    Writer::Rank(AttemptRef::global_rank(first_rank, local_rank)?),
+                    kind,
+                )?,
                 None => None,
             };
-            let fallback = if prepare {
+            let fallback = if is_prepare_log {
                 None
             } else {
-                fallback_log(&logs, own_log.as_ref(), local_rank, kind, has_finished)?
+                fallback_log(&logs, requested_log.as_ref(), local_rank, kind, has_finished)?
             };
-            // The stderr file is created on the first write. A new file is sent in full, since its
-            // last lines alone would say little.
-            let is_new = has_scanned && fallback.is_none();
-            let Some(reader) = fallback.or(own_log) else { return Ok(None) };
-            let begin = if is_new { 0 } else { start_filter.offset(&reader)? };
-            let offset = offset.max(begin);
+            // A file may appear late: the stderr file is created on the first write. All of such a
+            // file is new to the reader, so the start filter does not apply.
+            let is_new = has_opened_existing_files && fallback.is_none();
+            let Some(reader) = fallback.or(requested_log) else { return Ok(None) };
+            let start_offset = if is_new { 0 } else { start_filter.offset(&reader)? };
+            let offset = offset.max(start_offset);
             Ok(Some((reader, offset)))
         });
-        if let Some((reader, offset)) = opened.await? {
-            self.sources[index].reader = Some(Arc::new(reader));
-            self.sources[index].offset = offset;
+        if let Some((reader, offset)) = open_reader.await? {
+            self.sources[source_index].reader = Some(Arc::new(reader));
+            self.sources[source_index].offset = offset;
         }
         Ok(())
     }
@@ -224,20 +229,20 @@ fn open(logs: &AttemptLogs, writer: Writer, kind: Kind) -> Result<Option<Reader>
     }
 }
 
-/// The log to show for a node's first rank if it finished without writing anything: that of the
-/// launcher or of the preparation. It explains why a job failed to start.
+/// The launcher's log or the preparation log, if the node's first rank finished without writing
+/// anything. Such a log explains why the job failed to start.
 fn fallback_log(
     logs: &AttemptLogs,
-    rank: Option<&Reader>,
+    rank_log: Option<&Reader>,
     local_rank: u32,
     kind: Kind,
     has_finished: bool,
 ) -> Result<Option<Reader>, DataError> {
-    let wrote = match rank {
+    let has_rank_written = match rank_log {
         Some(reader) => reader.size().map_err(data_error)? > 0,
         None => false,
     };
-    if wrote || !has_finished || local_rank != 0 {
+    if has_rank_written || !has_finished || local_rank != 0 {
         return Ok(None);
     }
     for writer in [Writer::Launcher, Writer::Prepare] {
@@ -251,22 +256,22 @@ fn fallback_log(
 impl StartFilter {
     /// The offset of the first byte to send.
     fn offset(self, reader: &Reader) -> Result<u64, DataError> {
-        let tail = match self.tail {
+        let tail_start = match self.tail {
             0 => 0,
             lines => tail_offset(reader, lines)?,
         };
-        let since = match self.since_wall_ms {
+        let since_start = match self.since_wall_ms {
             0 => 0,
-            since => since_offset(reader, since)?,
+            since_wall_ms => since_offset(reader, since_wall_ms)?,
         };
-        Ok(tail.max(since))
+        Ok(tail_start.max(since_start))
     }
 }
 
 /// The offset of the first byte written at or after `wall_ms`. A stream without timestamps was
-/// written within about a second of its file's modification time.
+/// written within about a second, so its file's modification time applies to all of its bytes.
 fn since_offset(reader: &Reader, wall_ms: u64) -> Result<u64, DataError> {
-    if reader.modified_wall_ms().is_some_and(|modified_ms| modified_ms < wall_ms) {
+    if reader.modified_wall_ms().is_some_and(|modified_wall_ms| modified_wall_ms < wall_ms) {
         return reader.size().map_err(data_error);
     }
     Ok(reader.times().since(wall_ms).unwrap_or(0))
@@ -285,43 +290,46 @@ fn stream_of(kind: Kind) -> i32 {
 fn tail_offset(reader: &Reader, lines: u32) -> Result<u64, DataError> {
     let size = reader.size().map_err(data_error)?;
     let mut min_offset = size.saturating_sub(TAIL_BYTES_MAX);
-    let mut end = size;
-    let mut newlines = 0u32;
-    while end > min_offset {
-        let chunk_start = end.saturating_sub(LOG_READ_BYTES_MAX as u64).max(min_offset);
-        let (begin, bytes) = contiguous_tail(reader, chunk_start, end)?;
-        if begin > chunk_start {
-            min_offset = begin;
+    let mut chunk_end = size;
+    let mut newline_count = 0u32;
+    while chunk_end > min_offset {
+        let chunk_start = chunk_end.saturating_sub(LOG_READ_BYTES_MAX as u64).max(min_offset);
+        let (bytes_start, bytes) = contiguous_tail(reader, chunk_start, chunk_end)?;
+        if bytes_start > chunk_start {
+            min_offset = bytes_start;
         }
         for (index, byte) in bytes.iter().enumerate().rev() {
-            let offset = begin + index as u64;
+            let offset = bytes_start + index as u64;
             // The final newline does not start another line.
             if *byte == b'\n' && offset + 1 < size {
-                newlines += 1;
-                if newlines == lines {
+                newline_count += 1;
+                if newline_count == lines {
                     return Ok(offset + 1);
                 }
             }
         }
-        end = begin.min(end);
+        chunk_end = bytes_start.min(chunk_end);
     }
     Ok(min_offset)
 }
 
 /// Reads a range of a stream. Returns the offset and the bytes of the part after its last gap.
-fn contiguous_tail(reader: &Reader, mut begin: u64, end: u64) -> Result<(u64, Vec<u8>), DataError> {
+fn contiguous_tail(reader: &Reader, mut start: u64, end: u64) -> Result<(u64, Vec<u8>), DataError> {
     let mut bytes = Vec::new();
     loop {
-        let offset = begin + bytes.len() as u64;
+        let offset = start + bytes.len() as u64;
         let len = usize::try_from(end.saturating_sub(offset)).unwrap_or(usize::MAX);
         if len == 0 {
-            return Ok((begin, bytes));
+            return Ok((start, bytes));
         }
         match reader.read(offset, len).map_err(data_error)? {
-            Piece::Bytes(chunk) if chunk.is_empty() => return Ok((begin, bytes)),
+            Piece::Bytes(chunk) if chunk.is_empty() => return Ok((start, bytes)),
             Piece::Bytes(chunk) => bytes.extend_from_slice(&chunk),
             // Restart after the gap. A file that was just truncated yields no bytes.
-            Piece::Gap { upto, .. } => (begin, bytes) = (upto.max(offset + 1), Vec::new()),
+            Piece::Gap { upto: gap_end, .. } => {
+                start = gap_end.max(offset + 1);
+                bytes = Vec::new();
+            }
         }
     }
 }
@@ -353,7 +361,7 @@ mod tests {
 
     #[test]
     fn the_tail_starts_after_a_newline() {
-        for (text, lines, expected) in [
+        for (text, lines, expected_offset) in [
             ("a\nb\nc\n", 1, 4),
             ("a\nb\nc\n", 2, 2),
             ("a\nb\nc\n", 9, 0),
@@ -363,14 +371,14 @@ mod tests {
         ] {
             let (_directory, logs) = logs(&[("0.out", text)]);
             let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
-            assert_eq!(tail_offset(&reader, lines).unwrap(), expected, "{text:?}, {lines}");
+            assert_eq!(tail_offset(&reader, lines).unwrap(), expected_offset, "{text:?}, {lines}");
         }
     }
 
     #[test]
     fn the_tail_search_spans_several_reads() {
-        let long = "x".repeat(LOG_READ_BYTES_MAX);
-        let text = format!("a\n{long}\nb\n");
+        let long_line = "x".repeat(LOG_READ_BYTES_MAX);
+        let text = format!("a\n{long_line}\nb\n");
         let (_directory, logs) = logs(&[("0.out", &text)]);
         let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
         assert_eq!(tail_offset(&reader, 2).unwrap(), 2);
@@ -397,37 +405,41 @@ mod tests {
         let (_directory, logs) = logs(&[("0.out", "old new")]);
         let path = logs.path(Writer::Rank(0), Kind::Out);
         let reader = logs.open(Writer::Rank(0), Kind::Out).unwrap();
-        let modified_ms = reader.modified_wall_ms().unwrap();
-        let start_offset =
-            |tail, since_wall_ms| StartFilter { tail, since_wall_ms }.offset(&reader).unwrap();
+        let modified_wall_ms = reader.modified_wall_ms().unwrap();
+        let start_offset = |tail_lines, since_wall_ms| {
+            StartFilter { tail: tail_lines, since_wall_ms }.offset(&reader).unwrap()
+        };
         assert_eq!(
-            start_offset(0, modified_ms - 5_000),
+            start_offset(0, modified_wall_ms - 5_000),
             0,
             "without timestamps nothing is skipped"
         );
         let mut times = Times::default();
-        times.record(&path, 4, modified_ms - 9_000).unwrap();
-        times.record(&path, 7, modified_ms).unwrap();
-        assert_eq!(start_offset(0, modified_ms - 5_000), 4);
-        assert_eq!(start_offset(0, modified_ms + 1), 7);
+        times.record(&path, 4, modified_wall_ms - 9_000).unwrap();
+        times.record(&path, 7, modified_wall_ms).unwrap();
+        assert_eq!(start_offset(0, modified_wall_ms - 5_000), 4);
+        assert_eq!(start_offset(0, modified_wall_ms + 1), 7);
     }
 
     #[test]
     fn a_rank_without_logs_shows_the_launchers_log() {
         let (_directory, logs) =
             logs(&[("0.err", ""), ("1.err", ""), ("launcher.err", "no mpirun"), ("0.out", "x")]);
-        let text = |rank: u32, kind, has_finished| {
-            let own_log = open(&logs, Writer::Rank(rank), kind).unwrap();
-            let fallback = fallback_log(&logs, own_log.as_ref(), rank, kind, has_finished).unwrap();
-            let shown = fallback.or(own_log).unwrap();
-            match shown.read(0, 100).unwrap() {
+        let shown_text = |rank: u32, kind, has_finished| {
+            let rank_log = open(&logs, Writer::Rank(rank), kind).unwrap();
+            let fallback =
+                fallback_log(&logs, rank_log.as_ref(), rank, kind, has_finished).unwrap();
+            let shown_log = fallback.or(rank_log).unwrap();
+            match shown_log.read(0, 100).unwrap() {
                 Piece::Bytes(bytes) => String::from_utf8(bytes).unwrap(),
                 gap @ Piece::Gap { .. } => panic!("{gap:?}"),
             }
         };
-        assert_eq!(text(0, Kind::Err, true), "no mpirun");
-        assert_eq!(text(0, Kind::Err, false), "");
-        assert_eq!(text(1, Kind::Err, true), "");
-        assert_eq!(text(0, Kind::Out, true), "x");
+        let finished = true;
+        let running = false;
+        assert_eq!(shown_text(0, Kind::Err, finished), "no mpirun");
+        assert_eq!(shown_text(0, Kind::Err, running), "");
+        assert_eq!(shown_text(1, Kind::Err, finished), "");
+        assert_eq!(shown_text(0, Kind::Out, finished), "x");
     }
 }

@@ -1,8 +1,9 @@
 //! Merges the log streams of one node, in the order in which they were written.
 //!
-//! A **mark** records the size of a stream at a time. Each scan marks all streams, so marked bytes
-//! are older than all unmarked ones. A piece ends where another stream has older data, but is
-//! extended to the end of its line if that is already written.
+//! A **mark** records the size of a stream at a point in time. Each periodic scan of the logs marks
+//! all streams, so marked bytes are older than all unmarked ones. The merge yields **pieces**:
+//! consecutive bytes of one stream, or a gap. A piece ends where another stream has older data, but
+//! is extended to the end of its line if that is already written.
 
 use super::DataError;
 use super::logs::data_error;
@@ -13,7 +14,7 @@ use yard_common::limits::LOG_READ_BYTES_MAX;
 /// How far to search for the end of a line.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// One requested stream.
+/// The read position in one requested stream.
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) local_rank: u32,
@@ -42,42 +43,48 @@ impl Source {
     }
 }
 
-/// Reads the next piece; `None` if there is no more data. With `times`, a piece ends where the
-/// timestamp changes.
-pub(super) fn next(sources: &mut [Source], times: bool) -> Result<Option<NextPiece>, DataError> {
-    if let Some(next) = next_marked(sources, times)? {
-        return Ok(Some(next));
+/// Reads the next piece; `None` if there is no more data. With `should_split_by_time`, a piece ends
+/// where the timestamp changes.
+pub(super) fn next(
+    cursors: &mut [Source],
+    should_split_by_time: bool,
+) -> Result<Option<NextPiece>, DataError> {
+    if let Some(piece) = next_marked(cursors, should_split_by_time)? {
+        return Ok(Some(piece));
     }
-    let mut changed = Vec::new();
-    for (index, source) in sources.iter_mut().enumerate() {
-        let Some(reader) = &source.reader else { continue };
-        // A stream that has shrunk has a gap to report.
-        if reader.size().map_err(data_error)? != source.offset {
-            source.times = reader.times();
-            changed.push((reader.modified_wall_ms(), index));
+    let mut unread_streams = Vec::new();
+    for (index, cursor) in cursors.iter_mut().enumerate() {
+        let Some(reader) = &cursor.reader else { continue };
+        // A stream that has shrunk counts as unread too: it has a gap to report.
+        if reader.size().map_err(data_error)? != cursor.offset {
+            cursor.times = reader.times();
+            unread_streams.push((reader.modified_wall_ms(), index));
         }
     }
-    if let Some(next) = next_marked(sources, times)? {
-        return Ok(Some(next));
+    if let Some(piece) = next_marked(cursors, should_split_by_time)? {
+        return Ok(Some(piece));
     }
     // Order unmarked bytes by the modification time of their file.
-    changed.sort_unstable();
-    for (modified_ms, index) in changed {
-        let next = read(&mut sources[index], LOG_READ_BYTES_MAX, modified_ms)?;
-        if next.is_some() {
-            return Ok(next);
+    unread_streams.sort_unstable();
+    for (modified_wall_ms, index) in unread_streams {
+        let piece = read(&mut cursors[index], LOG_READ_BYTES_MAX, modified_wall_ms)?;
+        if piece.is_some() {
+            return Ok(piece);
         }
     }
     Ok(None)
 }
 
 /// Reads the oldest piece that has a mark.
-fn next_marked(sources: &mut [Source], times: bool) -> Result<Option<NextPiece>, DataError> {
+fn next_marked(
+    cursors: &mut [Source],
+    should_split_by_time: bool,
+) -> Result<Option<NextPiece>, DataError> {
     let mut oldest = None;
     let mut second_oldest = None;
-    for (index, source) in sources.iter().enumerate().filter(|(_, source)| source.reader.is_some())
+    for (index, cursor) in cursors.iter().enumerate().filter(|(_, cursor)| cursor.reader.is_some())
     {
-        let Some(mark) = source.times.mark_at(source.offset) else { continue };
+        let Some(mark) = cursor.times.mark_at(cursor.offset) else { continue };
         let candidate = Some((mark.wall_ms, index));
         if oldest.is_none() || candidate < oldest {
             second_oldest = oldest;
@@ -87,45 +94,47 @@ fn next_marked(sources: &mut [Source], times: bool) -> Result<Option<NextPiece>,
         }
     }
     let Some((wall_ms, index)) = oldest else { return Ok(None) };
-    let source = &mut sources[index];
-    let mark_end = source.times.mark_at(source.offset).map_or(source.offset, |mark| mark.upto);
-    let upto = match second_oldest {
-        _ if times => mark_end,
-        // Equal timestamps are ordered by position in `sources`.
-        Some((other_ms, other_index)) => {
-            let until_ms = if index < other_index { other_ms } else { other_ms.saturating_sub(1) };
-            source.times.end_written_by(source.offset, until_ms).max(mark_end)
+    let cursor = &mut cursors[index];
+    let mark_end = cursor.times.mark_at(cursor.offset).map_or(cursor.offset, |mark| mark.upto);
+    let end_offset = match second_oldest {
+        _ if should_split_by_time => mark_end,
+        // Equal timestamps are ordered by index in `cursors`.
+        Some((other_wall_ms, other_index)) => {
+            let until_wall_ms =
+                if index < other_index { other_wall_ms } else { other_wall_ms.saturating_sub(1) };
+            cursor.times.end_written_by(cursor.offset, until_wall_ms).max(mark_end)
         }
         None => u64::MAX,
     };
-    let len = usize::try_from(upto - source.offset).unwrap_or(usize::MAX);
-    read(source, len, Some(wall_ms))
+    let len = usize::try_from(end_offset - cursor.offset).unwrap_or(usize::MAX);
+    read(cursor, len, Some(wall_ms))
 }
 
 /// Reads up to `bytes_max` bytes, and then to the end of the current line.
 fn read(
-    source: &mut Source,
+    cursor: &mut Source,
     bytes_max: usize,
     written_wall_ms: Option<u64>,
 ) -> Result<Option<NextPiece>, DataError> {
-    let Some(reader) = &source.reader else { return Ok(None) };
-    let Source { local_rank, kind, offset, .. } = *source;
+    let Some(reader) = &cursor.reader else { return Ok(None) };
+    let Source { local_rank, kind, offset, .. } = *cursor;
     let mut piece = reader.read(offset, bytes_max).map_err(data_error)?;
     match &mut piece {
         Piece::Bytes(bytes) if bytes.is_empty() => return Ok(None),
         Piece::Bytes(bytes) => {
             if bytes.len() == bytes_max && bytes.last() != Some(&b'\n') {
                 let next_offset = offset + bytes.len() as u64;
-                if let Piece::Bytes(rest) =
+                if let Piece::Bytes(following_bytes) =
                     reader.read(next_offset, LINE_BYTES_MAX).map_err(data_error)?
-                    && let Some(end) = rest.iter().position(|byte| *byte == b'\n')
+                    && let Some(newline_index) =
+                        following_bytes.iter().position(|byte| *byte == b'\n')
                 {
-                    bytes.extend_from_slice(&rest[..=end]);
+                    bytes.extend_from_slice(&following_bytes[..=newline_index]);
                 }
             }
-            source.offset += bytes.len() as u64;
+            cursor.offset += bytes.len() as u64;
         }
-        Piece::Gap { upto, .. } => source.offset = *upto,
+        Piece::Gap { upto: gap_end, .. } => cursor.offset = *gap_end,
     }
     Ok(Some(NextPiece { local_rank, kind, offset, piece, written_wall_ms }))
 }
@@ -137,40 +146,47 @@ mod tests {
     use yard_agent_base::paths::Paths;
     use yard_common::id::{AttemptNumber, JobId};
 
+    /// Values of the `should_split_by_time` argument.
+    const SPLIT_BY_TIME: bool = true;
+    const DO_NOT_SPLIT: bool = false;
+
     struct Streams {
         _root: tempfile::TempDir,
         logs: AttemptLogs,
     }
 
     impl Streams {
-        /// Standard output and error of a rank, with the marks of each.
-        fn new(out: (&str, &[(u64, u64)]), err: (&str, &[(u64, u64)])) -> Streams {
+        /// Writes the stdout and stderr of a rank. Each is given as its text and its marks, and a
+        /// mark is `(size_bytes, wall_ms)`.
+        fn new(stdout: (&str, &[(u64, u64)]), stderr: (&str, &[(u64, u64)])) -> Streams {
             let root = tempfile::tempdir().unwrap();
             let logs = AttemptLogs::new(&Paths::new(root.path()), JobId(8), 0, AttemptNumber(1));
             let rank_log = logs.path(Writer::Rank(0), Kind::Out);
             std::fs::create_dir_all(rank_log.parent().unwrap()).unwrap();
-            for (kind, (text, marks)) in [(Kind::Out, out), (Kind::Err, err)] {
+            for (kind, (text, marks)) in [(Kind::Out, stdout), (Kind::Err, stderr)] {
                 let path = logs.path(Writer::Rank(0), kind);
                 std::fs::write(&path, text).unwrap();
                 let mut times = Times::default();
-                marks.iter().for_each(|(upto, ms)| times.record(&path, *upto, *ms).unwrap());
+                for &(size_bytes, wall_ms) in marks {
+                    times.record(&path, size_bytes, wall_ms).unwrap();
+                }
             }
             Streams { _root: root, logs }
         }
 
         /// The merged pieces and their timestamps.
-        fn read(&self, times: bool) -> Vec<(String, Option<u64>)> {
-            let source = |kind| Source {
+        fn read(&self, should_split_by_time: bool) -> Vec<(String, Option<u64>)> {
+            let open_cursor = |kind| Source {
                 reader: Some(Arc::new(self.logs.open(Writer::Rank(0), kind).unwrap())),
                 ..Source::new(0, kind, 0)
             };
-            let mut sources = [Kind::Out, Kind::Err].map(source);
-            let mut read = Vec::new();
-            while let Some(next) = next(&mut sources, times).unwrap() {
-                let Piece::Bytes(bytes) = next.piece else { panic!("{next:?}") };
-                read.push((String::from_utf8(bytes).unwrap(), next.written_wall_ms));
+            let mut cursors = [Kind::Out, Kind::Err].map(open_cursor);
+            let mut pieces = Vec::new();
+            while let Some(next_piece) = next(&mut cursors, should_split_by_time).unwrap() {
+                let Piece::Bytes(bytes) = next_piece.piece else { panic!("{next_piece:?}") };
+                pieces.push((String::from_utf8(bytes).unwrap(), next_piece.written_wall_ms));
             }
-            read
+            pieces
         }
     }
 
@@ -180,17 +196,17 @@ mod tests {
             ("epoch 1\nepoch 2\nepoch 3\n", &[(8, 100), (16, 200), (24, 300)]),
             ("warning\nend\n", &[(8, 250)]),
         );
-        let piece = |text: &str, ms| (text.to_string(), Some(ms));
-        let read = streams.read(false);
+        let piece = |text: &str, wall_ms| (text.to_string(), Some(wall_ms));
+        let pieces = streams.read(DO_NOT_SPLIT);
         // Two epochs form one piece, as no other stream wrote between them. Unmarked bytes are
         // last.
         let expected =
             [piece("epoch 1\nepoch 2\n", 100), piece("warning\n", 250), piece("epoch 3\n", 300)];
-        assert_eq!(read[..3], expected);
-        assert_eq!(read[3].0, "end\n");
-        let texts =
-            |times| streams.read(times).into_iter().map(|(text, _)| text).collect::<Vec<_>>();
-        assert_eq!(texts(true), ["epoch 1\n", "epoch 2\n", "warning\n", "epoch 3\n", "end\n"]);
+        assert_eq!(pieces[..3], expected);
+        let (unmarked_text, _) = &pieces[3];
+        assert_eq!(unmarked_text, "end\n");
+        let texts: Vec<_> = streams.read(SPLIT_BY_TIME).into_iter().map(|(text, _)| text).collect();
+        assert_eq!(texts, ["epoch 1\n", "epoch 2\n", "warning\n", "epoch 3\n", "end\n"]);
     }
 
     #[test]
@@ -198,7 +214,7 @@ mod tests {
         // A mark falls in the middle of a line.
         let streams =
             Streams::new(("a long line\nb\n", &[(6, 100), (14, 300)]), ("x\n", &[(2, 200)]));
-        let texts: Vec<_> = streams.read(false).into_iter().map(|(text, _)| text).collect();
+        let texts: Vec<_> = streams.read(DO_NOT_SPLIT).into_iter().map(|(text, _)| text).collect();
         assert_eq!(texts, ["a long line\n", "x\n", "b\n"]);
     }
 }

@@ -1,6 +1,7 @@
-//! Serves data requests: logs, files, `exec` and `forward`. The agent connects back to the
-//! coordinator that has the request, presents its ticket, receives the request, and replies. Each
-//! request that is not small has its own connection, so that bulk data delays nothing else.
+//! Serves data requests: logs, files, `exec` and `forward`. The control stream announces a request
+//! with a ticket. The agent connects to the coordinator that holds the request, presents the
+//! ticket, receives the request, and replies. Only small requests share the persistent connection;
+//! each other one has its own, so that bulk data delays nothing else.
 
 mod attempt_ref;
 mod checkpoint;
@@ -99,8 +100,8 @@ struct Disconnected;
 struct ReplySender(mpsc::Sender<AgentData>);
 
 impl ReplySender {
-    async fn send(&self, what: Reply) -> Result<(), Disconnected> {
-        self.0.send(AgentData { what: Some(what) }).await.map_err(|_| Disconnected)
+    async fn send(&self, reply: Reply) -> Result<(), Disconnected> {
+        self.0.send(AgentData { what: Some(reply) }).await.map_err(|_| Disconnected)
     }
 
     /// Reserves space for one reply, for a caller that does other work while the queue is full.
@@ -114,8 +115,8 @@ impl ReplySender {
 struct ReplyPermit<'a>(mpsc::Permit<'a, AgentData>);
 
 impl ReplyPermit<'_> {
-    fn fill(self, what: Reply) {
-        self.0.send(AgentData { what: Some(what) });
+    fn fill(self, reply: Reply) {
+        self.0.send(AgentData { what: Some(reply) });
     }
 }
 
@@ -145,7 +146,9 @@ impl From<Disconnected> for ServeError {
 pub(super) struct DataCalls {
     shared: Arc<Shared>,
     requests: StreamLimits,
+    /// Limits the requests that are over the limit, while their rejection is being sent.
     refusals: StreamLimits,
+    /// Limits `exec` and `forward` sessions, which also count as requests.
     sessions: StreamLimits,
     running: JoinSet<()>,
 }
@@ -161,7 +164,7 @@ impl DataCalls {
         }
     }
 
-    /// Spawns a task that serves a request, or that reports a reached limit.
+    /// Spawns a Tokio task that serves the announced request, or reports that a limit is reached.
     pub(super) fn answer(&mut self, call: DataCall) {
         while let Some(result) = self.running.try_join_next() {
             log_panic(result);
@@ -181,16 +184,17 @@ impl DataCalls {
             },
         };
         let shared = self.shared.clone();
-        let sessions = self.sessions.clone();
+        let session_limits = self.sessions.clone();
         self.running.spawn(async move {
             let member = call.member_id;
-            if let Err(error) = serve(&shared, call, (permit, reached_limit), &sessions).await {
+            if let Err(error) = serve(&shared, call, (permit, reached_limit), &session_limits).await
+            {
                 tracing::warn!(member, error, "cannot serve a data request");
             }
         });
     }
 
-    /// Aborts all requests, and waits for their tasks.
+    /// Aborts all requests, and waits for their Tokio tasks.
     pub(super) async fn stop(&mut self) {
         self.running.abort_all();
         while let Some(result) = self.running.join_next().await {
@@ -207,75 +211,70 @@ fn log_panic(result: Result<(), tokio::task::JoinError>) {
     }
 }
 
-/// Serves a request, or reports which limit is reached.
+/// Connects to the coordinator and serves its request, or reports which limit is reached.
 async fn serve(
     shared: &Arc<Shared>,
     call: DataCall,
     (permit, reached_limit): (StreamPermit, Option<LimitReached>),
-    sessions: &StreamLimits,
+    session_limits: &StreamLimits,
 ) -> Result<(), String> {
-    let address = shared.cluster.rosters.reachable(&call.address);
-    let member = MemberId(call.member_id);
-    let through = shared.cluster.relay_for(&address);
-    let connections = &shared.cluster.connections;
-    let client = if call.is_small && connections.reached_at(&address) == Some(member) {
-        connections.persistent(member, &address)
-    } else {
-        link::client_for_member(through.as_deref(), member, &address, &shared.cluster.tls)
-    };
-    let mut client = client.map_err(|error| error.to_string())?;
-    let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-    let replies = ReplySender(out);
-    let timed_out = |_| "the coordinator does not respond".to_string();
-    let disconnected = |Disconnected| "the coordinator disconnected".to_string();
+    let mut client = client_for(shared, &call)?;
+    let (reply_tx, reply_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+    let replies = ReplySender(reply_tx);
+    let timeout_error = |_| "the coordinator does not respond".to_string();
+    let disconnect_error = |Disconnected| "the coordinator disconnected".to_string();
     // Queue the ticket first, so that it is sent as the stream opens.
-    replies.send(Reply::Ticket(call.ticket)).await.map_err(disconnected)?;
-    let opened = timeout(REQUEST_TIMEOUT, client.data(ReceiverStream::new(queue))).await;
-    let opened = opened.map_err(timed_out)?.map_err(|status| link::describe_status(&status))?;
-    let mut inbound = opened.into_inner();
-    let request = timeout(REQUEST_TIMEOUT, inbound.message()).await.map_err(timed_out)?;
+    replies.send(Reply::Ticket(call.ticket)).await.map_err(disconnect_error)?;
+    let response = timeout(REQUEST_TIMEOUT, client.data(ReceiverStream::new(reply_rx))).await;
+    let response =
+        response.map_err(timeout_error)?.map_err(|status| link::describe_status(&status))?;
+    let mut inputs = response.into_inner();
+    let request = timeout(REQUEST_TIMEOUT, inputs.message()).await.map_err(timeout_error)?;
     let request = request.map_err(|status| link::describe_status(&status))?;
     let Some(request) = request.and_then(|request| request.what) else {
         return Err("the coordinator sent no request".into());
     };
     // The permit is held until the coordinator has received all replies. A gang connection releases
-    // it, since it lasts as long as its job; the coordinator limits those.
+    // it early, since the connection lasts as long as its job. The coordinator limits the number of
+    // gang connections.
     let _permit = Some(permit).filter(|_| !matches!(request, Request::Gang(_)));
-    let node = &shared.name;
-    let outcome = async {
+    let node_name = &shared.name;
+    let handle_request = async {
         if let Some(reached_limit) = reached_limit {
             sleep(BUSY_DELAY).await;
-            return Err(limit_reached(node, "questions", reached_limit));
+            return Err(limit_reached(node_name, "questions", reached_limit));
         }
-        let session = |requester: Requester| {
-            sessions.take(requester).map_err(|limit| limit_reached(node, "sessions", limit))
+        let acquire_session_permit = |requester: Requester| {
+            session_limits
+                .take(requester)
+                .map_err(|limit| limit_reached(node_name, "sessions", limit))
         };
         match request {
             Request::Exec(request) => {
-                let _permit = session(call.user_id)?;
-                exec::answer(shared, request, &replies, &mut inbound).await
+                let _permit = acquire_session_permit(call.user_id)?;
+                exec::answer(shared, request, &replies, &mut inputs).await
             }
             Request::Forward(request) => {
-                let _permit = session(call.user_id)?;
-                forward::answer(shared, request, &replies, &mut inbound).await
+                let _permit = acquire_session_permit(call.user_id)?;
+                forward::answer(shared, request, &replies, &mut inputs).await
             }
-            Request::Gang(request) => gang::answer(shared, request, &replies, &mut inbound).await,
+            Request::Gang(request) => gang::answer(shared, request, &replies, &mut inputs).await,
             Request::WriteFiles(request) => {
-                files::write(shared, request, &replies, &mut inbound).await
+                files::write(shared, request, &replies, &mut inputs).await
             }
             request => tokio::select! {
-                served = answer(shared, request, &replies) => served,
-                () = wait_for_cancel(&mut inbound) => Err(ServeError::Disconnected),
+                result = answer(shared, request, &replies) => result,
+                () = wait_for_cancel(&mut inputs) => Err(ServeError::Disconnected),
             },
         }
     };
-    let served = tokio::select! {
-        served = outcome => served,
+    let result = tokio::select! {
+        result = handle_request => result,
         // The coordinator has closed the stream. Only this branch detects that during a session's
         // setup.
         () = replies.0.closed() => return Ok(()),
     };
-    let end = match served {
+    let final_reply = match result {
         Ok(()) => Reply::End(DataEnd {}),
         Err(ServeError::Error(DataError { kind, message })) => {
             tracing::debug!(?kind, message, "data request failed");
@@ -283,26 +282,43 @@ async fn serve(
         }
         Err(ServeError::Disconnected) => return Ok(()),
     };
-    replies.send(end).await.map_err(disconnected)?;
+    replies.send(final_reply).await.map_err(disconnect_error)?;
     drop(replies);
-    // Keep the connection open until the replies have arrived, however slow the reader is. The
-    // coordinator closes the stream when it needs nothing more, and a dead one fails the pings. Any
-    // remaining client input is discarded.
-    while let Ok(Some(_)) = inbound.message().await {}
+    // Keep the connection open until the replies have arrived, however slow the reader is. This
+    // cannot hang: the coordinator closes the stream when it needs nothing more, and the keepalive
+    // pings detect a dead coordinator. Any remaining client input is discarded.
+    while let Ok(Some(_)) = inputs.message().await {}
     Ok(())
 }
 
-fn limit_reached(node: &str, kind: &str, reached_limit: LimitReached) -> ServeError {
-    DataError::busy(format!("node {node} cannot accept more {kind} from you now: {reached_limit}"))
-        .into()
+/// The connection to the coordinator that holds a request.
+fn client_for(shared: &Shared, call: &DataCall) -> Result<link::Client, String> {
+    let address = shared.cluster.rosters.reachable(&call.address);
+    let member = MemberId(call.member_id);
+    let relay_address = shared.cluster.relay_for(&address);
+    let connections = &shared.cluster.connections;
+    let client = if call.is_small && connections.reached_at(&address) == Some(member) {
+        connections.persistent(member, &address)
+    } else {
+        link::client_for_member(relay_address.as_deref(), member, &address, &shared.cluster.tls)
+    };
+    client.map_err(|error| error.to_string())
+}
+
+fn limit_reached(node_name: &str, request_kind: &str, reached_limit: LimitReached) -> ServeError {
+    DataError::busy(format!(
+        "node {node_name} cannot accept more {request_kind} from you now: {reached_limit}"
+    ))
+    .into()
 }
 
 /// Waits until the coordinator closes the stream. An unexpected second message also cancels the
 /// request.
-async fn wait_for_cancel(inbound: &mut Streaming<MemberData>) {
-    let _ = inbound.message().await;
+async fn wait_for_cancel(inputs: &mut Streaming<MemberData>) {
+    let _ = inputs.message().await;
 }
 
+/// Serves a request that needs no further input from the client.
 async fn answer(
     shared: &Arc<Shared>,
     request: Request,

@@ -19,13 +19,14 @@ pub(crate) fn of_attempt(
     (task, attempt): (TaskIndex, AttemptNumber),
 ) -> OutputSizes {
     let retention = Retention::new(paths);
-    // Check this first: if the job is not held, a record that is read afterwards is final.
-    let is_held = retention.has_assignment(job);
+    // Check this before reading the record: once the job has no assignment here, the record is
+    // final.
+    let has_assignment = retention.has_assignment(job);
     let record = Record::read(&paths.attempt_logs(job, task, attempt));
-    let mut sizes = rows(paths, job, (task, attempt), record.as_ref(), true);
-    sizes.is_held = is_held;
-    sizes.until_wall_ms = retention.until_wall_ms(job, task, attempt);
-    sizes
+    let mut listing = rows(paths, job, (task, attempt), record.as_ref(), RowFilter::All);
+    listing.is_held = has_assignment;
+    listing.until_wall_ms = retention.until_wall_ms(job, task, attempt);
+    listing
 }
 
 /// Lists the warnings for all finished attempts of a job: undeclared files, and outputs that are
@@ -36,7 +37,8 @@ pub(crate) fn of_job(paths: &Paths, job: JobId) -> OutputSizes {
         OutputSizes { is_held: retention.has_assignment(job), ..OutputSizes::default() };
     for (task, attempt) in retention.attempts_of(job) {
         let Some(record) = Record::read(&paths.attempt_logs(job, task, attempt)) else { continue };
-        let attempt_rows = rows(paths, job, (task, attempt), Some(&record), false);
+        let attempt_rows =
+            rows(paths, job, (task, attempt), Some(&record), RowFilter::WarningsOnly);
         listing.outputs.extend(attempt_rows.outputs);
         listing.undeclared.extend(attempt_rows.undeclared);
         if listing.outputs.len() + listing.undeclared.len() >= OUTPUT_ROWS_MAX {
@@ -46,20 +48,28 @@ pub(crate) fn of_job(paths: &Paths, job: JobId) -> OutputSizes {
     listing
 }
 
+/// Selects the outputs that are listed. Undeclared files are always listed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RowFilter {
+    All,
+    /// Outputs that are empty or have a note.
+    WarningsOnly,
+}
+
 fn rows(
     paths: &Paths,
     job: JobId,
     (task, attempt): (TaskIndex, AttemptNumber),
     record: Option<&Record>,
-    with_healthy: bool,
+    filter: RowFilter,
 ) -> OutputSizes {
-    let root = paths.outputs(job, task, attempt);
-    let names = fs::read_dir(&root).into_iter().flatten().flatten();
+    let outputs_dir = paths.outputs(job, task, attempt);
+    let entries = fs::read_dir(&outputs_dir).into_iter().flatten().flatten();
     let mut names: Vec<_> =
-        names.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.sort();
-    let row = |name: &str, note: &str| {
-        let DirectorySize { bytes: size_bytes, files } = size_of(&root.join(name));
+    let build_row = |name: &str, note: &str| {
+        let DirectorySize { bytes: size_bytes, files } = size_of(&outputs_dir.join(name));
         OutputSize {
             name: name.into(),
             size_bytes,
@@ -70,34 +80,41 @@ fn rows(
             ..OutputSize::default()
         }
     };
-    let mut sizes = OutputSizes::default();
+    let mut listing = OutputSizes::default();
     let undeclared = record.and_then(|record| record.undeclared.as_ref());
-    if let Some(files) = undeclared {
-        names.retain(|name| *name != files.name);
-        let until_wall_ms = files.until_wall_ms;
-        let largest = largest(&root.join(&files.name));
-        sizes.undeclared.push(OutputSize {
+    if let Some(undeclared) = undeclared {
+        names.retain(|name| *name != undeclared.name);
+        let until_wall_ms = undeclared.until_wall_ms;
+        let largest = largest(&outputs_dir.join(&undeclared.name));
+        listing.undeclared.push(OutputSize {
             until_wall_ms,
             largest,
-            ..row(&files.name, &files.note)
+            ..build_row(&undeclared.name, &undeclared.note)
         });
     }
     for name in names {
-        let recorded = record.and_then(|record| record.output(&name)).cloned().unwrap_or_default();
-        if with_healthy || !recorded.note.is_empty() || is_empty(&root.join(&name)) {
-            sizes.outputs.push(OutputSize {
-                copy_problem: recorded.copy_problem,
-                ..row(&name, &recorded.note)
+        let output_record =
+            record.and_then(|record| record.output(&name)).cloned().unwrap_or_default();
+        if filter == RowFilter::All
+            || !output_record.note.is_empty()
+            || is_empty(&outputs_dir.join(&name))
+        {
+            listing.outputs.push(OutputSize {
+                copy_problem: output_record.copy_problem,
+                ..build_row(&name, &output_record.note)
             });
         }
     }
-    sizes
+    listing
 }
 
 /// The largest top-level entries of a directory, each with the size of all files below it.
 fn largest(path: &Path) -> Vec<FileEntry> {
     let mut entries: Vec<FileEntry> = Vec::new();
-    visit_sizes(path, &mut |top_name, kind, size_bytes| match (top_name, entries.last_mut()) {
+    visit_sizes(path, &mut |top_level_name, kind, size_bytes| match (
+        top_level_name,
+        entries.last_mut(),
+    ) {
         (Some(name), _) => {
             let kind = match kind {
                 EntryKind::Directory => FileKind::Directory,
@@ -105,10 +122,14 @@ fn largest(path: &Path) -> Vec<FileEntry> {
             };
             entries.push(FileEntry { name, kind: kind.into(), size_bytes, ..FileEntry::default() });
         }
-        (None, Some(last)) => last.size_bytes = last.size_bytes.saturating_add(size_bytes),
+        (None, Some(top_level_entry)) => {
+            top_level_entry.size_bytes = top_level_entry.size_bytes.saturating_add(size_bytes)
+        }
         (None, None) => {}
     });
-    entries.sort_by(|a, b| (Reverse(a.size_bytes), &a.name).cmp(&(Reverse(b.size_bytes), &b.name)));
+    entries.sort_by(|left, right| {
+        (Reverse(left.size_bytes), &left.name).cmp(&(Reverse(right.size_bytes), &right.name))
+    });
     entries.truncate(UNDECLARED_NAMES_MAX);
     entries
 }

@@ -1,5 +1,5 @@
-//! The logs and outputs that the node keeps of finished jobs: reports their sizes, and removes them
-//! at the owner's request.
+//! The logs and outputs of finished jobs that the node retains: reports their sizes, and removes
+//! them at the owner's request.
 
 use super::attempt_ref::AttemptRef;
 use super::{DataError, Reply, ReplySender, ServeError, blocking, output_listing};
@@ -15,13 +15,13 @@ use yard_proto::internal::{OutputRemoveWant, OutputRemoved, OutputSizesWant};
 
 /// How long to wait until the assignments of a finished job are released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to check whether they are.
+/// How often to check whether the assignments have been released.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit for deleting the files. The next start of the agent deletes the rest.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Removes a job's logs and outputs. They are moved away before the reply, and deleted in the
-/// background.
+/// Removes a job's logs and outputs. They are moved to the trash before the reply, and deleted in
+/// the background.
 pub(super) async fn remove_all(
     shared: &Arc<Shared>,
     request: OutputRemoveWant,
@@ -35,8 +35,8 @@ pub(super) async fn remove_all(
             Ok(trash_path) => break trash_path,
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 if Instant::now() > deadline {
-                    let why = format!("job {job} is still active on node {}", shared.name);
-                    return Err(DataError::busy(why).into());
+                    let message = format!("job {job} is still active on node {}", shared.name);
+                    return Err(DataError::busy(message).into());
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -50,9 +50,9 @@ pub(super) async fn remove_all(
     };
     if let Some(trash_path) = trash_path {
         let removal_deadline = std::time::Instant::now() + REMOVAL_TIMEOUT;
-        let removal =
+        let empty_trash =
             move || remove(&trash_path, &mut || std::time::Instant::now() < removal_deadline);
-        drop(tokio::task::spawn_blocking(removal));
+        drop(tokio::task::spawn_blocking(empty_trash));
     }
     Ok(replies.send(Reply::OutputRemoved(OutputRemoved {})).await?)
 }
@@ -63,15 +63,19 @@ pub(super) async fn sizes(
     request: OutputSizesWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let attempt = AttemptRef::new(shared, request.assignment)?;
+    let attempt_ref = AttemptRef::new(shared, request.assignment)?;
     let paths = shared.paths.clone();
-    let list = move || {
+    let list_sizes = move || {
         if request.warnings_only {
-            Ok(output_listing::of_job(&paths, attempt.job))
+            Ok(output_listing::of_job(&paths, attempt_ref.job))
         } else {
-            Ok(output_listing::of_attempt(&paths, attempt.job, (attempt.task, attempt.attempt)))
+            Ok(output_listing::of_attempt(
+                &paths,
+                attempt_ref.job,
+                (attempt_ref.task, attempt_ref.attempt),
+            ))
         }
     };
-    let sizes = blocking(list).await?;
+    let sizes = blocking(list_sizes).await?;
     Ok(replies.send(Reply::OutputSizes(sizes)).await?)
 }

@@ -44,8 +44,8 @@ const STRICT: ResolveFlag =
 impl Root {
     /// Opens a directory whose parents only the agent can change.
     pub(super) fn open(path: &Path, creator: Creator) -> Result<Root, DataError> {
-        let opened = tree::Root::of(path).and_then(|root| root.entry().enter());
-        let directory = File::from(opened.map_err(|errno| match errno {
+        let open_result = tree::Root::of(path).and_then(|root| root.entry().enter());
+        let directory = File::from(open_result.map_err(|errno| match errno {
             rustix::io::Errno::NOENT => {
                 DataError::not_found("the attempt has no such directory on this node")
             }
@@ -61,8 +61,8 @@ impl Root {
     /// Opens a volume, in which symlinks are followed. The process must run as the volume's user.
     pub(super) fn of_volume(path: &Path) -> Result<Root, DataError> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        let opened = nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty());
-        let directory = opened.map_err(|errno| match errno {
+        let open_result = nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty());
+        let directory = open_result.map_err(|errno| match errno {
             Errno::ENOENT | Errno::ENOTDIR => DataError::not_found(
                 "this node has no such directory; choose another node with --node",
             ),
@@ -97,7 +97,7 @@ impl Root {
         let path = relative(path)?;
         let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).resolve(self.resolve);
         let display_path = path.display();
-        let _disguise = self.owner.and_then(FsIdentityGuard::switch_to);
+        let _identity_guard = self.owner.and_then(FsIdentityGuard::switch_to);
         match openat2(&self.directory, &path, how) {
             Ok(fd) => Ok(File::from(fd)),
             Err(Errno::ENOENT | Errno::ENOTDIR) => {
@@ -181,61 +181,61 @@ mod tests {
 
     #[test]
     fn another_users_file_is_readable_only_in_an_agent_directory() {
-        for (creator, is_read) in [(Creator::Agent, true), (Creator::Job, false)] {
+        for (creator, is_readable) in [(Creator::Agent, true), (Creator::Job, false)] {
             let (_directory, mut root) = root_of(creator);
             // Pretend that another user owns the directory: only root could change the file's
             // owner.
             root.owner = root.owner.map(|(uid, gid)| (uid + 1, gid));
-            assert_eq!(root.file("sub/a").is_ok(), is_read, "{creator:?}");
+            assert_eq!(root.file("sub/a").is_ok(), is_readable, "{creator:?}");
         }
     }
 
     #[test]
     fn files_are_opened_with_the_job_users_permissions_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
-        let nobody = 65_534;
+        let nobody_id = 65_534;
         let (_directory, root) = root();
         let path = path_of(&root.directory);
         for name in ["sub/a", "sub", ""] {
-            std::os::unix::fs::chown(path.join(name), Some(nobody), Some(nobody)).unwrap();
+            std::os::unix::fs::chown(path.join(name), Some(nobody_id), Some(nobody_id)).unwrap();
         }
         std::fs::write(path.join("sub/kept"), "of root alone").unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
         std::fs::set_permissions(path.join("sub/kept"), mode).unwrap();
-        let root = Root { owner: Some((nobody, nobody)), ..root };
+        let root = Root { owner: Some((nobody_id, nobody_id)), ..root };
         root.file("sub/a").unwrap();
-        let refused = root.file("sub/kept").unwrap_err();
-        assert_eq!(refused.message, "the job's user may not read sub/kept");
+        let error = root.file("sub/kept").unwrap_err();
+        assert_eq!(error.message, "the job's user may not read sub/kept");
         // The thread is root again afterwards.
         assert!(path.join("sub/kept").metadata().is_ok() && geteuid().is_root());
         std::fs::read(path.join("sub/kept")).unwrap();
     }
 
-    /// A kernel may forbid hard links to other users' files. The test creates them as root, as a
-    /// user could on other kernels.
+    /// Some kernels forbid hard links to other users' files. The test creates the links as root, to
+    /// imitate a user on a kernel that allows them.
     #[test]
     fn a_hard_link_to_another_users_file_is_rejected_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
-        let nobody = 65_534;
+        let nobody_id = 65_534;
         let (directory, root) = root();
         let path = path_of(&root.directory);
         for name in ["sub", ""] {
-            std::os::unix::fs::chown(path.join(name), Some(nobody), Some(nobody)).unwrap();
+            std::os::unix::fs::chown(path.join(name), Some(nobody_id), Some(nobody_id)).unwrap();
         }
-        let root = Root { owner: Some((nobody, nobody)), ..root };
+        let root = Root { owner: Some((nobody_id, nobody_id)), ..root };
         // The file is rejected whether only root or all users can read it: the job does not own it.
-        for (mode, why) in [
+        for (mode, expected_message) in [
             (0o600, "the job's user may not read sub/hard"),
             (0o644, "sub/hard belongs to another user"),
         ] {
             let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
             std::fs::set_permissions(directory.path().join("secret"), mode).unwrap();
             std::fs::hard_link(directory.path().join("secret"), path.join("sub/hard")).unwrap();
-            assert_eq!(root.file("sub/hard").unwrap_err().message, why);
+            assert_eq!(root.file("sub/hard").unwrap_err().message, expected_message);
             std::fs::remove_file(path.join("sub/hard")).unwrap();
         }
         // A hard link to the job's own file is allowed.
-        std::os::unix::fs::chown(path.join("sub/a"), Some(nobody), Some(nobody)).unwrap();
+        std::os::unix::fs::chown(path.join("sub/a"), Some(nobody_id), Some(nobody_id)).unwrap();
         std::fs::hard_link(path.join("sub/a"), path.join("sub/second")).unwrap();
         root.file("sub/second").unwrap();
     }
@@ -243,23 +243,23 @@ mod tests {
     #[test]
     fn no_path_escapes_the_root() {
         let (directory, root) = root();
-        let absolute = directory.path().join("secret").display().to_string();
-        let long = "x/".repeat(FILE_PATH_BYTES_MAX);
-        for (path, kind) in [
+        let absolute_path = directory.path().join("secret").display().to_string();
+        let long_path = "x/".repeat(FILE_PATH_BYTES_MAX);
+        for (path, expected_kind) in [
             ("../secret", DataErrorKind::NotAllowed),
             ("sub/../../secret", DataErrorKind::NotAllowed),
             ("link", DataErrorKind::NotAllowed),
             ("dir/a", DataErrorKind::NotAllowed),
-            (&absolute, DataErrorKind::NotAllowed),
+            (&absolute_path, DataErrorKind::NotAllowed),
             ("/proc/self/environ", DataErrorKind::NotAllowed),
             ("pipe", DataErrorKind::NotAllowed),
             ("sub", DataErrorKind::NotAllowed),
             ("a\0b", DataErrorKind::NotAllowed),
-            (&long, DataErrorKind::Limit),
+            (&long_path, DataErrorKind::Limit),
             ("none", DataErrorKind::NotFound),
             ("sub/a/b", DataErrorKind::NotFound),
         ] {
-            assert_eq!(root.file(path).unwrap_err().kind, kind, "{path}");
+            assert_eq!(root.file(path).unwrap_err().kind, expected_kind, "{path}");
         }
         assert_eq!(root.directory("dir").unwrap_err().kind, DataErrorKind::NotAllowed);
         // A symlink in place of the root directory is rejected.

@@ -19,6 +19,8 @@ pub(super) async fn answer(
         let attempt_ref = AttemptRef::new(shared, Some(reference))?;
         let Some(usage_report) = shared.samples.latest(attempt_ref.id) else { continue };
         let rates = usage_report.rates;
+        let usage = &usage_report.usage;
+        let should_include_ranks = request.ranks;
         samples.push(AssignmentSample {
             assignment: Some(AssignmentRef {
                 task_index: usage_report.task,
@@ -27,35 +29,25 @@ pub(super) async fn answer(
             }),
             age_ms: usage_report.age_ms,
             cpu_milli: rates.map(|rates| rates.cpu_milli),
-            memory_bytes: usage_report.usage.memory_bytes,
-            memory_peak_bytes: usage_report.usage.memory_peak_bytes,
-            read_bytes_per_s: usage_report
-                .usage
-                .read_bytes
-                .and(rates)
-                .map(|rates| rates.read_bytes_per_s),
-            write_bytes_per_s: usage_report
-                .usage
-                .written_bytes
-                .and(rates)
-                .map(|rates| rates.write_bytes_per_s),
+            memory_bytes: usage.memory_bytes,
+            memory_peak_bytes: usage.memory_peak_bytes,
+            read_bytes_per_s: usage.read_bytes.and(rates).map(|rates| rates.read_bytes_per_s),
+            write_bytes_per_s: usage.written_bytes.and(rates).map(|rates| rates.write_bytes_per_s),
             log_bytes_per_s: rates.map(|rates| rates.log_bytes_per_s),
-            processes: usage_report.usage.processes,
+            processes: usage.processes,
+            // The protocol calls the time without any activity `silent_ms`.
             silent_ms: usage_report.idle_ms,
             gpu_busy_percent: usage_report.gpu.and_then(|gpu| gpu.busy_percent),
             gpu_memory_bytes: usage_report.gpu.map(|gpu| gpu.used_bytes),
             gpus: usage_report.gpu.map_or(0, |gpu| gpu.count),
             net_bytes_per_s: rates.and_then(|rates| rates.net_bytes_per_s),
-            ranks: if request.ranks { ranks(&usage_report.ranks) } else { Vec::new() },
+            ranks: if should_include_ranks { ranks(&usage_report.ranks) } else { Vec::new() },
         });
     }
     replies.send(Reply::Samples(SampleList { samples })).await?;
     Ok(())
 }
 
-fn ranks(ranks: &[(u32, u64)]) -> Vec<RankSample> {
-    ranks
-        .iter()
-        .map(|(rank, silent_ms)| RankSample { rank: *rank, silent_ms: *silent_ms })
-        .collect()
+fn ranks(idle_ms_by_rank: &[(u32, u64)]) -> Vec<RankSample> {
+    idle_ms_by_rank.iter().map(|&(rank, idle_ms)| RankSample { rank, silent_ms: idle_ms }).collect()
 }

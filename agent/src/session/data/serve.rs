@@ -18,13 +18,13 @@ pub(super) async fn answer(
         let agent_dir = shared.paths.root().to_path_buf();
         // A directory that is already exported is only checked: its disk may be unmounted, and must
         // not be replaced by an empty directory.
-        let is_served = shared.file_server.serves(&request.directory);
-        let prepare = move || {
-            let action = if is_served { check } else { prepare_for_export };
+        let is_exported = shared.file_server.serves(&request.directory);
+        let prepare_directory = move || {
+            let action = if is_exported { check } else { prepare_for_export };
             action(Path::new(&request.directory), &agent_dir).map_err(DataError::not_allowed)
         };
-        blocking(prepare).await?;
+        blocking(prepare_directory).await?;
     }
-    let served = shared.file_server.status_rx.borrow().clone();
-    Ok(replies.send(Reply::Served(ServedList { served })).await?)
+    let export_statuses = shared.file_server.status_rx.borrow().clone();
+    Ok(replies.send(Reply::Served(ServedList { served: export_statuses })).await?)
 }

@@ -9,16 +9,17 @@ use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::agent_data::What as Reply;
 use yard_proto::internal::{SetupLog, SetupLogWant};
 
-/// Sends the log of one run.
+/// Sends the log of one run of the script.
 pub(super) async fn answer(
     shared: &Arc<Shared>,
     request: SetupLogWant,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let paths = shared.paths.clone();
-    let read =
-        blocking(move || output::read(&paths, request.back).map_err(|error| read_error(&error)));
-    let bytes = bytes::Bytes::from(read.await?);
+    // 0 selects the last run, and 1 the run before it.
+    let runs_ago = request.back;
+    let read_log = move || output::read(&paths, runs_ago).map_err(|error| read_error(&error));
+    let bytes = bytes::Bytes::from(blocking(read_log).await?);
     for start in (0..bytes.len()).step_by(LOG_READ_BYTES_MAX) {
         let end = bytes.len().min(start + LOG_READ_BYTES_MAX);
         replies.send(Reply::SetupLog(SetupLog { data: bytes.slice(start..end) })).await?;

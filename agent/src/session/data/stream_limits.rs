@@ -1,7 +1,7 @@
 //! Limits on a node's open data requests, in total and per user.
 //!
 //! **Invariant:** no user or small group of users can lock out the others. Each user has a limit,
-//! and the last permits are reserved for users who have few.
+//! and the last permits are reserved for users who hold few permits.
 
 use crate::limits::{
     DATA_CALLS_FEW, DATA_CALLS_MAX, DATA_CALLS_RESERVED, DATA_CALLS_USER_MAX, DATA_REFUSALS_MAX,
@@ -14,7 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub(super) struct Quota {
     total: usize,
     per_user: usize,
-    /// Permits that only users with fewer than `reserved_below` open requests may take.
+    /// The number of permits that only users with fewer than `light_user_threshold` open requests
+    /// may acquire.
     reserved: usize,
     reserved_below: usize,
 }
@@ -48,10 +49,11 @@ impl Quota {
 /// Which limit was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum LimitReached {
-    /// The per-user limit.
+    /// The per-user limit, with its value.
     #[error("you have {0} open there, which is the per-user limit; close one first")]
     User(usize),
-    /// The total limit, or the part of it that is not reserved.
+    /// The total limit, or the part of it that is not reserved. Holds the number of open requests,
+    /// and the quota's `light_user_threshold`.
     #[error(
         "users have {0} open there; the remaining slots are reserved for users with fewer \
          than {1}"
@@ -62,7 +64,7 @@ pub(super) enum LimitReached {
 /// The id of the requesting user; `None` if the coordinator names none or makes its own request.
 pub(super) type Requester = Option<u32>;
 
-/// The open requests of each user.
+/// Enforces a quota by counting the open requests of each user.
 #[derive(Clone, Debug)]
 pub(super) struct StreamLimits {
     quota: Quota,
@@ -82,13 +84,14 @@ impl StreamLimits {
         StreamLimits { quota, counts: Arc::default() }
     }
 
-    /// Takes a permit, unless a limit is reached.
+    /// Acquires a permit, unless a limit is reached.
     pub(super) fn take(&self, requester: Requester) -> Result<StreamPermit, LimitReached> {
         let mut counts = self.lock();
-        let total = counts.values().sum();
-        let held = counts.get(&requester).copied().unwrap_or(0);
-        self.quota.check(total, held, requester.is_some())?;
-        counts.insert(requester, held + 1);
+        let total_open = counts.values().sum();
+        let requester_open = counts.get(&requester).copied().unwrap_or(0);
+        let is_user = requester.is_some();
+        self.quota.check(total_open, requester_open, is_user)?;
+        counts.insert(requester, requester_open + 1);
         Ok(StreamPermit { limits: self.clone(), requester })
     }
 
@@ -99,14 +102,21 @@ impl StreamLimits {
 }
 
 impl Quota {
-    /// Checks whether a requester who holds `held` of the `total` open permits may take another.
-    fn check(self, total: usize, held: usize, is_user: bool) -> Result<(), LimitReached> {
-        if is_user && held >= self.per_user {
+    /// Checks whether a requester who holds `requester_open` of the `total_open` permits may
+    /// acquire another.
+    fn check(
+        self,
+        total_open: usize,
+        requester_open: usize,
+        is_user: bool,
+    ) -> Result<(), LimitReached> {
+        if is_user && requester_open >= self.per_user {
             return Err(LimitReached::User(self.per_user));
         }
-        let reserved = if held < self.reserved_below { 0 } else { self.reserved };
-        if total + reserved >= self.total {
-            return Err(LimitReached::Total(total, self.reserved_below));
+        let unavailable_permits =
+            if requester_open < self.reserved_below { 0 } else { self.reserved };
+        if total_open + unavailable_permits >= self.total {
+            return Err(LimitReached::Total(total_open, self.reserved_below));
         }
         Ok(())
     }
@@ -130,7 +140,7 @@ mod tests {
 
     const SMALL: Quota = Quota { total: 10, per_user: 5, reserved: 4, reserved_below: 2 };
 
-    /// Takes permits until a limit is reached.
+    /// Acquires permits until a limit is reached.
     fn exhaust(limits: &StreamLimits, requester: Requester) -> (Vec<StreamPermit>, LimitReached) {
         let mut permits = Vec::new();
         loop {
@@ -144,23 +154,28 @@ mod tests {
     #[test]
     fn a_greedy_user_leaves_permits_for_others() {
         let limits = StreamLimits::new(SMALL);
-        let (first, limit) = exhaust(&limits, Some(1));
-        assert_eq!((first.len(), limit), (5, LimitReached::User(5)));
-        let (second, limit) = exhaust(&limits, Some(2));
-        assert_eq!((second.len(), limit), (2, LimitReached::Total(7, 2)), "the rest are reserved");
-        let (third, _) = exhaust(&limits, Some(3));
-        assert_eq!(third.len(), 2);
+        let (first_user_permits, limit) = exhaust(&limits, Some(1));
+        assert_eq!((first_user_permits.len(), limit), (5, LimitReached::User(5)));
+        let (second_user_permits, limit) = exhaust(&limits, Some(2));
+        assert_eq!(
+            (second_user_permits.len(), limit),
+            (2, LimitReached::Total(7, 2)),
+            "the rest are reserved"
+        );
+        let (third_user_permits, _) = exhaust(&limits, Some(3));
+        assert_eq!(third_user_permits.len(), 2);
         assert!(limits.take(Some(1)).is_err());
-        drop(first);
-        assert_eq!(exhaust(&limits, Some(3)).0.len(), 2, "{:?}", limits.lock());
+        drop(first_user_permits);
+        let (extra_permits, _) = exhaust(&limits, Some(3));
+        assert_eq!(extra_permits.len(), 2, "{:?}", limits.lock());
     }
 
     #[test]
     fn anonymous_requests_have_no_user_limit_but_leave_the_reserve() {
         let limits = StreamLimits::new(SMALL);
-        let (unknown, limit) = exhaust(&limits, None);
-        assert_eq!((unknown.len(), limit), (6, LimitReached::Total(6, 2)));
-        drop((limits.take(Some(1)).unwrap(), unknown));
+        let (anonymous_permits, limit) = exhaust(&limits, None);
+        assert_eq!((anonymous_permits.len(), limit), (6, LimitReached::Total(6, 2)));
+        drop((limits.take(Some(1)).unwrap(), anonymous_permits));
         assert!(limits.lock().is_empty());
     }
 }

@@ -1,9 +1,8 @@
 //! File access to volumes outside of any job, and uploads to running attempts. Both use a helper
-//! process of the user, which is killed if it hangs on a file server.
+//! process that runs as the user, and is killed if it hangs on a file server.
 //!
-//! A volume stays mounted for a while, for the next request. Such a temporary mount (a *visit*) is
-//! registered under a name that belongs to no assignment, so the next agent releases it if this one
-//! crashes.
+//! A volume stays mounted for a while, for the next request. Such a temporary mount is registered
+//! under a name that belongs to no assignment, so the next agent releases it if this one crashes.
 
 use super::file_access::{BaseDir, FileRequest, Operation, frame};
 use super::{DataError, Reply, ReplySender, ServeError, blocking};
@@ -48,6 +47,7 @@ pub(crate) struct TemporaryMounts {
     pub(crate) cgroups: CgroupSupport,
     /// The mount programs for custom volumes, by name.
     pub(crate) programs: Vec<(String, String)>,
+    /// The current mounts, by directory.
     open: Mutex<BTreeMap<String, Visit>>,
 }
 
@@ -69,11 +69,16 @@ struct MountGuard {
 
 impl TemporaryMounts {
     pub(crate) fn new(
-        policy: AccountPolicy,
+        account_policy: AccountPolicy,
         cgroups: CgroupSupport,
-        programs: Vec<(String, String)>,
+        mount_programs: Vec<(String, String)>,
     ) -> TemporaryMounts {
-        TemporaryMounts { policy, cgroups, programs, open: Mutex::default() }
+        TemporaryMounts {
+            policy: account_policy,
+            cgroups,
+            programs: mount_programs,
+            open: Mutex::default(),
+        }
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<String, Visit>> {
@@ -82,29 +87,30 @@ impl TemporaryMounts {
 
     /// Counts a new request. Returns the name under which the mount is registered.
     fn enter(&self, directory: &str) -> String {
-        let mut open = self.open();
-        let visit = open.entry(directory.to_string()).or_insert_with(|| {
+        let mut mounts = self.open();
+        let mount = mounts.entry(directory.to_string()).or_insert_with(|| {
             let name = format!("visit-{:08x}", rand::random::<u32>());
             Visit { name, requests: 0, last_used: Instant::now() }
         });
-        visit.requests += 1;
-        visit.name.clone()
+        mount.requests += 1;
+        mount.name.clone()
     }
 
-    /// Removes a mount's entry and returns its name, if it has been idle for `LINGER`.
+    /// Removes a mount's entry and returns its registration name, if the mount has been idle for
+    /// `IDLE_UNMOUNT_DELAY`.
     fn expire(&self, directory: &str) -> Option<String> {
-        let mut open = self.open();
-        let visit = open.get(directory)?;
-        let is_expired = visit.requests == 0 && visit.last_used.elapsed() >= LINGER;
-        is_expired.then(|| open.remove(directory)).flatten().map(|visit| visit.name)
+        let mut mounts = self.open();
+        let mount = mounts.get(directory)?;
+        let is_expired = mount.requests == 0 && mount.last_used.elapsed() >= LINGER;
+        is_expired.then(|| mounts.remove(directory)).flatten().map(|mount| mount.name)
     }
 }
 
 impl Drop for MountGuard {
     fn drop(&mut self) {
-        if let Some(visit) = self.shared.temporary_mounts.open().get_mut(&self.directory) {
-            visit.requests -= 1;
-            visit.last_used = Instant::now();
+        if let Some(mount) = self.shared.temporary_mounts.open().get_mut(&self.directory) {
+            mount.requests -= 1;
+            mount.last_used = Instant::now();
         }
         let shared = Arc::clone(&self.shared);
         let directory = std::mem::take(&mut self.directory);
@@ -112,9 +118,9 @@ impl Drop for MountGuard {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             sleep(LINGER).await;
-            if let Some(name) = shared.temporary_mounts.expire(&directory) {
-                let is_silent = shared.volumes.is_unresponsive(&directory);
-                release(&shared.program, &directory, &name, is_silent).await;
+            if let Some(registration_name) = shared.temporary_mounts.expire(&directory) {
+                let is_unresponsive = shared.volumes.is_unresponsive(&directory);
+                release(&shared.program, &directory, &registration_name, is_unresponsive).await;
             }
         });
     }
@@ -123,89 +129,90 @@ impl Drop for MountGuard {
 /// Mounts a volume for a user, and runs a file operation on it.
 pub(super) async fn visit(
     shared: &Arc<Shared>,
-    visit: VolumeVisit,
+    volume: VolumeVisit,
     operation: Operation,
     replies: &ReplySender,
     inputs: Option<&mut Streaming<MemberData>>,
 ) -> Result<(), ServeError> {
-    let spec: MountSpec = minicbor::decode(&visit.spec).map_err(|_| {
+    let spec: MountSpec = minicbor::decode(&volume.spec).map_err(|_| {
         DataError::not_allowed("the volume needs a newer agent version: upgrade the agent")
     })?;
     if spec.read_only && matches!(operation, Operation::Write(_)) {
         return Err(DataError::not_allowed("the volume is read-only").into());
     }
     let policy = shared.temporary_mounts.policy.clone();
-    let login = Some(visit.unix_login).filter(|login| !login.is_empty());
+    let login = Some(volume.unix_login).filter(|login| !login.is_empty());
     if let (Some(accounts), Some(login)) = (&shared.accounts, &login) {
         accounts.ensure(login).await.map_err(DataError::not_allowed)?;
     }
     // The user lookup (NSS) may block.
-    let account = move || {
+    let look_up_account = move || {
         let account = account_of(login.as_deref(), &policy);
         account.map_err(|error| DataError::not_allowed(error.to_string()))
     };
-    let account: Account = blocking(account).await?;
-    let credentials = visit.credentials.map(|secret| String::from_utf8(secret.data.into()));
+    let account: Account = blocking(look_up_account).await?;
+    let credentials = volume.credentials.map(|secret| String::from_utf8(secret.data.into()));
     let credentials = credentials.transpose();
     let credentials = credentials
         .map_err(|_| DataError::not_allowed("the volume's secret is not valid UTF-8"))?;
     let owner = (account.uid, account.gid);
-    let TemporaryMounts { cgroups, programs, .. } = &shared.temporary_mounts;
-    let source = volume_for(&shared.paths, cgroups, programs, &spec, owner, credentials);
-    let uploads_late = kind_of(&spec.kind).is_ok_and(|kind| kind.is_write_back(&spec));
+    let TemporaryMounts { cgroups, programs: mount_programs, .. } = &shared.temporary_mounts;
+    let source = volume_for(&shared.paths, cgroups, mount_programs, &spec, owner, credentials);
+    let is_write_back = kind_of(&spec.kind).is_ok_and(|kind| kind.is_write_back(&spec));
     let (base, guard) = match source.map_err(DataError::not_allowed)? {
         VolumeSource::Local(path) => {
-            let checked = shared.file_server.check(&path, shared.paths.root()).await;
-            checked.map_err(DataError::io)?;
+            let check_result = shared.file_server.check(&path, shared.paths.root()).await;
+            check_result.map_err(DataError::io)?;
             (BaseDir::Local(path), None)
         }
-        VolumeSource::Mounted(mut order) => {
-            let directory = order.directory.clone();
-            order.user = shared.temporary_mounts.enter(&directory);
+        VolumeSource::Mounted(mut mount_request) => {
+            let directory = mount_request.directory.clone();
+            mount_request.user = shared.temporary_mounts.enter(&directory);
             let guard = MountGuard { shared: Arc::clone(shared), directory };
-            let mounted = shared.volumes.mount(&shared.program, &order).await;
-            mounted.map_err(|failure| {
+            let mount_result = shared.volumes.mount(&shared.program, &mount_request).await;
+            mount_result.map_err(|failure| {
                 if failure.is_job_fault {
                     DataError::not_allowed(failure.why)
                 } else {
                     DataError::io(failure.why)
                 }
             })?;
-            let mount_point = Path::new(&order.directory).join("at").to_string_lossy().into_owned();
+            let mount_point =
+                Path::new(&mount_request.directory).join("at").to_string_lossy().into_owned();
             (BaseDir::Volume(mount_point), Some(guard))
         }
     };
     let identity = account.identity.map(|identity| (identity.uid, identity.gid, identity.groups));
-    let flush_dir = guard.as_ref().filter(|_| uploads_late).map(|guard| &*guard.directory);
+    let flush_dir = guard.as_ref().filter(|_| is_write_back).map(|guard| &*guard.directory);
     run(&shared.program, &FileRequest { base, identity, operation }, flush_dir, replies, inputs)
         .await
 }
 
 /// Waits until a volume's server has stored all writes. Unflushed data is lost on unmount.
 async fn flush_to_server(program: &Path, directory: &str) -> Result<(), DataError> {
-    let known_refusals = failed_uploads(directory).len();
-    let refused = async {
+    let earlier_failure_count = failed_uploads(directory).len();
+    let next_upload_failure = async {
         loop {
             sleep(POLL_INTERVAL).await;
-            if let Some(why) = failed_uploads(directory).into_iter().nth(known_refusals) {
-                break why;
+            if let Some(reason) = failed_uploads(directory).into_iter().nth(earlier_failure_count) {
+                break reason;
             }
         }
     };
-    let timed_out = |_| Err(format!("the flush timed out after {} s", STORE_TIMEOUT.as_secs()));
+    let timeout_error = |_| Err(format!("the flush timed out after {} s", STORE_TIMEOUT.as_secs()));
     let result = tokio::select! {
-        flushed = timeout(STORE_TIMEOUT, flush(program, directory)) => {
-            flushed.unwrap_or_else(timed_out)
+        flush_result = timeout(STORE_TIMEOUT, flush(program, directory)) => {
+            flush_result.unwrap_or_else(timeout_error)
         }
-        why = refused => Err(why),
+        reason = next_upload_failure => Err(reason),
     };
-    result.map_err(|why| {
-        DataError::io(format!("cannot flush the data to the volume's server: {why}"))
+    result.map_err(|reason| {
+        DataError::io(format!("cannot flush the data to the volume's server: {reason}"))
     })
 }
 
-/// When the helper process started its current work, and the timeout for it; `None` while it waits
-/// for input.
+/// When the helper process started its current work, and the timeout for that work; `None` while
+/// the process waits for input.
 struct Busy(Mutex<Option<(Instant, Duration)>>);
 
 impl Busy {
@@ -213,8 +220,8 @@ impl Busy {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set(&self, since: Option<(Instant, Duration)>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = since;
+    fn set(&self, start_and_timeout: Option<(Instant, Duration)>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = start_and_timeout;
     }
 }
 
@@ -230,42 +237,44 @@ pub(super) async fn run(
     let mut command = Command::new(program);
     command.arg("file-access").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let failed =
+    let start_error =
         |error: io::Error| DataError::io(format!("cannot start the file access process: {error}"));
-    let mut child: Child = command.spawn().map_err(failed)?;
+    let mut child: Child = command.spawn().map_err(start_error)?;
     let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
         return Err(DataError::io("the file access process has no pipes").into());
     };
     let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
-    stdin.write_all(&frame(&bytes)).await.map_err(failed)?;
-    let busy = Busy(Mutex::new(Some((Instant::now(), RESPONSE_TIMEOUT))));
-    let forwarding =
-        forward_replies(stdout, replies, &busy, flush_dir.map(|directory| (program, directory)));
+    stdin.write_all(&frame(&bytes)).await.map_err(start_error)?;
+    let timer = Busy(Mutex::new(Some((Instant::now(), RESPONSE_TIMEOUT))));
+    let flush_target = flush_dir.map(|directory| (program, directory));
+    let forwarding = forward_replies(stdout, replies, &timer, flush_target);
     let Some(inputs) = inputs else { return forwarding.await };
     tokio::select! {
         result = forwarding => result,
-        error = forward_input(stdin, inputs, &busy) => Err(error.into()),
+        error = forward_input(stdin, inputs, &timer) => Err(error.into()),
     }
 }
 
-/// Forwards the replies of the helper process until it exits.
+/// Forwards the replies of the helper process until it exits. `flush_target` is the agent's
+/// executable and the directory of a volume to flush before a file is reported as stored.
 async fn forward_replies(
     mut stdout: ChildStdout,
     replies: &ReplySender,
-    busy: &Busy,
+    timer: &Busy,
     flush_target: Option<(&Path, &str)>,
 ) -> Result<(), ServeError> {
     loop {
+        let is_timed_out = || {
+            timer.get().is_some_and(|(started_at, time_limit)| started_at.elapsed() > time_limit)
+        };
         let bytes = {
-            let mut next = pin!(read_frame(&mut stdout));
+            let mut next_frame = pin!(read_frame(&mut stdout));
             loop {
-                match timeout(POLL_INTERVAL, &mut next).await {
-                    Ok(read) => break read.map_err(|error| DataError::io(error.to_string()))?,
-                    Err(_)
-                        if busy
-                            .get()
-                            .is_some_and(|(since, time_limit)| since.elapsed() > time_limit) =>
-                    {
+                match timeout(POLL_INTERVAL, &mut next_frame).await {
+                    Ok(result) => {
+                        break result.map_err(|error| DataError::io(error.to_string()))?;
+                    }
+                    Err(_) if is_timed_out() => {
                         return Err(DataError::io("the volume's server does not respond").into());
                     }
                     Err(_) => {}
@@ -273,34 +282,36 @@ async fn forward_replies(
             }
         };
         let Some(bytes) = bytes else { return Ok(()) };
-        if let Some((_, time_limit)) = busy.get() {
-            // A read restarts its timeout. After a reply to an upload, the process is idle.
-            busy.set((time_limit == RESPONSE_TIMEOUT).then(|| (Instant::now(), RESPONSE_TIMEOUT)));
+        if let Some((_, time_limit)) = timer.get() {
+            // A download or listing restarts its timeout. After a reply to an upload, the process
+            // is idle.
+            let is_reading = time_limit == RESPONSE_TIMEOUT;
+            timer.set(is_reading.then(|| (Instant::now(), RESPONSE_TIMEOUT)));
         }
         if bytes.is_empty() {
             // An empty frame is a heartbeat.
             continue;
         }
-        let invalid = |_| DataError::io("invalid message from the file access process");
-        match AgentData::decode(&*bytes).map_err(invalid)?.what {
+        let decode_error = |_| DataError::io("invalid message from the file access process");
+        match AgentData::decode(&*bytes).map_err(decode_error)?.what {
             Some(Reply::Error(error)) => {
                 let kind = error.kind();
                 let message = error.message;
                 return Err(DataError { kind, message }.into());
             }
-            Some(what) => {
-                if let Some((program, directory)) = flush_target.filter(|_| is_stored(&what)) {
+            Some(reply) => {
+                if let Some((program, directory)) = flush_target.filter(|_| is_stored(&reply)) {
                     flush_to_server(program, directory).await?;
                 }
-                replies.send(what).await?;
+                replies.send(reply).await?;
             }
             None => {}
         }
     }
 }
 
-fn is_stored(what: &Reply) -> bool {
-    matches!(what, Reply::FileWritten(WriteFilesResponse { what: Some(Written::Stored(_)) }))
+fn is_stored(reply: &Reply) -> bool {
+    matches!(reply, Reply::FileWritten(WriteFilesResponse { what: Some(Written::Stored(_)) }))
 }
 
 async fn read_frame(stdout: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {
@@ -322,13 +333,13 @@ async fn read_frame(stdout: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {
 async fn forward_input(
     mut stdin: ChildStdin,
     inputs: &mut Streaming<MemberData>,
-    busy: &Busy,
+    timer: &Busy,
 ) -> DataError {
-    busy.set(None);
-    while let Ok(Some(data)) = inputs.message().await {
-        let Some(Request::FileInput(input)) = data.what else { continue };
+    timer.set(None);
+    while let Ok(Some(message)) = inputs.message().await {
+        let Some(Request::FileInput(input)) = message.what else { continue };
         if matches!(input.what, Some(Input::Begin(_) | Input::End(_))) {
-            busy.set(Some((Instant::now(), STORE_TIMEOUT)));
+            timer.set(Some((Instant::now(), STORE_TIMEOUT)));
         }
         match timeout(RESPONSE_TIMEOUT, stdin.write_all(&frame(&input.encode_to_vec()))).await {
             Ok(Ok(())) => {}

@@ -18,16 +18,17 @@ pub(super) async fn answer(
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let shared = Arc::clone(shared);
-    let check_all = move || {
+    let find_present = move || {
         let items = (0u32..).zip(&request.items);
-        let present = items.filter(|(_, item)| check(&shared, item, request.copy_again));
-        Ok(present.map(|(position, _)| position).collect::<Vec<u32>>())
+        let present_items = items.filter(|(_, item)| check(&shared, item, request.copy_again));
+        Ok(present_items.map(|(position, _)| position).collect::<Vec<u32>>())
     };
-    let positions = blocking(check_all).await?;
+    let positions = blocking(find_present).await?;
     Ok(replies.send(Reply::Uncopied(UncopiedPresent { positions })).await?)
 }
 
-/// Whether an item has files on this node. If so, `should_copy` queues it for copying. Blocks.
+/// Returns whether an item has files on this node, and then queues it for copying if `should_copy`
+/// is set. Blocks.
 fn check(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> bool {
     let job = JobId(item.job_id);
     let task = item.task_index;
@@ -43,7 +44,7 @@ fn check(shared: &Shared, item: &UncopiedItem, should_copy: bool) -> bool {
         }
         return exists;
     }
-    // Only a name from the record becomes a path.
+    // A requested name is used as a path only if the attempt's record lists it.
     let Some(record) = Record::read(&paths.attempt_logs(job, task, attempt)) else { return false };
     let exists = record.output(&item.name).is_some()
         && !is_empty(&paths.outputs(job, task, attempt).join(&item.name));
