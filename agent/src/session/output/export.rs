@@ -31,7 +31,7 @@ pub(super) struct LogExporter {
     workers: BTreeMap<Target, WorkerSlot>,
     /// Finished attempts whose export is incomplete.
     finishing: BTreeMap<Attempt, LogExport>,
-    /// Whether attempts were left out of `finishing` because it was full.
+    /// Whether attempts were left out of `pending_finished` because it was full.
     has_overflowed: bool,
     /// Attempts whose logs already have a warning about their export.
     warned: BTreeSet<Attempt>,
@@ -49,10 +49,10 @@ struct WorkerSlot {
 }
 
 impl LogExporter {
-    pub(super) fn new(paths: &Paths, program: PathBuf, progress: Progress) -> LogExporter {
+    pub(super) fn new(paths: &Paths, agent_executable: PathBuf, progress: Progress) -> LogExporter {
         LogExporter {
             paths: paths.clone(),
-            program,
+            program: agent_executable,
             progress,
             workers: BTreeMap::new(),
             finishing: BTreeMap::new(),
@@ -67,7 +67,7 @@ impl LogExporter {
         &self.late
     }
 
-    /// Resumes exports that an earlier agent left, or that did not fit into `finishing`.
+    /// Resumes exports that an earlier agent left, or that did not fit into `pending_finished`.
     pub(super) fn resume(&mut self, pending: Vec<(Attempt, LogExport)>) {
         for (attempt, export) in pending {
             self.add_finished(attempt, export);
@@ -82,8 +82,8 @@ impl LogExporter {
         }
     }
 
-    /// Whether to scan for the exports that were left out, now that there is capacity. Returns true
-    /// once per overflow.
+    /// Returns whether to scan for the exports that were left out, now that there is capacity. If
+    /// so, clears the overflow flag.
     pub(super) fn should_rescan(&mut self) -> bool {
         let should_rescan =
             self.has_overflowed && self.finishing.len() < LOG_EXPORT_FINISHED_MAX / 2;
@@ -94,32 +94,32 @@ impl LogExporter {
     /// Starts a round of each idle worker that has work. Returns the new problems to warn about.
     pub(super) fn start_rounds(
         &mut self,
-        scanned: Vec<(Attempt, LogExport, bool)>,
+        scanned_items: Vec<Item>,
         work: &mut JoinSet<WorkResult>,
     ) -> Vec<(Attempt, String)> {
         let now = Instant::now();
-        let mut items: BTreeMap<Target, Vec<Item>> = BTreeMap::new();
-        let mut push = |attempt, export: &LogExport, is_finished| {
-            let item = Item { attempt, export: export.clone(), is_finished };
-            items.entry(export.target.clone()).or_default().push(item);
+        let mut items_by_target: BTreeMap<Target, Vec<Item>> = BTreeMap::new();
+        let mut add_item = |item: Item| {
+            items_by_target.entry(item.export.target.clone()).or_default().push(item);
         };
-        for (attempt, export, is_finished) in scanned {
-            if is_finished {
-                self.add_finished(attempt, export);
+        for item in scanned_items {
+            if item.is_finished {
+                self.add_finished(item.attempt, item.export);
             } else {
-                push(attempt, &export, false);
+                add_item(item);
             }
         }
         for (attempt, export) in &self.finishing {
-            push(*attempt, export, true);
+            add_item(Item { attempt: *attempt, export: export.clone(), is_finished: true });
         }
-        let exporting: BTreeSet<Attempt> =
-            items.values().flatten().map(|item| item.attempt).collect();
-        let problems = self.stalled_attempts(&items);
+        let exporting_attempts: BTreeSet<Attempt> =
+            items_by_target.values().flatten().map(|item| item.attempt).collect();
+        let problems = self.stalled_attempts(&items_by_target);
         // Dropping a worker without work stops its process.
-        self.workers.retain(|target, state| state.worker.is_none() || items.contains_key(target));
-        for (target, items) in items {
-            let state = self.workers.entry(target).or_insert_with_key(|target| WorkerSlot {
+        self.workers
+            .retain(|target, slot| slot.worker.is_none() || items_by_target.contains_key(target));
+        for (target, items) in items_by_target {
+            let slot = self.workers.entry(target).or_insert_with_key(|target| WorkerSlot {
                 worker: Some(ExportWorker::new(
                     target,
                     self.program.clone(),
@@ -129,34 +129,34 @@ impl LogExporter {
                 round_start: now,
                 next_round: now,
             });
-            if state.next_round > now {
+            if slot.next_round > now {
                 continue;
             }
-            if let Some(worker) = state.worker.take() {
-                state.round_start = now;
+            if let Some(worker) = slot.worker.take() {
+                slot.round_start = now;
                 work.spawn(
                     async move { WorkResult::Exported(Box::new(worker.round(items).await)) },
                 );
             }
         }
         self.late.extend(problems.iter().cloned());
-        self.late.retain(|attempt, _| exporting.contains(attempt));
+        self.late.retain(|attempt, _| exporting_attempts.contains(attempt));
         self.unwarned(problems)
     }
 
     /// All attempts whose worker is stalled, including those added after its round began.
     fn stalled_attempts(&self, items: &BTreeMap<Target, Vec<Item>>) -> Vec<(Attempt, String)> {
-        let is_stalled = |state: &WorkerSlot| {
-            state.worker.is_none()
-                && state.round_start.elapsed().as_millis() > LOG_EXPORT_STALL_MS.into()
+        let is_stalled = |slot: &WorkerSlot| {
+            slot.worker.is_none()
+                && slot.round_start.elapsed().as_millis() > LOG_EXPORT_STALL_MS.into()
         };
-        let stalled = self.workers.iter().filter(|(_, state)| is_stalled(state));
-        let waiting = stalled.flat_map(|(target, _)| {
-            let why = format!("{}: the file system does not respond", target.dir);
+        let stalled_workers = self.workers.iter().filter(|(_, slot)| is_stalled(slot));
+        let problems = stalled_workers.flat_map(|(target, _)| {
+            let reason = format!("{}: the file system does not respond", target.dir);
             let items = items.get(target).into_iter().flatten();
-            items.map(move |item| (item.attempt, why.clone()))
+            items.map(move |item| (item.attempt, reason.clone()))
         });
-        waiting.collect()
+        problems.collect()
     }
 
     /// Takes back a worker after its round. Returns the new problems to warn about.
@@ -170,49 +170,51 @@ impl LogExporter {
             self.warned.remove(&attempt);
         }
         self.late.extend(failed.iter().cloned());
-        if let Some(state) = self.workers.get_mut(worker.target()) {
+        if let Some(slot) = self.workers.get_mut(worker.target()) {
             if !failed.is_empty() {
-                state.next_round = Instant::now() + RETRY_DELAY;
+                slot.next_round = Instant::now() + RETRY_DELAY;
             }
-            state.worker = Some(worker);
+            slot.worker = Some(worker);
         }
         self.unwarned(failed)
     }
 
-    /// Forgets the workers that are in a round, after a task was interrupted. They are re-created.
+    /// Forgets the workers that are in a round, after a Tokio task of the log maintenance was
+    /// interrupted. The next scan re-creates them.
     pub(super) fn drop_interrupted_workers(&mut self) {
-        self.workers.retain(|_, state| state.worker.is_some());
+        self.workers.retain(|_, slot| slot.worker.is_some());
     }
 
-    /// Keeps the problems of attempts that have no warning yet, and marks those as warned.
-    fn unwarned(&mut self, failed: Vec<(Attempt, String)>) -> Vec<(Attempt, String)> {
+    /// Marks the attempts of these problems as warned. Returns the problems of those that had no
+    /// warning yet.
+    fn unwarned(&mut self, problems: Vec<(Attempt, String)>) -> Vec<(Attempt, String)> {
         if self.warned.len() > 2 * LOG_EXPORT_FINISHED_MAX {
             self.warned.clear();
         }
-        failed.into_iter().filter(|(attempt, _)| self.warned.insert(*attempt)).collect()
+        problems.into_iter().filter(|(attempt, _)| self.warned.insert(*attempt)).collect()
     }
 }
 
 /// The pending exports of jobs that have no assignment on this node any more.
 pub(super) fn find_pending(paths: &Paths) -> Vec<(Attempt, LogExport)> {
     let attempts = Retention::new(paths).ended_attempts().unwrap_or_default();
-    let noted = attempts.into_iter().filter_map(|(job, task, attempt)| {
+    let pending_exports = attempts.into_iter().filter_map(|(job, task, attempt)| {
         let attempt = Attempt { job, task, attempt };
         Some((attempt, attempt.export(paths)?))
     });
     // One extra entry signals the overflow.
-    noted.take(LOG_EXPORT_FINISHED_MAX + 1).collect()
+    pending_exports.take(LOG_EXPORT_FINISHED_MAX + 1).collect()
 }
 
 /// Writes a warning about each failing export into the attempt's preparation log.
 pub(super) fn write_warnings(paths: &Paths, problems: Vec<(Attempt, String)>) {
-    for (attempt, why) in problems {
+    for (attempt, reason) in problems {
         let Attempt { job, task, .. } = attempt;
-        tracing::warn!(%job, task, why, "cannot write logs to the job's logs.dir");
+        tracing::warn!(%job, task, why = reason, "cannot write logs to the job's logs.dir");
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
         let file = open_stream(&logs.path(Writer::Prepare, Kind::Err));
         let text = format!(
-            "logs.dir: cannot write logs to {why}; they stay on the node, and are copied \
+            "logs.dir: cannot write logs to {reason}; they stay on the node, and are copied \
              when the directory is writable\n"
         );
         // If this fails, the agent's log still has the warning.

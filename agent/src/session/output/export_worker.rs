@@ -3,7 +3,7 @@
 //!
 //! **Invariants:** the size of the destination file determines where a piece is written, so an
 //! interrupted writer and its successor write the same bytes. A marker line replaces missing data.
-//! A round may hang as long as the directory does; no other task waits for it.
+//! A round may hang as long as the directory does; no other Tokio task waits for it.
 
 use super::monitor::Attempt;
 use super::progress::{Progress, StreamId};
@@ -32,9 +32,11 @@ use yard_common::limits::{
 const ROUND_DURATION: Duration = Duration::from_secs(2);
 /// The number of consecutive pieces of one stream before the next stream's turn.
 const PIECES_PER_TURN: usize = 4;
+/// The size of the length that precedes each message from the writer process.
+const FRAME_PREFIX_BYTES: usize = 4;
 
 /// An attempt whose logs are exported.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Item {
     pub(super) attempt: Attempt,
     pub(super) export: LogExport,
@@ -56,11 +58,13 @@ pub(super) struct ExportWorker {
 
 /// The position of a stream in its destination file.
 struct StreamPosition {
+    /// The path of the destination file, relative to the target directory.
     path: String,
+    /// Maps offsets in the destination file to offsets in the stream.
     sent: ExportOffset,
     /// The size of the destination file.
     len: u64,
-    /// Set after an error: the file may end with a partial write beyond `len`.
+    /// Set after an error: the file may end with a partial write beyond `file_len`.
     needs_reopen: bool,
 }
 
@@ -92,13 +96,13 @@ impl From<io::Error> for ExportError {
 impl ExportWorker {
     pub(super) fn new(
         target: &Target,
-        program: PathBuf,
+        agent_executable: PathBuf,
         paths: &Paths,
         progress: &Progress,
     ) -> ExportWorker {
         ExportWorker {
             target: target.clone(),
-            program,
+            program: agent_executable,
             paths: paths.clone(),
             progress: progress.clone(),
             writer: None,
@@ -115,117 +119,128 @@ impl ExportWorker {
     pub(super) async fn round(mut self, items: Vec<Item>) -> ExportRound {
         let deadline = Instant::now() + ROUND_DURATION;
         let mut failed: BTreeMap<Attempt, String> = BTreeMap::new();
-        let mut active: BTreeSet<Attempt> = items.iter().map(|item| item.attempt).collect();
-        while !active.is_empty() && Instant::now() < deadline {
+        let mut with_more_data: BTreeSet<Attempt> = items.iter().map(|item| item.attempt).collect();
+        while !with_more_data.is_empty() && Instant::now() < deadline {
             for item in &items {
-                if !active.contains(&item.attempt) {
+                if !with_more_data.contains(&item.attempt) {
                     continue;
                 }
                 match self.export_some(item).await {
-                    Ok(true) => {}
-                    Ok(false) => drop(active.remove(&item.attempt)),
+                    Ok(has_sent_data) => {
+                        if !has_sent_data {
+                            with_more_data.remove(&item.attempt);
+                        }
+                    }
                     Err(error) => {
-                        active.remove(&item.attempt);
+                        with_more_data.remove(&item.attempt);
                         failed.insert(item.attempt, self.describe(&error));
                     }
                 }
             }
         }
-        let mut complete = Vec::new();
+        let mut completed = Vec::new();
         let is_drained = |item: &&Item| {
             item.is_finished
-                && !active.contains(&item.attempt)
+                && !with_more_data.contains(&item.attempt)
                 && !failed.contains_key(&item.attempt)
         };
-        let finished: Vec<&Item> = items.iter().filter(is_drained).collect();
-        for item in finished {
+        let drained_items: Vec<&Item> = items.iter().filter(is_drained).collect();
+        for item in drained_items {
             match self.finish(item).await {
-                Ok(()) => complete.push(item.attempt),
+                Ok(()) => completed.push(item.attempt),
                 Err(error) => drop(failed.insert(item.attempt, self.describe(&error))),
             }
         }
-        let progressed = items.iter().map(|item| item.attempt);
-        let progressed = progressed.filter(|attempt| !failed.contains_key(attempt)).collect();
-        ExportRound { worker: self, progressed, complete, failed: failed.into_iter().collect() }
+        let error_free = items.iter().map(|item| item.attempt);
+        let error_free = error_free.filter(|attempt| !failed.contains_key(attempt)).collect();
+        ExportRound {
+            worker: self,
+            progressed: error_free,
+            complete: completed,
+            failed: failed.into_iter().collect(),
+        }
     }
 
     /// Exports a few pieces of each stream of an attempt. Returns whether there was new data.
     async fn export_some(&mut self, item: &Item) -> Result<bool, ExportError> {
         let attempt = item.attempt;
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
-        let list = logs.clone();
-        let streams = blocking(move || Ok(list.streams().unwrap_or_default())).await?;
-        let mut sent_data = false;
-        let mut refused = None;
+        let logs_to_list = logs.clone();
+        let streams = blocking(move || Ok(logs_to_list.streams().unwrap_or_default())).await?;
+        let mut has_sent_data = false;
+        let mut destination_error = None;
         for stream in streams {
-            let id = (attempt, stream.writer, stream.kind);
+            let stream_id = (attempt, stream.writer, stream.kind);
             if stream.size == 0 {
                 continue;
             }
             for _ in 0..PIECES_PER_TURN {
-                match self.export_piece(item, id, &logs, stream).await {
-                    Ok(true) => sent_data = true,
+                match self.export_piece(item, stream_id, &logs, stream).await {
+                    Ok(true) => has_sent_data = true,
                     Ok(false) => break,
                     // The files of other streams may still be writable.
                     Err(error @ ExportError::Refused(..)) => {
-                        refused.get_or_insert(error);
+                        destination_error.get_or_insert(error);
                         break;
                     }
                     Err(error) => return Err(error),
                 }
             }
         }
-        refused.map_or(Ok(sent_data), Err)
+        destination_error.map_or(Ok(has_sent_data), Err)
     }
 
     /// Exports the next piece of a stream. Returns whether there was one.
     async fn export_piece(
         &mut self,
         item: &Item,
-        id: StreamId,
+        stream_id: StreamId,
         logs: &AttemptLogs,
         stream: Stream,
     ) -> Result<bool, ExportError> {
         let local_path = logs.path(stream.writer, stream.kind);
-        let position = self.positions.get(&id);
+        let position = self.positions.get(&stream_id);
         if position.is_none_or(|position| position.needs_reopen) {
             let len_max = position.map(|position| position.len);
             let path = item.export.path(stream.writer, stream.kind);
             let position = self.open(path, len_max, local_path.clone()).await?;
-            self.positions.insert(id, position);
+            self.positions.insert(stream_id, position);
         }
-        let Some(position) = self.positions.get(&id) else { return Ok(false) };
-        let Some(from) = position.sent.next(position.len) else { return Ok(false) };
-        self.progress.set(id, from);
-        if from >= stream.size {
+        let Some(position) = self.positions.get(&stream_id) else { return Ok(false) };
+        let Some(stream_offset) = position.sent.next(position.len) else { return Ok(false) };
+        self.progress.set(stream_id, stream_offset);
+        if stream_offset >= stream.size {
             return Ok(false);
         }
         let path = position.path.clone();
-        let offset = position.len;
+        let file_offset = position.len;
         let logs = logs.clone();
-        let read = blocking(move || next_piece(&logs, stream, from)).await?;
-        let (sent, data) = match read {
+        let piece = blocking(move || next_piece(&logs, stream, stream_offset)).await?;
+        let (new_export_offset, data) = match piece {
             Piece::Bytes(data) if data.is_empty() => return Ok(false),
             Piece::Bytes(data) => (None, data),
-            Piece::Gap { upto, reason } => {
-                let marker = marker(upto - from, reason);
-                let target_at = offset + marker.len() as u64;
-                let sent = ExportOffset { stream_at: upto, target_at, marker: marker.clone() };
+            Piece::Gap { upto: gap_end, reason } => {
+                let marker = marker(gap_end - stream_offset, reason);
+                let target_at = file_offset + marker.len() as u64;
+                let new_export_offset =
+                    ExportOffset { stream_at: gap_end, target_at, marker: marker.clone() };
                 // Record the offset first, so that a restarted agent can account for the marker.
-                let noted = sent.clone();
-                blocking(move || noted.save(&local_path)).await?;
-                (Some(sent), marker.into_bytes())
+                let offset_to_save = new_export_offset.clone();
+                blocking(move || offset_to_save.save(&local_path)).await?;
+                (Some(new_export_offset), marker.into_bytes())
             }
         };
         let len = data.len() as u64;
-        let answer = self.request(&ToWriter::Write { path, offset, data }).await;
-        let Some(position) = self.positions.get_mut(&id) else { return answer.map(|_| false) };
-        match answer {
+        let response = self.request(&ToWriter::Write { path, offset: file_offset, data }).await;
+        let Some(position) = self.positions.get_mut(&stream_id) else {
+            return response.map(|_| false);
+        };
+        match response {
             Ok(_) => {
-                position.len = offset + len;
-                position.sent = sent.unwrap_or_else(|| position.sent.clone());
-                if let Some(next) = position.sent.next(position.len) {
-                    self.progress.set(id, next);
+                position.len = file_offset + len;
+                position.sent = new_export_offset.unwrap_or_else(|| position.sent.clone());
+                if let Some(next_stream_offset) = position.sent.next(position.len) {
+                    self.progress.set(stream_id, next_stream_offset);
                 }
                 Ok(true)
             }
@@ -244,37 +259,49 @@ impl ExportWorker {
         len_max: Option<u64>,
         local_path: PathBuf,
     ) -> Result<StreamPosition, ExportError> {
-        let open = ToWriter::Open { path: path.clone(), len_max };
-        let FromWriter::Size(len) = self.request(&open).await? else {
+        let open_request = ToWriter::Open { path: path.clone(), len_max };
+        let FromWriter::Size(file_len) = self.request(&open_request).await? else {
             return Err(ExportError::Refused(Errno::EPROTO, path));
         };
         let needs_reopen = false;
         let offset_path = local_path.clone();
-        let noted = blocking(move || Ok(ExportOffset::read(&offset_path))).await?;
-        if let Some(sent) = noted {
-            if sent.next(len).is_some() {
-                return Ok(StreamPosition { path, sent, len, needs_reopen });
+        let saved_offset = blocking(move || Ok(ExportOffset::read(&offset_path))).await?;
+        if let Some(export_offset) = saved_offset {
+            if export_offset.next(file_len).is_some() {
+                return Ok(StreamPosition {
+                    path,
+                    sent: export_offset,
+                    len: file_len,
+                    needs_reopen,
+                });
             }
-            let begin = sent.target_at - (sent.marker.len() as u64).min(sent.target_at);
-            if len >= begin && !sent.marker.is_empty() {
+            let marker_start = export_offset.target_at
+                - (export_offset.marker.len() as u64).min(export_offset.target_at);
+            if file_len >= marker_start && !export_offset.marker.is_empty() {
                 // The marker line was written only in part.
-                let data = sent.marker.clone().into_bytes();
-                let offset = begin;
+                let data = export_offset.marker.clone().into_bytes();
+                let offset = marker_start;
                 self.request(&ToWriter::Write { path: path.clone(), offset, data }).await?;
-                return Ok(StreamPosition { path, len: sent.target_at, sent, needs_reopen });
+                return Ok(StreamPosition {
+                    path,
+                    len: export_offset.target_at,
+                    sent: export_offset,
+                    needs_reopen,
+                });
             }
             // The file was removed or truncated: export the stream from its start.
         }
         // Append, to preserve existing content of the file.
-        let sent = ExportOffset { stream_at: 0, target_at: len, marker: String::new() };
-        let noted = sent.clone();
-        blocking(move || noted.save(&local_path)).await?;
-        Ok(StreamPosition { path, sent, len, needs_reopen })
+        let export_offset =
+            ExportOffset { stream_at: 0, target_at: file_len, marker: String::new() };
+        let offset_to_save = export_offset.clone();
+        blocking(move || offset_to_save.save(&local_path)).await?;
+        Ok(StreamPosition { path, sent: export_offset, len: file_len, needs_reopen })
     }
 
     /// Closes the files of a completely exported attempt, and removes its pending record.
     async fn finish(&mut self, item: &Item) -> Result<(), ExportError> {
-        let belongs_to_attempt = |id: &StreamId| id.0 == item.attempt;
+        let belongs_to_attempt = |(attempt, ..): &StreamId| *attempt == item.attempt;
         let paths: Vec<String> = self
             .positions
             .iter()
@@ -290,12 +317,12 @@ impl ExportWorker {
         let bytes_max = item.export.bytes_max;
         let directory = attempt.directory(&self.paths);
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
-        let work = move || {
-            // The size limit spared unexported data until now.
+        let mark_finished = move || {
+            // Until now, the size limit did not remove unexported data.
             enforce_limits(&logs, bytes_max);
             LogExport::mark_finished(&directory)
         };
-        Ok(blocking(work).await?)
+        Ok(blocking(mark_finished).await?)
     }
 
     async fn request(&mut self, message: &ToWriter) -> Result<FromWriter, ExportError> {
@@ -306,13 +333,13 @@ impl ExportWorker {
                 WriterProcess::start(&self.program, &self.target).await?
             }
         };
-        let answer = writer.request(message).await?;
+        let response = writer.request(message).await?;
         self.writer = Some(writer);
-        match answer {
+        match response {
             FromWriter::Failed(errno) => {
                 Err(ExportError::Refused(Errno::from_raw(errno), message.path().to_string()))
             }
-            answer @ (FromWriter::Size(_) | FromWriter::Done) => Ok(answer),
+            response @ (FromWriter::Size(_) | FromWriter::Done) => Ok(response),
         }
     }
 
@@ -347,9 +374,9 @@ impl WriterProcess {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn()?;
         let broken_pipe = || io::Error::from(io::ErrorKind::BrokenPipe);
-        let input = child.stdin.take().ok_or_else(broken_pipe)?;
-        let output = child.stdout.take().ok_or_else(broken_pipe)?;
-        let mut process = WriterProcess { _child: child, input, output };
+        let stdin = child.stdin.take().ok_or_else(broken_pipe)?;
+        let stdout = child.stdout.take().ok_or_else(broken_pipe)?;
+        let mut process = WriterProcess { _child: child, input: stdin, output: stdout };
         let mut frame = Vec::new();
         write_frame(&mut frame, target)?;
         process.input.write_all(&frame).await?;
@@ -360,25 +387,25 @@ impl WriterProcess {
         let mut frame = Vec::new();
         write_frame(&mut frame, message)?;
         self.input.write_all(&frame).await?;
-        let mut answer = vec![0; 4];
-        self.output.read_exact(&mut answer).await?;
-        let head = answer.first_chunk::<4>().copied().unwrap_or_default();
-        let len = u32::from_le_bytes(head) as usize;
+        let mut response = vec![0; FRAME_PREFIX_BYTES];
+        self.output.read_exact(&mut response).await?;
+        let prefix = response.first_chunk::<FRAME_PREFIX_BYTES>().copied().unwrap_or_default();
+        let len = u32::from_le_bytes(prefix) as usize;
         if len > LOG_EXPORT_MESSAGE_BYTES_MAX {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        answer.resize(4 + len, 0);
-        self.output.read_exact(&mut answer[4..]).await?;
-        read_frame(&mut answer.as_slice())?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+        response.resize(FRAME_PREFIX_BYTES + len, 0);
+        self.output.read_exact(&mut response[FRAME_PREFIX_BYTES..]).await?;
+        read_frame(&mut response.as_slice())?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 
 /// Reads the next gap of a stream, or as many bytes as fit into one write.
-fn next_piece(logs: &AttemptLogs, stream: Stream, from: u64) -> io::Result<Piece> {
+fn next_piece(logs: &AttemptLogs, stream: Stream, start_offset: u64) -> io::Result<Piece> {
     let reader = logs.open(stream.writer, stream.kind).map_err(io::Error::other)?;
     let mut data = Vec::new();
     while data.len() + LOG_READ_BYTES_MAX <= LOG_EXPORT_PIECE_BYTES_MAX {
-        let offset = from.saturating_add(data.len() as u64);
+        let offset = start_offset.saturating_add(data.len() as u64);
         match reader.read(offset, LOG_READ_BYTES_MAX).map_err(io::Error::other)? {
             Piece::Bytes(bytes) if !bytes.is_empty() => data.extend(bytes),
             Piece::Gap { upto, reason } if data.is_empty() => {
@@ -391,14 +418,14 @@ fn next_piece(logs: &AttemptLogs, stream: Stream, from: u64) -> io::Result<Piece
 }
 
 /// The line that replaces missing bytes.
-fn marker(bytes: u64, why: &str) -> String {
-    let why = match why {
+fn marker(missing_bytes: u64, reason: &str) -> String {
+    let reason = match reason {
         SIZE_LIMIT_REASON => "the job wrote them faster than this directory accepted them",
         other => other,
     };
-    match bytes {
-        0 => format!("\n[bytes are missing here: {why}]\n"),
-        bytes => format!("\n[{bytes} bytes are missing here: {why}]\n"),
+    match missing_bytes {
+        0 => format!("\n[bytes are missing here: {reason}]\n"),
+        missing_bytes => format!("\n[{missing_bytes} bytes are missing here: {reason}]\n"),
     }
 }
 

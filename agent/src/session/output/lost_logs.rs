@@ -19,9 +19,10 @@ impl LostLogs {
         }
     }
 
-    /// The latest attempts that fit into a round which already has `backlog` finished attempts.
-    pub(super) fn take(&self, backlog: usize) -> Vec<Attempt> {
+    /// Removes and returns the newest attempts, as many as fit into a round of replication that
+    /// already has `backlog_len` finished attempts.
+    pub(super) fn take(&self, backlog_len: usize) -> Vec<Attempt> {
         let mut queue = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        (backlog..LOST_LOGS_ROUND_MAX).map_while(|_| queue.pop_last()).collect()
+        (backlog_len..LOST_LOGS_ROUND_MAX).map_while(|_| queue.pop_last()).collect()
     }
 }

@@ -44,7 +44,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often old logs are removed.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Maintains the logs until it is stopped.
+/// Maintains the logs until `stop` is cancelled.
 ///
 /// # Errors
 /// If the driver has exited.
@@ -64,7 +64,7 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<
     result
 }
 
-/// The result of a background task that runs concurrently with the scans.
+/// The result of a Tokio task that runs concurrently with the scans.
 enum WorkResult {
     Replicated(LogReplicator),
     Exported(Box<ExportRound>),
@@ -83,8 +83,8 @@ async fn maintain_logs(
     let mut exporter = LogExporter::new(&shared.paths, shared.program.clone(), progress);
     let mut replicator = Some(LogReplicator::new(shared));
     // Attempts that finished since the last round of replication.
-    let mut ended: BTreeSet<Attempt> = BTreeSet::new();
-    let mut running: Vec<Attempt> = Vec::new();
+    let mut finished_attempts: BTreeSet<Attempt> = BTreeSet::new();
+    let mut running_attempts: Vec<Attempt> = Vec::new();
     let mut scans = every(SCAN_INTERVAL);
     let mut replications = every(REPLICATION_INTERVAL);
     let mut removals = every(RETENTION_INTERVAL);
@@ -95,9 +95,9 @@ async fn maintain_logs(
             _ = scans.tick() => {
                 let log_scan;
                 (monitor, log_scan) = scan(shared, monitor).await?;
-                running = log_scan.running;
-                let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(ended.len());
-                ended.extend(log_scan.ended.into_iter().take(capacity));
+                running_attempts = log_scan.running;
+                let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(finished_attempts.len());
+                finished_attempts.extend(log_scan.ended.into_iter().take(capacity));
                 let problems = exporter.start_rounds(log_scan.exported, work);
                 warn_users(shared, problems, work);
                 publish_late_exports(shared, &exporter);
@@ -107,20 +107,20 @@ async fn maintain_logs(
             }
             _ = replications.tick(), if replicator.is_some() => {
                 if let Some(replicator) = replicator.take() {
-                    ended.extend(shared.lost_logs.take(replicator.backlog() + ended.len()));
-                    let running = running.clone();
-                    let ended = std::mem::take(&mut ended);
-                    work.spawn(async move {
-                        WorkResult::Replicated(replicator.round(running, ended).await)
-                    });
+                    let backlog_len = replicator.backlog() + finished_attempts.len();
+                    finished_attempts.extend(shared.lost_logs.take(backlog_len));
+                    let running_attempts = running_attempts.clone();
+                    let finished_attempts = std::mem::take(&mut finished_attempts);
+                    let round = replicator.round(running_attempts, finished_attempts);
+                    work.spawn(async move { WorkResult::Replicated(round.await) });
                 }
             }
             _ = removals.tick(), if !is_removing => {
                 is_removing = true;
                 begin_removal(shared, work);
             }
-            Some(done) = work.join_next(), if !work.is_empty() => match done {
-                Ok(WorkResult::Replicated(returned)) => replicator = Some(returned),
+            Some(result) = work.join_next(), if !work.is_empty() => match result {
+                Ok(WorkResult::Replicated(idle_replicator)) => replicator = Some(idle_replicator),
                 Ok(WorkResult::Exported(round)) => {
                     let problems = exporter.on_round_finished(*round);
                     warn_users(shared, problems, work);
@@ -140,13 +140,14 @@ async fn maintain_logs(
             },
         }
     }
-    // A drained node may be removed before its agent starts again.
-    ended.extend(scan(shared, monitor).await?.1.ended);
+    // Replicate one last time: a drained node may be removed before its agent starts again.
+    let (_monitor, last_scan) = scan(shared, monitor).await?;
+    finished_attempts.extend(last_scan.ended);
     let replicator = match replicator {
-        Some(idle) => idle,
+        Some(idle_replicator) => idle_replicator,
         None => finish_round(work).await.unwrap_or_else(|| LogReplicator::new(shared)),
     };
-    replicator.round(Vec::new(), ended).await;
+    replicator.round(Vec::new(), finished_attempts).await;
     Ok(())
 }
 
@@ -155,13 +156,13 @@ async fn scan(
     shared: &Shared,
     mut monitor: OutputMonitor,
 ) -> Result<(OutputMonitor, LogScan), Fatal> {
-    let (_, statuses) = shared.driver.statuses().await.map_err(|_| Fatal::Driver)?;
+    let (_fence, statuses) = shared.driver.statuses().await.map_err(|_| Fatal::Driver)?;
     let released = shared.driver.released().await.map_err(|_| Fatal::Driver)?;
-    let scan = move || {
-        let scan = monitor.scan(&statuses, released, wall_ms());
-        (monitor, scan)
+    let run_scan = move || {
+        let log_scan = monitor.scan(&statuses, released, wall_ms());
+        (monitor, log_scan)
     };
-    spawn_blocking(scan).await.map_err(|_| Fatal::Driver)
+    spawn_blocking(run_scan).await.map_err(|_| Fatal::Driver)
 }
 
 /// Waits for the round of replication that is in progress.
@@ -173,16 +174,16 @@ async fn finish_round(work: &mut JoinSet<WorkResult>) -> Option<LogReplicator> {
     }
 }
 
-/// Spawns a task that removes old logs, and finds the pending exports among the rest.
+/// Spawns a Tokio task that removes old logs, and finds the pending exports among the rest.
 fn begin_removal(shared: &Arc<Shared>, work: &mut JoinSet<WorkResult>) {
     let paths = shared.paths.clone();
     work.spawn(async move {
         // A failed removal is retried at the next interval.
-        let removed = spawn_blocking(move || {
+        let pending_exports = spawn_blocking(move || {
             remove(&Retention::new(&paths));
             export::find_pending(&paths)
         });
-        WorkResult::Removed(removed.await.unwrap_or_default())
+        WorkResult::Removed(pending_exports.await.unwrap_or_default())
     });
 }
 
@@ -204,17 +205,17 @@ fn warn_users(
 
 /// Publishes the stalled and failing exports, which are shown with the node and with the job.
 fn publish_late_exports(shared: &Shared, exporter: &LogExporter) {
-    let to_proto = |(attempt, why): (&Attempt, &String)| v1::LateOutput {
+    let to_proto = |(attempt, reason): (&Attempt, &String)| v1::LateOutput {
         job_id: attempt.job.0,
         task_index: attempt.task,
         attempt: attempt.attempt.0,
-        text: why.clone(),
+        text: reason.clone(),
         node: shared.name.clone(),
     };
-    let late: Vec<_> = exporter.late().iter().map(to_proto).take(LATE_TOLD_MAX).collect();
-    shared.late_exports.send_if_modified(|old| {
-        let has_changed = *old != late;
-        *old = late;
+    let problems: Vec<_> = exporter.late().iter().map(to_proto).take(LATE_TOLD_MAX).collect();
+    shared.late_exports.send_if_modified(|published| {
+        let has_changed = *published != problems;
+        *published = problems;
         has_changed
     });
 }
@@ -233,6 +234,7 @@ fn remove(retention: &Retention) {
     }
 }
 
+/// An interval that delays its later ticks after a missed one, instead of catching up.
 fn every(period: Duration) -> Interval {
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

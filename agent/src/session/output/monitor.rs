@@ -1,5 +1,6 @@
 //! Enforces the size limits on the logs of running attempts, and records their timestamps.
 
+use super::export_worker::Item;
 use super::progress::Progress;
 use crate::driver::{AssignmentStatus, Released};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +36,8 @@ impl Attempt {
         paths.attempt_logs(self.job, self.task, self.attempt)
     }
 
-    /// The attempt's pending log export; `None` if it has no export, or that is complete.
+    /// Reads the attempt's pending log export from disk; `None` if it has no export, or that is
+    /// complete.
     pub(super) fn export(self, paths: &Paths) -> Option<LogExport> {
         LogExport::load(&self.directory(paths))
     }
@@ -48,8 +50,8 @@ pub(super) struct LogScan {
     pub(super) running: Vec<Attempt>,
     /// Attempts that have finished since the last scan.
     pub(super) ended: Vec<Attempt>,
-    /// The attempts of both lists that have a pending export, and whether each has finished.
-    pub(super) exported: Vec<(Attempt, LogExport, bool)>,
+    /// The running and finished attempts that have a pending export.
+    pub(super) exported: Vec<Item>,
 }
 
 /// Scans the log files of this node's assignments.
@@ -71,6 +73,7 @@ pub(super) struct OutputMonitor {
 struct Assigned {
     job: JobId,
     chain: Chain,
+    /// The size limit of each rank's logs.
     bytes_max: u64,
     /// Whether the logs are also exported to a user's directory.
     is_exported: bool,
@@ -86,14 +89,14 @@ struct StreamState {
 }
 
 impl OutputMonitor {
-    pub(super) fn new(paths: &Paths, progress: Progress) -> OutputMonitor {
+    pub(super) fn new(paths: &Paths, export_progress: Progress) -> OutputMonitor {
         OutputMonitor {
             paths: paths.clone(),
             retention: Retention::new(paths),
             assigned: BTreeMap::new(),
             streams: BTreeMap::new(),
             cannot_punch_holes: false,
-            progress,
+            progress: export_progress,
         }
     }
 
@@ -106,18 +109,19 @@ impl OutputMonitor {
     ) -> LogScan {
         let mut scan = LogScan::default();
         for status in statuses.iter().filter(|status| status.started > 0) {
-            let Some(assigned) = self.assigned(status.id) else { continue };
-            let job = assigned.job;
-            let bytes_max = assigned.bytes_max;
-            let is_exported = assigned.is_exported;
-            let first_unfinished = std::mem::replace(&mut assigned.ended, status.ended);
+            let Some(state) = self.assigned(status.id) else { continue };
+            let job = state.job;
+            let bytes_max = state.bytes_max;
+            let is_exported = state.is_exported;
+            let first_unfinished = std::mem::replace(&mut state.ended, status.ended);
             let tasks: Vec<_> =
-                assigned.chain.slice(first_unfinished, status.started).tasks().collect();
+                state.chain.slice(first_unfinished, status.started).tasks().collect();
             for (position, (task, attempt)) in (first_unfinished..).zip(tasks) {
                 let attempt = Attempt { job, task, attempt };
                 let is_finished = position < status.ended;
-                let exported = is_exported && self.find_export(attempt, is_finished, &mut scan);
-                self.check_streams(attempt, bytes_max, wall_ms, (is_finished, exported));
+                let has_pending_export =
+                    is_exported && self.find_export(attempt, is_finished, &mut scan);
+                self.check_streams(attempt, bytes_max, wall_ms, is_finished, has_pending_export);
                 if is_finished {
                     self.mark_finished(attempt, &mut scan);
                 } else {
@@ -126,29 +130,30 @@ impl OutputMonitor {
             }
         }
         for Released { id, job, chain } in released {
-            let assigned = self.assigned.remove(&id);
+            let state = self.assigned.remove(&id);
             // An assignment that was never scanned may have an export.
-            let is_exported = assigned.as_ref().is_none_or(|assigned| assigned.is_exported);
-            let first_unfinished = assigned.as_ref().map_or(0, |assigned| assigned.ended);
-            let bytes_max =
-                assigned.map_or(Logs::DEFAULT.max_per_rank.0, |assigned| assigned.bytes_max);
+            let is_exported = state.as_ref().is_none_or(|state| state.is_exported);
+            let first_unfinished = state.as_ref().map_or(0, |state| state.ended);
+            let bytes_max = state.map_or(Logs::DEFAULT.max_per_rank.0, |state| state.bytes_max);
             let tasks: Vec<_> = chain.slice(first_unfinished, chain.len()).tasks().collect();
             for (task, attempt) in tasks {
                 let attempt = Attempt { job, task, attempt };
-                let exported = is_exported && self.find_export(attempt, true, &mut scan);
-                self.check_streams(attempt, bytes_max, wall_ms, (true, exported));
+                let is_finished = true;
+                let has_pending_export =
+                    is_exported && self.find_export(attempt, is_finished, &mut scan);
+                self.check_streams(attempt, bytes_max, wall_ms, is_finished, has_pending_export);
                 self.mark_finished(attempt, &mut scan);
             }
         }
-        let held: BTreeSet<AssignmentId> = statuses.iter().map(|status| status.id).collect();
-        self.assigned.retain(|id, _| held.contains(id));
+        let current_ids: BTreeSet<AssignmentId> = statuses.iter().map(|status| status.id).collect();
+        self.assigned.retain(|id, _| current_ids.contains(id));
         scan
     }
 
     /// Adds an attempt's pending export to the scan. Returns whether it has one.
     fn find_export(&self, attempt: Attempt, is_finished: bool, scan: &mut LogScan) -> bool {
         let Some(export) = attempt.export(&self.paths) else { return false };
-        scan.exported.push((attempt, export, is_finished));
+        scan.exported.push(Item { attempt, export, is_finished });
         true
     }
 
@@ -157,17 +162,17 @@ impl OutputMonitor {
         scan.ended.push(attempt);
     }
 
-    /// The state of an assignment, loaded on first use; `None` if its orders cannot be read.
+    /// The state of an assignment, loaded on first use; `None` if its shim's input cannot be read.
     fn assigned(&mut self, id: AssignmentId) -> Option<&mut Assigned> {
         if !self.assigned.contains_key(&id) {
             let path = self.paths.shim(id).join(DETAIL);
-            let orders =
+            let shim_input =
                 Orders::from_bytes(&files::read(&path, 2 * DETAIL_BYTES_MAX).ok()?).ok()?;
-            let job = orders.assignment.job;
-            let chain = orders.chain;
-            let output = orders.assignment.launch_spec().ok()?.output;
+            let job = shim_input.assignment.job;
+            let chain = shim_input.chain;
+            let log_settings = shim_input.assignment.launch_spec().ok()?.output;
             // If this fails, the default retention applies.
-            if let Err(error) = self.retention.record_keep_time(job, output.keep_ms) {
+            if let Err(error) = self.retention.record_keep_time(job, log_settings.keep_ms) {
                 tracing::warn!(
                     target: LOG_TARGET,
                     %job,
@@ -175,41 +180,43 @@ impl OutputMonitor {
                     "cannot record a job's log retention period; using the default"
                 );
             }
-            let bytes_max = output.bytes_max;
-            let is_exported = output.dir.is_some();
+            let bytes_max = log_settings.bytes_max;
+            let is_exported = log_settings.dir.is_some();
             self.assigned.insert(id, Assigned { job, chain, bytes_max, is_exported, ended: 0 });
         }
         self.assigned.get_mut(&id)
     }
 
+    /// Records the growth of each stream of an attempt, and enforces its size limit.
     fn check_streams(
         &mut self,
         attempt: Attempt,
         bytes_max: u64,
         wall_ms: u64,
-        (is_finished, is_exported): (bool, bool),
+        is_finished: bool,
+        has_pending_export: bool,
     ) {
         let logs = AttemptLogs::new(&self.paths, attempt.job, attempt.task, attempt.attempt);
         // An attempt that never wrote logs has no directory.
         let Ok(streams) = logs.streams() else { return };
         for (index, stream) in streams.iter().enumerate() {
-            // For an attempt that ran entirely between two scans, the file's mtime is the
-            // timestamp.
+            // A stream that was written entirely between two scans gets no timestamps: its file's
+            // mtime serves as one.
             let is_new = !self.streams.contains_key(&(attempt, stream.writer, stream.kind));
-            let noted = if is_finished && is_new {
+            let record_result = if is_finished && is_new {
                 Ok(())
             } else {
                 self.record_size(&logs, attempt, *stream, wall_ms)
             };
-            let stream_max = stream_limit(&streams, index, bytes_max);
-            let bounded = noted.and_then(|()| {
-                if stream.size > stream_max && !self.cannot_punch_holes {
-                    self.enforce_limit(&logs, attempt, stream, stream_max, is_exported)
+            let stream_bytes_max = stream_limit(&streams, index, bytes_max);
+            let result = record_result.and_then(|()| {
+                if stream.size > stream_bytes_max && !self.cannot_punch_holes {
+                    self.enforce_limit(&logs, attempt, stream, stream_bytes_max, has_pending_export)
                 } else {
                     Ok(())
                 }
             });
-            match bounded {
+            match result {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                     self.cannot_punch_holes = true;
@@ -240,12 +247,12 @@ impl OutputMonitor {
         attempt: Attempt,
         stream: &Stream,
         bytes_max: u64,
-        is_exported: bool,
+        has_pending_export: bool,
     ) -> io::Result<()> {
         let path = logs.path(stream.writer, stream.kind);
-        if is_exported {
-            let exported = self.progress.of((attempt, stream.writer, stream.kind));
-            enforce_limit_after_export(&path, bytes_max, exported).map(drop)
+        if has_pending_export {
+            let exported_bytes = self.progress.of((attempt, stream.writer, stream.kind));
+            enforce_limit_after_export(&path, bytes_max, exported_bytes).map(drop)
         } else {
             enforce_limit(&path, bytes_max).map(drop)
         }
@@ -310,8 +317,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let mut monitor = OutputMonitor::new(&paths, Progress::default());
-        let chain = (0..3).map(|task| Chain::one(task, AttemptNumber(1)).0[0]);
-        let chain = Chain(chain.collect());
+        let entries = (0..3).flat_map(|task| Chain::one(task, AttemptNumber(1)).0);
+        let chain = Chain(entries.collect());
         monitor.assigned.insert(id(), assigned(chain));
         Node { _directory: directory, paths, monitor }
     }
@@ -325,14 +332,15 @@ mod tests {
             io::Write::write_all(&mut file, bytes).unwrap();
         }
 
-        fn scan(&mut self, started: u32, ended: u32, wall_ms: u64) -> LogScan {
+        /// Scans when `started` tasks of the chain have started, and `finished` have finished.
+        fn scan(&mut self, started: u32, finished: u32, wall_ms: u64) -> LogScan {
             let state = AssignmentState::Running;
             let status = AssignmentStatus {
                 id: id(),
                 job: JOB,
                 state,
                 started,
-                ended,
+                ended: finished,
                 connected: true,
                 is_stopping: false,
                 is_stalled: false,
@@ -351,18 +359,18 @@ mod tests {
     fn each_task_of_a_chain_is_scanned_until_it_finishes() {
         let mut node = node();
         assert_eq!(node.scan(0, 0, 1), LogScan::default());
-        let running = |task| LogScan { running: vec![attempt(task)], ..LogScan::default() };
-        assert_eq!(node.scan(1, 0, 2), running(0));
-        let both =
+        let only_running = |task| LogScan { running: vec![attempt(task)], ..LogScan::default() };
+        assert_eq!(node.scan(1, 0, 2), only_running(0));
+        let second_running_first_finished =
             LogScan { running: vec![attempt(1)], ended: vec![attempt(0)], ..LogScan::default() };
-        assert_eq!(node.scan(2, 1, 3), both);
-        assert_eq!(node.scan(2, 1, 4), running(1));
+        assert_eq!(node.scan(2, 1, 3), second_running_first_finished);
+        assert_eq!(node.scan(2, 1, 4), only_running(1));
         // The assignment is released before the next scan.
         let chain = node.monitor.assigned[&id()].chain.clone();
         let released = Released { id: id(), job: JOB, chain };
         let scan = node.monitor.scan(&[], vec![released.clone()], 5);
-        let ended = vec![attempt(1), attempt(2)];
-        assert_eq!(scan, LogScan { ended, ..LogScan::default() });
+        let finished = vec![attempt(1), attempt(2)];
+        assert_eq!(scan, LogScan { ended: finished, ..LogScan::default() });
         // An assignment that was never scanned.
         let scan = node.monitor.scan(&[], vec![released], 6);
         assert_eq!(scan.ended, [attempt(0), attempt(1), attempt(2)]);
@@ -396,10 +404,14 @@ mod tests {
             assert_eq!(metadata.len(), 4 * MAX);
             metadata.blocks() * 512
         };
-        let both = disk_bytes(Writer::Rank(0), Kind::Out) + disk_bytes(Writer::Rank(0), Kind::Err);
-        assert!(both <= MAX, "{both}");
-        let alone = disk_bytes(Writer::Rank(1), Kind::Out);
-        assert!(alone <= MAX && alone > MAX / 2, "{alone}");
+        let two_stream_bytes =
+            disk_bytes(Writer::Rank(0), Kind::Out) + disk_bytes(Writer::Rank(0), Kind::Err);
+        assert!(two_stream_bytes <= MAX, "{two_stream_bytes}");
+        let single_stream_bytes = disk_bytes(Writer::Rank(1), Kind::Out);
+        assert!(
+            single_stream_bytes <= MAX && single_stream_bytes > MAX / 2,
+            "{single_stream_bytes}"
+        );
     }
 
     #[test]
@@ -416,7 +428,8 @@ mod tests {
         let log_dir = node.paths.attempt_logs(JOB, 0, AttemptNumber(1));
         export.save(&log_dir).unwrap();
         let scan = node.scan(1, 0, 1_000);
-        assert_eq!(scan.exported, [(attempt(0), export.clone(), false)]);
+        let item = Item { attempt: attempt(0), export, is_finished: false };
+        assert_eq!(scan.exported, std::slice::from_ref(&item));
         let disk_bytes = || std::fs::metadata(log_dir.join("0.out")).unwrap().blocks() * 512;
         assert!(disk_bytes() >= 4 * MAX);
         let stream = (attempt(0), Writer::Rank(0), Kind::Out);
@@ -424,7 +437,7 @@ mod tests {
         node.scan(1, 0, 2_000);
         assert!(disk_bytes() <= MAX, "{}", disk_bytes());
         // The scan also lists the pending export of an attempt that has just finished.
-        assert_eq!(node.scan(1, 1, 3_000).exported, [(attempt(0), export, true)]);
+        assert_eq!(node.scan(1, 1, 3_000).exported, [Item { is_finished: true, ..item }]);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! How far each stream has been exported. The exporter writes this, and the size limit reads it
-//! before it punches holes.
+//! How far each stream has been exported. The exporter writes these offsets. The log monitor reads
+//! them before it punches holes in a log to enforce the size limit.
 
 use super::monitor::Attempt;
 use std::collections::BTreeMap;
@@ -20,8 +20,8 @@ impl Progress {
         offsets.get(&stream).copied().unwrap_or(0)
     }
 
-    pub(super) fn set(&self, stream: StreamId, upto: u64) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(stream, upto);
+    pub(super) fn set(&self, stream: StreamId, offset: u64) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(stream, offset);
     }
 
     /// Removes an attempt whose export is complete or abandoned.

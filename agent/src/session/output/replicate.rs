@@ -33,7 +33,7 @@ const FINAL_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// The smallest remaining budget for which part of a larger stream is sent.
 const PIECE_BYTES_MIN: u64 = 64 * 1024;
 
-/// A stream of a rank.
+/// A stream of a rank: the attempt, the rank, and stdout or stderr.
 type StreamId = (Attempt, u32, Kind);
 
 /// Sends log replicas in rounds.
@@ -51,6 +51,7 @@ pub(super) struct LogReplicator {
 struct Replica {
     /// How far each stream was sent.
     sent: BTreeMap<StreamId, u64>,
+    /// The cached connection, with the address that it leads to.
     client: Option<(String, link::Client)>,
 }
 
@@ -85,58 +86,64 @@ impl LogReplicator {
     pub(super) async fn round(
         mut self,
         running: Vec<Attempt>,
-        ended: BTreeSet<Attempt>,
+        newly_finished: BTreeSet<Attempt>,
     ) -> LogReplicator {
         let now = Instant::now();
         let capacity = LOG_REPLICA_FINISHED_MAX.saturating_sub(self.finishing.len());
         self.finishing.extend(
-            ended.into_iter().take(capacity).map(|attempt| (attempt, now + FINAL_RETRY_PERIOD)),
+            newly_finished
+                .into_iter()
+                .take(capacity)
+                .map(|attempt| (attempt, now + FINAL_RETRY_PERIOD)),
         );
         // An attempt may be listed twice: two assignments of a gang can share a node.
         let running: BTreeSet<Attempt> = running.into_iter().collect();
         let finished = self.finishing.keys().filter(|attempt| !running.contains(attempt));
         let finished: BTreeSet<Attempt> = finished.copied().collect();
-        let wanted: BTreeSet<Attempt> =
+        let active_attempts: BTreeSet<Attempt> =
             running.into_iter().chain(self.finishing.keys().copied()).collect();
-        let attempts: Vec<Attempt> = wanted.iter().copied().collect();
+        let attempts: Vec<Attempt> = active_attempts.iter().copied().collect();
         if attempts.is_empty() {
             return self;
         }
         self.rounds = self.rounds.wrapping_add(1);
         let transfers = self.plan_transfers(&attempts, &finished);
-        let mut missing: BTreeMap<Attempt, usize> =
+        let mut missing_replicas: BTreeMap<Attempt, usize> =
             self.finishing.keys().map(|attempt| (*attempt, 0)).collect();
         for attempt in transfers.iter().flat_map(|transfer| &transfer.attempts) {
-            missing.entry(*attempt).and_modify(|count| *count += 1);
+            missing_replicas.entry(*attempt).and_modify(|count| *count += 1);
         }
         let mut work = JoinSet::new();
         for transfer in transfers {
             work.spawn(transfer.send(self.shared.paths.clone(), self.shared.cluster.tls.clone()));
         }
-        while let Some(done) = work.join_next().await {
+        while let Some(result) = work.join_next().await {
             // An interrupted transfer loses its offsets, and restarts in the next round.
-            let Ok(transfer) = done else { continue };
+            let Ok(transfer) = result else { continue };
             for attempt in &transfer.complete {
-                if let Some(count) = missing.get_mut(attempt) {
+                if let Some(count) = missing_replicas.get_mut(attempt) {
                     *count -= 1;
                 }
             }
             self.replicas.insert(transfer.member, transfer.replica);
         }
-        self.finishing
-            .retain(|attempt, deadline| *deadline > now && missing.get(attempt) != Some(&0));
+        self.finishing.retain(|attempt, deadline| {
+            *deadline > now && missing_replicas.get(attempt) != Some(&0)
+        });
         let finishing = &self.finishing;
         for replica in self.replicas.values_mut() {
             let is_done = |attempt: &Attempt| {
-                missing.contains_key(attempt) && !finishing.contains_key(attempt)
+                missing_replicas.contains_key(attempt) && !finishing.contains_key(attempt)
             };
-            replica.sent.retain(|(attempt, ..), _| wanted.contains(attempt) && !is_done(attempt));
+            replica
+                .sent
+                .retain(|(attempt, ..), _| active_attempts.contains(attempt) && !is_done(attempt));
         }
         self
     }
 
-    /// Assigns attempts to coordinators. Each round starts with another attempt, so that none is
-    /// starved.
+    /// Assigns attempts to coordinators. Each round starts with a different attempt, so that none
+    /// is starved.
     fn plan_transfers(
         &mut self,
         attempts: &[Attempt],
@@ -145,21 +152,28 @@ impl LogReplicator {
         let roster = self.shared.cluster.rosters.watch().borrow().clone();
         let members: Vec<MemberId> = roster.members.iter().map(|(member, _)| *member).collect();
         self.replicas.retain(|member, _| members.contains(member));
-        let mut wanted: BTreeMap<MemberId, Vec<Attempt>> = BTreeMap::new();
-        let first = self.rounds % attempts.len().max(1);
-        for attempt in attempts[first..].iter().chain(&attempts[..first]) {
-            let holders = log_replica_members(attempt.job, members.iter().copied());
-            for member in holders.into_iter().take(LOG_REPLICAS) {
-                wanted.entry(member).or_default().push(*attempt);
+        let mut attempts_by_member: BTreeMap<MemberId, Vec<Attempt>> = BTreeMap::new();
+        let first_index = self.rounds % attempts.len().max(1);
+        for attempt in attempts[first_index..].iter().chain(&attempts[..first_index]) {
+            let preferred_members = log_replica_members(attempt.job, members.iter().copied());
+            for member in preferred_members.into_iter().take(LOG_REPLICAS) {
+                attempts_by_member.entry(member).or_default().push(*attempt);
             }
         }
         let mut transfers = Vec::new();
         for (member, address) in roster.members {
-            if let Some(attempts) = wanted.remove(&member) {
+            if let Some(attempts) = attempts_by_member.remove(&member) {
                 let replica = self.replicas.remove(&member).unwrap_or_default();
                 let finished = finished.clone();
-                let complete = BTreeSet::new();
-                transfers.push(Transfer { member, address, replica, attempts, finished, complete });
+                let up_to_date = BTreeSet::new();
+                transfers.push(Transfer {
+                    member,
+                    address,
+                    replica,
+                    attempts,
+                    finished,
+                    complete: up_to_date,
+                });
             }
         }
         transfers
@@ -168,29 +182,30 @@ impl LogReplicator {
 
 impl Transfer {
     /// Sends the new data. Holds no reference to `Shared`, since the agent does not wait for this
-    /// task when it stops.
+    /// Tokio task when it stops.
     async fn send(mut self, paths: Paths, tls: Arc<ClientTls>) -> Transfer {
-        let sent = std::mem::take(&mut self.replica.sent);
+        let sent_offsets = std::mem::take(&mut self.replica.sent);
         let attempts = self.attempts.clone();
         let finished = std::mem::take(&mut self.finished);
-        let collect = move || {
-            let unsent = collect(&paths, &sent, &attempts, &finished);
-            (sent, unsent)
+        let read_logs = move || {
+            let unsent = collect(&paths, &sent_offsets, &attempts, &finished);
+            (sent_offsets, unsent)
         };
-        let Ok((sent, unsent)) = spawn_blocking(collect).await else { return self };
-        self.replica.sent = sent;
-        let mut unaccepted = BTreeSet::new();
+        let Ok((sent_offsets, unsent)) = spawn_blocking(read_logs).await else { return self };
+        self.replica.sent = sent_offsets;
+        let mut incomplete_attempts = BTreeSet::new();
         let mut messages = unsent.messages.into_iter();
         for message in messages.by_ref() {
             let pieces: Vec<(StreamId, u64)> = message.iter().map(stream_and_end).collect();
             match self.send_message(&tls, message.clone()).await {
-                Ok(refused) => {
-                    for (index, (stream, upto)) in pieces.into_iter().enumerate() {
-                        if refused.contains(&(index as u32)) {
-                            unaccepted.insert(stream.0);
+                Ok(refused_positions) => {
+                    for (index, (stream, end_offset)) in pieces.into_iter().enumerate() {
+                        if refused_positions.contains(&(index as u32)) {
+                            let (attempt, ..) = stream;
+                            incomplete_attempts.insert(attempt);
                         } else {
                             // An earlier piece that was refused becomes a gap in the replica.
-                            self.replica.sent.insert(stream, upto);
+                            self.replica.sent.insert(stream, end_offset);
                         }
                     }
                 }
@@ -201,13 +216,15 @@ impl Transfer {
                         "cannot replicate logs to a coordinator"
                     );
                     self.replica.client = None;
-                    unaccepted.extend(pieces.into_iter().map(|(stream, _)| stream.0));
+                    incomplete_attempts
+                        .extend(pieces.into_iter().map(|((attempt, ..), _)| attempt));
                     break;
                 }
             }
         }
-        unaccepted.extend(messages.flatten().map(|copy| stream_and_end(&copy).0.0));
-        self.complete = unsent.complete.difference(&unaccepted).copied().collect();
+        let unsent_pieces = messages.flatten().map(|copy| stream_and_end(&copy));
+        incomplete_attempts.extend(unsent_pieces.map(|((attempt, ..), _)| attempt));
+        self.complete = unsent.complete.difference(&incomplete_attempts).copied().collect();
         self
     }
 
@@ -221,15 +238,17 @@ impl Transfer {
         let mut client = match cached {
             Some((_, client)) => client,
             None => {
-                let expect = Expect::Only(Principal::Member(self.member));
-                link::client(&self.address, tls, expect).map_err(|error| error.to_string())?
+                let expected_peer = Expect::Only(Principal::Member(self.member));
+                link::client(&self.address, tls, expected_peer)
+                    .map_err(|error| error.to_string())?
             }
         };
-        let answer = timeout(RESPONSE_TIMEOUT, client.copy_logs(CopyLogsRequest { copies })).await;
-        let answer = answer.map_err(|_| "the coordinator does not respond".to_string())?;
-        let answer = answer.map_err(|status| link::describe_status(&status))?;
+        let response =
+            timeout(RESPONSE_TIMEOUT, client.copy_logs(CopyLogsRequest { copies })).await;
+        let response = response.map_err(|_| "the coordinator does not respond".to_string())?;
+        let response = response.map_err(|status| link::describe_status(&status))?;
         self.replica.client = Some((self.address.clone(), client));
-        Ok(answer.into_inner().refused)
+        Ok(response.into_inner().refused)
     }
 }
 
@@ -260,52 +279,53 @@ impl Unsent {
 /// Reads new log data, up to the byte budget of one round.
 fn collect(
     paths: &Paths,
-    sent: &BTreeMap<StreamId, u64>,
+    sent_offsets: &BTreeMap<StreamId, u64>,
     attempts: &[Attempt],
     finished: &BTreeSet<Attempt>,
 ) -> Unsent {
     let mut unsent = Unsent::default();
-    let mut budget = LOG_REPLICA_ROUND_BYTES;
+    let mut budget_bytes = LOG_REPLICA_ROUND_BYTES;
     for attempt in attempts {
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
-        let mut complete = true;
+        let mut is_up_to_date = true;
         let mut sizes = BTreeMap::new();
         for stream in logs.streams().unwrap_or_default() {
             let Writer::Rank(rank) = stream.writer else { continue };
-            let id = (*attempt, rank, stream.kind);
+            let stream_id = (*attempt, rank, stream.kind);
             if stream.size > 0 {
-                sizes.insert(id, stream.size);
+                sizes.insert(stream_id, stream.size);
             }
-            let from = sent.get(&id).copied().unwrap_or(0);
-            if stream.size <= from {
+            let sent_offset = sent_offsets.get(&stream_id).copied().unwrap_or(0);
+            if stream.size <= sent_offset {
                 continue;
             }
-            if budget < PIECE_BYTES_MIN && budget < stream.size - from {
-                complete = false;
+            if budget_bytes < PIECE_BYTES_MIN && budget_bytes < stream.size - sent_offset {
+                is_up_to_date = false;
                 continue;
             }
             // The stream may have been removed meanwhile.
             let Ok(reader) = logs.open(stream.writer, stream.kind) else { continue };
-            for (begin, end) in ranges(from, stream.size, budget) {
-                budget = budget.saturating_sub(end - begin);
-                read(&reader, id, (begin, end), &mut unsent);
+            for (start, end) in ranges(sent_offset, stream.size, budget_bytes) {
+                budget_bytes = budget_bytes.saturating_sub(end - start);
+                read(&reader, stream_id, (start, end), &mut unsent);
             }
         }
-        if complete {
+        if is_up_to_date {
             unsent.complete.insert(*attempt);
         }
-        if complete && finished.contains(attempt) {
-            end_markers(&sizes).for_each(|end| unsent.push(end));
+        if is_up_to_date && finished.contains(attempt) {
+            end_markers(&sizes).for_each(|marker| unsent.push(marker));
         }
     }
     unsent
 }
 
-/// The final sizes of the streams that are not empty: with them, a replica is known to be complete.
+/// Pieces without data that give the final size of each non-empty stream. A coordinator needs them
+/// to know that its replica is complete.
 fn end_markers(sizes: &BTreeMap<StreamId, u64>) -> impl Iterator<Item = LogCopy> {
     sizes.iter().map(|(&(attempt, rank, kind), size)| {
-        let has = |kind| sizes.contains_key(&(attempt, rank, kind));
-        let other_is_empty = !(has(Kind::Out) && has(Kind::Err));
+        let has_data = |kind| sizes.contains_key(&(attempt, rank, kind));
+        let other_is_empty = !(has_data(Kind::Out) && has_data(Kind::Err));
         LogCopy { is_end: true, other_is_empty, ..piece((attempt, rank, kind), *size) }
     })
 }
@@ -329,24 +349,28 @@ fn piece((attempt, rank, kind): StreamId, offset: u64) -> LogCopy {
 
 /// The byte ranges of a stream to send: all new data if the budget allows, or else the new parts of
 /// its head and its tail.
-fn ranges(from: u64, size: u64, budget: u64) -> Vec<(u64, u64)> {
-    let head = (from, LOG_REPLICA_HEAD_BYTES.min(from.saturating_add(budget)).min(size));
-    let head_len = head.1.saturating_sub(head.0);
-    let tail_len = LOG_REPLICA_TAIL_BYTES.min(budget - head_len);
-    let tail = (size.saturating_sub(tail_len).max(head.1).max(from), size);
-    [head, tail].into_iter().filter(|(begin, end)| begin < end).collect()
+fn ranges(sent_offset: u64, size: u64, budget_bytes: u64) -> Vec<(u64, u64)> {
+    let head_end = LOG_REPLICA_HEAD_BYTES.min(sent_offset.saturating_add(budget_bytes)).min(size);
+    let head_len = head_end.saturating_sub(sent_offset);
+    let tail_len = LOG_REPLICA_TAIL_BYTES.min(budget_bytes - head_len);
+    let tail_start = size.saturating_sub(tail_len).max(head_end).max(sent_offset);
+    [(sent_offset, head_end), (tail_start, size)]
+        .into_iter()
+        .filter(|(start, end)| start < end)
+        .collect()
 }
 
-fn read(reader: &Reader, id: StreamId, (mut begin, end): (u64, u64), unsent: &mut Unsent) {
-    while begin < end {
-        let len = usize::try_from(end - begin).unwrap_or(usize::MAX).min(LOG_READ_BYTES_MAX);
-        match reader.read(begin, len) {
+/// Adds the bytes of a range to `unsent`, and skips its gaps.
+fn read(reader: &Reader, stream_id: StreamId, (mut start, end): (u64, u64), unsent: &mut Unsent) {
+    while start < end {
+        let len = usize::try_from(end - start).unwrap_or(usize::MAX).min(LOG_READ_BYTES_MAX);
+        match reader.read(start, len) {
             Ok(Piece::Bytes(bytes)) if !bytes.is_empty() => {
-                let offset = begin;
-                begin += bytes.len() as u64;
-                unsent.push(LogCopy { data: bytes.into(), ..piece(id, offset) });
+                let offset = start;
+                start += bytes.len() as u64;
+                unsent.push(LogCopy { data: bytes.into(), ..piece(stream_id, offset) });
             }
-            Ok(Piece::Gap { upto, .. }) if upto > begin => begin = upto,
+            Ok(Piece::Gap { upto: gap_end, .. }) if gap_end > start => start = gap_end,
             // The stream was truncated or cannot be read. The next round checks it again.
             Ok(_) | Err(_) => return,
         }
@@ -378,7 +402,7 @@ mod tests {
 
     #[test]
     fn new_data_is_sent_in_full_or_as_head_and_tail() {
-        for (from, size, budget, expected) in [
+        for (sent_offset, size, budget_bytes, expected) in [
             (0, 10, BUDGET, vec![(0, 10)]),
             (10, 10, BUDGET, vec![]),
             (0, HEAD + 5, BUDGET, vec![(0, HEAD), (HEAD, HEAD + 5)]),
@@ -387,7 +411,11 @@ mod tests {
             (TAIL, 9 * TAIL, 100, vec![(9 * TAIL - 100, 9 * TAIL)]),
             (0, 9 * TAIL, 100, vec![(0, 100)]),
         ] {
-            assert_eq!(ranges(from, size, budget), expected, "{from} {size} {budget}");
+            assert_eq!(
+                ranges(sent_offset, size, budget_bytes),
+                expected,
+                "{sent_offset} {size} {budget_bytes}"
+            );
         }
     }
 
@@ -396,19 +424,19 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let attempt = |task| Attempt { job: JobId(8), task, attempt: AttemptNumber(1) };
-        let write = |task, name: &str, len: u64| {
+        let write_log = |task, name: &str, len: u64| {
             let log_dir = paths.attempt_logs(JobId(8), task, AttemptNumber(1));
             std::fs::create_dir_all(&log_dir).unwrap();
             std::fs::write(log_dir.join(name), vec![b'x'; len as usize]).unwrap();
         };
         for name in ["0.out", "1.out", "2.err"] {
-            write(0, name, 2 * TAIL);
+            write_log(0, name, 2 * TAIL);
         }
-        write(1, "0.out", 5);
-        write(1, "launcher.err", 5);
+        write_log(1, "0.out", 5);
+        write_log(1, "launcher.err", 5);
         let attempts = [attempt(1), attempt(0), attempt(2)];
-        let mut sent = BTreeMap::new();
-        let unsent = collect(&paths, &sent, &attempts, &BTreeSet::new());
+        let mut sent_offsets = BTreeMap::new();
+        let unsent = collect(&paths, &sent_offsets, &attempts, &BTreeSet::new());
         let bytes: usize = unsent.messages.iter().flatten().map(|copy| copy.data.len()).sum();
         assert!(bytes as u64 <= BUDGET && bytes as u64 > BUDGET - TAIL, "{bytes}");
         assert_eq!(unsent.complete, [attempt(1), attempt(2)].into());
@@ -416,11 +444,11 @@ mod tests {
             let bytes: usize = message.iter().map(|copy| copy.data.len()).sum();
             assert!(bytes <= LOG_REPLICA_BYTES_MAX && message.len() <= LOG_REPLICA_PIECES_MAX);
         }
-        sent.extend(unsent.messages.iter().flatten().map(stream_and_end));
+        sent_offsets.extend(unsent.messages.iter().flatten().map(stream_and_end));
         // The next round sends the rest.
-        let unsent = collect(&paths, &sent, &attempts, &BTreeSet::new());
+        let unsent = collect(&paths, &sent_offsets, &attempts, &BTreeSet::new());
         assert_eq!(unsent.complete.len(), 3);
-        sent.extend(unsent.messages.iter().flatten().map(stream_and_end));
-        assert!(collect(&paths, &sent, &attempts, &BTreeSet::new()).messages.is_empty());
+        sent_offsets.extend(unsent.messages.iter().flatten().map(stream_and_end));
+        assert!(collect(&paths, &sent_offsets, &attempts, &BTreeSet::new()).messages.is_empty());
     }
 }

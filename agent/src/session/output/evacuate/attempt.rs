@@ -52,21 +52,21 @@ impl Plan {
 }
 
 /// Summarizes an attempt's files; `None` if it has none, or they have expired.
-pub(super) fn contents(paths: &Paths, key: Attempt) -> io::Result<Option<Contents>> {
-    Ok(plan(paths, key, wall_ms())?.and_then(|plan| plan.contents()))
+pub(super) fn contents(paths: &Paths, attempt: Attempt) -> io::Result<Option<Contents>> {
+    Ok(plan(paths, attempt, wall_ms())?.and_then(|copies| copies.contents()))
 }
 
-/// All attempts that have a directory, sorted.
+/// All attempts that have a log directory, sorted.
 pub(super) fn list(paths: &Paths) -> io::Result<Vec<Attempt>> {
     let mut attempts = Vec::new();
     for name in names_in(&paths.logs())? {
         let Ok(job) = name.parse().map(JobId) else { continue };
-        let parse = |name: &String| {
+        let parse_attempt = |name: &String| {
             let (task, attempt) = name.split_once('.')?;
             let attempt = AttemptNumber(attempt.parse().ok()?);
             Some(Attempt { job, task: task.parse().ok()?, attempt })
         };
-        attempts.extend(names_in(&paths.logs().join(name))?.iter().filter_map(parse));
+        attempts.extend(names_in(&paths.logs().join(name))?.iter().filter_map(parse_attempt));
     }
     attempts.sort_unstable();
     Ok(attempts)
@@ -81,35 +81,41 @@ pub(super) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Whether an attempt has an output that exceeds the limits of the regular output copies; `None` if
-/// the attempt may still be running.
-pub(super) fn has_large_output(paths: &Paths, key: Attempt) -> Option<bool> {
-    let Some(record) = Record::read(&key.directory(paths)) else {
-        let is_held = yard_agent_base::logs::Retention::new(paths).has_assignment(key.job);
-        return (!is_held).then_some(false);
+/// Whether an attempt has an output that is too large to be copied automatically after the attempt;
+/// `None` if the attempt may still be running. Those copies have the same limits as code bundles.
+pub(super) fn has_large_output(paths: &Paths, attempt: Attempt) -> Option<bool> {
+    let Some(record) = Record::read(&attempt.directory(paths)) else {
+        let has_assignment =
+            yard_agent_base::logs::Retention::new(paths).has_assignment(attempt.job);
+        return (!has_assignment).then_some(false);
     };
-    let root = paths.outputs(key.job, key.task, key.attempt);
-    let mut sizes = record.outputs.iter().map(|output| size_of(&root.join(&output.name)));
-    (!paths.shim(record.assignment).exists()).then(|| {
+    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.attempt);
+    let mut sizes = record.outputs.iter().map(|output| size_of(&outputs_dir.join(&output.name)));
+    let is_released = !paths.shim(record.assignment).exists();
+    is_released.then(|| {
         sizes.any(|size| size.bytes > CODE_BYTES_MAX || size.files as usize > CODE_FILES_MAX)
     })
 }
 
 /// Copies the files of an attempt, and returns the problems that left data unsaved.
-pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, key: Attempt) -> Vec<Problem> {
+pub(super) async fn copy(
+    shared: &Shared,
+    uploader: &Uploader<'_>,
+    attempt: Attempt,
+) -> Vec<Problem> {
     let paths = shared.paths.clone();
-    let job = key.job;
-    let plan = match blocking(move || plan(&paths, key, wall_ms())).await {
-        Ok(Some(plan)) => plan,
+    let job = attempt.job;
+    let copies = match blocking(move || plan(&paths, attempt, wall_ms())).await {
+        Ok(Some(copies)) => copies,
         Ok(None) => return Vec::new(),
         Err(error) => {
-            let why = format!("cannot read the files of job {job}: {error}");
-            return vec![Problem::temporary(Some(job), 0, why)];
+            let reason = format!("cannot read the files of job {job}: {error}");
+            return vec![Problem::temporary(Some(job), 0, reason)];
         }
     };
-    let contents = plan.contents();
-    let Plan { outputs, mut logs, mut listing } = plan;
-    let problem = |subject: &str, item: &Item, cause: Problem| Problem {
+    let contents = copies.contents();
+    let Plan { outputs, mut logs, mut listing } = copies;
+    let describe_failure = |subject: &str, item: &Item, cause: Problem| Problem {
         job: Some(job),
         bytes: item.size_bytes,
         why: format!("cannot copy {subject} of job {job}: {}", cause.why),
@@ -117,7 +123,7 @@ pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, key: Attempt)
     };
     let mut problems = Vec::new();
     for item in outputs {
-        let Err(cause) = uploader.store(key, &item, None).await else { continue };
+        let Err(cause) = uploader.store(attempt, &item, None).await else { continue };
         // If the machine is lost or deleted by force, this note shows users which output is
         // missing.
         let rows = listing.outputs.iter_mut().chain(&mut listing.undeclared);
@@ -125,19 +131,21 @@ pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, key: Attempt)
             row.copy_problem =
                 cause.why[..cause.why.floor_char_boundary(OUTPUT_NOTE_BYTES_MAX)].into();
         }
-        problems.push(problem(&format!("output {}", item.name), &item, cause));
+        problems.push(describe_failure(&format!("output {}", item.name), &item, cause));
     }
-    let missing = listing.outputs.iter().chain(&listing.undeclared);
-    let missing: Vec<u8> = missing.map(|row| u8::from(!row.copy_problem.is_empty())).collect();
-    logs.version = digest(&[&logs.version, &missing]);
-    let stored = uploader.store(key, &logs, Some(listing)).await;
-    problems.extend(stored.err().map(|cause| problem("the logs", &logs, cause)));
+    // The listing is stored with the logs, so their version must reflect which outputs are missing.
+    let rows = listing.outputs.iter().chain(&listing.undeclared);
+    let missing_flags: Vec<u8> = rows.map(|row| u8::from(!row.copy_problem.is_empty())).collect();
+    logs.version = digest(&[&logs.version, &missing_flags]);
+    let store_result = uploader.store(attempt, &logs, Some(listing)).await;
+    problems.extend(store_result.err().map(|cause| describe_failure("the logs", &logs, cause)));
     if let Some(contents) =
         contents.filter(|_| problems.is_empty() && shared.evacuation.may_power_off)
     {
         let paths = shared.paths.clone();
-        let saved = blocking(move || only_copies::save_receipt(&paths, key, &contents.version));
-        if let Err(error) = saved.await {
+        let save_receipt =
+            blocking(move || only_copies::save_receipt(&paths, attempt, &contents.version));
+        if let Err(error) = save_receipt.await {
             tracing::warn!(%job, %error, "cannot record that a job's results were copied");
         }
     }
@@ -145,26 +153,26 @@ pub(super) async fn copy(shared: &Shared, uploader: &Uploader<'_>, key: Attempt)
 }
 
 /// Lists the copies that an attempt needs; `None` if its files have expired or were removed.
-fn plan(paths: &Paths, key: Attempt, now_ms: u64) -> io::Result<Option<Plan>> {
-    let directory = key.directory(paths);
-    let mut listing = list_outputs(paths, key.job, (key.task, key.attempt));
+fn plan(paths: &Paths, attempt: Attempt, now_wall_ms: u64) -> io::Result<Option<Plan>> {
+    let directory = attempt.directory(paths);
+    let mut listing = list_outputs(paths, attempt.job, (attempt.task, attempt.attempt));
     let until_wall_ms = listing.until_wall_ms;
-    if !fs::exists(&directory)? || until_wall_ms < now_ms {
+    if !fs::exists(&directory)? || until_wall_ms < now_wall_ms {
         return Ok(None);
     }
     listing.is_held = false;
     listing.outputs.iter_mut().for_each(|row| row.copy_problem.clear());
     let record = Record::read(&directory);
-    let root = paths.outputs(key.job, key.task, key.attempt);
+    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.attempt);
     let allocation_id = record.as_ref().map_or(0, |record| record.assignment.allocation.0);
     let mut outputs = Vec::new();
-    for name in names_in(&root)? {
+    for name in names_in(&outputs_dir)? {
         let undeclared = listing.undeclared.iter().find(|row| row.name == name);
         let until_wall_ms = undeclared.map_or(until_wall_ms, |row| row.until_wall_ms);
-        if until_wall_ms < now_ms {
+        if until_wall_ms < now_wall_ms {
             continue;
         }
-        let path = root.join(&name);
+        let path = outputs_dir.join(&name);
         let login = match &record {
             Some(record) => record.login.clone().unwrap_or_default(),
             None => owner_of(&path)?,
@@ -178,14 +186,17 @@ fn plan(paths: &Paths, key: Attempt, now_ms: u64) -> io::Result<Option<Plan>> {
             Item { name, source, size_bytes, until_wall_ms, version, allocation_id, is_empty };
         outputs.push(item);
     }
-    let logs = AttemptLogs::new(paths, key.job, key.task, key.attempt);
+    let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt);
     let streams = logs.streams().map_err(io::Error::other)?;
-    let sizes: Vec<u8> = streams.iter().flat_map(|stream| stream.size.to_le_bytes()).collect();
+    let stream_sizes: Vec<u8> =
+        streams.iter().flat_map(|stream| stream.size.to_le_bytes()).collect();
     // A stream's size includes its gaps, which take no space.
-    let files = streams.iter().map(|stream| logs.path(stream.writer, stream.kind));
-    let stored = |file: fs::Metadata| file.len().min(file.blocks().saturating_mul(512));
-    let size_bytes = files.filter_map(|file| file.symlink_metadata().ok()).map(stored).sum();
-    let version = digest(&[&sizes, &listing.encode_to_vec()]);
+    let log_paths = streams.iter().map(|stream| logs.path(stream.writer, stream.kind));
+    let bytes_on_disk =
+        |metadata: fs::Metadata| metadata.len().min(metadata.blocks().saturating_mul(512));
+    let size_bytes =
+        log_paths.filter_map(|path| path.symlink_metadata().ok()).map(bytes_on_disk).sum();
+    let version = digest(&[&stream_sizes, &listing.encode_to_vec()]);
     let name = EVACUATED_LOGS.into();
     let source = Source::Logs(logs);
     let is_empty =
@@ -194,8 +205,8 @@ fn plan(paths: &Paths, key: Attempt, now_ms: u64) -> io::Result<Option<Plan>> {
     Ok(Some(Plan { outputs, logs, listing }))
 }
 
-/// The login that reads an output whose record could not be written; empty for the agent's own
-/// account.
+/// The login of a directory's owner; empty for the agent's own account. An output is read as this
+/// login if its attempt's record could not be written.
 fn owner_of(path: &Path) -> io::Result<String> {
     let uid = Uid::from_raw(path.symlink_metadata()?.uid());
     if uid == Uid::effective() {
@@ -266,8 +277,8 @@ mod tests {
     fn everything_is_copied_until_it_expires() {
         let (_directory, paths) = node();
         assert_eq!(list(&paths).unwrap(), [ATTEMPT]);
-        let copies = |now_ms| {
-            let Plan { outputs, logs, .. } = plan(&paths, ATTEMPT, now_ms).unwrap()?;
+        let copies = |now_wall_ms| {
+            let Plan { outputs, logs, .. } = plan(&paths, ATTEMPT, now_wall_ms).unwrap()?;
             let describe = |item: &Item| format!("{} {}", item.name, item.until_wall_ms);
             let mut copies: Vec<String> = outputs.iter().chain([&logs]).map(describe).collect();
             copies.sort();
@@ -281,16 +292,17 @@ mod tests {
     #[test]
     fn a_version_changes_with_its_files_only() {
         let (_directory, paths) = node();
-        let versions = || {
-            let plan = plan(&paths, ATTEMPT, 1_500).unwrap().unwrap();
-            (plan.outputs[0].version, plan.logs.version)
-        };
-        let first = versions();
-        assert_eq!(versions(), first);
+        let copies = || plan(&paths, ATTEMPT, 1_500).unwrap().unwrap();
+        let output_version = || copies().outputs[0].version;
+        let logs_version = || copies().logs.version;
+        let first_output_version = output_version();
+        let first_logs_version = logs_version();
+        assert_eq!(output_version(), first_output_version);
+        assert_eq!(logs_version(), first_logs_version);
         fs::write(ATTEMPT.directory(&paths).join("0.out"), "epoch 1\nepoch 2\n").unwrap();
-        let second = versions();
-        assert!(second.0 == first.0 && second.1 != first.1);
+        assert_eq!(output_version(), first_output_version);
+        assert_ne!(logs_version(), first_logs_version);
         fs::write(ATTEMPT.directory(&paths).join("outputs/model/w"), "other weights").unwrap();
-        assert_ne!(versions().0, first.0);
+        assert_ne!(output_version(), first_output_version);
     }
 }

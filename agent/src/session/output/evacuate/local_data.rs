@@ -15,34 +15,37 @@ use yard_proto::internal::NeededCheckpoint;
 const LOCAL_FILE_SYSTEMS: [&str; 9] =
     ["btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"];
 
-/// The reasons to keep the machine for such data.
+/// The local data that prevents the machine's deletion: served volumes, and checkpoints on its
+/// disks.
 pub(super) async fn problems(shared: &Shared, checkpoints: &[NeededCheckpoint]) -> Vec<Problem> {
-    let served = shared.file_server.desired.borrow().as_ref().map(|wanted| wanted.exports.len());
-    let served = served.filter(|count| *count > 0).map(|_| {
-        let why = "the node serves a volume to other nodes; see yard fileserver ls";
-        Problem::lasting(None, 0, why.into())
+    let export_count =
+        shared.file_server.desired.borrow().as_ref().map(|desired| desired.exports.len());
+    let export_problem = export_count.filter(|count| *count > 0).map(|_| {
+        let reason = "the node serves a volume to other nodes; see yard fileserver ls";
+        Problem::lasting(None, 0, reason.into())
     });
     let mut checkpoints = checkpoints.to_vec();
-    let local = spawn_blocking(move || {
+    let find_local = spawn_blocking(move || {
         checkpoints.retain(|checkpoint| is_on_local_disk(Path::new(&checkpoint.path)));
         checkpoints
     });
-    let problem = |NeededCheckpoint { job_id, path }| {
-        let why = format!(
+    let to_problem = |NeededCheckpoint { job_id, path }| {
+        let reason = format!(
             "job {job_id} has not finished, and its checkpoint is on the machine's own disk; let \
              it finish (`yard resume {job_id}`, if it is suspended) or run `yard cancel \
              {job_id}`. The checkpoint is {path}"
         );
-        Problem::lasting(Some(JobId(job_id)), 0, why)
+        Problem::lasting(Some(JobId(job_id)), 0, reason)
     };
-    served.into_iter().chain(local.await.unwrap_or_default().into_iter().map(problem)).collect()
+    let local_checkpoints = find_local.await.unwrap_or_default();
+    export_problem.into_iter().chain(local_checkpoints.into_iter().map(to_problem)).collect()
 }
 
 /// Whether a path on a local file system is a file, or a directory that is not empty.
 pub(super) fn has_local_files(path: &Path) -> bool {
-    let Some(opened) = open_local(path) else { return false };
+    let Some(fd) = open_local(path) else { return false };
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let entries = rustix::fs::openat(opened, ".", flags, Mode::empty()).and_then(Dir::new);
+    let entries = rustix::fs::openat(fd, ".", flags, Mode::empty()).and_then(Dir::new);
     // An empty directory has the entries `.` and `..`.
     entries.ok().is_none_or(|mut entries| entries.nth(2).is_some())
 }
@@ -54,14 +57,15 @@ fn is_on_local_disk(path: &Path) -> bool {
 /// Opens a path if it exists on a local file system. A job chose the path, so no symlink is
 /// followed, no file is read, and no network file system is accessed.
 fn open_local(path: &Path) -> Option<OwnedFd> {
-    let mount =
-        path.ancestors().find_map(|ancestor| Some((ancestor, table::find(ancestor).ok()??)));
-    let (root, _) = mount.filter(|(_, mount)| LOCAL_FILE_SYSTEMS.contains(&&*mount.kind))?;
-    let relative = Path::new(".").join(path.strip_prefix(root).unwrap_or(path));
+    let mount_at = |ancestor: &Path| table::find(ancestor).ok().flatten();
+    let nearest_mount = path.ancestors().find_map(|ancestor| Some((ancestor, mount_at(ancestor)?)));
+    let (mount_point, _) =
+        nearest_mount.filter(|(_, mount)| LOCAL_FILE_SYSTEMS.contains(&&*mount.kind))?;
+    let relative_path = Path::new(".").join(path.strip_prefix(mount_point).unwrap_or(path));
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV | ResolveFlags::BENEATH;
-    let root = open(root, flags, Mode::empty());
-    root.and_then(|root| openat2(root, &relative, flags, Mode::empty(), resolve)).ok()
+    let resolve_flags = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV | ResolveFlags::BENEATH;
+    let mount_fd = open(mount_point, flags, Mode::empty()).ok()?;
+    openat2(mount_fd, &relative_path, flags, Mode::empty(), resolve_flags).ok()
 }
 
 #[cfg(test)]

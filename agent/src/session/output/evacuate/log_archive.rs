@@ -13,8 +13,9 @@ use yard_proto::internal::{IndexedLog, LogGap, LogIndex, LogMark};
 use yard_runtime::archive::{Content, Entry, Kind, Manifest};
 use yard_runtime::digest::Sha256;
 
-/// Writes the archive. A log that changes meanwhile fails the receiver's check of its hash.
-pub(super) fn write(logs: &AttemptLogs, to: &mut dyn Write) -> io::Result<()> {
+/// Writes the archive. Each log is read twice, for its hash and for its bytes. If it changes in
+/// between, the receiver's hash check fails.
+pub(super) fn write(logs: &AttemptLogs, output: &mut dyn Write) -> io::Result<()> {
     let mut readers = Vec::new();
     for stream in logs.streams().map_err(io::Error::other)? {
         let path = logs.path(stream.writer, stream.kind);
@@ -24,13 +25,13 @@ pub(super) fn write(logs: &AttemptLogs, to: &mut dyn Write) -> io::Result<()> {
     readers.extend(logs.findings().map(|reader| (FINDINGS.to_string(), reader)));
     let mut index = LogIndex::default();
     let mut entries = Vec::new();
-    let mut sources: HashMap<Content, &Reader> = HashMap::new();
+    let mut reader_by_content: HashMap<Content, &Reader> = HashMap::new();
     for (name, reader) in &readers {
         let mut hasher = Hasher::default();
         let (size_bytes, gaps) = copy(reader, &mut hasher)?;
         let content = hasher.finish();
         entries.push(file(name, content));
-        sources.insert(content, reader);
+        reader_by_content.insert(content, reader);
         let modified_wall_ms = reader.modified_wall_ms().unwrap_or(0);
         let name = name.clone();
         let marks = marks(reader);
@@ -41,37 +42,38 @@ pub(super) fn write(logs: &AttemptLogs, to: &mut dyn Write) -> io::Result<()> {
     hasher.write_all(&index)?;
     entries.push(file(EVACUATED_LOG_INDEX, hasher.finish()));
     let manifest = Manifest::new(entries).map_err(io::Error::other)?;
-    to.write_all(&Manifest::head_of(&manifest.to_bytes()))?;
+    output.write_all(&Manifest::head_of(&manifest.to_bytes()))?;
     for content in manifest.contents() {
-        match sources.get(&content) {
-            Some(reader) => drop(copy(reader, to)?),
-            None => to.write_all(&index)?,
+        match reader_by_content.get(&content) {
+            Some(reader) => drop(copy(reader, output)?),
+            None => output.write_all(&index)?,
         }
     }
     Ok(())
 }
 
 /// Writes the bytes of a stream. Returns its size and its gaps.
-fn copy(reader: &Reader, to: &mut dyn Write) -> io::Result<(u64, Vec<LogGap>)> {
+fn copy(reader: &Reader, output: &mut dyn Write) -> io::Result<(u64, Vec<LogGap>)> {
     let mut offset = 0;
     let mut gaps = Vec::new();
     loop {
         match reader.read(offset, LOG_READ_BYTES_MAX).map_err(io::Error::other)? {
             Piece::Bytes(bytes) if !bytes.is_empty() => {
-                to.write_all(&bytes)?;
+                output.write_all(&bytes)?;
                 offset += bytes.len() as u64;
             }
-            Piece::Gap { upto, reason: why } if upto > offset => {
-                let len = upto - offset;
-                let reason = why.into();
+            Piece::Gap { upto: gap_end, reason } if gap_end > offset => {
+                let len = gap_end - offset;
+                let reason = reason.into();
                 gaps.push(LogGap { offset, len, reason, ..LogGap::default() });
-                offset = upto;
+                offset = gap_end;
             }
             Piece::Bytes(_) | Piece::Gap { .. } => return Ok((offset, gaps)),
         }
     }
 }
 
+/// The timestamps of a stream: each mark is its size at a point in time.
 fn marks(reader: &Reader) -> Vec<LogMark> {
     let times = reader.times();
     let marks = std::iter::successors(times.mark_at(0), |last| {
@@ -119,9 +121,9 @@ mod tests {
 
     #[test]
     fn the_archive_has_all_bytes_and_the_index_has_the_gaps() {
-        let node = tempfile::tempdir().unwrap();
-        let copy = tempfile::tempdir().unwrap();
-        let logs = AttemptLogs::new(&Paths::new(node.path()), JobId(8), 0, AttemptNumber(1));
+        let node_dir = tempfile::tempdir().unwrap();
+        let unpack_dir = tempfile::tempdir().unwrap();
+        let logs = AttemptLogs::new(&Paths::new(node_dir.path()), JobId(8), 0, AttemptNumber(1));
         let path = logs.path(Writer::Rank(0), logs::Kind::Out);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         let text: Vec<u8> = (0..500_000u32).flat_map(u32::to_le_bytes).collect();
@@ -133,16 +135,16 @@ mod tests {
         }
         let mut archive = Vec::new();
         write(&logs, &mut archive).unwrap();
-        yard_runtime::archive::unpack(&archive[..], copy.path(), 1 << 20).unwrap();
-        let read = |name| fs::read(copy.path().join(name)).unwrap();
-        let index = LogIndex::decode(&read(EVACUATED_LOG_INDEX)[..]).unwrap();
+        yard_runtime::archive::unpack(&archive[..], unpack_dir.path(), 1 << 20).unwrap();
+        let read_unpacked = |name| fs::read(unpack_dir.path().join(name)).unwrap();
+        let index = LogIndex::decode(&read_unpacked(EVACUATED_LOG_INDEX)[..]).unwrap();
         let log = &index.logs[0];
         assert_eq!((log.name.as_str(), log.size_bytes), ("0.out", text.len() as u64));
         assert_eq!(log.marks, [LogMark { size_bytes: 10, wall_ms: 1_000 }]);
         let [gap] = &log.gaps[..] else { panic!("{:?}", log.gaps) };
-        let from = gap.offset as usize;
-        let upto = (gap.offset + gap.len) as usize;
-        assert!(read("0.out") == [&text[..from], &text[upto..]].concat());
-        assert_eq!([read("1.out"), read("prepare.err")], [b"the same\n"; 2]);
+        let gap_start = gap.offset as usize;
+        let gap_end = (gap.offset + gap.len) as usize;
+        assert!(read_unpacked("0.out") == [&text[..gap_start], &text[gap_end..]].concat());
+        assert_eq!([read_unpacked("1.out"), read_unpacked("prepare.err")], [b"the same\n"; 2]);
     }
 }

@@ -21,36 +21,40 @@ pub(super) fn unsent(paths: &Paths) -> io::Result<BTreeMap<Attempt, SystemTime>>
     for file in SpoolFile::list(&spool)? {
         // The file may have been uploaded meanwhile.
         let Ok(metadata) = spool.join(file.to_string()).metadata() else { continue };
-        let written = metadata.modified()?;
+        let written_at = metadata.modified()?;
         let attempt = Attempt { job: file.job, task: file.task, attempt: file.attempt };
-        let last = attempts.entry(attempt).or_insert(written);
-        *last = written.max(*last);
+        let last_written_at = attempts.entry(attempt).or_insert(written_at);
+        *last_written_at = written_at.max(*last_written_at);
     }
     Ok(attempts)
 }
 
-/// Whether unsent metrics no longer delay the machine's deletion. A time in the future means that
-/// the clock was set back, and must not extend the limit.
-pub(super) fn are_overdue(written: SystemTime, now: SystemTime) -> bool {
-    let age = now.duration_since(written).unwrap_or_else(|error| error.duration());
+/// Whether unsent metrics are too old to delay the machine's deletion. A time in the future means
+/// that the clock was set back. It counts like a time in the past, so that the delay stays limited.
+pub(super) fn are_overdue(written_at: SystemTime, now: SystemTime) -> bool {
+    let age = now.duration_since(written_at).unwrap_or_else(|error| error.duration());
     age >= Duration::from_millis(UNSENT_METRICS_MS)
 }
 
-/// The reason to keep the machine for an attempt's metrics.
+/// The problem that delays the machine's deletion while an attempt has unsent metrics.
 pub(super) fn problem(attempt: Attempt) -> Problem {
-    let why = format!(
+    let reason = format!(
         "no coordinator has stored the metrics of job {}; see yard doctor. They keep the machine \
          for at most {} minutes after the job",
         attempt.job,
         UNSENT_METRICS_MS / 60_000
     );
-    Problem::temporary(Some(attempt.job), 0, why)
+    Problem::temporary(Some(attempt.job), 0, reason)
 }
 
-/// Reports the loss of an attempt's metrics, unless the attempt is in `noted`. Returns whether its
-/// logs have changed.
-pub(super) fn note_loss(paths: &Paths, attempt: Attempt, noted: &mut BTreeSet<Attempt>) -> bool {
-    if !noted.insert(attempt) {
+/// Reports the loss of an attempt's metrics, unless the attempt is already in `reported_attempts`.
+/// Returns whether its logs have changed.
+pub(super) fn note_loss(
+    paths: &Paths,
+    attempt: Attempt,
+    reported_attempts: &mut BTreeSet<Attempt>,
+) -> bool {
+    if !reported_attempts.insert(attempt) {
         return false;
     }
     tracing::warn!(job = %attempt.job, "abandoning metrics that no coordinator has stored");

@@ -7,11 +7,11 @@
 //! - `unsaved`: summarizes the data that could not be copied, for the leader
 //! - `local_data`: data that cannot be copied at all
 //! - `metrics`: metrics that no coordinator has stored
-//! - `only_copies`: data that a node without coordinators would lose if it powered off
+//! - `uncopied_data`: data that a node without coordinators would lose if it powered off
 //!
-//! **Invariants.** An answer belongs to one request, and is dropped with it. Data that cannot be
-//! listed, read or stored counts as unsaved. An answer relies on no record on the node: the
-//! coordinators report which copies they already have.
+//! **Invariants.** An answer to the leader belongs to one request, and is dropped when the request
+//! changes. Data that cannot be listed, read or stored counts as unsaved. An answer does not rely
+//! on the node's own records of earlier copies: the coordinators report which copies they have.
 
 mod attempt;
 mod local_data;
@@ -38,13 +38,15 @@ use upload::Uploader;
 use yard_agent_base::paths::{Paths, from_tag};
 use yard_core::provision::Evacuation;
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
+use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 
-/// Attempts that are copied concurrently.
+/// The number of attempts that are copied concurrently.
 const CONCURRENT_ATTEMPTS: usize = 4;
-/// The first and the longest pause between two rounds, in milliseconds.
-const RETRY_MS: (u64, u64) = (1_000, 10_000);
-/// Rounds that must fail before an error that may be temporary is reported.
+/// The delay between two rounds of copies grows from this value to the maximum.
+const RETRY_DELAY_MS_MIN: u64 = 1_000;
+const RETRY_DELAY_MS_MAX: u64 = 10_000;
+/// The number of rounds that must fail before a possibly temporary error is reported.
 const ROUNDS_BEFORE_ANSWER: u32 = 3;
 /// How long finished assignments may take to unmount their volumes and collect their files.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,9 +54,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// How often to check for released assignments and finished log exports.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often a node that copies before a drain checks for finished attempts.
+/// How often to check for finished attempts to copy early, that is, before a drain.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay before such an early copy is retried.
+/// The delay before a failed early copy is retried.
 const EARLY_RETRY: Duration = Duration::from_secs(5 * 60);
 
 /// The leader's request, and the answer that the control stream reports.
@@ -62,7 +64,8 @@ const EARLY_RETRY: Duration = Duration::from_secs(5 * 60);
 pub(crate) struct Evacuations {
     request: watch::Sender<Evacuate>,
     pub(in crate::session) answer: watch::Sender<Option<Evacuation>>,
-    /// Whether the node powers off without coordinators, and so copies small results early.
+    /// Whether the node may power itself off when it has lost the coordinators. Such a node copies
+    /// small results early.
     may_power_off: bool,
 }
 
@@ -77,27 +80,29 @@ impl Evacuations {
     }
 }
 
-/// Serves requests until it is dropped.
+/// Serves evacuation requests until the future is dropped.
 pub(super) async fn run(shared: &Shared) -> Infallible {
     let mut requests = shared.evacuation.request.subscribe();
-    // For each attempt that was checked, when to retry its early copy; `None` means never.
-    let mut early_retries: BTreeMap<Attempt, Option<Instant>> = BTreeMap::new();
+    // For each attempt that was checked for large outputs, when to retry its early copy; `None`
+    // means never.
+    let mut large_output_retries: BTreeMap<Attempt, Option<Instant>> = BTreeMap::new();
     // Likewise for the copies that an idle node makes.
     let mut idle_retries = BTreeMap::new();
-    let mut lost_metrics = BTreeSet::new();
+    let mut attempts_with_lost_metrics = BTreeSet::new();
     loop {
         let request = requests.borrow_and_update().clone();
         replace_if_changed(&shared.evacuation.answer, None);
-        if let Some(drain) = request.drain {
+        if let Some(drain_number) = request.drain {
+            let checkpoints = &request.checkpoints;
+            let evacuation =
+                evacuate(shared, drain_number, checkpoints, &mut attempts_with_lost_metrics);
             tokio::select! {
                 _ = requests.changed() => {}
-                never = evacuate(shared, drain, &request.checkpoints, &mut lost_metrics) => {
-                    match never {}
-                }
+                never = evacuation => match never {},
             }
         } else if request.after_each_attempt || shared.evacuation.may_power_off {
             if request.after_each_attempt {
-                copy_early(shared, &mut early_retries, &requests).await;
+                copy_early(shared, &mut large_output_retries, &requests).await;
             }
             if shared.evacuation.may_power_off {
                 only_copies::copy_while_idle(shared, &mut idle_retries, &requests).await;
@@ -113,45 +118,58 @@ pub(super) async fn run(shared: &Shared) -> Infallible {
 /// answer.
 async fn evacuate(
     shared: &Shared,
-    drain: u32,
+    drain_number: u32,
     checkpoints: &[NeededCheckpoint],
-    lost_metrics: &mut BTreeSet<Attempt>,
+    attempts_with_lost_metrics: &mut BTreeSet<Attempt>,
 ) -> Infallible {
-    let started = Instant::now();
-    let mut backoff = Backoff::new(RETRY_MS.0, RETRY_MS.1);
-    let mut remaining = None;
-    let mut rounds = 0u32;
+    let started_at = Instant::now();
+    let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
+    let mut remaining_attempts = None;
+    let mut round_count = 0u32;
     loop {
-        rounds = rounds.saturating_add(1);
-        let round = copy_remaining(shared, &mut remaining).await;
-        let mut problems = round.unwrap_or_else(|why| vec![Problem::temporary(None, 0, why)]);
+        round_count = round_count.saturating_add(1);
+        let round_result = copy_remaining(shared, &mut remaining_attempts).await;
+        let mut problems =
+            round_result.unwrap_or_else(|reason| vec![Problem::temporary(None, 0, reason)]);
         problems.extend(local_data::problems(shared, checkpoints).await);
         let paths = shared.paths.clone();
-        let unsent = blocking(move || metrics::unsent(&paths)).await.unwrap_or_default();
+        let unsent_metrics = blocking(move || metrics::unsent(&paths)).await.unwrap_or_default();
         // Overdue metrics also get a few rounds: the coordinators may have just become reachable.
-        let is_lost = |written: &SystemTime| {
-            rounds >= ROUNDS_BEFORE_ANSWER && metrics::are_overdue(*written, SystemTime::now())
+        let is_lost = |written_at: &SystemTime| {
+            round_count >= ROUNDS_BEFORE_ANSWER
+                && metrics::are_overdue(*written_at, SystemTime::now())
         };
-        if problems.is_empty() && unsent.values().all(is_lost) {
-            let mut changed: Vec<Attempt> = unsent.into_keys().collect();
-            changed.retain(|attempt| metrics::note_loss(&shared.paths, *attempt, lost_metrics));
-            if !changed.is_empty() {
-                remaining = Some(changed);
+        if problems.is_empty() && unsent_metrics.values().all(is_lost) {
+            let mut attempts_with_new_logs: Vec<Attempt> = unsent_metrics.into_keys().collect();
+            attempts_with_new_logs.retain(|attempt| {
+                metrics::note_loss(&shared.paths, *attempt, attempts_with_lost_metrics)
+            });
+            // The message about the loss was appended to the logs, so copy them again.
+            if !attempts_with_new_logs.is_empty() {
+                remaining_attempts = Some(attempts_with_new_logs);
                 continue;
             }
         } else {
-            problems.extend(unsent.into_keys().map(metrics::problem));
+            problems.extend(unsent_metrics.into_keys().map(metrics::problem));
         }
         let is_temporary = |problem: &Problem| problem.is_temporary;
-        if rounds >= ROUNDS_BEFORE_ANSWER || !problems.iter().any(is_temporary) {
-            let answer = Evacuation { drain, unsaved: summarize(&problems) };
+        if round_count >= ROUNDS_BEFORE_ANSWER || !problems.iter().any(is_temporary) {
+            let answer = Evacuation { drain: drain_number, unsaved: summarize(&problems) };
             if replace_if_changed(&shared.evacuation.answer, Some(answer.clone())) {
-                let elapsed_ms = started.elapsed().as_millis();
+                let elapsed_ms = started_at.elapsed().as_millis();
                 match answer.unsaved {
                     Some(unsaved) => {
-                        tracing::warn!(drain, why = &*unsaved.why, "cannot evacuate the node");
+                        tracing::warn!(
+                            drain = drain_number,
+                            why = &*unsaved.why,
+                            "cannot evacuate the node"
+                        );
                     }
-                    None => tracing::info!(drain, elapsed_ms, "evacuated all outputs and logs"),
+                    None => tracing::info!(
+                        drain = drain_number,
+                        elapsed_ms,
+                        "evacuated all outputs and logs"
+                    ),
                 }
             }
         }
@@ -162,12 +180,13 @@ async fn evacuate(
     }
 }
 
-/// One round over the attempts that are not saved yet. `remaining` is `None` until they are listed.
+/// Runs one round of copies, and leaves the attempts that are still unsaved in
+/// `remaining_attempts`. That is `None` before the attempts are first listed.
 async fn copy_remaining(
     shared: &Shared,
-    remaining: &mut Option<Vec<Attempt>>,
+    remaining_attempts: &mut Option<Vec<Attempt>>,
 ) -> Result<Vec<Problem>, String> {
-    let attempts = match remaining.clone() {
+    let attempts = match remaining_attempts.clone() {
         Some(attempts) => attempts,
         None => {
             wait_for_release(&shared.paths).await?;
@@ -178,15 +197,17 @@ async fn copy_remaining(
     let deadline = Instant::now() + EXPORT_TIMEOUT;
     let copies = stream::iter(attempts).map(|attempt| async move {
         // Wait for the export first: the logs can change until it finishes.
-        let export = wait_for_export(shared, attempt, deadline).await;
+        let export_result = wait_for_export(shared, attempt, deadline).await;
         let mut problems = attempt::copy(shared, uploader, attempt).await;
-        problems.extend(export.err().map(|why| Problem::temporary(Some(attempt.job), 0, why)));
+        problems.extend(
+            export_result.err().map(|reason| Problem::temporary(Some(attempt.job), 0, reason)),
+        );
         (attempt, problems)
     });
     let mut results: Vec<_> = copies.buffer_unordered(CONCURRENT_ATTEMPTS).collect().await;
     results.retain(|(_, problems)| !problems.is_empty());
     results.sort_by_key(|(attempt, _)| *attempt);
-    *remaining = Some(results.iter().map(|(attempt, _)| *attempt).collect());
+    *remaining_attempts = Some(results.iter().map(|(attempt, _)| *attempt).collect());
     Ok(results.into_iter().flat_map(|(_, problems)| problems).collect())
 }
 
@@ -194,36 +215,38 @@ async fn copy_remaining(
 /// current attempt, so that a drain does not restart a long upload.
 async fn copy_early(
     shared: &Shared,
-    checked: &mut BTreeMap<Attempt, Option<Instant>>,
+    retry_times: &mut BTreeMap<Attempt, Option<Instant>>,
     requests: &watch::Receiver<Evacuate>,
 ) {
     let Ok(mut attempts) = list_attempts(&shared.paths).await else { return };
-    checked.retain(|attempt, _| attempts.binary_search(attempt).is_ok());
-    let is_due = |retry: &Option<Instant>| retry.is_some_and(|time| time <= Instant::now());
-    attempts.retain(|attempt| checked.get(attempt).is_none_or(is_due));
+    retry_times.retain(|attempt, _| attempts.binary_search(attempt).is_ok());
+    let is_due =
+        |retry_at: &Option<Instant>| retry_at.is_some_and(|due_at| due_at <= Instant::now());
+    attempts.retain(|attempt| retry_times.get(attempt).is_none_or(is_due));
     let paths = shared.paths.clone();
-    let measure = move || {
-        let is_large = |candidate| Some((candidate, attempt::has_large_output(&paths, candidate)?));
-        attempts.into_iter().filter_map(is_large).collect::<Vec<_>>()
+    let classify_attempts = move || {
+        let with_is_large =
+            |candidate| Some((candidate, attempt::has_large_output(&paths, candidate)?));
+        attempts.into_iter().filter_map(with_is_large).collect::<Vec<_>>()
     };
     let uploader = Uploader::new(shared);
-    for (attempt, is_large) in spawn_blocking(measure).await.unwrap_or_default() {
+    for (attempt, is_large) in spawn_blocking(classify_attempts).await.unwrap_or_default() {
         if requests.has_changed().unwrap_or(true) {
             return;
         }
-        let mut retry = None;
+        let mut retry_at = None;
         if is_large && let Some(problem) = attempt::copy(shared, &uploader, attempt).await.first() {
             tracing::warn!(job = %attempt.job, why = problem.why, "cannot copy a large output");
-            retry = Some(Instant::now() + EARLY_RETRY);
+            retry_at = Some(Instant::now() + EARLY_RETRY);
         }
-        checked.insert(attempt, retry);
+        retry_times.insert(attempt, retry_at);
     }
 }
 
 async fn list_attempts(paths: &Paths) -> Result<Vec<Attempt>, String> {
     let paths = paths.clone();
-    let listed = blocking(move || attempt::list(&paths)).await;
-    listed.map_err(|error| format!("cannot list the logs and outputs on the node: {error}"))
+    let list_result = blocking(move || attempt::list(&paths)).await;
+    list_result.map_err(|error| format!("cannot list the logs and outputs on the node: {error}"))
 }
 
 /// Waits until all assignments are released. Their files are then collected, and their volumes are
@@ -231,8 +254,8 @@ async fn list_attempts(paths: &Paths) -> Result<Vec<Attempt>, String> {
 async fn wait_for_release(paths: &Paths) -> Result<(), String> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
-        let shims = paths.shims();
-        let names = blocking(move || attempt::names_in(&shims)).await;
+        let shims_dir = paths.shims();
+        let names = blocking(move || attempt::names_in(&shims_dir)).await;
         let names = names.map_err(|error| format!("cannot list the node's jobs: {error}"))?;
         match names.iter().find(|name| from_tag(name).is_some()) {
             None => return Ok(()),
@@ -251,10 +274,10 @@ async fn wait_for_export(
     deadline: Instant,
 ) -> Result<(), String> {
     while attempt.export(&shared.paths).is_some() {
-        let late =
-            shared.late_exports.borrow().iter().find(|late| late.job_id == attempt.job.0).cloned();
-        if let Some(late) = late {
-            return Err(format!("cannot write job {}'s logs.dir: {}", attempt.job, late.text));
+        let is_for_job = |problem: &&v1::LateOutput| problem.job_id == attempt.job.0;
+        let export_problem = shared.late_exports.borrow().iter().find(is_for_job).cloned();
+        if let Some(problem) = export_problem {
+            return Err(format!("cannot write job {}'s logs.dir: {}", attempt.job, problem.text));
         }
         if Instant::now() > deadline {
             return Err(format!(
@@ -273,11 +296,12 @@ async fn blocking<T: Send + 'static>(
     spawn_blocking(work).await?
 }
 
-/// Returns whether the value has changed.
-fn replace_if_changed<T: PartialEq>(channel: &watch::Sender<T>, new: T) -> bool {
-    channel.send_if_modified(|old| {
-        let is_new = *old != new;
-        *old = new;
-        is_new
+/// Replaces the value of a channel, and notifies the receivers if it differs. Returns whether it
+/// does.
+fn replace_if_changed<T: PartialEq>(channel: &watch::Sender<T>, new_value: T) -> bool {
+    channel.send_if_modified(|current_value| {
+        let has_changed = *current_value != new_value;
+        *current_value = new_value;
+        has_changed
     })
 }

@@ -35,23 +35,23 @@ fn find_uncopied(paths: &Paths) -> io::Result<Option<String>> {
     if has_assignments(paths)? || !attempt::names_in(&paths.volume_caches())?.is_empty() {
         return Ok(Some("files that a job is still saving".into()));
     }
-    for key in attempt::list(paths)? {
-        if key.export(paths).is_some() || uncopied_bytes(paths, key)?.is_some() {
-            return Ok(Some(format!("outputs or logs of job {}", key.job)));
+    for attempt_id in attempt::list(paths)? {
+        if attempt_id.export(paths).is_some() || uncopied_bytes(paths, attempt_id)?.is_some() {
+            return Ok(Some(format!("outputs or logs of job {}", attempt_id.job)));
         }
-        let results = result_paths::read(&key.directory(paths))?;
-        if let Some(path) = results.iter().find(|path| local_data::has_local_files(path)) {
-            return Ok(Some(format!("the files of job {} in {}", key.job, path.display())));
+        let result_locations = result_paths::read(&attempt_id.directory(paths))?;
+        if let Some(path) = result_locations.iter().find(|path| local_data::has_local_files(path)) {
+            return Ok(Some(format!("the files of job {} in {}", attempt_id.job, path.display())));
         }
     }
     Ok(None)
 }
 
-/// Copies the attempts whose results are small, while the node is idle. `checked` has the time of
-/// each attempt's next try; `None` means never.
+/// Copies the attempts whose results are small, while the node is idle. `retry_times` has the time
+/// of each checked attempt's next try; `None` means never.
 pub(super) async fn copy_while_idle(
     shared: &Shared,
-    checked: &mut BTreeMap<Attempt, Option<Instant>>,
+    retry_times: &mut BTreeMap<Attempt, Option<Instant>>,
     requests: &watch::Receiver<Evacuate>,
 ) {
     let may_copy = || {
@@ -63,57 +63,62 @@ pub(super) async fn copy_while_idle(
         return;
     }
     let Ok(attempts) = list_attempts(&shared.paths).await else { return };
-    let count = checked.len();
-    checked.retain(|key, _| attempts.binary_search(key).is_ok());
-    if checked.len() < count {
+    let previous_count = retry_times.len();
+    retry_times.retain(|attempt_id, _| attempts.binary_search(attempt_id).is_ok());
+    if retry_times.len() < previous_count {
         let paths = shared.paths.clone();
         let attempts = attempts.clone();
         let _ = blocking(move || remove_other_receipts(&paths, &attempts)).await;
     }
     let uploader = Uploader::new(shared);
-    for key in attempts {
-        let is_due = |retry: &Option<Instant>| retry.is_some_and(|time| time <= Instant::now());
+    for attempt_id in attempts {
+        let is_due =
+            |retry_at: &Option<Instant>| retry_at.is_some_and(|due_at| due_at <= Instant::now());
         // The logs can change until they are exported.
-        if !checked.get(&key).is_none_or(is_due) || key.export(&shared.paths).is_some() {
+        if !retry_times.get(&attempt_id).is_none_or(is_due)
+            || attempt_id.export(&shared.paths).is_some()
+        {
             continue;
         }
         if !may_copy() {
             return;
         }
         let paths = shared.paths.clone();
-        let uncopied = blocking(move || uncopied_bytes(&paths, key)).await;
-        let mut retry = None;
-        if uncopied.is_ok_and(|bytes| bytes.is_some_and(|bytes| bytes <= CODE_BYTES_MAX))
-            && let Some(problem) = attempt::copy(shared, &uploader, key).await.first()
+        let uncopied_size = blocking(move || uncopied_bytes(&paths, attempt_id)).await;
+        let mut retry_at = None;
+        let is_small = |bytes: u64| bytes <= CODE_BYTES_MAX;
+        if uncopied_size.is_ok_and(|bytes| bytes.is_some_and(is_small))
+            && let Some(problem) = attempt::copy(shared, &uploader, attempt_id).await.first()
         {
-            tracing::warn!(job = %key.job, why = problem.why, "cannot copy a job's results");
-            retry = Some(Instant::now() + EARLY_RETRY);
+            tracing::warn!(job = %attempt_id.job, why = problem.why, "cannot copy a job's results");
+            retry_at = Some(Instant::now() + EARLY_RETRY);
         }
-        checked.insert(key, retry);
+        retry_times.insert(attempt_id, retry_at);
     }
 }
 
 /// Records that the coordinators have this version of an attempt's files.
-pub(super) fn save_receipt(paths: &Paths, key: Attempt, version: &Hash) -> io::Result<()> {
+pub(super) fn save_receipt(paths: &Paths, attempt_id: Attempt, version: &Hash) -> io::Result<()> {
     fs::create_dir_all(paths.receipts())?;
-    fs::write(paths.receipts().join(receipt_name(key)), version)
+    fs::write(paths.receipts().join(receipt_name(attempt_id)), version)
 }
 
 /// The size of an attempt's outputs and logs; `None` if they are empty or have a receipt.
-fn uncopied_bytes(paths: &Paths, key: Attempt) -> io::Result<Option<u64>> {
-    let Some(contents) = attempt::contents(paths, key)? else { return Ok(None) };
-    let receipt = fs::read(paths.receipts().join(receipt_name(key))).unwrap_or_default();
+fn uncopied_bytes(paths: &Paths, attempt_id: Attempt) -> io::Result<Option<u64>> {
+    let Some(contents) = attempt::contents(paths, attempt_id)? else { return Ok(None) };
+    let receipt = fs::read(paths.receipts().join(receipt_name(attempt_id))).unwrap_or_default();
     Ok((receipt != contents.version).then_some(contents.bytes))
 }
 
-fn receipt_name(key: Attempt) -> String {
-    format!("{}.{}.{}", key.job, key.task, key.attempt)
+fn receipt_name(attempt_id: Attempt) -> String {
+    format!("{}.{}.{}", attempt_id.job, attempt_id.task, attempt_id.attempt)
 }
 
+/// Removes the receipts of all attempts but these.
 fn remove_other_receipts(paths: &Paths, attempts: &[Attempt]) -> io::Result<()> {
-    let needed: BTreeSet<String> = attempts.iter().copied().map(receipt_name).collect();
+    let needed_names: BTreeSet<String> = attempts.iter().copied().map(receipt_name).collect();
     let mut names = attempt::names_in(&paths.receipts())?;
-    names.retain(|name| !needed.contains(name));
+    names.retain(|name| !needed_names.contains(name));
     names.iter().try_for_each(|name| fs::remove_file(paths.receipts().join(name)))
 }
 
@@ -138,8 +143,8 @@ mod tests {
         assert_eq!(find_uncopied(&paths).unwrap(), None);
         fs::write(&log, "epoch 1\n").unwrap();
         assert_eq!(find_uncopied(&paths).unwrap().unwrap(), "outputs or logs of job 8");
-        let copied = attempt::contents(&paths, ATTEMPT).unwrap().unwrap();
-        save_receipt(&paths, ATTEMPT, &copied.version).unwrap();
+        let contents = attempt::contents(&paths, ATTEMPT).unwrap().unwrap();
+        save_receipt(&paths, ATTEMPT, &contents.version).unwrap();
         remove_other_receipts(&paths, &[ATTEMPT]).unwrap();
         assert_eq!(find_uncopied(&paths).unwrap(), None);
         fs::write(&log, "epoch 1\nepoch 2\n").unwrap();

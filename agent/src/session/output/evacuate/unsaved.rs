@@ -9,6 +9,7 @@ use yard_core::provision::Unsaved;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Problem {
     pub(super) job: Option<JobId>,
+    /// The size of the unsaved data; 0 if unknown.
     pub(super) bytes: u64,
     pub(super) why: String,
     /// Whether a retry within seconds may succeed.
@@ -16,32 +17,33 @@ pub(super) struct Problem {
 }
 
 impl Problem {
-    pub(super) fn temporary(job: Option<JobId>, bytes: u64, why: String) -> Problem {
-        Problem { job, bytes, why, is_temporary: true }
+    pub(super) fn temporary(job: Option<JobId>, unsaved_bytes: u64, reason: String) -> Problem {
+        Problem { job, bytes: unsaved_bytes, why: reason, is_temporary: true }
     }
 
-    pub(super) fn lasting(job: Option<JobId>, bytes: u64, why: String) -> Problem {
-        Problem { job, bytes, why, is_temporary: false }
+    pub(super) fn lasting(job: Option<JobId>, unsaved_bytes: u64, reason: String) -> Problem {
+        Problem { job, bytes: unsaved_bytes, why: reason, is_temporary: false }
     }
 }
 
-/// Summarizes the problems; `None` if there are none. The largest problem supplies the reason, and
-/// its job is listed first.
+/// Summarizes the problems; `None` if there are none. The problem with the most unsaved bytes
+/// supplies the reason, and its job is listed first.
 pub(super) fn summarize(problems: &[Problem]) -> Option<Unsaved> {
-    let mut sorted: Vec<&Problem> = problems.iter().collect();
-    sorted.sort_by_key(|problem| std::cmp::Reverse(problem.bytes));
-    let mut why = sorted.first()?.why.clone();
-    let mut seen = BTreeSet::new();
-    let jobs = sorted.iter().filter_map(|problem| problem.job).filter(|job| seen.insert(*job));
+    let mut largest_first: Vec<&Problem> = problems.iter().collect();
+    largest_first.sort_by_key(|problem| std::cmp::Reverse(problem.bytes));
+    let mut reason = largest_first.first()?.why.clone();
+    let mut seen_jobs = BTreeSet::new();
+    let jobs =
+        largest_first.iter().filter_map(|problem| problem.job).filter(|job| seen_jobs.insert(*job));
     let jobs: Vec<JobId> = jobs.collect();
     if jobs.len() > UNSAVED_JOBS_MAX {
-        why = format!("{} jobs are affected, and only some are listed; {why}", jobs.len());
+        reason = format!("{} jobs are affected, and only some are listed; {reason}", jobs.len());
     }
     Some(Unsaved {
         bytes: problems.iter().fold(0, |sum, problem| sum.saturating_add(problem.bytes)),
         jobs: jobs.into_iter().take(UNSAVED_JOBS_MAX).collect(),
         // A longer text would make the coordinators reject the whole inventory.
-        why: why[..why.floor_char_boundary(REASON_BYTES_MAX)].into(),
+        why: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].into(),
     })
 }
 
@@ -52,7 +54,8 @@ mod tests {
     #[test]
     fn the_summary_names_the_largest_problem_within_the_limits() {
         assert_eq!(summarize(&[]), None);
-        let problem = |job, bytes, why: &str| Problem::lasting(Some(JobId(job)), bytes, why.into());
+        let problem =
+            |job, bytes, reason: &str| Problem::lasting(Some(JobId(job)), bytes, reason.into());
         let mut problems: Vec<_> = (1..=40).map(|job| problem(job, 1, "small")).collect();
         problems.push(problem(7, 100, &"é".repeat(REASON_BYTES_MAX)));
         let unsaved = summarize(&problems).unwrap();

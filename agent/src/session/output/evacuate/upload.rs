@@ -25,26 +25,28 @@ use yard_agent_base::logs::AttemptLogs;
 use yard_agent_sys::wall_ms;
 use yard_common::id::MemberId;
 use yard_core::agent::log_replica_members;
-use yard_proto::internal::put_output_request::What;
+use yard_proto::internal::put_output_request::What as Part;
 use yard_proto::internal::{
     AssignmentRef, EvacuatedHead, OutputHead, OutputSizes, PutOutputRequest, PutOutputResponse,
 };
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a coordinator may take to accept a piece or to answer. The other coordinator waits
-/// meanwhile, and times out after 30 seconds.
+/// How long a coordinator may take to accept a piece or to respond. This must be less than 30
+/// seconds: the other coordinator receives nothing meanwhile, and would time out then.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// The time allowed for hashing an output: five minutes, and one second per this many bytes.
+/// Hashing an output may take `HASH_TIMEOUT_SECONDS_MIN`, plus one second per this many bytes.
 const HASH_BYTES_PER_SECOND: u64 = 5 << 20;
-/// Pieces that are queued for one coordinator.
+const HASH_TIMEOUT_SECONDS_MIN: u64 = 300;
+/// The number of archive pieces that are queued for one coordinator.
 const QUEUED_PIECES: usize = 4;
 
-/// One copy to store.
+/// An output, the undeclared files or the logs of an attempt, which are stored as one archive.
 pub(super) struct Item {
     pub(super) name: String,
     pub(super) source: Source,
     pub(super) size_bytes: u64,
+    /// When the files expire.
     pub(super) until_wall_ms: u64,
     /// Changes whenever its files change.
     pub(super) version: Hash,
@@ -71,12 +73,13 @@ pub(super) struct Uploader<'a> {
     clients: Mutex<BTreeMap<MemberId, Result<link::Client, Status>>>,
 }
 
-/// The answers of the coordinators about one copy.
+/// The responses of the coordinators about one copy.
 #[derive(Debug, Default)]
 struct Tally {
     coordinators: usize,
     stored: usize,
-    /// Coordinators that have no record of the attempt. They accept no copy of its files.
+    /// The number of coordinators that have no record of the attempt. They accept no copy of its
+    /// files.
     unaware: usize,
     /// Whether a coordinator reported that the job was removed.
     is_forgotten: bool,
@@ -86,8 +89,9 @@ struct Tally {
 impl Tally {
     /// The number of copies that are still needed.
     fn missing(&self) -> usize {
-        let wanted = LOG_REPLICAS.min(self.coordinators.saturating_sub(self.unaware).max(1));
-        if self.is_forgotten { 0 } else { wanted.saturating_sub(self.stored) }
+        let required_copies =
+            LOG_REPLICAS.min(self.coordinators.saturating_sub(self.unaware).max(1));
+        if self.is_forgotten { 0 } else { required_copies.saturating_sub(self.stored) }
     }
 
     /// Whether no coordinator has a record of the attempt, as after a restore.
@@ -95,25 +99,25 @@ impl Tally {
         self.unaware > 0 && self.unaware >= self.coordinators
     }
 
-    /// Counts an answer. Returns whether the coordinator is ready for an upload.
-    fn count(&mut self, id: MemberId, answer: Result<PutOutputResponse, Status>) -> bool {
-        let problem = match answer {
-            Ok(PutOutputResponse { is_stored, is_forgotten }) => {
+    /// Records a response. Returns whether the coordinator is ready for an upload.
+    fn count(&mut self, id: MemberId, response: Result<PutOutputResponse, Status>) -> bool {
+        let problem = match response {
+            Ok(PutOutputResponse { is_stored, is_forgotten: is_job_removed }) => {
                 self.stored += usize::from(is_stored);
-                self.is_forgotten |= is_forgotten;
-                return !is_stored && !is_forgotten;
+                self.is_forgotten |= is_job_removed;
+                return !is_stored && !is_job_removed;
             }
             Err(status) if status.code() == Code::NotFound => {
                 self.unaware += 1;
                 return false;
             }
             Err(status) if status.code() == Code::ResourceExhausted => {
-                let why = format!("coordinator {id} has no space: {}", status.message());
-                Problem::lasting(None, 0, why)
+                let reason = format!("coordinator {id} has no space: {}", status.message());
+                Problem::lasting(None, 0, reason)
             }
             Err(status) if is_unreachable(&status) => {
-                let why = format!("cannot reach coordinator {id}: {}", status.message());
-                Problem::temporary(None, 0, why)
+                let reason = format!("cannot reach coordinator {id}: {}", status.message());
+                Problem::temporary(None, 0, reason)
             }
             Err(status) => {
                 Problem::temporary(None, 0, format!("coordinator {id}: {}", status.message()))
@@ -132,27 +136,29 @@ impl<'a> Uploader<'a> {
     /// Succeeds when enough coordinators have the copy on their disks, or its job was removed.
     pub(super) async fn store(
         &self,
-        key: Attempt,
+        attempt: Attempt,
         item: &Item,
         listing: Option<OutputSizes>,
     ) -> Result<(), Problem> {
         let members = self.shared.cluster.rosters.watch().borrow().members.clone();
-        let order = log_replica_members(key.job, members.iter().map(|(id, _)| *id));
-        let mut candidates =
-            order.iter().filter_map(|id| members.iter().find(|member| member.0 == *id));
+        let preferred_ids = log_replica_members(attempt.job, members.iter().map(|(id, _)| *id));
+        let mut candidates = preferred_ids
+            .iter()
+            .filter_map(|id| members.iter().find(|(member_id, _)| member_id == id));
         let mut tally = Tally { coordinators: members.len(), ..Tally::default() };
         loop {
             let mut targets = Vec::new();
             while targets.len() < tally.missing() {
                 let Some((id, address)) = candidates.next() else { break };
                 let client = self.client(*id, address);
-                let answer = probe(client.clone(), head(key, item, None, true)).await;
-                if let Err(status) = &answer
+                let response =
+                    probe(client.clone(), head(attempt, item, None, HeadKind::Probe)).await;
+                if let Err(status) = &response
                     && is_unreachable(status)
                 {
                     self.clients().insert(*id, Err(status.clone()));
                 }
-                if tally.count(*id, answer) {
+                if tally.count(*id, response) {
                     targets.extend(client.map(|client| (*id, client)));
                 }
             }
@@ -160,25 +166,26 @@ impl<'a> Uploader<'a> {
                 return Ok(());
             }
             if tally.is_unknown() {
-                let why = format!(
+                let reason = format!(
                     "the coordinators have no record of its attempt, as after a restore; copy the \
                      files of all such jobs from {} on the machine, then remove it with --force",
                     self.shared.paths.logs().display()
                 );
-                return Err(Problem::lasting(None, 0, why));
+                return Err(Problem::lasting(None, 0, reason));
             }
             if targets.is_empty() {
-                let unknown = || Problem::temporary(None, 0, "no coordinator is known".into());
-                return Err(tally.problem.unwrap_or_else(unknown));
+                let no_coordinator =
+                    || Problem::temporary(None, 0, "no coordinator is known".into());
+                return Err(tally.problem.unwrap_or_else(no_coordinator));
             }
-            let (out, pieces) = mpsc::channel(QUEUED_PIECES);
-            let (read, answers) = tokio::join!(
-                archive(self.shared, item, out),
-                send(targets, head(key, item, listing.clone(), false), pieces)
+            let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES);
+            let (archive_result, responses) = tokio::join!(
+                archive(self.shared, item, piece_tx),
+                send(targets, head(attempt, item, listing.clone(), HeadKind::Upload), piece_rx)
             );
-            read.map_err(|error| Problem::temporary(None, 0, error.to_string()))?;
-            for (id, answer) in answers {
-                tally.count(id, answer);
+            archive_result.map_err(|error| Problem::temporary(None, 0, error.to_string()))?;
+            for (id, response) in responses {
+                tally.count(id, response);
             }
         }
     }
@@ -203,29 +210,37 @@ fn is_unreachable(status: &Status) -> bool {
     matches!(status.code(), Unavailable | Unknown | Cancelled | DeadlineExceeded)
 }
 
+/// The purpose of a `put_output` call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HeadKind {
+    Probe,
+    Upload,
+}
+
+/// The first message of a `put_output` call, which describes the copy.
 fn head(
-    key: Attempt,
+    attempt: Attempt,
     item: &Item,
     listing: Option<OutputSizes>,
-    is_probe: bool,
+    kind: HeadKind,
 ) -> PutOutputRequest {
     let evacuated = EvacuatedHead {
         until_wall_ms: item.until_wall_ms,
         remaining_ms: item.until_wall_ms.saturating_sub(wall_ms()),
         version: item.version.to_vec().into(),
         size_bytes: item.size_bytes,
-        is_probe,
+        is_probe: kind == HeadKind::Probe,
         listing,
     };
     let assignment = Some(AssignmentRef {
         allocation_id: item.allocation_id,
         group: 0,
-        job_id: key.job.0,
-        task_index: key.task,
-        attempt: key.attempt.0,
+        job_id: attempt.job.0,
+        task_index: attempt.task,
+        attempt: attempt.attempt.0,
     });
     let head = OutputHead { assignment, name: item.name.clone(), evacuated: Some(evacuated) };
-    PutOutputRequest { what: Some(What::Head(head)) }
+    PutOutputRequest { what: Some(Part::Head(head)) }
 }
 
 fn timed_out() -> Status {
@@ -238,8 +253,8 @@ async fn probe(
     head: PutOutputRequest,
 ) -> Result<PutOutputResponse, Status> {
     let mut client = client?;
-    let answer = timeout(STALL_TIMEOUT, client.put_output(tokio_stream::once(head))).await;
-    Ok(answer.map_err(|_| timed_out())??.into_inner())
+    let response = timeout(STALL_TIMEOUT, client.put_output(tokio_stream::once(head))).await;
+    Ok(response.map_err(|_| timed_out())??.into_inner())
 }
 
 /// Sends the pieces to all targets. One that fails or stalls does not stop the others.
@@ -249,7 +264,7 @@ async fn send(
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Vec<(MemberId, Result<PutOutputResponse, Status>)> {
     // Connect only once the first piece is ready: a coordinator would time out during the hashing.
-    let Some(first) = pieces.recv().await else { return Vec::new() };
+    let Some(first_piece) = pieces.recv().await else { return Vec::new() };
     let all_sent = &CancellationToken::new();
     let mut queues = Vec::new();
     let mut calls = Vec::new();
@@ -263,71 +278,75 @@ async fn send(
                 sleep(3 * STALL_TIMEOUT).await;
             };
             tokio::select! {
-                answer = client.put_output(ReceiverStream::new(requests)) => {
-                    (id, answer.map(tonic::Response::into_inner))
+                response = client.put_output(ReceiverStream::new(requests)) => {
+                    (id, response.map(tonic::Response::into_inner))
                 }
                 () = timeout_after_send => (id, Err(timed_out())),
             }
         });
     }
-    let feed = async move {
-        let mut next = Some(first);
-        while let Some(data) = next.filter(|_| !queues.is_empty()) {
+    let feed_queues = async move {
+        let mut next_piece = Some(first_piece);
+        while let Some(data) = next_piece.filter(|_| !queues.is_empty()) {
             for queue in std::mem::take(&mut queues) {
-                let request = PutOutputRequest { what: Some(What::Data(data.clone())) };
+                let request = PutOutputRequest { what: Some(Part::Data(data.clone())) };
                 if queue.send_timeout(request, STALL_TIMEOUT).await.is_ok() {
                     queues.push(queue);
                 }
             }
-            next = pieces.recv().await;
+            next_piece = pieces.recv().await;
         }
         // This ends the uploads, and stops the reader if all of them have failed.
         drop((queues, pieces));
         all_sent.cancel();
     };
-    tokio::join!(feed, join_all(calls)).1
+    let ((), responses) = tokio::join!(feed_queues, join_all(calls));
+    responses
 }
 
 /// Writes the archive of an item to a channel. A closed channel does not count as an error.
-async fn archive(shared: &Shared, item: &Item, out: mpsc::Sender<Bytes>) -> io::Result<()> {
+async fn archive(shared: &Shared, item: &Item, piece_tx: mpsc::Sender<Bytes>) -> io::Result<()> {
     match &item.source {
         Source::Directory { login, path } => {
-            let limit = Duration::from_secs(300 + item.size_bytes / HASH_BYTES_PER_SECOND);
+            let read_timeout = Duration::from_secs(
+                HASH_TIMEOUT_SECONDS_MIN + item.size_bytes / HASH_BYTES_PER_SECOND,
+            );
             let account = helper_argument(login, &shared.temporary_mounts.policy.dropped_groups);
-            pack(&shared.program, &account, path, limit, out).await
+            pack(&shared.program, &account, path, read_timeout, piece_tx).await
         }
         Source::Logs(logs) => {
             let logs = logs.clone();
-            match blocking(move || log_archive::write(&logs, &mut ChannelWriter(out))).await {
+            match blocking(move || log_archive::write(&logs, &mut ChannelWriter(piece_tx))).await {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-                written => written,
+                write_result => write_result,
             }
         }
     }
 }
 
-/// Runs `yard pack`, which reads the directory as the job's user. Each read from it times out after
-/// `limit`.
+/// Runs `yard pack`, which reads the directory as the job's user and prints its archive. Each read
+/// from the process times out after `read_timeout`.
 async fn pack(
     program: &Path,
     account: &str,
     path: &Path,
-    limit: Duration,
-    out: mpsc::Sender<Bytes>,
+    read_timeout: Duration,
+    piece_tx: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
     let mut command = Command::new(program);
     command.arg("pack").arg(account).arg(path).arg("evacuate").current_dir("/").env_clear();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.kill_on_drop(true).spawn()?;
     let mut stdout = child.stdout.take().expect("its stdout is piped");
-    let mut is_open = true;
-    while is_open {
+    let mut is_stdout_open = true;
+    while is_stdout_open {
         let mut piece = BytesMut::with_capacity(LOG_READ_BYTES_MAX);
-        while is_open && piece.len() < LOG_READ_BYTES_MAX {
-            let read = timeout(limit, stdout.read_buf(&mut piece)).await;
-            is_open = read.map_err(|_| io::Error::other("reading it takes too long"))?? > 0;
+        while is_stdout_open && piece.len() < LOG_READ_BYTES_MAX {
+            let read_result = timeout(read_timeout, stdout.read_buf(&mut piece)).await;
+            is_stdout_open =
+                read_result.map_err(|_| io::Error::other("reading it takes too long"))?? > 0;
         }
-        if !piece.is_empty() && out.send(piece.freeze()).await.is_err() {
+        if !piece.is_empty() && piece_tx.send(piece.freeze()).await.is_err() {
             return Ok(());
         }
     }
@@ -345,8 +364,8 @@ struct ChannelWriter(mpsc::Sender<Bytes>);
 impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let piece = &bytes[..bytes.len().min(LOG_READ_BYTES_MAX)];
-        let sent = self.0.blocking_send(Bytes::copy_from_slice(piece));
-        sent.map(|()| piece.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let send_result = self.0.blocking_send(Bytes::copy_from_slice(piece));
+        send_result.map(|()| piece.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -358,38 +377,43 @@ impl Write for ChannelWriter {
 mod tests {
     use super::*;
 
-    /// The copies that are missing after these answers, and the reason.
-    fn missing_after(coordinators: usize, answers: &[&str]) -> (usize, String) {
-        let mut tally = Tally { coordinators, ..Tally::default() };
-        for (id, answer) in (1..).zip(answers) {
-            let is_stored = *answer == "stored";
-            let is_forgotten = *answer == "forgotten";
-            let answer = match *answer {
+    /// The number of copies that are missing after these responses, and the reason.
+    fn missing_after(coordinator_count: usize, responses: &[&str]) -> (usize, String) {
+        let mut tally = Tally { coordinators: coordinator_count, ..Tally::default() };
+        for (id, response) in (1..).zip(responses) {
+            let is_stored = *response == "stored";
+            let is_job_removed = *response == "forgotten";
+            let response = match *response {
                 "down" => Err(Status::unavailable("refused")),
                 "full" => Err(Status::resource_exhausted("quota")),
                 "unaware" => Err(Status::not_found("attempt")),
-                _ => Ok(PutOutputResponse { is_stored, is_forgotten }),
+                _ => Ok(PutOutputResponse { is_stored, is_forgotten: is_job_removed }),
             };
-            tally.count(MemberId(id), answer);
+            tally.count(MemberId(id), response);
         }
         (tally.missing(), tally.problem.map(|problem| problem.why).unwrap_or_default())
     }
 
+    fn missing_count_after(coordinator_count: usize, responses: &[&str]) -> usize {
+        let (missing_count, _reason) = missing_after(coordinator_count, responses);
+        missing_count
+    }
+
     #[test]
     fn a_copy_is_safe_on_two_coordinators_or_on_the_only_one() {
-        assert_eq!(missing_after(1, &["stored"]).0, 0);
-        assert_eq!(missing_after(3, &["stored", "ready"]).0, 1);
-        assert_eq!(missing_after(3, &["down", "stored", "stored"]).0, 0);
-        let why = "coordinator 2 has no space: quota".to_string();
-        assert_eq!(missing_after(3, &["stored", "full", "down"]), (1, why));
-        assert_eq!(missing_after(0, &[]).0, 1, "an empty roster saves nothing");
+        assert_eq!(missing_count_after(1, &["stored"]), 0);
+        assert_eq!(missing_count_after(3, &["stored", "ready"]), 1);
+        assert_eq!(missing_count_after(3, &["down", "stored", "stored"]), 0);
+        let reason = "coordinator 2 has no space: quota".to_string();
+        assert_eq!(missing_after(3, &["stored", "full", "down"]), (1, reason));
+        assert_eq!(missing_count_after(0, &[]), 1, "an empty roster saves nothing");
     }
 
     #[test]
     fn files_are_abandoned_only_if_their_job_was_removed() {
-        assert_eq!(missing_after(3, &["down", "forgotten"]).0, 0);
-        assert_eq!(missing_after(3, &["unaware", "unaware", "unaware"]).0, 1);
-        assert_eq!(missing_after(3, &["unaware", "unaware", "stored"]).0, 0);
-        assert_eq!(missing_after(3, &["unaware", "unaware", "down"]).0, 1);
+        assert_eq!(missing_count_after(3, &["down", "forgotten"]), 0);
+        assert_eq!(missing_count_after(3, &["unaware", "unaware", "unaware"]), 1);
+        assert_eq!(missing_count_after(3, &["unaware", "unaware", "stored"]), 0);
+        assert_eq!(missing_count_after(3, &["unaware", "unaware", "down"]), 1);
     }
 }
