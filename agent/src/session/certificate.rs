@@ -21,9 +21,9 @@ use yard_runtime::tls::{ClientTls, ConnectError, Expect, TlsError};
 
 /// How long a coordinator may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The initial and the maximum retry delay.
-const BACKOFF_MS: (u64, u64) = (1_000, 300_000);
-/// How often the wall clock is checked, since it may be set while the task sleeps.
+const RETRY_DELAY_MS_MIN: u64 = 1_000;
+const RETRY_DELAY_MS_MAX: u64 = 300_000;
+/// How often the wall clock is checked, since it may be changed while the renewer sleeps.
 const CLOCK_CHECK_MS: u64 = 600_000;
 
 /// Why a certificate could not be obtained or installed.
@@ -55,7 +55,8 @@ pub(crate) enum CertificateError {
         /// This node.
         expected: Principal,
     },
-    /// The certificate is not valid at the time of this node's clock.
+    /// The new certificate cannot replace the current one: it is not valid by this node's clock, or
+    /// it expires earlier.
     #[error(
         "the new certificate is not valid at this time, but the current one is: check the \
          clocks of this node and the coordinator"
@@ -77,8 +78,9 @@ pub(crate) fn build_identity(
     let new_trust = if message.trust_der.is_empty() {
         trust.clone()
     } else {
-        let list: Vec<_> = message.trust_der.iter().map(|der| der.to_vec().into()).collect();
-        Trust::from_certificates(&list)?
+        let trusted_certificates: Vec<_> =
+            message.trust_der.iter().map(|der| der.to_vec().into()).collect();
+        Trust::from_certificates(&trusted_certificates)?
     };
     if new_trust.cluster() != trust.cluster() {
         return Err(IdentityError::BadBundle("it belongs to another cluster").into());
@@ -86,7 +88,7 @@ pub(crate) fn build_identity(
     Ok(key.complete(leaf_der, new_trust)?)
 }
 
-/// The task that renews the certificate.
+/// The Tokio task that renews the node's certificate.
 #[derive(Debug)]
 pub(crate) struct Renewer {
     pub(crate) shared: Arc<Shared>,
@@ -96,7 +98,7 @@ pub(crate) struct Renewer {
 }
 
 impl Renewer {
-    /// Renews until it is stopped.
+    /// Renews the certificate whenever it is due, until `stop` is cancelled.
     ///
     /// # Errors
     /// If a new certificate cannot be saved.
@@ -108,13 +110,14 @@ impl Renewer {
     }
 
     async fn renew_forever(&mut self) -> Fatal {
-        let mut backoff = Backoff::new(BACKOFF_MS.0, BACKOFF_MS.1);
+        let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
         let mut jitter = rand::random();
         loop {
-            let now_ms = wall_ms();
-            if !self.identity.peer().asks(now_ms, jitter) {
-                let left_ms = self.identity.peer().renew_at_wall_ms(jitter).saturating_sub(now_ms);
-                sleep(Duration::from_millis(left_ms.min(CLOCK_CHECK_MS))).await;
+            let now_wall_ms = wall_ms();
+            if !self.identity.peer().asks(now_wall_ms, jitter) {
+                let renew_at_wall_ms = self.identity.peer().renew_at_wall_ms(jitter);
+                let due_in_ms = renew_at_wall_ms.saturating_sub(now_wall_ms);
+                sleep(Duration::from_millis(due_in_ms.min(CLOCK_CHECK_MS))).await;
                 continue;
             }
             match self.renew().await {
@@ -126,20 +129,22 @@ impl Renewer {
                     if !self.identity.peer().asks(wall_ms(), jitter) {
                         backoff.reset();
                     } else {
-                        // A clock is wrong, so the next certificate would be due immediately too.
+                        // The new certificate is already due, so a clock is wrong. Back off, since
+                        // the next one would be due immediately too.
                         sleep(backoff.next(rand::random())).await;
                     }
                 }
                 Err(error) => {
-                    let left_ms = self.identity.peer().not_after_wall_ms.saturating_sub(now_ms);
-                    tracing::warn!(%error, left_ms, "cannot renew the certificate");
+                    let expires_in_ms =
+                        self.identity.peer().not_after_wall_ms.saturating_sub(now_wall_ms);
+                    tracing::warn!(%error, left_ms = expires_in_ms, "cannot renew the certificate");
                     sleep(backoff.next(rand::random())).await;
                 }
             }
         }
     }
 
-    /// Requests a certificate from each coordinator in turn.
+    /// Requests a certificate from each coordinator in turn, until one issues it.
     async fn renew(&self) -> Result<Identity, CertificateError> {
         let mut last_error = CertificateError::NoCoordinator;
         for address in self.shared.cluster.rosters.addresses().iter().take(MEMBERS_MAX) {
@@ -160,10 +165,10 @@ impl Renewer {
         let response = response.map_err(|_| CertificateError::TimedOut)?;
         let message = response.map_err(|status| CertificateError::Status(Box::new(status)))?;
         let identity = build_identity(key, message.get_ref(), self.identity.trust())?;
-        let found = identity.peer().principal;
+        let actual = identity.peer().principal;
         let expected = self.identity.peer().principal;
-        if found != expected {
-            return Err(CertificateError::WrongPrincipal { found, expected });
+        if actual != expected {
+            return Err(CertificateError::WrongPrincipal { found: actual, expected });
         }
         if !identity.peer().may_follow(self.identity.peer(), wall_ms()) {
             return Err(CertificateError::ClockMismatch);
@@ -186,19 +191,19 @@ impl Renewer {
 /// Uses an identity for all new connections.
 pub(crate) fn activate(
     tls: &ClientTls,
-    generation: &watch::Sender<u64>,
+    certificate_generation: &watch::Sender<u64>,
     identity: &Identity,
 ) -> Result<(), CertificateError> {
     tls.replace(identity)?;
-    generation.send_modify(|generation| *generation += 1);
-    let until_wall_ms = identity.peer().not_after_wall_ms;
-    tracing::info!(until_wall_ms, "certificate replaced");
+    certificate_generation.send_modify(|generation| *generation += 1);
+    let expires_at_wall_ms = identity.peer().not_after_wall_ms;
+    tracing::info!(until_wall_ms = expires_at_wall_ms, "certificate replaced");
     Ok(())
 }
 
 async fn save(node_files: &NodeFiles, identity: &Identity) -> Result<(), Fatal> {
     let directory = node_files.directory().to_path_buf();
     let identity = identity.clone();
-    let saved = tokio::task::spawn_blocking(move || identity.save(&directory)).await;
-    Ok(saved.expect("writing a file does not panic").map_err(NodeFilesError::from)?)
+    let save_result = tokio::task::spawn_blocking(move || identity.save(&directory)).await;
+    Ok(save_result.expect("writing a file does not panic").map_err(NodeFilesError::from)?)
 }

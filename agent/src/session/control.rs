@@ -14,49 +14,55 @@ use tokio::time::{Instant, sleep};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::shutdown::CancellationToken;
 
-/// The initial and the maximum retry delay.
-const BACKOFF_MS: (u64, u64) = (50, 1_000);
+const RETRY_DELAY_MS_MIN: u64 = 50;
+const RETRY_DELAY_MS_MAX: u64 = 1_000;
 /// A stream that lasted this long resets the backoff. A leader that accepts streams and drops them
 /// immediately must not be called twenty times a second.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
-/// The limit on consecutive leader hints without a welcome: two coordinators may name each other.
+/// How many leader hints are followed in a row while no leader accepts a stream. Two coordinators
+/// may name each other as the leader.
 const HINTS_MAX: u32 = 3;
 
 /// Chooses the coordinator to try next.
 #[derive(Debug, Default)]
 struct Candidates {
+    /// The index in the address list at which the next search starts.
     next_index: usize,
+    /// The route to the presumed leader, which is tried before the address list.
     hint: Option<Route>,
     /// The coordinator that can relay a stream to the current candidate, if one is known.
     relay: Option<String>,
     hints_followed: u32,
-    /// Consecutive tries that skipped the unreached addresses, and that no coordinator answered.
+    /// Consecutive tries of reachable addresses that no coordinator answered.
     misses: usize,
-    /// Counts the tries of unreached addresses, so that each gets its turn.
+    /// Counts the tries of unreachable addresses, so that each address gets its turn.
     probes: usize,
 }
 
-/// Addresses that do not answer lease renewals. Trying each would cost a second and a half.
+/// Addresses that do not answer lease renewals. They are usually skipped, since trying each would
+/// cost a second and a half.
 type Unreached = BTreeSet<String>;
 
 impl Candidates {
-    /// The next route to try; `None` if there is no hint and no address.
-    fn next(&mut self, addresses: &[String], unreached: &Unreached) -> Option<Route> {
+    /// Advances to the next route to try; `None` if there is no hint and no address.
+    fn next(&mut self, addresses: &[String], unreachable: &Unreached) -> Option<Route> {
         if let Some(hint) = self.hint.take() {
             return Some(hint);
         }
         self.relay = None;
-        let start = self.next_index;
-        let in_turn = || {
-            (start..start + addresses.len())
+        let start_index = self.next_index;
+        let addresses_in_turn = || {
+            (start_index..start_index + addresses.len())
                 .map(|index| (index, &addresses[index % addresses.len()]))
         };
-        let reached = in_turn().find(|(_, address)| !unreached.contains(*address));
-        if reached.is_some() {
-            // A restored coordinator has a new id, so it answers no renewals at its old address.
-            // The configured address of a removed coordinator must not hide it forever.
+        let first_reachable =
+            addresses_in_turn().find(|(_, address)| !unreachable.contains(*address));
+        if first_reachable.is_some() {
+            // Occasionally try an unreachable address too. A restored coordinator has a new id, so
+            // it answers no renewals at its old address. Without these tries, the configured
+            // address of a removed coordinator could hide it forever.
             let skipped: Vec<&String> =
-                addresses.iter().filter(|address| unreached.contains(*address)).collect();
+                addresses.iter().filter(|address| unreachable.contains(*address)).collect();
             if self.misses >= addresses.len() && !skipped.is_empty() {
                 self.misses = 0;
                 self.probes = self.probes.wrapping_add(1);
@@ -64,43 +70,49 @@ impl Candidates {
             }
             self.misses = self.misses.saturating_add(1);
         }
-        let (index, address) = reached.or_else(|| in_turn().next())?;
+        let (index, address) = first_reachable.or_else(|| addresses_in_turn().next())?;
         self.next_index = index.wrapping_add(1) % addresses.len();
         Some(Route::to(address.clone()))
     }
 
     /// Records that the coordinator at `hint_source` named `address` as the leader. Returns whether
     /// to try that address immediately.
-    fn follow_hint(&mut self, address: String, hint_source: Route, unreached: &Unreached) -> bool {
+    fn follow_hint(
+        &mut self,
+        address: String,
+        hint_source: Route,
+        unreachable: &Unreached,
+    ) -> bool {
         self.hints_followed += 1;
         if self.hints_followed > HINTS_MAX || address.is_empty() {
             // Accept hints again after the backoff: one may be the only route to the leader.
             self.hints_followed = 0;
             return false;
         }
-        let is_reached = !unreached.contains(&address);
-        let relay = hint_source.through.unwrap_or(hint_source.address);
-        self.hint = Some(Route { address, through: (!is_reached).then(|| relay.clone()) });
-        self.relay = is_reached.then_some(relay);
+        let is_reachable = !unreachable.contains(&address);
+        let relay_address = hint_source.through.unwrap_or(hint_source.address);
+        self.hint =
+            Some(Route { address, through: (!is_reachable).then(|| relay_address.clone()) });
+        self.relay = is_reachable.then_some(relay_address);
         true
     }
 
     /// Handles a route that did not respond. Returns whether a relay to its address is known.
     fn fall_back_to_relay(&mut self, route: Route) -> bool {
-        let through = self.relay.take();
-        self.hint = through.map(|through| Route { through: Some(through), ..route });
+        let relay_address = self.relay.take();
+        self.hint = relay_address.map(|address| Route { through: Some(address), ..route });
         self.hint.is_some()
     }
 
-    /// Records that a leader accepted the stream. It is tried first on reconnection, unless
-    /// `try_last` is set.
-    fn on_welcome(&mut self, route: &Route, addresses: &[String], try_last: bool) {
+    /// Records that a leader accepted the stream. That leader is tried first on reconnection,
+    /// unless `should_try_last` is set.
+    fn on_welcome(&mut self, route: &Route, addresses: &[String], should_try_last: bool) {
         self.hints_followed = 0;
         self.misses = 0;
         if let Some(index) = addresses.iter().position(|address| *address == route.address) {
-            self.next_index = index + usize::from(try_last);
+            self.next_index = index + usize::from(should_try_last);
         }
-        if route.through.is_some() && !try_last {
+        if route.through.is_some() && !should_try_last {
             self.hint = Some(route.clone());
         }
     }
@@ -112,23 +124,23 @@ impl Candidates {
     }
 }
 
-fn reset_backoff_if_stable(backoff: &mut Backoff, lifetime: Duration) {
-    if lifetime >= STABLE_AFTER {
+fn reset_backoff_if_stable(backoff: &mut Backoff, stream_duration: Duration) {
+    if stream_duration >= STABLE_AFTER {
         backoff.reset();
     }
 }
 
-/// Keeps a stream to the leader until it is stopped.
+/// Keeps a stream to the leader open until `stop` is cancelled.
 ///
 /// # Errors
 /// If the agent must exit.
 pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<(), Fatal> {
-    let mut node = Node { calls: DataCalls::new(shared.clone()), shared: &shared };
+    let mut handler = Node { calls: DataCalls::new(shared.clone()), shared: &shared };
     let result = tokio::select! {
         () = stop.cancelled() => Ok(()),
-        fatal = maintain_stream(&shared.cluster, &mut node) => Err(fatal),
+        fatal = maintain_stream(&shared.cluster, &mut handler) => Err(fatal),
     };
-    node.calls.stop().await;
+    handler.calls.stop().await;
     // The driver may already have exited.
     let _ = shared.driver.disconnected().await;
     result
@@ -136,18 +148,19 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: CancellationToken) -> Result<
 
 /// The agent's end of control streams.
 pub(crate) trait StreamHandler {
-    /// Serves one stream until it ends. Sets `welcomed` when a leader accepts it.
-    async fn serve(&mut self, route: &Route, welcomed: &mut Option<Instant>) -> StreamError;
+    /// Serves one stream until it closes. Sets `welcomed_at` when a leader accepts the stream.
+    async fn serve(&mut self, route: &Route, welcomed_at: &mut Option<Instant>) -> StreamError;
 }
 
+/// The agent daemon's handler of control streams.
 struct Node<'a> {
     shared: &'a Arc<Shared>,
     calls: DataCalls,
 }
 
 impl StreamHandler for Node<'_> {
-    async fn serve(&mut self, route: &Route, welcomed: &mut Option<Instant>) -> StreamError {
-        let error = stream::serve(self.shared, &mut self.calls, route, welcomed).await;
+    async fn serve(&mut self, route: &Route, welcomed_at: &mut Option<Instant>) -> StreamError {
+        let error = stream::serve(self.shared, &mut self.calls, route, welcomed_at).await;
         self.shared.driver.disconnected().await.map_or(Fatal::Driver.into(), |()| error)
     }
 }
@@ -156,22 +169,23 @@ impl StreamHandler for Node<'_> {
 pub(crate) async fn maintain_stream(cluster: &Cluster, handler: &mut impl StreamHandler) -> Fatal {
     let pacing = &cluster.connections.pacing;
     let mut candidates = Candidates::default();
-    let mut backoff = Backoff::new(BACKOFF_MS.0, BACKOFF_MS.1);
+    let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     loop {
         let addresses = cluster.rosters.addresses();
-        let next = candidates.next(&addresses, &pacing.unreached.borrow());
-        let Some(route) = next else {
+        let next_route = candidates.next(&addresses, &pacing.unreached.borrow());
+        let Some(route) = next_route else {
             sleep(backoff.next(rand::random())).await;
             continue;
         };
-        let mut welcomed = None;
-        let error = handler.serve(&route, &mut welcomed).await;
-        if let Some(since) = welcomed {
-            reset_backoff_if_stable(&mut backoff, since.elapsed());
-            // A large fleet asks the others first, since the leader may be restarting.
-            let try_last =
+        let mut welcomed_at = None;
+        let error = handler.serve(&route, &mut welcomed_at).await;
+        if let Some(stream_opened_at) = welcomed_at {
+            reset_backoff_if_stable(&mut backoff, stream_opened_at.elapsed());
+            // In a large fleet, try the other coordinators first, since the leader may be
+            // restarting.
+            let should_try_last =
                 matches!(error, StreamError::TimedOut) || cluster.connections.is_large_fleet();
-            candidates.on_welcome(&route, &addresses, try_last);
+            candidates.on_welcome(&route, &addresses, should_try_last);
         }
         let address = route.to_string();
         match error {
@@ -188,9 +202,10 @@ pub(crate) async fn maintain_stream(cluster: &Cluster, handler: &mut impl Stream
                 if let Some(leader) = &leader {
                     pacing.resume(leader, 2 * cluster.connections.interval()).await;
                 }
-                let unreached = pacing.unreached.borrow().clone();
-                if leader.is_some_and(|leader| candidates.follow_hint(leader, route, &unreached)) {
-                    if welcomed.is_some() {
+                let unreachable = pacing.unreached.borrow().clone();
+                if leader.is_some_and(|leader| candidates.follow_hint(leader, route, &unreachable))
+                {
+                    if welcomed_at.is_some() {
                         sleep(cluster.connections.stagger()).await;
                     }
                     continue;
@@ -205,7 +220,7 @@ pub(crate) async fn maintain_stream(cluster: &Cluster, handler: &mut impl Stream
             error @ StreamError::OldIncarnation { .. } => {
                 tracing::warn!(address, %error, "ignoring a coordinator from before a restore");
             }
-            error if welcomed.is_some() => {
+            error if welcomed_at.is_some() => {
                 tracing::warn!(address, %error, "lost the control stream to the leader")
             }
             error => {
@@ -225,16 +240,21 @@ pub(crate) async fn maintain_stream(cluster: &Cluster, handler: &mut impl Stream
 mod tests {
     use super::*;
 
+    /// Values of the `should_try_last` argument of `on_welcome`.
+    const TRY_FIRST: bool = false;
+    const TRY_LAST: bool = true;
+
     #[test]
     fn streams_that_fail_immediately_are_reopened_with_backoff() {
-        let mut backoff = Backoff::new(BACKOFF_MS.0, BACKOFF_MS.1);
-        let mut wait_after = |lifetime: Duration| {
-            reset_backoff_if_stable(&mut backoff, lifetime);
+        let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
+        let mut delay_ms_after = |stream_duration: Duration| {
+            reset_backoff_if_stable(&mut backoff, stream_duration);
             backoff.next(u64::MAX).as_millis()
         };
-        let waits: Vec<_> = (0..6).map(|_| wait_after(Duration::from_millis(100))).collect();
-        assert_eq!(waits, [50, 100, 200, 400, 800, 1_000]);
-        assert_eq!(wait_after(STABLE_AFTER), 50);
+        let delays_ms: Vec<_> =
+            (0..6).map(|_| delay_ms_after(Duration::from_millis(100))).collect();
+        assert_eq!(delays_ms, [50, 100, 200, 400, 800, 1_000]);
+        assert_eq!(delay_ms_after(STABLE_AFTER), 50);
     }
 
     fn list() -> Vec<String> {
@@ -251,79 +271,101 @@ mod tests {
 
     #[test]
     fn coordinators_are_tried_in_turn_and_hints_first() {
-        let list = list();
-        let none_unreached = Unreached::new();
+        let addresses = list();
+        let none_unreachable = Unreached::new();
         let mut candidates = Candidates::default();
-        let next = |candidates: &mut Candidates| {
-            candidates.next(&list, &Unreached::new()).unwrap().to_string()
+        let next_address = |candidates: &mut Candidates| {
+            candidates.next(&addresses, &Unreached::new()).unwrap().to_string()
         };
         let route_to_b = || Route::to("b".into());
-        assert_eq!(next(&mut candidates), "a");
-        assert!(candidates.follow_hint("x".into(), route_to_b(), &none_unreached));
-        assert_eq!(next(&mut candidates), "x");
-        assert_eq!(next(&mut candidates), "b");
-        assert!(!candidates.follow_hint(String::new(), route_to_b(), &none_unreached));
+        assert_eq!(next_address(&mut candidates), "a");
+        assert!(candidates.follow_hint("x".into(), route_to_b(), &none_unreachable));
+        assert_eq!(next_address(&mut candidates), "x");
+        assert_eq!(next_address(&mut candidates), "b");
+        assert!(!candidates.follow_hint(String::new(), route_to_b(), &none_unreachable));
         // Two coordinators that name each other are followed only up to the limit.
-        let mut follows =
-            |address: &str| candidates.follow_hint(address.into(), route_to_b(), &none_unreached);
-        assert!(follows("a") && follows("b") && follows("a") && !follows("b") && follows("a"));
-        assert_eq!(next(&mut candidates), "a");
-        candidates.on_welcome(&route_to_b(), &list, false);
-        assert_eq!(next(&mut candidates), "b");
-        candidates.on_welcome(&route_to_b(), &list, true);
-        assert_eq!(next(&mut candidates), "c");
-        assert!(candidates.follow_hint("x".into(), route_to_b(), &none_unreached));
-        assert_eq!(Candidates::default().next(&[], &none_unreached), None);
+        let mut follows_hint =
+            |address: &str| candidates.follow_hint(address.into(), route_to_b(), &none_unreachable);
+        assert!(
+            follows_hint("a")
+                && follows_hint("b")
+                && follows_hint("a")
+                && !follows_hint("b")
+                && follows_hint("a")
+        );
+        assert_eq!(next_address(&mut candidates), "a");
+        candidates.on_welcome(&route_to_b(), &addresses, TRY_FIRST);
+        assert_eq!(next_address(&mut candidates), "b");
+        candidates.on_welcome(&route_to_b(), &addresses, TRY_LAST);
+        assert_eq!(next_address(&mut candidates), "c");
+        assert!(candidates.follow_hint("x".into(), route_to_b(), &none_unreachable));
+        assert_eq!(Candidates::default().next(&[], &none_unreachable), None);
     }
 
     #[test]
     fn unreachable_coordinators_are_tried_if_all_are_unreachable() {
-        let list = list();
+        let addresses = list();
         let mut candidates = Candidates::default();
-        let mut next =
-            |down: &[&str]| candidates.next(&list, &unreached(down)).unwrap().to_string();
-        assert_eq!([next(&["a"]), next(&["a"]), next(&["a"])], ["b", "c", "b"]);
-        let all = ["a", "b", "c"];
-        assert_eq!([next(&all), next(&all), next(&all)], ["c", "a", "b"]);
+        let mut next_address = |unreachable: &[&str]| {
+            candidates.next(&addresses, &unreached(unreachable)).unwrap().to_string()
+        };
+        assert_eq!(
+            [next_address(&["a"]), next_address(&["a"]), next_address(&["a"])],
+            ["b", "c", "b"]
+        );
+        let all_addresses = ["a", "b", "c"];
+        assert_eq!(
+            [
+                next_address(&all_addresses),
+                next_address(&all_addresses),
+                next_address(&all_addresses)
+            ],
+            ["c", "a", "b"]
+        );
     }
 
     #[test]
     fn a_dead_configured_address_does_not_hide_a_restored_coordinator() {
-        let list = list();
-        let down = unreached(&["a", "b"]);
+        let addresses = list();
+        let unreachable = unreached(&["a", "b"]);
         let mut candidates = Candidates::default();
-        let tried: Vec<String> =
-            (0..8).map(|_| candidates.next(&list, &down).unwrap().to_string()).collect();
-        assert_eq!(tried, ["c", "c", "c", "b", "c", "c", "c", "a"]);
+        let tried_addresses: Vec<String> = (0..8)
+            .map(|_| candidates.next(&addresses, &unreachable).unwrap().to_string())
+            .collect();
+        assert_eq!(tried_addresses, ["c", "c", "c", "b", "c", "c", "c", "a"]);
     }
 
     #[test]
     fn an_unreachable_leader_is_relayed_by_the_coordinator_that_named_it() {
-        let list = list();
-        let none_unreached = Unreached::new();
+        let addresses = list();
+        let none_unreachable = Unreached::new();
         let mut candidates = Candidates::default();
-        let next = |candidates: &mut Candidates| candidates.next(&list, &none_unreached).unwrap();
-        let first = next(&mut candidates);
-        assert!(!candidates.fall_back_to_relay(first), "no coordinator has named it as the leader");
-        let second = next(&mut candidates);
-        assert!(candidates.follow_hint("a".into(), second, &none_unreached));
-        let direct = next(&mut candidates);
-        assert_eq!(direct, Route::to("a".into()));
-        assert!(candidates.fall_back_to_relay(direct));
-        let route = next(&mut candidates);
+        let next_route =
+            |candidates: &mut Candidates| candidates.next(&addresses, &none_unreachable).unwrap();
+        let first_route = next_route(&mut candidates);
+        assert!(
+            !candidates.fall_back_to_relay(first_route),
+            "no coordinator has named it as the leader"
+        );
+        let second_route = next_route(&mut candidates);
+        assert!(candidates.follow_hint("a".into(), second_route, &none_unreachable));
+        let direct_route = next_route(&mut candidates);
+        assert_eq!(direct_route, Route::to("a".into()));
+        assert!(candidates.fall_back_to_relay(direct_route));
+        let route = next_route(&mut candidates);
         assert_eq!(route, relayed("a", "b"));
         // A relayed stream that breaks is reopened until the leader is directly reachable.
-        candidates.on_welcome(&route, &list, false);
-        assert_eq!(next(&mut candidates), route);
-        candidates.on_welcome(&route, &list, false);
+        candidates.on_welcome(&route, &addresses, TRY_FIRST);
+        assert_eq!(next_route(&mut candidates), route);
+        candidates.on_welcome(&route, &addresses, TRY_FIRST);
         candidates.on_directly_reachable(route.clone());
-        let direct = next(&mut candidates);
-        assert_eq!(direct, Route::to("a".into()));
-        assert!(candidates.fall_back_to_relay(direct), "the relay remains as a fallback");
-        assert_eq!(next(&mut candidates), route);
+        let direct_route = next_route(&mut candidates);
+        assert_eq!(direct_route, Route::to("a".into()));
+        assert!(candidates.fall_back_to_relay(direct_route), "the relay remains as a fallback");
+        assert_eq!(next_route(&mut candidates), route);
         assert!(!candidates.fall_back_to_relay(route), "there is no third route");
         // A leader that answers no lease renewals is relayed from the start.
         assert!(candidates.follow_hint("a".into(), Route::to("c".into()), &unreached(&["a"])));
-        assert_eq!(next(&mut candidates), relayed("a", "c"));
+        assert_eq!(next_route(&mut candidates), relayed("a", "c"));
     }
 }

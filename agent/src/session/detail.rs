@@ -29,7 +29,7 @@ pub(crate) enum DetailError {
     /// A required value is missing.
     #[error("{0} is missing")]
     Missing(&'static str),
-    /// This node's rank is not a position of its group in the gang.
+    /// `node_rank` is not the index of a gang node that belongs to the assignment's group.
     #[error("node_rank: {node_rank} of {nodes} nodes is not a position in group {group}")]
     NodeRank { node_rank: u32, nodes: usize, group: u8 },
     /// The ranks of the gang are not consecutive.
@@ -63,13 +63,13 @@ pub(crate) fn assignment(detail: Detail, inventory: &Inventory) -> Result<Assign
     check_limit("task_count", detail.task_count as usize, ARRAY_TASKS_MAX as usize)?;
     check_limit("tasks", detail.tasks.len(), CHAIN_TASKS_MAX as usize)?;
     let nodes = gang(&detail)?;
-    let own_node = nodes.get(detail.node_rank as usize);
-    if own_node.is_none_or(|node| node.group != group) {
+    let this_node = nodes.get(detail.node_rank as usize);
+    if this_node.is_none_or(|node| node.group != group) {
         let node_rank = detail.node_rank;
         return Err(DetailError::NodeRank { node_rank, nodes: nodes.len(), group });
     }
-    let launch = Some(&detail.launch).filter(|launch| !launch.is_empty());
-    let launch = launch.map(|launch| LaunchSpec::from_payload(launch)).transpose()?;
+    let payload = Some(&detail.launch).filter(|payload| !payload.is_empty());
+    let launch = payload.map(|payload| LaunchSpec::from_payload(payload)).transpose()?;
     let amounts = detail.amounts.as_ref().ok_or(DetailError::Missing("amounts"))?;
     Ok(Assignment {
         job: JobId(detail.job_id),
@@ -99,14 +99,14 @@ pub(crate) fn assignment(detail: Detail, inventory: &Inventory) -> Result<Assign
         // The details do not set these directories.
         code_dir: None,
         submit_dir: None,
-        // The caller sets the level that the leader sent on the control stream.
+        // The caller sets the feature level that the leader sent on the control stream.
         level: FeatureLevel(0),
     })
 }
 
-fn check_limit(field: &'static str, found: usize, limit: usize) -> Result<()> {
-    if found > limit {
-        return Err(DetailError::Bound { field, found: found as u64, limit: limit as u64 });
+fn check_limit(field: &'static str, actual: usize, limit: usize) -> Result<()> {
+    if actual > limit {
+        return Err(DetailError::Bound { field, found: actual as u64, limit: limit as u64 });
     }
     Ok(())
 }
@@ -121,26 +121,31 @@ fn label(field: &'static str, text: String) -> Result<String> {
     Ok(text)
 }
 
-fn group(found: u32) -> Result<u8> {
+fn group(group: u32) -> Result<u8> {
     let limit = u64::from(u8::MAX);
-    u8::try_from(found).map_err(|_| DetailError::Bound {
+    u8::try_from(group).map_err(|_| DetailError::Bound {
         field: "group",
-        found: found.into(),
+        found: group.into(),
         limit,
     })
 }
 
 fn gang(detail: &Detail) -> Result<Vec<GangNode>> {
+    // The nodes arrive either as a separately encoded message, or as a plain list.
     let packed: wire::PackedGang = prost::Message::decode(&*detail.packed_gang)?;
-    let gang = if packed.nodes.is_empty() { &detail.gang } else { &packed.nodes };
-    check_limit("gang", gang.len(), GANG_NODES_MAX as usize)?;
-    let mut nodes = Vec::with_capacity(gang.len());
+    let wire_nodes = if packed.nodes.is_empty() { &detail.gang } else { &packed.nodes };
+    check_limit("gang", wire_nodes.len(), GANG_NODES_MAX as usize)?;
+    let mut nodes = Vec::with_capacity(wire_nodes.len());
     let mut next_rank = 0u32;
-    for (at, node) in gang.iter().enumerate() {
+    for (node_index, node) in wire_nodes.iter().enumerate() {
         let wire::GangNode { ranks, first_rank, .. } = *node;
         check_limit("gang.ranks", ranks as usize, RANKS_PER_NODE_MAX as usize)?;
         if first_rank != next_rank {
-            return Err(DetailError::FirstRank { at, found: first_rank, expected: next_rank });
+            return Err(DetailError::FirstRank {
+                at: node_index,
+                found: first_rank,
+                expected: next_rank,
+            });
         }
         // Cannot overflow: at most 10,000 nodes of 1,024 ranks.
         next_rank += ranks;
@@ -174,17 +179,18 @@ fn gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<GrantedGpu>> {
 /// The exit cause of the tasks' previous attempts, if it is the same for all: ranks receive only
 /// one cause.
 fn last_cause(tasks: &[DetailTask]) -> Result<Option<ExitCause>> {
-    let cause = |task: &DetailTask| task.last_cause.as_ref().map(ExitCause::try_from).transpose();
+    let parse_cause =
+        |task: &DetailTask| task.last_cause.as_ref().map(ExitCause::try_from).transpose();
     let mut causes = Vec::new();
     for task in tasks {
-        causes.push(cause(task)?);
+        causes.push(parse_cause(task)?);
     }
     causes.dedup();
     Ok(if causes.len() == 1 { causes[0] } else { None })
 }
 
-/// The task ranges whose user-visible index differs from their position. The offset is constant
-/// within a range.
+/// The task ranges whose user-visible index differs from their position in the array. The
+/// difference is constant within a range.
 fn shown(tasks: &[DetailTask]) -> Result<Vec<TaskIndexRun>> {
     let mut renumbered = Vec::new();
     for task in tasks {
@@ -304,15 +310,15 @@ mod tests {
     fn tasks_of_an_array_with_gaps_keep_their_index() {
         // `array: 0-3,8-9,12` from position 3 on.
         let mut detail = detail();
-        let task = |first, len, shown_first| DetailTask {
+        let task = |first, len, first_display_index| DetailTask {
             tasks: Some(v1::TaskRange { first, len }),
-            shown_first,
+            shown_first: first_display_index,
             ..Default::default()
         };
         detail.tasks = vec![task(3, 1, 3), task(4, 2, 8), task(6, 1, 12)];
         let parsed = assignment(detail, &inventory()).unwrap();
-        let shown: Vec<u32> = (3..7).map(|task| parsed.display_index(task)).collect();
-        assert_eq!(shown, [3, 8, 9, 12]);
+        let display_indexes: Vec<u32> = (3..7).map(|task| parsed.display_index(task)).collect();
+        assert_eq!(display_indexes, [3, 8, 9, 12]);
         assert_eq!(
             parsed.display_indexes.len(),
             2,
@@ -331,24 +337,24 @@ mod tests {
     fn invalid_details_are_rejected_with_the_field_name() {
         type Corrupt = fn(&mut Detail);
         let cases: [(Corrupt, &str); 12] = [
-            (|d| d.group = 256, "group: 256 exceeds the limit of 255"),
-            (|d| d.spec = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
-            (|d| d.node_rank = 2, "node_rank: 2 of 2 nodes is not a position in group 1"),
-            (|d| d.node_rank = 0, "node_rank: 0 of 2 nodes is not a position in group 1"),
-            (|d| d.node_rank = u32::MAX, "node_rank: "),
-            (|d| d.gang[1].first_rank = 1, "gang[1].first_rank: expected 2, found 1"),
-            (|d| d.gang[0].ranks = u32::MAX, "gang.ranks: "),
-            (|d| d.gpu_uuids[0] = "g9".into(), "gpu_uuids: this node has no GPU \"g9\""),
-            (|d| d.amounts = None, "amounts is missing"),
-            (|d| d.tasks[0].tasks = None, "tasks.tasks is missing"),
-            (|d| d.tasks[0].last_cause = Some(Default::default()), "kind: "),
-            (|d| d.job_name = "x".repeat(NAME_BYTES_MAX + 1), "job_name: "),
+            (|detail| detail.group = 256, "group: 256 exceeds the limit of 255"),
+            (|detail| detail.spec = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
+            (|detail| detail.node_rank = 2, "node_rank: 2 of 2 nodes is not a position in group 1"),
+            (|detail| detail.node_rank = 0, "node_rank: 0 of 2 nodes is not a position in group 1"),
+            (|detail| detail.node_rank = u32::MAX, "node_rank: "),
+            (|detail| detail.gang[1].first_rank = 1, "gang[1].first_rank: expected 2, found 1"),
+            (|detail| detail.gang[0].ranks = u32::MAX, "gang.ranks: "),
+            (|detail| detail.gpu_uuids[0] = "g9".into(), "gpu_uuids: this node has no GPU \"g9\""),
+            (|detail| detail.amounts = None, "amounts is missing"),
+            (|detail| detail.tasks[0].tasks = None, "tasks.tasks is missing"),
+            (|detail| detail.tasks[0].last_cause = Some(Default::default()), "kind: "),
+            (|detail| detail.job_name = "x".repeat(NAME_BYTES_MAX + 1), "job_name: "),
         ];
-        for (corrupt, text) in cases {
+        for (corrupt, expected_prefix) in cases {
             let mut detail = detail();
             corrupt(&mut detail);
             let error = assignment(detail, &inventory()).unwrap_err().to_string();
-            assert!(error.starts_with(text), "{error} is not {text}");
+            assert!(error.starts_with(expected_prefix), "{error} is not {expected_prefix}");
         }
     }
 }

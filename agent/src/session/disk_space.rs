@@ -1,5 +1,6 @@
 //! Monitors free disk space. Before the node reports a shortage, it removes the logs of finished
-//! jobs, oldest first. It does not remove outputs: it stops taking work instead.
+//! jobs, oldest first. It does not remove outputs: if they fill the disk, it stops accepting work
+//! instead.
 
 use super::{Shared, health};
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_runtime::reserved_space;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How often free space is checked. A job that meets a full disk in between fails, and is retried
-/// on another node.
+/// How often free space is checked. A job that hits a full disk between two checks fails, and is
+/// retried on another node.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between cleanups, each of which scans all logs.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Checks free space until it is stopped.
+/// Checks free space until `stop` is cancelled.
 pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
     let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -33,31 +34,41 @@ pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
         let paths = shared.paths.clone();
         let agent_dir = shared.node_files.directory().to_path_buf();
         let mut cleanup = last_cleanup.take();
-        let check = move || {
-            let why = check_space(&paths, &mut cleanup);
+        let check_disk = move || {
+            let shortage_message = check_space(&paths, &mut cleanup);
             // Reserve space even on a nearly full disk, where it is needed most. A failure is
             // retried at the next check.
             let _ = reserved_space::keep(&agent_dir);
-            (why, cleanup)
+            (shortage_message, cleanup)
         };
-        match tokio::task::spawn_blocking(check).await {
-            Ok((why, cleanup)) => {
+        match tokio::task::spawn_blocking(check_disk).await {
+            Ok((shortage_message, cleanup)) => {
                 last_cleanup = cleanup;
-                health::set_finding(&shared.findings, ConditionKind::DiskPressure, why);
+                health::set_finding(
+                    &shared.findings,
+                    ConditionKind::DiskPressure,
+                    shortage_message,
+                );
             }
             Err(error) => tracing::error!(%error, "cannot check free disk space"),
         }
     }
 }
 
-/// The time of the last cleanup, and the advice for users that it produced.
-type LastCleanup = Option<(Instant, String)>;
+/// A removal of old logs.
+struct Cleanup {
+    finished_at: Instant,
+    /// Advice for users on how to free more space.
+    advice: String,
+}
 
-/// Describes the shortage that remains after old logs are removed; `None` if there is enough space.
-fn check_space(paths: &Paths, last_cleanup: &mut LastCleanup) -> Option<String> {
+/// Removes old logs if space is short. Describes the shortage that remains; `None` if there is
+/// enough space.
+fn check_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<String> {
     let root = paths.root();
     shortage(root)?;
-    if last_cleanup.as_ref().is_none_or(|(time, _)| time.elapsed() >= CLEANUP_INTERVAL) {
+    if last_cleanup.as_ref().is_none_or(|cleanup| cleanup.finished_at.elapsed() >= CLEANUP_INTERVAL)
+    {
         let retention = Retention::new(paths);
         match retention.remove_for_space() {
             Ok(freed) if freed.attempts > 0 => {
@@ -68,25 +79,32 @@ fn check_space(paths: &Paths, last_cleanup: &mut LastCleanup) -> Option<String> 
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "the disk is nearly full; cannot remove old logs"),
         }
-        *last_cleanup = Some((Instant::now(), advice(&retention.jobs_with_outputs())));
+        *last_cleanup = Some(Cleanup {
+            finished_at: Instant::now(),
+            advice: advice(&retention.jobs_with_outputs()),
+        });
     }
     let shortage = shortage(root)?;
-    let at = root.display();
-    let advice = last_cleanup.as_ref().map_or("", |(_, advice)| advice);
-    Some(format!("less than {DISK_RESERVE_PERCENT} % of the {shortage} of {at} are free{advice}"))
+    let directory = root.display();
+    let advice = last_cleanup.as_ref().map_or("", |cleanup| &cleanup.advice);
+    Some(format!(
+        "less than {DISK_RESERVE_PERCENT} % of the {shortage} of {directory} are free{advice}"
+    ))
 }
 
-/// Advises users how to free the space that outputs take. `jobs` is sorted largest first.
+/// Advises users how to free the space that outputs take. `jobs` has the output bytes of each job,
+/// largest first.
 fn advice(jobs: &[(JobId, u64)]) -> String {
     if jobs.is_empty() {
         return String::new();
     }
-    let mib = jobs.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add).div_ceil(1 << 20);
-    let largest: Vec<String> = jobs.iter().take(3).map(|(job, _)| job.to_string()).collect();
-    let largest = largest.join(" ");
+    let total_bytes = jobs.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
+    let mib = total_bytes.div_ceil(1 << 20);
+    let largest_jobs: Vec<String> = jobs.iter().take(3).map(|(job, _)| job.to_string()).collect();
+    let largest_jobs = largest_jobs.join(" ");
     format!(
         "; outputs of finished jobs take {mib} MiB: download the largest, then yard rm \
-         {largest}"
+         {largest_jobs}"
     )
 }
 
@@ -104,13 +122,13 @@ mod tests {
     use yard_common::limits::{SETUP_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX};
     use yard_core::command::Setup;
 
-    /// A small disk.
+    /// A tmpfs with 32 MiB and 1,000 inodes, which is unmounted on drop.
     struct Disk<'a>(&'a Path);
 
     impl<'a> Disk<'a> {
         fn mount(mount_point: &'a Path) -> Disk<'a> {
-            let size = Some("size=32m,nr_inodes=1000");
-            mount(Some("tmpfs"), mount_point, Some("tmpfs"), MsFlags::empty(), size).unwrap();
+            let options = Some("size=32m,nr_inodes=1000");
+            mount(Some("tmpfs"), mount_point, Some("tmpfs"), MsFlags::empty(), options).unwrap();
             Disk(mount_point)
         }
     }
@@ -127,20 +145,20 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let _disk = Disk::mount(temp.path());
         let paths = Paths::new(temp.path());
-        let fill = |name: &str, mib: usize| {
+        let write_mib = |name: &str, mib: usize| {
             std::fs::write(temp.path().join(name), vec![1; mib << 20]).unwrap();
         };
         assert_eq!(check_space(&paths, &mut None), None);
         let log_dir = paths.attempt_logs(JobId(8), 0, AttemptNumber(1));
         std::fs::create_dir_all(&log_dir).unwrap();
         std::fs::write(log_dir.join("0.out"), vec![b'x'; 8 << 20]).unwrap();
-        fill("others", 23);
+        write_mib("others", 23);
         assert_eq!(shortage(temp.path()), Some(Shortage::Bytes));
         assert_eq!(check_space(&paths, &mut None), None, "the cleanup frees enough space");
         assert!(!log_dir.exists());
-        fill("more", 8);
-        let why = check_space(&paths, &mut None).unwrap();
-        assert!(why.starts_with("less than 5 % of the bytes of "), "{why}");
+        write_mib("more", 8);
+        let message = check_space(&paths, &mut None).unwrap();
+        assert!(message.starts_with("less than 5 % of the bytes of "), "{message}");
     }
 
     #[test]
@@ -153,8 +171,8 @@ mod tests {
         std::fs::create_dir_all(model.parent().unwrap()).unwrap();
         std::fs::write(&model, vec![b'x'; 8 << 20]).unwrap();
         std::fs::write(temp.path().join("dataset"), vec![1; 23 << 20]).unwrap();
-        let why = check_space(&paths, &mut None).unwrap();
-        assert!(why.ends_with("take 8 MiB: download the largest, then yard rm 8"), "{why}");
+        let message = check_space(&paths, &mut None).unwrap();
+        assert!(message.ends_with("take 8 MiB: download the largest, then yard rm 8"), "{message}");
         assert!(model.exists());
     }
 
@@ -164,22 +182,22 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let _disk = Disk::mount(temp.path());
         let paths = Paths::new(temp.path());
-        let mut oldest = None;
+        let mut oldest_log_dir = None;
         for job in 0.. {
             let log_dir = paths.attempt_logs(JobId(job), 0, AttemptNumber(1));
-            let created = std::fs::create_dir_all(&log_dir)
+            let create_result = std::fs::create_dir_all(&log_dir)
                 .and_then(|()| std::fs::write(log_dir.join("0.out"), "1"));
-            oldest.get_or_insert(log_dir);
-            if created.is_err() {
+            oldest_log_dir.get_or_insert(log_dir);
+            if create_result.is_err() {
                 break;
             }
         }
         assert_eq!(shortage(temp.path()), Some(Shortage::Inodes));
         assert_eq!(check_space(&paths, &mut None), None, "the cleanup frees enough inodes");
-        let oldest = oldest.unwrap();
-        assert!(!oldest.parent().unwrap().exists(), "an empty job directory is removed");
-        let remaining = std::fs::read_dir(paths.logs()).unwrap().count();
-        assert!(remaining > 200, "too many logs were removed: {remaining} remain");
+        let oldest_log_dir = oldest_log_dir.unwrap();
+        assert!(!oldest_log_dir.parent().unwrap().exists(), "an empty job directory is removed");
+        let remaining_jobs = std::fs::read_dir(paths.logs()).unwrap().count();
+        assert!(remaining_jobs > 200, "too many logs were removed: {remaining_jobs} remain");
     }
 
     #[test]
@@ -193,20 +211,21 @@ mod tests {
         reserved_space::keep(node_files.directory()).unwrap();
         let mut filler = File::create(temp.path().join("filler")).unwrap();
         while filler.write_all(&[0; 4_096]).is_ok() {}
-        for check in 1..20 {
-            node_files.save_requested_check(check).unwrap();
+        for check_number in 1..20 {
+            node_files.save_requested_check(check_number).unwrap();
         }
-        let name = |nth| format!("{nth:0>9}");
+        let variable_name = |index| format!("{index:0>9}");
         let value = "x".repeat(SETUP_VARIABLE_BYTES_MAX - 9);
-        let variables = (0..SETUP_VARIABLES_MAX).map(|nth| (name(nth), value.clone())).collect();
+        let variables =
+            (0..SETUP_VARIABLES_MAX).map(|index| (variable_name(index), value.clone())).collect();
         let command = "x".repeat(SETUP_BYTES_MAX);
-        let mut file = SetupFile::default();
-        file.desired.setup = Some(Setup { command, variables, timeout_ms: 1 });
-        for runs in 1..20 {
-            file.runs = runs;
-            file.save(&node_files).unwrap();
-            assert_eq!(SetupFile::load(&node_files).unwrap(), file);
-            node_files.save_requested_check(runs).unwrap();
+        let mut setup_file = SetupFile::default();
+        setup_file.desired.setup = Some(Setup { command, variables, timeout_ms: 1 });
+        for run_count in 1..20 {
+            setup_file.runs = run_count;
+            setup_file.save(&node_files).unwrap();
+            assert_eq!(SetupFile::load(&node_files).unwrap(), setup_file);
+            node_files.save_requested_check(run_count).unwrap();
         }
     }
 }

@@ -43,10 +43,11 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of a requested run of the custom health check, including the wait for another run.
 const REQUESTED_CHECK_TIMEOUT: Duration = Duration::from_millis(2 * CHECK_MS);
 
-/// The health problems that parts of the agent have found, at most one of each kind.
+/// The health problems that parts of the agent have found: at most one of each kind, with its
+/// reason.
 pub(crate) type Findings = BTreeMap<ConditionKind, String>;
 
-/// The task that monitors the node's health.
+/// The Tokio task that monitors the node's health.
 #[derive(Debug)]
 pub(crate) struct HealthMonitor {
     pub(crate) options: inventory::Options,
@@ -60,6 +61,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) check_requests: mpsc::Receiver<Check>,
     /// Whether GPUs are probed before each job.
     pub(crate) probes_before_jobs: bool,
+    /// The custom health check that the operator has configured.
     pub(crate) command: Arc<Command>,
     /// The problems found by the custom health check and by other parts of the agent.
     pub(crate) findings: watch::Sender<Findings>,
@@ -69,8 +71,9 @@ pub(crate) struct HealthMonitor {
     pub(crate) late_exports: watch::Receiver<Vec<v1::LateOutput>>,
     /// The current status of the pool's setup.
     pub(crate) setup: watch::Receiver<SetupStatus>,
-    /// The published status of the setup. A success waits for a new scan of the node: the script
-    /// may have installed drivers and tools, and a ready node's inventory describes its shape.
+    /// The published status of the setup. A success is published only after a new scan of the node:
+    /// the script may have installed drivers and tools, and the cluster uses a ready node's
+    /// inventory to describe all machines of its shape.
     pub(crate) setup_reported: SetupStatus,
     /// The results of the path checks.
     pub(crate) path_results: watch::Receiver<Vec<PathResult>>,
@@ -87,6 +90,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) inventory: watch::Sender<Inventory>,
     /// Information about the node that is only displayed.
     pub(crate) machine: MachineInfo,
+    /// Publishes the details of the node that are shown to users.
     pub(crate) facts: watch::Sender<v1::NodeFacts>,
     pub(crate) checks: JoinSet<CheckResult>,
 }
@@ -100,14 +104,15 @@ pub(crate) enum CheckResult {
     After(AssignmentId, Result<(), String>),
     /// A retry of the custom health check.
     Retry(Result<(), String>),
-    /// A self-check that the leader requested, with its number.
+    /// A self-check that the leader requested: its number, the GPU probe, and the outcome of the
+    /// custom health check.
     Requested(u32, Arc<ProbeResult>, Result<(), String>),
-    /// The GPUs were probed after this success of the setup.
+    /// The GPUs were probed after the setup succeeded with this status.
     Setup(SetupStatus),
 }
 
 impl HealthMonitor {
-    /// Monitors the node until it is stopped.
+    /// Monitors the node until `stop` is cancelled.
     ///
     /// # Errors
     /// If the driver has exited.
@@ -115,8 +120,8 @@ impl HealthMonitor {
         let mut rescans = interval(RESCAN_INTERVAL);
         rescans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         rescans.tick().await;
-        let mut findings = self.findings.subscribe();
-        let mut litter = self.driver.cleanup_failure();
+        let mut health_problems = self.findings.subscribe();
+        let mut cleanup_failure = self.driver.cleanup_failure();
         self.start_requested_check();
         loop {
             let result = tokio::select! {
@@ -129,13 +134,17 @@ impl HealthMonitor {
                     }
                     continue;
                 }
-                Some(result) = self.checks.join_next(), if !self.checks.is_empty() => match result {
-                    Ok(result) => self.on_check_result(result).await,
-                    Err(error) => match error.try_into_panic() {
-                        Ok(panic) => std::panic::resume_unwind(panic),
-                        Err(_) => continue,
-                    },
-                },
+                Some(result) = self.checks.join_next(),
+                    if !self.checks.is_empty() =>
+                {
+                    match result {
+                        Ok(result) => self.on_check_result(result).await,
+                        Err(error) => match error.try_into_panic() {
+                            Ok(panic) => std::panic::resume_unwind(panic),
+                            Err(_) => continue,
+                        },
+                    }
+                }
                 changed = self.requested_check.changed() => {
                     if changed.is_err() {
                         return Ok(());
@@ -143,24 +152,20 @@ impl HealthMonitor {
                     self.start_requested_check();
                     continue;
                 }
-                _ = findings.changed() => Ok(()),
-                Ok(()) = litter.changed() => Ok(()),
+                _ = health_problems.changed() => Ok(()),
+                Ok(()) = cleanup_failure.changed() => Ok(()),
                 changed = self.delays.changed() => match changed {
                     Ok(()) => Ok(()),
                     Err(_) => return Ok(()),
                 },
-                changed = self.late_exports.changed() => {
-                    if changed.is_err() {
-                        return Ok(());
-                    }
-                    Ok(())
-                }
-                changed = self.path_results.changed() => {
-                    if changed.is_err() {
-                        return Ok(());
-                    }
-                    Ok(())
-                }
+                changed = self.late_exports.changed() => match changed {
+                    Ok(()) => Ok(()),
+                    Err(_) => return Ok(()),
+                },
+                changed = self.path_results.changed() => match changed {
+                    Ok(()) => Ok(()),
+                    Err(_) => return Ok(()),
+                },
                 Ok(()) = self.volumes.changed() => Ok(()),
                 Ok(()) = self.served.changed() => Ok(()),
                 Ok(()) = self.pool_images.changed() => Ok(()),
@@ -184,25 +189,27 @@ impl HealthMonitor {
 
     /// Rescans the inventory other than GPUs, and retries the custom health check if it failed.
     async fn rescan(&mut self) {
-        let gpu_nodes = self.probe.current().scan.numa_nodes();
-        match scan(&self.options, &self.cgroups, Vec::new(), gpu_nodes).await {
-            Ok(facts) => {
-                let checked = self.base.checked;
-                let disk = self.base.amounts.disk_bytes;
-                self.base = Inventory { checked, ..facts.inventory };
-                let scanned_disk = &mut self.base.amounts.disk_bytes;
-                *scanned_disk = inventory::steady_size(disk, *scanned_disk);
-                self.machine.hardware = facts.hardware;
-                self.machine.memory_reserved = facts.memory_reserved;
+        let gpu_numa_nodes = self.probe.current().scan.numa_nodes();
+        match scan(&self.options, &self.cgroups, Vec::new(), gpu_numa_nodes).await {
+            Ok(scanned) => {
+                let last_check_number = self.base.checked;
+                let previous_disk_bytes = self.base.amounts.disk_bytes;
+                self.base = Inventory { checked: last_check_number, ..scanned.inventory };
+                let scanned_disk_bytes = &mut self.base.amounts.disk_bytes;
+                *scanned_disk_bytes =
+                    inventory::steady_size(previous_disk_bytes, *scanned_disk_bytes);
+                self.machine.hardware = scanned.hardware;
+                self.machine.memory_reserved = scanned.memory_reserved;
             }
             Err(error) => tracing::warn!(%error, "cannot refresh the node's inventory"),
         }
         if self.findings.borrow().contains_key(&ConditionKind::CheckFailed) {
-            let command = self.command.clone();
-            self.checks.spawn(async move { CheckResult::Retry(command.run().await) });
+            let custom_check = self.command.clone();
+            self.checks.spawn(async move { CheckResult::Retry(custom_check.run().await) });
         }
     }
 
+    /// Accepts a new status of the setup, or first probes the GPUs if it is a new success.
     fn on_setup(&mut self) {
         let status = self.setup.borrow_and_update().clone();
         let is_done = status.report.is_some_and(|report| report.stage == SetupStage::Done);
@@ -210,54 +217,62 @@ impl HealthMonitor {
             self.setup_reported = status;
             return;
         }
-        let mut rounds = self.probe.watch();
+        let mut probe_watcher = self.probe.watch();
         self.checks.spawn(async move {
-            rounds.fresh_round().await;
+            probe_watcher.fresh_round().await;
             CheckResult::Setup(status)
         });
     }
 
     /// Starts the last self-check that the leader requested, unless it has completed.
     fn start_requested_check(&mut self) {
-        let asked = *self.requested_check.borrow_and_update();
-        if asked <= self.inventory.borrow().checked {
+        let check_number = *self.requested_check.borrow_and_update();
+        if check_number <= self.inventory.borrow().checked {
             return;
         }
-        let mut rounds = self.probe.watch();
-        let command = self.command.clone();
+        let mut probe_watcher = self.probe.watch();
+        let custom_check = self.command.clone();
         self.checks.spawn(async move {
-            let round = rounds.fresh_round().await;
-            let timed_out =
+            let probe_result = probe_watcher.fresh_round().await;
+            let timeout_error =
                 || Err("the custom health check timed out waiting for another run".to_string());
-            let outcome = tokio::time::timeout(REQUESTED_CHECK_TIMEOUT, command.run()).await;
-            CheckResult::Requested(asked, round, outcome.unwrap_or_else(|_| timed_out()))
+            let outcome = tokio::time::timeout(REQUESTED_CHECK_TIMEOUT, custom_check.run()).await;
+            CheckResult::Requested(
+                check_number,
+                probe_result,
+                outcome.unwrap_or_else(|_| timeout_error()),
+            )
         });
     }
 
     fn check_before(&mut self, request: PreflightRequest) {
-        let gpus = self.probes_before_jobs;
-        let mut rounds = self.probe.watch();
-        let command = self.command.clone();
+        let should_probe_gpus = self.probes_before_jobs;
+        let mut probe_watcher = self.probe.watch();
+        let custom_check = self.command.clone();
         let fault = self.known_gpu_fault(&request);
         self.checks.spawn(async move {
             let outcome = match fault {
-                None => preflight::check(gpus, &command, &mut rounds, &request).await,
-                Some(why) => Err(PreflightFailure { step: PrepareStep::GpuCheck, why }),
+                None => {
+                    preflight::check(should_probe_gpus, &custom_check, &mut probe_watcher, &request)
+                        .await
+                }
+                Some(reason) => Err(PreflightFailure { step: PrepareStep::GpuCheck, why: reason }),
             };
             CheckResult::Before(request.id, outcome)
         });
     }
 
-    /// Checks the node after a task has failed. The probe's result is published as usual.
+    /// Starts a check of the node after a job's task has failed. The GPU probe's result is
+    /// published like that of any other probe.
     fn check_after(&mut self, id: AssignmentId) {
-        let gpus = self.probes_before_jobs;
-        let mut rounds = self.probe.watch();
-        let command = self.command.clone();
+        let should_probe_gpus = self.probes_before_jobs;
+        let mut probe_watcher = self.probe.watch();
+        let custom_check = self.command.clone();
         self.checks.spawn(async move {
-            if gpus {
-                rounds.fresh_round().await;
+            if should_probe_gpus {
+                probe_watcher.fresh_round().await;
             }
-            CheckResult::After(id, command.run_uncached().await)
+            CheckResult::After(id, custom_check.run_uncached().await)
         });
     }
 
@@ -268,29 +283,29 @@ impl HealthMonitor {
             .conditions
             .iter()
             .filter(|condition| condition.kind == ConditionKind::GpuFault);
-        let mut affected = faults.filter_map(|condition| {
+        let mut fault_messages = faults.filter_map(|condition| {
             let device = inventory.devices.get(usize::from(condition.device?))?;
             request
                 .gpus
                 .contains(&device.uuid)
                 .then(|| format!("GPU {}: {}", device.uuid, condition.why))
         });
-        affected.next()
+        fault_messages.next()
     }
 
     async fn on_check_result(&mut self, result: CheckResult) -> Result<(), DriverError> {
         match result {
             CheckResult::Before(id, outcome) => {
-                if let Err(refused) = &outcome {
+                if let Err(failure) = &outcome {
                     tracing::warn!(
                         assignment = %id,
-                        why = refused.why,
+                        why = failure.why,
                         "preflight check failed; the job is not started"
                     );
                 }
                 match &outcome {
-                    Err(PreflightFailure { step: PrepareStep::NodeCheck, why }) => {
-                        self.record_custom_check(Err(why))
+                    Err(PreflightFailure { step: PrepareStep::NodeCheck, why: reason }) => {
+                        self.record_custom_check(Err(reason))
                     }
                     Ok(()) => self.record_custom_check(Ok(&())),
                     Err(_) => {}
@@ -298,10 +313,10 @@ impl HealthMonitor {
                 self.driver.checked(id, outcome).await?;
             }
             CheckResult::After(id, outcome) => {
-                if let Err(why) = &outcome {
+                if let Err(reason) = &outcome {
                     tracing::warn!(
                         assignment = %id,
-                        why,
+                        why = reason,
                         "health check failed after a task failure"
                     );
                 }
@@ -314,15 +329,15 @@ impl HealthMonitor {
                 }
             }
             CheckResult::Retry(outcome) => self.record_custom_check(outcome.as_ref()),
-            CheckResult::Requested(check_number, round, outcome) => {
+            CheckResult::Requested(check_number, probe_result, outcome) => {
                 self.record_custom_check(outcome.as_ref());
                 let devices = self.inventory.borrow().devices.clone();
-                if self.tracker.check(&devices, &round.scan.readings) {
+                if self.tracker.check(&devices, &probe_result.scan.readings) {
                     tracing::info!("previously failed GPUs are healthy again");
                 }
                 self.base.checked = self.base.checked.max(check_number);
-                // Retrying quarantined leftovers may block the node again, so publish the check
-                // first.
+                // Publish the check first: retrying the deletion of quarantined job files may raise
+                // a condition that blocks the node again.
                 self.publish();
                 self.driver.retry_cleanup().await?;
             }
@@ -330,7 +345,7 @@ impl HealthMonitor {
         Ok(())
     }
 
-    /// Raises or clears the finding of the custom health check, if one is configured.
+    /// Raises or clears the problem of the custom health check, if one is configured.
     fn record_custom_check(&self, outcome: Result<&(), &String>) {
         if !self.command.is_configured() {
             return;
@@ -340,77 +355,94 @@ impl HealthMonitor {
 
     /// Handles an Xid error from the GPU driver.
     async fn on_xid(&mut self, xid: &Xid) -> Result<(), DriverError> {
-        let round = self.probe.current();
-        let instances = round.scan.details.iter().filter(|detail| detail.parent == xid.gpu);
-        let instances: Vec<&str> = instances.map(|detail| detail.uuid.as_str()).collect();
+        let probe_result = self.probe.current();
+        let mig_uuids = probe_result.scan.details.iter().filter(|detail| detail.parent == xid.gpu);
+        let mig_uuids: Vec<&str> = mig_uuids.map(|detail| detail.uuid.as_str()).collect();
         let devices = self.inventory.borrow().devices.clone();
         let is_affected = |device: &GpuDevice| {
-            device.uuid == xid.gpu || instances.contains(&device.uuid.as_str())
+            device.uuid == xid.gpu || mig_uuids.contains(&device.uuid.as_str())
         };
-        let affected: Vec<(u16, &GpuDevice)> =
+        let affected_devices: Vec<(u16, &GpuDevice)> =
             (0..).zip(&devices).filter(|(_, device)| is_affected(device)).collect();
-        let mut stops_jobs = false;
-        let mut blamed = Vec::new();
-        for (position, device) in affected {
+        let mut should_stop_jobs = false;
+        let mut blamed_uuids = Vec::new();
+        for (position, device) in affected_devices {
             let verdict = self.tracker.xid(position, xid.number, boot_ms());
-            stops_jobs |= verdict.ends;
+            should_stop_jobs |= verdict.ends;
             if verdict.blames_gpu {
-                blamed.push(device.uuid.clone());
+                blamed_uuids.push(device.uuid.clone());
             }
         }
         // Publish first: stopping jobs frees the GPU, and no new job may be placed on it.
         self.publish();
         // The GPU driver may now recommend another recovery action.
         self.probe.request_round();
-        if blamed.is_empty() {
+        if blamed_uuids.is_empty() {
             return Ok(());
         }
-        self.driver.gpu_fault(blamed, xid.number, stops_jobs).await
+        self.driver.gpu_fault(blamed_uuids, xid.number, should_stop_jobs).await
     }
 
-    /// Publishes the node's facts and inventory, if they have changed.
+    /// Publishes the node's details and inventory, if they have changed.
     fn publish(&mut self) {
-        let round = self.probe.current();
-        let Delays { stuck, preparing } = self.delays.borrow().clone();
-        let late = self.late_exports.borrow().clone();
+        let probe_result = self.probe.current();
         let volumes = self.volumes.borrow().clone();
-        let litter = self.driver.cleanup_failure().borrow().as_ref().map(node_facts::litter);
-        let served = self.served.borrow().clone();
-        let conditions = litter.into_iter().chain(volume_health::conditions(&volumes));
+        self.publish_node_details(&probe_result, &volumes);
+        self.publish_inventory(&probe_result, &volumes);
+    }
+
+    fn publish_node_details(&self, probe_result: &ProbeResult, volumes: &[VolumeStatus]) {
+        let Delays { stuck, preparing } = self.delays.borrow().clone();
+        let export_problems = self.late_exports.borrow().clone();
+        let cleanup_condition =
+            self.driver.cleanup_failure().borrow().as_ref().map(node_facts::litter);
+        let served_directories = self.served.borrow().clone();
+        let conditions = cleanup_condition.into_iter().chain(volume_health::conditions(volumes));
         let pool_images = self.pool_images.borrow().clone();
         let conditions = conditions.chain(pool_images::conditions(&pool_images));
-        let conditions = conditions.chain(file_server::conditions(&served)).collect();
-        let facts = v1::NodeFacts {
+        let conditions = conditions.chain(file_server::conditions(&served_directories)).collect();
+        let details = v1::NodeFacts {
             stuck,
             preparing,
-            late,
+            late: export_problems,
             conditions,
             mounts: volumes.iter().map(|volume| volume.facts.clone()).collect(),
-            served,
+            served: served_directories,
             pool_images,
-            ..node_facts::facts(&self.machine, &round)
+            ..node_facts::facts(&self.machine, probe_result)
         };
-        self.facts.send_if_modified(|old| {
+        self.facts.send_if_modified(|published| {
             // A new timestamp alone is not a change.
-            let same = v1::NodeFacts { told_wall_ms: facts.told_wall_ms, ..old.clone() } == facts;
-            *old = facts;
-            !same
+            let is_unchanged =
+                v1::NodeFacts { told_wall_ms: details.told_wall_ms, ..published.clone() }
+                    == details;
+            *published = details;
+            !is_unchanged
         });
-        let before = self.inventory.borrow().clone();
-        let mut findings = self.findings.borrow().clone();
-        add_setup_status(&mut self.base, &mut findings, &self.setup_reported);
+    }
+
+    fn publish_inventory(&mut self, probe_result: &ProbeResult, volumes: &[VolumeStatus]) {
+        let previous = self.inventory.borrow().clone();
+        let mut health_problems = self.findings.borrow().clone();
+        add_setup_status(&mut self.base, &mut health_problems, &self.setup_reported);
         self.base.looked =
-            Some(self.path_results.borrow().clone()).filter(|looked| !looked.is_empty());
+            Some(self.path_results.borrow().clone()).filter(|results| !results.is_empty());
         let capabilities =
-            volume_health::with_unavailable_volumes(self.base.capabilities.clone(), &volumes);
-        let base = Inventory { capabilities, ..self.base.clone() };
-        let new = evaluate_health(&mut self.tracker, &before, base, &round, &findings);
-        self.probe.set_nvml_released(may_be_reset(&new, &round.scan.readings));
-        if new == before {
+            volume_health::with_unavailable_volumes(self.base.capabilities.clone(), volumes);
+        let base_inventory = Inventory { capabilities, ..self.base.clone() };
+        let current = evaluate_health(
+            &mut self.tracker,
+            &previous,
+            base_inventory,
+            probe_result,
+            &health_problems,
+        );
+        self.probe.set_nvml_released(may_be_reset(&current, &probe_result.scan.readings));
+        if current == previous {
             return;
         }
         for cleared in
-            before.conditions.iter().filter(|condition| !new.conditions.contains(condition))
+            previous.conditions.iter().filter(|condition| !current.conditions.contains(condition))
         {
             tracing::info!(
                 kind = %cleared.kind,
@@ -420,7 +452,7 @@ impl HealthMonitor {
             );
         }
         for raised in
-            new.conditions.iter().filter(|condition| !before.conditions.contains(condition))
+            current.conditions.iter().filter(|condition| !previous.conditions.contains(condition))
         {
             tracing::warn!(
                 kind = %raised.kind,
@@ -430,10 +462,10 @@ impl HealthMonitor {
             );
         }
         // Saved so that device positions and GPU faults survive a restart of the agent.
-        if let Err(error) = self.node_files.save_inventory(&new) {
+        if let Err(error) = self.node_files.save_inventory(&current) {
             tracing::warn!(%error, "cannot save the inventory");
         }
-        self.inventory.send_replace(new);
+        self.inventory.send_replace(current);
     }
 }
 
@@ -442,9 +474,9 @@ fn may_be_reset(inventory: &Inventory, readings: &[Reading]) -> bool {
     let is_idle = |uuid: &String| {
         readings.iter().all(|reading| reading.uuid != *uuid || reading.processes.is_empty())
     };
-    let now_ms = wall_ms();
+    let now_wall_ms = wall_ms();
     let mut awaiting_reset =
-        inventory.conditions.iter().filter(|condition| waits_for_reset(condition, now_ms));
+        inventory.conditions.iter().filter(|condition| waits_for_reset(condition, now_wall_ms));
     awaiting_reset.any(|condition| {
         let device =
             condition.device.and_then(|position| inventory.devices.get(usize::from(position)));
@@ -452,78 +484,83 @@ fn may_be_reset(inventory: &Inventory, readings: &[Reading]) -> bool {
     })
 }
 
-/// Adds the status of the pool's setup to the inventory and the findings.
+/// Adds the status of the pool's setup to the inventory, and its failure to the health problems.
 pub(crate) fn add_setup_status(
-    base: &mut Inventory,
-    findings: &mut Findings,
+    inventory: &mut Inventory,
+    health_problems: &mut Findings,
     status: &SetupStatus,
 ) {
-    base.setup = status.report;
-    findings.extend(status.why.clone().map(|why| (ConditionKind::Setup, why)));
+    inventory.setup = status.report;
+    health_problems.extend(status.why.clone().map(|reason| (ConditionKind::Setup, reason)));
 }
 
-/// Raises a finding with its reason, or clears it if `why` is `None`.
+/// Raises a health problem with its reason, or clears it if `reason` is `None`.
 pub(crate) fn set_finding(
-    findings: &watch::Sender<Findings>,
+    health_problems: &watch::Sender<Findings>,
     kind: ConditionKind,
-    why: Option<String>,
+    reason: Option<String>,
 ) {
-    findings.send_if_modified(|current| match why {
-        Some(why) => current.insert(kind, why).is_none(),
-        None => current.remove(&kind).is_some(),
+    health_problems.send_if_modified(|problems| match reason {
+        Some(reason) => problems.insert(kind, reason).is_none(),
+        None => problems.remove(&kind).is_some(),
     });
 }
 
 /// Builds the inventory to publish after a GPU probe, with its conditions and device health.
 pub(crate) fn evaluate_health(
-    judge: &mut ConditionTracker,
-    before: &Inventory,
-    base: Inventory,
-    round: &ProbeResult,
-    findings: &Findings,
+    tracker: &mut ConditionTracker,
+    previous: &Inventory,
+    base_inventory: Inventory,
+    probe_result: &ProbeResult,
+    health_problems: &Findings,
 ) -> Inventory {
-    let mut probed = Inventory { devices: round.scan.devices.clone(), ..base };
+    let mut probed_inventory =
+        Inventory { devices: probe_result.scan.devices.clone(), ..base_inventory };
     // A label from the configuration takes precedence.
-    if let Some(domain) = &round.scan.nvlink_domain
-        && let Err(index) = probed.labels.binary_search_by(|(key, _)| key.as_str().cmp("nvlink"))
-        && probed.labels.len() < yard_common::limits::LABELS_MAX
+    if let Some(domain) = &probe_result.scan.nvlink_domain
+        && let Err(index) =
+            probed_inventory.labels.binary_search_by(|(key, _)| key.as_str().cmp("nvlink"))
+        && probed_inventory.labels.len() < yard_common::limits::LABELS_MAX
     {
-        probed.labels.insert(index, ("nvlink".into(), domain.clone()));
+        probed_inventory.labels.insert(index, ("nvlink".into(), domain.clone()));
     }
-    let mut new = merge_devices(Some(before), probed, &round.finding);
-    let driver = match &round.finding {
+    let mut inventory = merge_devices(Some(previous), probed_inventory, &probe_result.finding);
+    let driver_error = match &probe_result.finding {
         GpuDetection::Nvml | GpuDetection::Fake => None,
         // A node without a GPU driver is healthy if it never had GPUs.
-        finding if finding.has_no_driver() && new.devices.is_empty() => None,
-        finding => Some(finding.to_string()),
+        detection if detection.has_no_driver() && inventory.devices.is_empty() => None,
+        detection => Some(detection.to_string()),
     };
-    let mut others: Vec<_> = findings.iter().map(|(kind, why)| (*kind, why.clone())).collect();
+    let mut node_problems: Vec<_> =
+        health_problems.iter().map(|(kind, reason)| (*kind, reason.clone())).collect();
     // A GPU that was never listed cannot be reported as missing, so report a driver problem.
-    if let Some(why) = round.scan.unusable.as_ref().or(round.scan.unreadable.first()) {
-        others.push((ConditionKind::Driver, why.clone()));
+    if let Some(reason) =
+        probe_result.scan.unusable.as_ref().or(probe_result.scan.unreadable.first())
+    {
+        node_problems.push((ConditionKind::Driver, reason.clone()));
     }
-    let seen = Seen {
-        devices: &new.devices,
-        readings: if driver.is_some() { &[] } else { round.scan.readings.as_slice() },
-        driver: driver.as_deref(),
-        others: &others,
-        before: conditions_of(before, new.boot),
+    let observation = Seen {
+        devices: &inventory.devices,
+        readings: if driver_error.is_some() { &[] } else { probe_result.scan.readings.as_slice() },
+        driver: driver_error.as_deref(),
+        others: &node_problems,
+        before: conditions_of(previous, inventory.boot),
         wall_ms: wall_ms(),
         now_ms: boot_ms(),
     };
-    let judged = judge.look(&seen);
-    for (position, device) in (0..).zip(&mut new.devices) {
+    let assessment = tracker.look(&observation);
+    for (position, device) in (0..).zip(&mut inventory.devices) {
         // MIG instances of an unknown profile are unusable, whatever the conditions are.
-        let usable =
-            round.scan.devices.iter().find(|probed_device| probed_device.uuid == device.uuid);
-        let usable = usable.map_or(device.healthy, |probed_device| probed_device.healthy);
-        device.healthy = usable && !judged.barred.contains(&position);
+        let probed_device =
+            probe_result.scan.devices.iter().find(|probed| probed.uuid == device.uuid);
+        let is_usable = probed_device.map_or(device.healthy, |probed| probed.healthy);
+        device.healthy = is_usable && !assessment.barred.contains(&position);
     }
-    new.conditions = judged.conditions;
-    new
+    inventory.conditions = assessment.conditions;
+    inventory
 }
 
 /// The conditions of an earlier inventory, if it is from the same boot.
-pub(crate) fn conditions_of(before: &Inventory, boot: BootId) -> &[Condition] {
-    if before.boot == boot { &before.conditions } else { &[] }
+pub(crate) fn conditions_of(previous: &Inventory, boot: BootId) -> &[Condition] {
+    if previous.boot == boot { &previous.conditions } else { &[] }
 }

@@ -17,30 +17,32 @@ use yard_core::command::Inventory;
 /// If the probe's thread cannot be started.
 pub(crate) fn probe(
     options: &inventory::Options,
-    health: &health::Options,
+    health_options: &health::Options,
     own_processes: OwnProcesses,
 ) -> std::io::Result<Probe> {
     match options.gpus_fake {
         Some(count) => Ok(Probe::fake(gpu::fake(count, &options.node))),
-        None => Probe::start(health, own_processes),
+        None => Probe::start(health_options, own_processes),
     }
 }
 
 /// Merges scanned devices into the earlier list of this boot, keeping their positions. Health
 /// conditions are evaluated separately.
 pub(crate) fn merge_devices(
-    before: Option<&Inventory>,
+    previous: Option<&Inventory>,
     mut scanned: Inventory,
-    gpus: &GpuDetection,
+    detection: &GpuDetection,
 ) -> Inventory {
-    let Some(before) = before.filter(|before| before.boot == scanned.boot) else { return scanned };
-    let answered = matches!(gpus, GpuDetection::Nvml | GpuDetection::Fake);
-    let mut devices = before.devices.clone();
+    let Some(previous) = previous.filter(|previous| previous.boot == scanned.boot) else {
+        return scanned;
+    };
+    let has_nvml_responded = matches!(detection, GpuDetection::Nvml | GpuDetection::Fake);
+    let mut devices = previous.devices.clone();
     for device in &mut devices {
         match scanned.devices.iter().position(|candidate| candidate.uuid == device.uuid) {
             Some(index) => *device = scanned.devices.remove(index),
             // If NVML did not respond, a device's absence proves nothing.
-            None => device.healthy &= !answered,
+            None => device.healthy &= !has_nvml_responded,
         }
     }
     devices.append(&mut scanned.devices);
@@ -48,8 +50,8 @@ pub(crate) fn merge_devices(
     Inventory { devices, ..scanned }
 }
 
-/// Scans everything but the GPUs, on a blocking thread. `gpu_nodes` lists the NUMA nodes that are
-/// GPU memory.
+/// Scans everything but the GPUs, on a blocking thread. `gpu_numa_nodes` lists the NUMA nodes that
+/// consist of GPU memory.
 ///
 /// # Errors
 /// If the node's hardware cannot be read.
@@ -57,13 +59,14 @@ pub(crate) async fn scan(
     options: &inventory::Options,
     cgroups: &CgroupSupport,
     devices: Vec<GpuDevice>,
-    gpu_nodes: Vec<u32>,
+    gpu_numa_nodes: Vec<u32>,
 ) -> Result<inventory::Facts, inventory::InventoryError> {
     let options = options.clone();
     let cgroups = cgroups.clone();
-    let take = move || inventory::collect(&options, &cgroups, devices, &gpu_nodes);
-    let task = tokio::task::spawn_blocking(take);
-    task.await.expect("looking at the machine does not panic")
+    let collect_inventory =
+        move || inventory::collect(&options, &cgroups, devices, &gpu_numa_nodes);
+    let scan_handle = tokio::task::spawn_blocking(collect_inventory);
+    scan_handle.await.expect("looking at the machine does not panic")
 }
 
 #[cfg(test)]
@@ -96,6 +99,7 @@ mod tests {
         }
     }
 
+    /// The UUIDs of the devices in order, with `!` after each unhealthy one.
     fn describe(inventory: &Inventory) -> String {
         let label = |device: &GpuDevice| {
             let mark = if device.healthy { "" } else { "!" };
@@ -106,8 +110,8 @@ mod tests {
 
     #[test]
     fn devices_keep_their_positions_until_the_next_boot() {
-        let before = inventory(1, &["a", "b", "c"]);
-        for (boot, found, gpus, expected) in [
+        let previous = inventory(1, &["a", "b", "c"]);
+        for (boot, scanned_uuids, detection, expected) in [
             (1, &["c", "b", "a"][..], GpuDetection::Nvml, "a b c"),
             (1, &["c", "a"], GpuDetection::Nvml, "a b! c"),
             (1, &["x", "c", "a", "b"], GpuDetection::Nvml, "a b c x"),
@@ -116,21 +120,22 @@ mod tests {
             (1, &[], GpuDetection::Nvml, "a! b! c!"),
             (2, &["c", "a"], GpuDetection::Nvml, "c a"),
         ] {
-            let new = merge_devices(Some(&before), inventory(boot, found), &gpus);
-            assert_eq!(describe(&new), expected);
+            let merged = merge_devices(Some(&previous), inventory(boot, scanned_uuids), &detection);
+            assert_eq!(describe(&merged), expected);
         }
         assert_eq!(describe(&merge_devices(None, inventory(1, &["z"]), &GpuDetection::Nvml)), "z");
     }
 
     #[test]
     fn a_device_that_comes_back_is_healthy_again() {
-        let before = merge_devices(
+        let previous = merge_devices(
             Some(&inventory(1, &["a", "b"])),
             inventory(1, &["b"]),
             &GpuDetection::Nvml,
         );
-        assert_eq!(describe(&before), "a! b");
-        let restored = merge_devices(Some(&before), inventory(1, &["a", "b"]), &GpuDetection::Nvml);
+        assert_eq!(describe(&previous), "a! b");
+        let restored =
+            merge_devices(Some(&previous), inventory(1, &["a", "b"]), &GpuDetection::Nvml);
         assert_eq!(describe(&restored), "a b");
     }
 }

@@ -1,12 +1,14 @@
 //! Renews the node's lease with every coordinator.
 //!
-//! One task owns the lease holder and creates the renewals. Each coordinator has its own task and
-//! connection, which sends the newest renewal whenever it is free. So an unresponsive coordinator
-//! delays no other, and misses renewals instead of queuing them. While no majority responds, the
-//! node polls its arbiters.
+//! One Tokio task owns the lease holder and creates the renewals. Each coordinator has its own
+//! Tokio task and connection, which sends the newest renewal whenever it is free. So an
+//! unresponsive coordinator delays no other, and misses renewals instead of queuing them. While no
+//! majority responds, the node polls its arbiters. A poll is **won** if enough arbiters confirm
+//! that the cluster has no leader.
 //!
-//! **Invariants:** a response counts only for the coordinator that the connection belongs to,
-//! whichever one it names. Deadlines are published to the driver as soon as they change.
+//! **Invariants:** a response counts only for the coordinator that the connection belongs to, and
+//! is ignored if it names another one. Deadlines are published to the driver as soon as they
+//! change.
 
 use super::lease_connection::{LeaseConnection, MemberAddress};
 use crate::cluster::{Cluster, link};
@@ -26,16 +28,16 @@ use yard_core::lease::{Ack, LeaseTimes, Poll, Refusal, Renewal, Terms};
 use yard_lease::LeaseHolder;
 use yard_runtime::shutdown::{CancellationToken, Tasks};
 
-/// How long a kill may take to reach the last process, as in the default times.
+/// How long a kill may take to reach the last process, as in `LeaseTimes::DEFAULT`.
 const KILL_MS: u64 = 200;
 /// The delay before a lease duration that a coordinator refused as too long is tried again.
 const TOO_LONG_RETRY: Duration = Duration::from_secs(60);
-/// How long the per-coordinator tasks may take to stop.
+/// How long the per-coordinator Tokio tasks may take to stop.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// The lease times for a duration, or the defaults if the duration is invalid.
 pub(crate) fn lease_times(lease_ms: u64) -> LeaseTimes {
-    // Six renewals per lease, as in the default times: two may be lost.
+    // Six renewals per lease, as in `LeaseTimes::DEFAULT`: two may be lost.
     LeaseTimes::new(lease_ms, lease_ms / 6, KILL_MS).unwrap_or_else(|error| {
         tracing::warn!(%error, "invalid lease duration; using the default");
         LeaseTimes::DEFAULT
@@ -60,27 +62,37 @@ pub(crate) struct LeaseRenewer {
     pub(crate) terms: watch::Receiver<Option<Terms>>,
     /// The relay to the leader, while the leader is not directly reachable.
     pub(crate) leader_relay: watch::Receiver<Option<link::LeaderRelay>>,
+    /// The lease ids that the leader assigns to this node.
     pub(crate) new_leases: mpsc::Receiver<LeaseId>,
     /// Publishes the current lease and its deadlines.
     pub(crate) held: watch::Sender<Lease>,
 }
 
-/// The renewal task of one coordinator.
+/// The state of the Tokio task that renews the lease with one coordinator.
 #[derive(Debug)]
 struct MemberTask {
     address: String,
     stop: CancellationToken,
     /// The heartbeat interval that the coordinator last proposed.
     interval_ms: Option<u64>,
-    /// The longest lease that the coordinator grants, and when that limit is forgotten.
-    longest: Option<(u64, Instant)>,
+    /// Set after the coordinator has refused a lease as too long.
+    lease_limit: Option<LeaseLimit>,
+}
+
+/// The longest lease that a coordinator grants.
+#[derive(Clone, Copy, Debug)]
+struct LeaseLimit {
+    longest_ms: u64,
+    /// When the limit is forgotten, so that the pool's lease duration is tried again.
+    expires_at: Instant,
 }
 
 impl MemberTask {
     fn on_answer(&mut self, response: &RenewalAnswer) {
         self.interval_ms = Some(response.interval_ms);
         if let Err(Refusal::TooLong { longest_ms }) = response.answer {
-            self.longest = Some((longest_ms, Instant::now() + TOO_LONG_RETRY));
+            let expires_at = Instant::now() + TOO_LONG_RETRY;
+            self.lease_limit = Some(LeaseLimit { longest_ms, expires_at });
         }
     }
 }
@@ -97,25 +109,25 @@ struct Polls {
 }
 
 impl LeaseRenewer {
-    /// Renews until it is stopped.
+    /// Renews the lease until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let renewals = watch::Sender::new(self.holder.renewal(boot_ms()));
-        let (answers, mut responses) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+        let (response_tx, mut response_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let mut tasks = Tasks::new(stop.child_token());
         let mut members: BTreeMap<MemberId, MemberTask> = BTreeMap::new();
-        let mut due = Instant::now();
+        let mut next_renewal_at = Instant::now();
         let mut roster = self.cluster.rosters.watch();
         // Delay the first poll: the coordinators usually answer the first renewal.
         let mut polls = Polls { next_ms: boot_ms() + INTERVAL_MS_MIN, ..Polls::default() };
         self.terms.mark_changed();
-        self.sync_members(&mut members, &mut tasks, &renewals, &answers);
+        self.sync_members(&mut members, &mut tasks, &renewals, &response_tx);
         loop {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                () = sleep_until(due) => {
+                () = sleep_until(next_renewal_at) => {
                     self.holder.set_times(self.times(&members), boot_ms());
-                    due = Instant::now() + self.choose_interval(&members);
+                    next_renewal_at = Instant::now() + self.choose_interval(&members);
                     renewals.send_replace(self.holder.renewal(boot_ms()));
                     self.poll(&mut polls);
                 }
@@ -123,29 +135,33 @@ impl LeaseRenewer {
                     self.holder.succeed(new_lease, self.times(&members));
                     self.publish();
                     if self.holder.lease() == new_lease {
-                        due = Instant::now();
+                        next_renewal_at = Instant::now();
                     }
                 }
-                Some(response) = responses.recv() => {
+                Some(response) = response_rx.recv() => {
                     let task = members.entry(response.member);
                     task.and_modify(|task| task.on_answer(&response));
                     self.on_answer(response);
                 }
-                Some(Ok(won)) = polls.open.join_next() => self.on_poll(won, &mut polls),
+                Some(Ok(won_poll)) = polls.open.join_next() => {
+                    self.on_poll(won_poll, &mut polls);
+                }
                 Ok(()) = self.terms.changed() => {
-                    self.terms.borrow_and_update().iter().for_each(|new| self.holder.on_terms(new));
+                    if let Some(terms) = &*self.terms.borrow_and_update() {
+                        self.holder.on_terms(terms);
+                    }
                     self.publish();
                 }
                 changed = roster.changed() => {
                     if changed.is_err() {
                         break;
                     }
-                    self.sync_members(&mut members, &mut tasks, &renewals, &answers);
+                    self.sync_members(&mut members, &mut tasks, &renewals, &response_tx);
                 }
-                Some(ended) = tasks.next_ended() => {
+                Some(exit) = tasks.next_ended() => {
                     tracing::debug!(
-                        task = ended.name,
-                        outcome = ?ended.outcome,
+                        task = exit.name,
+                        outcome = ?exit.outcome,
                         "a lease renewal task exited"
                     );
                 }
@@ -162,39 +178,39 @@ impl LeaseRenewer {
 
     /// The times of the pool's lease, shortened to the longest that all coordinators grant.
     fn times(&self, members: &BTreeMap<MemberId, MemberTask>) -> LeaseTimes {
-        let pool_lease_ms = Some(*self.cluster.lease_ms.borrow()).filter(|ms| *ms > 0);
-        let limits = members
+        let pool_lease_ms = Some(*self.cluster.lease_ms.borrow()).filter(|lease_ms| *lease_ms > 0);
+        let desired_lease_ms = pool_lease_ms.unwrap_or(self.holder.times().lease_ms());
+        let limits_ms = members
             .values()
-            .filter_map(|task| task.longest)
-            .filter(|(_, until)| *until > Instant::now());
-        lease_times(
-            limits
-                .map(|(ms, _)| ms)
-                .fold(pool_lease_ms.unwrap_or(self.holder.times().lease_ms()), u64::min),
-        )
+            .filter_map(|task| task.lease_limit)
+            .filter(|limit| limit.expires_at > Instant::now())
+            .map(|limit| limit.longest_ms);
+        lease_times(limits_ms.fold(desired_lease_ms, u64::min))
     }
 
     /// Publishes the heartbeat interval, and returns the time until the next renewal.
     fn choose_interval(&self, members: &BTreeMap<MemberId, MemberTask>) -> Duration {
         let times = self.holder.times();
-        let proposed_ms = members.values().filter_map(|task| task.interval_ms).min().unwrap_or(0);
-        let interval_ms = heartbeat::within_lease_ms(proposed_ms, times.lease_ms());
-        let before_ms = self.cluster.connections.interval_ms.send_replace(interval_ms);
+        let proposed_interval_ms =
+            members.values().filter_map(|task| task.interval_ms).min().unwrap_or(0);
+        let interval_ms = heartbeat::within_lease_ms(proposed_interval_ms, times.lease_ms());
+        let previous_interval_ms = self.cluster.connections.interval_ms.send_replace(interval_ms);
         Duration::from_millis(match interval_ms {
             INTERVAL_MS_MIN => times.renew_ms().min(INTERVAL_MS_MIN),
-            // Nodes that switch together must not renew together.
-            _ if interval_ms != before_ms => rand::random_range(0..=interval_ms),
+            // All nodes change their interval at about the same time. A random first delay spreads
+            // their renewals.
+            _ if interval_ms != previous_interval_ms => rand::random_range(0..=interval_ms),
             _ => interval_ms,
         })
     }
 
-    /// Starts and stops tasks so that exactly the listed coordinators have one.
+    /// Starts and stops renewal tasks so that exactly the coordinators in the roster have one.
     fn sync_members(
         &mut self,
         members: &mut BTreeMap<MemberId, MemberTask>,
         tasks: &mut Tasks,
         renewals: &watch::Sender<Renewal>,
-        answers: &mpsc::Sender<RenewalAnswer>,
+        response_tx: &mpsc::Sender<RenewalAnswer>,
     ) {
         let roster = self.cluster.connections.roster.borrow().clone();
         members.retain(|id, task| {
@@ -223,10 +239,11 @@ impl LeaseRenewer {
             renewals.mark_changed();
             let connection = {
                 let member_address = MemberAddress::new(address.clone(), seeds.clone());
-                LeaseConnection::new(self, member, member_address, renewals, answers.clone())
+                LeaseConnection::new(self, member, member_address, renewals, response_tx.clone())
             };
             tasks.spawn("lease renewal", connection.run(stop.clone()));
-            members.insert(member, MemberTask { address, stop, interval_ms: None, longest: None });
+            members
+                .insert(member, MemberTask { address, stop, interval_ms: None, lease_limit: None });
         }
     }
 
@@ -243,7 +260,7 @@ impl LeaseRenewer {
                     self.publish();
                 }
             }
-            // The coordinator's task retries automatically.
+            // The coordinator is in a membership change. Its renewal task retries automatically.
             Err(Refusal::Unsettled) => {}
             Err(refusal) => {
                 tracing::debug!(member = %response.member, ?refusal, "lease renewal refused");
@@ -266,13 +283,14 @@ impl LeaseRenewer {
         }
     }
 
-    /// Handles a finished poll. `won` is set if enough arbiters confirmed that there is no leader.
-    fn on_poll(&mut self, won: Option<Poll>, polls: &mut Polls) {
-        if let Some(poll) = &won {
+    /// Handles a finished poll. `won_poll` is `None` if the poll was not won.
+    fn on_poll(&mut self, won_poll: Option<Poll>, polls: &mut Polls) {
+        if let Some(poll) = &won_poll {
             self.holder.on_poll_won(poll);
             self.publish();
         }
-        match (polls.is_won.replace(won.is_some()), won) {
+        let was_previous_won = polls.is_won.replace(won_poll.is_some());
+        match (was_previous_won, won_poll) {
             (None | Some(false), Some(_)) => {
                 tracing::warn!(
                     "most nodes have no lease either: the cluster has no leader, so ranks \
@@ -289,11 +307,11 @@ impl LeaseRenewer {
     }
 
     fn publish(&self) {
-        let new = self.holder.deadlines();
-        self.held.send_if_modified(|held| {
-            let changed = *held != new;
-            *held = new;
-            changed
+        let deadlines = self.holder.deadlines();
+        self.held.send_if_modified(|published| {
+            let has_changed = *published != deadlines;
+            *published = deadlines;
+            has_changed
         });
     }
 }

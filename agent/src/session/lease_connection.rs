@@ -22,27 +22,31 @@ use yard_runtime::tls::Expect;
 
 /// The response timeout, in heartbeat intervals.
 const ANSWER_INTERVALS: u32 = 2;
-/// A large fleet spreads its handshakes with a coordinator over up to this many intervals.
+/// A large fleet spreads its reconnections to a coordinator over up to this many heartbeat
+/// intervals.
 const RECONNECT_INTERVALS: u32 = 8;
 /// The retry delay for a coordinator that is in the middle of a membership change.
 const UNSETTLED_RETRY: Duration = Duration::from_millis(50);
-/// All connections notice a failure that affects several coordinators within this time.
+/// If a failure affects several coordinators, all of their connections detect it within this time.
 const FAILURE_SETTLE_TIME: Duration = Duration::from_millis(50);
-/// The initial and the maximum delay before a relay is retried after it has failed too. The
-/// coordinator may be dead, and all nodes would load the others with relay requests.
-const RELAY_RETRY_MS: (u64, u64) = (1_000, 30_000);
+/// The initial delay before a failed relay is retried. The delay grows, since the coordinator may
+/// be dead, and all nodes would then load the other coordinators with relay requests.
+const RELAY_RETRY_DELAY_MS_MIN: u64 = 1_000;
+const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
 /// How long a coordinator must be unreachable before its renewals are relayed, while a majority
 /// responds without it. This leaves it time to restart.
 const RELAY_DELAY_MS: u64 = 20_000;
-/// After every this many consecutive failures, one renewal goes to a seed address. More would
-/// disturb the other coordinators, since a seed may be another name for one of them.
+/// One renewal goes to a seed address each time that this many consecutive calls have failed.
+/// Trying seeds more often would disturb the other coordinators, since a seed may be another name
+/// for one of them.
 const SEED_EVERY: usize = 4;
 
 /// The addresses at which a coordinator is tried.
 #[derive(Debug)]
 pub(super) struct MemberAddress {
-    /// The address in the coordinator list.
+    /// The address in the roster of coordinators.
     address: String,
+    /// The addresses from the agent's configuration that are not in the roster.
     seeds: Vec<String>,
     /// Consecutive calls without a response.
     failures: usize,
@@ -55,15 +59,16 @@ impl MemberAddress {
 
     /// The address for the next connection.
     fn current(&self) -> &String {
-        let round = self.failures / SEED_EVERY;
-        match round.checked_sub(1).filter(|_| self.failures.is_multiple_of(SEED_EVERY)) {
-            Some(nth) if !self.seeds.is_empty() => &self.seeds[nth % self.seeds.len()],
+        let is_seed_turn = self.failures.is_multiple_of(SEED_EVERY);
+        let seed_tries = self.failures / SEED_EVERY;
+        match seed_tries.checked_sub(1).filter(|_| is_seed_turn) {
+            Some(index) if !self.seeds.is_empty() => &self.seeds[index % self.seeds.len()],
             Some(_) | None => &self.address,
         }
     }
 }
 
-/// The task that renews the lease with one coordinator.
+/// The Tokio task that renews the lease with one coordinator.
 pub(super) struct LeaseConnection {
     member: MemberId,
     member_address: MemberAddress,
@@ -73,14 +78,14 @@ pub(super) struct LeaseConnection {
     leader_relay: watch::Receiver<Option<LeaderRelay>>,
     answers: mpsc::Sender<RenewalAnswer>,
     fallback: RelayFallback,
-    /// The coordinator that relays the connection of `client`; `None` if it is direct.
+    /// The coordinator that relays the connection of `renewal_call`; `None` if it is direct.
     relay_address: Option<String>,
     client: Option<RenewalCall>,
     /// Whether the last renewal was answered; `None` before the first.
     answered: Option<bool>,
 }
 
-/// Why a renewal has no answer.
+/// Why a renewal has no valid response.
 #[derive(Debug, thiserror::Error)]
 enum RenewError {
     #[error("invalid coordinator address")]
@@ -100,31 +105,40 @@ struct RelayFallback {
     /// The address of the coordinator that currently relays renewals.
     through: Option<String>,
     backoff: Backoff,
-    /// The earliest times to try a relay: if the lease needs this coordinator, and if it does not.
+    /// The earliest times to try a relay: first for the case that the lease needs this coordinator
+    /// for a majority, then for the case that it does not.
     not_before: Option<(Instant, Instant)>,
 }
 
 impl RelayFallback {
     fn new() -> RelayFallback {
-        let backoff = Backoff::new(RELAY_RETRY_MS.0, RELAY_RETRY_MS.1);
+        let backoff = Backoff::new(RELAY_RETRY_DELAY_MS_MIN, RELAY_RETRY_DELAY_MS_MAX);
         RelayFallback { through: None, backoff, not_before: None }
     }
 
-    /// Handles an unanswered renewal. `reached` has the addresses of the other coordinators that
-    /// respond directly, and `members` is the number of all coordinators.
-    fn on_failure(&mut self, reached: &[&String], members: usize, now: Instant, random: u64) {
+    /// Handles an unanswered renewal. `reachable` has the addresses of the other coordinators that
+    /// respond directly, and `member_count` is the number of all coordinators.
+    fn on_failure(
+        &mut self,
+        reachable: &[&String],
+        member_count: usize,
+        now: Instant,
+        random: u64,
+    ) {
         if self.through.take().is_some() {
             let retry_at = now + self.backoff.next(random);
             self.not_before = Some((retry_at, retry_at));
             return;
         }
-        let delayed = || now + Backoff::new(RELAY_DELAY_MS, RELAY_DELAY_MS).next(random);
-        let (if_needed, if_optional) = *self.not_before.get_or_insert_with(|| (now, delayed()));
-        let is_needed = 2 * reached.len() <= members;
-        let not_before = if is_needed { if_needed } else { if_optional };
-        if now >= not_before && !reached.is_empty() {
-            let index = (u128::from(random) * reached.len() as u128) >> 64;
-            self.through = Some(reached[index as usize].clone());
+        let after_relay_delay = || now + Backoff::new(RELAY_DELAY_MS, RELAY_DELAY_MS).next(random);
+        let (relay_at_if_needed, relay_at_if_optional) =
+            *self.not_before.get_or_insert_with(|| (now, after_relay_delay()));
+        let is_needed = 2 * reachable.len() <= member_count;
+        let relay_at = if is_needed { relay_at_if_needed } else { relay_at_if_optional };
+        if now >= relay_at && !reachable.is_empty() {
+            // Scale `random` to the range of indexes.
+            let index = (u128::from(random) * reachable.len() as u128) >> 64;
+            self.through = Some(reachable[index as usize].clone());
         }
     }
 
@@ -140,7 +154,7 @@ impl LeaseConnection {
         member: MemberId,
         member_address: MemberAddress,
         renewals: watch::Receiver<Renewal>,
-        answers: mpsc::Sender<RenewalAnswer>,
+        response_tx: mpsc::Sender<RenewalAnswer>,
     ) -> LeaseConnection {
         LeaseConnection {
             member,
@@ -149,7 +163,7 @@ impl LeaseConnection {
             renewals,
             certificate: renewer.cluster.connections.certificate.clone(),
             leader_relay: renewer.leader_relay.clone(),
-            answers,
+            answers: response_tx,
             fallback: RelayFallback::new(),
             relay_address: None,
             client: None,
@@ -158,15 +172,15 @@ impl LeaseConnection {
     }
 
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        let mut direct_again: Option<Pin<Box<dyn Future<Output = ()> + Send>>> = None;
+        let mut direct_route_restored: Option<Pin<Box<dyn Future<Output = ()> + Send>>> = None;
         let mut was_too_long = false;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = async { direct_again.as_mut().expect("asked for above").await },
-                    if direct_again.is_some() =>
+                () = async { direct_route_restored.as_mut().expect("asked for above").await },
+                    if direct_route_restored.is_some() =>
                 {
-                    direct_again = None;
+                    direct_route_restored = None;
                     self.fallback.reset();
                     continue;
                 }
@@ -176,26 +190,29 @@ impl LeaseConnection {
                     }
                 }
             }
-            let renewed = tokio::select! {
+            let result = tokio::select! {
                 () = stop.cancelled() => return,
-                renewed = self.renew() => renewed,
+                result = self.renew() => result,
             };
-            self.record_outcome(renewed.as_ref().err());
-            let Ok(response) = renewed else {
+            self.record_outcome(result.as_ref().err());
+            let Ok(response) = result else {
                 // Whatever the error was, use a new connection next time.
                 self.client = None;
                 self.connections.discard(self.member);
                 self.member_address.failures = self.member_address.failures.wrapping_add(1);
-                // Wait until other coordinators that were partitioned with it are marked unreached.
+                // Wait until any other coordinators behind the same network partition are marked as
+                // unreachable, so that none of them is chosen as the relay.
                 sleep(FAILURE_SETTLE_TIME).await;
-                direct_again = self.choose_route();
+                direct_route_restored = self.choose_route();
                 if self.connections.is_large_fleet() {
                     self.pause(&stop).await;
                 }
                 continue;
             };
             let is_too_long = matches!(response.answer, Err(Refusal::TooLong { .. }));
-            if !std::mem::replace(&mut was_too_long, is_too_long) && is_too_long {
+            let has_become_too_long = is_too_long && !was_too_long;
+            was_too_long = is_too_long;
+            if has_become_too_long {
                 tracing::error!(
                     member = %self.member,
                     "the coordinator refuses the pool's lease as too long, so it is shortened; \
@@ -212,10 +229,11 @@ impl LeaseConnection {
         }
     }
 
+    /// Delays the reconnection, so that a large fleet does not reconnect all at the same time.
     async fn pause(&mut self, stop: &CancellationToken) {
         let pacing = &self.connections.pacing;
         let address = &self.member_address.address;
-        let members: Vec<String> = self
+        let member_addresses: Vec<String> = self
             .connections
             .roster
             .borrow()
@@ -224,22 +242,22 @@ impl LeaseConnection {
             .map(|(_, address)| address.clone())
             .collect();
         let delay = RECONNECT_INTERVALS * self.connections.stagger();
-        stop.run_until_cancelled(pacing.pause(address, &members, delay)).await;
+        stop.run_until_cancelled(pacing.pause(address, &member_addresses, delay)).await;
         pacing.end_pause(address);
     }
 
     async fn renew(&mut self) -> Result<RenewalAnswer, RenewError> {
-        let to_leader =
-            self.leader_relay.borrow().clone().filter(|route| route.leader == self.member);
+        let leader_relay =
+            self.leader_relay.borrow().clone().filter(|relay| relay.leader == self.member);
         let relay_address =
-            to_leader.map(|route| route.through).or_else(|| self.fallback.through.clone());
+            leader_relay.map(|relay| relay.through).or_else(|| self.fallback.through.clone());
         if self.certificate.has_changed().unwrap_or(false) || relay_address != self.relay_address {
             self.certificate.mark_unchanged();
             self.relay_address = relay_address;
             self.client = None;
         }
-        let client = match self.client.take() {
-            Some(client) => client,
+        let renewal_call = match self.client.take() {
+            Some(renewal_call) => renewal_call,
             None => RenewalCall::new(self.connect()?),
         };
         let renewal = *self.renewals.borrow_and_update();
@@ -248,10 +266,14 @@ impl LeaseConnection {
             renewal: renewal.to_payload()?,
             interval_ms: interval.as_millis() as u64,
         };
-        let limit = ANSWER_INTERVALS * interval;
-        let reconnects = !self.connections.is_large_fleet();
-        let result = timeout(limit, self.client.insert(client).renew(request, reconnects)).await;
-        let result = result.map_err(|_| RenewError::TimedOut(limit))?;
+        let response_timeout = ANSWER_INTERVALS * interval;
+        let should_reconnect = !self.connections.is_large_fleet();
+        let result = timeout(
+            response_timeout,
+            self.client.insert(renewal_call).renew(request, should_reconnect),
+        )
+        .await;
+        let result = result.map_err(|_| RenewError::TimedOut(response_timeout))?;
         let response = result.map_err(|status| RenewError::Status(Box::new(status)))?;
         let answer = match response.answer.ok_or(RenewError::Empty)? {
             Answer::Ack(bytes) => Ok(Ack::from_payload(&bytes)?),
@@ -268,13 +290,13 @@ impl LeaseConnection {
             return Ok(connections.persistent(member, address)?);
         };
         connections.discard(member);
-        let expect = Expect::Only(Principal::Member(member));
+        let expected_peer = Expect::Only(Principal::Member(member));
         Ok(link::client_through(
             address,
             connections.to(relay_address)?,
             Some(member),
             &connections.tls,
-            expect,
+            expected_peer,
         )?)
     }
 
@@ -282,13 +304,18 @@ impl LeaseConnection {
     /// when the coordinator is directly reachable again.
     fn choose_route(&mut self) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
         let roster = self.connections.roster.borrow().clone();
-        let unreached = self.connections.pacing.unreached.borrow().clone();
+        let unreachable = self.connections.pacing.unreached.borrow().clone();
         let addresses = roster.members.iter().map(|(_, address)| address);
-        let others = addresses.filter(|address| {
-            **address != self.member_address.address && !unreached.contains(*address)
+        let reachable_others = addresses.filter(|address| {
+            **address != self.member_address.address && !unreachable.contains(*address)
         });
-        let others: Vec<&String> = others.collect();
-        self.fallback.on_failure(&others, roster.members.len(), Instant::now(), rand::random());
+        let reachable_others: Vec<&String> = reachable_others.collect();
+        self.fallback.on_failure(
+            &reachable_others,
+            roster.members.len(),
+            Instant::now(),
+            rand::random(),
+        );
         let through = Some(self.fallback.through.clone()?);
         let route = Route { address: self.member_address.address.clone(), through };
         let tls = self.connections.tls.clone();
@@ -299,13 +326,13 @@ impl LeaseConnection {
     fn record_outcome(&mut self, error: Option<&RenewError>) {
         let has_answered = error.is_none();
         if self.relay_address.is_none() {
-            let is_reached =
+            let is_reachable =
                 has_answered && *self.member_address.current() == self.member_address.address;
-            self.connections.pacing.unreached.send_if_modified(|unreached| {
-                if is_reached {
-                    unreached.remove(&self.member_address.address)
+            self.connections.pacing.unreached.send_if_modified(|unreachable| {
+                if is_reachable {
+                    unreachable.remove(&self.member_address.address)
                 } else {
-                    unreached.insert(self.member_address.address.clone())
+                    unreachable.insert(self.member_address.address.clone())
                 }
             });
         }
@@ -344,46 +371,56 @@ mod tests {
 
     #[test]
     fn renewals_are_relayed_immediately_if_the_lease_needs_it() {
-        let a = "a".to_string();
-        let b = "b".to_string();
+        let address_a = "a".to_string();
+        let address_b = "b".to_string();
         let mut fallback = RelayFallback::new();
         let now = Instant::now();
-        fallback.on_failure(&[&a], 3, now, 0);
-        assert_eq!(fallback.through, Some(a.clone()));
+        fallback.on_failure(&[&address_a], 3, now, 0);
+        assert_eq!(fallback.through, Some(address_a.clone()));
         // If the relay fails too, both routes are tried in turn, with backoff.
         let mut relay_times_ms = Vec::new();
-        for ms in (500..60_000).step_by(500) {
-            fallback.on_failure(&[&a], 3, now + Duration::from_millis(ms), u64::MAX);
+        for elapsed_ms in (500..60_000).step_by(500) {
+            fallback.on_failure(
+                &[&address_a],
+                3,
+                now + Duration::from_millis(elapsed_ms),
+                u64::MAX,
+            );
             if fallback.through.is_some() {
-                relay_times_ms.push(ms);
+                relay_times_ms.push(elapsed_ms);
             }
         }
         assert_eq!(relay_times_ms, [1_500, 4_000, 8_500, 17_000, 33_500]);
         // While a majority responds, a brief outage of one coordinator starts no relay.
         fallback.reset();
-        let mut relay_after = |ms| {
-            fallback.on_failure(&[&a, &b], 3, now + Duration::from_millis(ms), u64::MAX);
+        let mut relay_after = |elapsed_ms| {
+            fallback.on_failure(
+                &[&address_a, &address_b],
+                3,
+                now + Duration::from_millis(elapsed_ms),
+                u64::MAX,
+            );
             fallback.through.clone()
         };
         assert_eq!(
             (relay_after(0), relay_after(19_500), relay_after(20_000)),
-            (None, None, Some(b.clone()))
+            (None, None, Some(address_b.clone()))
         );
-        let mut alone = RelayFallback::new();
-        alone.on_failure(&[], 3, now, 0);
-        assert_eq!(alone.through, None);
+        let mut without_relays = RelayFallback::new();
+        without_relays.on_failure(&[], 3, now, 0);
+        assert_eq!(without_relays.through, None);
     }
 
     #[test]
     fn an_unresponsive_coordinator_is_tried_at_the_seed_addresses() {
         let mut member_address =
             MemberAddress::new("old:1".into(), vec!["new:1".into(), "new:2".into()]);
-        let mut called = Vec::new();
+        let mut called_addresses = Vec::new();
         for _ in 0..=12 {
-            called.push(member_address.current().clone());
+            called_addresses.push(member_address.current().clone());
             member_address.failures += 1;
         }
-        let address_after = |failures: usize| called[failures].as_str();
+        let address_after = |failures: usize| called_addresses[failures].as_str();
         assert_eq!(
             (address_after(0), address_after(3), address_after(4), address_after(5)),
             ("old:1", "old:1", "new:1", "old:1")

@@ -1,4 +1,4 @@
-//! The agent's side of the protocol between a node and the coordinators.
+//! The agent's session with its cluster: the node's side of the protocol with the coordinators.
 //!
 //! ```text
 //!   lease    renewals    --> every coordinator  on the persistent connections
@@ -13,7 +13,7 @@
 //! `yard_core::agent`, behind [`crate::driver`], decides what to do next, and `yard_core::lease`
 //! decides how long ranks may run. This module only transports their messages.
 //!
-//! **Invariants:** no task waits for another task's connection. External input is validated on
+//! **Invariants:** no Tokio task waits for another one's connection. External input is validated on
 //! arrival, and never causes a panic. A broken stream loses nothing: unacknowledged reports are
 //! sent again, in order.
 
@@ -65,10 +65,9 @@ pub(crate) struct Delays {
     pub(crate) preparing: Vec<v1::PreparingStep>,
 }
 
-/// The state that the tasks of a session share.
+/// The state that the Tokio tasks of a session share.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    /// The node's name.
     pub(crate) name: String,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::Handle>,
@@ -92,6 +91,7 @@ pub(crate) struct Shared {
     pub(crate) facts: watch::Receiver<v1::NodeFacts>,
     /// The current lease and its deadlines.
     pub(crate) lease: watch::Receiver<Lease>,
+    /// Passes the lease ids that the leader assigns to the lease renewer.
     pub(crate) new_leases: mpsc::Sender<LeaseId>,
     /// This node's promises as an arbiter of other nodes' leases.
     pub(crate) arbiter: Arbiter,
@@ -108,19 +108,20 @@ pub(crate) struct Shared {
     pub(crate) late_exports: watch::Sender<Vec<v1::LateOutput>>,
     /// The leader's request to copy outputs and logs to the coordinators, and the answer.
     pub(crate) evacuation: output::Evacuations,
-    /// The logs that the coordinators have requested again.
+    /// The finished attempts whose logs must be replicated again, because the coordinators have
+    /// lost their replicas.
     pub(crate) lost_logs: output::LostLogs,
     /// The setup that the pool requires before the node takes work.
     pub(crate) setup: watch::Sender<SetupRequest>,
-    /// The number of the last self-check that the leader requested.
+    /// The number of the last health self-check that the leader requested.
     pub(crate) self_check: watch::Sender<u32>,
     /// The paths to check; `None` until the leader has sent the list.
     pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,
-    /// Volumes of jobs.
+    /// The health of the volumes that are mounted for jobs.
     pub(crate) volumes: Arc<Volumes>,
     /// Exports this node's directories to other nodes.
     pub(crate) file_server: Arc<FileServer>,
-    /// The cloud whose notices the agent follows, if any.
+    /// The cloud whose notices the agent polls, if any.
     pub(crate) cloud: Option<cloud::Settings>,
     /// New assignments whose shims communicate with those of other nodes.
     pub(crate) linked: mpsc::Sender<AssignmentId>,

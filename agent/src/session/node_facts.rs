@@ -1,5 +1,5 @@
-//! Current details of the node, which the coordinator shows to users. No decision depends on them,
-//! and they are not stored.
+//! Current details of the node (`NodeFacts` in the API), which the coordinator shows to users.
+//! Unlike the inventory, they are not stored, and no decision depends on them.
 
 use crate::driver::CleanupFailure;
 use crate::health::Detail;
@@ -15,15 +15,17 @@ use yard_proto::v1;
 pub(crate) struct MachineInfo {
     pub(crate) hostname: String,
     pub(crate) kernel: String,
+    /// A description of the node's cgroup support.
     pub(crate) cgroups: String,
     pub(crate) hardware: Hardware,
-    /// Memory that is not available to jobs, in bytes.
+    /// Memory that is not available to jobs.
     pub(crate) memory_reserved: u64,
 }
 
-/// Builds the node's facts from its hardware and the latest GPU probe.
-pub(crate) fn facts(machine: &MachineInfo, round: &ProbeResult) -> v1::NodeFacts {
-    let hardware = &machine.hardware;
+/// Builds the node's details from its hardware and the latest GPU probe. The caller fills in the
+/// lists that are left empty.
+pub(crate) fn facts(host: &MachineInfo, probe_result: &ProbeResult) -> v1::NodeFacts {
+    let hardware = &host.hardware;
     let networks = hardware.networks.iter().map(|network| v1::NetworkFacts {
         name: network.name.clone(),
         speed_mbit: network.speed_mbit,
@@ -36,17 +38,17 @@ pub(crate) fn facts(machine: &MachineInfo, round: &ProbeResult) -> v1::NodeFacts
         bytes: disk.bytes,
         free_bytes: disk.free_bytes,
     });
-    let versions = &round.scan.versions;
+    let versions = &probe_result.scan.versions;
     v1::NodeFacts {
         told_wall_ms: wall_ms(),
-        hostname: machine.hostname.clone(),
-        kernel: machine.kernel.clone(),
-        cgroups: machine.cgroups.clone(),
+        hostname: host.hostname.clone(),
+        kernel: host.kernel.clone(),
+        cgroups: host.cgroups.clone(),
         cpu_model: hardware.cpu_model.clone(),
         numa_cpus: hardware.numa.clone(),
         networks: networks.collect(),
         disks: disks.collect(),
-        gpu_source: round.finding.to_string(),
+        gpu_source: probe_result.finding.to_string(),
         driver_version: versions.driver.clone(),
         nvml_version: versions.nvml.clone(),
         cuda_version: versions.cuda.clone(),
@@ -57,26 +59,26 @@ pub(crate) fn facts(machine: &MachineInfo, round: &ProbeResult) -> v1::NodeFacts
         mounts: Vec::new(),
         served: Vec::new(),
         pool_images: Vec::new(),
-        memory_reserved_bytes: machine.memory_reserved,
-        gpus: round.scan.details.iter().map(|detail| gpu(detail, round)).collect(),
+        memory_reserved_bytes: host.memory_reserved,
+        gpus: probe_result.scan.details.iter().map(|detail| gpu(detail, probe_result)).collect(),
     }
 }
 
 /// The health condition for job files that could not be deleted.
-pub(crate) fn litter(litter: &CleanupFailure) -> v1::HealthCondition {
+pub(crate) fn litter(failure: &CleanupFailure) -> v1::HealthCondition {
     let kind = ConditionKind::Litter;
     v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
         bars: v1::Bars::from(kind.bars()).into(),
-        since_wall_ms: litter.since_wall_ms,
-        why: litter.reason.clone(),
+        since_wall_ms: failure.since_wall_ms,
+        why: failure.reason.clone(),
         ..v1::HealthCondition::default()
     }
 }
 
-fn gpu(detail: &Detail, round: &ProbeResult) -> v1::GpuFacts {
-    let reading = round.scan.readings.iter().find(|reading| reading.uuid == detail.uuid);
-    let gpu_facts = v1::GpuFacts {
+fn gpu(detail: &Detail, probe_result: &ProbeResult) -> v1::GpuFacts {
+    let reading = probe_result.scan.readings.iter().find(|reading| reading.uuid == detail.uuid);
+    let gpu_details = v1::GpuFacts {
         uuid: detail.uuid.clone(),
         name: detail.name.clone(),
         pci_address: detail.pci.clone(),
@@ -105,12 +107,12 @@ fn gpu(detail: &Detail, round: &ProbeResult) -> v1::GpuFacts {
         ..v1::GpuFacts::default()
     };
     match reading {
-        Some(reading) => with_reading(gpu_facts, reading),
-        None => gpu_facts,
+        Some(reading) => with_reading(gpu_details, reading),
+        None => gpu_details,
     }
 }
 
-fn with_reading(gpu_facts: v1::GpuFacts, reading: &Reading) -> v1::GpuFacts {
+fn with_reading(gpu_details: v1::GpuFacts, reading: &Reading) -> v1::GpuFacts {
     let link = reading.link.unwrap_or_default();
     v1::GpuFacts {
         memory_used_bytes: reading.used_bytes,
@@ -121,6 +123,6 @@ fn with_reading(gpu_facts: v1::GpuFacts, reading: &Reading) -> v1::GpuFacts {
         pcie_generation_max: link.generation_max,
         processes: u32::try_from(reading.processes.len()).unwrap_or(u32::MAX),
         foreign_pids: reading.foreign.clone(),
-        ..gpu_facts
+        ..gpu_details
     }
 }

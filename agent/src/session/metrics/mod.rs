@@ -1,7 +1,7 @@
 //! Uploads the metrics that shims leave in the spool, and the agent's own samples (docs/adr/0072).
 //!
-//! **Invariant:** a file is deleted only after a coordinator has stored it, or if coordinators have
-//! long refused it because its job was removed.
+//! **Invariant:** a file is deleted only after a coordinator has stored it, or if the coordinators
+//! still refuse it after `REFUSED_AGE_MAX`, which means that its job was removed.
 
 pub(crate) mod system;
 pub(crate) mod upload;
@@ -29,14 +29,16 @@ use yard_agent_shim::samples::UsageReport;
 use yard_proto::internal::{MetricBatch, PutMetricsRequest};
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long files are collected for one upload, unless a task waits for it.
+/// How long files are collected for one upload. The last file of an attempt is uploaded
+/// immediately, since the attempt waits for that.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The time between uploads while there is nothing to upload.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a refused file is retried: a coordinator may lag behind the Raft log.
 const REFUSED_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// One round of samples.
+/// One round of resource usage samples.
 pub(crate) struct Sampled {
     pub(crate) reports: Vec<UsageReport>,
     pub(crate) wall_ms: u64,
@@ -56,40 +58,40 @@ pub(crate) fn prepare(paths: &Paths, program: &Path) -> io::Result<()> {
     yard_agent_base::python_package::install(&paths.programs())
 }
 
-/// Uploads until it is stopped.
+/// Uploads metrics until `stop` is cancelled.
 pub(crate) async fn run(
     shared: Arc<Shared>,
     mut samples: mpsc::Receiver<Sampled>,
     stop: CancellationToken,
 ) {
-    let watch = watch(&shared.paths.metric_spool()).ok();
+    let spool_watch = watch(&shared.paths.metric_spool()).ok();
     let mut uploader = Uploader::default();
-    let mut system = SystemSeries::default();
-    let mut due = Instant::now();
-    let mut problem = None;
-    let work = async {
+    let mut system_series = SystemSeries::default();
+    let mut next_upload_at = Instant::now();
+    let mut last_error = None;
+    let upload_loop = async {
         loop {
-            let pause = tokio::select! {
-                Some(sampled) = samples.recv() => {
-                    system.add(&sampled.reports, sampled.wall_ms);
-                    let is_idle = sampled.reports.is_empty();
+            let delay = tokio::select! {
+                Some(round) = samples.recv() => {
+                    system_series.add(&round.reports, round.wall_ms);
+                    let is_idle = round.reports.is_empty();
                     if is_idle { IDLE_INTERVAL } else { sample_delay(&shared.cluster) }
                 }
-                pause = next_file(watch.as_ref()), if problem.is_none() => pause,
-                () = sleep_until(due) => {
-                    let outcome = upload_once(&shared, &mut uploader, &mut system).await;
-                    if let Some(error) = outcome.as_ref().err().filter(|_| problem.is_none()) {
+                delay = next_file(spool_watch.as_ref()), if last_error.is_none() => delay,
+                () = sleep_until(next_upload_at) => {
+                    let outcome = upload_once(&shared, &mut uploader, &mut system_series).await;
+                    if let Some(error) = outcome.as_ref().err().filter(|_| last_error.is_none()) {
                         tracing::warn!(error, "cannot upload metrics; retrying");
                     }
-                    due = Instant::now() + IDLE_INTERVAL;
-                    problem = outcome.clone().err();
+                    next_upload_at = Instant::now() + IDLE_INTERVAL;
+                    last_error = outcome.clone().err();
                     outcome.unwrap_or(RETRY_DELAY)
                 }
             };
-            due = due.min(Instant::now() + pause);
+            next_upload_at = next_upload_at.min(Instant::now() + delay);
         }
     };
-    stop.run_until_cancelled(work).await;
+    stop.run_until_cancelled(upload_loop).await;
 }
 
 /// How long resource samples wait for their upload. A large fleet sends several at a time.
@@ -104,19 +106,19 @@ fn watch(spool: &Path) -> io::Result<AsyncFd<fs::File>> {
 }
 
 /// Waits for a new file, and returns how long its upload may be delayed. Without inotify, it polls.
-async fn next_file(watch: Option<&AsyncFd<fs::File>>) -> Duration {
-    if let Some(watch) = watch
-        && let Ok(mut ready) = watch.readable().await
+async fn next_file(spool_watch: Option<&AsyncFd<fs::File>>) -> Duration {
+    if let Some(spool_watch) = spool_watch
+        && let Ok(mut ready) = spool_watch.readable().await
     {
         let mut buffer = [MaybeUninit::uninit(); 4_096];
-        let mut events = inotify::Reader::new(watch.get_ref(), &mut buffer);
-        let mut is_awaited = false;
+        let mut events = inotify::Reader::new(spool_watch.get_ref(), &mut buffer);
+        let mut has_last_file = false;
         while let Ok(event) = events.next() {
             let file = event.file_name().and_then(|name| SpoolFile::parse(name.to_str().ok()?));
-            is_awaited |= file.is_some_and(|file| file.is_last);
+            has_last_file |= file.is_some_and(|file| file.is_last);
         }
         ready.clear_ready();
-        return if is_awaited { Duration::ZERO } else { BATCH_DELAY };
+        return if has_last_file { Duration::ZERO } else { BATCH_DELAY };
     }
     sleep(BATCH_DELAY).await;
     Duration::ZERO
@@ -126,27 +128,29 @@ async fn next_file(watch: Option<&AsyncFd<fs::File>>) -> Duration {
 async fn upload_once(
     shared: &Shared,
     uploader: &mut Uploader,
-    system: &mut SystemSeries,
+    system_series: &mut SystemSeries,
 ) -> Result<Duration, String> {
     let spool = shared.paths.metric_spool();
-    let read =
+    let read_result =
         spawn_blocking(move || read_spool(&spool)).await.map_err(|error| error.to_string())?;
     let Upload { mut request, files, has_more } =
-        read.map_err(|error| format!("cannot read the spool: {error}"))?;
-    system.add_to(&mut request);
+        read_result.map_err(|error| format!("cannot read the spool: {error}"))?;
+    system_series.add_to(&mut request);
     if request.batches.is_empty() {
         return Ok(IDLE_INTERVAL);
     }
-    let refused = uploader.send(&shared.cluster, &request).await?;
-    system.mark_sent();
-    let pause = match (refused.is_empty(), has_more) {
-        (false, _) => RETRY_DELAY,
-        (true, true) => Duration::ZERO,
-        (true, false) => IDLE_INTERVAL,
+    let refused_positions = uploader.send(&shared.cluster, &request).await?;
+    system_series.mark_sent();
+    let delay = if !refused_positions.is_empty() {
+        RETRY_DELAY
+    } else if has_more {
+        Duration::ZERO
+    } else {
+        IDLE_INTERVAL
     };
-    let delete = move || {
+    let delete_files = move || {
         for (position, path) in (0..).zip(files) {
-            if refused.contains(&position) {
+            if refused_positions.contains(&position) {
                 let age = fs::metadata(&path)
                     .and_then(|metadata| metadata.modified())
                     .ok()
@@ -160,33 +164,35 @@ async fn upload_once(
             let _ = fs::remove_file(path);
         }
     };
-    spawn_blocking(delete).await.map(|()| pause).map_err(|error| error.to_string())
+    spawn_blocking(delete_files).await.map(|()| delay).map_err(|error| error.to_string())
 }
 
+/// An upload request, and the spool files that it was read from.
 #[derive(Default)]
 struct Upload {
     request: PutMetricsRequest,
     /// The file of each batch.
     files: Vec<PathBuf>,
+    /// Whether the spool has files that did not fit into the request.
     has_more: bool,
 }
 
 fn read_spool(spool: &Path) -> io::Result<Upload> {
     let mut upload = Upload::default();
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     let mut files = SpoolFile::list(spool)?;
     // Start at a random file, so that jobs with many metrics do not starve the others.
-    let first = rand::random_range(0..=files.len());
-    files.rotate_left(first);
+    let first_index = rand::random_range(0..=files.len());
+    files.rotate_left(first_index);
     for file in files {
         upload.has_more =
-            bytes >= METRIC_UPLOAD_BYTES_MAX || upload.files.len() >= METRIC_UPLOAD_FILES_MAX;
+            total_bytes >= METRIC_UPLOAD_BYTES_MAX || upload.files.len() >= METRIC_UPLOAD_FILES_MAX;
         if upload.has_more {
             break;
         }
         let path = spool.join(file.to_string());
         let Ok(recording) = fs::read(&path) else { continue };
-        bytes += recording.len();
+        total_bytes += recording.len();
         upload.files.push(path);
         upload.request.batches.push(MetricBatch {
             job_id: file.job.0,

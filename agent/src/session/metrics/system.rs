@@ -9,9 +9,11 @@ use yard_metrics::series::Point;
 use yard_proto::internal::{GpuIdleTime, MetricBatch, PutMetricsRequest};
 
 const DAY_MS: u64 = 86_400_000;
-/// A longer time between two samples is a pause of the node, or a change of its clock.
+/// The most idle time that one sample adds per GPU. A longer time between two samples means that
+/// the node was paused, or that its clock was changed.
 const SAMPLE_GAP_MS: u64 = 60_000;
 
+/// Identifies the recording of one attempt on this node. `rank` is its first rank here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     job_id: u64,
@@ -25,9 +27,11 @@ struct Key {
 pub(crate) struct SystemSeries {
     running: BTreeMap<Key, Running>,
     unsent: BTreeMap<Key, Recording>,
+    /// Idle GPU times, by recording and by `since_wall_ms`.
     unsent_idle: BTreeMap<(Key, u64), GpuIdleTime>,
 }
 
+/// The state of a running attempt after its last sample.
 #[derive(Debug)]
 struct Running {
     sampled_ms: u64,
@@ -46,11 +50,14 @@ impl SystemSeries {
                 attempt: sample.attempt.0,
                 rank: sample.first_rank,
             };
-            let fits = self.unsent.len() < SYSTEM_RECORDINGS_MAX || self.unsent.contains_key(&key);
-            let previous =
-                previous_round.remove(&key).filter(|running| fits && running.sampled_ms < wall_ms);
-            let idle = previous.and_then(|previous| self.record(key, sample, previous, wall_ms));
-            self.running.insert(key, Running { sampled_ms: wall_ms, idle });
+            let has_capacity =
+                self.unsent.len() < SYSTEM_RECORDINGS_MAX || self.unsent.contains_key(&key);
+            let previous = previous_round
+                .remove(&key)
+                .filter(|last_sample| has_capacity && last_sample.sampled_ms < wall_ms);
+            let idle_time_today =
+                previous.and_then(|previous| self.record(key, sample, previous, wall_ms));
+            self.running.insert(key, Running { sampled_ms: wall_ms, idle: idle_time_today });
         }
     }
 
@@ -73,9 +80,9 @@ impl SystemSeries {
             ("gpu_memory_bytes", sample.gpu.map(|gpu| gpu.used_bytes as f64)),
         ] {
             let Some(value) = value else { continue };
-            let key = SeriesKey { name: format!("{SYSTEM_PREFIX}{name}"), rank };
+            let series_key = SeriesKey { name: format!("{SYSTEM_PREFIX}{name}"), rank };
             let seconds = wall_ms / 1_000;
-            recording.series.entry(key).or_default().points.push(Point {
+            recording.series.entry(series_key).or_default().points.push(Point {
                 index: seconds,
                 step: seconds,
                 wall_ms,
@@ -84,9 +91,10 @@ impl SystemSeries {
         }
         recording.downsample(SYSTEM_POINTS_UNSENT_MAX);
 
-        let today = previous.idle.filter(|idle| idle.since_wall_ms / DAY_MS == wall_ms / DAY_MS);
-        let Some(gpu_uuid) = sample.idle_gpus.first().cloned() else { return today };
-        let mut idle = today.unwrap_or(GpuIdleTime {
+        let idle_time_today =
+            previous.idle.filter(|idle_time| idle_time.since_wall_ms / DAY_MS == wall_ms / DAY_MS);
+        let Some(gpu_uuid) = sample.idle_gpus.first().cloned() else { return idle_time_today };
+        let mut idle_time = idle_time_today.unwrap_or(GpuIdleTime {
             job_id,
             task,
             attempt,
@@ -95,12 +103,13 @@ impl SystemSeries {
             idle_ms: 0,
             gpu_uuid,
         });
-        idle.idle_ms +=
+        idle_time.idle_ms +=
             (wall_ms - previous.sampled_ms).min(SAMPLE_GAP_MS) * sample.idle_gpus.len() as u64;
-        self.unsent_idle.insert((key, idle.since_wall_ms), idle.clone());
-        Some(idle)
+        self.unsent_idle.insert((key, idle_time.since_wall_ms), idle_time.clone());
+        Some(idle_time)
     }
 
+    /// Adds all unsent samples and idle times to a request.
     pub(crate) fn add_to(&self, request: &mut PutMetricsRequest) {
         for (&Key { job_id, task, attempt, rank }, recording) in &self.unsent {
             let recording = recording.to_bytes().into();

@@ -10,19 +10,22 @@ use yard_common::id::MemberId;
 use yard_proto::internal::PutMetricsRequest;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the other coordinators have once the first has answered. One that misses an upload
-/// copies it from its peers.
+/// How long to wait for the other coordinators once the first has responded. A coordinator that
+/// misses an upload copies it from its peers.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Larger uploads have connections of their own, so that they do not delay lease renewals.
 const SMALL_BYTES: usize = 16 << 10;
 
+/// Uploads metrics to the coordinators.
 #[derive(Default)]
 pub(crate) struct Uploader {
+    /// The connections for large uploads, by coordinator id and address.
     clients: BTreeMap<(MemberId, String), link::Client>,
 }
 
 impl Uploader {
-    /// Returns the positions of the batches that no coordinator accepted.
+    /// Sends the request to all coordinators. Returns the positions of the batches that none of
+    /// them accepted.
     pub(crate) async fn send(
         &mut self,
         cluster: &Cluster,
@@ -34,25 +37,29 @@ impl Uploader {
         let mut calls = FuturesUnordered::new();
         let is_paused = |address: &str| cluster.connections.pacing.is_paused(address);
         for member in members.into_iter().filter(|(_, address)| !is_paused(address)) {
+            let (member_id, address) = &member;
             let client = if is_small {
-                cluster.connections.to(&member.1)
+                cluster.connections.to(address)
             } else {
                 // The client returns to the cache only if the coordinator responds.
-                self.clients.remove(&member).map_or_else(
-                    || link::client_for_member(None, member.0, &member.1, &cluster.tls),
-                    Ok,
-                )
+                match self.clients.remove(&member) {
+                    Some(cached_client) => Ok(cached_client),
+                    None => link::client_for_member(None, *member_id, address, &cluster.tls),
+                }
             };
             let Ok(mut client) = client else { continue };
             calls.push(async move { (client.put_metrics(request.clone()).await, member, client) });
         }
         let mut outcome: Result<BTreeSet<u32>, _> = Err("no coordinator responds".to_string());
         let mut deadline = Instant::now() + TIMEOUT;
-        while let Ok(Some((answer, member, client))) = timeout_at(deadline, calls.next()).await {
-            match answer {
-                Ok(answer) => {
-                    let refused: BTreeSet<u32> = answer.into_inner().refused.into_iter().collect();
-                    outcome = Ok(outcome.map(|earlier| &earlier & &refused).unwrap_or(refused));
+        while let Ok(Some((response, member, client))) = timeout_at(deadline, calls.next()).await {
+            match response {
+                Ok(response) => {
+                    let refused: BTreeSet<u32> =
+                        response.into_inner().refused.into_iter().collect();
+                    outcome = Ok(outcome
+                        .map(|refused_by_others| &refused_by_others & &refused)
+                        .unwrap_or(refused));
                     deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
                     self.clients.extend((!is_small).then_some((member, client)));
                 }
