@@ -16,16 +16,47 @@ const SOURCE_PORTS: std::ops::Range<u16> = 700..1_000;
 /// The size limit of a reply.
 const REPLY_BYTES_MAX: usize = 4_096;
 
+/// The bit of an RPC record marker that is set in the last fragment of a message. The other bits
+/// are the fragment's length (RFC 5531).
+const LAST_FRAGMENT_BIT: u32 = 1 << 31;
+
+// Protocol numbers of ONC RPC (RFC 5531).
+const RPC_VERSION: u32 = 2;
+const RPC_CALL: u32 = 0;
+const RPC_REPLY: u32 = 1;
+const RPC_ACCEPTED: u32 = 0;
+const RPC_SUCCESS: u32 = 0;
+const AUTH_NONE: u32 = 0;
+const AUTH_SYS: u32 = 1;
+
+// Protocol numbers of NFS 4 (RFC 7531).
+const NFS_PROGRAM: u32 = 100_003;
+const NFS_VERSION: u32 = 4;
+const NFS_MINOR_VERSION: u32 = 0;
+const NFS_COMPOUND: u32 = 1;
+const NFS_OK: u32 = 0;
+const OP_PUTROOTFH: u32 = 24;
+const OP_LOOKUP: u32 = 15;
+const OP_GETATTR: u32 = 9;
+
+/// The length that encodes an empty XDR string or list.
+const EMPTY: u32 = 0;
+/// The attributes `space_avail` (42) and `space_total` (44), as bits of the second word of an
+/// attribute bitmap.
+const SPACE_ATTRIBUTES: u32 = 1 << (42 - 32) | 1 << (44 - 32);
+/// The size of the values of these attributes: two 64-bit integers.
+const SPACE_VALUES_BYTES: u32 = 16;
+
 /// Why an export cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProbeError {
-    /// The server does not respond.
+    /// The server is not running, or does not respond.
     NoResponse,
     /// The server responds, but does not have the export.
     NoSuchExport,
 }
 
-/// A connection to the server of this node.
+/// A client of this node's NFS server, which reuses its connection.
 #[derive(Debug)]
 pub(super) struct Client {
     port: u16,
@@ -40,11 +71,14 @@ impl Client {
     }
 
     /// Checks that the server has an export, and returns its disk space.
-    pub(super) async fn probe_export(&mut self, export: &str) -> Result<DiskSpace, ProbeError> {
+    pub(super) async fn probe_export(
+        &mut self,
+        export_name: &str,
+    ) -> Result<DiskSpace, ProbeError> {
         // Retry once on a stale connection: the server closes idle ones, and may have restarted.
         for _ in 0..2 {
             let was_open = self.stream.is_some();
-            match timeout(REPLY_TIMEOUT, self.exchange(export)).await {
+            match timeout(REPLY_TIMEOUT, self.exchange(export_name)).await {
                 Ok(Ok(reply)) => return parse_reply(&reply).ok_or(ProbeError::NoSuchExport),
                 Ok(Err(_)) if was_open => self.stream = None,
                 Ok(Err(_)) | Err(_) => break,
@@ -54,24 +88,25 @@ impl Client {
         Err(ProbeError::NoResponse)
     }
 
-    async fn exchange(&mut self, export: &str) -> io::Result<Vec<u8>> {
+    /// Sends the request for an export, and returns the reply without its record markers.
+    async fn exchange(&mut self, export_name: &str) -> io::Result<Vec<u8>> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
-            none => none.insert(connect(self.port).await?),
+            empty_slot => empty_slot.insert(connect(self.port).await?),
         };
         self.last_xid = self.last_xid.wrapping_add(1);
-        stream.write_all(&encode_request(self.last_xid, export)).await?;
+        stream.write_all(&encode_request(self.last_xid, export_name)).await?;
         let mut reply = Vec::new();
         loop {
             let record_marker = stream.read_u32().await?;
-            let len = (record_marker & (u32::MAX >> 1)) as usize;
-            if reply.len() + len > REPLY_BYTES_MAX {
+            let fragment_len = (record_marker & !LAST_FRAGMENT_BIT) as usize;
+            if reply.len() + fragment_len > REPLY_BYTES_MAX {
                 return Err(io::ErrorKind::InvalidData.into());
             }
-            let start = reply.len();
-            reply.resize(start + len, 0);
-            stream.read_exact(&mut reply[start..]).await?;
-            if record_marker >> 31 == 1 {
+            let fragment_start = reply.len();
+            reply.resize(fragment_start + fragment_len, 0);
+            stream.read_exact(&mut reply[fragment_start..]).await?;
+            if record_marker & LAST_FRAGMENT_BIT != 0 {
                 return Ok(reply);
             }
         }
@@ -89,7 +124,7 @@ async fn connect(port: u16) -> io::Result<TcpStream> {
             Ok(()) => match socket.connect(server_address).await {
                 // A connection from this port was closed recently.
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => last_error = error,
-                connected => return connected,
+                result => return result,
             },
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => last_error = error,
             Err(error) => return Err(error),
@@ -100,89 +135,104 @@ async fn connect(port: u16) -> io::Result<TcpStream> {
 
 /// Encodes strings and integers in XDR.
 #[derive(Default)]
-struct XdrWriter(Vec<u8>);
+struct XdrWriter {
+    bytes: Vec<u8>,
+}
 
 impl XdrWriter {
-    fn numbers(mut self, numbers: &[u32]) -> XdrWriter {
-        self.0.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));
+    fn append_words(mut self, words: &[u32]) -> XdrWriter {
+        self.bytes.extend(words.iter().flat_map(|word| word.to_be_bytes()));
         self
     }
 
-    fn text(self, text: &str) -> XdrWriter {
-        let mut writer = self.numbers(&[u32::try_from(text.len()).unwrap_or(u32::MAX)]);
-        writer.0.extend(text.as_bytes());
-        writer.0.resize(writer.0.len().next_multiple_of(4), 0);
+    fn append_string(self, text: &str) -> XdrWriter {
+        let mut writer = self.append_words(&[u32::try_from(text.len()).unwrap_or(u32::MAX)]);
+        writer.bytes.extend(text.as_bytes());
+        writer.bytes.resize(writer.bytes.len().next_multiple_of(4), 0);
         writer
     }
 }
 
-/// The attributes `space_avail` and `space_total`, as bits of the bitmap's second word.
-const SPACE_ATTRIBUTES: u32 = 1 << (42 - 32) | 1 << (44 - 32);
-
-fn encode_request(xid: u32, export: &str) -> Vec<u8> {
-    // `AUTH_SYS` credentials: root, with no host name and no groups.
-    let XdrWriter(credentials) = XdrWriter::default().numbers(&[0, 0, 0, 0, 0]);
-    // The header: xid, call, RPC version 2, NFS version 4, COMPOUND, `AUTH_SYS`.
-    let mut writer = XdrWriter::default().numbers(&[xid, 0, 2, 100_003, 4, 1, 1]);
-    writer = writer.numbers(&[u32::try_from(credentials.len()).unwrap_or(0)]);
-    writer.0.extend(credentials);
-    // No verifier, no tag, minor version 0. PUTROOTFH, LOOKUP, GETATTR.
-    let writer =
-        writer.numbers(&[0, 0, 0, 0, 3, 24, 15]).text(export).numbers(&[9, 2, 0, SPACE_ATTRIBUTES]);
-    let record_marker = 1 << 31 | u32::try_from(writer.0.len()).unwrap_or(0);
-    [&record_marker.to_be_bytes()[..], &writer.0].concat()
+fn encode_request(xid: u32, export_name: &str) -> Vec<u8> {
+    // `AUTH_SYS` credentials of root: a stamp, no host name, uid 0, gid 0 and no other groups.
+    let credentials = XdrWriter::default().append_words(&[0, EMPTY, 0, 0, EMPTY]).bytes;
+    let mut writer = XdrWriter::default()
+        .append_words(&[xid, RPC_CALL, RPC_VERSION, NFS_PROGRAM, NFS_VERSION, NFS_COMPOUND])
+        .append_words(&[AUTH_SYS, u32::try_from(credentials.len()).unwrap_or(0)]);
+    writer.bytes.extend(credentials);
+    let verifier = [AUTH_NONE, EMPTY];
+    let tag = EMPTY;
+    let operation_count = 3;
+    let bitmap_len = 2;
+    let message = writer
+        .append_words(&verifier)
+        .append_words(&[tag, NFS_MINOR_VERSION, operation_count, OP_PUTROOTFH, OP_LOOKUP])
+        .append_string(export_name)
+        .append_words(&[OP_GETATTR, bitmap_len, 0, SPACE_ATTRIBUTES])
+        .bytes;
+    let record_marker = LAST_FRAGMENT_BIT | u32::try_from(message.len()).unwrap_or(0);
+    [&record_marker.to_be_bytes()[..], &message].concat()
 }
 
 /// Extracts the disk space. Returns `None` if the export does not exist or the reply is invalid.
 fn parse_reply(reply: &[u8]) -> Option<DiskSpace> {
-    let mut numbers = reply.chunks_exact(4);
-    let mut next = || Some(u32::from_be_bytes(numbers.next()?.try_into().ok()?));
-    // The xid is followed by: reply, accepted, an empty verifier, RPC success, COMPOUND success.
-    let _xid = next()?;
-    for expected in [1, 0, 0, 0, 0, 0] {
-        if next()? != expected {
+    let mut words = reply.chunks_exact(4);
+    let mut next_word = || Some(u32::from_be_bytes(words.next()?.try_into().ok()?));
+    let _xid = next_word()?;
+    for expected in [RPC_REPLY, RPC_ACCEPTED, AUTH_NONE, EMPTY, RPC_SUCCESS, NFS_OK] {
+        if next_word()? != expected {
             return None;
         }
     }
-    let _tag = next()?;
-    let _result_count = next()?;
-    for operation in [24, 15, 9] {
-        if (next()?, next()?) != (operation, 0) {
+    let _tag_len = next_word()?;
+    let _result_count = next_word()?;
+    for operation in [OP_PUTROOTFH, OP_LOOKUP, OP_GETATTR] {
+        if (next_word()?, next_word()?) != (operation, NFS_OK) {
             return None;
         }
     }
-    let bitmap_len = next()?;
-    let _first_bitmap_word = next()?;
-    let has_space_attributes = bitmap_len == 2 && next()? == SPACE_ATTRIBUTES;
-    if !has_space_attributes || next()? != 16 {
+    let bitmap_len = next_word()?;
+    let _first_bitmap_word = next_word()?;
+    let has_space_attributes = bitmap_len == 2 && next_word()? == SPACE_ATTRIBUTES;
+    if !has_space_attributes || next_word()? != SPACE_VALUES_BYTES {
         // The export exists, but does not report its disk space.
         return Some(DiskSpace::default());
     }
-    let mut next_u64 = || Some(u64::from(next()?) << 32 | u64::from(next()?));
+    let mut next_u64 = || Some(u64::from(next_word()?) << 32 | u64::from(next_word()?));
     let free_bytes = next_u64()?;
-    let bytes = next_u64()?;
-    Some(DiskSpace { bytes, free_bytes })
+    let total_bytes = next_u64()?;
+    Some(DiskSpace { bytes: total_bytes, free_bytes })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn encode(numbers: &[u32]) -> Vec<u8> {
-        XdrWriter::default().numbers(numbers).0
+    const XID: u32 = 7;
+    const RPC_DENIED: u32 = 1;
+    const NFS_NO_ENTRY: u32 = 2;
+
+    fn encode(words: &[u32]) -> Vec<u8> {
+        XdrWriter::default().append_words(words).bytes
     }
 
     #[test]
     fn a_reply_yields_the_disk_space_only_if_the_export_exists() {
-        let header = [7, 1, 0, 0, 0, 0];
-        let root = [0, 0, 3, 24, 0];
-        let lookup_and_getattr = [15, 0, 9, 0, 2, 0, SPACE_ATTRIBUTES, 16, 1, 5, 2, 9];
-        let reply = encode(&[&header[..], &root, &lookup_and_getattr].concat());
+        let rpc_header = [XID, RPC_REPLY, RPC_ACCEPTED, AUTH_NONE, EMPTY, RPC_SUCCESS];
+        // The status, the tag, the number of results, and the results.
+        let compound =
+            [NFS_OK, EMPTY, 3, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_OK, OP_GETATTR, NFS_OK];
+        // A bitmap of two words, and the values, each with its high word first.
+        let attributes = [2, 0, SPACE_ATTRIBUTES, SPACE_VALUES_BYTES, 1, 5, 2, 9];
+        let reply = encode(&[&rpc_header[..], &compound, &attributes].concat());
         let space = DiskSpace { bytes: 2 << 32 | 9, free_bytes: 1 << 32 | 5 };
         assert_eq!(parse_reply(&reply), Some(space));
         assert_eq!(parse_reply(&reply[..reply.len() - 4]), None, "truncated");
-        assert_eq!(parse_reply(&encode(&[&header[..], &[2, 0, 2, 24, 0, 15, 2]].concat())), None);
-        assert_eq!(parse_reply(&encode(&[7, 1, 1, 1, 1])), None, "refused");
+        let failed_lookup = [NFS_NO_ENTRY, EMPTY, 2, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_NO_ENTRY];
+        assert_eq!(parse_reply(&encode(&[&rpc_header[..], &failed_lookup].concat())), None);
+        let bad_credentials = [1, 1];
+        let denial = [&[XID, RPC_REPLY, RPC_DENIED][..], &bad_credentials].concat();
+        assert_eq!(parse_reply(&encode(&denial)), None, "denied");
         assert_eq!(parse_reply(b""), None);
     }
 
@@ -190,7 +240,7 @@ mod tests {
     fn the_record_marker_holds_the_request_length() {
         let request = encode_request(1, "data.17");
         let record_marker = u32::from_be_bytes(request[..4].try_into().unwrap());
-        assert_eq!(record_marker, 1 << 31 | (request.len() as u32 - 4));
+        assert_eq!(record_marker, LAST_FRAGMENT_BIT | (request.len() as u32 - 4));
         assert_eq!(request.len() % 4, 0);
     }
 }

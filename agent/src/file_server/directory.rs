@@ -1,8 +1,8 @@
 //! Checks which directories a node may serve, and that a served directory has not been replaced.
 //!
 //! Preparing a directory creates a marker file in it. If the marker is missing later, the disk is
-//! not mounted, or the node is a different machine with the same name. Data that jobs wrote there
-//! would be lost.
+//! not mounted, or the node is a different machine with the same name. The directory is then not
+//! served, because data that jobs wrote to it would be lost.
 
 use super::DiskSpace;
 use nix::sys::statvfs::statvfs;
@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 const MARKER_FILE: &str = ".yard-volume";
 /// How long a disk may take to respond.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often to poll for the end of an earlier check of the same directory.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Directories that must not be served, including their subdirectories.
@@ -58,9 +59,9 @@ pub(crate) fn prepare_for_export(directory: &Path, data_dir: &Path) -> Result<()
     check_not_system(directory, data_dir)?;
     check_ancestors(directory)?;
     create_if_missing(directory).map_err(io_message("make", directory))?;
-    let marker = directory.join(MARKER_FILE);
-    // `create_new` follows no symlink. Any existing entry counts as the marker.
-    match OpenOptions::new().write(true).create_new(true).mode(0o444).open(&marker) {
+    let marker_path = directory.join(MARKER_FILE);
+    // `create_new` follows no symlink. An existing entry of any type counts as the marker.
+    match OpenOptions::new().write(true).create_new(true).mode(0o444).open(&marker_path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(io_message("write to", directory)(error))
         }
@@ -72,35 +73,37 @@ pub(crate) fn prepare_for_export(directory: &Path, data_dir: &Path) -> Result<()
 pub(crate) fn check(directory: &Path, data_dir: &Path) -> Result<(), String> {
     check_not_system(directory, data_dir)?;
     check_ancestors(directory)?;
-    let shown = directory.display();
+    let display_path = directory.display();
     match fs::symlink_metadata(directory.join(MARKER_FILE)) {
         Ok(_) => Ok(()),
-        Err(_) if !directory.exists() => {
-            Err(format!("{shown} does not exist and is not re-created: is its disk mounted?"))
-        }
+        Err(_) if !directory.exists() => Err(format!(
+            "{display_path} does not exist and is not re-created: is its disk mounted?"
+        )),
         Err(_) => Err(format!(
-            "{shown} is not the directory that was served: is its disk mounted? If it is the right \
-             one: touch {shown}/{MARKER_FILE}"
+            "{display_path} is not the directory that was served: is its disk mounted? If it is \
+             the right one: touch {display_path}/{MARKER_FILE}"
         )),
     }
 }
 
-/// Runs [`check`] on a separate thread, so that a hung disk blocks no caller. Returns the disk
-/// space.
+/// Runs [`check_prepared`] on a separate thread, so that a hung disk blocks no caller. Returns the
+/// disk space.
 pub(super) async fn check_with_timeout(
     directory: &Path,
     data_dir: &Path,
 ) -> Result<DiskSpace, String> {
-    let checking = async {
+    let check_future = async {
+        // Wait until no other check of this directory is pending, and register this one.
         while !with_pending_checks(|pending| pending.insert(directory.to_path_buf())) {
             sleep(POLL_INTERVAL).await;
         }
         let (result_tx, result_rx) = oneshot::channel();
-        let path = directory.to_path_buf();
+        let owned_directory = directory.to_path_buf();
         let data_dir = data_dir.to_path_buf();
         let run_check = move || {
-            let result = check(&path, &data_dir).and_then(|()| disk_space(&path));
-            with_pending_checks(|pending| pending.remove(&path));
+            let result =
+                check(&owned_directory, &data_dir).and_then(|()| disk_space(&owned_directory));
+            with_pending_checks(|pending| pending.remove(&owned_directory));
             // The caller may have timed out.
             let _ = result_tx.send(result);
         };
@@ -110,8 +113,8 @@ pub(super) async fn check_with_timeout(
         }
         result_rx.await.unwrap_or_else(|_| Err("the directory check was interrupted".into()))
     };
-    let timed_out = |_| Err(format!("{} does not respond", directory.display()));
-    timeout(CHECK_TIMEOUT, checking).await.unwrap_or_else(timed_out)
+    let timeout_error = |_| Err(format!("{} does not respond", directory.display()));
+    timeout(CHECK_TIMEOUT, check_future).await.unwrap_or_else(timeout_error)
 }
 
 /// Accesses the set of directories that are being checked. A hung check blocks further checks of
@@ -124,8 +127,11 @@ fn with_pending_checks<T>(action: impl FnOnce(&mut BTreeSet<PathBuf>) -> T) -> T
 
 fn disk_space(directory: &Path) -> Result<DiskSpace, String> {
     let stats = statvfs(directory).map_err(|errno| io_message("read", directory)(errno.into()))?;
-    let size = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
-    Ok(DiskSpace { bytes: size(stats.blocks()), free_bytes: size(stats.blocks_available()) })
+    let to_bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
+    Ok(DiskSpace {
+        bytes: to_bytes(stats.blocks()),
+        free_bytes: to_bytes(stats.blocks_available()),
+    })
 }
 
 fn check_not_system(directory: &Path, data_dir: &Path) -> Result<(), String> {
@@ -144,33 +150,36 @@ fn check_not_system(directory: &Path, data_dir: &Path) -> Result<(), String> {
 
 /// Checks that only root can replace the existing components of the path.
 fn check_ancestors(directory: &Path) -> Result<(), String> {
-    let mut parts: Vec<&Path> = directory.ancestors().collect();
-    parts.reverse();
-    let mut is_parent_writable = false;
-    for part in parts {
-        let shown = part.display();
-        let metadata = match fs::symlink_metadata(part) {
+    let mut components: Vec<&Path> = directory.ancestors().collect();
+    components.reverse();
+    let mut is_parent_writable_by_others = false;
+    for component in components {
+        let display_path = component.display();
+        let metadata = match fs::symlink_metadata(component) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(io_message("read", part)(error)),
+            Err(error) => return Err(io_message("read", component)(error)),
         };
         if metadata.is_symlink() {
-            return Err(format!("{shown} is a symlink: specify its target directory"));
+            return Err(format!("{display_path} is a symlink: specify its target directory"));
         }
         if !metadata.is_dir() {
-            return Err(format!("{shown} is not a directory"));
+            return Err(format!("{display_path} is not a directory"));
         }
-        let is_last = part == directory;
+        let is_served_directory = component == directory;
         let is_writable_by_others = metadata.mode() & 0o022 != 0;
-        let has_untrusted_owner = metadata.uid() != 0 && (is_parent_writable || !is_last);
-        if has_untrusted_owner || !is_last && is_writable_by_others && metadata.mode() & 0o1000 == 0
-        {
+        // A user may own the served directory itself, unless they could also rename it.
+        let has_untrusted_owner =
+            metadata.uid() != 0 && (is_parent_writable_by_others || !is_served_directory);
+        let is_sticky = metadata.mode() & 0o1000 != 0;
+        let has_replaceable_entries = !is_served_directory && is_writable_by_others && !is_sticky;
+        if has_untrusted_owner || has_replaceable_entries {
             return Err(format!(
-                "{shown} is not controlled by root alone, so other users could replace the \
+                "{display_path} is not controlled by root alone, so other users could replace the \
                  served directory: use a path whose parents only root can write"
             ));
         }
-        is_parent_writable = is_writable_by_others;
+        is_parent_writable_by_others = is_writable_by_others;
     }
     Ok(())
 }
@@ -183,6 +192,7 @@ fn create_if_missing(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, Permissions::from_mode(0o1777))
 }
 
+/// Returns a function that formats an I/O error as `cannot ACTION PATH: ERROR`.
 fn io_message(action: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
     let path = path.to_path_buf();
     move |error| format!("cannot {action} {}: {error}", path.display())
@@ -198,31 +208,32 @@ mod tests {
     #[test]
     fn a_directory_is_created_world_writable_and_never_recreated() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let data = temp_dir.path().join("srv/data");
+        let served_dir = temp_dir.path().join("srv/data");
         let data_dir = Path::new(DATA_DIR);
-        prepare_for_export(&data, data_dir).unwrap();
-        assert_eq!(fs::metadata(&data).unwrap().mode() & 0o7777, 0o1777);
-        assert_eq!(fs::metadata(data.parent().unwrap()).unwrap().mode() & 0o7777, 0o755);
-        assert_eq!(check(&data, data_dir), Ok(()));
-        fs::remove_file(data.join(MARKER_FILE)).unwrap();
-        assert!(check(&data, data_dir).unwrap_err().contains("is its disk mounted"));
-        fs::remove_dir(&data).unwrap();
-        assert!(check(&data, data_dir).unwrap_err().contains("does not exist"));
-        assert!(!data.exists());
+        prepare_for_export(&served_dir, data_dir).unwrap();
+        assert_eq!(fs::metadata(&served_dir).unwrap().mode() & 0o7777, 0o1777);
+        assert_eq!(fs::metadata(served_dir.parent().unwrap()).unwrap().mode() & 0o7777, 0o755);
+        assert_eq!(check(&served_dir, data_dir), Ok(()));
+        fs::remove_file(served_dir.join(MARKER_FILE)).unwrap();
+        assert!(check(&served_dir, data_dir).unwrap_err().contains("is its disk mounted"));
+        fs::remove_dir(&served_dir).unwrap();
+        assert!(check(&served_dir, data_dir).unwrap_err().contains("does not exist"));
+        assert!(!served_dir.exists());
         // An existing directory keeps its mode.
-        DirBuilder::new().mode(0o750).create(&data).unwrap();
-        prepare_for_export(&data, data_dir).unwrap();
-        assert_eq!(fs::metadata(&data).unwrap().mode() & 0o7777, 0o750);
-        prepare_for_export(&data, data_dir).unwrap();
+        DirBuilder::new().mode(0o750).create(&served_dir).unwrap();
+        prepare_for_export(&served_dir, data_dir).unwrap();
+        assert_eq!(fs::metadata(&served_dir).unwrap().mode() & 0o7777, 0o750);
+        prepare_for_export(&served_dir, data_dir).unwrap();
     }
 
     #[test]
     fn system_and_replaceable_directories_are_refused_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let data_dir = Path::new(DATA_DIR);
-        for system in ["/", "/etc", "/etc/x", "/var/lib", "/tmp", "/var/lib/yard/x", "/usr/local/a"]
+        for system_dir in
+            ["/", "/etc", "/etc/x", "/var/lib", "/tmp", "/var/lib/yard/x", "/usr/local/a"]
         {
-            let error = prepare_for_export(Path::new(system), data_dir).unwrap_err();
+            let error = prepare_for_export(Path::new(system_dir), data_dir).unwrap_err();
             assert!(error.contains("belongs to the system"), "{error}");
         }
         let temp_dir = tempfile::tempdir().unwrap();
@@ -238,7 +249,8 @@ mod tests {
             prepare_for_export(&path_of("file"), data_dir).unwrap_err().contains("not a directory")
         );
         fs::create_dir_all(path_of("ann/data")).unwrap();
-        chown(path_of("ann"), Some(65_534), None).unwrap();
+        let nobody_uid = 65_534;
+        chown(path_of("ann"), Some(nobody_uid), None).unwrap();
         let error = prepare_for_export(&path_of("ann/data"), data_dir).unwrap_err();
         assert!(error.contains("ann is not controlled by root alone"), "{error}");
         // A user may own the directory itself, provided that only root can write to its parents.

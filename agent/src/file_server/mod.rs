@@ -1,5 +1,5 @@
-//! The file server: this node serves directories to the others by NFS, as volumes of the kind
-//! `node` (docs/adr/0043).
+//! The file server: this node serves directories to other nodes by NFS, as volumes of the kind
+//! `node` (docs/adr/0043). An *export* is one such directory.
 //!
 //! ```text
 //!   control stream --desired exports--> Supervisor --config, SIGHUP--> ganesha.nfsd
@@ -42,27 +42,30 @@ use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::shutdown::CancellationToken;
 
-/// The interval between checks in the steady state, and the first delay after a change.
+/// The interval between checks of the exports in the steady state.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay before the first check after a change. It doubles while an export is starting.
 const FIRST_CHECK_DELAY: Duration = Duration::from_millis(50);
 /// How often to check that a server started by a previous agent is still alive.
 const ADOPTED_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval while there are no exports. A change wakes the loop earlier.
+/// The interval of the supervisor's loop while there are no exports. A change wakes it earlier.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long the server may take to start before a problem is reported.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest and the longest delay before an exited server is restarted.
-const RESTART_BACKOFF_MS: (u64, u64) = (500, 60_000);
+/// The shortest delay before an exited server is restarted.
+const RESTART_DELAY_MS_MIN: u64 = 500;
+/// The longest delay before an exited server is restarted.
+const RESTART_DELAY_MS_MAX: u64 = 60_000;
 /// How often to retry an export that the server rejected: its disk may have been mounted since.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
-/// With less free space, a disk is reported as full.
+/// A disk with less free space than this is reported as full.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 
 /// The desired exports, and the clients that may mount them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DesiredExports {
     pub(crate) exports: Vec<Export>,
-    /// Addresses and networks.
+    /// The IP addresses and subnets of the clients.
     pub(crate) clients: Vec<String>,
 }
 
@@ -78,27 +81,28 @@ pub(crate) struct FileServer {
 impl FileServer {
     /// Whether `directory` is one of the desired exports.
     pub(crate) fn serves(&self, directory: &str) -> bool {
-        let wanted = self.desired.borrow();
-        let mut exports = wanted.iter().flat_map(|wanted| &wanted.exports);
+        let desired = self.desired.borrow();
+        let mut exports = desired.iter().flat_map(|desired| &desired.exports);
         exports.any(|export| *export.directory == *directory)
     }
 
-    /// Whether the node has exports, or has not received the list yet.
+    /// Whether the node has desired exports, or has not received them from the leader yet.
     pub(crate) fn may_serve(&self) -> bool {
-        self.desired.borrow().as_ref().is_none_or(|wanted| !wanted.exports.is_empty())
+        self.desired.borrow().as_ref().is_none_or(|desired| !desired.exports.is_empty())
     }
 
-    /// Whether the node has exports. Until the list arrives, checks for a server configuration left
-    /// by a previous agent.
+    /// Whether the node has desired exports, and so stores users' data. Until the leader sends
+    /// them, a server configuration left by a previous agent counts as having exports.
     pub(crate) fn may_have_data(&self, paths: &Paths) -> bool {
         match &*self.desired.borrow() {
-            Some(wanted) => !wanted.exports.is_empty(),
+            Some(desired) => !desired.exports.is_empty(),
             None => !Server::new(paths, CgroupSupport::none()).settings().is_empty(),
         }
     }
 
-    /// Checks a served directory before it is accessed locally, bypassing NFS: the mount point of
-    /// an unmounted disk is not the volume. Directories that are not served always pass.
+    /// Checks that a served directory has not been replaced, before this node accesses it directly
+    /// instead of by NFS. Otherwise data could be written to the mount point of an unmounted disk.
+    /// Directories that are not served always pass.
     ///
     /// # Errors
     /// A message, if the directory is served but was replaced or does not respond.
@@ -117,40 +121,41 @@ struct DiskSpace {
     free_bytes: u64,
 }
 
-/// The NFS port, which follows the agent's peer port. 0 means that no server is needed, because all
-/// nodes are on this machine.
+/// Returns the NFS port: the agent's peer port plus one. 0 means that no server is needed, because
+/// all nodes are on this machine.
 fn nfs_port(peer_port: &Result<u16, String>) -> Result<u16, String> {
     match peer_port {
         Ok(0) => Ok(0),
         Ok(port) => port.checked_add(1).ok_or_else(|| {
             format!("the file server needs the port after {port}, which does not exist")
         }),
-        Err(why) => Err(format!("the agent does not listen for other nodes: {why}")),
+        Err(reason) => Err(format!("the agent does not listen for other nodes: {reason}")),
     }
 }
 
 /// Detects the capability to serve directories to other nodes.
 pub(crate) fn detect_capability(peer_port: &Result<u16, String>) -> Capability {
-    let found = match find_program() {
+    let port_result = match find_program() {
         _ if !geteuid().is_root() => Err("the agent must run as root to serve files".into()),
         Ok(_) => nfs_port(peer_port),
-        Err(lacks) => Err(lacks.into()),
+        Err(install_hint) => Err(install_hint.into()),
     };
-    let port = found.as_ref().ok().filter(|port| **port > 0);
+    let port = port_result.as_ref().ok().filter(|port| **port > 0);
     Capability {
         name: capability::SERVE.into(),
         found: port.map(u16::to_string).unwrap_or_default().into(),
-        lacks: found.err().map(Into::into),
+        lacks: port_result.err().map(Into::into),
     }
 }
 
 /// Returns a health condition for each export that has a problem and is not merely starting.
 pub(crate) fn conditions(
-    served: &[v1::ServedDirectory],
+    statuses: &[v1::ServedDirectory],
 ) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
-    let failed = served.iter().filter(|status| !status.problem.is_empty() && !status.starts);
-    failed.map(move |status| v1::HealthCondition {
+    let failed_exports =
+        statuses.iter().filter(|status| !status.problem.is_empty() && !status.starts);
+    failed_exports.map(move |status| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
         bars: v1::Bars::from(kind.bars()).into(),
         since_wall_ms: status.since_wall_ms,
@@ -164,19 +169,21 @@ pub(crate) struct Supervisor {
     server: Server,
     /// The agent's data directory.
     data_dir: PathBuf,
+    /// The NFS port; 0 if no server is needed, or if `port_error` is set.
     port: u16,
     /// Why the server has no port, if it has none.
     port_error: Option<String>,
     client: Client,
     wanted: watch::Receiver<Option<DesiredExports>>,
     status_tx: watch::Sender<Vec<v1::ServedDirectory>>,
-    /// The last desired exports.
+    /// The desired exports as of the last reconciliation.
     exports: Vec<Export>,
     /// When the exports last changed, or the server was last started.
     changed_at: Instant,
     server_process: ServerProcess,
     /// Why the server last exited or failed to start.
     last_failure: Option<String>,
+    /// The delays between restarts of the server.
     backoff: Backoff,
     /// The earliest time at which the server may be restarted.
     restart_at: Instant,
@@ -191,8 +198,12 @@ enum ServerProcess {
     Stopped,
     /// Started by this agent.
     Child(Child),
-    /// Started by a previous agent. Holds the pid and start time.
-    Adopted(i32, u64),
+    /// Started by a previous agent. The start time distinguishes it from a later process with the
+    /// same pid.
+    Adopted {
+        pid: i32,
+        start_time: u64,
+    },
 }
 
 impl ServerProcess {
@@ -201,8 +212,8 @@ impl ServerProcess {
         match self {
             ServerProcess::Stopped => std::future::pending().await,
             ServerProcess::Child(child) => drop(child.wait().await),
-            ServerProcess::Adopted(pid, started) => {
-                while process::is_running(*pid, *started) {
+            ServerProcess::Adopted { pid, start_time } => {
+                while process::is_running(*pid, *start_time) {
                     sleep(ADOPTED_POLL_INTERVAL).await;
                 }
             }
@@ -224,25 +235,25 @@ impl Supervisor {
         paths: &Paths,
         cgroups: CgroupSupport,
         peer_port: &Result<u16, String>,
-        wanted: watch::Receiver<Option<DesiredExports>>,
+        desired_rx: watch::Receiver<Option<DesiredExports>>,
         status_tx: watch::Sender<Vec<v1::ServedDirectory>>,
     ) -> Supervisor {
-        let port = nfs_port(peer_port);
+        let port_result = nfs_port(peer_port);
         let now = Instant::now();
-        let port_number = port.as_ref().copied().unwrap_or(0);
+        let port_number = port_result.as_ref().copied().unwrap_or(0);
         Supervisor {
             server: Server::new(paths, cgroups),
             data_dir: paths.root().into(),
             port: port_number,
-            port_error: port.err(),
+            port_error: port_result.err(),
             client: Client::new(port_number),
-            wanted,
+            wanted: desired_rx,
             status_tx,
             exports: Vec::new(),
             changed_at: now,
             server_process: ServerProcess::Stopped,
             last_failure: None,
-            backoff: Backoff::new(RESTART_BACKOFF_MS.0, RESTART_BACKOFF_MS.1),
+            backoff: Backoff::new(RESTART_DELAY_MS_MIN, RESTART_DELAY_MS_MAX),
             restart_at: now,
             reloaded_at: now,
             is_restart_pending: false,
@@ -251,54 +262,59 @@ impl Supervisor {
 
     /// Supervises the server until `stop` is cancelled. The server keeps running afterwards.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut pause = FIRST_CHECK_DELAY;
+        let mut delay = FIRST_CHECK_DELAY;
         loop {
-            let wanted = self.wanted.borrow_and_update().clone();
-            pause = match wanted {
+            let desired = self.wanted.borrow_and_update().clone();
+            delay = match desired {
                 None => IDLE_INTERVAL,
-                Some(wanted) if wanted.exports.is_empty() => {
+                Some(desired) if desired.exports.is_empty() => {
                     self.stop_serving().await;
                     IDLE_INTERVAL
                 }
-                Some(wanted) => {
-                    let is_settled = self.reconcile(&wanted).await;
+                Some(desired) => {
+                    let is_settled = self.reconcile(&desired).await;
                     if is_settled {
                         CHECK_INTERVAL
-                    } else if pause < CHECK_INTERVAL {
-                        2 * pause
+                    } else if delay < CHECK_INTERVAL {
+                        2 * delay
                     } else {
                         FIRST_CHECK_DELAY
                     }
                 }
             };
             // Restart an exited server as soon as the backoff allows.
-            let until = Instant::now() + pause;
-            let until = if self.is_restart_pending { until.min(self.restart_at) } else { until };
+            let next_check_at = Instant::now() + delay;
+            let next_check_at = if self.is_restart_pending {
+                next_check_at.min(self.restart_at)
+            } else {
+                next_check_at
+            };
             tokio::select! {
                 () = stop.cancelled() => return,
-                changed = self.wanted.changed() => {
-                    if changed.is_err() {
+                change_result = self.wanted.changed() => {
+                    if change_result.is_err() {
                         return;
                     }
-                    pause = FIRST_CHECK_DELAY;
+                    delay = FIRST_CHECK_DELAY;
                 }
                 () = self.server_process.wait_for_exit() => {
                     self.record_failure(exit_reason(&self.server.read_log(), self.port));
-                    pause = FIRST_CHECK_DELAY;
+                    delay = FIRST_CHECK_DELAY;
                 }
-                () = sleep_until(until) => {}
+                () = sleep_until(next_check_at) => {}
             }
         }
     }
 
     /// Records that the server exited or failed to start, and schedules a restart.
-    fn record_failure(&mut self, why: String) {
-        tracing::warn!(why, "the file server is not running");
+    fn record_failure(&mut self, reason: String) {
+        tracing::warn!(why = reason, "the file server is not running");
+        // A server that ran for a while is restarted quickly again.
         if self.restart_at.elapsed() > CHECK_INTERVAL {
             self.backoff.reset();
         }
         self.server_process = ServerProcess::Stopped;
-        self.last_failure = Some(why);
+        self.last_failure = Some(reason);
         self.is_restart_pending = true;
         self.restart_at = Instant::now() + self.backoff.next(rand::random());
     }
@@ -316,36 +332,36 @@ impl Supervisor {
         self.server.stop().await;
         if let ServerProcess::Child(child) = &mut self.server_process {
             // Usually the child has exited by now. But a server that is still starting holds no
-            // lock yet, so `Server::stop` misses it.
+            // lock yet, so `NfsServer::stop` misses it.
             let _ = child.start_kill();
             let _ = child.wait().await;
         }
         self.server_process = ServerProcess::Stopped;
     }
 
-    /// Applies the desired exports and publishes their status. Returns whether none is still
+    /// Applies the desired exports and publishes their status. Returns false if an export is still
     /// starting.
-    async fn reconcile(&mut self, wanted: &DesiredExports) -> bool {
-        if self.exports != wanted.exports {
-            self.exports.clone_from(&wanted.exports);
+    async fn reconcile(&mut self, desired: &DesiredExports) -> bool {
+        if self.exports != desired.exports {
+            self.exports.clone_from(&desired.exports);
             self.changed_at = Instant::now();
         }
         let pid = self.server.find();
         if let (ServerProcess::Stopped, Some(pid)) = (&self.server_process, pid) {
-            let started = process::stat(pid).map_or(0, |stat| stat.started);
-            self.server_process = ServerProcess::Adopted(pid, started);
+            let start_time = process::stat(pid).map_or(0, |stat| stat.started);
+            self.server_process = ServerProcess::Adopted { pid, start_time };
             self.last_failure = None;
         }
         let mut states = Vec::new();
-        for export in &wanted.exports {
+        for export in &desired.exports {
             states.push(self.check_export(export, pid.is_some()).await);
         }
         if self.port > 0
-            && let Err(error) = self.apply_exports(wanted, &states, pid).await
+            && let Err(error) = self.apply_exports(desired, &states, pid).await
         {
             self.record_failure(error.to_string());
         }
-        let statuses: Vec<_> = wanted
+        let statuses: Vec<_> = desired
             .exports
             .iter()
             .zip(&states)
@@ -357,12 +373,12 @@ impl Supervisor {
     }
 
     /// Probes an export. Its directory is checked only if the server does not serve it yet, so an
-    /// active export stays, whatever happens to its directory.
-    async fn check_export(&mut self, export: &Export, is_running: bool) -> ExportState {
-        if let Some(why) = &self.port_error {
-            return ExportState::Unservable(why.clone());
+    /// active export is kept even if its directory is replaced.
+    async fn check_export(&mut self, export: &Export, is_server_running: bool) -> ExportState {
+        if let Some(reason) = &self.port_error {
+            return ExportState::Unservable(reason.clone());
         }
-        let probe_error = if is_running {
+        let probe_error = if is_server_running {
             match self.client.probe_export(&export.name).await {
                 Ok(space) => return ExportState::Served(space),
                 Err(probe_error) => probe_error,
@@ -372,17 +388,17 @@ impl Supervisor {
         };
         let directory = Path::new(&*export.directory);
         match directory::check_with_timeout(directory, &self.data_dir).await {
-            // All nodes are on this machine.
+            // All nodes are on this machine, and use the directory without a server.
             Ok(space) if self.port == 0 => ExportState::Served(space),
             Ok(_) => ExportState::Pending(probe_error),
-            Err(why) => ExportState::Unservable(why),
+            Err(reason) => ExportState::Unservable(reason),
         }
     }
 
     /// Configures the servable exports, and starts or reloads the server as needed.
     async fn apply_exports(
         &mut self,
-        wanted: &DesiredExports,
+        desired: &DesiredExports,
         states: &[ExportState],
         pid: Option<i32>,
     ) -> std::io::Result<()> {
@@ -396,14 +412,18 @@ impl Supervisor {
         // open files.
         let is_configured =
             |export: &Export| pid.is_some() && old_config.contains(&config::name(&export.name));
-        let servable = wanted.exports.iter().zip(states);
-        let servable = servable.filter(|(export, state)| {
-            !matches!(state, ExportState::Unservable(_)) || is_configured(export)
-        });
-        let servable: Vec<&Export> = servable.map(|(export, _)| export).collect();
-        let settings =
-            config::settings(&servable, &wanted.clients, self.server.state_dir(), self.port);
-        let config_changed = self.server.write_settings(&settings)?;
+        let servable: Vec<&Export> = desired
+            .exports
+            .iter()
+            .zip(states)
+            .filter(|(export, state)| {
+                !matches!(state, ExportState::Unservable(_)) || is_configured(export)
+            })
+            .map(|(export, _)| export)
+            .collect();
+        let new_config =
+            config::settings(&servable, &desired.clients, self.server.state_dir(), self.port);
+        let has_config_changed = self.server.write_settings(&new_config)?;
         self.server.rotate_log();
         let now = Instant::now();
         // Retry rejected exports: another file system may have been mounted there.
@@ -412,7 +432,7 @@ impl Supervisor {
             .any(|state| matches!(state, ExportState::Pending(ProbeError::NoSuchExport)));
         let is_reload_due = has_rejected_export && self.reloaded_at + RELOAD_INTERVAL < now;
         match pid {
-            Some(pid) if config_changed || is_reload_due => {
+            Some(pid) if has_config_changed || is_reload_due => {
                 self.server.reload(pid);
                 self.reloaded_at = now;
             }
@@ -435,7 +455,7 @@ impl Supervisor {
     }
 
     fn describe(&self, export: &Export, state: &ExportState) -> v1::ServedDirectory {
-        let starts = matches!(state, ExportState::Pending(_))
+        let is_starting = matches!(state, ExportState::Pending(_))
             && self.last_failure.is_none()
             && self.changed_at.elapsed() < START_TIMEOUT;
         let (problem, space) = match state {
@@ -445,24 +465,24 @@ impl Supervisor {
                 ("its disk is full".to_string(), *space)
             }
             ExportState::Served(space) => (String::new(), *space),
-            ExportState::Unservable(why) => (why.clone(), DiskSpace::default()),
+            ExportState::Unservable(reason) => (reason.clone(), DiskSpace::default()),
             ExportState::Pending(probe_error) => {
-                let why = match (&self.last_failure, probe_error) {
-                    (Some(why), _) => why.clone(),
-                    _ if starts => "the export is starting".into(),
+                let reason = match (&self.last_failure, probe_error) {
+                    (Some(reason), _) => reason.clone(),
+                    _ if is_starting => "the export is starting".into(),
                     (None, ProbeError::NoResponse) => "the NFS server does not respond".into(),
                     (None, ProbeError::NoSuchExport) => {
                         export_failure_reason(&self.server.read_log(), &export.directory)
                     }
                 };
-                (why, DiskSpace::default())
+                (reason, DiskSpace::default())
             }
         };
         v1::ServedDirectory {
             name: export.name.to_string(),
             directory: export.directory.to_string(),
             problem,
-            starts,
+            starts: is_starting,
             since_wall_ms: wall_ms(),
             bytes: space.bytes,
             free_bytes: space.free_bytes,
@@ -473,14 +493,16 @@ impl Supervisor {
     fn publish(&self, mut statuses: Vec<v1::ServedDirectory>) {
         self.status_tx.send_if_modified(|published| {
             for status in &mut statuses {
-                let previous = published.iter().find(|old| old.name == status.name);
-                if let Some(previous) = previous.filter(|old| old.problem == status.problem) {
+                let previous = published.iter().find(|candidate| candidate.name == status.name);
+                if let Some(previous) =
+                    previous.filter(|candidate| candidate.problem == status.problem)
+                {
                     status.since_wall_ms = previous.since_wall_ms;
                 }
             }
-            let changed = *published != statuses;
+            let has_changed = *published != statuses;
             *published = statuses;
-            changed
+            has_changed
         });
     }
 }

@@ -1,5 +1,5 @@
-//! The NFS server process, `ganesha.nfsd`. Like ranks, it outlives the agent. It is identified by
-//! its lock on the pid file, whichever agent started it.
+//! The NFS server process, `ganesha.nfsd`. Like ranks, it outlives the agent. Any later agent finds
+//! it by its lock on the pid file.
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
@@ -17,7 +17,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::process;
 use yard_agent_base::search_path::paths;
 
-/// Where programs of the system are.
+/// The `PATH` in which the server program is searched for, and with which it runs.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const PROGRAM: &str = "ganesha.nfsd";
 /// The plugin that exports local file systems, relative to a library directory.
@@ -26,11 +26,12 @@ const LIBRARY_DIRS: [&str; 5] =
     ["/usr/lib", "/usr/lib64", "/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/lib64"];
 /// The server's cgroup, which is outside the agent's systemd unit.
 const CGROUP_NAME: &str = "file-server";
-/// Waits for a line on stdin before it executes the server, so that the server starts in its
-/// cgroup.
+/// A shell script that waits for a line on stdin before it executes the server. Meanwhile the agent
+/// moves the shell into the server's cgroup.
 const GATE_SCRIPT: &str = "read -r _ && exec \"$@\" </dev/null";
 /// How long the server may take to exit after each signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often to check whether the server has exited after a signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The size at which the log is rotated.
 const LOG_BYTES_MAX: u64 = 1 << 20;
@@ -39,14 +40,14 @@ const LOG_BYTES_MAX: u64 = 1 << 20;
 pub(super) fn find_program() -> Result<String, &'static str> {
     let program = paths(PROGRAM, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file());
     let has_module =
-        LIBRARY_DIRS.iter().any(|library| Path::new(library).join(VFS_MODULE).is_file());
+        LIBRARY_DIRS.iter().any(|library_dir| Path::new(library_dir).join(VFS_MODULE).is_file());
     match program.filter(|_| has_module) {
         Some(program) => Ok(program),
         None => Err("install nfs-ganesha and nfs-ganesha-vfs"),
     }
 }
 
-/// The server of an agent, whether or not it runs.
+/// Controls the NFS server of one data directory. The process may or may not be running.
 #[derive(Debug)]
 pub(super) struct Server {
     state_dir: PathBuf,
@@ -87,14 +88,14 @@ impl Server {
     }
 
     /// Writes the configuration. Returns whether it changed.
-    pub(super) fn write_settings(&self, settings: &str) -> io::Result<bool> {
+    pub(super) fn write_settings(&self, config: &str) -> io::Result<bool> {
         let path = self.file("settings");
-        if self.settings() == settings {
+        if self.settings() == config {
             return Ok(false);
         }
         DirBuilder::new().recursive(true).mode(0o700).create(&self.state_dir)?;
         let temp_path = path.with_extension("part");
-        fs::write(&temp_path, settings)?;
+        fs::write(&temp_path, config)?;
         fs::rename(temp_path, path)?;
         Ok(true)
     }
@@ -110,8 +111,8 @@ impl Server {
         let _ = fs::rename(self.file("log"), self.file("log.old"));
         let mut command = Command::new("/bin/sh");
         command.args(["-c", GATE_SCRIPT, "sh", &program, "-F", "-N", "EVENT"]);
-        for (flag, file) in [("-f", "settings"), ("-L", "log"), ("-p", "pid")] {
-            command.arg(flag).arg(self.file(file));
+        for (flag, file_name) in [("-f", "settings"), ("-L", "log"), ("-p", "pid")] {
+            command.arg(flag).arg(self.file(file_name));
         }
         command.env_clear().env("PATH", SEARCH_PATH).env("LANG", "C.UTF-8").current_dir("/");
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -127,30 +128,34 @@ impl Server {
 
     /// Moves the waiting process out of the agent's cgroup, so that it survives the agent.
     fn move_to_cgroup(&self, pid: u32) {
-        let group = match self.cgroups.group(CGROUP_NAME, &GroupLimits::default()) {
-            Ok(group) => group,
+        let cgroup = match self.cgroups.group(CGROUP_NAME, &GroupLimits::default()) {
+            Ok(cgroup) => cgroup,
             Err(error) => return tracing::warn!(%error, "cannot create the file server's cgroup"),
         };
-        for cgroup_dir in group.v2().into_iter().chain(group.v1()) {
+        for cgroup_dir in cgroup.v2().into_iter().chain(cgroup.v1()) {
             if let Err(error) = fs::write(cgroup_dir.join("cgroup.procs"), pid.to_string()) {
-                let group = cgroup_dir.display();
-                tracing::warn!(%error, %group, "cannot move the file server into its cgroup");
+                tracing::warn!(
+                    %error,
+                    group = %cgroup_dir.display(),
+                    "cannot move the file server into its cgroup"
+                );
             }
         }
     }
 
     /// Stops the server with SIGTERM, and with SIGKILL after a timeout.
     pub(super) async fn stop(&self) {
-        let deadline = Instant::now() + STOP_TIMEOUT;
+        let sigkill_at = Instant::now() + STOP_TIMEOUT;
         let mut signal = libc::SIGTERM;
         while let Some(pid) = self.find() {
             process::send(pid, signal);
-            if Instant::now() > deadline + STOP_TIMEOUT {
+            if Instant::now() > sigkill_at + STOP_TIMEOUT {
                 tracing::warn!(pid, "the file server has not exited after being killed");
                 return;
             }
             sleep(POLL_INTERVAL).await;
-            signal = if Instant::now() > deadline { libc::SIGKILL } else { 0 };
+            // Signal 0 has no effect, so SIGTERM is sent only once.
+            signal = if Instant::now() > sigkill_at { libc::SIGKILL } else { 0 };
         }
     }
 
@@ -174,8 +179,9 @@ pub(super) fn exit_reason(log: &str, port: u16) -> String {
     if log.contains("Address already in use") {
         return format!("port {port} is in use by another program");
     }
-    let last = log.lines().rev().find(|line| line.contains(":FATAL :"));
-    let message = last.and_then(|line| line.rsplit_once(":FATAL :")).map(|(_, message)| message);
+    let last_fatal_line = log.lines().rev().find(|line| line.contains(":FATAL :"));
+    let message =
+        last_fatal_line.and_then(|line| line.rsplit_once(":FATAL :")).map(|(_, message)| message);
     match message {
         Some(message) => format!("the NFS server exited: {message}"),
         None => "the NFS server exited without an error message".into(),
@@ -204,20 +210,27 @@ mod tests {
 
     #[test]
     fn failures_are_summarized_from_the_server_log() {
-        let line = "24/12/2026 19:09:35 : epoch 6b : vm : nfs-ganesha-21[main] ";
-        let port_in_use = format!(
-            "{line}Bind_sockets_V6 :DISP :WARN :Cannot bind NFS tcp6 socket, error 98 (Address \
-             already in use)\n{line}Bind_sockets :DISP :FATAL :Error binding to V6 interface.\n"
+        let prefix = "24/12/2026 19:09:35 : epoch 6b : vm : nfs-ganesha-21[main] ";
+        let port_in_use_log = format!(
+            "{prefix}Bind_sockets_V6 :DISP :WARN :Cannot bind NFS tcp6 socket, error 98 (Address \
+             already in use)\n{prefix}Bind_sockets :DISP :FATAL :Error binding to V6 interface.\n"
         );
-        assert_eq!(exit_reason(&port_in_use, 7_102), "port 7102 is in use by another program");
-        let other = format!("{line}main :MAIN :FATAL :Error reading it\n{line}a :B :EVENT :c");
-        assert_eq!(exit_reason(&other, 1), "the NFS server exited: Error reading it");
+        assert_eq!(exit_reason(&port_in_use_log, 7_102), "port 7102 is in use by another program");
+        let fatal_error_log =
+            format!("{prefix}main :MAIN :FATAL :Error reading it\n{prefix}a :B :EVENT :c");
+        assert_eq!(exit_reason(&fatal_error_log, 1), "the NFS server exited: Error reading it");
         assert_eq!(exit_reason("", 1), "the NFS server exited without an error message");
-        let refused = format!(
-            "{line}vfs_create_export :FSAL :CRIT :resolve_posix_filesystem(/mnt/a) returned No \
+        let rejected_export_log = format!(
+            "{prefix}vfs_create_export :FSAL :CRIT :resolve_posix_filesystem(/mnt/a) returned No \
              such file or directory (2)\n"
         );
-        assert_eq!(export_failure_reason(&refused, "/mnt/a"), "NFS cannot serve its file system");
-        assert_eq!(export_failure_reason(&refused, "/mnt/b"), "the NFS server rejected the export");
+        assert_eq!(
+            export_failure_reason(&rejected_export_log, "/mnt/a"),
+            "NFS cannot serve its file system"
+        );
+        assert_eq!(
+            export_failure_reason(&rejected_export_log, "/mnt/b"),
+            "the NFS server rejected the export"
+        );
     }
 }

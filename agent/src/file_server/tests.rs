@@ -14,10 +14,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 struct TestNode {
     temp_dir: TempDir,
     port: u16,
+    /// Reserves `port` for this test.
     _reserved: TcpSocket,
     agent: Option<Agent>,
 }
 
+/// A running `Supervisor`, which is the only part of an agent that these tests need.
 struct Agent {
     wanted: watch::Sender<Option<DesiredExports>>,
     status_rx: watch::Receiver<Vec<v1::ServedDirectory>>,
@@ -31,11 +33,16 @@ impl TestNode {
         assert_eq!(find_program().err(), None, "this test serves files");
         // The socket stays bound without listening, so the kernel assigns the port to no other
         // test.
-        let reserved = TcpSocket::new_v4().unwrap();
-        reserved.set_reuseaddr(true).unwrap();
-        reserved.bind(([0, 0, 0, 0], 0).into()).unwrap();
-        let port = reserved.local_addr().unwrap().port();
-        TestNode { temp_dir: tempfile::tempdir().unwrap(), port, _reserved: reserved, agent: None }
+        let reserved_socket = TcpSocket::new_v4().unwrap();
+        reserved_socket.set_reuseaddr(true).unwrap();
+        reserved_socket.bind(([0, 0, 0, 0], 0).into()).unwrap();
+        let port = reserved_socket.local_addr().unwrap().port();
+        TestNode {
+            temp_dir: tempfile::tempdir().unwrap(),
+            port,
+            _reserved: reserved_socket,
+            agent: None,
+        }
     }
 
     fn paths(&self) -> Paths {
@@ -44,14 +51,19 @@ impl TestNode {
 
     /// Starts an agent that has not received its exports yet.
     fn start_agent(&mut self) {
-        let (wanted, wanted_rx) = watch::channel(None);
+        let (desired_tx, desired_rx) = watch::channel(None);
         let (status_tx, status_rx) = watch::channel(Vec::new());
         let peer_port = Ok(self.port - 1);
-        let supervisor =
-            Supervisor::new(&self.paths(), CgroupSupport::none(), &peer_port, wanted_rx, status_tx);
+        let supervisor = Supervisor::new(
+            &self.paths(),
+            CgroupSupport::none(),
+            &peer_port,
+            desired_rx,
+            status_tx,
+        );
         let stop = CancellationToken::new();
-        let task = tokio::spawn(supervisor.run(stop.clone()));
-        self.agent = Some(Agent { wanted, status_rx, stop, task });
+        let supervisor_task = tokio::spawn(supervisor.run(stop.clone()));
+        self.agent = Some(Agent { wanted: desired_tx, status_rx, stop, task: supervisor_task });
     }
 
     async fn stop_agent(&mut self) {
@@ -75,12 +87,11 @@ impl TestNode {
     async fn wait_for_problems(&mut self, problems: &[&str]) {
         let status_rx = &mut self.agent.as_mut().unwrap().status_rx;
         let matches_problems = |statuses: &Vec<v1::ServedDirectory>| {
-            let pairs = statuses.iter().zip(problems);
             let has_problem = |(status, problem): (&v1::ServedDirectory, &&str)| match *problem {
                 "" => status.problem.is_empty() && status.bytes > 0,
                 problem => status.problem.contains(problem),
             };
-            statuses.len() == problems.len() && pairs.into_iter().all(has_problem)
+            statuses.len() == problems.len() && statuses.iter().zip(problems).all(has_problem)
         };
         let result = timeout(TIMEOUT, status_rx.wait_for(matches_problems)).await.map(drop);
         assert!(result.is_ok(), "expected {problems:?}, got {:?}", *status_rx.borrow());
@@ -100,26 +111,26 @@ impl Drop for TestNode {
 #[tokio::test]
 async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     let mut node = TestNode::new();
-    let data = node.export(7, "data");
-    let extra = node.export(8, "more");
-    prepare_for_export(Path::new(&*data.directory), node.paths().root()).unwrap();
+    let data_export = node.export(7, "data");
+    let extra_export = node.export(8, "more");
+    prepare_for_export(Path::new(&*data_export.directory), node.paths().root()).unwrap();
     node.start_agent();
-    node.set_exports(vec![data.clone()], &["10.0.0.0/24"]);
+    node.set_exports(vec![data_export.clone()], &["10.0.0.0/24"]);
     node.wait_for_problems(&[""]).await;
     let first_pid = node.pid().unwrap();
-    // A replaced node lacks the directory, and the agent does not create it again.
-    node.set_exports(vec![data.clone(), extra.clone()], &["10.0.0.0/24"]);
+    // The second directory is missing, as on a replaced node. The agent must not create it.
+    node.set_exports(vec![data_export.clone(), extra_export.clone()], &["10.0.0.0/24"]);
     node.wait_for_problems(&["", "is its disk mounted"]).await;
-    prepare_for_export(Path::new(&*extra.directory), node.paths().root()).unwrap();
-    node.set_exports(vec![data.clone(), extra.clone()], &["10.0.0.0/24", "10.0.1.7"]);
+    prepare_for_export(Path::new(&*extra_export.directory), node.paths().root()).unwrap();
+    node.set_exports(vec![data_export.clone(), extra_export.clone()], &["10.0.0.0/24", "10.0.1.7"]);
     node.wait_for_problems(&["", ""]).await;
     assert_eq!(node.pid(), Some(first_pid), "the server keeps running");
     node.stop_agent().await;
-    assert_eq!(node.pid(), Some(first_pid), "it outlives the agent");
+    assert_eq!(node.pid(), Some(first_pid), "the server outlives the agent");
     node.start_agent();
     // Nothing changes until the desired exports arrive.
     tokio::task::yield_now().await;
-    node.set_exports(vec![data.clone(), extra], &["10.0.0.0/24"]);
+    node.set_exports(vec![data_export.clone(), extra_export], &["10.0.0.0/24"]);
     node.wait_for_problems(&["", ""]).await;
     assert_eq!(node.pid(), Some(first_pid));
     // Kill the server that the previous agent started.
@@ -134,22 +145,22 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     node.set_exports(Vec::new(), &[]);
     node.wait_for_problems(&[]).await;
     assert_eq!(node.pid(), None);
-    assert!(Path::new(&*data.directory).exists(), "files stay");
+    assert!(Path::new(&*data_export.directory).exists(), "the directory is not deleted");
     node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn a_port_conflict_is_reported_as_root() {
     let mut node = TestNode::new();
-    let data = node.export(7, "data");
-    prepare_for_export(Path::new(&*data.directory), node.paths().root()).unwrap();
-    let listener = TcpListener::bind(("0.0.0.0", node.port)).unwrap();
+    let data_export = node.export(7, "data");
+    prepare_for_export(Path::new(&*data_export.directory), node.paths().root()).unwrap();
+    let conflicting_listener = TcpListener::bind(("0.0.0.0", node.port)).unwrap();
     node.start_agent();
-    node.set_exports(vec![data], &[]);
+    node.set_exports(vec![data_export], &[]);
     node.wait_for_problems(&[&format!("port {} is in use by another program", node.port)]).await;
     let conditions: Vec<_> = conditions(&node.agent.as_ref().unwrap().status_rx.borrow()).collect();
     assert!(conditions[0].why.contains("is not served to other nodes: port"), "{conditions:?}");
-    drop(listener);
+    drop(conflicting_listener);
     node.wait_for_problems(&[""]).await;
     node.stop_agent().await;
 }
