@@ -1,4 +1,5 @@
-//! The operator's health check: a program whose exit code says whether the node is healthy.
+//! The custom health check: a program that the operator configures, and whose exit code indicates
+//! whether the node is healthy.
 //!
 //! It runs as the agent's user, with an empty environment, in its own process group, and with a
 //! timeout. A check that times out has failed, and its whole process group is killed.
@@ -15,8 +16,10 @@ use tokio::time::{Instant, timeout};
 
 /// How long a success is cached, so that a burst of jobs does not run the check once per job.
 const SUCCESS_TTL: Duration = Duration::from_millis(CHECK_VALID_MS);
+/// The length to which the reason for a failure is truncated.
+const REASON_CHARS_MAX: usize = 200;
 
-/// The health check program. Only one instance runs at a time.
+/// The custom health check. Only one instance runs at a time.
 #[derive(Debug)]
 pub(crate) struct Command {
     argv: Vec<String>,
@@ -33,13 +36,13 @@ impl Command {
         !self.argv.is_empty()
     }
 
-    /// Runs the check, unless it has recently succeeded.
+    /// Runs the check, unless it has recently succeeded. Succeeds if no check is configured.
     ///
     /// # Errors
     /// Why the node is unhealthy: the last line of the check's stdout, or its exit status.
     pub(crate) async fn run(&self) -> Result<(), String> {
         let last_success_at = self.last_success_at.lock().await;
-        if last_success_at.is_some_and(|at| at.elapsed() < SUCCESS_TTL) {
+        if last_success_at.is_some_and(|succeeded_at| succeeded_at.elapsed() < SUCCESS_TTL) {
             return Ok(());
         }
         self.run_locked(last_success_at).await
@@ -48,7 +51,7 @@ impl Command {
     /// Runs the check, ignoring a cached success.
     ///
     /// # Errors
-    /// As for [`Command::run`].
+    /// As for [`CustomCheck::run`].
     pub(crate) async fn run_uncached(&self) -> Result<(), String> {
         self.run_locked(self.last_success_at.lock().await).await
     }
@@ -69,14 +72,14 @@ async fn run_with_timeout(argv: &[String], time_limit: Duration) -> Result<(), S
     command.args(args).env_clear().current_dir("/").process_group(0).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().map_err(|error| format!("{program}: {error}"))?;
-    let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
+    let process_group = child.id().and_then(|pid| i32::try_from(pid).ok()).map(Pid::from_raw);
     let result = timeout(time_limit, wait_for_verdict(&mut child)).await;
     // Always kill any processes that the check left behind.
-    if let Some(group) = group {
-        let _ = killpg(group, Signal::SIGKILL);
+    if let Some(process_group) = process_group {
+        let _ = killpg(process_group, Signal::SIGKILL);
     }
     match result {
-        Ok(outcome) => outcome.map_err(|why| format!("{program}: {why}")),
+        Ok(outcome) => outcome.map_err(|reason| format!("{program}: {reason}")),
         Err(_) => {
             // The child was killed, so this wait is short.
             let _ = child.wait().await;
@@ -85,14 +88,15 @@ async fn run_with_timeout(argv: &[String], time_limit: Duration) -> Result<(), S
     }
 }
 
+/// Waits for the check to exit. The error is the last line of its stdout, or else its exit status.
 async fn wait_for_verdict(child: &mut Child) -> Result<(), String> {
-    let mut output = Vec::new();
+    let mut stdout = Vec::new();
     if let Some(pipe) = child.stdout.take() {
         let mut pipe = pipe.take(CHECK_OUTPUT_BYTES_MAX as u64);
-        pipe.read_to_end(&mut output).await.map_err(|error| error.to_string())?;
+        pipe.read_to_end(&mut stdout).await.map_err(|error| error.to_string())?;
         // Discard further output, so that a full pipe does not block the check.
-        let mut rest = pipe.into_inner();
-        tokio::io::copy(&mut rest, &mut tokio::io::sink())
+        let mut unlimited_pipe = pipe.into_inner();
+        tokio::io::copy(&mut unlimited_pipe, &mut tokio::io::sink())
             .await
             .map_err(|error| error.to_string())?;
     }
@@ -100,9 +104,10 @@ async fn wait_for_verdict(child: &mut Child) -> Result<(), String> {
     if status.success() {
         return Ok(());
     }
-    let output = String::from_utf8_lossy(&output);
-    let last_line = output.lines().map(str::trim).rfind(|line| !line.is_empty());
-    Err(last_line.map_or_else(|| status.to_string(), |line| line.chars().take(200).collect()))
+    let stdout = String::from_utf8_lossy(&stdout);
+    let last_line = stdout.lines().map(str::trim).rfind(|line| !line.is_empty());
+    Err(last_line
+        .map_or_else(|| status.to_string(), |line| line.chars().take(REASON_CHARS_MAX).collect()))
 }
 
 #[cfg(test)]
@@ -121,29 +126,33 @@ mod tests {
     async fn a_failed_check_reports_its_last_line_or_exit_status() {
         assert_eq!(run(Vec::new()).await, Ok(()));
         assert_eq!(run(shell("echo fine")).await, Ok(()));
-        let why = run(shell("echo a; echo 'no link on ib0'; exit 2")).await.unwrap_err();
-        assert_eq!(why, "/bin/sh: no link on ib0");
-        let why = run(shell("exit 3")).await.unwrap_err();
-        assert_eq!(why, "/bin/sh: exit status: 3");
-        let why = run(vec!["/does/not/exist".to_string()]).await.unwrap_err();
-        assert!(why.starts_with("/does/not/exist: "), "{why}");
+        let reason = run(shell("echo a; echo 'no link on ib0'; exit 2")).await.unwrap_err();
+        assert_eq!(reason, "/bin/sh: no link on ib0");
+        let reason = run(shell("exit 3")).await.unwrap_err();
+        assert_eq!(reason, "/bin/sh: exit status: 3");
+        let reason = run(vec!["/does/not/exist".to_string()]).await.unwrap_err();
+        assert!(reason.starts_with("/does/not/exist: "), "{reason}");
     }
 
     #[tokio::test]
     async fn success_is_cached_briefly_and_failure_is_not() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let file = temp_dir.path().join("runs");
-        let runs = || std::fs::read_to_string(&file).unwrap_or_default().len();
-        let script = |code| shell(&format!("printf x >> {}; exit {code}", file.display()));
-        let passing = Command::new(script(0));
-        assert_eq!((passing.run().await, passing.run().await, runs()), (Ok(()), Ok(()), 1));
+        let runs_file = temp_dir.path().join("runs");
+        let run_count = || std::fs::read_to_string(&runs_file).unwrap_or_default().len();
+        let script_exiting_with =
+            |code| shell(&format!("printf x >> {}; exit {code}", runs_file.display()));
+        let passing_check = Command::new(script_exiting_with(0));
         assert_eq!(
-            (passing.run_uncached().await, passing.run().await, runs()),
+            (passing_check.run().await, passing_check.run().await, run_count()),
+            (Ok(()), Ok(()), 1)
+        );
+        assert_eq!(
+            (passing_check.run_uncached().await, passing_check.run().await, run_count()),
             (Ok(()), Ok(()), 2)
         );
-        let failing = Command::new(script(1));
-        assert!(failing.run().await.is_err() && failing.run().await.is_err());
-        assert_eq!(runs(), 4);
+        let failing_check = Command::new(script_exiting_with(1));
+        assert!(failing_check.run().await.is_err() && failing_check.run().await.is_err());
+        assert_eq!(run_count(), 4);
     }
 
     #[tokio::test]
@@ -155,11 +164,12 @@ mod tests {
     #[tokio::test]
     async fn a_hung_check_is_killed_with_its_children() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let file = temp_dir.path().join("pid");
-        let script = format!("sleep 1000 & echo $! > {}; wait", file.display());
-        let why = run_with_timeout(&shell(&script), Duration::from_millis(300)).await.unwrap_err();
-        assert!(why.ends_with("timed out after 300 ms"), "{why}");
-        let pid = std::fs::read_to_string(&file).unwrap();
+        let pid_file = temp_dir.path().join("pid");
+        let script = format!("sleep 1000 & echo $! > {}; wait", pid_file.display());
+        let reason =
+            run_with_timeout(&shell(&script), Duration::from_millis(300)).await.unwrap_err();
+        assert!(reason.ends_with("timed out after 300 ms"), "{reason}");
+        let pid = std::fs::read_to_string(&pid_file).unwrap();
         // The kill is asynchronous, and the orphan remains a zombie until its new parent reaps it.
         let is_alive = || {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim()));

@@ -1,4 +1,5 @@
-//! Reads XID errors from the kernel log, for those that NVML does not deliver.
+//! Reads XID errors, the numbered errors of NVIDIA's driver, from the kernel log. It includes the
+//! errors that NVML does not deliver.
 
 use minicbor::{Decode, Encode};
 use std::fs::{File, OpenOptions};
@@ -10,14 +11,19 @@ use yard_common::id::BootId;
 
 /// The size limit of one message; the kernel truncates longer ones.
 const MESSAGE_BYTES_MAX: usize = 8 * 1024;
-/// The most messages that one call reads: more than the kernel keeps by default.
+/// The limit on the messages that one call reads: more than the kernel keeps by default.
 const MESSAGES_MAX: usize = 16 * 1024;
+/// The length limit of a PCI address in a message.
+const PCI_ADDRESS_BYTES_MAX: usize = 32;
+/// The node file that stores the [`KmsgCursor`].
+const CURSOR_FILE: &str = "heard";
 
 /// The saved read position in the kernel log, from which the next agent resumes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct KmsgCursor {
     #[n(0)]
     pub(super) boot: BootId,
+    /// The path of the kernel log.
     #[n(1)]
     pub(super) path: String,
     /// The sequence number of the last message read, or the byte offset in a regular file.
@@ -28,11 +34,11 @@ pub(super) struct KmsgCursor {
 impl KmsgCursor {
     /// Loads the position that the previous agent saved, if any.
     pub(super) fn load(node_files: &NodeFiles) -> Result<Option<KmsgCursor>, NodeFilesError> {
-        node_files.read("heard")
+        node_files.read(CURSOR_FILE)
     }
 
     pub(super) fn save(&self, node_files: &NodeFiles) -> Result<(), NodeFilesError> {
-        node_files.write("heard", self)
+        node_files.write(CURSOR_FILE, self)
     }
 }
 
@@ -42,18 +48,19 @@ pub(super) struct Kmsg {
     file: File,
     /// True for the kernel's character device, false for a regular file.
     has_sequence_numbers: bool,
+    /// See [`KmsgCursor::position`].
     position: u64,
 }
 
 impl Kmsg {
-    /// Opens the log, and resumes after `resume_at`. Without a position, this is the node's first
+    /// Opens the log, and resumes after `saved_position`. Without one, this is the node's first
     /// agent: it skips all existing messages, whose causes may have been fixed long ago.
-    pub(super) fn open(path: &Path, resume_at: Option<u64>) -> std::io::Result<Kmsg> {
+    pub(super) fn open(path: &Path, saved_position: Option<u64>) -> std::io::Result<Kmsg> {
         let flags = nix::libc::O_NONBLOCK | nix::libc::O_CLOEXEC;
         let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
         let has_sequence_numbers = file.metadata()?.file_type().is_char_device();
-        let mut kmsg = Kmsg { file, has_sequence_numbers, position: resume_at.unwrap_or(0) };
-        match resume_at {
+        let mut kmsg = Kmsg { file, has_sequence_numbers, position: saved_position.unwrap_or(0) };
+        match saved_position {
             Some(position) if !has_sequence_numbers => {
                 kmsg.file.seek(SeekFrom::Start(position))?;
             }
@@ -76,9 +83,9 @@ impl Kmsg {
         for _ in 0..MESSAGES_MAX {
             match self.file.read(&mut buffer) {
                 Ok(0) => break,
-                Ok(count) => {
-                    let text = String::from_utf8_lossy(&buffer[..count]);
-                    if self.advance(&text, count) {
+                Ok(bytes_read) => {
+                    let text = String::from_utf8_lossy(&buffer[..bytes_read]);
+                    if self.advance(&text, bytes_read) {
                         xids.extend(text.lines().filter_map(parse_xid));
                     }
                 }
@@ -91,9 +98,9 @@ impl Kmsg {
     }
 
     /// Advances the position past a message. Returns whether the message is new.
-    fn advance(&mut self, text: &str, bytes: usize) -> bool {
+    fn advance(&mut self, text: &str, len_bytes: usize) -> bool {
         if !self.has_sequence_numbers {
-            self.position += bytes as u64;
+            self.position += len_bytes as u64;
             return true;
         }
         // The sequence number is the second field: `4,339,5140900,-;text`.
@@ -112,27 +119,28 @@ fn parse_xid(line: &str) -> Option<(String, u32)> {
     let rest = message.strip_prefix("NVRM: Xid (PCI:")?;
     let (location, rest) = rest.split_once("): ")?;
     let address = location.split(' ').next()?;
-    let number: String = rest.chars().take_while(char::is_ascii_digit).collect();
-    let is_address_char = |c: char| c.is_ascii_hexdigit() || c == ':' || c == '.';
-    if address.len() > 32 || !address.chars().all(is_address_char) {
+    let xid_digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
+    let is_address_char =
+        |character: char| character.is_ascii_hexdigit() || character == ':' || character == '.';
+    if address.len() > PCI_ADDRESS_BYTES_MAX || !address.chars().all(is_address_char) {
         return None;
     }
-    Some((address.to_ascii_lowercase(), number.parse().ok()?))
+    Some((address.to_ascii_lowercase(), xid_digits.parse().ok()?))
 }
 
-/// Whether two PCI addresses name the same device. The kernel omits the function, and NVML writes a
-/// longer domain.
-pub(super) fn same_device(kernel: &str, nvml: &str) -> bool {
-    let key = |text: &str| {
-        let text = text.split('.').next().unwrap_or_default().to_ascii_lowercase();
-        let mut parts = text.rsplit(':').map(|part| u32::from_str_radix(part, 16).ok());
-        let device = parts.next().flatten();
-        let bus = parts.next().flatten();
-        (parts.next().flatten().unwrap_or(0), bus, device)
+/// Whether two PCI addresses name the same device. The kernel omits the function number, and NVML
+/// writes the domain with more digits.
+pub(super) fn same_device(kernel_address: &str, nvml_address: &str) -> bool {
+    let parse = |address: &str| {
+        let without_function = address.split('.').next().unwrap_or_default().to_ascii_lowercase();
+        let mut parts = without_function.rsplit(':').map(|part| u32::from_str_radix(part, 16).ok());
+        let device = parts.next().flatten()?;
+        let bus = parts.next().flatten()?;
+        let domain = parts.next().flatten().unwrap_or(0);
+        Some((domain, bus, device))
     };
-    let kernel = key(kernel);
-    let nvml = key(nvml);
-    kernel.1.is_some() && kernel.2.is_some() && kernel == nvml
+    let kernel_device = parse(kernel_address);
+    kernel_device.is_some() && kernel_device == parse(nvml_address)
 }
 
 #[cfg(test)]
@@ -173,18 +181,18 @@ mod tests {
     #[test]
     fn old_messages_are_not_read_again() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        let line = |xid| format!("NVRM: Xid (PCI:0000:17:00): {xid}, x\n");
-        file.write_all(line(13).as_bytes()).unwrap();
+        let xid_line = |xid| format!("NVRM: Xid (PCI:0000:17:00): {xid}, x\n");
+        file.write_all(xid_line(13).as_bytes()).unwrap();
         let mut kmsg = Kmsg::open(file.path(), None).unwrap();
         assert_eq!(kmsg.read_new_xids(), []);
-        file.write_all((line(79) + &line(45)).as_bytes()).unwrap();
+        file.write_all((xid_line(79) + &xid_line(45)).as_bytes()).unwrap();
         let new_xids = |kmsg: &mut Kmsg| -> Vec<u32> {
             kmsg.read_new_xids().into_iter().map(|(_, xid)| xid).collect()
         };
         assert_eq!(new_xids(&mut kmsg), [79, 45]);
         // The next agent reads the messages that were logged while no agent ran.
         let position = kmsg.position();
-        file.write_all(line(95).as_bytes()).unwrap();
+        file.write_all(xid_line(95).as_bytes()).unwrap();
         assert_eq!(new_xids(&mut Kmsg::open(file.path(), Some(position)).unwrap()), [95]);
     }
 
@@ -195,7 +203,7 @@ mod tests {
         kmsg.has_sequence_numbers = true;
         kmsg.position = 7;
         for (text, is_new) in [("6,6,1,-;a", false), ("6,7,1,-;a", false), ("4,9,1,-;a", true)] {
-            assert_eq!(kmsg.advance(text, 9), is_new, "{text}");
+            assert_eq!(kmsg.advance(text, text.len()), is_new, "{text}");
         }
         assert_eq!(kmsg.position(), 9);
     }

@@ -2,15 +2,16 @@
 //! derives conditions from them.
 //!
 //! ```text
-//!   probe      a thread that polls NVML in rounds --> watch --> session::facts
+//!   probe      a thread that scans all GPUs through NVML, in rounds --> session::health
 //!   uvm        in each round: creates /dev/nvidia-uvm, or takes the GPUs out of service
-//!   xids       a thread that waits for GPU driver errors --> queue --> session::facts
-//!   preflight  before a job: checks that its GPUs are clean, and runs the operator's check
+//!   xids       a thread that waits for GPU driver errors (XIDs) --> session::health
+//!   preflight  before a job: checks that its GPUs are usable, and runs the custom check
+//!   command    the custom check, a program that the operator configures
 //! ```
 //!
-//! **Invariants:** NVML is called only on detached threads, so a hung driver costs one thread, and
-//! its GPUs are reported as unresponsive. A check that hangs has failed, and is killed. While a GPU
-//! awaits a reset, NVML is loaded only for the duration of each round.
+//! **Invariants:** NVML is called only on detached threads, so a hung GPU driver blocks only those
+//! threads, and its GPUs are reported as unresponsive. A check that hangs has failed, and is
+//! killed. While a GPU awaits a reset, NVML is loaded only for the duration of each round.
 
 pub(crate) mod command;
 mod kmsg;
@@ -37,8 +38,8 @@ pub(crate) struct NvmlReleaseFlag(Arc<AtomicBool>);
 
 impl NvmlReleaseFlag {
     /// Sets the flag. Returns whether it changed.
-    fn set(&self, release: bool) -> bool {
-        self.0.swap(release, Ordering::Relaxed) != release
+    fn set(&self, should_unload: bool) -> bool {
+        self.0.swap(should_unload, Ordering::Relaxed) != should_unload
     }
 
     fn is_set(&self) -> bool {
@@ -59,13 +60,13 @@ pub struct Options {
     pub before_jobs: bool,
     /// Overrides of the built-in XID rules.
     pub rules: Rules,
-    /// The operator's health check: a program and its arguments. Empty if there is none.
+    /// The custom health check: a program and its arguments. Empty if there is none.
     pub command: Vec<String>,
     /// The path of the kernel log.
     pub kmsg: PathBuf,
-    /// The directory with the driver's device files.
+    /// The directory with the GPU driver's device files.
     pub dev_dir: PathBuf,
-    /// The program that creates the device files.
+    /// The program that creates `nvidia-uvm` in that directory.
     pub nvidia_modprobe: PathBuf,
 }
 

@@ -34,9 +34,10 @@ const DRIVER_VERSION_MIN: &str = "450";
 pub(crate) struct GpuScan {
     /// In NVML's order. A GPU in MIG mode is replaced by its instances.
     pub(crate) devices: Vec<GpuDevice>,
-    /// Information that scheduling does not use; one entry per device, in the same order.
+    /// Information that is only displayed; one entry per device, in the same order.
     pub(crate) details: Vec<Detail>,
-    /// The input of health conditions. May include GPUs that are no longer in `devices`.
+    /// The measurements from which health conditions are derived. May include GPUs that are no
+    /// longer in `devices`.
     pub(crate) readings: Vec<Reading>,
     /// A message for each GPU that NVML counts but that cannot be listed.
     pub(crate) unreadable: Vec<String>,
@@ -66,22 +67,21 @@ pub(crate) struct Versions {
     pub(crate) cuda: String,
 }
 
-/// Additional information about a device. Values that NVML does not report are 0 or empty.
+/// Information about a device that is only displayed. Values that NVML does not report are 0 or
+/// empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Detail {
     pub(crate) uuid: String,
-    /// For a MIG instance, the UUID of its GPU.
+    /// For a MIG instance, the UUID of its GPU; otherwise empty.
     pub(crate) parent: String,
     /// The product name, as NVML reports it.
     pub(crate) name: String,
-    /// Address on the PCI bus.
     pub(crate) pci: String,
-    /// Number of `/dev/nvidia<N>`.
+    /// The minor device number: `N` in `/dev/nvidiaN`.
     pub(crate) minor: Option<u32>,
     /// The NUMA node of the GPU's memory, on systems where the kernel manages that memory.
     pub(crate) numa_node: Option<u32>,
     pub(crate) ecc: Option<bool>,
-    /// The number of corrected ECC errors.
     pub(crate) corrected: u64,
     pub(crate) temperature_c: u32,
     pub(crate) power_mw: u32,
@@ -92,17 +92,18 @@ pub(crate) struct Detail {
     pub(crate) memory_clock_mhz: u32,
     /// The current clock throttle reasons, including harmless ones.
     pub(crate) throttled_by: String,
-    /// The connection to each other GPU.
+    /// The connections to the node's other GPUs.
     pub(crate) peers: Vec<Peer>,
 }
 
 /// The connection from one GPU to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Peer {
+    /// The UUID of the other GPU.
     pub(crate) uuid: String,
     /// The closest common ancestor in the PCI topology.
     pub(crate) path: &'static str,
-    /// The number of active NVLink connections to the peer, direct or through a switch.
+    /// The number of active NVLink connections to the other GPU, direct or through a switch.
     pub(crate) links: u32,
 }
 
@@ -111,7 +112,7 @@ pub(crate) struct Peer {
 pub(super) struct GpuHistory {
     /// The UUID at each NVML index, from the last scan in which that GPU responded.
     uuids: BTreeMap<u32, String>,
-    /// The cached topology, which changes only when the library is reloaded.
+    /// The topology, which can change only when the library is reloaded.
     peers: BTreeMap<String, Vec<Peer>>,
 }
 
@@ -125,30 +126,30 @@ impl GpuHistory {
 /// Scans all GPUs.
 pub(super) fn scan_gpus(
     nvml: &Nvml,
-    own_processes: &OwnProcesses,
-    history: &mut GpuHistory,
+    job_processes: &OwnProcesses,
+    cache: &mut GpuHistory,
     progress: &Progress,
 ) -> Result<GpuScan, NvmlError> {
-    let uuids = &mut history.uuids;
+    let uuids_by_index = &mut cache.uuids;
     let mut scan = GpuScan { versions: versions(nvml), ..GpuScan::default() };
-    let mut gpus = Vec::new();
+    let mut responsive_gpus = Vec::new();
     for index in 0..nvml.device_count()?.min(NODE_DEVICES_MAX as u32) {
-        progress.begin_step(uuids.get(&index));
+        progress.begin_step(uuids_by_index.get(&index));
         let result = nvml.device_by_index(index).and_then(|device| {
-            scan_gpu(&device, own_processes, &mut scan)?;
+            scan_gpu(&device, job_processes, &mut scan)?;
             Ok(device)
         });
         match result {
             Ok(device) => {
                 if let Ok(uuid) = device.uuid() {
-                    uuids.insert(index, uuid.clone());
-                    gpus.push((uuid, device));
+                    uuids_by_index.insert(index, uuid.clone());
+                    responsive_gpus.push((uuid, device));
                 }
             }
-            Err(error) => match uuids.get(&index) {
+            Err(error) => match uuids_by_index.get(&index) {
                 Some(uuid) => {
-                    let answer = error_to_answer(&error);
-                    scan.readings.push(Reading { answer, ..Reading::clean(uuid, 0) });
+                    let query_status = error_to_answer(&error);
+                    scan.readings.push(Reading { answer: query_status, ..Reading::clean(uuid, 0) });
                 }
                 // A GPU that never responded has no known UUID, and was never allocated.
                 None => {
@@ -158,12 +159,13 @@ pub(super) fn scan_gpus(
         }
     }
     progress.begin_step(None);
-    scan.nvlink_domain = gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
-    if !gpus.iter().all(|(uuid, _)| history.peers.contains_key(uuid)) {
-        history.peers = topology(nvml, &gpus);
+    scan.nvlink_domain =
+        responsive_gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
+    if !responsive_gpus.iter().all(|(uuid, _)| cache.peers.contains_key(uuid)) {
+        cache.peers = topology(nvml, &responsive_gpus);
     }
     for detail in &mut scan.details {
-        detail.peers = history.peers.get(&detail.uuid).cloned().unwrap_or_default();
+        detail.peers = cache.peers.get(&detail.uuid).cloned().unwrap_or_default();
     }
     scan.devices.truncate(NODE_DEVICES_MAX);
     scan.details.truncate(NODE_DEVICES_MAX);
@@ -178,11 +180,12 @@ fn error_to_answer(error: &NvmlError) -> Answer {
 }
 
 /// Explains why a GPU cannot be listed.
-fn unreadable_message(index: u32, error: &NvmlError, driver: &str) -> String {
+fn unreadable_message(index: u32, error: &NvmlError, driver_version: &str) -> String {
     match error {
         NvmlError::FailedToLoadSymbol(_) => {
             format!(
-                "cannot use GPU {index} with driver {driver}: install {DRIVER_VERSION_MIN} or later"
+                "cannot use GPU {index} with driver {driver_version}: install \
+                 {DRIVER_VERSION_MIN} or later"
             )
         }
         error => format!("cannot use GPU {index}: {error}"),
@@ -190,6 +193,7 @@ fn unreadable_message(index: u32, error: &NvmlError, driver: &str) -> String {
 }
 
 fn versions(nvml: &Nvml) -> Versions {
+    // NVML encodes the CUDA version as 1000 * major + 10 * minor.
     let cuda = nvml.sys_cuda_driver_version().ok();
     let cuda = cuda.map(|version| format!("{}.{}", version / 1_000, version % 1_000 / 10));
     Versions {
@@ -202,7 +206,7 @@ fn versions(nvml: &Nvml) -> Versions {
 /// Adds a GPU, or its MIG instances, to `scan`. An error means that the whole GPU is unusable.
 fn scan_gpu(
     device: &Device<'_>,
-    own_processes: &OwnProcesses,
+    job_processes: &OwnProcesses,
     scan: &mut GpuScan,
 ) -> Result<(), NvmlError> {
     let name = device.name()?;
@@ -210,25 +214,26 @@ fn scan_gpu(
     let is_mig_enabled = device.mig_mode().is_ok_and(|mode| mode.current != 0);
     let detail = detail(device, uuid.clone(), &name);
     if !is_mig_enabled {
-        let (total, _) = memory(device)?;
-        let gpu_reading = reading(device, &uuid, own_processes)?;
+        let (total_bytes, _) = memory(device)?;
+        let gpu_reading = reading(device, &uuid, job_processes)?;
         scan.readings.push(Reading { busy_percent: detail.gpu_busy_percent, ..gpu_reading });
-        let memory = Bytes(total);
+        let memory = Bytes(total_bytes);
         let model = model_name(&name);
         scan.devices.push(GpuDevice { uuid, model, memory, mig: None, healthy: true });
         scan.details.push(detail);
         return Ok(());
     }
     let device_count_before = scan.devices.len();
-    for instance in 0..device.mig_device_count()? {
+    for slot in 0..device.mig_device_count()? {
         // Instance slots may be empty.
-        let Ok(instance) = device.mig_device_by_index(instance) else { continue };
+        let Ok(instance) = device.mig_device_by_index(slot) else { continue };
         let instance_uuid = instance.uuid()?;
-        let memory = Bytes(memory(&instance)?.0);
-        let mig = instance.name().ok().and_then(|name| profile(&name));
-        let mut instance_reading = reading(&instance, &instance_uuid, own_processes)?;
+        let (total_bytes, _) = memory(&instance)?;
+        let memory = Bytes(total_bytes);
+        let mig_profile = instance.name().ok().and_then(|name| profile(&name));
+        let mut instance_reading = reading(&instance, &instance_uuid, job_processes)?;
         // Errors, throttling and the PCIe link belong to the whole GPU.
-        let gpu_reading = reading(device, &uuid, own_processes)?;
+        let gpu_reading = reading(device, &uuid, job_processes)?;
         instance_reading.uncorrected = gpu_reading.uncorrected;
         instance_reading.reset_due = gpu_reading.reset_due;
         instance_reading.repair_failed = gpu_reading.repair_failed;
@@ -244,8 +249,14 @@ fn scan_gpu(
             ..detail.clone()
         });
         let model = model_name(&name);
-        let healthy = mig.is_some();
-        scan.devices.push(GpuDevice { uuid: instance_uuid, model, memory, mig, healthy });
+        let is_healthy = mig_profile.is_some();
+        scan.devices.push(GpuDevice {
+            uuid: instance_uuid,
+            model,
+            memory,
+            mig: mig_profile,
+            healthy: is_healthy,
+        });
     }
     if scan.devices.len() == device_count_before {
         scan.unreadable.push(format!("GPU {uuid} has MIG enabled but no instances"));
@@ -266,11 +277,11 @@ fn memory(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
 fn processes(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
     let compute = match device.running_compute_processes() {
         Err(NvmlError::FailedToLoadSymbol(_)) => device.running_compute_processes_v2(),
-        other => other,
+        result => result,
     };
     let graphics = match device.running_graphics_processes() {
         Err(NvmlError::FailedToLoadSymbol(_)) => device.running_graphics_processes_v2(),
-        other => other,
+        result => result,
     };
     let Some(compute) = unless_lost(compute)? else { return Ok(None) };
     let graphics = unless_lost(graphics)?.unwrap_or_default();
@@ -286,18 +297,19 @@ fn processes(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
 fn reading(
     device: &Device<'_>,
     uuid: &str,
-    own_processes: &OwnProcesses,
+    job_processes: &OwnProcesses,
 ) -> Result<Reading, NvmlError> {
-    let (total, used) = memory(device)?;
-    let mut reading = Reading::clean(uuid, total);
-    reading.used_bytes = used;
+    let (total_bytes, used_bytes) = memory(device)?;
+    let mut reading = Reading::clean(uuid, total_bytes);
+    reading.used_bytes = used_bytes;
     // This query succeeds only where GPU memory is a NUMA node.
     reading.is_system_memory = device.numa_node_id().is_ok();
-    let errors = device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
-    reading.uncorrected = unless_lost(errors)?.unwrap_or(0);
+    let uncorrected_errors =
+        device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
+    reading.uncorrected = unless_lost(uncorrected_errors)?.unwrap_or(0);
     // GPUs before Ampere retire pages; later ones remap rows.
     let has_pending_retirement = unless_lost(device.are_pages_pending_retired())?.unwrap_or(false);
-    let [pending_remaps, failed_remaps, recovery] = field_values(
+    let [pending_remaps, failed_remaps, recovery_action] = field_values(
         device,
         [
             NVML_FI_DEV_REMAPPED_PENDING,
@@ -307,7 +319,7 @@ fn reading(
     )?;
     reading.reset_due = has_pending_retirement || pending_remaps > 0;
     reading.repair_failed = failed_remaps > 0;
-    reading.recovery = Recovery::of_nvml(recovery);
+    reading.recovery = Recovery::of_nvml(recovery_action);
     let width = unless_lost(device.current_pcie_link_width())?;
     let width_max = unless_lost(device.max_pcie_link_width())?;
     if let (Some(width), Some(width_max)) = (width, width_max) {
@@ -318,12 +330,12 @@ fn reading(
             generation_max: unless_lost(device.max_pcie_link_gen())?.unwrap_or(0),
         });
     }
-    let throttled = unless_lost(device.current_throttle_reasons())?;
-    reading.slowed_by = throttled.map(slowed_by).unwrap_or_default();
+    let throttle_reasons = unless_lost(device.current_throttle_reasons())?;
+    reading.slowed_by = throttle_reasons.map(slowed_by).unwrap_or_default();
     let pids = processes(device)?;
     reading.lists_processes = pids.is_some();
     let pids = pids.unwrap_or_default();
-    reading.foreign = pids.iter().copied().filter(|pid| own_processes.is_foreign(*pid)).collect();
+    reading.foreign = pids.iter().copied().filter(|pid| job_processes.is_foreign(*pid)).collect();
     reading.processes = pids;
     Ok(reading)
 }
@@ -342,7 +354,7 @@ fn field_values<const N: usize>(device: &Device<'_>, ids: [u32; N]) -> Result<[u
     Ok(numbers)
 }
 
-/// Turns every error into `None`, except the loss of the GPU.
+/// Turns every error into `None`, except the loss of the GPU. An unsupported query is thus ignored.
 fn unless_lost<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -353,14 +365,14 @@ fn unless_lost<T>(result: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> 
 
 /// Describes abnormal throttling, if any. A power limit is the operator's choice, so it is ignored.
 fn slowed_by(reasons: ThrottleReasons) -> String {
-    let abnormal = [
+    let abnormal_reasons = [
         (ThrottleReasons::HW_THERMAL_SLOWDOWN, "heat"),
         (ThrottleReasons::SW_THERMAL_SLOWDOWN, "heat"),
         (ThrottleReasons::HW_POWER_BRAKE_SLOWDOWN, "the power supply"),
         (ThrottleReasons::HW_SLOWDOWN, "the hardware"),
     ];
-    let first = abnormal.into_iter().find(|(reason, _)| reasons.contains(*reason));
-    first.map_or(String::new(), |(_, why)| format!("throttled by {why}"))
+    let first_match = abnormal_reasons.into_iter().find(|(reason, _)| reasons.contains(*reason));
+    first_match.map_or(String::new(), |(_, cause)| format!("throttled by {cause}"))
 }
 
 /// Lists all throttle reasons, for display.
@@ -370,7 +382,7 @@ fn throttled_by(reasons: ThrottleReasons) -> String {
 }
 
 fn detail(device: &Device<'_>, uuid: String, name: &str) -> Detail {
-    let corrected = device.total_ecc_errors(MemoryError::Corrected, EccCounter::Volatile);
+    let corrected_errors = device.total_ecc_errors(MemoryError::Corrected, EccCounter::Volatile);
     Detail {
         uuid,
         parent: String::new(),
@@ -379,7 +391,7 @@ fn detail(device: &Device<'_>, uuid: String, name: &str) -> Detail {
         minor: device.minor_number().ok(),
         numa_node: device.numa_node_id().ok(),
         ecc: device.is_ecc_enabled().ok().map(|ecc| ecc.currently_enabled),
-        corrected: corrected.unwrap_or(0),
+        corrected: corrected_errors.unwrap_or(0),
         temperature_c: device.temperature(TemperatureSensor::Gpu).unwrap_or(0),
         power_mw: device.power_usage().unwrap_or(0),
         power_limit_mw: device.enforced_power_limit().unwrap_or(0),
@@ -392,30 +404,34 @@ fn detail(device: &Device<'_>, uuid: String, name: &str) -> Detail {
     }
 }
 
-/// Returns the peers of each GPU, by UUID.
+/// Returns each GPU's connections to the other GPUs, by its UUID.
 fn topology(nvml: &Nvml, gpus: &[(String, Device<'_>)]) -> BTreeMap<String, Vec<Peer>> {
-    let address = |device: &Device<'_>| device.pci_info().map(|pci| pci.bus_id).ok();
-    let addresses: Vec<Option<String>> = gpus.iter().map(|(_, gpu)| address(gpu)).collect();
-    let mut peers_by_uuid = BTreeMap::new();
+    let pci_address_of = |device: &Device<'_>| device.pci_info().map(|pci| pci.bus_id).ok();
+    let gpu_addresses: Vec<Option<String>> =
+        gpus.iter().map(|(_, gpu)| pci_address_of(gpu)).collect();
+    let mut connections_by_uuid = BTreeMap::new();
     for (uuid, gpu) in gpus {
-        let links = (0..NVLINKS_MAX).map(|link| gpu.link_wrapper_for(link));
-        let active = links.filter(|link| link.is_active().is_ok_and(|active| active));
+        let links = (0..NVLINKS_MAX).map(|link_index| gpu.link_wrapper_for(link_index));
+        let active_links = links.filter(|link| link.is_active().is_ok_and(|is_active| is_active));
         let remote_addresses: Vec<Option<String>> =
-            active.map(|link| link.remote_pci_info().ok().map(|pci| pci.bus_id)).collect();
+            active_links.map(|link| link.remote_pci_info().ok().map(|pci| pci.bus_id)).collect();
         // A link leads either to a GPU, or to a switch that connects all GPUs.
-        let is_gpu = |end: &&Option<String>| end.is_some() && addresses.contains(end);
-        let switch_links = remote_addresses.iter().filter(|end| !is_gpu(end)).count();
-        let others = gpus.iter().zip(&addresses).filter(|((other, _), _)| other != uuid);
-        let peers = others.map(|((other, device), address)| {
-            let level = nvml.topology_common_ancestor(gpu, device).ok();
-            let direct_links =
-                remote_addresses.iter().filter(|end| end.is_some() && *end == address).count();
-            let links = u32::try_from(direct_links + switch_links).unwrap_or(u32::MAX);
-            Peer { uuid: other.clone(), path: level.map_or("", path), links }
+        let is_gpu = |remote: &&Option<String>| remote.is_some() && gpu_addresses.contains(remote);
+        let switch_links = remote_addresses.iter().filter(|remote| !is_gpu(remote)).count();
+        let other_gpus =
+            gpus.iter().zip(&gpu_addresses).filter(|((other_uuid, _), _)| other_uuid != uuid);
+        let connections = other_gpus.map(|((other_uuid, other_gpu), other_address)| {
+            let level = nvml.topology_common_ancestor(gpu, other_gpu).ok();
+            let direct_links = remote_addresses
+                .iter()
+                .filter(|remote| remote.is_some() && *remote == other_address)
+                .count();
+            let nvlink_count = u32::try_from(direct_links + switch_links).unwrap_or(u32::MAX);
+            Peer { uuid: other_uuid.clone(), path: level.map_or("", path), links: nvlink_count }
         });
-        peers_by_uuid.insert(uuid.clone(), peers.collect());
+        connections_by_uuid.insert(uuid.clone(), connections.collect());
     }
-    peers_by_uuid
+    connections_by_uuid
 }
 
 fn path(level: TopologyLevel) -> &'static str {

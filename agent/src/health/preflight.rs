@@ -1,5 +1,5 @@
-//! Health checks before a job starts: its GPUs must be present, clean and unused, and the
-//! operator's check must pass.
+//! Health checks before a job starts: its GPUs must be present, healthy and not used by others, and
+//! the custom health check must pass.
 
 use super::command::Command;
 use super::probe::Watch;
@@ -27,37 +27,39 @@ struct Problem {
 /// Why the job must not start.
 pub(crate) async fn check(
     should_check_gpus: bool,
-    command: &Command,
-    watch: &mut Watch,
+    custom_check: &Command,
+    probe_client: &mut Watch,
     request: &PreflightRequest,
 ) -> Result<(), PreflightFailure> {
     if should_check_gpus && !request.gpus.is_empty() {
-        let to_failure = |why| PreflightFailure { step: PrepareStep::GpuCheck, why };
-        check_gpus(watch, request, Duration::from_millis(CHECK_MS)).await.map_err(to_failure)?;
+        let to_failure = |reason| PreflightFailure { step: PrepareStep::GpuCheck, why: reason };
+        check_gpus(probe_client, request, Duration::from_millis(CHECK_MS))
+            .await
+            .map_err(to_failure)?;
     }
-    let to_failure = |why| PreflightFailure { step: PrepareStep::NodeCheck, why };
-    command.run().await.map_err(to_failure)
+    let to_failure = |reason| PreflightFailure { step: PrepareStep::NodeCheck, why: reason };
+    custom_check.run().await.map_err(to_failure)
 }
 
 async fn check_gpus(
-    watch: &mut Watch,
+    probe_client: &mut Watch,
     request: &PreflightRequest,
     time_limit: Duration,
 ) -> Result<(), String> {
     let deadline = Instant::now() + time_limit;
     loop {
-        let round = watch.fresh_round().await;
+        let round = probe_client.fresh_round().await;
         let problem = match round.finding {
             GpuDetection::Fake => None,
             GpuDetection::Nvml => match round.scan.unusable.clone() {
-                Some(why) => Some(Problem { why, is_transient: false }),
+                Some(reason) => Some(Problem { why: reason, is_transient: false }),
                 None => first_problem(&round.scan.readings, request),
             },
-            ref finding => Some(Problem { why: finding.to_string(), is_transient: false }),
+            ref detection => Some(Problem { why: detection.to_string(), is_transient: false }),
         };
         match problem {
             None => return Ok(()),
-            // GPU memory is released some time after its process exits.
+            // Retry, because GPU memory is released only some time after its process exits.
             Some(problem) if problem.is_transient && Instant::now() + RETRY_INTERVAL < deadline => {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -70,18 +72,18 @@ async fn check_gpus(
 fn first_problem(readings: &[Reading], request: &PreflightRequest) -> Option<Problem> {
     request.gpus.iter().find_map(|uuid| {
         let reading = readings.iter().find(|reading| reading.uuid == *uuid);
-        let (why, is_transient) = match reading {
+        let (reason, is_transient) = match reading {
             None => ("the GPU is missing".to_string(), false),
             Some(Reading { answer: Answer::Lost, .. }) => ("the GPU is lost".to_string(), false),
             Some(Reading { answer: Answer::Hung, .. }) => {
                 ("the GPU does not respond".to_string(), false)
             }
-            Some(Reading { answer: Answer::Failed(why), .. }) => (why.clone(), false),
+            Some(Reading { answer: Answer::Failed(reason), .. }) => (reason.clone(), false),
             Some(reading) => match (barred_by(reading), reading.foreign.first()) {
                 // The GPU may have become unhealthy since the coordinator chose it.
-                (Some(why), _) => (why, false),
-                (None, Some(pid)) => {
-                    (format!("in use by process {pid}, which belongs to no job"), true)
+                (Some(reason), _) => (reason, false),
+                (None, Some(foreign_pid)) => {
+                    (format!("in use by process {foreign_pid}, which belongs to no job"), true)
                 }
                 (None, None) if request.is_exclusive && !reading.processes.is_empty() => {
                     (format!("in use by process {} of another job", reading.processes[0]), true)
@@ -93,7 +95,7 @@ fn first_problem(readings: &[Reading], request: &PreflightRequest) -> Option<Pro
                 (None, None) => return None,
             },
         };
-        Some(Problem { why: format!("GPU {uuid}: {why}"), is_transient })
+        Some(Problem { why: format!("GPU {uuid}: {reason}"), is_transient })
     })
 }
 
@@ -104,28 +106,32 @@ mod tests {
     use yard_core::agent::AssignmentId;
     use yard_health::Recovery;
 
-    fn request(gpus: &[&str], is_exclusive: bool) -> PreflightRequest {
+    fn shared_request(gpus: &[&str]) -> PreflightRequest {
         let id = AssignmentId { allocation: AllocationId(7), group: 0 };
         PreflightRequest {
             id,
             gpus: gpus.iter().map(|uuid| uuid.to_string()).collect(),
-            is_exclusive,
+            is_exclusive: false,
         }
+    }
+
+    fn exclusive_request(gpus: &[&str]) -> PreflightRequest {
+        PreflightRequest { is_exclusive: true, ..shared_request(gpus) }
     }
 
     #[test]
     fn only_the_gpus_of_the_job_count() {
-        let clean = Reading::clean("a", 80 << 30);
-        let lost = Reading { answer: Answer::Lost, ..Reading::clean("b", 0) };
-        let readings = [clean, lost];
-        assert_eq!(first_problem(&readings, &request(&["a"], true)), None);
-        let problem = first_problem(&readings, &request(&["a", "b"], true)).unwrap();
+        let clean_reading = Reading::clean("a", 80 << 30);
+        let lost_reading = Reading { answer: Answer::Lost, ..Reading::clean("b", 0) };
+        let readings = [clean_reading, lost_reading];
+        assert_eq!(first_problem(&readings, &exclusive_request(&["a"])), None);
+        let problem = first_problem(&readings, &exclusive_request(&["a", "b"])).unwrap();
         assert_eq!((problem.why.as_str(), problem.is_transient), ("GPU b: the GPU is lost", false));
-        assert!(first_problem(&readings, &request(&["c"], true)).is_some());
+        assert!(first_problem(&readings, &exclusive_request(&["c"])).is_some());
         let recovery = Recovery::DrainAndReset;
-        let needs_reset = [Reading { recovery, ..Reading::clean("a", 80 << 30) }];
+        let reset_readings = [Reading { recovery, ..Reading::clean("a", 80 << 30) }];
         assert!(
-            first_problem(&needs_reset, &request(&["a"], false)).unwrap().why.contains("reset")
+            first_problem(&reset_readings, &shared_request(&["a"])).unwrap().why.contains("reset")
         );
     }
 
@@ -133,17 +139,21 @@ mod tests {
     fn leftover_memory_and_processes_are_transient_problems() {
         let mut reading = Reading::clean("a", 80 << 30);
         reading.used_bytes = 40 << 30;
-        assert!(first_problem(&[reading.clone()], &request(&["a"], true)).unwrap().is_transient);
+        assert!(
+            first_problem(&[reading.clone()], &exclusive_request(&["a"])).unwrap().is_transient
+        );
         assert_eq!(
-            first_problem(&[reading.clone()], &request(&["a"], false)),
+            first_problem(&[reading.clone()], &shared_request(&["a"])),
             None,
-            "it is shared"
+            "a shared GPU may have memory in use"
         );
         reading.used_bytes = 1 << 30;
         reading.processes = vec![7];
-        assert!(first_problem(&[reading.clone()], &request(&["a"], true)).unwrap().is_transient);
-        assert_eq!(first_problem(&[reading.clone()], &request(&["a"], false)), None);
+        assert!(
+            first_problem(&[reading.clone()], &exclusive_request(&["a"])).unwrap().is_transient
+        );
+        assert_eq!(first_problem(&[reading.clone()], &shared_request(&["a"])), None);
         reading.foreign = vec![7];
-        assert!(first_problem(&[reading], &request(&["a"], false)).unwrap().is_transient);
+        assert!(first_problem(&[reading], &shared_request(&["a"])).unwrap().is_transient);
     }
 }

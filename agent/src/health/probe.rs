@@ -17,16 +17,16 @@ use yard_health::{Answer, Reading};
 /// The library is reloaded after this many rounds, since it lists only the GPUs that were present
 /// at load time.
 const ROUNDS_PER_LIBRARY: u32 = 30;
-/// Multiplies the probe interval while NVML is released and the GPUs are idle, so that a GPU reset
-/// is unlikely to collide with a round.
+/// Multiplies the probe interval while a GPU awaits a reset and all GPUs are idle, so that the
+/// reset is unlikely to collide with a round.
 const RESET_INTERVAL_FACTOR: u32 = 6;
-/// How often a task that waits for a round checks whether the round hangs.
+/// How often a Tokio task that waits for a round checks whether the round hangs.
 const HANG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The result of one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProbeResult {
-    /// The number of completed rounds.
+    /// The number of this round, from 1; 0 before the first round has finished.
     pub(crate) round_number: u64,
     pub(crate) finding: GpuDetection,
     pub(crate) scan: GpuScan,
@@ -50,8 +50,8 @@ impl Progress {
 
     /// Starts a step: the query of one GPU, or other work. The hang timeout restarts with each
     /// step.
-    pub(super) fn begin_step(&self, gpu: Option<&String>) {
-        self.set(Some(Step { since: Instant::now(), gpu: gpu.cloned() }));
+    pub(super) fn begin_step(&self, gpu_uuid: Option<&String>) {
+        self.set(Some(Step { since: Instant::now(), gpu: gpu_uuid.cloned() }));
     }
 
     /// Returns `Some` if the current step hangs, with the UUID of its GPU if it has one.
@@ -80,47 +80,68 @@ impl Probe {
             devices.iter().map(|device| Reading::clean(&device.uuid, device.memory.0)).collect();
         let scan = GpuScan { devices, readings, ..GpuScan::default() };
         let round = ProbeResult { round_number: 1, finding: GpuDetection::Fake, scan };
-        let (_, rounds) = watch::channel(Arc::new(round));
+        let (_, result_rx) = watch::channel(Arc::new(round));
         let progress = Arc::default();
-        let stop = Arc::default();
-        let release = NvmlReleaseFlag::default();
-        Probe { rounds, request_tx: None, progress, hang_timeout: Duration::MAX, release, stop }
+        let stop_flag = Arc::default();
+        let nvml_unload_flag = NvmlReleaseFlag::default();
+        Probe {
+            rounds: result_rx,
+            request_tx: None,
+            progress,
+            hang_timeout: Duration::MAX,
+            release: nvml_unload_flag,
+            stop: stop_flag,
+        }
     }
 
     /// Starts the thread.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
-    pub(crate) fn start(options: &Options, own_processes: OwnProcesses) -> std::io::Result<Probe> {
-        let initial = ProbeResult {
+    pub(crate) fn start(options: &Options, job_processes: OwnProcesses) -> std::io::Result<Probe> {
+        let initial_result = ProbeResult {
             round_number: 0,
             finding: GpuDetection::TimedOut,
             scan: GpuScan::default(),
         };
-        let (sender, rounds) = watch::channel(Arc::new(initial));
+        let (result_tx, result_rx) = watch::channel(Arc::new(initial_result));
         let (request_tx, request_rx) = mpsc::sync_channel(1);
         let progress = Arc::new(Progress::default());
-        let stop = Arc::new(AtomicBool::new(false));
-        let release = NvmlReleaseFlag::default();
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let nvml_unload_flag = NvmlReleaseFlag::default();
         let thread_progress = progress.clone();
-        let thread_stop = stop.clone();
+        let thread_stop_flag = stop_flag.clone();
         let thread_options = options.clone();
-        let thread_release = release.clone();
-        // The thread is never joined: if it hangs in the driver, it cannot be stopped.
+        let thread_unload_flag = nvml_unload_flag.clone();
+        // The thread is never joined: if it hangs in the GPU driver, it cannot be stopped.
         std::thread::Builder::new().name("yard-nvml".into()).spawn(move || {
-            let flags = (&thread_release, &*thread_stop);
-            run(&thread_options, &own_processes, &thread_progress, &request_rx, &sender, flags);
+            run(
+                &thread_options,
+                &job_processes,
+                &thread_progress,
+                &request_rx,
+                &result_tx,
+                &thread_unload_flag,
+                &thread_stop_flag,
+            );
         })?;
         let hang_timeout = options.hang_timeout;
-        Ok(Probe { rounds, request_tx: Some(request_tx), progress, hang_timeout, release, stop })
+        Ok(Probe {
+            rounds: result_rx,
+            request_tx: Some(request_tx),
+            progress,
+            hang_timeout,
+            release: nvml_unload_flag,
+            stop: stop_flag,
+        })
     }
 
-    /// The result of the last round, adjusted if the running round hangs.
+    /// The result of the last round. If the running round hangs, the result shows that hang.
     pub(crate) fn current(&self) -> Arc<ProbeResult> {
-        let last = self.rounds.borrow().clone();
+        let last_round = self.rounds.borrow().clone();
         match self.progress.hung_step(self.hang_timeout) {
-            None => last,
-            Some(hung_gpu) => Arc::new(with_hang(&last, hung_gpu.as_deref())),
+            None => last_round,
+            Some(hung_gpu) => Arc::new(with_hang(&last_round, hung_gpu.as_deref())),
         }
     }
 
@@ -132,27 +153,27 @@ impl Probe {
     }
 
     /// Sets whether NVML is unloaded between rounds, so that GPUs can be reset.
-    pub(crate) fn set_nvml_released(&self, release: bool) {
-        if self.release.set(release) {
+    pub(crate) fn set_nvml_released(&self, should_unload: bool) {
+        if self.release.set(should_unload) {
             // The next round unloads the library, or keeps it loaded again.
             self.request_round();
         }
     }
 
-    /// The flag that asks other users of NVML to unload it.
+    /// Returns the flag that asks other users of NVML to unload it.
     pub(crate) fn release(&self) -> NvmlReleaseFlag {
         self.release.clone()
     }
 
     /// Waits until a round finishes, or a hang begins or clears. Cancel-safe.
     pub(crate) async fn changed(&mut self) {
-        let was_hanging = self.progress.hung_step(self.hang_timeout);
+        let initial_hang = self.progress.hung_step(self.hang_timeout);
         loop {
             match timeout(HANG_CHECK_INTERVAL, self.rounds.changed()).await {
                 Ok(Ok(())) => return,
-                // The GPUs are fake, or the thread has crashed: the last result stays.
+                // The GPUs are fake, or the thread has crashed, so the result never changes again.
                 Ok(Err(_)) => return std::future::pending().await,
-                Err(_) if self.progress.hung_step(self.hang_timeout) != was_hanging => return,
+                Err(_) if self.progress.hung_step(self.hang_timeout) != initial_hang => return,
                 Err(_) => {}
             }
         }
@@ -176,7 +197,7 @@ impl Drop for Probe {
     }
 }
 
-/// A handle for requesting and awaiting rounds. See [`Probe::watch`].
+/// A handle for requesting and awaiting rounds. See [`GpuProbe::client`].
 #[derive(Clone, Debug)]
 pub(crate) struct Watch {
     rounds: watch::Receiver<Arc<ProbeResult>>,
@@ -186,40 +207,43 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Returns a round that started after this call. If the probe hangs, returns the last round
-    /// with the hang applied.
+    /// Requests a round and returns its result. The round starts after this call. If the probe
+    /// hangs, returns the last round with that hang marked.
     pub(crate) async fn fresh_round(&mut self) -> Arc<ProbeResult> {
         let Some(request_tx) = &self.request_tx else { return self.rounds.borrow().clone() };
         // A round that is already running started too early to count.
-        let nth = self.rounds.borrow().round_number + 1 + u64::from(self.is_busy());
+        let required_round_number =
+            self.rounds.borrow().round_number + 1 + u64::from(self.is_busy());
         loop {
             let _ = request_tx.try_send(());
-            let last = self.rounds.borrow_and_update().clone();
-            if last.round_number >= nth {
-                return last;
+            let last_round = self.rounds.borrow_and_update().clone();
+            if last_round.round_number >= required_round_number {
+                return last_round;
             }
             if let Some(hung_gpu) = self.progress.hung_step(self.hang_timeout) {
-                return Arc::new(with_hang(&last, hung_gpu.as_deref()));
+                return Arc::new(with_hang(&last_round, hung_gpu.as_deref()));
             }
             if let Ok(Err(_)) = timeout(HANG_CHECK_INTERVAL, self.rounds.changed()).await {
-                return last;
+                return last_round;
             }
         }
     }
 
     fn is_busy(&self) -> bool {
+        // With a zero timeout, every running step counts as hung.
         self.progress.hung_step(Duration::ZERO).is_some()
     }
 }
 
-/// Returns the last round with `hung_gpu` marked as hung. Without a GPU, all of NVML has timed out.
-fn with_hang(last: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
-    let mut round = last.clone();
+/// Returns the last round with `hung_gpu` marked as hung. `None` means that NVML hangs outside the
+/// query of any GPU, and marks the whole round as timed out.
+fn with_hang(last_round: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
+    let mut round = last_round.clone();
     match hung_gpu {
         Some(uuid) => {
             round.scan.readings.retain(|reading| reading.uuid != uuid);
-            let hung = Reading { answer: Answer::Hung, ..Reading::clean(uuid, 0) };
-            round.scan.readings.push(hung);
+            let hung_reading = Reading { answer: Answer::Hung, ..Reading::clean(uuid, 0) };
+            round.scan.readings.push(hung_reading);
         }
         None => {
             round.scan.readings.clear();
@@ -229,22 +253,30 @@ fn with_hang(last: &ProbeResult, hung_gpu: Option<&str>) -> ProbeResult {
     round
 }
 
+/// The NVML library while it is loaded.
+struct LoadedLibrary {
+    nvml: Nvml,
+    rounds_since_load: u32,
+}
+
+/// The loop of the probe thread.
 fn run(
     options: &Options,
-    own_processes: &OwnProcesses,
+    job_processes: &OwnProcesses,
     progress: &Progress,
     request_rx: &mpsc::Receiver<()>,
-    rounds: &watch::Sender<Arc<ProbeResult>>,
-    (release, stop): (&NvmlReleaseFlag, &AtomicBool),
+    result_tx: &watch::Sender<Arc<ProbeResult>>,
+    nvml_unload_flag: &NvmlReleaseFlag,
+    stop_flag: &AtomicBool,
 ) {
-    let mut library: Option<(Nvml, u32)> = None;
-    let mut history = GpuHistory::default();
+    let mut library: Option<LoadedLibrary> = None;
+    let mut scan_cache = GpuHistory::default();
     let mut uvm = Uvm::default();
     let mut round_number = 0;
-    while !stop.load(Ordering::Relaxed) {
+    while !stop_flag.load(Ordering::Relaxed) {
         progress.begin_step(None);
-        let (finding, mut scan) =
-            round(options, own_processes, &mut library, &mut history, progress);
+        let (detection, mut scan) =
+            round(options, job_processes, &mut library, &mut scan_cache, progress);
         if !scan.devices.is_empty() {
             progress.begin_step(None);
             scan.unusable = uvm.ensure(options);
@@ -252,10 +284,10 @@ fn run(
         if scan.unusable.is_some() {
             scan.devices.iter_mut().for_each(|device| device.healthy = false);
         }
-        let is_idle = scan.readings.iter().all(|reading| reading.processes.is_empty());
-        let interval = if release.is_set() {
+        let are_gpus_idle = scan.readings.iter().all(|reading| reading.processes.is_empty());
+        let interval = if nvml_unload_flag.is_set() {
             library = None;
-            if is_idle {
+            if are_gpus_idle {
                 options.probe_interval * RESET_INTERVAL_FACTOR
             } else {
                 options.probe_interval
@@ -265,7 +297,7 @@ fn run(
         };
         progress.set(None);
         round_number += 1;
-        rounds.send_replace(Arc::new(ProbeResult { round_number, finding, scan }));
+        result_tx.send_replace(Arc::new(ProbeResult { round_number, finding: detection, scan }));
         match request_rx.recv_timeout(interval) {
             Ok(()) | Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
@@ -276,28 +308,28 @@ fn run(
 /// Runs one round. Reuses the loaded library until it fails or is due for a reload.
 fn round(
     options: &Options,
-    own_processes: &OwnProcesses,
-    library: &mut Option<(Nvml, u32)>,
-    history: &mut GpuHistory,
+    job_processes: &OwnProcesses,
+    library: &mut Option<LoadedLibrary>,
+    scan_cache: &mut GpuHistory,
     progress: &Progress,
 ) -> (GpuDetection, GpuScan) {
-    if library.as_ref().is_some_and(|(_, rounds)| *rounds >= ROUNDS_PER_LIBRARY) {
+    if library.as_ref().is_some_and(|loaded| loaded.rounds_since_load >= ROUNDS_PER_LIBRARY) {
         *library = None;
     }
     if library.is_none() {
-        history.forget_peers();
+        scan_cache.forget_peers();
         match gpu::load(options.library.as_deref()) {
-            Ok(Some(nvml)) => *library = Some((nvml, 0)),
+            Ok(Some(nvml)) => *library = Some(LoadedLibrary { nvml, rounds_since_load: 0 }),
             Ok(None) => return (GpuDetection::NoLibrary, GpuScan::default()),
             Err(error) => return (GpuDetection::from_load_error(&error), GpuScan::default()),
         }
     }
-    let Some((nvml, rounds)) = library else {
+    let Some(LoadedLibrary { nvml, rounds_since_load }) = library else {
         return (GpuDetection::NoLibrary, GpuScan::default());
     };
-    *rounds += 1;
-    match nvml::scan_gpus(nvml, own_processes, history, progress) {
-        Ok(found) => (GpuDetection::Nvml, found),
+    *rounds_since_load += 1;
+    match nvml::scan_gpus(nvml, job_processes, scan_cache, progress) {
+        Ok(scan) => (GpuDetection::Nvml, scan),
         Err(error) => {
             *library = None;
             (GpuDetection::Failed(error.to_string()), GpuScan::default())

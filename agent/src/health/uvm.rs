@@ -9,15 +9,16 @@ use std::io;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long a round of the probe waits for `nvidia-modprobe`. A later round sees a later result.
+/// How long a round of the GPU probe waits for `nvidia-modprobe`. If that takes longer, a later
+/// round finds the device.
 const WAIT: Duration = Duration::from_secs(3);
 /// The interval at which the exit of `nvidia-modprobe` is polled.
 const POLL: Duration = Duration::from_millis(10);
 
-/// Keeps the device present.
+/// Creates the device whenever it is missing.
 #[derive(Debug, Default)]
 pub(super) struct Uvm {
-    /// A run of `nvidia-modprobe` that has not exited yet.
+    /// The `nvidia-modprobe` process, until it is reaped.
     running: Option<Child>,
 }
 
@@ -25,18 +26,20 @@ impl Uvm {
     /// Creates the device if it is missing. Returns why CUDA cannot work, if it cannot. Blocks.
     pub(super) fn ensure(&mut self, options: &Options) -> Option<String> {
         self.has_exited();
-        // Without the control device, NVML is not that of the Linux driver. WSL has neither.
+        // Without `nvidiactl`, the node does not use the native Linux driver, and does not need the
+        // device. That is the case on WSL.
         if !options.dev_dir.join("nvidiactl").exists() {
             return None;
         }
-        // A file that was left by an unloaded module exists, but cannot be opened.
+        // A device file that an unloaded module left behind exists, but cannot be opened.
         let device = options.dev_dir.join("nvidia-uvm");
         let open_error = || File::options().read(true).write(true).open(&device).err();
+        // Each `?` returns `None` if the device can be opened.
         open_error()?;
-        let started = self.create(options);
+        let spawn_result = self.create(options);
         let error = open_error()?;
         let program = options.nvidia_modprobe.display();
-        let fix = match started {
+        let fix = match spawn_result {
             Ok(()) => format!("run `{program} -u -c 0` as root, and check `dmesg`"),
             Err(error) => format!("install {program}, which creates it ({})", error.kind()),
         };
@@ -52,7 +55,7 @@ impl Uvm {
         command.args(["-u", "-c", "0"]).current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         self.running = Some(command.spawn()?);
-        // A longer wait would be reported as a hung driver.
+        // A longer wait would be reported as a hung GPU driver.
         let deadline = Instant::now() + WAIT.min(options.hang_timeout / 2);
         while !self.has_exited() && Instant::now() < deadline {
             std::thread::sleep(POLL);
@@ -60,7 +63,7 @@ impl Uvm {
         Ok(())
     }
 
-    /// Reaps `nvidia-modprobe` if it has exited. Returns whether none is running.
+    /// Reaps `nvidia-modprobe` if it has exited. Returns false if it is still running.
     fn has_exited(&mut self) -> bool {
         self.running.take_if(|child| !matches!(child.try_wait(), Ok(None)));
         self.running.is_none()
@@ -75,16 +78,16 @@ mod tests {
     /// Regular files act as the devices.
     #[test]
     fn only_a_node_with_the_linux_driver_needs_the_device() {
-        let dev = tempfile::tempdir().unwrap();
-        let dev_dir = dev.path().into();
-        let nvidia_modprobe = dev.path().join("absent");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dev_dir = temp_dir.path().into();
+        let nvidia_modprobe = temp_dir.path().join("absent");
         let options = Options { dev_dir, nvidia_modprobe, ..Options::default() };
         let mut uvm = Uvm::default();
         assert_eq!(uvm.ensure(&options), None);
-        fs::write(dev.path().join("nvidiactl"), "").unwrap();
-        let why = uvm.ensure(&options).unwrap();
-        assert!(why.contains("nvidia-uvm") && why.contains("install "), "{why}");
-        fs::write(dev.path().join("nvidia-uvm"), "").unwrap();
+        fs::write(temp_dir.path().join("nvidiactl"), "").unwrap();
+        let reason = uvm.ensure(&options).unwrap();
+        assert!(reason.contains("nvidia-uvm") && reason.contains("install "), "{reason}");
+        fs::write(temp_dir.path().join("nvidia-uvm"), "").unwrap();
         assert_eq!(uvm.ensure(&options), None);
     }
 }

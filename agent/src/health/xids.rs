@@ -1,5 +1,6 @@
-//! The thread that collects XID errors of the GPU driver. NVML delivers only the errors that occur
-//! while a listener is registered. The kernel log has all of them, but may not be readable.
+//! The thread that collects XID errors, the numbered errors of NVIDIA's driver. NVML delivers only
+//! the errors that occur while a listener is registered. The kernel log has all of them, but may
+//! not be readable.
 
 use super::kmsg::{Kmsg, KmsgCursor, same_device};
 use super::{NvmlReleaseFlag, Options};
@@ -27,7 +28,8 @@ const KMSG_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
 /// The delay before another attempt to load the library.
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// For how long a repeated error may be a duplicate from the other source.
+/// For how long a repeated error may be a duplicate, because both NVML and the kernel log report
+/// it.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// An error that the driver reported for a GPU.
@@ -48,26 +50,34 @@ pub(crate) struct Xids {
 impl Xids {
     /// An empty stream, for a node without real GPUs.
     pub(crate) fn none() -> Xids {
-        let (_, queue) = mpsc::channel(1);
-        Xids { queue, stop: Arc::default() }
+        let (_, xid_rx) = mpsc::channel(1);
+        Xids { queue: xid_rx, stop: Arc::default() }
     }
 
-    /// Starts the thread. While `release` is set, it unloads NVML and reads only the kernel log.
+    /// Starts the thread. While `nvml_unload_flag` is set, it unloads NVML and reads only the
+    /// kernel log. Its position in that log is saved in `node_files`, together with `boot_id`.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
     pub(crate) fn start(
         options: &Options,
-        release: NvmlReleaseFlag,
-        node_files: (NodeFiles, BootId),
+        nvml_unload_flag: NvmlReleaseFlag,
+        node_files: NodeFiles,
+        boot_id: BootId,
     ) -> std::io::Result<Xids> {
-        let (sender, queue) = mpsc::channel(GPU_EVENTS_MAX);
-        let stop = Arc::new(AtomicBool::new(false));
-        let listener =
-            Listener { options: options.clone(), release, node_files, sender, stop: stop.clone() };
-        // Like the probe thread, this one may hang in the driver, so it is never joined.
+        let (xid_tx, xid_rx) = mpsc::channel(GPU_EVENTS_MAX);
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let listener = Listener {
+            options: options.clone(),
+            release: nvml_unload_flag,
+            node_files,
+            boot_id,
+            sender: xid_tx,
+            stop: stop_flag.clone(),
+        };
+        // Like the probe thread, this one may hang in the GPU driver, so it is never joined.
         std::thread::Builder::new().name("yard-xids".into()).spawn(move || listener.run())?;
-        Ok(Xids { queue, stop })
+        Ok(Xids { queue: xid_rx, stop: stop_flag })
     }
 
     /// Waits for the next error, or forever if the stream is closed. Cancel-safe.
@@ -85,11 +95,13 @@ impl Drop for Xids {
     }
 }
 
+/// The thread's side of an [`XidStream`].
 struct Listener {
     options: Options,
     release: NvmlReleaseFlag,
-    /// Where the kernel log position is saved, and the current boot id.
-    node_files: (NodeFiles, BootId),
+    /// Where the kernel log position is saved.
+    node_files: NodeFiles,
+    boot_id: BootId,
     sender: mpsc::Sender<Xid>,
     stop: Arc<AtomicBool>,
 }
@@ -98,7 +110,8 @@ struct Listener {
 struct XidState {
     /// `None` if the kernel log is not readable.
     kmsg: Option<Kmsg>,
-    /// UUIDs by PCI address. They are cached because a lost GPU no longer reports its UUID.
+    /// The UUIDs of the GPUs, by PCI address. They are cached because a lost GPU no longer reports
+    /// its UUID.
     gpus: BTreeMap<String, String>,
     deduplicator: Deduplicator,
 }
@@ -130,20 +143,20 @@ impl Listener {
 
     /// The kernel log position that a previous agent saved.
     fn saved_position(&self) -> Option<u64> {
-        let (node_files, boot) = &self.node_files;
         let path = self.options.kmsg.to_string_lossy();
-        let cursor =
-            KmsgCursor::load(node_files).ok().flatten().filter(|cursor| cursor.path == path)?;
+        let cursor = KmsgCursor::load(&self.node_files)
+            .ok()
+            .flatten()
+            .filter(|cursor| cursor.path == path)?;
         // After a reboot, the whole log is new.
-        Some(if cursor.boot == *boot { cursor.position } else { 0 })
+        Some(if cursor.boot == self.boot_id { cursor.position } else { 0 })
     }
 
     fn save_position(&self, state: &XidState) {
         let Some(kmsg) = &state.kmsg else { return };
-        let (node_files, boot) = &self.node_files;
         let path = self.options.kmsg.to_string_lossy().into_owned();
-        let cursor = KmsgCursor { boot: *boot, path, position: kmsg.position() };
-        if let Err(error) = cursor.save(node_files) {
+        let cursor = KmsgCursor { boot: self.boot_id, path, position: kmsg.position() };
+        if let Err(error) = cursor.save(&self.node_files) {
             tracing::warn!(
                 %error,
                 "cannot save the kernel log position; XID errors may be reported twice after a \
@@ -156,25 +169,25 @@ impl Listener {
         self.stop.load(Ordering::Relaxed) || self.sender.is_closed()
     }
 
-    /// Listens for NVML events until the library must be reloaded or released.
+    /// Listens for NVML events until the library must be reloaded or unloaded.
     fn listen(&self, nvml: &Nvml, state: &mut XidState) -> Result<(), NvmlError> {
         let deadline = Instant::now() + RELOAD_INTERVAL;
         state.gpus.extend(uuids_by_address(nvml)?);
-        let Some(set) = register(nvml)? else {
+        let Some(event_set) = register(nvml)? else {
             self.poll_kernel_log_until(state, deadline);
             return Ok(());
         };
         loop {
             // Poll before the first wait too: only the kernel log has the errors that occurred
-            // between two event sets.
+            // while no event set was registered.
             self.poll_kernel_log(state);
             if self.should_stop() || self.release.is_set() || Instant::now() >= deadline {
                 return Ok(());
             }
-            match set.wait(EVENT_TIMEOUT_MS) {
+            match event_set.wait(EVENT_TIMEOUT_MS) {
                 Ok(event) => self.handle_event(&event, state),
                 Err(NvmlError::Timeout) => {}
-                // A lost GPU also fails the wait. Its last error has no event.
+                // The wait also fails when a GPU is lost. NVML sends no event for that error.
                 Err(error) => return Err(error),
             }
         }
@@ -185,12 +198,13 @@ impl Listener {
             Some(XidError::Value(number)) => u32::try_from(number).ok(),
             Some(XidError::Unknown) | None => None,
         };
-        // A GPU that fell off the bus reports no UUID. With several GPUs, only the address in the
-        // kernel log identifies it.
-        let only_gpu = || state.gpus.values().next().filter(|_| state.gpus.len() == 1).cloned();
-        let gpu = event.device.uuid().ok().or_else(only_gpu);
-        if let (Some(gpu), Some(number)) = (gpu, number) {
-            let xid = Xid { gpu, number };
+        // A GPU that fell off the bus reports no UUID, so assume the node's only GPU. With several
+        // GPUs, the error is left to the kernel log, which has the PCI address.
+        let only_gpu_uuid =
+            || state.gpus.values().next().filter(|_| state.gpus.len() == 1).cloned();
+        let gpu_uuid = event.device.uuid().ok().or_else(only_gpu_uuid);
+        if let (Some(gpu_uuid), Some(number)) = (gpu_uuid, number) {
+            let xid = Xid { gpu: gpu_uuid, number };
             if state.deduplicator.is_new(&xid, XidSource::Nvml, Instant::now()) {
                 self.report(xid);
             }
@@ -201,13 +215,13 @@ impl Listener {
     fn poll_kernel_log(&self, state: &mut XidState) {
         // Reading consumes the messages, so wait until they can be attributed to GPUs.
         let Some(kmsg) = state.kmsg.as_mut().filter(|_| !state.gpus.is_empty()) else { return };
-        let reported = kmsg.read_new_xids();
-        let has_new_xids = !reported.is_empty();
-        for (address, number) in reported {
-            let gpu =
+        let logged_xids = kmsg.read_new_xids();
+        let has_new_xids = !logged_xids.is_empty();
+        for (address, number) in logged_xids {
+            let entry =
                 state.gpus.iter().find(|(nvml_address, _)| same_device(&address, nvml_address));
-            let Some((_, gpu)) = gpu else { continue };
-            let xid = Xid { gpu: gpu.clone(), number };
+            let Some((_, gpu_uuid)) = entry else { continue };
+            let xid = Xid { gpu: gpu_uuid.clone(), number };
             if state.deduplicator.is_new(&xid, XidSource::Kernel, Instant::now()) {
                 self.report(xid);
             }
@@ -217,7 +231,8 @@ impl Listener {
         }
     }
 
-    /// Polls only the kernel log, until `deadline`, a stop or a release of the library. Blocks.
+    /// Polls only the kernel log, until `deadline`, or until the stop flag or the unload flag is
+    /// set. Blocks.
     fn poll_kernel_log_until(&self, state: &mut XidState, deadline: Instant) {
         while !self.should_stop() && !self.release.is_set() && Instant::now() < deadline {
             self.poll_kernel_log(state);
@@ -252,12 +267,12 @@ struct Deduplicator(Vec<ReportedXid>);
 struct ReportedXid {
     xid: Xid,
     at: Instant,
-    /// Whether the kernel log was first, and NVML's duplicate is still expected.
+    /// Whether the kernel log reported the error first, and NVML's duplicate is still expected.
     awaits_nvml: bool,
 }
 
 impl Deduplicator {
-    /// Records an error. Returns false if it is a duplicate.
+    /// Records an error, unless it is a duplicate. Returns whether it is new.
     fn is_new(&mut self, xid: &Xid, source: XidSource, now: Instant) -> bool {
         self.0.retain(|reported| now.saturating_duration_since(reported.at) < DUPLICATE_WINDOW);
         let mut duplicates = self.0.iter_mut().filter(|reported| reported.xid == *xid);
@@ -283,41 +298,41 @@ impl Deduplicator {
 }
 
 fn uuids_by_address(nvml: &Nvml) -> Result<BTreeMap<String, String>, NvmlError> {
-    let mut gpus = BTreeMap::new();
+    let mut uuids = BTreeMap::new();
     for index in 0..nvml.device_count()? {
         let device = nvml.device_by_index(index);
         if let Ok((pci, uuid)) = device.and_then(|device| Ok((device.pci_info()?, device.uuid()?)))
         {
-            gpus.insert(pci.bus_id, uuid);
+            uuids.insert(pci.bus_id, uuid);
         }
     }
-    Ok(gpus)
+    Ok(uuids)
 }
 
 /// Registers an event set for the XID errors of all GPUs that support it; `None` if none does.
 fn register(nvml: &Nvml) -> Result<Option<nvml_wrapper::EventSet<'_>>, NvmlError> {
-    let mut supported = Vec::new();
+    let mut supported_devices = Vec::new();
     for index in 0..nvml.device_count()? {
         let device = nvml.device_by_index(index);
-        let xids = EventTypes::CRITICAL_XID_ERROR;
+        let xid_event_type = EventTypes::CRITICAL_XID_ERROR;
         match device.and_then(|device| Ok((device.supported_event_types()?, device))) {
-            Ok((types, device)) if types.contains(xids) => supported.push(device),
+            Ok((types, device)) if types.contains(xid_event_type) => supported_devices.push(device),
             Ok(_) | Err(_) => {}
         }
     }
-    if supported.is_empty() {
+    if supported_devices.is_empty() {
         return Ok(None);
     }
-    let mut set = match nvml.create_event_set() {
+    let mut event_set = match nvml.create_event_set() {
         Err(NvmlError::FailedToLoadSymbol(_) | NvmlError::NotSupported) => return Ok(None),
-        set => set?,
+        event_set => event_set?,
     };
-    for device in supported {
-        set = device
-            .register_events(EventTypes::CRITICAL_XID_ERROR, set)
-            .map_err(|failed| failed.error)?;
+    for device in supported_devices {
+        event_set = device
+            .register_events(EventTypes::CRITICAL_XID_ERROR, event_set)
+            .map_err(|failure| failure.error)?;
     }
-    Ok(Some(set))
+    Ok(Some(event_set))
 }
 
 #[cfg(test)]
@@ -326,15 +341,15 @@ mod tests {
 
     #[test]
     fn an_error_counts_once_whichever_source_reports_it_first() {
-        let start = Instant::now();
+        let started_at = Instant::now();
         let mut deduplicator = Deduplicator::default();
         let mut is_new = |number, source, after_ms| {
             let xid = Xid { gpu: "a".into(), number };
-            deduplicator.is_new(&xid, source, start + Duration::from_millis(after_ms))
+            deduplicator.is_new(&xid, source, started_at + Duration::from_millis(after_ms))
         };
         assert!(is_new(79, XidSource::Kernel, 0));
         assert!(!is_new(79, XidSource::Nvml, 300));
-        assert!(!is_new(79, XidSource::Kernel, 400), "a further line of the same error");
+        assert!(!is_new(79, XidSource::Kernel, 400), "another line of the same error");
         assert!(is_new(79, XidSource::Nvml, 500), "a second error");
         assert!(is_new(74, XidSource::Nvml, 600));
         assert!(!is_new(74, XidSource::Kernel, 700));
