@@ -1,5 +1,5 @@
-//! Loads NVML, and names GPUs. NVML is loaded at run time; a node without it reports no GPUs. The
-//! queries are in `health`.
+//! Loads NVML, creates fake GPUs, and parses device names. NVML is loaded at run time; a node
+//! without it reports no GPUs. The queries are in `health`.
 
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
@@ -11,10 +11,10 @@ pub(crate) use yard_common::gpu::model_name;
 use yard_common::gpu::{GpuDevice, MigProfile};
 use yard_common::limits::NODE_DEVICES_MAX;
 
-/// The file names of the library. The driver installs the first.
+/// The file names of the library. The GPU driver installs the first.
 const LIBRARIES: [&str; 2] = ["libnvidia-ml.so.1", "libnvidia-ml.so"];
 
-/// Where the list of GPUs comes from.
+/// The outcome of GPU detection: the source of the list of GPUs, or the reason why it is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GpuDetection {
     /// NVML listed the GPUs.
@@ -37,7 +37,7 @@ impl fmt::Display for GpuDetection {
             GpuDetection::Nvml => f.write_str("NVML"),
             GpuDetection::NoLibrary => f.write_str("no NVML: no GPUs"),
             GpuDetection::NoDriver => f.write_str("NVML without a driver: no GPUs"),
-            GpuDetection::Failed(why) => write!(f, "NVML fails: {why}"),
+            GpuDetection::Failed(reason) => write!(f, "NVML fails: {reason}"),
             GpuDetection::TimedOut => f.write_str("NVML does not respond"),
             GpuDetection::Fake => f.write_str("fake"),
         }
@@ -45,15 +45,15 @@ impl fmt::Display for GpuDetection {
 }
 
 /// Creates fake GPUs, named after the node.
-pub(crate) fn fake(count: u16, node: &str) -> Vec<GpuDevice> {
-    let device = |number| GpuDevice {
-        uuid: format!("GPU-fake-{node}-{number}"),
+pub(crate) fn fake(count: u16, node_name: &str) -> Vec<GpuDevice> {
+    let fake_device = |number| GpuDevice {
+        uuid: format!("GPU-fake-{node_name}-{number}"),
         model: "fake".to_string(),
         memory: Bytes(16 << 30),
         mig: None,
         healthy: true,
     };
-    (0..usize::from(count).min(NODE_DEVICES_MAX)).map(device).collect()
+    (0..usize::from(count).min(NODE_DEVICES_MAX)).map(fake_device).collect()
 }
 
 impl GpuDetection {
@@ -71,14 +71,15 @@ impl GpuDetection {
     }
 }
 
-/// Loads NVML from `file`, or else from the system's library path. Returns `None` if it is missing.
+/// Loads NVML from `library_path`, or by default from the system's library path. Returns `None` if
+/// the library is missing.
 ///
 /// # Errors
 /// If the library exists, but cannot be initialized.
-pub(crate) fn load(file: Option<&Path>) -> Result<Option<Nvml>, NvmlError> {
-    let configured = file.map(Path::as_os_str).into_iter();
-    let defaults = LIBRARIES.iter().map(OsStr::new).filter(|_| file.is_none());
-    for library in configured.chain(defaults) {
+pub(crate) fn load(library_path: Option<&Path>) -> Result<Option<Nvml>, NvmlError> {
+    let configured_path = library_path.map(Path::as_os_str).into_iter();
+    let default_names = LIBRARIES.iter().map(OsStr::new).filter(|_| library_path.is_none());
+    for library in configured_path.chain(default_names) {
         match Nvml::builder().lib_path(library).init() {
             Ok(nvml) => return Ok(Some(nvml)),
             Err(NvmlError::LibloadingError(_)) => {}
@@ -88,7 +89,8 @@ pub(crate) fn load(file: Option<&Path>) -> Result<Option<Nvml>, NvmlError> {
     Ok(None)
 }
 
-/// The profile in the name of a MIG instance: `NVIDIA A100-SXM4-80GB MIG 1g.10gb`.
+/// Parses the profile at the end of a MIG instance's name, such as `NVIDIA A100-SXM4-80GB MIG
+/// 1g.10gb`.
 pub(crate) fn profile(name: &str) -> Option<MigProfile> {
     name.split_whitespace().last()?.parse().ok()
 }

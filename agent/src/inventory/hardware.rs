@@ -1,4 +1,5 @@
-//! Informational hardware facts, which scheduling does not use: processors, networks and disks.
+//! Detects the hardware that is only displayed, and that scheduling does not use: processors,
+//! network interfaces and disks.
 
 use crate::limits::{DISKS_MAX, LABEL_BYTES_MAX, NETWORKS_MAX};
 use std::fs;
@@ -9,7 +10,7 @@ use std::path::Path;
 pub(crate) struct Hardware {
     /// The processor, as the kernel names it.
     pub(crate) cpu_model: String,
-    /// CPUs of each NUMA node, such as `0-31,64-95`.
+    /// The CPU list of each NUMA node, such as `0-31,64-95`.
     pub(crate) numa: Vec<String>,
     pub(crate) networks: Vec<Network>,
     pub(crate) disks: Vec<Disk>,
@@ -37,12 +38,12 @@ pub(crate) struct Disk {
 
 /// Detects this node's hardware.
 pub(crate) fn detect() -> Hardware {
-    let sys = Path::new("/sys");
-    let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let sysfs_root = Path::new("/sys");
+    let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     Hardware {
-        cpu_model: cpu_model(&cpus),
-        numa: numa(sys),
-        networks: networks(sys),
+        cpu_model: cpu_model(&cpuinfo),
+        numa: numa(sysfs_root),
+        networks: networks(sysfs_root),
         disks: disks(),
     }
 }
@@ -61,6 +62,7 @@ pub(super) fn read_attribute(path: &Path) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| truncate_label(text.trim()))
 }
 
+/// Truncates text so that it fits the size limit of a label, even with four bytes per character.
 fn truncate_label(text: &str) -> String {
     text.chars().take(LABEL_BYTES_MAX / 4).collect()
 }
@@ -74,39 +76,50 @@ pub(super) fn sorted_entries(directory: &Path) -> Vec<String> {
     names
 }
 
-fn numa(sys: &Path) -> Vec<String> {
-    let directory = sys.join("devices/system/node");
-    let number = |name: &String| name.strip_prefix("node")?.parse::<u32>().ok();
-    let mut nodes: Vec<u32> = sorted_entries(&directory).iter().filter_map(number).collect();
-    nodes.sort_unstable();
-    let cpus = |node: &u32| {
-        read_attribute(&directory.join(format!("node{node}/cpulist"))).unwrap_or_default()
+/// Returns the CPU list of each NUMA node, in numerical order of the nodes.
+fn numa(sysfs_root: &Path) -> Vec<String> {
+    let directory = sysfs_root.join("devices/system/node");
+    let parse_node_number = |name: &String| name.strip_prefix("node")?.parse::<u32>().ok();
+    let mut numa_nodes: Vec<u32> =
+        sorted_entries(&directory).iter().filter_map(parse_node_number).collect();
+    numa_nodes.sort_unstable();
+    let read_cpu_list = |numa_node: &u32| {
+        read_attribute(&directory.join(format!("node{numa_node}/cpulist"))).unwrap_or_default()
     };
-    nodes.iter().take(NETWORKS_MAX).map(cpus).collect()
+    numa_nodes.iter().take(NETWORKS_MAX).map(read_cpu_list).collect()
 }
 
 /// Lists the physical interfaces. Virtual ones have no `device` entry.
-fn networks(sys: &Path) -> Vec<Network> {
-    let directory = sys.join("class/net");
+fn networks(sysfs_root: &Path) -> Vec<Network> {
+    let directory = sysfs_root.join("class/net");
     let describe_interface = |name: &String| {
         let interface_dir = directory.join(name);
-        let device = interface_dir.join("device");
-        if !device.exists() {
+        let device_dir = interface_dir.join("device");
+        if !device_dir.exists() {
             return None;
         }
-        let speed = read_attribute(&interface_dir.join("speed")).and_then(|text| text.parse().ok());
-        let up =
+        let speed_mbit =
+            read_attribute(&interface_dir.join("speed")).and_then(|text| text.parse().ok());
+        let is_up =
             read_attribute(&interface_dir.join("operstate")).is_some_and(|state| state == "up");
-        let rdma = sorted_entries(&device.join("infiniband"));
-        let rdma = rdma.first().map(|device| describe_rdma_device(sys, device)).unwrap_or_default();
-        Some(Network { name: truncate_label(name), speed_mbit: speed.unwrap_or(0), up, rdma })
+        let rdma_devices = sorted_entries(&device_dir.join("infiniband"));
+        let rdma = rdma_devices
+            .first()
+            .map(|device| describe_rdma_device(sysfs_root, device))
+            .unwrap_or_default();
+        Some(Network {
+            name: truncate_label(name),
+            speed_mbit: speed_mbit.unwrap_or(0),
+            up: is_up,
+            rdma,
+        })
     };
     let mut interfaces: Vec<Network> =
         sorted_entries(&directory).iter().filter_map(describe_interface).collect();
     // Add the RDMA devices that have no network interface.
-    for device in sorted_entries(&sys.join("class/infiniband")) {
-        let rdma = describe_rdma_device(sys, &device);
-        if !interfaces.iter().any(|network| network.rdma == rdma) {
+    for device in sorted_entries(&sysfs_root.join("class/infiniband")) {
+        let rdma = describe_rdma_device(sysfs_root, &device);
+        if !interfaces.iter().any(|interface| interface.rdma == rdma) {
             interfaces.push(Network { name: truncate_label(&device), rdma, ..Network::default() });
         }
     }
@@ -114,21 +127,23 @@ fn networks(sys: &Path) -> Vec<Network> {
     interfaces
 }
 
-/// `mlx5_0 (4: ACTIVE, 200 Gb/sec (4X HDR))`: a device with the state and speed of its first port.
-fn describe_rdma_device(sys: &Path, device: &str) -> String {
-    let ports = sys.join("class/infiniband").join(device).join("ports");
-    let first = sorted_entries(&ports).into_iter().next();
-    let read =
-        |file: &str| first.as_ref().and_then(|port| read_attribute(&ports.join(port).join(file)));
-    match (read("state"), read("rate")) {
+/// Describes a device with the state and speed of its first port, such as `mlx5_0 (4: ACTIVE, 200
+/// Gb/sec (4X HDR))`.
+fn describe_rdma_device(sysfs_root: &Path, device: &str) -> String {
+    let ports_dir = sysfs_root.join("class/infiniband").join(device).join("ports");
+    let first_port = sorted_entries(&ports_dir).into_iter().next();
+    let read_port_attribute = |file: &str| {
+        first_port.as_ref().and_then(|port| read_attribute(&ports_dir.join(port).join(file)))
+    };
+    match (read_port_attribute("state"), read_port_attribute("rate")) {
         (Some(state), Some(rate)) => truncate_label(&format!("{device} ({state}, {rate})")),
         (Some(state), None) => truncate_label(&format!("{device} ({state})")),
         (None, _) => truncate_label(device),
     }
 }
 
-/// Lists the file systems on local disks. Network file systems may hang, so they are never
-/// accessed.
+/// Lists the file systems on local disks, and the root file system. Network file systems may
+/// hang, so they are never accessed.
 fn disks() -> Vec<Disk> {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let mut disks: Vec<Disk> = local_mounts(&mounts).into_iter().filter_map(disk).collect();
@@ -136,14 +151,14 @@ fn disks() -> Vec<Disk> {
     disks
 }
 
-fn disk((mount_point, kind): (String, String)) -> Option<Disk> {
+fn disk((mount_point, file_system_type): (String, String)) -> Option<Disk> {
     let stats = nix::sys::statvfs::statvfs(mount_point.as_str()).ok()?;
-    let bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
+    let to_bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
     Some(Disk {
         mounted_at: truncate_label(&mount_point),
-        kind: truncate_label(&kind),
-        bytes: bytes(stats.blocks()),
-        free_bytes: bytes(stats.blocks_available()),
+        kind: truncate_label(&file_system_type),
+        bytes: to_bytes(stats.blocks()),
+        free_bytes: to_bytes(stats.blocks_available()),
     })
 }
 
@@ -154,16 +169,17 @@ fn local_mounts(mounts: &str) -> Vec<(String, String)> {
     let mut local_mounts = Vec::new();
     for line in mounts.lines() {
         let mut fields = line.split(' ');
-        let (Some(device), Some(mount_point), Some(kind)) =
+        let (Some(device), Some(mount_point), Some(file_system_type)) =
             (fields.next(), fields.next(), fields.next())
         else {
             continue;
         };
         // Always include the root, whatever its type.
-        let is_local = LOCAL_FILE_SYSTEMS.contains(&kind) || mount_point == "/";
+        let is_local = LOCAL_FILE_SYSTEMS.contains(&file_system_type) || mount_point == "/";
         if is_local && !seen_devices.contains(&device) {
             seen_devices.push(device);
-            local_mounts.push((mount_point.replace("\\040", " "), kind.to_string()));
+            // The kernel escapes a space as `\040`.
+            local_mounts.push((mount_point.replace("\\040", " "), file_system_type.to_string()));
         }
     }
     local_mounts
@@ -181,8 +197,8 @@ mod tests {
 
     #[test]
     fn networks_report_their_speed_and_rdma_device() {
-        let sys = tempfile::tempdir().unwrap();
-        let root = sys.path();
+        let sysfs_dir = tempfile::tempdir().unwrap();
+        let root = sysfs_dir.path();
         for (path, text) in [
             ("class/net/eth0/device/vendor", "x"),
             ("class/net/eth0/speed", "100000\n"),
@@ -201,7 +217,9 @@ mod tests {
         let interfaces = networks(root);
         let summary: Vec<_> = interfaces
             .iter()
-            .map(|network| (&*network.name, network.speed_mbit, network.up, &*network.rdma))
+            .map(|interface| {
+                (&*interface.name, interface.speed_mbit, interface.up, &*interface.rdma)
+            })
             .collect();
         assert_eq!(
             summary,
@@ -218,19 +236,21 @@ mod tests {
         let mounts = "overlay / overlay rw 0 0\nproc /proc proc rw 0 0\n\
                       /dev/sda1 /data\\040one xfs rw 0 0\n/dev/sda1 /again xfs rw 0 0\n\
                       server:/home /home nfs4 rw 0 0\nbad\n";
-        let local = local_mounts(mounts);
-        let summary: Vec<_> =
-            local.iter().map(|(mount_point, kind)| (&**mount_point, &**kind)).collect();
+        let parsed_mounts = local_mounts(mounts);
+        let summary: Vec<_> = parsed_mounts
+            .iter()
+            .map(|(mount_point, file_system_type)| (&**mount_point, &**file_system_type))
+            .collect();
         assert_eq!(summary, [("/", "overlay"), ("/data one", "xfs")]);
     }
 
     #[test]
     fn reads_the_cpu_model_and_numa_nodes() {
-        let sys = tempfile::tempdir().unwrap();
-        write(sys.path(), "devices/system/node/node10/cpulist", "8-11\n");
-        write(sys.path(), "devices/system/node/node2/cpulist", "0-7\n");
-        write(sys.path(), "devices/system/node/possible", "0-10\n");
-        assert_eq!(numa(sys.path()), ["0-7", "8-11"]);
+        let sysfs_dir = tempfile::tempdir().unwrap();
+        write(sysfs_dir.path(), "devices/system/node/node10/cpulist", "8-11\n");
+        write(sysfs_dir.path(), "devices/system/node/node2/cpulist", "0-7\n");
+        write(sysfs_dir.path(), "devices/system/node/possible", "0-10\n");
+        assert_eq!(numa(sysfs_dir.path()), ["0-7", "8-11"]);
         assert_eq!(cpu_model("processor\t: 0\nmodel name\t: A B\n"), "A B");
         assert_eq!(cpu_model(""), "");
     }

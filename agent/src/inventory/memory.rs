@@ -1,5 +1,5 @@
-//! How much memory jobs get: that of the machine or of the agent's cgroup, minus GPU memory and a
-//! reserve for the system.
+//! Computes the memory that is available to jobs: that of the machine without its GPU memory, or
+//! the limit of the agent's cgroup if that is lower, minus a reserve for the system.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use yard_common::Bytes;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// Memory in bytes.
+/// The size of a node's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Memory {
     /// The usable total.
@@ -19,46 +19,47 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    /// The memory for jobs. It is never less than the `promised` bytes that running jobs already
+    /// The memory for jobs. It is never less than the `allocated_bytes` that running jobs already
     /// hold, unless the total is.
-    pub(super) fn for_jobs(self, promised: u64) -> u64 {
-        self.total.saturating_sub(self.reserved).max(promised.min(self.total))
+    pub(super) fn for_jobs(self, allocated_bytes: u64) -> u64 {
+        self.total.saturating_sub(self.reserved).max(allocated_bytes.min(self.total))
     }
 }
 
-/// Detects this node's memory, or returns `None` if it cannot be read. `gpu_nodes` are the NUMA
-/// nodes that represent GPU memory.
-pub(super) fn detect(reserve: Option<Bytes>, gpu_nodes: &[u32]) -> Option<Memory> {
+/// Detects this node's memory, or returns `None` if it cannot be read. `gpu_numa_nodes` are the
+/// NUMA nodes that represent GPU memory.
+pub(super) fn detect(configured_reserve: Option<Bytes>, gpu_numa_nodes: &[u32]) -> Option<Memory> {
     let mut system = System::new().ok()?;
     system.refresh_memory();
     if system.total_memory() == 0 {
         return None;
     }
     // The kernel counts cache-coherent GPU memory as system memory.
-    let gpu_bytes = numa_memory_bytes(Path::new("/sys/devices/system/node"), gpu_nodes);
+    let gpu_bytes = numa_memory_bytes(Path::new("/sys/devices/system/node"), gpu_numa_nodes);
     let machine_bytes = system.total_memory().saturating_sub(gpu_bytes);
     let cgroup_bytes = system.cgroup_limits().map(|limits| limits.total_memory);
     let cgroup_bytes = cgroup_bytes.filter(|bytes| *bytes > 0);
-    let total = cgroup_bytes.map_or(machine_bytes, |bytes| bytes.min(machine_bytes));
-    let reserved = reserve.map_or_else(|| default_reserve(total), |bytes| bytes.0.min(total));
-    Some(Memory { total, reserved })
+    let total_bytes = cgroup_bytes.map_or(machine_bytes, |bytes| bytes.min(machine_bytes));
+    let reserved_bytes = configured_reserve
+        .map_or_else(|| default_reserve(total_bytes), |bytes| bytes.0.min(total_bytes));
+    Some(Memory { total: total_bytes, reserved: reserved_bytes })
 }
 
 /// The reserve for the kernel, daemons and their caches: a sixteenth of the total, between 256 MiB
 /// and 8 GiB, but at most a quarter.
-fn default_reserve(total: u64) -> u64 {
-    (total / 16).clamp(256 * MIB, 8 * GIB).min(total / 4)
+fn default_reserve(total_bytes: u64) -> u64 {
+    (total_bytes / 16).clamp(256 * MIB, 8 * GIB).min(total_bytes / 4)
 }
 
 /// The total memory of the given NUMA nodes.
-fn numa_memory_bytes(directory: &Path, nodes: &[u32]) -> u64 {
-    let node_kib = |node: &u32| {
-        let text = fs::read_to_string(directory.join(format!("node{node}/meminfo"))).ok()?;
-        // `Node 2 MemTotal:       99614720 kB`
+fn numa_memory_bytes(directory: &Path, numa_nodes: &[u32]) -> u64 {
+    let read_total_kib = |numa_node: &u32| {
+        let text = fs::read_to_string(directory.join(format!("node{numa_node}/meminfo"))).ok()?;
+        // The line looks like `Node 2 MemTotal: 99614720 kB`.
         let line = text.lines().find(|line| line.contains("MemTotal:"))?;
         line.split_whitespace().nth(3)?.parse::<u64>().ok()
     };
-    nodes.iter().filter_map(node_kib).sum::<u64>() * 1_024
+    numa_nodes.iter().filter_map(read_total_kib).sum::<u64>() * 1_024
 }
 
 #[cfg(test)]
@@ -67,7 +68,7 @@ mod tests {
 
     #[test]
     fn the_default_reserve_scales_with_the_machine() {
-        for (total, reserved) in [
+        for (total_bytes, reserved_bytes) in [
             (0, 0),
             (512 * MIB, 128 * MIB),
             (2 * GIB, 256 * MIB),
@@ -75,7 +76,7 @@ mod tests {
             (64 * GIB, 4 * GIB),
             (2_048 * GIB, 8 * GIB),
         ] {
-            assert_eq!(default_reserve(total), reserved, "{total}");
+            assert_eq!(default_reserve(total_bytes), reserved_bytes, "{total_bytes}");
         }
     }
 
@@ -85,19 +86,21 @@ mod tests {
         assert_eq!(memory.for_jobs(0), 60 * GIB);
         assert_eq!(memory.for_jobs(20 * GIB), 60 * GIB);
         assert_eq!(memory.for_jobs(63 * GIB), 63 * GIB);
-        assert_eq!(memory.for_jobs(99 * GIB), 64 * GIB, "more than there is");
+        assert_eq!(memory.for_jobs(99 * GIB), 64 * GIB, "never more than the total");
     }
 
     #[test]
     fn sums_the_memory_of_gpu_numa_nodes() {
-        let sys = tempfile::tempdir().unwrap();
-        for (node, kib) in [(0, 500_000_000), (2, 99_614_720), (3, 0)] {
-            let node_dir = sys.path().join(format!("node{node}"));
+        let sysfs_dir = tempfile::tempdir().unwrap();
+        for (numa_node, kib) in [(0, 500_000_000), (2, 99_614_720), (3, 0)] {
+            let node_dir = sysfs_dir.path().join(format!("node{numa_node}"));
             fs::create_dir(&node_dir).unwrap();
-            let text = format!("Node {node} MemTotal:       {kib} kB\nNode {node} MemFree: 7 kB\n");
+            let text = format!(
+                "Node {numa_node} MemTotal:       {kib} kB\nNode {numa_node} MemFree: 7 kB\n"
+            );
             fs::write(node_dir.join("meminfo"), text).unwrap();
         }
-        assert_eq!(numa_memory_bytes(sys.path(), &[2, 3, 9]), 95 * GIB);
-        assert_eq!(numa_memory_bytes(sys.path(), &[]), 0);
+        assert_eq!(numa_memory_bytes(sysfs_dir.path(), &[2, 3, 9]), 95 * GIB);
+        assert_eq!(numa_memory_bytes(sysfs_dir.path(), &[]), 0);
     }
 }

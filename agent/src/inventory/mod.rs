@@ -1,4 +1,5 @@
-//! The node's inventory: resources and capabilities for the scheduler, and facts for display.
+//! The node's inventory: resources and capabilities for the scheduler, and details that are only
+//! displayed.
 
 mod capability;
 pub(crate) mod gpu;
@@ -23,19 +24,19 @@ use yard_common::limits::{LABEL_BYTES_MAX, NODE_BYTES_MAX, NODE_CPU_MILLI_MAX};
 use yard_common::{Amounts, Bytes, Cpus};
 use yard_core::command::Inventory;
 
-/// Resources that a node offers instead of those that it detects: for nodes that share a machine.
+/// Resources that a node reports instead of those that it detects: for nodes that share a machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Offered {
-    /// Its CPUs.
+    /// The CPUs; `None` reports the detected ones.
     pub cpus: Option<Cpus>,
-    /// Its memory for jobs.
+    /// The memory for jobs; `None` reports the detected amount.
     pub memory: Option<Bytes>,
 }
 
 /// Settings for detection, and overrides of detected values.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The directory whose disk holds scratch and logs.
+    /// The agent's data directory, whose disk holds scratch space and logs.
     pub root: PathBuf,
     /// The `yard` executable, which tests whether images can be mounted; `None` skips that test.
     pub program: Option<PathBuf>,
@@ -47,7 +48,7 @@ pub struct Options {
     pub gpus_fake: Option<u16>,
     /// The node's name, which fake GPUs are named after.
     pub node: String,
-    /// The version of our program.
+    /// The version of `yard`.
     pub version: String,
     /// Memory reserved for the system; `None` derives it from the total.
     pub memory_reserve: Option<Bytes>,
@@ -61,29 +62,29 @@ pub struct Options {
     pub peer_port: Result<u16, String>,
     /// A directory that all nodes share.
     pub shared_dir: Option<PathBuf>,
-    /// Programs that mount volumes of the kind `custom`, by name.
+    /// The name and path of each program that mounts volumes of the kind `custom`.
     pub volume_programs: Vec<(String, String)>,
 }
 
-/// The detected facts about a node.
+/// The result of a scan of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Facts {
     /// The resources and capabilities that scheduling uses.
     pub inventory: Inventory,
     /// Host name.
     pub hostname: String,
-    /// Release of the kernel.
+    /// The kernel's release, as `uname -r` prints it.
     pub kernel: String,
     /// A description of the cgroup support that contains and limits ranks.
     pub cgroups: String,
-    /// Memory reserved for the system, in bytes.
+    /// Memory reserved for the system.
     pub(crate) memory_reserved: u64,
-    /// Informational facts, which scheduling does not use.
+    /// Hardware that is only displayed.
     pub(crate) hardware: Hardware,
 }
 
-/// Why the inventory cannot be taken. An unreadable value is an error, since reporting it as zero
-/// would take the resource from jobs that need it.
+/// Why the inventory cannot be collected. An unreadable value is an error, since reporting it as
+/// zero would take the resource from jobs that need it.
 #[derive(Debug, Error)]
 pub enum InventoryError {
     /// The boot id cannot be read.
@@ -103,46 +104,54 @@ pub enum InventoryError {
     Hostname(nix::errno::Errno),
 }
 
-/// Takes the node's inventory. The caller supplies the GPUs, and in `gpu_nodes` the NUMA nodes that
-/// represent their memory. Blocks, possibly forever on a hung file system, so it needs its own
-/// thread.
+/// Collects the node's inventory. The caller supplies the GPUs, and the NUMA nodes that represent
+/// their memory. Blocks, possibly forever on a hung file system, so it needs its own thread.
 ///
 /// # Errors
 /// If a required value cannot be read.
 pub fn collect(
     options: &Options,
     cgroups: &CgroupSupport,
-    devices: Vec<GpuDevice>,
-    gpu_nodes: &[u32],
+    gpu_devices: Vec<GpuDevice>,
+    gpu_numa_nodes: &[u32],
 ) -> Result<Facts, InventoryError> {
-    let boot = match options.boot {
-        Some(boot) => boot,
+    let boot_id = match options.boot {
+        Some(boot_id) => boot_id,
         None => process::boot_id().map_err(InventoryError::Boot)?,
     };
     let hostname = nix::unistd::gethostname().map_err(InventoryError::Hostname)?;
     let hostname = truncate_label(&hostname.to_string_lossy());
-    let cpus = std::thread::available_parallelism().map_err(InventoryError::Cpus)?.get() as u64;
-    let memory = memory::detect(options.memory_reserve, gpu_nodes).ok_or(InventoryError::Memory)?;
+    let cpu_count =
+        std::thread::available_parallelism().map_err(InventoryError::Cpus)?.get() as u64;
+    let memory =
+        memory::detect(options.memory_reserve, gpu_numa_nodes).ok_or(InventoryError::Memory)?;
     // Memory that was allocated before the reserve grew stays available until it is released.
-    let for_jobs = memory.for_jobs(cgroups.granted_memory_bytes());
-    let offered = options.offered;
+    let job_memory_bytes = memory.for_jobs(cgroups.granted_memory_bytes());
+    let overrides = options.offered;
     let amounts = Amounts {
-        cpu_milli: offered.cpus.map_or(cpus * 1_000, |cpus| cpus.0.into()).min(NODE_CPU_MILLI_MAX),
-        memory_bytes: offered.memory.map_or(for_jobs, |bytes| bytes.0).min(NODE_BYTES_MAX),
+        cpu_milli: overrides
+            .cpus
+            .map_or(cpu_count * 1_000, |cpus| cpus.0.into())
+            .min(NODE_CPU_MILLI_MAX),
+        memory_bytes: overrides
+            .memory
+            .map_or(job_memory_bytes, |bytes| bytes.0)
+            .min(NODE_BYTES_MAX),
         disk_bytes: disk_bytes(&options.root)?.min(NODE_BYTES_MAX),
     };
-    let mut others = network::detect(options.address.as_deref());
-    others.push(capability::gang(&options.peer_port));
-    others.push(capability::egress(cgroups.has_device_bpf));
-    others.push(file_server::detect_capability(&options.peer_port));
-    others.extend(capability::mounts(&options.volume_programs));
-    let program = options.program.iter();
-    others.extend(program.flat_map(|program| images::root::capabilities(&options.root, program)));
-    others.extend(options.shared_dir.as_deref().map(capability::shared));
+    let mut extra_capabilities = network::detect(options.address.as_deref());
+    extra_capabilities.push(capability::gang(&options.peer_port));
+    extra_capabilities.push(capability::egress(cgroups.has_device_bpf));
+    extra_capabilities.push(file_server::detect_capability(&options.peer_port));
+    extra_capabilities.extend(capability::mounts(&options.volume_programs));
+    if let Some(program) = &options.program {
+        extra_capabilities.extend(images::root::capabilities(&options.root, program));
+    }
+    extra_capabilities.extend(options.shared_dir.as_deref().map(capability::shared));
     let inventory = Inventory {
-        boot,
+        boot: boot_id,
         amounts,
-        devices,
+        devices: gpu_devices,
         labels: options.labels.clone(),
         address: options.address.clone().unwrap_or_else(|| hostname.clone()),
         version: options.version.clone(),
@@ -151,32 +160,38 @@ pub fn collect(
         setup: None,
         looked: None,
         evacuation: None,
-        capabilities: Some(capability::detect(&options.job_path, others)),
+        capabilities: Some(capability::detect(&options.job_path, extra_capabilities)),
     };
-    let kernel = System::kernel_version().unwrap_or_default();
+    let kernel_release = System::kernel_version().unwrap_or_default();
     Ok(Facts {
         inventory,
         hostname,
-        kernel,
+        kernel: kernel_release,
         cgroups: cgroups.describe(),
-        memory_reserved: if offered.memory.is_some() { 0 } else { memory.reserved },
+        memory_reserved: if overrides.memory.is_some() { 0 } else { memory.reserved },
         hardware: hardware::detect(),
     })
 }
 
-/// The disk size to report: `before`, unless `now` differs by more than 1/64. On some file systems
-/// (ZFS), the size varies with the pool's usage, and each change would update the cluster's state.
-pub(crate) fn steady_size(before: u64, now: u64) -> u64 {
-    if before.abs_diff(now) <= before / 64 { before } else { now }
+/// Returns the disk size to report: the previous one, unless the measured one differs by more than
+/// 1/64. On ZFS, the size varies with the usage of the storage pool, and each change would update
+/// the cluster's state.
+pub(crate) fn steady_size(previous_bytes: u64, measured_bytes: u64) -> u64 {
+    if previous_bytes.abs_diff(measured_bytes) <= previous_bytes / 64 {
+        previous_bytes
+    } else {
+        measured_bytes
+    }
 }
 
 /// Size of the file system that holds a directory.
-fn disk_bytes(root: &Path) -> Result<u64, InventoryError> {
-    let stats = nix::sys::statvfs::statvfs(root);
-    let stats = stats.map_err(|error| InventoryError::Disk(root.into(), error))?;
+fn disk_bytes(directory: &Path) -> Result<u64, InventoryError> {
+    let stats = nix::sys::statvfs::statvfs(directory);
+    let stats = stats.map_err(|error| InventoryError::Disk(directory.into(), error))?;
     Ok(stats.blocks().saturating_mul(stats.fragment_size()))
 }
 
+/// Truncates text so that it fits the size limit of a label, even with four bytes per character.
 fn truncate_label(text: &str) -> String {
     text.chars().take(LABEL_BYTES_MAX / 4).collect()
 }
@@ -187,10 +202,10 @@ mod tests {
 
     #[test]
     fn small_changes_of_the_disk_size_are_ignored() {
-        for (now, reported) in
+        for (measured_bytes, reported_bytes) in
             [(6_400, 6_400), (6_301, 6_400), (6_500, 6_400), (6_299, 6_299), (0, 0)]
         {
-            assert_eq!(steady_size(6_400, now), reported);
+            assert_eq!(steady_size(6_400, measured_bytes), reported_bytes);
         }
     }
 
@@ -220,12 +235,12 @@ mod tests {
             volume_programs: Vec::new(),
         };
         let devices = gpu::fake(2, "n1");
-        let facts = collect(&options, &CgroupSupport::none(), devices, &[]).unwrap();
-        let amounts = facts.inventory.amounts;
+        let scan = collect(&options, &CgroupSupport::none(), devices, &[]).unwrap();
+        let amounts = scan.inventory.amounts;
         assert!(amounts.cpu_milli >= 1_000 && amounts.memory_bytes > 1 << 20, "{amounts:?}");
-        assert_eq!(facts.memory_reserved, 1 << 20);
-        assert_eq!(facts.inventory.address, facts.hostname);
-        assert_eq!(facts.inventory.devices.len(), 2);
-        assert!(facts.cgroups.starts_with("none"));
+        assert_eq!(scan.memory_reserved, 1 << 20);
+        assert_eq!(scan.inventory.address, scan.hostname);
+        assert_eq!(scan.inventory.devices.len(), 2);
+        assert!(scan.cgroups.starts_with("none"));
     }
 }
