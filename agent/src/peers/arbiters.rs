@@ -1,8 +1,11 @@
 //! Arbiters: an agent without a lease asks other agents whether they have none either, and answers
-//! the same question for them. [`yard_core::lease::arbiter`] defines the protocol.
+//! the same question for them. An arbiter *vouches* if it has no lease and has not promised the
+//! leader to refuse the asking node. The *terms* are the list of arbiters and those promises, as
+//! the leader sends them. [`yard_core::lease::arbiter`] defines the protocol.
 //!
 //! **Invariant:** new terms take effect before they are written to disk, and are on disk before the
-//! leader gets the receipt. The leader relies on that receipt when it marks a node `Lost`.
+//! leader gets their acknowledgment. The leader relies on that acknowledgment when it marks a node
+//! `Lost`.
 
 use super::link::host_and_port;
 use std::sync::Arc;
@@ -24,7 +27,8 @@ use yard_runtime::tls::{ClientTls, Expect, channel};
 
 /// The node file that stores the terms.
 const TERMS_FILE: &str = "arbiters";
-/// The timeout of a request, including the connection. It is long because ranks keep nodes busy.
+/// The timeout of a request, including the connection. It is long because an arbiter's CPUs may be
+/// saturated by its ranks.
 const VOUCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This node as an arbiter of others.
@@ -40,11 +44,11 @@ impl Arbiter {
     /// Loads the stored terms.
     pub(crate) fn load(
         node_files: NodeFiles,
-        own_lease: watch::Receiver<Lease>,
+        own_lease_rx: watch::Receiver<Lease>,
     ) -> Result<Arbiter, NodeFilesError> {
         Ok(Arbiter {
             terms: watch::Sender::new(node_files.read(TERMS_FILE)?),
-            own_lease,
+            own_lease: own_lease_rx,
             node_files,
         })
     }
@@ -54,46 +58,51 @@ impl Arbiter {
         self.terms.subscribe()
     }
 
-    /// Applies and stores terms that a leader has sent, and returns the receipt for them.
-    pub(crate) async fn accept_terms(&self, received: &Terms) -> Result<Receipt, NodeFilesError> {
-        let merged = received.after(self.terms.borrow().as_ref());
-        let receipt = received.receipt(&merged);
-        if self.terms.borrow().as_ref() != Some(&merged) {
-            self.terms.send_replace(Some(merged.clone()));
+    /// Applies and stores terms that a leader has sent, and returns the acknowledgment for them.
+    pub(crate) async fn accept_terms(
+        &self,
+        received_terms: &Terms,
+    ) -> Result<Receipt, NodeFilesError> {
+        let merged_terms = received_terms.after(self.terms.borrow().as_ref());
+        let ack = received_terms.receipt(&merged_terms);
+        if self.terms.borrow().as_ref() != Some(&merged_terms) {
+            self.terms.send_replace(Some(merged_terms.clone()));
             let node_files = self.node_files.clone();
-            let saved = tokio::task::spawn_blocking(move || node_files.write(TERMS_FILE, &merged));
-            saved.await.expect("writing a file does not panic")?;
+            let write_task =
+                tokio::task::spawn_blocking(move || node_files.write(TERMS_FILE, &merged_terms));
+            write_task.await.expect("writing a file does not panic")?;
         }
-        Ok(receipt)
+        Ok(ack)
     }
 
-    /// Whether this node vouches for `asker`.
-    pub(super) fn vouches(&self, asker: NodeId, question: Question) -> bool {
+    /// Whether this node vouches for `asking_node`.
+    pub(super) fn vouches(&self, asking_node: NodeId, query: Question) -> bool {
         let holds_lease = held_now(&self.own_lease.borrow()).is_some();
         let terms = self.terms.borrow();
-        terms.as_ref().is_some_and(|terms| terms.vouches(asker, question, holds_lease))
+        terms.as_ref().is_some_and(|terms| terms.vouches(asking_node, query, holds_lease))
     }
 }
 
-/// Asks all arbiters concurrently, until enough of them vouch. Returns `None` if too few do so in
-/// time.
+/// Asks all arbiters concurrently, and returns the poll as soon as it is won. Returns `None` if too
+/// few arbiters vouch in time.
 pub(crate) fn poll(
     tls: &Arc<ClientTls>,
     terms: &Terms,
-    lease: LeaseId,
+    lease_id: LeaseId,
 ) -> impl Future<Output = Option<Poll>> + use<> {
-    // Read the time together with the terms: newer terms may be in effect when the future runs.
-    let mut poll = Poll::new(terms, lease, boot_ms());
-    let mut answers = JoinSet::new();
+    // Read the time together with the terms, not when the future runs: by then, newer terms may be
+    // in effect.
+    let mut poll = Poll::new(terms, lease_id, boot_ms());
+    let mut vouch_requests = JoinSet::new();
     for contact in &terms.arbiters {
-        answers.spawn(timeout(
+        vouch_requests.spawn(timeout(
             VOUCH_TIMEOUT,
             request_vouch(Arc::clone(tls), contact.clone(), poll.question),
         ));
     }
     async move {
-        while let Some(answer) = answers.join_next().await {
-            if let Ok(Ok(Some(arbiter))) = answer
+        while let Some(join_result) = vouch_requests.join_next().await {
+            if let Ok(Ok(Some(arbiter))) = join_result
                 && poll.on_vouch(arbiter)
             {
                 return Some(poll);
@@ -104,16 +113,12 @@ pub(crate) fn poll(
 }
 
 /// Asks one arbiter, on a new connection. Returns its id if it vouches.
-async fn request_vouch(
-    tls: Arc<ClientTls>,
-    contact: Contact,
-    question: Question,
-) -> Option<NodeId> {
+async fn request_vouch(tls: Arc<ClientTls>, contact: Contact, query: Question) -> Option<NodeId> {
     let Contact { node, host, port } = contact;
     let channel =
         channel(&host_and_port(&host, port)?, &tls, Expect::Only(Principal::Node(node))).ok()?;
-    let request = VouchRequest { question: question.to_payload().ok()? };
-    let answer = PeerServiceClient::new(channel).vouch(request).await;
+    let request = VouchRequest { question: query.to_payload().ok()? };
+    let response = PeerServiceClient::new(channel).vouch(request).await;
     let log_failure = |status| tracing::debug!(%node, %status, "request to an arbiter failed");
-    answer.map_err(log_failure).ok()?.into_inner().vouches.then_some(node)
+    response.map_err(log_failure).ok()?.into_inner().vouches.then_some(node)
 }

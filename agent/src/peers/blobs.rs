@@ -17,8 +17,8 @@ use yard_common::id::NodeId;
 use yard_proto::internal::TreePiece;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a request waits for this node to start the download. A node with a different CPU
-/// architecture never downloads the same blob.
+/// How long a request waits for this node to start the download. It may never start: with a
+/// different CPU architecture, this node needs other blobs.
 const DOWNLOAD_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the download has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -31,6 +31,7 @@ pub(super) struct BlobRequest {
     pub(super) caller: NodeId,
     /// The shim directory of this node's assignment in the gang.
     pub(super) shim_dir: PathBuf,
+    /// Identifies the blob in the image store.
     pub(super) key: String,
     pub(super) offset: u64,
 }
@@ -42,49 +43,52 @@ impl BlobRequest {
         permit: OwnedSemaphorePermit,
         stop: CancellationToken,
     ) -> ReceiverStream<Result<TreePiece, Status>> {
-        let (outbound, queue) = mpsc::channel(READ_AHEAD_PIECES);
-        let send = async move {
-            let content = match self.open(&outbound).await {
+        let (piece_tx, piece_rx) = mpsc::channel(READ_AHEAD_PIECES);
+        let send_pieces = async move {
+            let content = match self.open(&piece_tx).await {
                 Ok(content) => content,
-                Err(status) => return drop(outbound.send(Err(status)).await),
+                Err(status) => return drop(piece_tx.send(Err(status)).await),
             };
             let mut sender = ContentSender { content, offset: self.offset, _permit: permit };
             while let Some(piece) = sender.next().await {
-                let is_last = piece.is_err();
-                if outbound.send(piece).await.is_err() || is_last {
+                let is_error = piece.is_err();
+                if piece_tx.send(piece).await.is_err() || is_error {
                     return;
                 }
             }
         };
-        tokio::spawn(stop.run_until_cancelled_owned(send));
-        ReceiverStream::new(queue)
+        tokio::spawn(stop.run_until_cancelled_owned(send_pieces));
+        ReceiverStream::new(piece_rx)
     }
 
-    /// Waits for the download to start, and sends an empty piece every second as a keepalive.
-    async fn open(&self, outbound: &PieceSender) -> Result<SharedDownload, Status> {
+    /// Checks that the caller is in the gang, and waits until this node's download of the blob has
+    /// started. Meanwhile sends an empty piece every second as a keepalive.
+    async fn open(&self, piece_tx: &PieceSender) -> Result<SharedDownload, Status> {
         let started_at = Instant::now();
         let mut last_keepalive_at = Instant::now();
         let mut is_admitted = false;
         loop {
-            if !is_admitted && let Some(orders) = read_orders(&self.shim_dir).await {
+            if !is_admitted && let Some(input) = read_orders(&self.shim_dir).await {
                 is_admitted =
-                    orders.assignment.nodes.iter().any(|peer| peer.node == Some(self.caller));
+                    input.assignment.nodes.iter().any(|peer| peer.node == Some(self.caller));
                 if !is_admitted {
                     return Err(Status::permission_denied("the caller is not part of this gang"));
                 }
             }
+            // The shim's directory lists the blobs of the assignment's image.
             let is_gang_blob = is_admitted
                 && cache::read_response(&self.shim_dir, Kind::Images).contains(&self.key);
-            match is_gang_blob.then(|| self.images.open(&self.key)) {
-                Some(Some(readable)) => return Ok(readable),
-                None if started_at.elapsed() > DOWNLOAD_START_TIMEOUT => {
-                    return Err(Status::not_found("this node is not downloading that blob"));
+            if is_gang_blob {
+                if let Some(download) = self.images.open(&self.key) {
+                    return Ok(download);
                 }
-                Some(None) | None => sleep(POLL_INTERVAL).await,
+            } else if started_at.elapsed() > DOWNLOAD_START_TIMEOUT {
+                return Err(Status::not_found("this node is not downloading that blob"));
             }
+            sleep(POLL_INTERVAL).await;
             if last_keepalive_at.elapsed() >= KEEPALIVE_INTERVAL {
                 last_keepalive_at = Instant::now();
-                outbound.send(Ok(TreePiece::default())).await.map_err(|_| Status::cancelled(""))?;
+                piece_tx.send(Ok(TreePiece::default())).await.map_err(|_| Status::cancelled(""))?;
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Transfers job code and images between nodes. An agent fetches content from another agent, and
-//! serves its own, even while it is still downloading it.
+//! Transfers *content*, a code bundle or an image blob, between nodes. An agent fetches content
+//! from another agent, and serves its own, even while it is still downloading it.
 
 use super::link::host_and_port;
 use crate::cluster::link::describe_status;
@@ -25,9 +25,10 @@ use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, Expect, channel_over, dial};
 
-/// The timeouts of the connection and of the response. Ranks keep nodes busy, but a coordinator
-/// takes over from a node that hangs.
+/// How long the other node may take to accept the connection. It is short, because the content can
+/// be fetched elsewhere.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How much longer a connected node may take to respond. Its ranks may saturate its CPUs.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many pieces are read ahead of the receiver.
 pub(super) const READ_AHEAD_PIECES: usize = 2;
@@ -45,7 +46,7 @@ pub(crate) enum FetchError {
     Refused(String),
 }
 
-/// Fetches content from the node that a coordinator has named as its source.
+/// Fetches a code bundle, from `offset`, from the node that a coordinator has named as its source.
 pub(crate) async fn fetch(
     tls: &Arc<ClientTls>,
     source: &TreeSource,
@@ -71,10 +72,10 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<TreePiece>>, S
 ) -> Result<Streaming<TreePiece>, FetchError> {
     let port = u16::try_from(source.port).unwrap_or(0);
     let address = host_and_port(&source.address, port).ok_or(FetchError::Unreachable)?;
-    let expect = Expect::Only(Principal::Node(NodeId(source.node_id)));
+    let expected_peer = Expect::Only(Principal::Node(NodeId(source.node_id)));
     let is_connected = Arc::new(AtomicBool::new(false));
     let connected_flag = Arc::clone(&is_connected);
-    let dial = move |host, port| {
+    let dial_and_set_flag = move |host, port| {
         let connected_flag = Arc::clone(&connected_flag);
         async move {
             let socket = dial(host, port).await?;
@@ -82,7 +83,7 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<TreePiece>>, S
             Ok(socket)
         }
     };
-    let channel = channel_over(&address, tls, expect, dial);
+    let channel = channel_over(&address, tls, expected_peer, dial_and_set_flag);
     let channel = channel.map_err(|error| FetchError::Refused(error.to_string()))?;
     let mut pending_call = pin!(call(PeerServiceClient::new(channel)));
     let response = match timeout(CONNECT_TIMEOUT, &mut pending_call).await {
@@ -109,12 +110,12 @@ impl ContentSender {
         mut self,
         stop: CancellationToken,
     ) -> ReceiverStream<Result<TreePiece, Status>> {
-        let (outbound, queue) = mpsc::channel(READ_AHEAD_PIECES);
-        let send = async move {
+        let (piece_tx, piece_rx) = mpsc::channel(READ_AHEAD_PIECES);
+        let send_pieces = async move {
             while let Some(piece) = self.next().await {
-                let is_last = piece.is_err();
+                let is_error = piece.is_err();
                 // The reader may have disconnected.
-                if outbound.send(piece).await.is_err() || is_last {
+                if piece_tx.send(piece).await.is_err() || is_error {
                     return;
                 }
             }
@@ -122,25 +123,27 @@ impl ContentSender {
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = send => {}
+                () = send_pieces => {}
             }
         });
-        ReceiverStream::new(queue)
+        ReceiverStream::new(piece_rx)
     }
 
     /// Returns the next piece, an empty one as a keepalive, or `None` at the end.
     pub(super) async fn next(&mut self) -> Option<Result<TreePiece, Status>> {
         loop {
-            let Progress { downloaded, size } = *self.content.progress.borrow_and_update();
-            if downloaded > self.offset {
-                let data = match self.read(downloaded).await {
+            let Progress { downloaded: downloaded_bytes, size: total_bytes } =
+                *self.content.progress.borrow_and_update();
+            if downloaded_bytes > self.offset {
+                let data = match self.read(downloaded_bytes).await {
                     Ok(data) => data,
                     Err(error) => return Some(Err(Status::unavailable(error.to_string()))),
                 };
                 self.offset += data.len() as u64;
-                return Some(Ok(TreePiece { data, size_bytes: size, source: None }));
+                return Some(Ok(TreePiece { data, size_bytes: total_bytes, source: None }));
             }
-            if size > 0 && self.offset >= size {
+            // The size is 0 until it is known.
+            if total_bytes > 0 && self.offset >= total_bytes {
                 return None;
             }
             match timeout(KEEPALIVE_INTERVAL, self.content.progress.changed()).await {
@@ -153,14 +156,17 @@ impl ContentSender {
         }
     }
 
-    async fn read(&self, held: u64) -> io::Result<Bytes> {
+    /// Reads one piece at the current offset, without passing `downloaded_bytes`.
+    async fn read(&self, downloaded_bytes: u64) -> io::Result<Bytes> {
         let file = Arc::clone(&self.content.file);
         let offset = self.offset;
-        let len = usize::try_from(held - offset).unwrap_or(usize::MAX).min(LOG_READ_BYTES_MAX);
-        let read = move || {
+        let len = usize::try_from(downloaded_bytes - offset)
+            .unwrap_or(usize::MAX)
+            .min(LOG_READ_BYTES_MAX);
+        let read_blocking = move || {
             let mut bytes = vec![0; len];
             file.read_exact_at(&mut bytes, offset).map(|()| bytes.into())
         };
-        tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?
+        tokio::task::spawn_blocking(read_blocking).await.map_err(io::Error::other)?
     }
 }

@@ -1,6 +1,6 @@
 //! The agent's gRPC listener for other agents.
 
-use super::admission::{Refused, admit, authenticate_node};
+use super::admission::{admit, authenticate_node};
 use super::blobs::BlobRequest;
 use super::fetch::ContentSender;
 use super::{
@@ -28,7 +28,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_images::Images;
 use yard_agent_shim::shim::gang::Message;
 use yard_agent_sys::wall_ms;
-use yard_common::id::AllocationId;
+use yard_common::id::{AllocationId, NodeId};
 use yard_convert::LinkCall;
 use yard_convert::wire::Payload;
 use yard_core::agent::AssignmentId;
@@ -45,7 +45,7 @@ use yard_runtime::tls::{Admit, Caller, Incoming, ServerTls, Sockets, TlsError, T
 /// The interval and the timeout of HTTP/2 keepalive pings.
 const HTTP2_KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// A bound port that is not served yet.
+/// The port for other agents. It is bound, but not served until [`PeerListener::run`].
 #[derive(Debug)]
 pub(crate) struct Listener {
     incoming: Incoming<Sockets, TcpStream>,
@@ -79,8 +79,8 @@ impl Listener {
         self.incoming.local_addr().map_or(0, |address| address.port())
     }
 
-    /// Serves until `stop` is cancelled. Reloads the certificate from `identity_dir` when it
-    /// changes.
+    /// Serves until `stop` is cancelled. Reloads the node's certificate from `identity_dir`
+    /// whenever `certificate_changes` changes.
     pub(crate) async fn run(
         self,
         paths: Paths,
@@ -91,15 +91,16 @@ impl Listener {
         stop: CancellationToken,
     ) {
         let Listener { incoming, tls } = self;
-        let readers = Arc::new(Semaphore::new(PEER_READERS_MAX));
-        let blob_readers = Arc::new(Semaphore::new(PEER_READERS_MAX * IMAGE_LAYERS_AT_ONCE_MAX));
+        let code_reader_permits = Arc::new(Semaphore::new(PEER_READERS_MAX));
+        let blob_reader_permits =
+            Arc::new(Semaphore::new(PEER_READERS_MAX * IMAGE_LAYERS_AT_ONCE_MAX));
         let service = PeerServer {
             paths,
             code_cache,
             images,
             arbiter,
-            readers,
-            blob_readers,
+            readers: code_reader_permits,
+            blob_readers: blob_reader_permits,
             stop: stop.clone(),
         };
         let server = Server::builder()
@@ -127,22 +128,24 @@ async fn reload_certificates(
 ) {
     while certificate_changes.changed().await.is_ok() {
         let identity_dir = identity_dir.clone();
-        let loaded = tokio::task::spawn_blocking(move || Identity::load(&identity_dir)).await;
-        let applied = loaded.ok().and_then(Result::ok).map(|identity| tls.replace(&identity));
-        if !matches!(applied, Some(Ok(()))) {
+        let load_result = tokio::task::spawn_blocking(move || Identity::load(&identity_dir)).await;
+        let replace_result =
+            load_result.ok().and_then(Result::ok).map(|identity| tls.replace(&identity));
+        if !matches!(replace_result, Some(Ok(()))) {
             tracing::warn!("cannot use the new certificate for connections from other nodes yet");
         }
     }
     std::future::pending().await
 }
 
-/// The gRPC service: connects links to shims, serves content, and answers as an arbiter.
+/// The gRPC service: connects gang links to shims, serves code bundles and image blobs, and answers
+/// as an arbiter.
 struct PeerServer {
     paths: Paths,
     code_cache: Arc<CodeCache>,
     images: Arc<Images>,
     arbiter: Arbiter,
-    /// Limits the concurrent readers of content.
+    /// Limits the concurrent readers of code bundles.
     readers: Arc<Semaphore>,
     /// Limits the concurrent readers of image blobs. Each node reads several blobs at a time.
     blob_readers: Arc<Semaphore>,
@@ -150,39 +153,45 @@ struct PeerServer {
 }
 
 impl PeerServer {
-    /// Authorizes the caller and connects to the shim. Waits briefly, since the caller may have
-    /// received its assignment first.
+    /// Authorizes the caller and connects to the shim. Waits briefly for the shim, since the caller
+    /// may have received its assignment before this node.
     async fn connect_to_shim(&self, call: &LinkCall, caller: &Peer) -> Result<UnixStream, Status> {
         let shim_dir = self.paths.shim(call.id);
         let deadline = Instant::now() + SHIM_START_TIMEOUT;
-        let not_running =
+        let not_running_error =
             || Status::not_found(format!("assignment {} is not running on this node", call.id));
-        let orders = loop {
+        let input = loop {
             match read_orders(&shim_dir).await {
-                Some(orders) => break orders,
-                None if Instant::now() >= deadline => return Err(not_running()),
+                Some(input) => break input,
+                None if Instant::now() >= deadline => return Err(not_running_error()),
                 None => sleep(SHIM_POLL_INTERVAL).await,
             }
         };
-        let admitted = admit(caller, wall_ms(), call.node_rank, &orders.assignment);
-        admitted.map_err(|refused| Status::permission_denied(refused.to_string()))?;
-        connect_when_ready(&shim_dir).await.map_err(|_| not_running())
+        let authorization = admit(caller, wall_ms(), call.node_rank, &input.assignment);
+        authorization.map_err(|error| Status::permission_denied(error.to_string()))?;
+        connect_when_ready(&shim_dir).await.map_err(|_| not_running_error())
     }
 }
 
-/// Takes a reader slot, or fails if all are in use.
+/// Acquires a permit for one reader, or fails if all are in use.
 fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
-    let busy =
+    let busy_error =
         |_| Status::resource_exhausted("too many nodes are already downloading from this node");
-    Arc::clone(permits).try_acquire_owned().map_err(busy)
+    Arc::clone(permits).try_acquire_owned().map_err(busy_error)
 }
 
 /// The peer that sent a request, if it is a node.
 fn caller_of<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
     let caller = request.extensions().get::<Caller>().and_then(|caller| caller.peer.clone());
-    // Check this first: users and coordinators also have valid certificates.
+    // Users and coordinators also have valid certificates, so refuse them before anything else.
     let caller = caller.filter(|caller| matches!(caller.principal, Principal::Node(_)));
     caller.ok_or_else(|| Status::unauthenticated("a node certificate is required"))
+}
+
+/// Returns the id of the node that sent a request, if its certificate is still valid.
+fn authenticate_request<T>(request: &Request<T>) -> Result<NodeId, Status> {
+    authenticate_node(&*caller_of(request)?, wall_ms())
+        .map_err(|error| Status::permission_denied(error.to_string()))
 }
 
 #[tonic::async_trait]
@@ -195,18 +204,16 @@ impl PeerService for PeerServer {
         &self,
         request: Request<FetchRequest>,
     ) -> Result<Response<Self::FetchStream>, Status> {
-        let refused = |refused: Refused| Status::permission_denied(refused.to_string());
-        let node = authenticate_node(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
-        let FetchRequest { content, offset } = request.into_inner();
-        let name = Hash::try_from(content.as_ref());
-        let name =
-            name.map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
+        let node = authenticate_request(&request)?;
+        let FetchRequest { content: name_bytes, offset } = request.into_inner();
+        let name = Hash::try_from(name_bytes.as_ref())
+            .map_err(|_| Status::invalid_argument("a content hash must be 32 bytes long"))?;
         let content = self
             .code_cache
             .open(name)
             .ok_or_else(|| Status::not_found("the content is not on this node"))?;
         let sender = ContentSender { content, offset, _permit: acquire_permit(&self.readers)? };
-        // Do not log the name: it is a secret.
+        // Do not log the name: any node that knows it can read the code bundle.
         tracing::debug!(%node, offset, "serving content to another node");
         Ok(Response::new(sender.pieces(self.stop.clone())))
     }
@@ -215,8 +222,7 @@ impl PeerService for PeerServer {
         &self,
         request: Request<FetchBlobRequest>,
     ) -> Result<Response<Self::FetchBlobStream>, Status> {
-        let refused = |refused: Refused| Status::permission_denied(refused.to_string());
-        let caller = authenticate_node(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
+        let caller = authenticate_request(&request)?;
         let FetchBlobRequest { allocation_id, group, key, offset } = request.into_inner();
         let group = u8::try_from(group).map_err(|_| Status::invalid_argument("no such group"))?;
         let shim_dir =
@@ -232,11 +238,10 @@ impl PeerService for PeerServer {
         &self,
         request: Request<VouchRequest>,
     ) -> Result<Response<VouchResponse>, Status> {
-        let refused = |refused: Refused| Status::permission_denied(refused.to_string());
-        let node = authenticate_node(&*caller_of(&request)?, wall_ms()).map_err(refused)?;
-        let question = Question::from_payload(&request.get_ref().question);
-        let question = question.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        Ok(Response::new(VouchResponse { vouches: self.arbiter.vouches(node, question) }))
+        let node = authenticate_request(&request)?;
+        let query = Question::from_payload(&request.get_ref().question);
+        let query = query.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        Ok(Response::new(VouchResponse { vouches: self.arbiter.vouches(node, query) }))
     }
 
     async fn link(
@@ -248,21 +253,23 @@ impl PeerService for PeerServer {
         let call = call.ok_or_else(|| {
             Status::invalid_argument("the request does not specify an assignment")
         })?;
-        let mut shim = self.connect_to_shim(&call, &caller).await?;
-        let unavailable = |error: io::Error| Status::unavailable(error.to_string());
-        send_to_shim(&mut shim, &Message::Neighbour(call.node_rank)).await.map_err(unavailable)?;
-        let (outbound, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-        let inbound = request.into_inner().map(|piece| piece.map(|piece| piece.data));
+        let mut shim_socket = self.connect_to_shim(&call, &caller).await?;
+        let unavailable_error = |error: io::Error| Status::unavailable(error.to_string());
+        send_to_shim(&mut shim_socket, &Message::Neighbour(call.node_rank))
+            .await
+            .map_err(unavailable_error)?;
+        let (outbound, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+        let inbound = request.into_inner().map(|result| result.map(|piece| piece.data));
         let mut tunnel = Tunnel::new(inbound, outbound);
         let stop = self.stop.clone();
-        // The link closes with either side.
+        // The link closes when either side does.
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                _ = copy_bidirectional(&mut shim, &mut tunnel) => {}
+                _ = copy_bidirectional(&mut shim_socket, &mut tunnel) => {}
             }
         });
-        let pieces = ReceiverStream::new(queue).map(|data| Ok(RelayPiece { data }));
+        let pieces = ReceiverStream::new(outbound_rx).map(|data| Ok(RelayPiece { data }));
         let pieces: Self::LinkStream = Box::pin(pieces);
         Ok(Response::new(pieces))
     }

@@ -1,5 +1,6 @@
-//! Communication between agents: gang links, which carry the messages of shims; content that many
-//! nodes need ([`fetch()`]); and checks whether the cluster has a leader ([`arbiters`]).
+//! Communication between agents: *gang links*, which carry the messages between the shims of a
+//! gang; code bundles and image blobs that many nodes need ([`mod@fetch`]); and checks whether the
+//! cluster has a leader ([`arbiters`]).
 //!
 //! Every agent listens on one TLS port. For each assignment that needs a link, the agent connects
 //! to the agent of its parent in the gang's tree (`yard_agent_shim::shim::gang`), and splices that
@@ -45,14 +46,14 @@ use yard_core::agent::AssignmentId;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ClientTls;
 
-/// How long to wait for a shim that is about to start, and how often to check for it.
+/// How long to wait for a shim that is about to start.
 const SHIM_START_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often to check whether that shim has started.
 const SHIM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maintains the gang links of this node's assignments.
 #[derive(Clone, Debug)]
 pub(crate) struct Links {
-    /// The node's name.
     pub(crate) node: String,
     pub(crate) paths: Paths,
     pub(crate) tls: Arc<ClientTls>,
@@ -62,16 +63,16 @@ pub(crate) struct Links {
 
 impl Links {
     /// Maintains a link for each existing assignment that needs one, and for each that arrives on
-    /// `assigned`, until `stop` is cancelled.
+    /// `new_assignments`, until `stop` is cancelled.
     pub(crate) async fn run(
         self,
-        mut assigned: mpsc::Receiver<AssignmentId>,
+        mut new_assignments: mpsc::Receiver<AssignmentId>,
         stop: CancellationToken,
     ) {
         let mut tasks = JoinSet::new();
-        let mut linked = BTreeSet::new();
-        let start_link = |tasks: &mut JoinSet<AssignmentId>, linked: &mut BTreeSet<_>, id| {
-            if linked.insert(id) {
+        let mut linked_ids = BTreeSet::new();
+        let start_link = |tasks: &mut JoinSet<AssignmentId>, linked_ids: &mut BTreeSet<_>, id| {
+            if linked_ids.insert(id) {
                 let links = self.clone();
                 tasks.spawn(async move {
                     link::maintain(&links, id).await;
@@ -79,18 +80,18 @@ impl Links {
                 });
             }
         };
-        // Adopt the shims that a previous agent left running.
+        // Link the shims that a previous agent left running.
         let entries = std::fs::read_dir(self.paths.shims()).into_iter().flatten().flatten();
         for id in entries.filter_map(|entry| from_tag(entry.file_name().to_str()?)) {
-            start_link(&mut tasks, &mut linked, id);
+            start_link(&mut tasks, &mut linked_ids, id);
         }
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                Some(id) = assigned.recv() => start_link(&mut tasks, &mut linked, id),
+                Some(id) = new_assignments.recv() => start_link(&mut tasks, &mut linked_ids, id),
                 Some(result) = tasks.join_next() => match result {
                     Ok(id) => {
-                        linked.remove(&id);
+                        linked_ids.remove(&id);
                     }
                     Err(error) => tracing::error!(%error, "a gang link task panicked"),
                 },
@@ -107,14 +108,14 @@ pub(crate) async fn connect_relayed_link(
     node_rank: u32,
 ) -> Option<UnixStream> {
     let shim_dir = paths.shim(id);
-    let orders = read_orders(&shim_dir).await?;
-    let is_child = parent(node_rank) == Some(orders.assignment.node_rank);
-    let mut shim = connect(&shim_dir).await.ok().filter(|_| is_child)?;
-    send_to_shim(&mut shim, &Message::Neighbour(node_rank)).await.ok()?;
-    Some(shim)
+    let input = read_orders(&shim_dir).await?;
+    let is_child = parent(node_rank) == Some(input.assignment.node_rank);
+    let mut shim_socket = connect(&shim_dir).await.ok().filter(|_| is_child)?;
+    send_to_shim(&mut shim_socket, &Message::Neighbour(node_rank)).await.ok()?;
+    Some(shim_socket)
 }
 
-/// Reads a shim's orders. Returns `None` if they are missing or invalid.
+/// Reads a shim's input file. Returns `None` if it is missing or invalid.
 async fn read_orders(shim_dir: &Path) -> Option<Orders> {
     let bytes = tokio::fs::read(shim_dir.join(DETAIL)).await.ok()?;
     Orders::from_bytes(&bytes).ok()
@@ -126,18 +127,19 @@ async fn connect(shim_dir: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(short_path(&directory, GANG)).await
 }
 
-/// Like [`connect`], but waits for a shim that is about to start.
+/// Like [`connect_to_gang_socket`], but waits for a shim that is about to start.
 async fn connect_when_ready(shim_dir: &Path) -> io::Result<UnixStream> {
     let deadline = Instant::now() + SHIM_START_TIMEOUT;
     loop {
         match connect(shim_dir).await {
             Err(_) if Instant::now() < deadline => sleep(SHIM_POLL_INTERVAL).await,
-            connected => return connected,
+            result => return result,
         }
     }
 }
 
-/// Sends a message that a shim accepts only from its own agent.
-async fn send_to_shim(shim: &mut UnixStream, message: &Message) -> io::Result<()> {
-    shim.write_all(&frame(message)).await
+/// Sends a message of the agent itself to its shim, such as which node is at the other end of the
+/// link. A shim does not accept such messages from other nodes.
+async fn send_to_shim(shim_socket: &mut UnixStream, message: &Message) -> io::Result<()> {
+    shim_socket.write_all(&frame(message)).await
 }

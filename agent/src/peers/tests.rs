@@ -38,16 +38,17 @@ use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ClientTls;
 
 const CERTIFICATE_LIFETIME_MS: u64 = 3_600_000;
+/// The secret name of the code bundle that `start_content_server` serves.
+const CONTENT_NAME: [u8; 32] = [7; 32];
 const ID: AssignmentId = AssignmentId { allocation: AllocationId(7), group: 0 };
 
 fn identity(authority: &Authority, principal: Principal) -> Identity {
     let key = KeyRequest::new().unwrap();
-    let issued =
+    let issued_certificate =
         authority.issue(key.der(), principal, &[], wall_ms(), CERTIFICATE_LIFETIME_MS).unwrap();
-    key.complete(&issued.certificate, authority.trust().clone()).unwrap()
+    key.complete(&issued_certificate.certificate, authority.trust().clone()).unwrap()
 }
 
-/// An arbiter that has received no terms.
 fn arbiter(paths: &Paths) -> Arbiter {
     let lease = watch::Sender::new(not_held(LeaseId(1))).subscribe();
     Arbiter::load(NodeFiles::new(&paths.shims()), lease).unwrap()
@@ -57,14 +58,15 @@ fn authority() -> Authority {
     Authority::create(ClusterId::from_u128(7), wall_ms()).unwrap()
 }
 
-/// The assignment at `node_rank` in a gang whose nodes have the ids 10, 11 and so on.
+/// The assignment at `node_rank` in a gang with one node for each of the agents' `ports`. The nodes
+/// have the ids 10, 11 and so on.
 fn gang(node_rank: u32, ports: &[u16]) -> Assignment {
-    let node = |(number, port): (u32, &u16)| GangNode {
+    let gang_node = |(node_index, port): (u32, &u16)| GangNode {
         group: 0,
-        name: format!("n{number}"),
+        name: format!("n{node_index}"),
         address: "127.0.0.1".into(),
         ranks: 1,
-        node: Some(NodeId(10 + number)),
+        node: Some(NodeId(10 + node_index)),
         port: *port,
         agent_address: String::new(),
     };
@@ -80,7 +82,7 @@ fn gang(node_rank: u32, ports: &[u16]) -> Assignment {
         group: 0,
         group_name: "main".into(),
         node_rank,
-        nodes: (0..).zip(ports).map(node).collect(),
+        nodes: (0..).zip(ports).map(gang_node).collect(),
         gpus: Vec::new(),
         amounts: Amounts::ZERO,
         params: Vec::new(),
@@ -97,7 +99,6 @@ fn gang(node_rank: u32, ports: &[u16]) -> Assignment {
     }
 }
 
-/// The orders for an assignment's shim.
 fn orders(assignment: Assignment, paths: &Paths) -> Orders {
     let settings = NodeSettings {
         node: "n".into(),
@@ -121,7 +122,8 @@ fn orders(assignment: Assignment, paths: &Paths) -> Orders {
         packages: Default::default(),
         cache_bytes: None,
     };
-    let chain = Chain::one(0, AttemptNumber(1));
+    let task_index = 0;
+    let chain = Chain::one(task_index, AttemptNumber(1));
     Orders { id: ID, chain, isolation: Isolation::Fenced, lease_extra_ms: 0, assignment, settings }
 }
 
@@ -129,24 +131,29 @@ fn orders(assignment: Assignment, paths: &Paths) -> Orders {
 fn only_children_in_the_same_gang_are_admitted() {
     let authority = authority();
     let peer = |principal| identity(&authority, principal).peer().clone();
-    let node = |number| peer(Principal::Node(NodeId(number)));
-    let now_ms = wall_ms();
-    let assignment = gang(0, &[1; 40]);
-    assert_eq!(admit(&node(11), now_ms, 1, &assignment), Ok(()));
+    let node = |node_id| peer(Principal::Node(NodeId(node_id)));
+    let now_wall_ms = wall_ms();
+    let ports = [7101; 40];
+    // The first of 40 nodes, which have the ids 10 to 49.
+    let assignment = gang(0, &ports);
+    assert_eq!(admit(&node(11), now_wall_ms, 1, &assignment), Ok(()));
     let wrong_node =
         |caller: &Peer, node_rank| Err(Refused::WrongNode { caller: caller.principal, node_rank });
     for (caller, node_rank) in [(node(99), 1), (node(12), 1), (node(10), 1), (node(11), 40)] {
-        assert_eq!(admit(&caller, now_ms, node_rank, &assignment), wrong_node(&caller, node_rank));
+        assert_eq!(
+            admit(&caller, now_wall_ms, node_rank, &assignment),
+            wrong_node(&caller, node_rank)
+        );
     }
-    // The 34th node is a child of the second.
+    // Node rank 33 is a child of node rank 1.
     assert_eq!(
-        admit(&node(43), now_ms, 33, &assignment),
+        admit(&node(43), now_wall_ms, 33, &assignment),
         Err(Refused::NotAChild { node_rank: 33, own: 0 })
     );
-    for stranger in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
+    for non_node in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
         assert_eq!(
-            admit(&peer(stranger), now_ms, 1, &assignment),
-            Err(Refused::NotANode(stranger))
+            admit(&peer(non_node), now_wall_ms, 1, &assignment),
+            Err(Refused::NotANode(non_node))
         );
     }
     assert_eq!(
@@ -161,8 +168,8 @@ fn a_node_is_linked_to_its_parent_if_the_gang_needs_it() {
     let parent = Parent::of(ID.allocation, &assignment).unwrap();
     assert_eq!(parent.call, LinkCall { id: ID, node: NodeId(10), node_rank: 1 });
     assert_eq!(parent.address, "127.0.0.1:7101");
-    assert_eq!(Parent::of(ID.allocation, &gang(0, &[1, 1])), None, "the first has none");
-    assert_eq!(Parent::of(ID.allocation, &gang(1, &[0, 1])), None, "it does not listen");
+    assert_eq!(Parent::of(ID.allocation, &gang(0, &[1, 1])), None, "the first node has no parent");
+    assert_eq!(Parent::of(ID.allocation, &gang(1, &[0, 1])), None, "the parent does not listen");
 }
 
 /// One node: its agent, and the shim's side of the gang.
@@ -178,41 +185,47 @@ struct Node {
 async fn start_nodes(authority: &Authority, count: u32, stop: &CancellationToken) -> Vec<Node> {
     let mut listeners = Vec::new();
     let mut nodes = Vec::new();
-    for number in 0..count {
-        let node_identity = identity(authority, Principal::Node(NodeId(10 + number)));
+    for node_rank in 0..count {
+        let node_identity = identity(authority, Principal::Node(NodeId(10 + node_rank)));
         let address = (Ipv4Addr::LOCALHOST, 0).into();
         listeners.push((Listener::bind(address, &node_identity).await.unwrap(), node_identity));
     }
     let ports: Vec<u16> = listeners.iter().map(|(listener, _)| listener.port()).collect();
-    for (number, (listener, node_identity)) in (0..).zip(listeners) {
+    for (node_rank, (listener, node_identity)) in (0..).zip(listeners) {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let shim_dir = paths.shim(ID);
         std::fs::create_dir_all(&shim_dir).unwrap();
-        let orders = orders(gang(number, &ports), &paths);
-        std::fs::write(shim_dir.join(DETAIL), orders.to_bytes()).unwrap();
+        let input = orders(gang(node_rank, &ports), &paths);
+        std::fs::write(shim_dir.join(DETAIL), input.to_bytes()).unwrap();
         let gang_socket = UnixListener::bind(shim_dir.join(GANG)).unwrap();
         gang_socket.set_nonblocking(true).unwrap();
-        let (assigned, assigned_rx) = mpsc::channel(1);
-        let replaced = watch::Sender::new(0);
-        let certificate = (directory.path().to_path_buf(), replaced.subscribe());
+        let (new_assignments_tx, new_assignments_rx) = mpsc::channel(1);
+        let certificate_changes_tx = watch::Sender::new(0);
+        let certificate_source =
+            (directory.path().to_path_buf(), certificate_changes_tx.subscribe());
         let code_cache = Arc::new(CodeCache::new(&paths));
         tokio::spawn(listener.run(
             paths.clone(),
             code_cache,
             images(&paths),
             arbiter(&paths),
-            certificate,
+            certificate_source,
             stop.clone(),
         ));
-        let node = format!("n{number}");
+        let node_name = format!("n{node_rank}");
         let tls = ClientTls::new(&node_identity).unwrap();
         let (_, coordinators) = watch::channel(Roster::default());
-        let links = Links { node, paths: paths.clone(), tls, coordinators };
-        tokio::spawn(links.run(assigned_rx, stop.clone()));
-        let gang = Gang::new((number, count), Some(gang_socket), None);
-        let _directory = directory;
-        nodes.push(Node { _directory, paths, gang, assigned, _replaced: replaced });
+        let links = Links { node: node_name, paths: paths.clone(), tls, coordinators };
+        tokio::spawn(links.run(new_assignments_rx, stop.clone()));
+        let gang = Gang::new((node_rank, count), Some(gang_socket), None);
+        nodes.push(Node {
+            _directory: directory,
+            paths,
+            gang,
+            assigned: new_assignments_tx,
+            _replaced: certificate_changes_tx,
+        });
     }
     nodes
 }
@@ -222,24 +235,25 @@ async fn shims_exchange_bytes_through_their_agents() {
     let authority = authority();
     let stop = CancellationToken::new();
     let mut nodes = start_nodes(&authority, 3, &stop).await;
-    let parts: Vec<Vec<u8>> = (0..3u8).map(|node| vec![node; 100_000]).collect();
+    let parts: Vec<Vec<u8>> = (0..3u8).map(|node_rank| vec![node_rank; 100_000]).collect();
+    let round = 0;
     for (node, part) in nodes.iter_mut().zip(&parts) {
-        node.gang.share(0, part.clone());
+        node.gang.share(round, part.clone());
         // The startup scan finds the assignment too, but only one link is opened.
         node.assigned.send(ID).await.unwrap();
     }
     let deadline = Instant::now() + Duration::from_secs(30);
-    let mut shared = vec![None; nodes.len()];
-    while shared.iter().any(Option::is_none) {
-        assert!(Instant::now() < deadline, "only {shared:?}");
-        for (node, shared) in nodes.iter_mut().zip(&mut shared) {
+    let mut events = vec![None; nodes.len()];
+    while events.iter().any(Option::is_none) {
+        assert!(Instant::now() < deadline, "some nodes have no event yet: {events:?}");
+        for (node, event) in nodes.iter_mut().zip(&mut events) {
             node.gang.poll_peers();
-            *shared = shared.take().or_else(|| node.gang.take_events().pop());
+            *event = event.take().or_else(|| node.gang.take_events().pop());
         }
         tokio::task::yield_now().await;
     }
-    let expected = GangEvent::Shared { round: 0, parts };
-    assert!(shared.into_iter().all(|shared| shared.as_ref() == Some(&expected)));
+    let expected = GangEvent::Shared { round, parts };
+    assert!(events.into_iter().all(|event| event.as_ref() == Some(&expected)));
     // Removing the shim's directory finishes the assignment, and closes its link.
     for node in &nodes {
         std::fs::remove_dir_all(node.paths.shim(ID)).unwrap();
@@ -247,7 +261,8 @@ async fn shims_exchange_bytes_through_their_agents() {
     stop.cancel();
 }
 
-/// Starts a node that serves one piece of content, whose download the test controls.
+/// Starts a node that serves one code bundle while it downloads it. The test fakes the download
+/// through the returned file and progress channel.
 async fn start_content_server(
     authority: &Authority,
     stop: &CancellationToken,
@@ -259,56 +274,59 @@ async fn start_content_server(
     let paths = Paths::new(Path::new("/nowhere"));
     let file = tempfile::tempfile().unwrap();
     let code_cache = Arc::new(CodeCache::new(&paths));
-    let progress = watch::Sender::default();
-    let readable = SharedDownload {
+    let progress_tx = watch::Sender::default();
+    let download = SharedDownload {
         file: Arc::new(file.try_clone().unwrap()),
-        progress: progress.subscribe(),
+        progress: progress_tx.subscribe(),
     };
-    code_cache.share_partial([7; 32], readable);
-    let certificate = ("/nowhere".into(), watch::Sender::new(0).subscribe());
+    code_cache.share_partial(CONTENT_NAME, download);
+    let certificate_source = ("/nowhere".into(), watch::Sender::new(0).subscribe());
     tokio::spawn(listener.run(
         paths.clone(),
         code_cache,
         images(&paths),
         arbiter(&paths),
-        certificate,
+        certificate_source,
         stop.clone(),
     ));
-    let name = vec![7; 32].into();
-    (TreeSource { node_id: 10, address, port, name }, file, progress)
+    let name = CONTENT_NAME.to_vec().into();
+    (TreeSource { node_id: 10, address, port, name }, file, progress_tx)
 }
 
 #[tokio::test]
 async fn content_is_served_while_it_is_still_downloading() {
     let authority = authority();
     let stop = CancellationToken::new();
-    let (source, file, progress) = start_content_server(&authority, &stop).await;
-    let bytes: Vec<u8> = (0..700_000u32).map(|index| (index % 251) as u8).collect();
-    let size = bytes.len() as u64;
-    let download_up_to = |held: usize| {
-        file.write_all_at(&bytes[..held], 0).unwrap();
-        progress.send_replace(Progress { downloaded: held as u64, size });
+    let (source, file, progress_tx) = start_content_server(&authority, &stop).await;
+    let content: Vec<u8> = (0..700_000u32).map(|index| (index % 251) as u8).collect();
+    let total_bytes = content.len() as u64;
+    let download_up_to = |downloaded_bytes: usize| {
+        file.write_all_at(&content[..downloaded_bytes], 0).unwrap();
+        progress_tx
+            .send_replace(Progress { downloaded: downloaded_bytes as u64, size: total_bytes });
     };
     let tls = ClientTls::new(&identity(&authority, Principal::Node(NodeId(11)))).unwrap();
-    let mut pieces = fetch(&tls, &source, 5).await.unwrap();
+    let offset = 5;
+    let mut pieces = fetch(&tls, &source, offset as u64).await.unwrap();
     download_up_to(300_000);
     let mut received = Vec::new();
-    while received.len() < 299_995 {
+    while received.len() < 300_000 - offset {
         received.extend_from_slice(&pieces.message().await.unwrap().unwrap().data);
     }
-    assert!(pieces.message().await.unwrap().unwrap().data.is_empty(), "there is nothing new");
-    download_up_to(bytes.len());
+    assert!(pieces.message().await.unwrap().unwrap().data.is_empty(), "expected a keepalive");
+    download_up_to(content.len());
     while let Some(piece) = pieces.message().await.unwrap() {
-        assert_eq!((piece.size_bytes, piece.data.is_empty()), (size, false));
+        assert_eq!((piece.size_bytes, piece.data.is_empty()), (total_bytes, false));
         received.extend_from_slice(&piece.data);
     }
-    assert!(received == bytes[5..]);
+    assert!(received == content[offset..]);
 
-    let mut pieces = fetch(&tls, &source, size - 1).await.unwrap();
-    assert_eq!(pieces.message().await.unwrap().unwrap().data, bytes[bytes.len() - 1..]);
-    progress.send_replace(Progress { downloaded: 1, size });
+    let mut pieces = fetch(&tls, &source, total_bytes - 1).await.unwrap();
+    assert_eq!(pieces.message().await.unwrap().unwrap().data, content[content.len() - 1..]);
+    // If the node aborts its own download, its readers get an error.
+    progress_tx.send_replace(Progress { downloaded: 1, size: total_bytes });
     let mut pieces = fetch(&tls, &source, 1).await.unwrap();
-    drop(progress);
+    drop(progress_tx);
     assert_eq!(pieces.message().await.unwrap_err().code(), tonic::Code::Aborted);
     stop.cancel();
 }
@@ -318,21 +336,21 @@ async fn content_is_served_only_to_a_few_nodes_that_know_its_name() {
     let authority = authority();
     let stop = CancellationToken::new();
     let (source, _file, _progress) = start_content_server(&authority, &stop).await;
-    let tls = |principal| ClientTls::new(&identity(&authority, principal)).unwrap();
-    for stranger in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
-        let refused = fetch(&tls(stranger), &source, 0).await.unwrap_err().to_string();
-        assert!(refused.contains("a node certificate is required"), "{refused}");
+    let tls_as = |principal| ClientTls::new(&identity(&authority, principal)).unwrap();
+    for non_node in [Principal::User(PrincipalId(11)), Principal::Member(MemberId(11))] {
+        let error = fetch(&tls_as(non_node), &source, 0).await.unwrap_err().to_string();
+        assert!(error.contains("a node certificate is required"), "{error}");
     }
-    let node = tls(Principal::Node(NodeId(11)));
-    let unknown = TreeSource { name: vec![8; 32].into(), ..source.clone() };
-    let refused = fetch(&node, &unknown, 0).await.unwrap_err().to_string();
-    assert!(refused.contains("the content is not on this node"), "{refused}");
+    let node_tls = tls_as(Principal::Node(NodeId(11)));
+    let unknown_content = TreeSource { name: vec![8; 32].into(), ..source.clone() };
+    let error = fetch(&node_tls, &unknown_content, 0).await.unwrap_err().to_string();
+    assert!(error.contains("the content is not on this node"), "{error}");
     let mut readers = Vec::new();
     for _ in 0..PEER_READERS_MAX {
-        readers.push(fetch(&node, &source, 0).await.unwrap());
+        readers.push(fetch(&node_tls, &source, 0).await.unwrap());
     }
-    let refused = fetch(&node, &source, 0).await.unwrap_err().to_string();
-    assert!(refused.contains("too many nodes are already downloading"), "{refused}");
+    let error = fetch(&node_tls, &source, 0).await.unwrap_err().to_string();
+    assert!(error.contains("too many nodes are already downloading"), "{error}");
     stop.cancel();
 }
 
