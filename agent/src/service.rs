@@ -1,8 +1,9 @@
 //! `yard agent run`: starts and stops the daemon of a node.
 //!
-//! At the start, the driver adopts the running shims. Lease renewals begin next, because ranks may
-//! be in the last seconds of their lease; all other tasks follow. At a planned stop, the agent asks
-//! the coordinator for a maintenance window and passes it to the shims, which keep running.
+//! At startup, the driver adopts the running shims. Lease renewals begin next, because ranks may be
+//! in the last seconds of their lease; all other Tokio tasks follow. At a planned stop, the agent
+//! asks the coordinators for a *maintenance window*, a period in which the node is not marked
+//! `Lost`. It passes the window to the shims, which keep running.
 //!
 //! **Invariant:** a storage error stops this process, but no process that it has started.
 
@@ -38,13 +39,13 @@ use yard_runtime::sd_notify::Manager;
 use yard_runtime::shutdown::{Outcome, Signal, Signals, Tasks};
 use yard_runtime::tls::TlsError;
 
-/// How long background tasks may take to stop.
+/// How long Tokio tasks may take to stop.
 const GRACE: Duration = Duration::from_secs(3);
 /// How long the driver may take to answer a liveness check.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The exit code of a process whose storage failed (`EX_SOFTWARE`).
 const STORAGE_EXIT: u8 = 70;
-/// The exit code if the directory does not belong to a node, so that a restart cannot help
+/// The exit code if the data directory has no valid node identity, so that a restart cannot help
 /// (`EX_DATAERR`).
 pub const EXIT_DIRECTORY: u8 = 65;
 
@@ -54,10 +55,11 @@ pub enum ServiceError {
     /// The machine has not joined a cluster.
     #[error("{} does not belong to a node yet; run `yard agent join` first", .0.display())]
     NotJoined(PathBuf),
-    /// Another agent uses the directory.
+    /// Another agent uses the data directory.
     #[error("the agent's directory is in use")]
     InUse(#[source] FileError),
-    /// The jobs that a restored directory has no record of cannot be killed.
+    /// The data directory was restored to an earlier state, and the jobs on this node cannot be
+    /// killed.
     #[error("cannot kill the untracked jobs on this node")]
     Clear(#[from] KillAllError),
     /// The boot id cannot be read.
@@ -89,7 +91,7 @@ pub enum ServiceError {
     /// The signal handlers cannot be installed.
     #[error("cannot install signal handlers")]
     Signals(#[source] io::Error),
-    /// A background task exited unexpectedly.
+    /// A Tokio task exited unexpectedly.
     #[error("the background task {name:?} {}", describe_outcome(.outcome))]
     Task {
         /// The task's name.
@@ -120,7 +122,7 @@ impl ServiceError {
     }
 }
 
-/// The agent.
+/// The entry point for starting an agent: see [`Service::start`].
 #[derive(Debug)]
 pub struct Service;
 
@@ -130,19 +132,23 @@ pub struct Handle {
     node: NodeFile,
     shared: Arc<Shared>,
     driver: Arc<driver::Handle>,
+    /// All Tokio tasks except `maintenance_task`.
     tasks: Tasks,
-    /// The task that manages maintenance windows; it is stopped before the agent leaves.
+    /// The Tokio task that manages maintenance windows. A planned stop must stop it before the
+    /// others.
     maintenance: Tasks,
     fatal: mpsc::Receiver<Fatal>,
+    /// Incremented with each new certificate.
     certificates: watch::Sender<u64>,
+    /// The length of the maintenance window to request at a planned stop.
     maintenance_ms: u64,
     _lock: FolderLock,
 }
 
-fn load_identity(node_files: &NodeFiles, node: &NodeFile) -> Result<Identity, ServiceError> {
+fn load_identity(node_files: &NodeFiles, node_file: &NodeFile) -> Result<Identity, ServiceError> {
     let identity = Identity::load(node_files.directory()).map_err(NodeFilesError::from)?;
     let found = identity.peer().principal;
-    let expected = Principal::Node(node.node);
+    let expected = Principal::Node(node_file.node);
     if found != expected {
         return Err(ServiceError::PrincipalMismatch { found, expected });
     }
@@ -168,28 +174,29 @@ impl Handle {
         held_now(&self.shared.lease.borrow()).is_some()
     }
 
-    /// Whether the driver, on which all other tasks depend, responds.
+    /// Whether the driver, on which all Tokio tasks depend, responds.
     pub async fn is_alive(&self) -> bool {
         let response = tokio::time::timeout(LIVENESS_TIMEOUT, self.driver.statuses()).await;
         matches!(response, Ok(Ok(_)))
     }
 
-    /// Waits until the agent cannot continue. Pass the result to [`Handle::abandon`].
+    /// Waits until the agent cannot continue. Pass the result to
+    /// [`RunningAgent::stop_after_failure`].
     pub async fn ended(&mut self) -> Ended {
         loop {
-            let ended = tokio::select! {
-                Some(fatal) = self.fatal.recv() => return Ended(EndCause::Fatal(fatal)),
-                Some(ended) = self.tasks.next_ended() => ended,
-                Some(ended) = self.maintenance.next_ended() => match ended.outcome {
+            let exited_task = tokio::select! {
+                Some(error) = self.fatal.recv() => return Ended(EndCause::Fatal(error)),
+                Some(exited_task) = self.tasks.next_ended() => exited_task,
+                Some(exited_task) = self.maintenance.next_ended() => match exited_task.outcome {
                     Outcome::Returned => continue,
-                    Outcome::Panicked(_) | Outcome::Aborted => ended,
+                    Outcome::Panicked(_) | Outcome::Aborted => exited_task,
                 },
             };
             // A task sends its fatal error before it exits.
-            if let Ok(fatal) = self.fatal.try_recv() {
-                return Ended(EndCause::Fatal(fatal));
+            if let Ok(error) = self.fatal.try_recv() {
+                return Ended(EndCause::Fatal(error));
             }
-            return Ended(EndCause::Task { name: ended.name, outcome: ended.outcome });
+            return Ended(EndCause::Task { name: exited_task.name, outcome: exited_task.outcome });
         }
     }
 
@@ -213,10 +220,11 @@ impl Handle {
         self.shut_down().await
     }
 
-    /// Shuts down after [`Handle::ended`], and returns the error that stopped the agent.
-    pub async fn abandon(self, ended: Ended) -> ServiceError {
-        let stopped = self.shut_down().await;
-        match (ended.0, stopped) {
+    /// Stops after [`RunningAgent::wait_for_failure`], and returns the error that stopped the
+    /// agent.
+    pub async fn abandon(self, Ended(cause): Ended) -> ServiceError {
+        let stop_result = self.shut_down().await;
+        match (cause, stop_result) {
             (EndCause::Fatal(Fatal::NodeFiles(error)), _) => error.into(),
             (EndCause::Fatal(Fatal::Driver), Err(error)) => error,
             (EndCause::Fatal(Fatal::Driver), Ok(())) => DriverError::Ended.into(),
@@ -225,9 +233,9 @@ impl Handle {
     }
 
     async fn stop_maintenance_task(&mut self) {
-        for late in std::mem::take(&mut self.maintenance).stop(GRACE).await {
+        for late_task in std::mem::take(&mut self.maintenance).stop(GRACE).await {
             tracing::warn!(
-                outcome = ?late.outcome,
+                outcome = ?late_task.outcome,
                 "the task that ends maintenance did not stop in time"
             );
         }
@@ -235,10 +243,10 @@ impl Handle {
 
     async fn shut_down(mut self) -> Result<(), ServiceError> {
         self.stop_maintenance_task().await;
-        for late in self.tasks.stop(GRACE).await {
+        for late_task in self.tasks.stop(GRACE).await {
             tracing::warn!(
-                task = late.name,
-                outcome = ?late.outcome,
+                task = late_task.name,
+                outcome = ?late_task.outcome,
                 "a background task did not stop in time"
             );
         }
@@ -268,12 +276,12 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
     let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
     // Each assignment needs several file descriptors.
     fd_limit::raise();
-    let manager = Manager::of_process();
+    let systemd = Manager::of_process();
     loop {
-        let handle = Service::start(options.clone()).await?;
-        tracing::info!(node = handle.name(), "agent started");
-        manager.ready();
-        match serve(handle, &mut signals, &manager).await {
+        let agent = Service::start(options.clone()).await?;
+        tracing::info!(node = agent.name(), "agent started");
+        systemd.ready();
+        match serve(agent, &mut signals, &systemd).await {
             Err(ServiceError::Driver(DriverError::StaleState { last_received })) => {
                 reset::run(&options, last_received).await?;
             }
@@ -282,36 +290,36 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
     }
 }
 
-/// Handles signals and the watchdog until the agent is stopped or fails.
+/// Handles signals and systemd's watchdog until the agent is stopped or fails.
 async fn serve(
-    mut handle: Handle,
+    mut agent: Handle,
     signals: &mut Signals,
-    manager: &Manager,
+    systemd: &Manager,
 ) -> Result<(), ServiceError> {
-    let mut pulse = manager.pulse();
+    let mut watchdog_timer = systemd.pulse();
     loop {
         tokio::select! {
             signal = signals.next() => match signal {
                 Signal::Stop => {
-                    manager.stopping();
+                    systemd.stopping();
                     return if shutdown::is_in_progress().await {
-                        handle.stop_for_shutdown(manager).await
+                        agent.stop_for_shutdown(systemd).await
                     } else {
-                        handle.leave().await
+                        agent.leave().await
                     };
                 }
                 Signal::Reload => {
-                    if let Err(error) = handle.reload() {
+                    if let Err(error) = agent.reload() {
                         tracing::warn!(%error, "cannot reload the certificate");
                     }
                 }
             },
-            () = pulse.beat() => {
-                if handle.is_alive().await {
-                    manager.alive();
+            () = watchdog_timer.beat() => {
+                if agent.is_alive().await {
+                    systemd.alive();
                 }
             }
-            ended = handle.ended() => return Err(handle.abandon(ended).await),
+            failure = agent.ended() => return Err(agent.abandon(failure).await),
         }
     }
 }

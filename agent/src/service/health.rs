@@ -14,7 +14,7 @@ const EVERY_MS: std::ops::RangeInclusive<u64> = 100..=600_000;
 /// Allowed timeouts of a GPU probe, in milliseconds.
 const TIMEOUT_MS: std::ops::RangeInclusive<u64> = 100..=60_000;
 
-/// A rule for an XID: `13=restart`.
+/// The action for one XID error of the GPU driver, written as `13=restart`.
 struct XidRule {
     xid: u32,
     action: Action,
@@ -33,17 +33,18 @@ impl std::str::FromStr for XidRule {
 /// Reads the section.
 pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     let mut options = health::Options::default();
-    let expected = "the path of libnvidia-ml.so.1";
+    let expected_form = "the path of libnvidia-ml.so.1";
     section.about("Path of the NVML library; default: the system's library search path");
-    options.library = section.optional::<PathBuf>("nvml", expected);
+    options.library = section.optional::<PathBuf>("nvml", expected_form);
     section.about("Interval between GPU health checks, in milliseconds");
-    let every_ms = u64::try_from(options.probe_interval.as_millis()).unwrap_or(u64::MAX);
-    options.probe_interval = Duration::from_millis(section.number("every_ms", every_ms, EVERY_MS));
+    let default_interval_ms = u64::try_from(options.probe_interval.as_millis()).unwrap_or(u64::MAX);
+    options.probe_interval =
+        Duration::from_millis(section.number("every_ms", default_interval_ms, EVERY_MS));
     section.about("Timeout for NVML calls, in milliseconds");
     let timeout_ms = section.number("timeout_ms", GPU_PROBE_MS, TIMEOUT_MS);
     options.hang_timeout = Duration::from_millis(timeout_ms);
     section.about("Whether GPUs are checked before each job that uses them");
-    options.before_jobs = section.flag("before_jobs", true);
+    options.before_jobs = section.flag("before_jobs", options.before_jobs);
     section.about("Custom health check to run before each job: a program and its arguments");
     options.command = section.list("command", CHECK_ARGUMENTS_MAX, "a program and its arguments");
     section.about("Overrides of the default action for each XID error");
@@ -61,13 +62,16 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     options
 }
 
-/// Decides which assignments are checked, and creates the queue of check requests.
+/// Returns the driver's settings for health checks, or `None` if no assignment needs one, and the
+/// receiver of its check requests.
 pub(super) fn checks(
     options: &health::Options,
     has_fake_gpus: bool,
 ) -> (Option<Checks>, mpsc::Receiver<Check>) {
-    let (queue, requests) = mpsc::channel(NODE_ASSIGNMENTS_MAX);
+    let (request_tx, request_rx) = mpsc::channel(NODE_ASSIGNMENTS_MAX);
     let checks_all_jobs = !options.command.is_empty();
     let checks_gpu_jobs = options.before_jobs && !has_fake_gpus;
-    ((checks_all_jobs || checks_gpu_jobs).then_some(Checks { checks_all_jobs, queue }), requests)
+    let checks = (checks_all_jobs || checks_gpu_jobs)
+        .then_some(Checks { checks_all_jobs, queue: request_tx });
+    (checks, request_rx)
 }

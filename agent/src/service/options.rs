@@ -1,4 +1,4 @@
-//! The agent's settings, from its configuration file. Its identity is stored in its directory.
+//! The agent's settings, from its configuration file.
 
 use super::power_off;
 use crate::health::{self, OwnProcesses};
@@ -45,10 +45,11 @@ const MAINTENANCE_MS: u64 = 120_000;
 const METADATA_ADDRESSES: [&str; 4] =
     ["169.254.169.254", "168.63.129.16", "169.254.170.2", "fd00:ec2::254"];
 
-/// The settings of an agent. Its identity is stored in its directory when it joins.
+/// The settings of an agent. The node's identity is not among them: `yard agent join` stores it in
+/// the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The agent's directory; absolute.
+    /// The agent's data directory; absolute.
     pub directory: PathBuf,
     /// The `yard` executable, which also runs as the shim.
     pub program: PathBuf,
@@ -74,22 +75,23 @@ pub struct Options {
     pub gang_dir: Option<PathBuf>,
     /// A directory shared by all nodes, for files that the ranks of a job share.
     pub shared_dir: Option<PathBuf>,
-    /// Programs that mount volumes of the kind `custom`, by name, sorted.
+    /// The name and path of each program that mounts volumes of the kind `custom`, sorted by name.
     pub volume_programs: Vec<(String, String)>,
     /// The name of the agent's cgroup; the string `none` disables cgroups. The default is
-    /// `yard-NODE`, followed by a hash of `directory` if that is not the default one.
+    /// `yard-NODE`, followed by a hash of `data_dir` if that is not the default one.
     pub cgroup: Option<String>,
-    /// Run jobs whose owner has no login as the agent's own account, even if that is root: for
-    /// machines that belong to one person, as with `yard dev`.
+    /// Whether jobs whose owner has no login run under the agent's own account, even if that is
+    /// root. For machines that belong to one person, as with `yard dev`.
     pub jobs_as_agent: bool,
-    /// Whether whole CPUs are exclusive to a job, and fractional ones a CPU quota. Otherwise a CPU
-    /// request is only a weight.
+    /// Whether jobs are bound to their CPUs: whole CPUs are then exclusive to a job, and fractional
+    /// ones a CPU quota. Otherwise a CPU request is only a weight.
     pub cpus_bound: bool,
     /// Accounts with root privileges that jobs may run as.
     pub root_logins: Vec<String>,
-    /// Groups that are dropped from jobs; `None`: the default, which depends on the kind of node.
+    /// Unix groups that jobs do not get. `None` means the groups equivalent to root in a managed
+    /// pool, and no groups elsewhere.
     pub dropped_groups: Option<Vec<String>>,
-    /// When and how the node powers off without coordinators.
+    /// When and how the node powers off if the coordinators are unreachable.
     pub power_off: power_off::Options,
     /// Whether, and with which uids, the accounts of jobs are created.
     pub accounts: accounts::Options,
@@ -97,7 +99,7 @@ pub struct Options {
     pub refused_addresses: Vec<IpAddr>,
     /// The maintenance window to request at a planned stop, in milliseconds.
     pub maintenance_ms: u64,
-    /// The cloud whose maintenance notices are followed, if any.
+    /// The cloud whose maintenance notices the agent handles, if any.
     pub cloud: Option<cloud::Settings>,
     /// The settings of health checks.
     pub health: health::Options,
@@ -105,11 +107,11 @@ pub struct Options {
     pub setup: setup::Options,
     /// Disk space for cached images, packages and inputs; `None`: a fraction of the disk.
     pub cache_size: Option<Bytes>,
-    /// Where packages of jobs come from.
+    /// The package index from which jobs get Python packages.
     pub packages: packages::Settings,
     /// The settings for pulling images.
     pub images: images::Settings,
-    /// The proxy for buckets.
+    /// The HTTP proxy through which volumes reach their buckets.
     pub volume_proxy: Proxy,
 }
 
@@ -117,11 +119,11 @@ impl Options {
     /// The default data directory of an agent.
     pub const DIRECTORY: &str = "/var/lib/yard/agent";
 
-    /// The default settings, with this directory and executable.
+    /// The default settings, with this data directory and executable.
     #[must_use]
-    pub fn new(directory: PathBuf, program: PathBuf) -> Options {
+    pub fn new(data_dir: PathBuf, program: PathBuf) -> Options {
         Options {
-            directory,
+            directory: data_dir,
             program,
             version: env!("CARGO_PKG_VERSION").into(),
             coordinators: Vec::new(),
@@ -165,12 +167,12 @@ impl Options {
         config::read(path, |root| Some(Options::build(root, program)))
     }
 
-    /// Parses the text of a configuration file. `file` is its name in messages.
+    /// Parses the text of a configuration file. Messages refer to it as `file_name`.
     ///
     /// # Errors
     /// If it has invalid values or unknown keys.
-    pub fn parse(text: &str, file: &str) -> Result<Options, ConfigError> {
-        config::parse(text, file, |root| Some(Options::build(root, PathBuf::new())))
+    pub fn parse(text: &str, file_name: &str) -> Result<Options, ConfigError> {
+        config::parse(text, file_name, |root| Some(Options::build(root, PathBuf::new())))
     }
 
     /// Every setting of a configuration file.
@@ -181,17 +183,19 @@ impl Options {
 
     fn build(root: &mut Section<'_>, program: PathBuf) -> Options {
         root.about("Directory for the node's identity, and for job scratch space and logs");
-        let directory = root.path("directory", Path::new(Options::DIRECTORY));
-        let mut options = Options::new(directory, program);
+        let data_dir = root.path("directory", Path::new(Options::DIRECTORY));
+        let mut options = Options::new(data_dir, program);
         root.about("Additional coordinators to try; those learned from the cluster are remembered");
         let coordinators = root.list::<HostPort>("coordinators", MEMBERS_MAX, "\"host:port\"");
-        options.coordinators = coordinators.into_iter().map(|coordinator| coordinator.0).collect();
+        options.coordinators = coordinators.into_iter().map(|HostPort(address)| address).collect();
         root.about("Address at which other nodes of a gang reach this one; default: the host name");
         let address = root.optional::<Host>("address", "a host name or address, without port");
-        options.address = address.map(|host| host.0);
+        options.address = address.map(|Host(host)| host);
         root.about("Address to listen on for the agents of other nodes");
-        let listen = Listen(options.listen);
-        options.listen = root.value("listen", listen, "an address such as \"0.0.0.0:7101\"").0;
+        let default_listen = Listen(options.listen);
+        let Listen(listen_address) =
+            root.value("listen", default_listen, "an address such as \"0.0.0.0:7101\"");
+        options.listen = listen_address;
         root.about("Labels of the node, for place.labels of jobs");
         let labels = root.list::<Label>("labels", LABELS_MAX, "\"key=value\"");
         options.labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
@@ -205,15 +209,7 @@ impl Options {
         options.gang_dir = root.optional("gang_dir", "a path");
         root.about("A directory shared by all nodes, in which every user can create directories");
         options.shared_dir = root.optional("shared_dir", "a path");
-        root.about("Programs that mount volumes of the kind custom, as root");
-        let form = "\"name=/path/of/program\"";
-        let programs = root.list::<VolumeProgram>("volume_programs", VOLUME_PROGRAMS_MAX, form);
-        options.volume_programs = programs.into_iter().map(|entry| entry.0).collect();
-        options.volume_programs.sort();
-        let duplicate = options.volume_programs.windows(2).find(|pair| pair[0].0 == pair[1].0);
-        if let Some(name) = duplicate.map(|pair| pair[0].0.clone()) {
-            root.refuse("volume_programs", &name, "two programs have this name", "rename one");
-        }
+        options.volume_programs = read_volume_programs(root);
         root.about("The cgroup that the agent creates; default: named after the node");
         options.cgroup = root.optional("cgroup", "a cgroup name, or \"none\"");
         root.about("Whether jobs whose owner has no login run under the agent's account");
@@ -230,8 +226,8 @@ impl Options {
             "\"169.254.169.254\"",
         );
         root.about("How long the agent may be down after a planned stop, in milliseconds");
-        let range = 1_000..=MAINTENANCE_MS_MAX;
-        options.maintenance_ms = root.number("maintenance_ms", MAINTENANCE_MS, range);
+        let window_range_ms = 1_000..=MAINTENANCE_MS_MAX;
+        options.maintenance_ms = root.number("maintenance_ms", MAINTENANCE_MS, window_range_ms);
         root.about("Disk space for cached images, packages and inputs; default: a quarter");
         options.cache_size = root.optional("cache_size", "an amount such as \"200GiB\"");
         options.offered = read_offered(root, options.cpus_bound);
@@ -265,8 +261,8 @@ impl Options {
 
     pub(super) fn inventory(
         &self,
-        node: &NodeFile,
-        boot: Option<BootId>,
+        node_file: &NodeFile,
+        boot_id_override: Option<BootId>,
         peer_port: Result<u16, String>,
     ) -> inventory::Options {
         inventory::Options {
@@ -276,11 +272,11 @@ impl Options {
             program: Some(self.program.clone()),
             labels: self.labels.clone(),
             gpus_fake: self.gpus_fake,
-            node: node.name.clone(),
+            node: node_file.name.clone(),
             version: self.version.clone(),
             memory_reserve: self.memory_reserve,
             offered: self.offered,
-            boot,
+            boot: boot_id_override,
             job_path: self.job_path.clone(),
             shared_dir: self.shared_dir.clone(),
             volume_programs: self.volume_programs.clone(),
@@ -289,17 +285,18 @@ impl Options {
 
     pub(super) fn driver(
         &self,
-        node: &NodeFile,
+        node_file: &NodeFile,
         cgroups: &CgroupSupport,
         checks: Option<driver::Checks>,
-        stages: mpsc::Sender<driver::StageOrder>,
+        stage_queue: mpsc::Sender<driver::StageOrder>,
     ) -> driver::Options {
-        // Staging creates the account, which any assignment may lack.
-        let applies: fn(&Assignment) -> bool =
+        // Staging also creates the job's account. So if this node creates accounts, every
+        // assignment is staged.
+        let needs_staging: fn(&Assignment) -> bool =
             if self.accounts.create { |_| true } else { staging::needs_staging };
         driver::Options {
             root: self.directory.clone(),
-            node: node.name.clone(),
+            node: node_file.name.clone(),
             program: self.program.clone(),
             job_path: self.job_path.clone(),
             volume_programs: self.volume_programs.clone(),
@@ -308,20 +305,23 @@ impl Options {
             jobs_as_agent: self.jobs_as_agent,
             cpus_bound: self.cpus_bound,
             root_logins: self.root_logins.clone(),
-            dropped_groups: self.dropped_groups(node),
-            is_managed: node.is_managed,
+            dropped_groups: self.dropped_groups(node_file),
+            is_managed: node_file.is_managed,
             gpu_nodes: GpuDeviceFiles::default(),
-            initial_state: (node.fence(), Sequence(0)),
+            initial_state: (node_file.fence(), Sequence(0)),
             checks,
-            stages: Some(driver::Stages { applies, queue: stages }),
+            stages: Some(driver::Stages { applies: needs_staging, queue: stage_queue }),
             packages: self.packages.clone(),
-            cache_bytes: self.cache_size.map(|size| size.0),
+            cache_bytes: self.cache_size.map(|Bytes(bytes)| bytes),
         }
     }
 
-    /// The manager of the cache of packages and inputs.
+    /// Creates the manager of the node's cache.
     pub(super) fn cache(&self) -> cache::CacheManager {
-        cache::CacheManager::new(&Paths::new(&self.directory), self.cache_size.map(|size| size.0))
+        cache::CacheManager::new(
+            &Paths::new(&self.directory),
+            self.cache_size.map(|Bytes(bytes)| bytes),
+        )
     }
 
     pub(super) fn images(&self, cgroups: &CgroupSupport) -> Arc<Images> {
@@ -330,30 +330,33 @@ impl Options {
     }
 
     /// The groups that jobs do not get on this node.
-    fn dropped_groups(&self, node: &NodeFile) -> Vec<String> {
+    fn dropped_groups(&self, node_file: &NodeFile) -> Vec<String> {
         match &self.dropped_groups {
             Some(groups) => groups.clone(),
-            None if node.is_managed => ROOT_EQUIVALENT.map(String::from).into(),
+            None if node_file.is_managed => ROOT_EQUIVALENT.map(String::from).into(),
             None => Vec::new(),
         }
     }
 
-    /// Temporary mounts for users' access to volumes, under the same accounts as their jobs.
+    /// Creates the manager of the temporary mounts through which users access volumes. The mounts
+    /// use the same accounts as the users' jobs.
     pub(super) fn temporary_mounts(
         &self,
-        node: &NodeFile,
+        node_file: &NodeFile,
         cgroups: &CgroupSupport,
     ) -> TemporaryMounts {
         let as_agent = self.jobs_as_agent;
         let root_logins = self.root_logins.clone();
-        let dropped_groups = self.dropped_groups(node);
+        let dropped_groups = self.dropped_groups(node_file);
         let policy =
-            AccountPolicy { node: node.name.clone(), as_agent, root_logins, dropped_groups };
+            AccountPolicy { node: node_file.name.clone(), as_agent, root_logins, dropped_groups };
         TemporaryMounts::new(policy, cgroups.clone(), self.volume_programs.clone())
     }
 
-    pub(super) fn cgroups(&self, node: &NodeFile) -> CgroupSupport {
-        let mut cgroups = self.all_cgroups(Some(&node.name));
+    /// Detects the cgroup hierarchies, and applies the settings for CPU binding and refused
+    /// addresses.
+    pub(super) fn cgroups(&self, node_file: &NodeFile) -> CgroupSupport {
+        let mut cgroups = self.all_cgroups(Some(&node_file.name));
         if !self.cpus_bound {
             cgroups.disable_cpusets();
         }
@@ -361,49 +364,65 @@ impl Options {
         cgroups
     }
 
-    /// The cgroup hierarchies available to the agent of `node`, including controllers that its
-    /// settings leave unused.
+    /// Detects the cgroup hierarchies available to the agent of this node, including controllers
+    /// that its settings leave unused.
     #[must_use]
-    pub fn all_cgroups(&self, node: Option<&str>) -> CgroupSupport {
-        self.group_name(node).map_or_else(CgroupSupport::none, |name| CgroupSupport::detect(&name))
+    pub fn all_cgroups(&self, node_name: Option<&str>) -> CgroupSupport {
+        self.group_name(node_name)
+            .map_or_else(CgroupSupport::none, |name| CgroupSupport::detect(&name))
     }
 
-    /// The name of the agent's cgroup; `None` if cgroups are disabled, or the name depends on a
-    /// node that has not joined yet.
-    fn group_name(&self, node: Option<&str>) -> Option<String> {
+    /// The name of the agent's cgroup. `None` if cgroups are disabled, or if the name depends on
+    /// the node's name and the machine has not joined yet.
+    fn group_name(&self, node_name: Option<&str>) -> Option<String> {
         match self.cgroup.as_deref() {
             Some("none") => None,
             Some(name) => Some(name.to_string()),
             None if self.directory == Path::new(Options::DIRECTORY) => {
-                node.map(|node| format!("yard-{node}"))
+                node_name.map(|node_name| format!("yard-{node_name}"))
             }
             // A machine may run agents of several clusters, whose nodes can have the same name. In
             // a shared cgroup, each agent would kill the others' jobs.
-            None => node.map(|node| {
+            None => node_name.map(|node_name| {
                 let directory_hash = crc32fast::hash(self.directory.as_os_str().as_bytes());
-                format!("yard-{node}-{directory_hash:08x}")
+                format!("yard-{node_name}-{directory_hash:08x}")
             }),
         }
     }
 
-    /// Identifies the processes that belong to this agent.
-    pub(super) fn own_processes(&self, node: &NodeFile) -> OwnProcesses {
-        OwnProcesses::new(self.group_name(Some(&node.name)), self.program.clone())
+    /// Creates the matcher that recognizes the processes of this agent's jobs.
+    pub(super) fn own_processes(&self, node_file: &NodeFile) -> OwnProcesses {
+        OwnProcesses::new(self.group_name(Some(&node_file.name)), self.program.clone())
     }
+}
+
+/// Reads `volume_programs`. Returns the name and path of each, sorted by name.
+fn read_volume_programs(root: &mut Section<'_>) -> Vec<(String, String)> {
+    root.about("Programs that mount volumes of the kind custom, as root");
+    let expected_form = "\"name=/path/of/program\"";
+    let entries = root.list::<VolumeProgram>("volume_programs", VOLUME_PROGRAMS_MAX, expected_form);
+    let mut programs: Vec<(String, String)> =
+        entries.into_iter().map(|entry| (entry.name, entry.path)).collect();
+    programs.sort();
+    let names: Vec<&String> = programs.iter().map(|(name, _)| name).collect();
+    if let Some([duplicate_name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
+        root.refuse("volume_programs", duplicate_name, "two programs have this name", "rename one");
+    }
+    programs
 }
 
 /// Reads `gpus_fake` and `gpus`. Returns `None` if the node should detect its GPUs.
 fn read_fake_gpus(root: &mut Section<'_>) -> Option<u16> {
     root.about("Number of fake GPUs, for testing");
-    let fake = root.number("gpus_fake", 0, 0..=NODE_DEVICES_MAX as u64);
+    let fake_count = root.number("gpus_fake", 0, 0..=NODE_DEVICES_MAX as u64);
     root.about("Whether to detect GPUs");
     if !root.flag("gpus", true) {
         return Some(0);
     }
-    u16::try_from(fake).ok().filter(|count| *count > 0)
+    u16::try_from(fake_count).ok().filter(|count| *count > 0)
 }
 
-/// Reads the resources of a node that shares its machine.
+/// Reads `offered_cpus` and `offered_memory`, the settings of a node that shares its machine.
 fn read_offered(root: &mut Section<'_>, cpus_bound: bool) -> inventory::Offered {
     root.about("CPUs to offer instead of the detected ones; requires cpus_bound = false");
     let cpus = root.optional::<yard_common::Cpus>("offered_cpus", "a number such as \"4\"");
@@ -416,12 +435,12 @@ fn read_offered(root: &mut Section<'_>, cpus_bound: bool) -> inventory::Offered 
     inventory::Offered { cpus, memory }
 }
 
-/// Returns `None` if the file does not have the setting.
+/// Reads `dropped_groups`. Returns `None` if the file does not have the setting.
 fn read_dropped_groups(root: &mut Section<'_>) -> Option<Vec<String>> {
     root.about("Groups that jobs do not get; default: those equivalent to root, in managed pools");
     let groups =
         root.optional_list::<GroupName>("dropped_groups", DROPPED_GROUPS_MAX, "\"docker\"");
-    Some(groups?.into_iter().map(|group| group.0).collect())
+    Some(groups?.into_iter().map(|GroupName(name)| name).collect())
 }
 
 /// Reads `reboot_command` and the section `[setup]`.
@@ -431,18 +450,18 @@ fn read_setup(root: &mut Section<'_>) -> setup::Options {
     let reboot_command = root.list("reboot_command", REBOOT_ARGUMENTS_MAX, "\"argument\"");
     root.section("setup", |section| {
         section.about("Whether the pool's setup may run on this node, under the agent's account");
-        let allowed = section.flag("allowed", defaults.allowed);
+        let is_allowed = section.flag("allowed", defaults.allowed);
         section.about("PATH of the pool's setup");
         let path = section.value("path", defaults.path, "\"/usr/sbin:/usr/bin:/sbin:/bin\"");
-        setup::Options { allowed, path, reboot_command }
+        setup::Options { allowed: is_allowed, path, reboot_command }
     })
 }
 
 /// Reads the section `[packages]`.
 fn read_packages(section: &mut Section<'_>) -> packages::Settings {
     section.about("Python package index, or a directory of wheels; default: pip's configuration");
-    let expected = "a URL such as \"https://pypi.example.org/simple\", or an absolute path";
-    let index = section.optional::<Index>("index", expected).map(|index| index.0);
+    let expected_form = "a URL such as \"https://pypi.example.org/simple\", or an absolute path";
+    let index = section.optional::<Index>("index", expected_form).map(|Index(location)| location);
     section.about("CA certificates for the index; default: the system's");
     let ca = section.optional::<AbsPath>("ca", "an absolute path");
     packages::Settings { index, ca: ca.map(|path| path.to_string()) }
@@ -499,7 +518,7 @@ impl std::str::FromStr for Host {
             Err(_) => {}
         }
         let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-        let has_valid_start = text.starts_with(|c: char| c.is_ascii_alphanumeric());
+        let has_valid_start = text.starts_with(|character: char| character.is_ascii_alphanumeric());
         if has_valid_start && text.len() <= HOST_BYTES_MAX && text.bytes().all(is_valid_byte) {
             Ok(Host(text.into()))
         } else {
@@ -550,8 +569,8 @@ impl std::str::FromStr for HostPort {
             return Err("the port is missing or invalid");
         }
         // An IPv6 address is enclosed in brackets.
-        let inner = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-        inner.unwrap_or(host).parse::<Host>().map(|_| HostPort(text.into()))
+        let ipv6_host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        ipv6_host.unwrap_or(host).parse::<Host>().map(|_| HostPort(text.into()))
     }
 }
 
@@ -570,17 +589,23 @@ impl std::str::FromStr for Label {
         let value: LabelValue = value.trim().parse()?;
         let key = key.to_string();
         let value = value.to_string();
-        if let Some((first, second)) = value.split_once(',').filter(|(_, rest)| rest.contains('='))
+        if let Some((first_value, second_label)) =
+            value.split_once(',').filter(|(_, rest)| rest.contains('='))
         {
-            let second = second.trim();
-            return Err(format!("these are two labels: \"{key}={first}\", \"{second}\""));
+            let second_label = second_label.trim();
+            return Err(format!(
+                "these are two labels: \"{key}={first_value}\", \"{second_label}\""
+            ));
         }
         Ok(Label { key, value })
     }
 }
 
-/// An entry of `volume_programs`: the program's name and its path.
-struct VolumeProgram((String, String));
+/// An entry of `volume_programs`.
+struct VolumeProgram {
+    name: String,
+    path: String,
+}
 
 impl std::str::FromStr for VolumeProgram {
     type Err = String;
@@ -592,7 +617,7 @@ impl std::str::FromStr for VolumeProgram {
         if path.as_str().len() > PROGRAM_BYTES_MAX {
             return Err(format!("the path is longer than {PROGRAM_BYTES_MAX} bytes"));
         }
-        Ok(VolumeProgram((name.to_string(), path.to_string())))
+        Ok(VolumeProgram { name: name.to_string(), path: path.to_string() })
     }
 }
 
@@ -606,10 +631,14 @@ mod tests {
         let parse_programs = |text: &str| read(text).map(|options| options.volume_programs);
         let programs = parse_programs("volume_programs = [\"b=/b\", \"a=/a\"]").unwrap();
         assert_eq!(programs, [("a".into(), "/a".into()), ("b".into(), "/b".into())]);
-        let long = format!("volume_programs = [\"a=/{}\"]", "x".repeat(PROGRAM_BYTES_MAX));
-        for bad in ["volume_programs = [\"a=/a\", \"a=/b\"]", &long, "volume_programs = [\"a=b\"]"]
-        {
-            assert!(parse_programs(bad).is_err(), "{bad}");
+        let long_path_setting =
+            format!("volume_programs = [\"a=/{}\"]", "x".repeat(PROGRAM_BYTES_MAX));
+        for invalid_setting in [
+            "volume_programs = [\"a=/a\", \"a=/b\"]",
+            &long_path_setting,
+            "volume_programs = [\"a=b\"]",
+        ] {
+            assert!(parse_programs(invalid_setting).is_err(), "{invalid_setting}");
         }
     }
 
@@ -622,13 +651,14 @@ mod tests {
 
     #[test]
     fn agents_on_one_machine_get_distinct_cgroups() {
-        let name = |text: &str| read(text).unwrap().group_name(Some("n1"));
-        assert_eq!(name("").as_deref(), Some("yard-n1"));
-        let names = ["", "directory = \"/srv/a\"\n", "directory = \"/srv/b\"\n"].map(name);
-        let different: std::collections::BTreeSet<_> = names.iter().collect();
-        assert_eq!(different.len(), names.len(), "{names:?}");
-        assert_eq!(name("cgroup = \"own\"\n").as_deref(), Some("own"));
-        assert_eq!(name("cgroup = \"none\"\n"), None);
+        let cgroup_name_for = |text: &str| read(text).unwrap().group_name(Some("n1"));
+        assert_eq!(cgroup_name_for("").as_deref(), Some("yard-n1"));
+        let names =
+            ["", "directory = \"/srv/a\"\n", "directory = \"/srv/b\"\n"].map(cgroup_name_for);
+        let distinct_names: std::collections::BTreeSet<_> = names.iter().collect();
+        assert_eq!(distinct_names.len(), names.len(), "{names:?}");
+        assert_eq!(cgroup_name_for("cgroup = \"own\"\n").as_deref(), Some("own"));
+        assert_eq!(cgroup_name_for("cgroup = \"none\"\n"), None);
         assert_eq!(read("").unwrap().group_name(None), None, "the machine has not joined");
     }
 
@@ -655,7 +685,7 @@ mod tests {
 
     #[test]
     fn malformed_values_are_rejected_with_their_line() {
-        for (good, bad) in [
+        for (valid_line, invalid_line) in [
             ("address = \"gpu-7.example.org\"", "address = \"10.0.0.17:7100\""),
             ("address = \"10.0.0.17\"", "address = \"http://gpu-7\""),
             ("address = \"fd00::17\"", "address = \"GPU 7\""),
@@ -675,10 +705,10 @@ mod tests {
             ("cloud_endpoint = \"[::1]:80\"", "cloud_endpoint = \"http://[::1]\""),
             ("packages.ca = \"/etc/ca.pem\"", "packages.ca = \"ca.pem\""),
         ] {
-            assert!(read(good).is_ok(), "{good}");
-            let error = read(bad).unwrap_err();
-            assert_eq!(error.problems().len(), 1, "{bad}: {error}");
-            assert_eq!(error.problems()[0].at.line, 1, "{bad}");
+            assert!(read(valid_line).is_ok(), "{valid_line}");
+            let error = read(invalid_line).unwrap_err();
+            assert_eq!(error.problems().len(), 1, "{invalid_line}: {error}");
+            assert_eq!(error.problems()[0].at.line, 1, "{invalid_line}");
         }
     }
 

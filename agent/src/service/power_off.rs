@@ -1,5 +1,5 @@
-//! Powers off an idle VM that has lost its cluster, because then no provider would delete it
-//! (docs/adr/0085).
+//! Powers off an idle VM that has long been unable to reach the coordinators. Without them, no
+//! provider would ever delete it (docs/adr/0085).
 //!
 //! **Invariants.** Nothing here runs without `power_off_command`, which by default only a VM's
 //! first-boot script sets. If a condition cannot be checked, the node stays on.
@@ -19,7 +19,8 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// The default of `power_off_after_ms`. The first-boot script uses the same value.
 const AFTER_MS: u64 = 3_600_000;
-/// How long an agent tries to reach the coordinators after its start, or after a pause of the VM.
+/// How long an agent tries to reach the coordinators after its start, or after a pause of the VM,
+/// before it may power off.
 const RECONNECT_MS: u64 = 60_000;
 /// The longest interval between two checks.
 const CHECK_MS: u64 = 30_000;
@@ -31,7 +32,7 @@ const REPEAT: Duration = Duration::from_secs(5 * 60);
 pub struct Options {
     /// The program and its arguments; empty: the node never powers off.
     pub command: Vec<String>,
-    /// How long the coordinators must have been unreachable.
+    /// How long the coordinators must have been unreachable before the node powers off.
     pub after_ms: u64,
 }
 
@@ -46,8 +47,9 @@ impl Options {
         root.about("Command that powers off an idle node without coordinators; default: none");
         let command = root.list("power_off_command", REBOOT_ARGUMENTS_MAX, "\"argument\"");
         root.about("How long the coordinators must be unreachable before that, in milliseconds");
-        let after_ms = root.number("power_off_after_ms", AFTER_MS, 1_000..=POWER_OFF_AFTER_MS_MAX);
-        Options { command, after_ms }
+        let outage_timeout_ms =
+            root.number("power_off_after_ms", AFTER_MS, 1_000..=POWER_OFF_AFTER_MS_MAX);
+        Options { command, after_ms: outage_timeout_ms }
     }
 
     pub(super) fn is_enabled(&self) -> bool {
@@ -58,9 +60,9 @@ impl Options {
 /// How long the node has had no lease.
 #[derive(Clone, Copy, Debug)]
 struct Outage {
-    /// Since the last lease expired, or since the boot if there was none.
+    /// The time since the last lease expired, or since the boot if there was none.
     total_ms: u64,
-    /// The part of it in which this agent has been trying to renew the lease.
+    /// The part of that time in which this agent has been trying to renew the lease.
     observed_ms: u64,
 }
 
@@ -69,12 +71,13 @@ struct Outage {
 struct Holdings {
     /// Assignments that run, or whose results the cluster has not acknowledged.
     assignments: usize,
-    /// A description of data that exists only on this node.
+    /// A description of data that exists only on this node, if there is any.
     only_copy: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
+    /// The outage is too short so far.
     Wait,
     /// The timeout has expired, but the node stays on for this reason.
     StayOn(String),
@@ -82,17 +85,18 @@ enum Decision {
 }
 
 impl Outage {
-    fn exceeds(self, after_ms: u64) -> bool {
-        self.total_ms >= after_ms && self.observed_ms >= after_ms.min(RECONNECT_MS)
+    /// Whether the outage has reached the timeout, and this agent has had time to reconnect.
+    fn exceeds(self, timeout_ms: u64) -> bool {
+        self.total_ms >= timeout_ms && self.observed_ms >= timeout_ms.min(RECONNECT_MS)
     }
 }
 
-fn decide(after_ms: u64, outage: Outage, holdings: Holdings) -> Decision {
-    if !outage.exceeds(after_ms) {
+fn decide(outage_timeout_ms: u64, outage: Outage, unsaved_work: Holdings) -> Decision {
+    if !outage.exceeds(outage_timeout_ms) {
         Decision::Wait
-    } else if holdings.assignments > 0 {
+    } else if unsaved_work.assignments > 0 {
         Decision::StayOn("a job is running, or its exit has not been reported".into())
-    } else if let Some(data) = holdings.only_copy {
+    } else if let Some(data) = unsaved_work.only_copy {
         Decision::StayOn(format!("it has the only copy of {data}"))
     } else {
         Decision::PowerOff
@@ -105,42 +109,46 @@ pub(super) async fn run(shared: Arc<Shared>, options: Options, stop: Cancellatio
 }
 
 async fn monitor(shared: &Shared, options: &Options) {
-    let earlier_lease_ms = stored_lease_ms(shared);
-    // Unlike the boot clock, this one stands still while the VM is suspended.
+    let stored_expiry_at_ms = stored_lease_ms(shared);
+    // Unlike the boot clock, `Instant` does not advance while the VM is suspended.
     let mut observed_since = Instant::now();
-    let mut seen_lease_ms = 0;
+    let mut latest_expiry_at_ms = 0;
     let mut last_decision = Decision::Wait;
-    let mut outage = || {
+    let mut measure_outage = || {
         let lease = *shared.lease.borrow();
-        if held_now(&lease).is_some() || lease.strict_ms > seen_lease_ms {
+        if held_now(&lease).is_some() || lease.strict_ms > latest_expiry_at_ms {
             observed_since = Instant::now();
         }
-        seen_lease_ms = seen_lease_ms.max(lease.strict_ms);
+        latest_expiry_at_ms = latest_expiry_at_ms.max(lease.strict_ms);
         Outage {
-            total_ms: boot_ms().saturating_sub(seen_lease_ms.max(earlier_lease_ms)),
+            total_ms: boot_ms().saturating_sub(latest_expiry_at_ms.max(stored_expiry_at_ms)),
             observed_ms: u64::try_from(observed_since.elapsed().as_millis()).unwrap_or(u64::MAX),
         }
     };
     loop {
         sleep(Duration::from_millis(CHECK_MS.min(options.after_ms / 4))).await;
-        if !outage().exceeds(options.after_ms) {
+        if !measure_outage().exceeds(options.after_ms) {
             last_decision = Decision::Wait;
             continue;
         }
-        let holdings = holdings(shared).await;
-        // A coordinator may have returned while the disk was scanned.
-        let outage = outage();
-        let decision = decide(options.after_ms, outage, holdings);
+        let unsaved_work = holdings(shared).await;
+        // A coordinator may have become reachable while the disk was scanned.
+        let outage = measure_outage();
+        let decision = decide(options.after_ms, outage, unsaved_work);
         let unreachable_s = outage.total_ms / 1_000;
         match &decision {
-            Decision::StayOn(why) if decision != last_decision => {
-                tracing::warn!(unreachable_s, why, "not powering off without coordinators");
+            Decision::StayOn(reason) if decision != last_decision => {
+                tracing::warn!(
+                    unreachable_s,
+                    why = reason,
+                    "not powering off without coordinators"
+                );
             }
             Decision::Wait | Decision::StayOn(_) => {}
             Decision::PowerOff => {
                 tracing::warn!(unreachable_s, "powering off: the coordinators are unreachable");
-                if let Err(why) = power_off(&options.command).await {
-                    tracing::error!(why, "cannot power off; check power_off_command");
+                if let Err(reason) = power_off(&options.command).await {
+                    tracing::error!(why = reason, "cannot power off; check power_off_command");
                 }
                 sleep(REPEAT).await;
             }
@@ -151,8 +159,9 @@ async fn monitor(shared: &Shared, options: &Options) {
 
 /// When the last lease of an earlier agent in this boot expired, by the boot clock; 0: unknown.
 fn stored_lease_ms(shared: &Shared) -> u64 {
-    let file = process::boot_id().and_then(|boot| LeaseFile::create(&shared.paths.lease(), boot));
-    file.ok().and_then(|file| file.read()).map_or(0, |lease| lease.strict_ms)
+    let lease_file =
+        process::boot_id().and_then(|boot_id| LeaseFile::create(&shared.paths.lease(), boot_id));
+    lease_file.ok().and_then(|lease_file| lease_file.read()).map_or(0, |lease| lease.strict_ms)
 }
 
 async fn holdings(shared: &Shared) -> Holdings {
@@ -161,7 +170,7 @@ async fn holdings(shared: &Shared) -> Holdings {
             Holdings { assignments: 0, only_copy: output::only_copy(shared).await }
         }
         Ok((_, statuses)) => Holdings { assignments: statuses.len(), only_copy: None },
-        // The agent is exiting, and jobs may still run.
+        // The agent is exiting. Jobs may still be running, so assume that one is.
         Err(_) => Holdings { assignments: 1, only_copy: None },
     }
 }
@@ -175,8 +184,8 @@ async fn power_off(command: &[String]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn decide_after(total_ms: u64, observed_ms: u64, holdings: Holdings) -> Decision {
-        decide(AFTER_MS, Outage { total_ms, observed_ms }, holdings)
+    fn decide_after(total_ms: u64, observed_ms: u64, unsaved_work: Holdings) -> Decision {
+        decide(AFTER_MS, Outage { total_ms, observed_ms }, unsaved_work)
     }
 
     #[test]
@@ -196,8 +205,8 @@ mod tests {
     fn a_job_or_an_only_copy_keeps_the_node_on() {
         let busy = Holdings { assignments: 1, only_copy: None };
         assert!(matches!(decide_after(u64::MAX, u64::MAX, busy), Decision::StayOn(_)));
-        let with_only_copy = Holdings { assignments: 0, only_copy: Some("logs".into()) };
+        let with_unreplicated_data = Holdings { assignments: 0, only_copy: Some("logs".into()) };
         let expected = Decision::StayOn("it has the only copy of logs".into());
-        assert_eq!(decide_after(u64::MAX, u64::MAX, with_only_copy), expected);
+        assert_eq!(decide_after(u64::MAX, u64::MAX, with_unreplicated_data), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! Resets an agent whose directory was restored to an earlier state.
+//! Resets an agent whose data directory was restored to an earlier state.
 //!
 //! Such a directory may list assignments that finished long ago, and lack some that are running. So
 //! all jobs are killed, and the agent reports a new boot id. The cluster then ends every attempt
@@ -14,30 +14,37 @@ use yard_agent_base::store::Store;
 use yard_common::id::Sequence;
 use yard_core::agent::PersistentState;
 
-/// Clears the stored state, so that the next agent continues after the last report that the cluster
-/// has received.
+/// Kills all jobs and replaces the stored state. The next agent numbers its reports after
+/// `last_received`, the last one that the cluster has received.
 pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<(), ServiceError> {
     let options = options.clone();
-    let directory = options.directory.clone();
+    let data_dir = options.directory.clone();
     tracing::error!(
-        directory = %directory.display(),
+        directory = %data_dir.display(),
         heard = %last_received,
         "the agent's directory lacks recent jobs of this node, as after a \
          restore from a backup; killing all jobs on this node and resetting its state"
     );
-    let work = move || {
-        let node_files = NodeFiles::new(&directory);
-        let Some(node) = node_files.node()? else { return Err(ServiceError::NotJoined(directory)) };
-        let killed = kill_all(&directory, &options.all_cgroups(Some(&node.name)))?;
-        let boot = process::boot_id().map_err(ServiceError::Boot)?;
-        node_files.save_boot(&BootFile { boot, reported: boot.renamed(rand::random()) })?;
-        // The agent may have requested maintenance after the backup; the next one must end it.
+    let reset = move || {
+        let node_files = NodeFiles::new(&data_dir);
+        let Some(node_file) = node_files.node()? else {
+            return Err(ServiceError::NotJoined(data_dir));
+        };
+        let killed_count = kill_all(&data_dir, &options.all_cgroups(Some(&node_file.name)))?;
+        let boot_id = process::boot_id().map_err(ServiceError::Boot)?;
+        node_files
+            .save_boot(&BootFile { boot: boot_id, reported: boot_id.renamed(rand::random()) })?;
+        // The agent may have requested a maintenance window after the backup, so the next agent
+        // must end it.
         node_files.save_away()?;
-        let store = Paths::new(&directory).store();
-        Store::replace(&store, &PersistentState::new(boot, node.fence(), last_received))
-            .map_err(crate::driver::DriverError::Store)?;
-        tracing::warn!(ended = killed, "node state reset");
+        let store_path = Paths::new(&data_dir).store();
+        Store::replace(
+            &store_path,
+            &PersistentState::new(boot_id, node_file.fence(), last_received),
+        )
+        .map_err(crate::driver::DriverError::Store)?;
+        tracing::warn!(ended = killed_count, "node state reset");
         Ok(())
     };
-    tokio::task::spawn_blocking(work).await.expect("the work does not panic")
+    tokio::task::spawn_blocking(reset).await.expect("the work does not panic")
 }

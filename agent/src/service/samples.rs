@@ -19,9 +19,10 @@ use yard_runtime::shutdown::CancellationToken;
 /// The delay before the first sample, and after a failed one.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Samples in rounds until `stop` is cancelled, and sends each round to `samples_tx` for upload.
 pub(super) async fn run(
     shared: Arc<Shared>,
-    series: mpsc::Sender<Sampled>,
+    samples_tx: mpsc::Sender<Sampled>,
     stop: CancellationToken,
 ) {
     let mut delay = RETRY_DELAY;
@@ -30,37 +31,44 @@ pub(super) async fn run(
             () = stop.cancelled() => return,
             () = sleep(delay) => {}
         }
-        // Another task reports that the driver has stopped.
+        // If the driver has stopped, another Tokio task reports that.
         let Ok((_, statuses)) = shared.driver.statuses().await else { return };
         publish_delays(&shared, &statuses);
-        let running = |status: &AssignmentStatus| {
+        let to_running_assignment = |status: &AssignmentStatus| {
             let is_running = status.state == AssignmentState::Running;
             is_running.then_some(RunningAssignment {
                 id: status.id,
+                // The running task's position in its chain is the number of tasks that have exited.
                 position: status.ended,
                 is_reported_stalled: status.is_stalled,
             })
         };
-        let running: Vec<RunningAssignment> = statuses.iter().filter_map(running).collect();
-        let gpus = gpus(&shared.facts.borrow());
+        let running: Vec<RunningAssignment> =
+            statuses.iter().filter_map(to_running_assignment).collect();
+        let gpu_usage = gpus(&shared.facts.borrow());
         let paths = shared.paths.clone();
         let samples = shared.samples.clone();
-        let taken = tokio::task::spawn_blocking(move || {
-            (samples.sample_all(&paths, &running, &gpus), samples.latest_of_all(&gpus))
+        let sampling_task = tokio::task::spawn_blocking(move || {
+            (samples.sample_all(&paths, &running, &gpu_usage), samples.latest_of_all(&gpu_usage))
         });
-        let (taken, reports) = match taken.await {
-            Ok(taken) => taken,
+        let (round, reports) = match sampling_task.await {
+            Ok(results) => results,
             Err(error) => {
                 tracing::error!(%error, "cannot sample resource usage");
                 delay = RETRY_DELAY;
                 continue;
             }
         };
-        let _ = series.try_send(Sampled { reports, wall_ms: yard_agent_sys::wall_ms() });
-        for (id, position, report) in taken.stall_reports {
+        // If the upload queue is full, this round is dropped.
+        let _ = samples_tx.try_send(Sampled { reports, wall_ms: yard_agent_sys::wall_ms() });
+        for (id, chain_position, report) in round.stall_reports {
             match report {
-                StallReport::Silent(for_ms) => {
-                    tracing::info!(assignment = %id, for_ms, "job stalled: its ranks are inactive");
+                StallReport::Silent(inactive_ms) => {
+                    tracing::info!(
+                        assignment = %id,
+                        for_ms = inactive_ms,
+                        "job stalled: its ranks are inactive"
+                    );
                 }
                 StallReport::Active => {
                     tracing::info!(
@@ -69,27 +77,33 @@ pub(super) async fn run(
                     );
                 }
             }
-            if shared.driver.report_stall(id, position, report).await.is_err() {
+            if shared.driver.report_stall(id, chain_position, report).await.is_err() {
                 return;
             }
         }
-        delay = taken.next_delay;
+        delay = round.next_delay;
     }
 }
 
 /// Publishes the stuck processes and slow prepare steps of assignments, if they have changed.
 fn publish_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
-    let identifiers = |status: &AssignmentStatus| {
+    let identifiers_of = |status: &AssignmentStatus| {
         let AssignmentId { allocation, group } = status.id;
         (status.job.0, allocation.0, group.into(), shared.name.clone())
     };
-    let stuck = |status: &AssignmentStatus| {
-        let (job_id, allocation_id, group, node) = identifiers(status);
-        let text = status.stuck.clone()?;
-        Some(v1::StuckProcesses { job_id, allocation_id, group, text, node })
+    let stuck_processes_of = |status: &AssignmentStatus| {
+        let (job_id, allocation_id, group, node_name) = identifiers_of(status);
+        let description = status.stuck.clone()?;
+        Some(v1::StuckProcesses {
+            job_id,
+            allocation_id,
+            group,
+            text: description,
+            node: node_name,
+        })
     };
-    let preparing = |status: &AssignmentStatus| {
-        let (job_id, allocation_id, group, node) = identifiers(status);
+    let slow_step_of = |status: &AssignmentStatus| {
+        let (job_id, allocation_id, group, node_name) = identifiers_of(status);
         let (step, since_wall_ms) = status.preparing.clone()?;
         let (done_bytes, total_bytes) = shared.images.progress(status.id).unwrap_or_default();
         Some(v1::PreparingStep {
@@ -98,31 +112,31 @@ fn publish_delays(shared: &Shared, statuses: &[AssignmentStatus]) {
             group,
             step,
             since_wall_ms,
-            node,
+            node: node_name,
             done_bytes,
             total_bytes,
         })
     };
     let delays = Delays {
-        stuck: statuses.iter().filter_map(stuck).take(STUCK_TOLD_MAX).collect(),
-        preparing: statuses.iter().filter_map(preparing).take(STUCK_TOLD_MAX).collect(),
+        stuck: statuses.iter().filter_map(stuck_processes_of).take(STUCK_TOLD_MAX).collect(),
+        preparing: statuses.iter().filter_map(slow_step_of).take(STUCK_TOLD_MAX).collect(),
     };
-    shared.delays.send_if_modified(|old| {
-        let has_changed = *old != delays;
-        *old = delays;
+    shared.delays.send_if_modified(|published| {
+        let has_changed = *published != delays;
+        *published = delays;
         has_changed
     });
 }
 
 /// The usage of the node's GPUs at the last probe.
-fn gpus(facts: &v1::NodeFacts) -> Gpus {
-    let usage_by_uuid = |gpu: &v1::GpuFacts| {
-        let busy_percent = gpu.busy_percent;
-        let used_bytes = gpu.memory_used_bytes;
-        (
-            gpu.uuid.clone(),
-            Gpu { busy_percent, used_bytes, is_partition: !gpu.parent_uuid.is_empty() },
-        )
+fn gpus(node_details: &v1::NodeFacts) -> Gpus {
+    let uuid_and_usage = |gpu: &v1::GpuFacts| {
+        let usage = Gpu {
+            busy_percent: gpu.busy_percent,
+            used_bytes: gpu.memory_used_bytes,
+            is_partition: !gpu.parent_uuid.is_empty(),
+        };
+        (gpu.uuid.clone(), usage)
     };
-    facts.gpus.iter().map(usage_by_uuid).collect()
+    node_details.gpus.iter().map(uuid_and_usage).collect()
 }

@@ -48,13 +48,14 @@ use yard_runtime::files::FolderLock;
 use yard_runtime::shutdown::{CancellationToken, Tasks};
 use yard_runtime::tls::ClientTls;
 
-/// The name by which log filters select this module.
+/// The `tracing` target of this module. Log filters refer to it, so it is not the module's path.
 const LOG_TARGET: &str = "yard_agent::service";
 /// Fatal errors that may be queued; the first one stops the agent.
 const FATALS_MAX: usize = 8;
-/// Queued stage orders: each assignment may have one to fetch and one to release.
+/// Queued requests for staging: each assignment may have one to fetch its data and one to release
+/// it.
 const STAGE_ORDERS_MAX: usize = 2 * NODE_ASSIGNMENTS_MAX;
-/// New assignments that wait to be linked to their gang.
+/// New assignments that wait for their gang link.
 const LINKED_MAX: usize = 64;
 
 impl Service {
@@ -65,30 +66,32 @@ impl Service {
     #[expect(clippy::too_many_lines, reason = "it wires all parts together, in order")]
     pub async fn start(options: Options) -> Result<Handle, ServiceError> {
         let node_files = NodeFiles::new(&options.directory);
-        let node = node_files.node()?.ok_or(ServiceError::NotJoined(options.directory.clone()))?;
-        let lock = FolderLock::take(node_files.directory()).map_err(ServiceError::InUse)?;
-        let identity = load_identity(&node_files, &node)?;
-        let seeds = [options.coordinators.clone(), node.addresses.clone()].concat();
-        let rosters = Rosters::load(node_files.clone(), seeds)?;
-        let cgroups = options.cgroups(&node);
+        let node_file =
+            node_files.node()?.ok_or(ServiceError::NotJoined(options.directory.clone()))?;
+        let data_dir_lock =
+            FolderLock::take(node_files.directory()).map_err(ServiceError::InUse)?;
+        let identity = load_identity(&node_files, &node_file)?;
+        let seed_addresses = [options.coordinators.clone(), node_file.addresses.clone()].concat();
+        let rosters = Rosters::load(node_files.clone(), seed_addresses)?;
+        let cgroups = options.cgroups(&node_file);
         let (checks, check_requests) = health::checks(&options.health, options.gpus_fake.is_some());
-        let (stages, stage_orders) = mpsc::channel(STAGE_ORDERS_MAX);
-        let driver = Driver::start(options.driver(&node, &cgroups, checks, stages)).await?;
-        let (fatal, fatal_errors) = mpsc::channel(FATALS_MAX);
+        let (stage_tx, stage_rx) = mpsc::channel(STAGE_ORDERS_MAX);
+        let driver = Driver::start(options.driver(&node_file, &cgroups, checks, stage_tx)).await?;
+        let (fatal_tx, fatal_rx) = mpsc::channel(FATALS_MAX);
         let mut startup = Startup {
             tls: ClientTls::new(&identity)?,
             tasks: Tasks::new(CancellationToken::new()),
             certificates: watch::Sender::new(0),
-            fatal,
-            node,
+            fatal: fatal_tx,
+            node: node_file,
             node_files,
             cgroups,
             driver: Arc::new(driver),
-            lock,
+            lock: data_dir_lock,
             listener: options.listen_for_peers(&identity).await,
         };
 
-        // Before anything else: ranks may be in the last seconds of their lease.
+        // Renew the lease before anything else: ranks may be in its last seconds.
         let leader_relay = watch::Sender::new(None);
         let cluster = Cluster::new(
             startup.node.name.clone(),
@@ -96,20 +99,26 @@ impl Service {
             rosters,
             startup.certificates.subscribe(),
         );
-        let lease = startup.spawn_lease_renewal(&cluster, leader_relay.subscribe())?;
+        let lease_handles = startup.spawn_lease_renewal(&cluster, leader_relay.subscribe())?;
 
-        let self_check = watch::Sender::new(startup.node_files.requested_check()?);
+        let requested_check_tx = watch::Sender::new(startup.node_files.requested_check()?);
         let setup_file = SetupFile::load(&startup.node_files)?;
-        let status = StatusChannels::default();
+        let status_channels = StatusChannels::default();
         let Inspection { monitor, setup_status } = startup
-            .inspect_machine(&options, &setup_file, &status, check_requests, self_check.subscribe())
+            .inspect_machine(
+                &options,
+                &setup_file,
+                &status_channels,
+                check_requests,
+                requested_check_tx.subscribe(),
+            )
             .await?;
         let paths = Paths::new(&options.directory);
         if let Err(error) = metrics::prepare(&paths, &options.program) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot prepare the node for metrics");
         }
         let code_cache = Arc::new(CodeCache::new(&paths));
-        let (linked, new_gang_members) = mpsc::channel(LINKED_MAX);
+        let (link_tx, link_rx) = mpsc::channel(LINKED_MAX);
         let shared = Arc::new(Shared {
             name: startup.node.name.clone(),
             cluster,
@@ -125,9 +134,9 @@ impl Service {
             inventory: monitor.inventory.subscribe(),
             facts: monitor.facts.subscribe(),
             findings: monitor.findings.clone(),
-            lease: lease.held,
-            new_leases: lease.new_leases,
-            arbiter: lease.arbiter,
+            lease: lease_handles.held,
+            new_leases: lease_handles.new_leases,
+            arbiter: lease_handles.arbiter,
             certificate: startup.certificates.subscribe(),
             leader_relay,
             fence: watch::Sender::new(startup.driver.recovered_fence()),
@@ -135,55 +144,58 @@ impl Service {
                 desired: setup_file.desired.clone(),
                 is_confirmed: false,
             }),
-            delays: status.delays,
-            late_exports: status.late_output,
+            delays: status_channels.delays,
+            late_exports: status_channels.late_output,
             evacuation: output::Evacuations::new(options.power_off.is_enabled()),
             lost_logs: output::LostLogs::default(),
-            self_check,
+            self_check: requested_check_tx,
             path_checks: watch::Sender::new(None),
-            volumes: Arc::new(Volumes::new(status.volumes, options.volume_proxy.clone())),
+            volumes: Arc::new(Volumes::new(status_channels.volumes, options.volume_proxy.clone())),
             file_server: Arc::new(FileServer {
                 desired: watch::Sender::new(None),
-                status_rx: status.served.subscribe(),
+                status_rx: status_channels.served.subscribe(),
             }),
             cloud: options.cloud.clone(),
-            linked,
+            linked: link_tx,
         });
 
-        startup.spawn_file_server(&shared, status.served);
-        startup.spawn_path_checks(&shared, &options, status.paths);
+        startup.spawn_file_server(&shared, status_channels.served);
+        startup.spawn_path_checks(&shared, &options, status_channels.paths);
         startup.spawn_setup(&shared, &options, setup_file, setup_status);
-        startup.spawn_peers(&shared, code_cache.clone(), new_gang_members);
-        startup.spawn_staging(&shared, code_cache, stage_orders);
+        startup.spawn_peers(&shared, code_cache.clone(), link_rx);
+        startup.spawn_staging(&shared, code_cache, stage_rx);
         startup.spawn_volume_watcher(&shared);
         let stop = startup.tasks.token();
         startup.spawn_fallible("control stream", control::run(shared.clone(), stop.clone()));
         startup.spawn_fallible("health", monitor.run(stop.clone()));
         startup.spawn_fallible("output", output::run(shared.clone(), stop.clone()));
         startup.tasks.spawn("disk space", disk_space::watch(shared.clone(), stop.clone()));
-        startup.spawn_cache_tasks(&shared, status.pool_images);
-        let (sampled, rounds) = mpsc::channel(SAMPLE_ROUNDS_MAX);
-        startup.tasks.spawn("samples", samples::run(shared.clone(), sampled, stop.clone()));
-        startup.tasks.spawn("metrics", metrics::run(shared.clone(), rounds, stop.clone()));
+        startup.spawn_cache_tasks(&shared, status_channels.pool_images);
+        let (samples_tx, samples_rx) = mpsc::channel(SAMPLE_ROUNDS_MAX);
+        startup.tasks.spawn("samples", samples::run(shared.clone(), samples_tx, stop.clone()));
+        startup.tasks.spawn("metrics", metrics::run(shared.clone(), samples_rx, stop.clone()));
         if options.power_off.is_enabled() {
-            let task = power_off::run(shared.clone(), options.power_off.clone(), stop.clone());
-            startup.tasks.spawn("power off", task);
+            let power_off_monitor =
+                power_off::run(shared.clone(), options.power_off.clone(), stop.clone());
+            startup.tasks.spawn("power off", power_off_monitor);
         }
-        let generation = startup.certificates.clone();
-        let renewer = Renewer { shared: shared.clone(), identity, generation };
-        startup.spawn_fallible("certificate", renewer.run(stop));
+        let certificate_generation = startup.certificates.clone();
+        let certificate_renewer =
+            Renewer { shared: shared.clone(), identity, generation: certificate_generation };
+        startup.spawn_fallible("certificate", certificate_renewer.run(stop));
 
-        let mut maintenance = Tasks::default();
-        let task = planned_stop::manage_maintenance(shared.clone(), maintenance.token());
-        maintenance.spawn("return", report_fatal(startup.fatal.clone(), task));
+        let mut maintenance_task = Tasks::default();
+        let maintenance_manager =
+            planned_stop::manage_maintenance(shared.clone(), maintenance_task.token());
+        maintenance_task.spawn("return", report_fatal(startup.fatal.clone(), maintenance_manager));
 
         Ok(Handle {
             node: startup.node,
             shared,
             driver: startup.driver,
             tasks: startup.tasks,
-            maintenance,
-            fatal: fatal_errors,
+            maintenance: maintenance_task,
+            fatal: fatal_rx,
             certificates: startup.certificates,
             maintenance_ms: options.maintenance_ms,
             _lock: startup.lock,
@@ -191,7 +203,7 @@ impl Service {
     }
 }
 
-/// The channels on which parts of the agent publish their status to the health [`HealthMonitor`].
+/// The channels on which parts of the agent publish their status to the [`HealthMonitor`].
 #[derive(Default)]
 struct StatusChannels {
     delays: watch::Sender<Delays>,
@@ -208,9 +220,11 @@ struct Inspection {
     setup_status: watch::Sender<SetupStatus>,
 }
 
-/// How other tasks reach the one that renews the lease.
+/// The handles through which other Tokio tasks reach the one that renews the lease.
 struct LeaseHandles {
+    /// The current lease and its deadlines.
     held: watch::Receiver<Lease>,
+    /// Passes on the id of each new lease that the leader grants.
     new_leases: mpsc::Sender<LeaseId>,
     arbiter: Arbiter,
 }
@@ -223,6 +237,7 @@ struct Startup {
     tls: Arc<ClientTls>,
     driver: Arc<driver::Handle>,
     tasks: Tasks,
+    /// Incremented with each new certificate.
     certificates: watch::Sender<u64>,
     fatal: mpsc::Sender<Fatal>,
     lock: FolderLock,
@@ -231,7 +246,7 @@ struct Startup {
 }
 
 impl Startup {
-    /// Spawns a task whose error stops the agent.
+    /// Spawns a Tokio task whose error stops the agent.
     fn spawn_fallible(
         &mut self,
         name: &'static str,
@@ -247,24 +262,24 @@ impl Startup {
         leader_relay: watch::Receiver<Option<LeaderRelay>>,
     ) -> Result<LeaseHandles, ServiceError> {
         let fence = self.driver.recovered_fence();
-        let stored = self.node_files.lease()?.map(|file| file.lease_at(fence));
-        let lease = stored.unwrap_or(self.node.lease);
-        let (held_sender, held) = watch::channel(not_held(lease));
-        let arbiter = Arbiter::load(self.node_files.clone(), held.clone())?;
-        let (new_leases, queue) = mpsc::channel(1);
+        let stored_lease_id = self.node_files.lease()?.map(|file| file.lease_at(fence));
+        let lease_id = stored_lease_id.unwrap_or(self.node.lease);
+        let (lease_tx, lease_rx) = watch::channel(not_held(lease_id));
+        let arbiter = Arbiter::load(self.node_files.clone(), lease_rx.clone())?;
+        let (new_lease_tx, new_lease_rx) = mpsc::channel(1);
         let renewer = LeaseRenewer {
-            holder: LeaseHolder::new(self.node.node, lease, lease_times(self.node.lease_ms)),
+            holder: LeaseHolder::new(self.node.node, lease_id, lease_times(self.node.lease_ms)),
             cluster: cluster.clone(),
             terms: arbiter.watch(),
             leader_relay,
-            new_leases: queue,
-            held: held_sender,
+            new_leases: new_lease_rx,
+            held: lease_tx,
         };
         let stop = self.tasks.token();
         self.tasks.spawn("renewals", renewer.run(stop.clone()));
-        let forwarding = forward_deadlines(self.driver.clone(), held.clone(), stop);
-        self.spawn_fallible("deadlines", forwarding);
-        Ok(LeaseHandles { held, new_leases, arbiter })
+        let forwarder = forward_deadlines(self.driver.clone(), lease_rx.clone(), stop);
+        self.spawn_fallible("deadlines", forwarder);
+        Ok(LeaseHandles { held: lease_rx, new_leases: new_lease_tx, arbiter })
     }
 
     /// The port for other agents, or why there is none; 0: no port is needed.
@@ -272,28 +287,35 @@ impl Startup {
         match &self.listener {
             None => Ok(0),
             Some(Ok(listener)) => Ok(listener.port()),
-            Some(Err(why)) => Err(why.clone()),
+            Some(Err(reason)) => Err(reason.clone()),
         }
     }
 
-    /// Takes the first inventory of the machine, which may be slow.
+    /// Collects the first inventory of the node, which may be slow, and builds the health monitor
+    /// from it.
     #[expect(clippy::too_many_lines, reason = "it wires the monitor to all of its inputs")]
     async fn inspect_machine(
         &self,
         options: &Options,
         setup_file: &SetupFile,
-        status: &StatusChannels,
+        status_channels: &StatusChannels,
         check_requests: mpsc::Receiver<Check>,
-        self_check: watch::Receiver<u32>,
+        requested_check_rx: watch::Receiver<u32>,
     ) -> Result<Inspection, ServiceError> {
-        let boot = self.node_files.boot(process::boot_id().map_err(ServiceError::Boot)?)?;
-        let settings = options.inventory(&self.node, boot, self.peer_port());
-        let probe =
-            inventory_report::probe(&settings, &options.health, options.own_processes(&self.node));
+        let boot_id_override =
+            self.node_files.boot(process::boot_id().map_err(ServiceError::Boot)?)?;
+        let inventory_options = options.inventory(&self.node, boot_id_override, self.peer_port());
+        let probe = inventory_report::probe(
+            &inventory_options,
+            &options.health,
+            options.own_processes(&self.node),
+        );
         let probe = probe.map_err(ServiceError::Threads)?;
         let round = probe.watch().fresh_round().await;
-        let gpu_nodes = round.scan.numa_nodes();
-        let scan = inventory_report::scan(&settings, &self.cgroups, Vec::new(), gpu_nodes).await?;
+        let gpu_numa_nodes = round.scan.numa_nodes();
+        let scan =
+            inventory_report::scan(&inventory_options, &self.cgroups, Vec::new(), gpu_numa_nodes)
+                .await?;
         let node = &self.node.name;
         let gpus = round.finding.to_string();
         tracing::info!(
@@ -311,35 +333,46 @@ impl Startup {
             hardware: scan.hardware,
             memory_reserved: scan.memory_reserved,
         };
-        let mut base = scan.inventory;
-        let previous = self.node_files.inventory()?;
-        base.checked = previous.as_ref().map_or(0, |previous| previous.checked);
-        // Results of path checks from this boot hold until the paths are checked again.
-        let same_boot = previous.as_ref().filter(|previous| previous.boot == base.boot);
-        base.looked = same_boot.and_then(|previous| previous.looked.clone());
-        status.paths.send_replace(base.looked.clone().unwrap_or_default());
-        let previous = previous.unwrap_or_else(|| base.clone());
-        let conditions = conditions_of(&previous, base.boot);
+        let mut base_inventory = scan.inventory;
+        let previous_inventory = self.node_files.inventory()?;
+        base_inventory.checked =
+            previous_inventory.as_ref().map_or(0, |inventory| inventory.checked);
+        // Results of path checks from this boot remain valid until the paths are checked again.
+        let same_boot_inventory =
+            previous_inventory.as_ref().filter(|inventory| inventory.boot == base_inventory.boot);
+        base_inventory.looked = same_boot_inventory.and_then(|inventory| inventory.looked.clone());
+        status_channels.paths.send_replace(base_inventory.looked.clone().unwrap_or_default());
+        let previous_inventory = previous_inventory.unwrap_or_else(|| base_inventory.clone());
+        let conditions = conditions_of(&previous_inventory, base_inventory.boot);
         let mut tracker = ConditionTracker::new(options.health.rules.clone(), conditions);
         let findings = Findings::new();
-        let setup_status = watch::Sender::new(setup_file.initial_status(base.boot));
-        add_setup_status(&mut base, &mut findings.clone(), &setup_status.borrow());
-        let inventory = evaluate_health(&mut tracker, &previous, base.clone(), &round, &findings);
-        // The previous file is good enough for now: a full disk must not keep the agent from
-        // managing the jobs that run here.
+        let setup_status = watch::Sender::new(setup_file.initial_status(base_inventory.boot));
+        add_setup_status(&mut base_inventory, &mut findings.clone(), &setup_status.borrow());
+        let inventory = evaluate_health(
+            &mut tracker,
+            &previous_inventory,
+            base_inventory.clone(),
+            &round,
+            &findings,
+        );
+        // A failure is not fatal: a full disk must not keep the agent from managing the jobs that
+        // run here, and the previously saved inventory is good enough for now.
         if let Err(error) = self.node_files.save_inventory(&inventory) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot save the inventory");
         }
         let xids = match options.gpus_fake {
             Some(_) => Xids::none(),
-            None => {
-                Xids::start(&options.health, probe.release(), (self.node_files.clone(), base.boot))
-                    .map_err(ServiceError::Threads)?
-            }
+            None => Xids::start(
+                &options.health,
+                probe.release(),
+                self.node_files.clone(),
+                base_inventory.boot,
+            )
+            .map_err(ServiceError::Threads)?,
         };
-        let setup_reported = setup_status.borrow().clone();
+        let reported_setup_status = setup_status.borrow().clone();
         let monitor = HealthMonitor {
-            options: settings,
+            options: inventory_options,
             cgroups: self.cgroups.clone(),
             node_files: self.node_files.clone(),
             driver: self.driver.clone(),
@@ -350,16 +383,16 @@ impl Startup {
             probes_before_jobs: options.health.before_jobs,
             command: Arc::new(Command::new(options.health.command.clone())),
             findings: watch::Sender::new(findings),
-            delays: status.delays.subscribe(),
-            late_exports: status.late_output.subscribe(),
+            delays: status_channels.delays.subscribe(),
+            late_exports: status_channels.late_output.subscribe(),
             setup: setup_status.subscribe(),
-            setup_reported,
-            path_results: status.paths.subscribe(),
-            volumes: status.volumes.subscribe(),
-            served: status.served.subscribe(),
-            pool_images: status.pool_images.subscribe(),
-            requested_check: self_check,
-            base,
+            setup_reported: reported_setup_status,
+            path_results: status_channels.paths.subscribe(),
+            volumes: status_channels.volumes.subscribe(),
+            served: status_channels.served.subscribe(),
+            pool_images: status_channels.pool_images.subscribe(),
+            requested_check: requested_check_rx,
+            base: base_inventory,
             inventory: watch::Sender::new(inventory),
             facts: watch::Sender::new(node_facts::facts(&machine, &round)),
             machine,
@@ -372,13 +405,13 @@ impl Startup {
     fn spawn_file_server(
         &mut self,
         shared: &Shared,
-        status: watch::Sender<Vec<v1::ServedDirectory>>,
+        status_tx: watch::Sender<Vec<v1::ServedDirectory>>,
     ) {
         let cgroups = self.cgroups.clone();
-        let port = self.peer_port();
-        let wanted = shared.file_server.desired.subscribe();
+        let peer_port = self.peer_port();
+        let desired_rx = shared.file_server.desired.subscribe();
         let supervisor =
-            file_server::Supervisor::new(&shared.paths, cgroups, &port, wanted, status);
+            file_server::Supervisor::new(&shared.paths, cgroups, &peer_port, desired_rx, status_tx);
         self.tasks.spawn("file server", supervisor.run(self.tasks.token()));
     }
 
@@ -387,14 +420,14 @@ impl Startup {
         &mut self,
         shared: &Shared,
         options: &Options,
-        results: watch::Sender<Vec<PathResult>>,
+        results_tx: watch::Sender<Vec<PathResult>>,
     ) {
         let checker = PathChecker {
             program: options.program.clone(),
             directories: options.job_path.clone(),
             dropped_groups: shared.temporary_mounts.policy.dropped_groups.clone(),
             requested: shared.path_checks.subscribe(),
-            results,
+            results: results_tx,
         };
         self.tasks.spawn("looks", checker.run(self.tasks.token()));
     }
@@ -404,8 +437,8 @@ impl Startup {
         &mut self,
         shared: &Shared,
         options: &Options,
-        file: SetupFile,
-        status: watch::Sender<SetupStatus>,
+        setup_file: SetupFile,
+        status_tx: watch::Sender<SetupStatus>,
     ) {
         let context = setup::SetupContext {
             options: options.setup.clone(),
@@ -417,24 +450,24 @@ impl Startup {
         let runner = setup::Runner {
             context,
             node_files: self.node_files.clone(),
-            file,
+            file: setup_file,
             request_rx: shared.setup.subscribe(),
             check_rx: shared.self_check.subscribe(),
-            status_tx: status,
+            status_tx,
         };
         self.spawn_fallible("setup", runner.run(self.tasks.token()));
     }
 
-    /// Accepts connections of other agents, and links gangs to their shims on other nodes.
+    /// Accepts connections from other agents, and maintains the gang links of this node's shims.
     fn spawn_peers(
         &mut self,
         shared: &Shared,
         code_cache: Arc<CodeCache>,
-        new_gang_members: mpsc::Receiver<AssignmentId>,
+        link_rx: mpsc::Receiver<AssignmentId>,
     ) {
         let stop = self.tasks.token();
         if let Some(Ok(listener)) = self.listener.take() {
-            let serving = listener.run(
+            let server = listener.run(
                 shared.paths.clone(),
                 code_cache,
                 shared.images.clone(),
@@ -442,7 +475,7 @@ impl Startup {
                 (self.node_files.directory().to_path_buf(), self.certificates.subscribe()),
                 stop.clone(),
             );
-            self.tasks.spawn("peers", serving);
+            self.tasks.spawn("peers", server);
         }
         let links = Links {
             node: shared.name.clone(),
@@ -450,14 +483,14 @@ impl Startup {
             tls: self.tls.clone(),
             coordinators: shared.cluster.rosters.watch(),
         };
-        self.tasks.spawn("links", links.run(new_gang_members, stop));
+        self.tasks.spawn("links", links.run(link_rx, stop));
     }
 
     fn spawn_staging(
         &mut self,
         shared: &Shared,
         code_cache: Arc<CodeCache>,
-        orders: mpsc::Receiver<StageOrder>,
+        stage_rx: mpsc::Receiver<StageOrder>,
     ) {
         let context = Arc::new(staging::Context {
             name: shared.name.clone(),
@@ -472,7 +505,7 @@ impl Startup {
             volumes: shared.volumes.clone(),
             file_server: shared.file_server.clone(),
         });
-        self.tasks.spawn("stages", staging::run(context, orders, self.tasks.token()));
+        self.tasks.spawn("stages", staging::run(context, stage_rx, self.tasks.token()));
     }
 
     fn spawn_volume_watcher(&mut self, shared: &Shared) {
@@ -491,7 +524,7 @@ impl Startup {
     fn spawn_cache_tasks(
         &mut self,
         shared: &Shared,
-        results: watch::Sender<Vec<v1::PoolImageCheck>>,
+        results_tx: watch::Sender<Vec<v1::PoolImageCheck>>,
     ) {
         let stop = self.tasks.token();
         let images = shared.images.clone();
@@ -503,24 +536,24 @@ impl Startup {
         self.tasks.spawn("cache", eviction);
         let images = shared.images.clone();
         let cluster = shared.cluster.clone();
-        self.tasks.spawn("images", PoolImages { images, cluster, results }.run(stop));
+        self.tasks.spawn("images", PoolImages { images, cluster, results: results_tx }.run(stop));
     }
 }
 
-/// Forwards the newest deadlines to the driver, and fails when the driver has stopped.
+/// Forwards the newest lease deadlines to the driver, and fails when the driver has stopped.
 async fn forward_deadlines(
     driver: Arc<driver::Handle>,
-    mut held: watch::Receiver<Lease>,
+    mut lease_rx: watch::Receiver<Lease>,
     stop: CancellationToken,
 ) -> Result<(), Fatal> {
     loop {
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            changed = held.changed() => {
-                if changed.is_err() {
+            change_result = lease_rx.changed() => {
+                if change_result.is_err() {
                     return Ok(());
                 }
-                let lease = *held.borrow_and_update();
+                let lease = *lease_rx.borrow_and_update();
                 driver.lease(lease).await.map_err(|_| Fatal::Driver)?;
             }
             () = driver.stopped() => return Err(Fatal::Driver),
@@ -528,10 +561,13 @@ async fn forward_deadlines(
     }
 }
 
-/// Runs a task, and sends its error to the owner of the agent.
-async fn report_fatal(fatal: mpsc::Sender<Fatal>, task: impl Future<Output = Result<(), Fatal>>) {
+/// Runs a Tokio task, and sends its error to the [`RunningAgent`](super::RunningAgent).
+async fn report_fatal(
+    fatal_tx: mpsc::Sender<Fatal>,
+    task: impl Future<Output = Result<(), Fatal>>,
+) {
     if let Err(error) = task.await {
         // Without a receiver, the agent is already stopping.
-        let _ = fatal.send(error).await;
+        let _ = fatal_tx.send(error).await;
     }
 }
