@@ -2,10 +2,10 @@
 
 use yard_agent_base::node_files::NodeFilesError;
 
-/// An error of one task that stops the whole agent.
+/// An error in one of the agent's Tokio tasks that stops the whole agent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Fatal {
-    /// The driver has stopped. Its own result gives the cause.
+    /// The driver has stopped. `driver::Handle::shutdown` returns the cause.
     #[error("the agent's event loop has stopped")]
     Driver,
     /// A file of the agent cannot be written.

@@ -1,9 +1,9 @@
 //! `yard agent join`: registers a machine as a node of a cluster.
 //!
-//! The token pins the cluster's CAs, and nothing is sent to a server that does not present them,
-//! least of all the secret. The request and its key are stored before they are sent, so a retry,
-//! even after a crash, sends the same request and gets the same node. A retry with another key
-//! would be refused.
+//! The join token pins the cluster's CAs. Nothing, and in particular not the token's secret, is
+//! sent to a server that does not present them. The request and its private key are stored before
+//! the request is sent, so a retry, even after a crash, sends the same request and gets the same
+//! node id. A retry with another key would be refused.
 
 use crate::cluster::link;
 use crate::cluster::roster::Roster;
@@ -33,8 +33,12 @@ use yard_runtime::tls::{BootstrapError, ClientTls, first_contact};
 
 /// How long a coordinator may take to answer a join request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The initial and the maximum delay between rounds of attempts, in milliseconds.
-const BACKOFF_MS: (u64, u64) = (100, 2_000);
+/// The initial delay before all coordinators are tried again.
+const RETRY_DELAY_MS_MIN: u64 = 100;
+/// The longest delay before all coordinators are tried again.
+const RETRY_DELAY_MS_MAX: u64 = 2_000;
+/// The length limit of a coordinator's address: a host name and a port.
+const ADDRESS_BYTES_MAX: usize = LABEL_BYTES_MAX + ":65535".len();
 
 /// The file with the private key of a pending request, next to the request's own file.
 const KEY_FILE: &str = "join.key";
@@ -42,7 +46,7 @@ const KEY_FILE: &str = "join.key";
 /// The settings of `yard agent join`.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The agent's directory; absolute.
+    /// The agent's data directory; absolute.
     pub directory: PathBuf,
     /// The join token.
     pub token: Token,
@@ -64,10 +68,10 @@ pub struct Options {
     pub retry_timeout: Duration,
 }
 
-/// A machine that has joined.
+/// The identity of a machine that has joined a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
     /// The node's id.
     pub node: NodeId,
@@ -81,12 +85,12 @@ impl From<NodeFile> for Joined {
     }
 }
 
-/// The node that an agent's directory belongs to, or `None` if the machine has not joined.
+/// The node that an agent's data directory belongs to, or `None` if the machine has not joined.
 ///
 /// # Errors
 /// If the node file cannot be read.
-pub fn joined(directory: &Path) -> Result<Option<Joined>, JoinError> {
-    Ok(NodeFiles::new(directory).node()?.map(Joined::from))
+pub fn joined(data_dir: &Path) -> Result<Option<Joined>, JoinError> {
+    Ok(NodeFiles::new(data_dir).node()?.map(Joined::from))
 }
 
 /// Why a machine did not join.
@@ -98,7 +102,7 @@ pub enum JoinError {
     /// The token is not a join token.
     #[error("this token is not a node join token; create one with `yard node invite`")]
     WrongTokenKind,
-    /// Too many addresses, or none.
+    /// There are too many coordinator addresses or none, or one is too long. Holds their number.
     #[error("{0} coordinator addresses given; give at least one, and at most {MEMBERS_MAX}")]
     Addresses(usize),
     /// The directory already belongs to a node.
@@ -109,7 +113,7 @@ pub enum JoinError {
     AlreadyJoined {
         /// The directory.
         directory: PathBuf,
-        /// The node.
+        /// The node's name.
         name: String,
         /// Its cluster.
         cluster: ClusterId,
@@ -163,6 +167,7 @@ impl From<CertificateError> for JoinError {
     }
 }
 
+/// Formats an error code for the end of a message.
 fn code_suffix(code: &str) -> String {
     if code.is_empty() { String::new() } else { format!(" ({code})") }
 }
@@ -175,26 +180,29 @@ pub async fn join(options: Options) -> Result<Joined, JoinError> {
     if options.token.kind != TokenKind::Join {
         return Err(JoinError::WrongTokenKind);
     }
-    let count = options.addresses.len();
-    let is_valid = |address: &String| address.len() <= LABEL_BYTES_MAX + 6;
-    if count == 0 || count > MEMBERS_MAX || !options.addresses.iter().all(is_valid) {
-        return Err(JoinError::Addresses(count));
+    let address_count = options.addresses.len();
+    let has_valid_len = |address: &String| address.len() <= ADDRESS_BYTES_MAX;
+    if address_count == 0
+        || address_count > MEMBERS_MAX
+        || !options.addresses.iter().all(has_valid_len)
+    {
+        return Err(JoinError::Addresses(address_count));
     }
     let node_files = NodeFiles::create(&options.directory)?;
     let _lock = FolderLock::take(node_files.directory()).map_err(JoinError::InUse)?;
-    if let Some(node) = node_files.node()? {
-        if node.token == options.token.id {
-            return Ok(node.into());
+    if let Some(node_file) = node_files.node()? {
+        if node_file.token == options.token.id {
+            return Ok(node_file.into());
         }
         return Err(JoinError::AlreadyJoined {
             directory: options.directory,
-            name: node.name,
-            cluster: node.cluster,
+            name: node_file.name,
+            cluster: node_file.cluster,
         });
     }
     let request = load_or_create_request(&node_files, &options).await?;
-    let accepted = send_with_retries(&options, &request).await?;
-    store_identity(&node_files, &options, request, accepted)
+    let response = send_with_retries(&options, &request).await?;
+    store_identity(&node_files, &options, request, response)
 }
 
 /// A join request and its private key.
@@ -208,11 +216,11 @@ async fn load_or_create_request(
     node_files: &NodeFiles,
     options: &Options,
 ) -> Result<Request, JoinError> {
-    let token = options.token.id;
-    let key_file = node_files.directory().join(KEY_FILE);
-    if let Some(file) = node_files.join()?.filter(|pending| pending.token == token) {
+    let token_id = options.token.id;
+    let key_path = node_files.directory().join(KEY_FILE);
+    if let Some(file) = node_files.join()?.filter(|pending| pending.token == token_id) {
         // Earlier versions did not store the key.
-        let key = KeyRequest::load(&key_file).or_else(|_| new_key(&key_file))?;
+        let key = KeyRequest::load(&key_path).or_else(|_| new_key(&key_path))?;
         return Ok(Request { file, key });
     }
     let scan_options = inventory::Options {
@@ -232,25 +240,34 @@ async fn load_or_create_request(
         shared_dir: None,
         volume_programs: Vec::new(),
     };
-    let own_processes = OwnProcesses::new(None, PathBuf::new());
-    let probe = inventory_report::probe(&scan_options, &options.health, own_processes)
+    let job_processes = OwnProcesses::new(None, PathBuf::new());
+    let probe = inventory_report::probe(&scan_options, &options.health, job_processes)
         .map_err(JoinError::Threads)?;
-    let gpus = probe.watch().fresh_round().await.scan.clone();
-    let gpu_nodes = gpus.numa_nodes();
-    let facts =
-        inventory_report::scan(&scan_options, &CgroupSupport::none(), gpus.devices, gpu_nodes)
-            .await?;
-    let request = RequestId::from_u128(rand::random());
-    let file = JoinFile { token, request, name: options.name.clone(), inventory: facts.inventory };
-    let key = new_key(&key_file)?;
-    // Saved last: this file marks the request as complete.
+    let gpu_scan = probe.watch().fresh_round().await.scan.clone();
+    let gpu_numa_nodes = gpu_scan.numa_nodes();
+    let node_scan = inventory_report::scan(
+        &scan_options,
+        &CgroupSupport::none(),
+        gpu_scan.devices,
+        gpu_numa_nodes,
+    )
+    .await?;
+    let request_id = RequestId::from_u128(rand::random());
+    let file = JoinFile {
+        token: token_id,
+        request: request_id,
+        name: options.name.clone(),
+        inventory: node_scan.inventory,
+    };
+    let key = new_key(&key_path)?;
+    // Saved after the key, so that a stored request always has one.
     node_files.save_join(&file)?;
     Ok(Request { file, key })
 }
 
-fn new_key(file: &Path) -> Result<KeyRequest, JoinError> {
+fn new_key(key_path: &Path) -> Result<KeyRequest, JoinError> {
     let key = KeyRequest::new().map_err(JoinError::Key)?;
-    key.save(file).map_err(JoinError::Key)?;
+    key.save(key_path).map_err(JoinError::Key)?;
     Ok(key)
 }
 
@@ -260,31 +277,31 @@ struct Accepted {
     tls: std::sync::Arc<ClientTls>,
 }
 
-/// Why a join attempt at one coordinator failed.
+/// Why a join request to one coordinator failed.
 enum Failure {
     /// Retrying cannot help.
     Final(JoinError),
-    /// Another coordinator, or a later attempt, may succeed.
+    /// Another coordinator, or a later retry, may succeed.
     Retryable(String),
 }
 
 async fn send_with_retries(options: &Options, request: &Request) -> Result<Accepted, JoinError> {
-    let mut backoff = Backoff::new(BACKOFF_MS.0, BACKOFF_MS.1);
+    let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     let started_at = Instant::now();
     loop {
         let mut last_error = String::new();
         for address in &options.addresses {
             match send_request(options, request, address).await {
-                Ok(accepted) => return Ok(accepted),
+                Ok(response) => return Ok(response),
                 Err(Failure::Final(error)) => return Err(error),
-                Err(Failure::Retryable(text)) => last_error = text,
+                Err(Failure::Retryable(message)) => last_error = message,
             }
         }
-        let wait = backoff.next(rand::random());
-        if started_at.elapsed() + wait > options.retry_timeout {
+        let delay = backoff.next(rand::random());
+        if started_at.elapsed() + delay > options.retry_timeout {
             return Err(JoinError::TimedOut { last_error });
         }
-        sleep(wait).await;
+        sleep(delay).await;
     }
 }
 
@@ -293,8 +310,8 @@ async fn send_request(
     request: &Request,
     address: &str,
 ) -> Result<Accepted, Failure> {
-    let contact = first_contact(address, options.token.fingerprint).await;
-    let (channel, tls) = contact.map_err(|error| match error {
+    let connection = first_contact(address, options.token.fingerprint).await;
+    let (channel, tls) = connection.map_err(|error| match error {
         BootstrapError::Foreign { .. } => Failure::Final(JoinError::Foreign(error)),
         BootstrapError::Unreachable { .. } => Failure::Retryable(error.to_string()),
     })?;
@@ -320,16 +337,16 @@ async fn send_request(
 
 fn join_message(
     options: &Options,
-    Request { file: request, key }: &Request,
+    Request { file: join_file, key }: &Request,
 ) -> Result<JoinRequest, JoinError> {
     let secret = options.token.secret.reveal();
     Ok(JoinRequest {
-        request_id: convert::request_id_bytes(request.request),
-        token_id: convert::token_id_bytes(request.token),
+        request_id: convert::request_id_bytes(join_file.request),
+        token_id: convert::token_id_bytes(join_file.token),
         token_secret: Some(v1::Secret::from(secret.to_string())),
         csr_der: key.der().to_vec().into(),
-        name: request.name.clone(),
-        inventory: request.inventory.to_payload()?,
+        name: join_file.name.clone(),
+        inventory: join_file.inventory.to_payload()?,
     })
 }
 
@@ -337,18 +354,18 @@ fn join_message(
 fn store_identity(
     node_files: &NodeFiles,
     options: &Options,
-    Request { file: request, key }: Request,
+    Request { file: join_file, key }: Request,
     Accepted { response, tls }: Accepted,
 ) -> Result<Joined, JoinError> {
-    let missing = CertificateError::Missing;
-    let trust = tls.learned().ok_or(missing("authority"))?;
-    let certificate = response.certificate.as_ref().ok_or(missing("certificate"))?;
+    let missing_part_error = CertificateError::Missing;
+    let trust = tls.learned().ok_or(missing_part_error("authority"))?;
+    let certificate = response.certificate.as_ref().ok_or(missing_part_error("certificate"))?;
     let identity = certificate::build_identity(key, certificate, &trust)?;
     let node = NodeId(response.node_id);
-    let found = Principal::Node(node);
-    let certified = identity.peer().principal;
-    if found != certified {
-        return Err(JoinError::PrincipalMismatch { found, certified });
+    let in_response = Principal::Node(node);
+    let in_certificate = identity.peer().principal;
+    if in_response != in_certificate {
+        return Err(JoinError::PrincipalMismatch { found: in_response, certified: in_certificate });
     }
     let cluster = convert::cluster_id(&response.cluster_id)?;
     if cluster != trust.cluster() {
@@ -360,23 +377,23 @@ fn store_identity(
     identity.save(node_files.directory()).map_err(NodeFilesError::from)?;
     let roster = response.members.as_ref().and_then(Roster::read).unwrap_or_default();
     node_files.save_members(&roster.to_file())?;
-    node_files.save_inventory(&request.inventory)?;
-    let file = NodeFile {
+    node_files.save_inventory(&join_file.inventory)?;
+    let node_file = NodeFile {
         cluster,
         node,
-        name: request.name,
+        name: join_file.name,
         lease: LeaseId(response.lease_id),
         incarnation: Incarnation(response.incarnation),
         generation: Generation(response.generation),
         lease_ms: response.lease_ms,
-        token: request.token,
+        token: join_file.token,
         addresses: options.addresses.clone(),
         is_managed: response.is_managed,
     };
     // Saved last: this file marks the machine as joined.
-    node_files.save_node(&file)?;
+    node_files.save_node(&node_file)?;
     node_files.remove_join()?;
     // The key is now part of the identity, in the same directory, so a leftover copy is harmless.
     std::fs::remove_file(node_files.directory().join(KEY_FILE)).ok();
-    Ok(file.into())
+    Ok(node_file.into())
 }

@@ -38,7 +38,8 @@ pub enum KillAllError {
     /// The lease file cannot be removed.
     #[error("cannot remove {}", .0.display())]
     Lease(PathBuf, #[source] io::Error),
-    /// Killed processes have not exited; they may be blocked on a file system.
+    /// Killed processes have not exited; they may be blocked on a file system. Holds the number of
+    /// assignments or untracked processes, and the data directory.
     #[error(
         "{0} assignments in {path} are still running after being killed; a process may be \
          blocked on a file system",
@@ -47,109 +48,114 @@ pub enum KillAllError {
     StillRunning(usize, PathBuf),
 }
 
-/// Kills every shim and rank of an agent's directory, and waits until they have exited. The agent
-/// must not be running. `cgroups` are the hierarchies that it used. Returns the number of
-/// assignments that had processes to kill.
+/// Kills every shim and rank of an agent's data directory, and its file server, and waits until the
+/// shims and ranks have exited. Then removes mounts, secrets and the lease file. The agent must not
+/// be running. `cgroups` are the hierarchies that it used. Returns the number of assignments that
+/// had processes to kill.
 ///
 /// # Errors
 /// If the directory cannot be read, or processes do not exit.
-pub fn kill_all(directory: &Path, cgroups: &CgroupSupport) -> Result<usize, KillAllError> {
-    let remaining = assignments(directory)?.into_iter();
-    let mut remaining: Vec<KillTarget> =
-        remaining.map(|(id, shim_path)| KillTarget::new(id, shim_path)).collect();
-    let mut killed = kill_round(&mut remaining);
+pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillAllError> {
+    let mut remaining: Vec<KillTarget> = assignments(data_dir)?
+        .into_iter()
+        .map(|(id, shim_dir)| KillTarget::new(id, shim_dir))
+        .collect();
+    let mut killed_count = kill_round(&mut remaining);
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while !remaining.is_empty() {
         if Instant::now() > deadline {
-            return Err(KillAllError::StillRunning(remaining.len(), directory.to_path_buf()));
+            return Err(KillAllError::StillRunning(remaining.len(), data_dir.to_path_buf()));
         }
         std::thread::sleep(POLL_INTERVAL);
-        killed += kill_round(&mut remaining);
+        killed_count += kill_round(&mut remaining);
     }
-    let paths = Paths::new(directory);
+    let paths = Paths::new(data_dir);
     file_server::kill(&paths);
-    kill_untracked(directory, cgroups, deadline)?;
+    kill_untracked(data_dir, cgroups, deadline)?;
     mounts::unmount_all(&paths);
-    secret_files::sweep(paths.root(), |_| false);
-    remove_lease_file(directory)?;
-    Ok(killed)
+    let keep_none = |_| false;
+    secret_files::sweep(paths.root(), keep_none);
+    remove_lease_file(data_dir)?;
+    Ok(killed_count)
 }
 
-/// Kills the file server of an agent's directory, which outlives the agent.
-pub fn kill_file_server(directory: &Path) {
-    file_server::kill(&Paths::new(directory));
+/// Kills the file server of an agent's data directory, which outlives the agent.
+pub fn kill_file_server(data_dir: &Path) {
+    file_server::kill(&Paths::new(data_dir));
 }
 
-/// Kills processes that the directory has no record of, as after a restore from a backup.
+/// Kills processes that the data directory has no record of, as after a restore from a backup.
 fn kill_untracked(
-    directory: &Path,
+    data_dir: &Path,
     cgroups: &CgroupSupport,
     deadline: Instant,
 ) -> Result<(), KillAllError> {
     loop {
-        let untracked = if cgroups.is_available() {
+        let untracked_pids = if cgroups.is_available() {
             cgroups.members()
         } else {
-            // Any process can forge the mark, so it is used only without cgroups.
-            marked_processes(directory)
+            // Any process can forge the environment marker, so it is used only without cgroups.
+            marked_processes(data_dir)
         };
-        if untracked.is_empty() {
+        if untracked_pids.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            return Err(KillAllError::StillRunning(untracked.len(), directory.to_path_buf()));
+            return Err(KillAllError::StillRunning(untracked_pids.len(), data_dir.to_path_buf()));
         }
-        process::kill_all(&untracked);
+        process::kill_all(&untracked_pids);
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// The pids of the ranks that carry this directory's mark, preceded by those of their shims.
-fn marked_processes(directory: &Path) -> Vec<i32> {
-    let mut ranks = process::marked_with_prefix(&launch::assignment_marker_prefix(directory));
-    let parents = ranks.iter().filter_map(|pid| Some(process::stat(*pid)?.parent));
-    let mut pids: Vec<i32> = parents.filter(|pid| process::has_subcommand(*pid, "shim")).collect();
-    pids.append(&mut ranks);
+/// The pids of the ranks whose environment has the marker of this data directory, preceded by the
+/// pids of their shims.
+fn marked_processes(data_dir: &Path) -> Vec<i32> {
+    let mut rank_pids = process::marked_with_prefix(&launch::assignment_marker_prefix(data_dir));
+    let parent_pids = rank_pids.iter().filter_map(|pid| Some(process::stat(*pid)?.parent));
+    let mut pids: Vec<i32> =
+        parent_pids.filter(|pid| process::has_subcommand(*pid, "shim")).collect();
+    pids.append(&mut rank_pids);
     pids
 }
 
-/// The number of assignments in an agent's directory that have a live shim, whether or not the
+/// The number of assignments in an agent's data directory that have a live shim, whether or not the
 /// agent is running.
 ///
 /// # Errors
 /// If the directory cannot be read.
-pub fn count_alive(directory: &Path) -> Result<usize, KillAllError> {
-    Ok(assignments(directory)?.iter().filter(|(_, shim_path)| is_alive(shim_path)).count())
+pub fn count_alive(data_dir: &Path) -> Result<usize, KillAllError> {
+    Ok(assignments(data_dir)?.iter().filter(|(_, shim_dir)| is_alive(shim_dir)).count())
 }
 
-/// The assignments of an agent's directory.
-fn assignments(directory: &Path) -> Result<Vec<(AssignmentId, PathBuf)>, KillAllError> {
-    let shims = Paths::new(directory).shims();
-    let entries = match std::fs::read_dir(&shims) {
+/// Lists the assignments of an agent's data directory, each with the directory of its shim.
+fn assignments(data_dir: &Path) -> Result<Vec<(AssignmentId, PathBuf)>, KillAllError> {
+    let shims_dir = Paths::new(data_dir).shims();
+    let entries = match std::fs::read_dir(&shims_dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(KillAllError::List(shims, error)),
+        Err(error) => return Err(KillAllError::List(shims_dir, error)),
     };
-    let found = entries
+    let shim_dirs = entries
         .filter_map(Result::ok)
         .filter_map(|entry| Some((from_tag(entry.file_name().to_str()?)?, entry.path())));
-    Ok(found.collect())
+    Ok(shim_dirs.collect())
 }
 
-/// Removes the lease file. No rank depends on the maintenance window any more, so the next agent
-/// can end it.
-fn remove_lease_file(directory: &Path) -> Result<(), KillAllError> {
-    let lease = Paths::new(directory).lease();
-    match std::fs::remove_file(&lease) {
+/// Removes the lease file, which also records the maintenance window. No rank depends on that
+/// window any more, so the next agent can end it.
+fn remove_lease_file(data_dir: &Path) -> Result<(), KillAllError> {
+    let lease_path = Paths::new(data_dir).lease();
+    match std::fs::remove_file(&lease_path) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(KillAllError::Lease(lease, error)),
+        Err(error) => Err(KillAllError::Lease(lease_path, error)),
     }
 }
 
 /// Whether a shim holds the lock of its directory.
-fn is_alive(shim_path: &Path) -> bool {
-    File::open(shim_path.join(LOCK)).is_ok_and(|lock| lock.try_lock().is_err())
+fn is_alive(shim_dir: &Path) -> bool {
+    File::open(shim_dir.join(LOCK)).is_ok_and(|lock| lock.try_lock().is_err())
 }
 
 /// An assignment that may still have processes.
@@ -157,56 +163,54 @@ struct KillTarget {
     id: AssignmentId,
     shim_path: PathBuf,
     had_shim: bool,
-    /// Its processes after the shim's death; `None` until they are first scanned for.
+    /// The processes that outlived the shim; `None` until the shim is dead.
     orphans: Option<Orphans>,
 }
 
-/// Kills the processes of these assignments, and removes those that have none left from the list.
-/// Returns how many of the removed ones had a process to kill.
+/// Kills the processes of these assignments once, and removes from the list each assignment that
+/// has none left. Returns how many of the removed ones ever had a process to kill.
 fn kill_round(remaining: &mut Vec<KillTarget>) -> usize {
-    let finished = remaining.extract_if(.., KillTarget::kill);
-    finished
-        .filter(|target| {
-            target.had_shim || target.orphans.as_ref().is_some_and(Orphans::has_killed)
-        })
-        .count()
+    let had_processes = |assignment: &KillTarget| {
+        assignment.had_shim || assignment.orphans.as_ref().is_some_and(Orphans::has_killed)
+    };
+    remaining.extract_if(.., KillTarget::kill).filter(had_processes).count()
 }
 
 impl KillTarget {
-    fn new(id: AssignmentId, shim_path: PathBuf) -> KillTarget {
-        KillTarget { id, shim_path, had_shim: false, orphans: None }
+    fn new(id: AssignmentId, shim_dir: PathBuf) -> KillTarget {
+        KillTarget { id, shim_path: shim_dir, had_shim: false, orphans: None }
     }
 
-    /// Kills the shim, or else its orphans. Returns true once no process remains.
+    /// Kills the shim or, once the shim is dead, its orphans. Returns true if no process remains.
     fn kill(&mut self) -> bool {
         if is_alive(&self.shim_path) {
             self.had_shim = true;
-            if let Some(shim) = shim_pid(&self.shim_path) {
-                process::kill_all(&[shim]);
+            if let Some(pid) = shim_pid(&self.shim_path) {
+                process::kill_all(&[pid]);
             }
             return false;
         }
         if self.orphans.is_none() {
             self.orphans = orphans(self.id, &self.shim_path);
         }
-        // A shim that could not read its orders started nothing.
+        // A shim that could not read its input started nothing.
         self.orphans.as_mut().is_none_or(Orphans::kill)
     }
 }
 
-/// The orphans of a dead shim; `None` if its orders cannot be read.
-fn orphans(id: AssignmentId, shim_path: &Path) -> Option<Orphans> {
-    let orders = Orders::from_bytes(&std::fs::read(shim_path.join(DETAIL)).ok()?).ok()?;
-    let history = History::read(&shim_path.join(RECORD)).unwrap_or_default();
-    let is_same_boot = history.boot == Some(orders.settings.boot);
+/// The orphans of a dead shim; `None` if the shim's input cannot be read.
+fn orphans(id: AssignmentId, shim_dir: &Path) -> Option<Orphans> {
+    let input = Orders::from_bytes(&std::fs::read(shim_dir.join(DETAIL)).ok()?).ok()?;
+    let history = History::read(&shim_dir.join(RECORD)).unwrap_or_default();
+    let is_same_boot = history.boot == Some(input.settings.boot);
     let main_processes = if is_same_boot { history.processes } else { Vec::new() };
-    let group = orders.settings.cgroups().find(&tag(id));
-    Some(Orphans::new(group, launch::assignment_marker(&orders.settings, &tag(id)), main_processes))
+    let cgroup = input.settings.cgroups().find(&tag(id));
+    Some(Orphans::new(cgroup, launch::assignment_marker(&input.settings, &tag(id)), main_processes))
 }
 
 /// The pid of the process that listens on a shim's socket.
-fn shim_pid(shim_path: &Path) -> Option<i32> {
-    let directory = File::open(shim_path).ok()?;
-    let stream = UnixStream::connect(short_path(&directory, SOCKET)).ok()?;
+fn shim_pid(shim_dir: &Path) -> Option<i32> {
+    let dir_handle = File::open(shim_dir).ok()?;
+    let stream = UnixStream::connect(short_path(&dir_handle, SOCKET)).ok()?;
     Some(getsockopt(&stream, PeerCredentials).ok()?.pid())
 }

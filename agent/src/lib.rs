@@ -1,9 +1,10 @@
 //! The agent: the daemon that runs on every node.
 //!
 //! ```text
-//!           session --> driver --Start, Cut, Kill--> shim --fork, exec--> ranks
-//!                         |    <--Started, Ended----   |
-//!                       store                       record
+//!   session --> driver --start, stop, kill--> shim --fork, exec--> ranks
+//!                 |    <--starts and exits--   |
+//!           agent's state                 shim's record
+//!              on disk                       on disk
 //! ```
 //!
 //! The shim is in `yard-agent-shim`. That crate and this one build on `yard-agent-images`,
@@ -12,17 +13,18 @@
 //!
 //! Each module here uses only modules that are listed after it.
 //!
-//! - `subprograms`: the table of hidden sub-programs, [`run_subprogram`].
+//! - `subprograms`: the table of helper programs that run as hidden subcommands of `yard`; see
+//!   [`run_subprogram`].
 //! - [`service`] starts and stops the daemon; [`join`] makes a machine a node.
-//! - `kill_all` kills the jobs of a node that leaves its cluster; [`count_alive`] counts them.
-//! - `session` speaks the protocol between a node and the coordinators.
-//! - `staging` fetches what an assignment needs before it starts, and saves its outputs.
+//! - `kill_all` kills the jobs of a node that leaves its cluster; [`count_live_shims`] counts them.
+//! - `session` implements the protocol between a node and the coordinators.
+//! - `staging` fetches an assignment's code, image and inputs, and saves its outputs.
 //! - `pool_images` preloads and checks the images of the node's pool.
 //! - `node_images` connects the image store to the coordinators and to other nodes.
 //! - `peers` connects the shims of a gang across nodes (docs/adr/0035), and passes code and image
 //!   layers from node to node (docs/adr/0042). `code_cache` caches the code of jobs.
-//! - [`cloud`] follows the maintenance notices of the cloud provider (docs/adr/0049).
-//! - [`setup`] runs the pool's setup before the node takes work (docs/adr/0020).
+//! - [`cloud`] handles the maintenance notices of the cloud provider (docs/adr/0049).
+//! - [`setup`] runs the pool's setup script before the node accepts jobs (docs/adr/0020).
 //! - [`health`] checks the machine and its GPUs; `volume_health` checks the servers of volumes.
 //! - [`inventory`] describes the node's hardware and capabilities.
 //! - [`driver`] carries out the decisions of `yard_core::agent`, on one thread.
@@ -33,7 +35,8 @@
 //! - `fatal`: the errors that stop the agent.
 //! - `limits`: the limits that this crate enforces.
 //!
-//! **Invariant:** what to do next is decided by `yard_core::agent`.
+//! **Invariant:** the automaton in `yard_core::agent` decides each step of an assignment. This
+//! crate only carries those decisions out.
 #![forbid(unsafe_code)]
 
 pub mod accounts;

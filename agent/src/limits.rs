@@ -2,7 +2,7 @@
 
 pub use yard_common::limits::*;
 
-// --- Machines --------------------------------------------------------------------------------
+// --- Nodes -----------------------------------------------------------------------------------
 
 /// The number of standby shims on a node. With one CPU, starting more than one would only delay the
 /// node's first job.
@@ -12,27 +12,29 @@ pub fn standby_shims() -> usize {
 }
 /// The capacity of the driver's request queue; senders wait when it is full.
 pub const DRIVER_QUEUE_LEN_MAX: usize = 64;
-/// Entries of `root_logins`: privileged accounts that jobs may run as.
+/// Entries of the setting `root_logins`: privileged accounts that jobs may run as.
 pub const ROOT_LOGINS_MAX: usize = 16;
-/// Entries of `dropped_groups`; a longer list is refused.
+/// Entries of the setting `dropped_groups`; a longer list is refused.
 pub const DROPPED_GROUPS_MAX: usize = 64;
-/// Entries of `refused_addresses`. The BPF programs that block them grow with each entry.
+/// Entries of the setting `refused_addresses`. The BPF programs that block these addresses grow
+/// with each entry.
 pub const REFUSED_ADDRESSES_MAX: usize = 64;
-/// The minimum interval between measurements of a job that has a disk quota, in milliseconds.
+/// The minimum interval between disk usage scans of a job that has a disk quota, in milliseconds.
 pub const DISK_SCAN_INTERVAL_MS: u64 = 2_000;
-/// The files and directories of a finished assignment that the agent removes in its own process.
-/// Larger trees are left to the sweep process.
+/// Files and directories of a finished assignment that the agent removes in its own process. Larger
+/// trees are left to the sweep process, a helper that empties the trash directory.
 pub const CLEAN_ENTRIES_MAX: u64 = 1_000;
 /// How long the sweep process may print nothing before it counts as hung, in milliseconds.
 pub const SWEEP_HANG_MS: u64 = 300_000;
 /// The delay before a failed removal is retried, in milliseconds.
 pub const SWEEP_RETRY_MS: u64 = 3_600_000;
-/// The default timeout of NVML, in milliseconds; after it, the GPUs count as unresponsive.
+/// The default timeout of an NVML query, in milliseconds; after it, the GPU counts as unresponsive.
 pub const GPU_PROBE_MS: u64 = 10_000;
 
 // --- Logs of ranks ---------------------------------------------------------------------------
 
-/// Released assignments whose logs have not been processed yet; beyond it, the oldest are dropped.
+/// Released assignments that wait for log replication and export; beyond this limit, the oldest are
+/// dropped.
 pub const RELEASED_MAX: usize = 1_024;
 /// The number of coordinators that keep a copy of a job's logs, or of an output.
 pub const LOG_REPLICAS: usize = 2;
@@ -41,9 +43,11 @@ pub const LOG_REPLICAS: usize = 2;
 pub const LOG_REPLICA_ROUND_BYTES: u64 = 8 * 1024 * 1024;
 /// Finished attempts whose logs still await replication; further ones are not replicated.
 pub const LOG_REPLICA_FINISHED_MAX: usize = 1_024;
-/// Attempts that are queued because the coordinators have lost their logs; further ones are not.
+/// Attempts that are queued for replication again because the coordinators have lost their logs;
+/// further ones are not queued.
 pub const LOST_LOGS_MAX: usize = 50_000;
-/// A replication round takes attempts from the lost-log queue until it has this many finished ones.
+/// A replication round takes attempts from that queue until it has this many finished attempts to
+/// replicate.
 pub const LOST_LOGS_ROUND_MAX: usize = 32;
 
 // --- Log export ------------------------------------------------------------------------------
@@ -53,7 +57,7 @@ pub const LOG_EXPORT_FINISHED_MAX: usize = 16_384;
 /// How long a log export may stall before it is reported, in milliseconds.
 pub const LOG_EXPORT_STALL_MS: u64 = 30 * 1_000;
 
-// --- The setup of a pool ---------------------------------------------------------------------
+// --- Pool setup and power --------------------------------------------------------------------
 
 /// Log bytes that a node keeps of one setup run; the oldest are dropped first.
 pub const SETUP_LOG_BYTES_MAX: u64 = 1024 * 1024;
@@ -76,21 +80,22 @@ pub const POWER_OFF_AFTER_MS_MAX: u64 = 30 * 24 * 3_600_000;
 /// How long metrics that no coordinator has stored can delay a machine's deletion, in milliseconds.
 /// After that, their loss is noted in the job's log.
 pub const UNSENT_METRICS_MS: u64 = 10 * 60_000;
-/// Entries of `account_ids`; a longer list is refused.
+/// Entries of the setting `account_ids`; a longer list is refused.
 pub const ACCOUNT_IDS_MAX: usize = 4_096;
 
 // --- An agent and its coordinator ------------------------------------------------------------
 
 /// Reports in one message of an agent; the rest follow in the next.
 pub const REPORTS_PER_BATCH_MAX: usize = 64;
-/// Bytes of assignment details that may arrive ahead of their desired set; a stream that sends more
-/// is closed.
+/// Bytes of launch specs and other assignment details that may arrive before their desired set; a
+/// control stream that sends more is closed.
 pub const DETAILS_AHEAD_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Concurrent log and file requests of one user, out of [`DATA_CALLS_MAX`].
+/// Concurrent data calls of one user, out of [`DATA_CALLS_MAX`]. A data call is a request for logs,
+/// files or an exec session.
 pub const DATA_CALLS_USER_MAX: usize = 64;
-/// Request slots that are reserved for users with fewer than [`DATA_CALLS_FEW`] open requests.
+/// Data calls, out of [`DATA_CALLS_MAX`], that are reserved for light users.
 pub const DATA_CALLS_RESERVED: usize = 32;
-/// See [`DATA_CALLS_RESERVED`].
+/// A user with fewer open data calls than this is a light user; see [`DATA_CALLS_RESERVED`].
 pub const DATA_CALLS_FEW: usize = 4;
 /// Directory entries in one response; clients request further pages.
 pub const FILE_ENTRIES_MAX: usize = 1_000;
@@ -108,18 +113,19 @@ pub const PEER_READERS_MAX: usize = 8;
 
 /// The timeout of a preflight check, in milliseconds; a check that exceeds it has failed.
 pub const CHECK_MS: u64 = 10_000;
-/// How long a pass of the custom health check is cached, in milliseconds. Also the minimum interval
-/// between checks that task failures trigger.
+/// How long a success of the custom health check is cached, in milliseconds. Also the minimum
+/// interval between checks that task failures trigger.
 pub const CHECK_VALID_MS: u64 = 5_000;
-/// Bytes that are kept of the custom health check's output.
+/// Bytes that are kept of the custom health check's stdout.
 pub const CHECK_OUTPUT_BYTES_MAX: usize = 1_024;
 /// Arguments of the custom health check's command, including the program.
 pub const CHECK_ARGUMENTS_MAX: usize = 64;
-/// GPU events that wait to be processed. Drops are tolerable: the kernel repeats serious errors.
+/// XID errors that wait to be processed. Drops are tolerable: the kernel repeats serious errors.
 pub const GPU_EVENTS_MAX: usize = 256;
-/// The clock skew from the coordinator above which a node reports it, in milliseconds.
+/// The difference from the coordinator's wall clock above which a node reports clock skew, in
+/// milliseconds.
 pub const CLOCK_SKEW_MS: u64 = 10_000;
-/// Network interfaces that a node reports; the others are omitted.
+/// Network interfaces that a node reports; the others are omitted. Also limits its NUMA nodes.
 pub const NETWORKS_MAX: usize = 64;
 /// Disks that a node reports; the others are omitted.
 pub const DISKS_MAX: usize = 64;
@@ -141,9 +147,10 @@ pub const OUTPUT_NOTE_BYTES_MAX: usize = 500;
 
 // --- Volumes ---------------------------------------------------------------------------------
 
-/// Entries of `volume_programs`, which mount volumes of the kind `custom`.
+/// Entries of the setting `volume_programs`, which mount volumes of the kind `custom`.
 pub const VOLUME_PROGRAMS_MAX: usize = 16;
-/// Unreachable volumes that a node reports. It still gets jobs for any others, and they wait.
+/// Unreachable volumes that a node reports. The node still gets jobs that need an unreported one,
+/// and those jobs wait.
 pub const VOLUMES_UNREACHABLE_MAX: usize = 16;
 /// Mounted volumes that a node reports.
 pub const MOUNTS_REPORTED_MAX: usize = 64;
@@ -154,13 +161,16 @@ const _: () = assert!(LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES <= LOG_REP
 // Unreachable volumes share the capability list with the agent's other capabilities.
 const _: () = assert!(2 * VOLUMES_UNREACHABLE_MAX < CAPABILITIES_MAX);
 
+// --- Metrics ---------------------------------------------------------------------------------
+
 /// Spooled bytes after which an upload of metrics ends. The rest follows in the next one.
 pub const METRIC_UPLOAD_BYTES_MAX: usize = 2 << 20;
 /// Spooled files in one upload of metrics.
 pub const METRIC_UPLOAD_FILES_MAX: usize = 1_024;
-/// Attempts whose samples wait for a coordinator. Further attempts have a gap in their series.
+/// Attempts whose resource usage samples wait for upload. Further attempts have a gap in their
+/// series.
 pub const SYSTEM_RECORDINGS_MAX: usize = 1_024;
-/// Samples of a series that wait for a coordinator. More are downsampled.
+/// Resource usage samples of one series that wait for upload. A longer series is downsampled.
 pub const SYSTEM_POINTS_UNSENT_MAX: usize = 64;
 /// Rounds of samples that wait while an upload is in progress. Further ones are dropped.
 pub const SAMPLE_ROUNDS_MAX: usize = 32;

@@ -11,21 +11,23 @@ use yard_core::agent::AssignmentId;
 use yard_proto::internal::{FetchBlobRequest, RegistryLoginRequest, TreeSource};
 use yard_runtime::tls::ClientTls;
 
-/// Pulls an image that all workspaces may use. `report` receives the bytes done and the total.
+/// Pulls an image that all workspaces may use. `report_progress` receives the number of bytes
+/// pulled so far, and the total.
 pub(crate) async fn pull_for_all(
     images: &Arc<Images>,
     cluster: &Cluster,
     reference: &str,
-    report: impl Fn(u64, u64),
+    report_progress: impl Fn(u64, u64),
 ) -> Result<Digest, Failure> {
     let Ok(Reference::Registry(remote)) = reference.parse() else {
         return Err(Failure::of_job("not a registry image reference"));
     };
     let login = shared_login(images, cluster, &remote).await?;
-    images::pull_for_all(images, remote, login, report).await
+    images::pull_for_all(images, remote, login, report_progress).await
 }
 
-/// The credentials for an image that jobs of every workspace may use, if there are any.
+/// The registry credentials for an image that all workspaces may use: those of the node's
+/// credential helper, or else the cluster's. `None` if there are none.
 pub(crate) async fn shared_login(
     images: &Images,
     cluster: &Cluster,
@@ -37,19 +39,20 @@ pub(crate) async fn shared_login(
     }
 }
 
-/// The credentials that operators have set for a registry, if any.
+/// Fetches from a coordinator the credentials that operators have set for a registry, if any.
 pub(crate) async fn cluster_login(cluster: &Cluster, host: &str) -> Result<Option<Login>, Failure> {
     let request = RegistryLoginRequest { host: host.into() };
-    let call = |mut client: link::Client| {
+    let request_credentials = |mut client: link::Client| {
         let request = request.clone();
         async move { client.registry_login(request).await }
     };
-    let response = link::call_any(cluster, call).await.map_err(Failure::of_node)?;
+    let response = link::call_any(cluster, request_credentials).await.map_err(Failure::of_node)?;
     let login = response.login.map(|login| Login::read(&login.data, host)).transpose();
-    login.map_err(|why| Failure::of_node(format!("the cluster's login for {host} {why}")))
+    login.map_err(|reason| Failure::of_node(format!("the cluster's login for {host} {reason}")))
 }
 
-/// Reads blobs from the node at `source`, which pulls the same image for `assignment`.
+/// Returns a source that reads blobs from the node `source`, which pulls the same image for
+/// `assignment`.
 pub(crate) fn parent(
     tls: Arc<ClientTls>,
     source: TreeSource,
@@ -57,8 +60,8 @@ pub(crate) fn parent(
 ) -> PeerSource {
     let allocation_id = assignment.allocation.0;
     let group = u32::from(assignment.group);
-    Box::new(move |key, offset| {
-        let request = FetchBlobRequest { allocation_id, group, key, offset };
+    Box::new(move |blob_key, offset| {
+        let request = FetchBlobRequest { allocation_id, group, key: blob_key, offset };
         Box::pin(open_blob(tls.clone(), source.clone(), request))
     })
 }
@@ -68,8 +71,9 @@ async fn open_blob(
     source: TreeSource,
     request: FetchBlobRequest,
 ) -> Result<BlobStream, String> {
-    let pieces = peers::fetch_blob(&tls, &source, request).await;
-    let pieces = pieces.map_err(|error| error.to_string())?.map(|piece| match piece {
+    let stream =
+        peers::fetch_blob(&tls, &source, request).await.map_err(|error| error.to_string())?;
+    let pieces = stream.map(|piece| match piece {
         Ok(piece) => Ok(BlobPiece { data: piece.data, size_bytes: piece.size_bytes }),
         Err(status) => Err(status.message().to_string()),
     });

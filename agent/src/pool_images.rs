@@ -16,13 +16,13 @@ use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::shutdown::CancellationToken;
 
-/// The name by which log filters select this module.
+/// The `tracing` target of this module. Log filters refer to it, so it is not the module's path.
 const LOG_TARGET: &str = "yard_agent::images::operator";
 /// How often the tags of the pool's images are resolved again, in milliseconds.
 const REFRESH_MS: u64 = 600_000;
-/// The first pause after a failure, in milliseconds.
+/// The delay before the first retry after a failure, in milliseconds.
 const RETRY_MS: u64 = 5_000;
-/// How often a default image that is a file is checked, in milliseconds.
+/// How often the default image is checked if it is a local file, in milliseconds.
 const FILE_CHECK_MS: u64 = 30_000;
 
 /// Preloads and checks the images of the pool.
@@ -33,40 +33,41 @@ pub(crate) struct PoolImages {
     pub(crate) results: watch::Sender<Vec<v1::PoolImageCheck>>,
 }
 
-/// One health condition for each failed check. These conditions block no work.
+/// One health condition for each failed check. The node accepts jobs despite these conditions.
 pub(crate) fn conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::HealthCondition> {
     let kind = ConditionKind::Missing;
-    let condition = |result: &v1::PoolImageCheck| v1::HealthCondition {
+    let to_condition = |result: &v1::PoolImageCheck| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
         bars: v1::Bars::from(kind.bars()).into(),
         since_wall_ms: result.since_wall_ms,
         why: format!("the pool's image {}: {}", result.reference, result.problem),
         ..v1::HealthCondition::default()
     };
-    results.iter().filter(|result| !result.problem.is_empty()).map(condition).collect()
+    results.iter().filter(|result| !result.problem.is_empty()).map(to_condition).collect()
 }
 
 impl PoolImages {
     /// Runs until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut preload = self.images.watch_preload_list();
-        let mut default = self.images.watch_default();
+        let mut preload_rx = self.images.watch_preload_list();
+        let mut default_image_rx = self.images.watch_default();
         loop {
-            let preloaded = preload.borrow_and_update().clone().unwrap_or_default();
-            let image = default.borrow_and_update().clone();
+            let preload_list = preload_rx.borrow_and_update().clone().unwrap_or_default();
+            let default_image = default_image_rx.borrow_and_update().clone();
             self.results.send_modify(|results| {
                 results.retain(|result| {
-                    result.reference == image || preloaded.contains(&result.reference)
+                    result.reference == default_image || preload_list.contains(&result.reference)
                 });
             });
-            // Pulling an image checks it too.
-            let needs_check = !image.is_empty() && !preloaded.contains(&image);
+            // A preloaded image needs no separate check, since the pull checks it.
+            let should_check_default =
+                !default_image.is_empty() && !preload_list.contains(&default_image);
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = preload.changed() => {}
-                _ = default.changed() => {}
-                () = self.keep_preloaded(&preloaded) => {}
-                () = self.keep_checking(&image), if needs_check => {}
+                _ = preload_rx.changed() => {}
+                _ = default_image_rx.changed() => {}
+                () = self.keep_preloaded(&preload_list) => {}
+                () = self.keep_checking(&default_image), if should_check_default => {}
             }
         }
     }
@@ -75,13 +76,15 @@ impl PoolImages {
     async fn keep_preloaded(&self, references: &[String]) {
         let mut backoff = Backoff::new(RETRY_MS, REFRESH_MS);
         loop {
-            let mut all_pulled = true;
+            let mut are_all_pulled = true;
             for image in references {
-                let pulled = pull_for_all(&self.images, &self.cluster, image, |_, _| {}).await;
-                all_pulled &= pulled.is_ok();
-                self.report(image, pulled.err());
+                let ignore_progress = |_, _| {};
+                let pull_result =
+                    pull_for_all(&self.images, &self.cluster, image, ignore_progress).await;
+                are_all_pulled &= pull_result.is_ok();
+                self.report(image, pull_result.err());
             }
-            sleep(pause(&mut backoff, all_pulled)).await;
+            sleep(pause(&mut backoff, are_all_pulled)).await;
         }
     }
 
@@ -90,13 +93,13 @@ impl PoolImages {
         let mut backoff = Backoff::new(RETRY_MS, REFRESH_MS);
         let Ok(reference) = image.parse::<Reference>() else { return std::future::pending().await };
         loop {
-            let checked = self.check(&reference).await;
-            let pause = match reference {
+            let check_result = self.check(&reference).await;
+            let delay = match reference {
                 Reference::File(_) => Duration::from_millis(FILE_CHECK_MS),
-                Reference::Registry(_) => pause(&mut backoff, checked.is_ok()),
+                Reference::Registry(_) => pause(&mut backoff, check_result.is_ok()),
             };
-            self.report(image, checked.err());
-            sleep(pause).await;
+            self.report(image, check_result.err());
+            sleep(delay).await;
         }
     }
 
@@ -107,16 +110,18 @@ impl PoolImages {
         };
         let login = shared_login(&self.images, &self.cluster, remote).await?;
         match images::check_remote(&self.images, remote, login).await {
-            // The workspaces that use the pool may have access through their own helpers.
+            // The workspaces that use the pool may have access through their own credential
+            // helpers.
             Err(Failure { blame: Blame::Credentials, .. })
                 if self.images.settings.has_helper(remote) =>
             {
                 Ok(())
             }
-            checked => checked,
+            result => result,
         }
     }
 
+    /// Publishes the result for an image, if it has changed.
     fn report(&self, image: &str, failure: Option<Failure>) {
         let mut problem = failure.map(|failure| failure.why).unwrap_or_default();
         problem.truncate(problem.floor_char_boundary(CONDITION_BYTES_MAX));
@@ -136,9 +141,9 @@ impl PoolImages {
     }
 }
 
-/// The time until the next request to a registry.
-fn pause(backoff: &mut Backoff, succeeded: bool) -> Duration {
-    if succeeded {
+/// Returns the delay before the next request to a registry, and updates the backoff.
+fn pause(backoff: &mut Backoff, has_succeeded: bool) -> Duration {
+    if has_succeeded {
         backoff.reset();
         return Duration::from_millis(REFRESH_MS);
     }

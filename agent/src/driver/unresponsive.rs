@@ -1,9 +1,9 @@
-//! Handles shims that do not complete an ordered kill.
+//! Handles shims that do not complete a kill that the agent has requested.
 //!
 //! A shim cannot respond if its user has stopped it, or if it or a child that it is spawning is
-//! blocked on a hung network share. So the agent kills the assignment's other processes itself,
-//! whatever the reason for the kill: a stop order, an expired lease or a full disk. That often
-//! unblocks the shim. If not, the shim is killed too, and cleaned up like any dead shim.
+//! blocked on a hung network share. So the agent itself kills all other processes of the
+//! assignment, whatever the reason for the kill: a stop request, an expired lease or a full disk.
+//! That often unblocks the shim. If not, the shim is killed too, and cleaned up like any dead shim.
 
 use super::event_loop::EventLoop;
 use yard_agent_base::cgroup::Cgroup;
@@ -11,35 +11,37 @@ use yard_agent_base::process;
 use yard_agent_sys as sys;
 use yard_common::limits::{KILL_LOOK_MS_MAX, STUCK_MS};
 
-/// How long a shim has to complete a kill before the agent steps in, in milliseconds.
+/// How long a shim has to complete a kill before the agent kills the ranks itself.
 const KILL_GRACE_MS: u64 = 1_000;
-/// A responsive shim reports stuck processes after `STUCK_MS`. One that sends nothing for this long
-/// is unresponsive.
+/// A shim that sends no message for this long during a kill is unresponsive. A responsive shim
+/// would have reported stuck processes after `STUCK_MS`.
 const UNRESPONSIVE_MS: u64 = STUCK_MS + 2_000;
-/// The timeout for a shim that has reported stuck processes, which it repeats once a minute.
+/// The same timeout for a shim that has reported stuck processes. It repeats that report only once
+/// a minute.
 const UNRESPONSIVE_AFTER_STUCK_MS: u64 = 60_000 + UNRESPONSIVE_MS;
 
-/// How long a kill has taken, as seen from outside of the shim.
+/// The agent's view of a kill that a shim has not completed yet. Times are by the boot clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct KillProgress {
-    /// The time of the kill order, or of the shim's last message since then.
+    /// The time of the kill request, or of the shim's last message since then.
     last_activity_ms: u64,
-    /// Whether the shim has reported stuck processes. Any other message may predate the kill order.
+    /// Whether the shim has reported stuck processes. Only that message proves that the shim is
+    /// handling the kill; any other may predate the request.
     has_reported_stuck: bool,
     next_check_ms: u64,
 }
 
-/// What the agent is to kill.
+/// The processes of an assignment that the agent must kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KillTarget {
-    /// The ranks.
+    /// All processes except the shim.
     Ranks,
-    /// The shim as well.
+    /// All processes, including the shim.
     Shim,
 }
 
 impl KillProgress {
-    /// Starts tracking a kill that is ordered at `now_ms`.
+    /// Starts tracking a kill that is requested at `now_ms`.
     pub(super) fn new(now_ms: u64) -> KillProgress {
         KillProgress {
             last_activity_ms: now_ms,
@@ -59,7 +61,7 @@ impl KillProgress {
         self.next_check_ms
     }
 
-    /// Returns what the agent must kill now, if a check is due.
+    /// If a check is due, schedules the next one and returns the processes to kill now.
     pub(super) fn poll(&mut self, now_ms: u64) -> Option<KillTarget> {
         if now_ms < self.next_check_ms {
             return None;
@@ -76,21 +78,26 @@ impl EventLoop {
     /// Completes the kills that shims have not completed in time.
     pub(super) fn kill_unresponsive(&mut self) {
         let now_ms = sys::boot_ms();
-        let due = self.shims.iter_mut().filter_map(|(id, shim)| {
+        let due_kills = self.shims.iter_mut().filter_map(|(id, shim)| {
             let target = shim.poll_kill(now_ms)?;
-            // Without a pid, wait until the shim is reconnected or found dead.
+            // If the shim's pid is unknown, wait until it is reconnected or found dead.
             Some((*id, target, shim.pid()?))
         });
-        for (id, target, pid) in due.collect::<Vec<_>>() {
-            kill_ranks(&self.group(id, self.orders(id).as_ref()), pid);
+        for (id, target, shim_pid) in due_kills.collect::<Vec<_>>() {
+            kill_ranks(&self.group(id, self.orders(id).as_ref()), shim_pid);
             if target == KillTarget::Shim
                 && let Some(shim) = self.shims.get_mut(&id)
             {
-                let text = format!("its shim does not respond: {}", process::describe(&[pid]));
-                process::kill_all(&[pid]);
-                if shim.stuck.as_ref() != Some(&text) {
-                    tracing::warn!(assignment = %id, text, "killed an unresponsive shim");
-                    shim.stuck = Some(text);
+                let description =
+                    format!("its shim does not respond: {}", process::describe(&[shim_pid]));
+                process::kill_all(&[shim_pid]);
+                if shim.stuck.as_ref() != Some(&description) {
+                    tracing::warn!(
+                        assignment = %id,
+                        text = description,
+                        "killed an unresponsive shim"
+                    );
+                    shim.stuck = Some(description);
                 }
             }
         }
@@ -98,10 +105,10 @@ impl EventLoop {
 }
 
 /// Kills all processes of an assignment except its shim.
-fn kill_ranks(group: &Cgroup, shim: i32) {
-    group.kill_except(Some(shim));
-    if !group.is_available() {
-        process::kill_all(&process::descendants(shim));
+fn kill_ranks(cgroup: &Cgroup, shim_pid: i32) {
+    cgroup.kill_except(Some(shim_pid));
+    if !cgroup.is_available() {
+        process::kill_all(&process::descendants(shim_pid));
     }
 }
 
@@ -109,17 +116,21 @@ fn kill_ranks(group: &Cgroup, shim: i32) {
 mod tests {
     use super::*;
 
-    /// The time at which `target` is first killed, given the shim's messages: whether each reports
-    /// stuck processes, and when it arrives.
-    fn first_kill_ms(target: KillTarget, messages: &[(bool, u64)]) -> u64 {
+    /// A message from the shim to the agent.
+    #[derive(Clone, Copy)]
+    struct ShimMessage {
+        reports_stuck: bool,
+        received_at_ms: u64,
+    }
+
+    /// The time at which `target` is first killed, if the kill is requested at time 0.
+    fn first_kill_ms(target: KillTarget, messages: &[ShimMessage]) -> u64 {
         let mut progress = KillProgress::new(0);
         let mut messages = messages.iter().copied().peekable();
         loop {
             let now_ms = progress.due_ms();
-            while let Some((reports_stuck, sent_ms)) =
-                messages.next_if(|(_, sent_ms)| *sent_ms <= now_ms)
-            {
-                progress.on_message(reports_stuck, sent_ms);
+            while let Some(message) = messages.next_if(|message| message.received_at_ms <= now_ms) {
+                progress.on_message(message.reports_stuck, message.received_at_ms);
             }
             if progress.poll(now_ms) == Some(target) {
                 return now_ms;
@@ -131,12 +142,19 @@ mod tests {
     fn ranks_are_killed_first_and_the_shim_only_if_it_is_unresponsive() {
         assert_eq!(first_kill_ms(KillTarget::Ranks, &[]), KILL_GRACE_MS);
         assert_eq!(first_kill_ms(KillTarget::Shim, &[]), UNRESPONSIVE_MS);
+        let stuck_report = ShimMessage { reports_stuck: true, received_at_ms: 5_000 };
         assert_eq!(
-            first_kill_ms(KillTarget::Shim, &[(true, 5_000)]),
+            first_kill_ms(KillTarget::Shim, &[stuck_report]),
             5_000 + UNRESPONSIVE_AFTER_STUCK_MS
         );
-        assert_eq!(first_kill_ms(KillTarget::Shim, &[(false, 1_000)]), 1_000 + UNRESPONSIVE_MS);
-        let mut progress = KillProgress::new(7);
-        assert_eq!(progress.poll(7 + KILL_GRACE_MS - 1), None, "the grace period has not expired");
+        let other_message = ShimMessage { reports_stuck: false, received_at_ms: 1_000 };
+        assert_eq!(first_kill_ms(KillTarget::Shim, &[other_message]), 1_000 + UNRESPONSIVE_MS);
+        let requested_at_ms = 7;
+        let mut progress = KillProgress::new(requested_at_ms);
+        assert_eq!(
+            progress.poll(requested_at_ms + KILL_GRACE_MS - 1),
+            None,
+            "the grace period has not expired"
+        );
     }
 }
