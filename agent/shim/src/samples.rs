@@ -1,5 +1,5 @@
-//! Resource usage of assignments: CPU time, memory, GPUs, disk, network and logs, from their
-//! cgroups, `/proc` and the GPU driver; and how long their ranks have been idle.
+//! Samples the resource usage of assignments (CPU time, memory, GPUs, disk, network and logs) from
+//! their cgroups, `/proc` and the GPU driver, and tracks how long their ranks have been idle.
 //!
 //! Each running assignment is sampled every few seconds, and its last two samples are kept.
 //! [`yard_core::stall`] decides whether an attempt has stalled. TCP traffic is sampled only while
@@ -32,21 +32,23 @@ use yard_runtime::files;
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::samples";
 
-/// The interval between samples, and the shorter one that applies while a job has a very short
-/// stall timeout.
+/// The interval between samples.
 const INTERVAL_MS: u64 = 5_000;
+/// The interval while a job's stall threshold is shorter than two normal intervals.
 const SHORT_INTERVAL_MS: u64 = 1_000;
 /// TCP traffic is sampled once an assignment has been idle for this long, or for half of its stall
-/// timeout if that is shorter.
+/// threshold if that is shorter.
 const TRAFFIC_AFTER_IDLE_MS: u64 = 30_000;
 /// TCP traffic is sampled for this long after a usage query.
 const TRAFFIC_AFTER_QUERY_MS: u64 = 15_000;
-/// The stall timeout that idle times are measured against if the job sets none.
+/// The stall threshold that idle timers use if the job sets none.
 const DEFAULT_STALL_MS: u64 = 600_000;
 
-/// The latest usage samples of the node's running assignments.
+/// Samples the node's running assignments, and keeps their latest samples. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub struct Samples(Arc<Inner>);
+pub struct Samples {
+    state: Arc<Inner>,
+}
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -72,7 +74,7 @@ pub type Gpus = BTreeMap<String, Gpu>;
 /// The usage of one GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Gpu {
-    /// Its utilization.
+    /// The GPU's utilization.
     pub busy_percent: u32,
     /// The GPU memory in use.
     pub used_bytes: u64,
@@ -97,7 +99,9 @@ struct SampleHistory {
     traffic: Traffic,
     latest: Sample,
     previous: Option<Sample>,
+    /// The idle time of the whole assignment.
     idle_timer: IdleTimer,
+    /// The idle time of each rank that has a process.
     ranks: BTreeMap<u32, IdleTimer>,
     stall_reporter: StallReporter,
 }
@@ -106,36 +110,35 @@ struct SampleHistory {
 #[derive(Clone, Debug)]
 struct AssignmentInfo {
     job: JobId,
+    /// The tasks of its chain, by position.
     tasks: Vec<(TaskIndex, AttemptNumber)>,
     group: Cgroup,
-    /// The environment variable that identifies its processes if it has no cgroup.
+    /// The `NAME=value` environment entry that identifies its processes if it has no cgroup.
     mark: String,
     first_rank: u32,
     ranks: u32,
-    /// The UUIDs of its GPUs.
     gpus: Vec<String>,
     /// Whether it shares its GPUs with no other assignment.
     has_whole_gpus: bool,
-    /// The idle time after which a stall is reported; `None`: never.
+    /// The idle time after which a stall is reported; `None` if stalls are not reported.
     silence_ms: Option<u64>,
 }
 
 /// The usage of an assignment at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Sample {
-    /// By the boot clock.
+    /// When the sample was taken, by the boot clock.
     at_ms: u64,
     /// The position of the running task in its chain.
     position: u32,
     usage: Usage,
     activity: Activity,
-    /// Whether TCP traffic was sampled.
     has_net: bool,
     gpu: Option<GpuUse>,
     ranks: BTreeMap<u32, Activity>,
 }
 
-/// The GPU usage of an assignment.
+/// The combined usage of an assignment's GPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GpuUse {
     /// The number of GPUs.
@@ -153,7 +156,8 @@ pub struct UsageReport {
     pub job: JobId,
     /// The first rank on this node.
     pub first_rank: u32,
-    /// The UUIDs of the GPUs that only this attempt has, and whose utilization is zero.
+    /// The UUIDs of the attempt's exclusive GPUs whose utilization is zero. Only
+    /// [`UsageSampler::latest_reports`] fills this in.
     pub idle_gpus: Vec<String>,
     /// The running task.
     pub task: TaskIndex,
@@ -161,15 +165,15 @@ pub struct UsageReport {
     pub attempt: AttemptNumber,
     /// The age of the sample in milliseconds.
     pub age_ms: u64,
-    /// The totals so far.
+    /// The cumulative counters and the current memory use.
     pub usage: Usage,
-    /// The current rates, if they are known.
+    /// The rates between the last two samples; `None` until the task has two.
     pub rates: Option<Rates>,
-    /// The use of GPUs, if there are any.
+    /// The GPU usage; `None` unless the attempt has exclusive GPUs.
     pub gpu: Option<GpuUse>,
     /// How long the attempt has shown no activity, in milliseconds.
     pub idle_ms: u64,
-    /// The idle time in milliseconds of each rank that has a process.
+    /// Each rank that has a process, with its idle time in milliseconds.
     pub ranks: Vec<(u32, u64)>,
 }
 
@@ -198,7 +202,7 @@ impl Samples {
     ) -> SampleRound {
         let mut old_histories = take(&mut *self.lock());
         let mut new_histories = BTreeMap::new();
-        let was_queried = self.was_queried(boot_ms());
+        let was_queried_recently = self.was_queried(boot_ms());
         let mut node_sample = NodeSample { gpus, connections: None };
         let mut round = SampleRound {
             stall_reports: Vec::new(),
@@ -207,10 +211,10 @@ impl Samples {
         // The lock is not held while sampling: a concurrent query gets no sample instead of
         // blocking.
         for assignment in running.iter().take(SAMPLED_MAX) {
-            let old = old_histories.remove(&assignment.id);
-            let info = old.as_ref().map(|old| old.info.clone());
+            let old_history = old_histories.remove(&assignment.id);
+            let known_info = old_history.as_ref().map(|history| history.info.clone());
             let Some(info) =
-                info.or_else(|| read_assignment_info(paths, assignment.id).map(Arc::new))
+                known_info.or_else(|| read_assignment_info(paths, assignment.id).map(Arc::new))
             else {
                 continue;
             };
@@ -218,20 +222,22 @@ impl Samples {
                 paths,
                 info,
                 assignment.position,
-                old,
+                old_history,
                 &mut node_sample,
-                was_queried,
+                was_queried_recently,
             );
-            let at_ms = history.latest.at_ms;
-            let silence_ms = history.info.silence_ms;
-            let news = history.stall_reporter.news(
+            let taken_at_ms = history.latest.at_ms;
+            let stall_threshold_ms = history.info.silence_ms;
+            let stall_report = history.stall_reporter.news(
                 &history.idle_timer,
-                at_ms,
-                silence_ms,
+                taken_at_ms,
+                stall_threshold_ms,
                 assignment.is_reported_stalled,
             );
-            round.stall_reports.extend(news.map(|news| (assignment.id, assignment.position, news)));
-            if silence_ms.is_some_and(|silence_ms| silence_ms < 2 * INTERVAL_MS) {
+            round
+                .stall_reports
+                .extend(stall_report.map(|report| (assignment.id, assignment.position, report)));
+            if stall_threshold_ms.is_some_and(|threshold_ms| threshold_ms < 2 * INTERVAL_MS) {
                 round.next_delay = Duration::from_millis(SHORT_INTERVAL_MS);
             }
             new_histories.insert(assignment.id, history);
@@ -240,44 +246,46 @@ impl Samples {
         round
     }
 
-    /// The latest usage of an assignment. The query also enables the sampling of TCP traffic.
+    /// Returns the latest usage of an assignment. The query also enables the sampling of TCP
+    /// traffic for a short time.
     pub fn latest(&self, id: AssignmentId) -> Option<UsageReport> {
         let now_ms = boot_ms();
-        self.0.last_query_ms.store(now_ms, Ordering::Relaxed);
+        self.state.last_query_ms.store(now_ms, Ordering::Relaxed);
         self.lock().get(&id)?.report(now_ms)
     }
 
-    /// The latest samples of all assignments.
+    /// The latest usage of all assignments. Unlike a query, this does not enable the sampling of
+    /// TCP traffic.
     pub fn latest_of_all(&self, gpus: &Gpus) -> Vec<UsageReport> {
         let now_ms = boot_ms();
         let is_idle = |uuid: &&String| {
             gpus.get(*uuid).is_some_and(|gpu| !gpu.is_partition && gpu.busy_percent == 0)
         };
-        let report = |history: &SampleHistory| {
-            let whole = history.info.gpus.iter().filter(|_| history.info.has_whole_gpus);
+        let build_report = |history: &SampleHistory| {
+            let exclusive_gpus = history.info.gpus.iter().filter(|_| history.info.has_whole_gpus);
             Some(UsageReport {
-                idle_gpus: whole.filter(is_idle).cloned().collect(),
+                idle_gpus: exclusive_gpus.filter(is_idle).cloned().collect(),
                 ..history.report(now_ms)?
             })
         };
-        self.lock().values().filter_map(report).collect()
+        self.lock().values().filter_map(build_report).collect()
     }
 
     fn was_queried(&self, now_ms: u64) -> bool {
-        let last_query_ms = self.0.last_query_ms.load(Ordering::Relaxed);
-        last_query_ms > 0 && now_ms.saturating_sub(last_query_ms) < TRAFFIC_AFTER_QUERY_MS
+        let last_query_at_ms = self.state.last_query_ms.load(Ordering::Relaxed);
+        last_query_at_ms > 0 && now_ms.saturating_sub(last_query_at_ms) < TRAFFIC_AFTER_QUERY_MS
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, SampleHistory>> {
         // No code panics under the lock, or leaves the map half updated.
-        self.0.histories.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.histories.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Node-wide data that all samples of one round share.
 struct NodeSample<'a> {
     gpus: &'a Gpus,
-    /// Bytes transferred by socket inode, read on first use.
+    /// The bytes that each TCP connection has transferred, by socket inode. Read on first use.
     connections: Option<BTreeMap<u64, u64>>,
 }
 
@@ -294,30 +302,32 @@ impl NodeSample<'_> {
 }
 
 impl SampleHistory {
-    /// Takes a new sample and adds it to the `old` history, if there is one.
+    /// Takes a new sample, and appends it to `old_history` if there is one.
     fn sample(
         paths: &Paths,
         info: Arc<AssignmentInfo>,
         position: u32,
-        mut old: Option<SampleHistory>,
+        mut old_history: Option<SampleHistory>,
         node_sample: &mut NodeSample<'_>,
-        was_queried: bool,
+        was_queried_recently: bool,
     ) -> SampleHistory {
         // A new task of the chain does not inherit the idle time of the previous one.
-        let is_same_task = old.as_ref().is_some_and(|old| old.latest.position == position);
-        let silent_ms =
-            old.as_ref().filter(|_| is_same_task).map_or(0, |old| old.idle_timer.silent_ms());
-        let take_trackers =
-            |old: &mut SampleHistory| (take(&mut old.processes), take(&mut old.traffic));
-        let (mut processes, mut traffic) = old.as_mut().map(take_trackers).unwrap_or_default();
+        let same_task_history =
+            old_history.as_ref().filter(|history| history.latest.position == position);
+        let idle_ms = same_task_history.map_or(0, |history| history.idle_timer.silent_ms());
+        let take_trackers = |history: &mut SampleHistory| {
+            (take(&mut history.processes), take(&mut history.traffic))
+        };
+        let (mut process_ranks, mut traffic) =
+            old_history.as_mut().map(take_trackers).unwrap_or_default();
         let pids = if info.group.is_available() {
             info.group.members()
         } else {
             process::marked(&info.mark).found.into_iter().map(|(pid, _)| pid).collect()
         };
-        let process_sample = processes.sample(&pids);
-        let half_ms = info.silence_ms.unwrap_or(DEFAULT_STALL_MS) / 2;
-        if was_queried || silent_ms >= half_ms.min(TRAFFIC_AFTER_IDLE_MS) {
+        let process_sample = process_ranks.sample(&pids);
+        let half_threshold_ms = info.silence_ms.unwrap_or(DEFAULT_STALL_MS) / 2;
+        if was_queried_recently || idle_ms >= half_threshold_ms.min(TRAFFIC_AFTER_IDLE_MS) {
             traffic.sample(&process_sample.pids, node_sample.connections());
         } else {
             traffic.pause();
@@ -325,6 +335,7 @@ impl SampleHistory {
         let mut sample = Sample { at_ms: boot_ms(), position, ..Sample::default() };
         sample.usage = info.group.usage(&pids);
         sample.usage.processes = u32::try_from(pids.len()).unwrap_or(u32::MAX);
+        // Without disk counters from the cgroup, use the sums of the processes.
         sample.usage.read_bytes = sample.usage.read_bytes.or(Some(process_sample.read_bytes));
         sample.usage.written_bytes =
             sample.usage.written_bytes.or(Some(process_sample.written_bytes));
@@ -338,49 +349,53 @@ impl SampleHistory {
             activity.net_bytes = traffic.rank_bytes(*rank);
         }
         add_log_bytes(paths, &info, &mut sample);
-        SampleHistory::from_sample(info, (processes, traffic), sample, old)
+        SampleHistory::from_sample(info, (process_ranks, traffic), sample, old_history)
     }
 
-    /// Appends a sample to the `old` history, and updates the idle timers.
+    /// Appends a sample to `old_history`, and updates the idle timers. A new task of the chain
+    /// starts with new timers.
     fn from_sample(
         info: Arc<AssignmentInfo>,
-        (processes, traffic): (ProcessRanks, Traffic),
+        (process_ranks, traffic): (ProcessRanks, Traffic),
         sample: Sample,
-        old: Option<SampleHistory>,
+        old_history: Option<SampleHistory>,
     ) -> SampleHistory {
-        let stall_reporter = old.as_ref().map(|old| old.stall_reporter).unwrap_or_default();
-        let old = old.filter(|old| old.latest.position == sample.position);
-        let (previous, idle_timer, mut rank_timers) = match old {
-            Some(old) => (Some(old.latest), Some(old.idle_timer), old.ranks),
+        let stall_reporter =
+            old_history.as_ref().map(|history| history.stall_reporter).unwrap_or_default();
+        let same_task_history =
+            old_history.filter(|history| history.latest.position == sample.position);
+        let (previous, idle_timer, mut old_rank_timers) = match same_task_history {
+            Some(history) => (Some(history.latest), Some(history.idle_timer), history.ranks),
             None => (None, None, BTreeMap::new()),
         };
-        let silence_ms = info.silence_ms.unwrap_or(DEFAULT_STALL_MS);
-        let update_timer =
-            |idle_timer: Option<IdleTimer>, activity: Activity, ranks: u32| match idle_timer {
-                Some(mut idle_timer) => {
-                    idle_timer.look(sample.at_ms, activity, StallThreshold { ranks, silence_ms });
-                    idle_timer
-                }
-                None => IdleTimer::new(sample.at_ms, activity),
+        let stall_threshold_ms = info.silence_ms.unwrap_or(DEFAULT_STALL_MS);
+        let update_timer = |idle_timer: Option<IdleTimer>, activity: Activity, rank_count: u32| {
+            let Some(mut idle_timer) = idle_timer else {
+                return IdleTimer::new(sample.at_ms, activity);
             };
+            let noise_scale = StallThreshold { ranks: rank_count, silence_ms: stall_threshold_ms };
+            idle_timer.look(sample.at_ms, activity, noise_scale);
+            idle_timer
+        };
         let mut idle_timer = update_timer(idle_timer, sample.activity, info.ranks);
-        let mut ranks = BTreeMap::new();
+        let mut rank_idle_timers = BTreeMap::new();
         for (rank, activity) in &sample.ranks {
-            let rank_timer = update_timer(rank_timers.remove(rank), *activity, 1);
-            // The activity of a single rank may be below the noise threshold of all ranks together.
+            let rank_timer = update_timer(old_rank_timers.remove(rank), *activity, 1);
+            // One active rank makes the assignment active, even if its activity is below the noise
+            // threshold of all ranks together.
             if rank_timer.moved() {
                 idle_timer.wake();
             }
-            ranks.insert(*rank, rank_timer);
+            rank_idle_timers.insert(*rank, rank_timer);
         }
         SampleHistory {
             info,
-            processes,
+            processes: process_ranks,
             traffic,
             latest: sample,
             previous,
             idle_timer,
-            ranks,
+            ranks: rank_idle_timers,
             stall_reporter,
         }
     }
@@ -407,37 +422,37 @@ impl SampleHistory {
     }
 }
 
-fn rates(before: &Sample, after: &Sample) -> Option<Rates> {
-    let elapsed_ms = after.at_ms.checked_sub(before.at_ms).filter(|elapsed_ms| *elapsed_ms > 0)?;
+fn rates(earlier: &Sample, later: &Sample) -> Option<Rates> {
+    let elapsed_ms = later.at_ms.checked_sub(earlier.at_ms).filter(|elapsed_ms| *elapsed_ms > 0)?;
     // A counter decreases when a file is truncated or a process exits; that counts as zero.
-    let per_s =
-        |before: u64, after: u64| after.saturating_sub(before).saturating_mul(1_000) / elapsed_ms;
-    let optional_per_s = |before: Option<u64>, after: Option<u64>| match (before, after) {
-        (Some(before), Some(after)) => per_s(before, after),
-        _ => 0,
+    let per_s = |old_count: u64, new_count: u64| {
+        new_count.saturating_sub(old_count).saturating_mul(1_000) / elapsed_ms
     };
-    let has_net = before.has_net && after.has_net;
+    let optional_per_s = |old_count: Option<u64>, new_count: Option<u64>| {
+        old_count.zip(new_count).map_or(0, |(old_count, new_count)| per_s(old_count, new_count))
+    };
+    let has_traffic_samples = earlier.has_net && later.has_net;
     Some(Rates {
         // CPU microseconds per millisecond are thousandths of a CPU.
-        cpu_milli: after.usage.cpu_us.saturating_sub(before.usage.cpu_us) / elapsed_ms,
-        read_bytes_per_s: optional_per_s(before.usage.read_bytes, after.usage.read_bytes),
-        write_bytes_per_s: optional_per_s(before.usage.written_bytes, after.usage.written_bytes),
-        log_bytes_per_s: per_s(before.activity.log_bytes, after.activity.log_bytes),
-        net_bytes_per_s: has_net
-            .then(|| per_s(before.activity.net_bytes, after.activity.net_bytes)),
+        cpu_milli: later.usage.cpu_us.saturating_sub(earlier.usage.cpu_us) / elapsed_ms,
+        read_bytes_per_s: optional_per_s(earlier.usage.read_bytes, later.usage.read_bytes),
+        write_bytes_per_s: optional_per_s(earlier.usage.written_bytes, later.usage.written_bytes),
+        log_bytes_per_s: per_s(earlier.activity.log_bytes, later.activity.log_bytes),
+        net_bytes_per_s: has_traffic_samples
+            .then(|| per_s(earlier.activity.net_bytes, later.activity.net_bytes)),
     })
 }
 
 fn read_assignment_info(paths: &Paths, id: AssignmentId) -> Option<AssignmentInfo> {
     let bytes = files::read(&paths.shim(id).join(DETAIL), 2 * DETAIL_BYTES_MAX).ok()?;
-    let orders = Orders::from_bytes(&bytes).ok()?;
-    let assignment = &orders.assignment;
+    let shim_input = Orders::from_bytes(&bytes).ok()?;
+    let assignment = &shim_input.assignment;
     Some(AssignmentInfo {
         job: assignment.job,
         first_rank: assignment.first_rank(),
-        tasks: orders.chain.tasks().collect(),
-        group: orders.settings.cgroups().find(&tag(id)),
-        mark: assignment_marker(&orders.settings, &tag(id)),
+        tasks: shim_input.chain.tasks().collect(),
+        group: shim_input.settings.cgroups().find(&tag(id)),
+        mark: assignment_marker(&shim_input.settings, &tag(id)),
         ranks: assignment.node().map_or(1, |node| node.ranks),
         gpus: assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect(),
         has_whole_gpus: assignment.gpu_parts >= GPU_PARTS,
@@ -448,17 +463,18 @@ fn read_assignment_info(paths: &Paths, id: AssignmentId) -> Option<AssignmentInf
 /// The GPU usage of an assignment, and whether any of its GPUs is busy. The load of a shared GPU
 /// cannot be attributed, so it counts as activity of every assignment that uses the GPU.
 fn gpu_use(info: &AssignmentInfo, gpus: &Gpus) -> (Option<GpuUse>, bool) {
-    let own: Vec<&Gpu> = info.gpus.iter().filter_map(|uuid| gpus.get(uuid)).collect();
-    let Ok(count @ 1..) = u32::try_from(own.len()) else { return (None, false) };
-    let busy = own.iter().any(|gpu| gpu.busy_percent > 0);
+    let assigned_gpus: Vec<&Gpu> = info.gpus.iter().filter_map(|uuid| gpus.get(uuid)).collect();
+    let Ok(count @ 1..) = u32::try_from(assigned_gpus.len()) else { return (None, false) };
+    let is_any_busy = assigned_gpus.iter().any(|gpu| gpu.busy_percent > 0);
     if !info.has_whole_gpus {
-        return (None, busy);
+        return (None, is_any_busy);
     }
-    let sum = own.iter().fold(0u32, |sum, gpu| sum.saturating_add(gpu.busy_percent));
-    let has_utilization = !own.iter().any(|gpu| gpu.is_partition);
-    let busy_percent = has_utilization.then_some(sum / count);
-    let used_bytes = own.iter().fold(0u64, |sum, gpu| sum.saturating_add(gpu.used_bytes));
-    (Some(GpuUse { count, busy_percent, used_bytes }), busy)
+    let busy_percent_sum =
+        assigned_gpus.iter().fold(0u32, |sum, gpu| sum.saturating_add(gpu.busy_percent));
+    let has_utilization = !assigned_gpus.iter().any(|gpu| gpu.is_partition);
+    let busy_percent = has_utilization.then_some(busy_percent_sum / count);
+    let used_bytes = assigned_gpus.iter().fold(0u64, |sum, gpu| sum.saturating_add(gpu.used_bytes));
+    (Some(GpuUse { count, busy_percent, used_bytes }), is_any_busy)
 }
 
 /// Adds the sizes of the task's stdout and stderr logs to the sample.
@@ -467,8 +483,8 @@ fn add_log_bytes(paths: &Paths, info: &AssignmentInfo, sample: &mut Sample) {
     let streams = AttemptLogs::new(paths, info.job, *task, *attempt).streams();
     for stream in streams.iter().flatten() {
         // A job can give a file any size, so the sums saturate.
-        let total = &mut sample.activity.log_bytes;
-        *total = total.saturating_add(stream.size);
+        let total_bytes = &mut sample.activity.log_bytes;
+        *total_bytes = total_bytes.saturating_add(stream.size);
         if let Writer::Rank(rank) = stream.writer
             && let Some(activity) = sample.ranks.get_mut(&rank)
         {

@@ -6,36 +6,43 @@ use std::{env, fs};
 
 const ASSIGNMENT_VARIABLE: &str = "YARD_ASSIGNMENT";
 
+/// The writer of an event file, according to the file's name.
 #[derive(Debug, PartialEq, Eq)]
 enum Writer {
+    /// The name has no host, or has this host but no process id.
     Unknown,
     OtherHost,
+    /// The process with this id on this host.
     Process(u32),
 }
 
-/// Describes the foreign writer of this file; `None` if the writer may be this job.
+/// Describes the writer of an event file if it is another host or another job. Returns `None` if
+/// the writer may be this job.
 pub(super) fn other_writer(path: &str) -> Option<&'static str> {
     match parse(path, nix::unistd::gethostname().ok()?.to_str()?) {
         Writer::Unknown => None,
         Writer::OtherHost => Some("another host"),
         Writer::Process(pid) => {
-            let variables = fs::read(format!("/proc/{pid}/environ")).ok()?;
-            let assignment = variables.split(|byte| *byte == 0).find_map(|variable| {
+            let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
+            let writer_assignment = environment.split(|byte| *byte == 0).find_map(|variable| {
                 variable.strip_prefix(ASSIGNMENT_VARIABLE.as_bytes())?.strip_prefix(b"=")
             })?;
-            (assignment != env::var(ASSIGNMENT_VARIABLE).ok()?.as_bytes()).then_some("another job")
+            let own_assignment = env::var(ASSIGNMENT_VARIABLE).ok()?;
+            (writer_assignment != own_assignment.as_bytes()).then_some("another job")
         }
     }
 }
 
 fn parse(path: &str, own_host: &str) -> Writer {
-    let name =
-        path.rsplit_once("/events.out.tfevents.").and_then(|(_, suffix)| suffix.split_once('.'));
-    let Some((_, writer)) = name else { return Writer::Unknown };
-    let rest =
-        writer.strip_prefix(own_host).filter(|rest| !rest.starts_with(char::is_alphanumeric));
-    let Some(rest) = rest else { return Writer::OtherHost };
-    rest.split('.').nth(1).and_then(|pid| pid.parse().ok()).map_or(Writer::Unknown, Writer::Process)
+    let Some((_, suffix)) = path.rsplit_once("/events.out.tfevents.") else {
+        return Writer::Unknown;
+    };
+    let Some((_time, host_and_pid)) = suffix.split_once('.') else { return Writer::Unknown };
+    let after_host =
+        host_and_pid.strip_prefix(own_host).filter(|rest| !rest.starts_with(char::is_alphanumeric));
+    let Some(after_host) = after_host else { return Writer::OtherHost };
+    let pid = after_host.split('.').nth(1).and_then(|pid| pid.parse().ok());
+    pid.map_or(Writer::Unknown, Writer::Process)
 }
 
 #[cfg(test)]
@@ -44,9 +51,10 @@ mod tests {
 
     #[test]
     fn a_file_name_identifies_its_writer() {
-        let writer = |end| parse(&format!("/runs/events.out.tfevents.1798{end}"), "gpu.n1");
-        assert_eq!(writer(".gpu.n1.77.0.v2"), Writer::Process(77));
-        assert_eq!(writer(".gpu.n12.77.0"), Writer::OtherHost);
-        assert_eq!([writer(".gpu.n1"), writer("")], [Writer::Unknown, Writer::Unknown]);
+        let writer_of =
+            |suffix| parse(&format!("/runs/events.out.tfevents.1798{suffix}"), "gpu.n1");
+        assert_eq!(writer_of(".gpu.n1.77.0.v2"), Writer::Process(77));
+        assert_eq!(writer_of(".gpu.n12.77.0"), Writer::OtherHost);
+        assert_eq!([writer_of(".gpu.n1"), writer_of("")], [Writer::Unknown, Writer::Unknown]);
     }
 }

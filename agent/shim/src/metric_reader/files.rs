@@ -23,19 +23,23 @@ const OVERLAP: &str = "several event files have the same steps of a metric, so i
 pub(crate) struct Position {
     #[n(0)]
     offset: u64,
+    /// The CRC-32 of the bytes just before `offset`.
     #[n(1)]
     tail_checksum: u32,
-    /// For a file of the baseline, its modification time; `None` once the job has written to it.
+    /// The modification time of a file that existed before the ranks started. `None` for other
+    /// files, and once the job has written to the file.
     #[n(2)]
     modified_ns: Option<i64>,
 }
 
+/// Reads the metric files of one attempt as they grow.
 pub(super) struct Files<'a> {
     order: &'a ReaderConfig,
+    /// The read state of each file, by path.
     followed: BTreeMap<String, FollowedFile>,
-    /// The job fields whose files had values.
+    /// The fields below the job's `metrics` (`file`, `tensorboard`) whose files have had values.
     fields_with_values: BTreeSet<&'static str>,
-    /// The event file and step of each metric's last value.
+    /// For each metric, the event file and the step of its last value.
     last_events: BTreeMap<String, (String, Option<u64>)>,
 }
 
@@ -51,118 +55,125 @@ struct FollowedFile {
 /// A metrics file, with its path as the ranks see it.
 struct Source {
     path: String,
-    /// The prefix of an event file's metrics; `None` for JSON Lines.
+    /// For an event file, the prefix of its metric names. `None` for a JSON Lines file.
     event_prefix: Option<String>,
 }
 
-/// The current end position of every file.
-pub(super) fn baseline(order: &ReaderConfig) -> BTreeMap<String, Position> {
-    let end = |source: Source| {
-        let file = open(order, &source).ok()?;
+/// Returns the current end position of every metric file, by path.
+pub(super) fn baseline(config: &ReaderConfig) -> BTreeMap<String, Position> {
+    let end_position = |metric_file: Source| {
+        let file = open(config, &metric_file).ok()?;
         let metadata = file.metadata().ok()?;
         let offset = metadata.len();
-        let modified_ns = Some(modified_ns(&metadata));
+        let modified_at_ns = Some(modified_ns(&metadata));
         let tail_checksum = tail_checksum(&file, offset).ok()?;
-        Some((source.path, Position { offset, tail_checksum, modified_ns }))
+        Some((metric_file.path, Position { offset, tail_checksum, modified_ns: modified_at_ns }))
     };
-    list(order, &mut Vec::new()).into_iter().filter_map(end).collect()
+    let mut ignored_problems = Vec::new();
+    list(config, &mut ignored_problems).into_iter().filter_map(end_position).collect()
 }
 
 impl Files<'_> {
-    pub(super) fn new(order: &ReaderConfig) -> Files<'_> {
-        let resume = |(path, position): (&String, &Position)| {
-            // A TensorBoard writer always starts a new file.
-            let is_events = order.sources.file.as_ref() != Some(path);
-            let other_writer = is_events.then_some("another job or an earlier attempt");
+    pub(super) fn new(config: &ReaderConfig) -> Files<'_> {
+        let follow_from_baseline = |(path, position): (&String, &Position)| {
+            // A TensorBoard writer always starts a new file, so this attempt never appends to an
+            // event file that existed before it.
+            let is_event_file = config.sources.file.as_ref() != Some(path);
+            let other_writer = is_event_file.then_some("another job or an earlier attempt");
             (
                 path.clone(),
                 FollowedFile { position: *position, other_writer, ..FollowedFile::default() },
             )
         };
         Files {
-            order,
-            followed: order.baseline.iter().map(resume).collect(),
+            order: config,
+            followed: config.baseline.iter().map(follow_from_baseline).collect(),
             fields_with_values: BTreeSet::new(),
             last_events: BTreeMap::new(),
         }
     }
 
-    /// Reads all files to their current end. `is_last`: the ranks have exited.
-    pub(super) fn read(&mut self, is_last: bool, sink: &mut Sink<'_>) -> io::Result<()> {
+    /// Reads all files to their current end. `is_last_read` means that the ranks have exited.
+    pub(super) fn read(&mut self, is_last_read: bool, sink: &mut Sink<'_>) -> io::Result<()> {
         let mut problems = Vec::new();
-        for source in list(self.order, &mut problems) {
-            let Source { path, event_prefix } = &source;
+        for metric_file in list(self.order, &mut problems) {
+            let Source { path, event_prefix } = &metric_file;
+            let field = if event_prefix.is_some() { "tensorboard" } else { "file" };
             let mut send = |mut report: Report| {
                 for (name, _) in &mut report.values {
                     name.insert_str(0, event_prefix.as_deref().unwrap_or_default());
-                    self.fields_with_values.insert(if event_prefix.is_some() {
-                        "tensorboard"
-                    } else {
-                        "file"
-                    });
+                    self.fields_with_values.insert(field);
                 }
-                report
-                    .problems
-                    .iter_mut()
-                    .for_each(|problem| *problem = format!("{path}: {problem}"));
+                for problem in &mut report.problems {
+                    *problem = format!("{path}: {problem}");
+                }
                 if event_prefix.is_some() && overlaps(&mut self.last_events, path, &report) {
                     report.problems.push(OVERLAP.into());
                 }
                 sink(report)
             };
-            let followed = self.followed.entry(path.clone()).or_insert_with(|| FollowedFile {
+            let followed_file = self.followed.entry(path.clone()).or_insert_with(|| FollowedFile {
                 other_writer: event_prefix.as_ref().and_then(|_| other_writer(path)),
                 ..FollowedFile::default()
             });
-            match open(self.order, &source)
-                .and_then(|file| followed.read(&file, &source, &mut send))
-            {
+            let read_result = open(self.order, &metric_file)
+                .and_then(|file| followed_file.read(&file, &metric_file, &mut send));
+            match read_result {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     problems.push(format!("cannot read {path}: {error}"))
                 }
                 Ok(()) | Err(_) => {}
             }
-            if is_last {
-                followed.lines.push(b"\n").iter().try_for_each(|line| send(Report::parse(line)))?;
+            if is_last_read {
+                // The file's last line may lack a newline.
+                let last_lines = followed_file.lines.push(b"\n");
+                last_lines.iter().try_for_each(|line| send(Report::parse(line)))?;
             }
         }
         let sources = &self.order.sources;
         for (field, path) in [("file", &sources.file), ("tensorboard", &sources.tensorboard)] {
-            let path =
-                path.as_ref().filter(|_| is_last && !self.fields_with_values.contains(field));
-            problems.extend(path.map(|path| {
-                format!("the command wrote no values to {path}; check metrics.{field}")
-            }));
+            if let Some(path) = path
+                && is_last_read
+                && !self.fields_with_values.contains(field)
+            {
+                problems
+                    .push(format!("the command wrote no values to {path}; check metrics.{field}"));
+            }
         }
         sink(Report { problems, ..Report::default() })
     }
 }
 
 impl FollowedFile {
-    fn read(&mut self, file: &File, source: &Source, sink: &mut Sink<'_>) -> io::Result<()> {
+    /// Parses the bytes after the read position. A file that was rewritten is read from its start.
+    fn read(&mut self, file: &File, metric_file: &Source, sink: &mut Sink<'_>) -> io::Result<()> {
         let metadata = file.metadata()?;
-        let previous = self.position;
+        let previous_position = self.position;
         if let Some(writer) = self.other_writer {
-            let problem = (metadata.len() != previous.offset)
+            let problem = (metadata.len() != previous_position.offset)
                 .then(|| format!("ignored, because {writer} writes it"));
             self.position.offset = metadata.len();
             return problem.map(Report::problem).map_or(Ok(()), sink);
         }
         // A job that runs again may rewrite the file with identical bytes.
-        let is_rewritten = metadata.len() == previous.offset
-            && previous.modified_ns.is_some_and(|ns| ns != modified_ns(&metadata));
-        if is_rewritten || tail_checksum(file, previous.offset).ok() != Some(previous.tail_checksum)
+        let is_rewritten = metadata.len() == previous_position.offset
+            && previous_position
+                .modified_ns
+                .is_some_and(|baseline_ns| baseline_ns != modified_ns(&metadata));
+        if is_rewritten
+            || tail_checksum(file, previous_position.offset).ok()
+                != Some(previous_position.tail_checksum)
         {
             *self = FollowedFile::default();
         }
         while self.position.offset < metadata.len() {
-            let mut bytes =
-                vec![0; (metadata.len() - self.position.offset).min(READ_BYTES as u64) as usize];
+            let unread_bytes = metadata.len() - self.position.offset;
+            let mut bytes = vec![0; unread_bytes.min(READ_BYTES as u64) as usize];
             file.read_exact_at(&mut bytes, self.position.offset)?;
             let offset = self.position.offset + bytes.len() as u64;
             self.position =
                 Position { offset, tail_checksum: tail_checksum(file, offset)?, modified_ns: None };
-            match source.event_prefix {
+            match metric_file.event_prefix {
                 Some(_) => self.events.push(&bytes).into_iter().try_for_each(&mut *sink)?,
                 None => {
                     self.lines.push(&bytes).iter().try_for_each(|line| sink(Report::parse(line)))?
@@ -173,7 +184,8 @@ impl FollowedFile {
     }
 }
 
-/// Records the step of an event. Returns whether another file had reached it already.
+/// Records an event's step for each of its metrics. Returns whether the previous value of one of
+/// those metrics came from another file, at the same or a later step.
 fn overlaps(
     last_events: &mut BTreeMap<String, (String, Option<u64>)>,
     path: &str,
@@ -182,61 +194,63 @@ fn overlaps(
     let mut has_overlap = false;
     for (name, _) in &event.values {
         if last_events.len() < SERIES_MAX || last_events.contains_key(name) {
-            let previous = last_events.insert(name.clone(), (path.into(), event.step));
-            has_overlap |=
-                previous.is_some_and(|(other, step)| other != path && step >= event.step);
+            let previous_event = last_events.insert(name.clone(), (path.into(), event.step));
+            has_overlap |= previous_event.is_some_and(|(previous_path, previous_step)| {
+                previous_path != path && previous_step >= event.step
+            });
         }
     }
     has_overlap
 }
 
-/// Lists the files, sorted by path. The name of an event file starts with its creation time.
-fn list(order: &ReaderConfig, problems: &mut Vec<String>) -> Vec<Source> {
-    let file =
-        order.sources.file.iter().map(|path| Source { path: path.clone(), event_prefix: None });
-    let mut sources: Vec<Source> = file.collect();
-    let Some(tensorboard_dir) = &order.sources.tensorboard else { return sources };
+/// Lists the metric files, sorted by path. That sorts the event files of a directory by age, since
+/// their names start with the creation time.
+fn list(config: &ReaderConfig, problems: &mut Vec<String>) -> Vec<Source> {
+    let json_lines_file =
+        config.sources.file.iter().map(|path| Source { path: path.clone(), event_prefix: None });
+    let mut metric_files: Vec<Source> = json_lines_file.collect();
+    let Some(tensorboard_dir) = &config.sources.tensorboard else { return metric_files };
     let mut directories = VecDeque::from([String::new()]);
-    let mut budget = METRIC_DIRECTORY_ENTRIES_MAX;
-    while let Some(subdirectory) = directories.pop_front().filter(|_| budget > 0) {
-        let entries = fs::read_dir(format!("{}{tensorboard_dir}{subdirectory}", order.root))
-            .into_iter()
-            .flatten();
-        for entry in entries.flatten().take(budget) {
-            budget -= 1;
+    let mut remaining_entries = METRIC_DIRECTORY_ENTRIES_MAX;
+    while let Some(subdirectory) = directories.pop_front().filter(|_| remaining_entries > 0) {
+        let directory = format!("{}{tensorboard_dir}{subdirectory}", config.root);
+        let entries = fs::read_dir(directory).into_iter().flatten();
+        for entry in entries.flatten().take(remaining_entries) {
+            remaining_entries -= 1;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            if entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
                 directories.push_back(format!("{subdirectory}/{name}"));
             } else if name.contains("tfevents") {
-                sources.push(Source {
+                metric_files.push(Source {
                     path: format!("{tensorboard_dir}{subdirectory}/{name}"),
                     event_prefix: Some(name_prefix(&subdirectory)),
                 });
             }
         }
     }
-    if budget == 0 {
-        let max = METRIC_DIRECTORY_ENTRIES_MAX;
+    if remaining_entries == 0 {
+        let entries_max = METRIC_DIRECTORY_ENTRIES_MAX;
         problems.push(format!(
-            "only {max} files of {tensorboard_dir} are searched; name a directory below it"
+            "only {entries_max} files of {tensorboard_dir} are searched; name a directory below it"
         ));
     }
-    sources.sort_by(|a, b| a.path.cmp(&b.path));
-    sources
+    metric_files.sort_by(|a, b| a.path.cmp(&b.path));
+    metric_files
 }
 
-fn open(order: &ReaderConfig, source: &Source) -> io::Result<File> {
-    // Opening a named pipe would wait for a writer.
+fn open(config: &ReaderConfig, metric_file: &Source) -> io::Result<File> {
+    // Without `O_NONBLOCK`, opening a named pipe would wait for a writer.
     File::options()
         .read(true)
         .custom_flags(nix::libc::O_NONBLOCK)
-        .open(format!("{}{}", order.root, source.path))
+        .open(format!("{}{}", config.root, metric_file.path))
 }
 
 fn modified_ns(metadata: &fs::Metadata) -> i64 {
     metadata.mtime().wrapping_mul(1_000_000_000).wrapping_add(metadata.mtime_nsec())
 }
 
+/// Computes the CRC-32 of up to `CHECKSUMMED_TAIL_BYTES` bytes before `offset`.
 fn tail_checksum(file: &File, offset: u64) -> io::Result<u32> {
     let mut tail = vec![0; offset.min(TAIL_BYTES) as usize];
     file.read_exact_at(&mut tail, offset.saturating_sub(TAIL_BYTES))?;

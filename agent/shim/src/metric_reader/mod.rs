@@ -1,8 +1,9 @@
 //! `read-metrics`: follows the logs and files that a job's `metrics` field names, and writes their
 //! values to the job's metrics socket. It runs as the job's user, next to the ranks.
 //!
-//! `baseline` runs before the ranks, and records the length of each file. `follow` then reads only
-//! newer data: older data is from another job, or from an attempt that has reported it.
+//! The mode `baseline` runs before the ranks, and records the length of each file. The mode
+//! `follow` then reads only newer data: older data is from another job, or from an earlier attempt
+//! that has already reported it.
 
 mod event_writer;
 mod files;
@@ -32,27 +33,30 @@ use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::launch::MetricSources;
 use yard_metrics::report::Report;
 
+/// The shortest pause between two scans of the logs and files.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 /// The pause is this multiple of the last scan's duration, to spare a slow file system.
 const PAUSE_TO_SCAN_RATIO: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Bytes that are read at a time.
+/// The most bytes that one read returns.
 const READ_BYTES: usize = 256 * 1024;
 
 /// Receives reports. An error means that the shim is gone.
 type Sink<'a> = dyn FnMut(Report) -> io::Result<()> + 'a;
 
-/// The program's configuration, which it reads from stdin.
+/// The metric reader's configuration, which it reads from stdin.
 #[derive(Debug, Encode, Decode)]
 pub(crate) struct ReaderConfig {
-    /// With absolute paths, as the ranks see them.
+    /// The logs and files to read. Paths are absolute, as the ranks see them.
     #[n(0)]
     pub(crate) sources: MetricSources,
-    /// The ranks' root directory, without a trailing slash.
+    /// The path by which this process reaches the ranks' root directory, without a trailing slash.
     #[n(1)]
     pub(crate) root: String,
+    /// The job's metrics socket, on which the shim listens.
     #[n(2)]
     pub(crate) socket: PathBuf,
+    /// The agent's data directory, which contains the logs.
     #[n(3)]
     pub(crate) agent_directory: String,
     #[n(4)]
@@ -72,47 +76,59 @@ pub(crate) struct ReaderConfig {
 /// Runs the program with the arguments after its name.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    // The stop signal is for the ranks, whose last values are still to be read.
+    // Block all signals. A stop signal is meant for the ranks, and this process must still read
+    // their last values.
     let _ = SigSet::all().thread_block();
-    let result = read_request().and_then(|(order, _)| match arguments.next().as_deref() {
-        Some("baseline") => save_baseline(order),
-        _ => follow(&order),
+    let result = read_request().and_then(|(config, _)| match arguments.next().as_deref() {
+        Some("baseline") => save_baseline(config),
+        _ => follow(&config),
     });
     let Err(error) = result else { return ExitCode::SUCCESS };
     eprintln!("metrics: cannot read the job's metrics: {error}");
     ExitCode::FAILURE
 }
 
-fn save_baseline(mut order: ReaderConfig) -> io::Result<()> {
-    order.baseline = files::baseline(&order);
-    let bytes = minicbor::to_vec(order).map_err(io::Error::other)?;
-    File::from(io::stdin().as_fd().try_clone_to_owned()?).write_all_at(&bytes, 0)
+/// Adds the files' current end positions to the configuration, and writes it back to the file that
+/// is stdin. The mode `follow` later reads the same file.
+fn save_baseline(mut config: ReaderConfig) -> io::Result<()> {
+    config.baseline = files::baseline(&config);
+    let bytes = minicbor::to_vec(config).map_err(io::Error::other)?;
+    let config_file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    config_file.write_all_at(&bytes, 0)
 }
 
-fn follow(order: &ReaderConfig) -> io::Result<()> {
-    let shim = getppid();
-    let finish = SignalFd::new(&FINISH_SIGNAL.into())?;
-    let mut socket = BufWriter::new(connect(&order.socket)?);
-    let directory =
-        AttemptLogs::new(&Paths::new(&order.agent_directory), order.job, order.task, order.attempt);
-    let mut logs = Logs::new(directory, &order.sources);
-    let mut files = Files::new(order);
-    let mut problems = order.problems.clone();
-    let mut is_last = false;
-    while getppid() == shim {
-        let start = Instant::now();
-        let rank = Some(order.sources.rank);
+/// Scans the logs and files periodically until the shim exits. After `FINISH_SIGNAL`, scans them
+/// once more and returns.
+fn follow(config: &ReaderConfig) -> io::Result<()> {
+    let shim_pid = getppid();
+    let finish_signal = SignalFd::new(&FINISH_SIGNAL.into())?;
+    let mut socket = BufWriter::new(connect(&config.socket)?);
+    let attempt_logs = AttemptLogs::new(
+        &Paths::new(&config.agent_directory),
+        config.job,
+        config.task,
+        config.attempt,
+    );
+    let mut logs = Logs::new(attempt_logs, &config.sources);
+    let mut files = Files::new(config);
+    let mut problems = config.problems.clone();
+    let mut is_last_read = false;
+    while getppid() == shim_pid {
+        let scan_started_at = Instant::now();
+        let rank = Some(config.sources.rank);
         let mut send = |report| socket.write_all(Report { rank, ..report }.to_lines().as_bytes());
         problems.drain(..).try_for_each(|problem| send(Report::problem(problem)))?;
-        logs.iter_mut().try_for_each(|logs| logs.read(is_last, &mut send))?;
-        files.read(is_last, &mut send)?;
+        logs.iter_mut().try_for_each(|logs| logs.read(is_last_read, &mut send))?;
+        files.read(is_last_read, &mut send)?;
         socket.flush()?;
-        if is_last {
+        if is_last_read {
             break;
         }
-        let pause = (start.elapsed() * PAUSE_TO_SCAN_RATIO).clamp(PAUSE_MIN, PAUSE_MAX);
+        let pause = (scan_started_at.elapsed() * PAUSE_TO_SCAN_RATIO).clamp(PAUSE_MIN, PAUSE_MAX);
         let timeout = PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX);
-        is_last = poll(&mut [PollFd::new(finish.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1);
+        let ready_count =
+            poll(&mut [PollFd::new(finish_signal.as_fd(), PollFlags::POLLIN)], timeout);
+        is_last_read = ready_count == Ok(1);
     }
     Ok(())
 }

@@ -11,14 +11,17 @@ const RANK_VARIABLES: [&str; 2] = ["YARD_RANK", "OMPI_COMM_WORLD_RANK"];
 /// How many ancestors of a process are searched for a rank variable.
 const ANCESTORS_MAX: usize = 64;
 
-/// A cache of each process's rank. The initial environment of a process does not change, unless the
-/// process overwrites it.
+/// A cache of each process's rank. A cached rank stays valid, since it comes from the initial
+/// environment, which only the process itself could overwrite.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ProcessRanks(BTreeMap<i32, Member>);
+pub(super) struct ProcessRanks {
+    by_pid: BTreeMap<i32, Member>,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Member {
-    /// The start time, which distinguishes the process from a later one with the same id.
+    /// The start time in clock ticks since boot, which distinguishes the process from a later one
+    /// with the same id.
     started: u64,
     rank: Option<u32>,
 }
@@ -26,14 +29,15 @@ struct Member {
 /// The resource usage of an assignment's processes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ProcessSample {
-    /// Each process, with its rank.
+    /// The id of each process, with its rank.
     pub(super) pids: Vec<(i32, Option<u32>)>,
     /// The activity of all processes, excluding logs and network traffic.
     pub(super) total: Activity,
     /// The activity of each rank that has a process.
     pub(super) ranks: BTreeMap<u32, Activity>,
-    /// Bytes read from disks; `written_bytes` counts those written.
+    /// Bytes read from disks.
     pub(super) read_bytes: u64,
+    /// Bytes written to disks.
     pub(super) written_bytes: u64,
 }
 
@@ -42,14 +46,14 @@ impl ProcessRanks {
     pub(super) fn sample(&mut self, pids: &[i32]) -> ProcessSample {
         let usages = pids.iter().filter_map(|pid| Some((*pid, process::usage(*pid)?)));
         let usages: BTreeMap<i32, process::ProcessUsage> = usages.collect();
-        let is_same_process = |pid: i32, member: &Member| {
-            usages.get(&pid).is_some_and(|usage| usage.started == member.started)
+        let is_same_process = |pid: i32, known_process: &Member| {
+            usages.get(&pid).is_some_and(|usage| usage.started == known_process.started)
         };
-        self.0.retain(|pid, member| is_same_process(*pid, member));
+        self.by_pid.retain(|pid, known_process| is_same_process(*pid, known_process));
         let mut sample = ProcessSample::default();
         for (pid, usage) in &usages {
             let rank = self.rank_of(*pid, &usages);
-            self.0.insert(*pid, Member { started: usage.started, rank });
+            self.by_pid.insert(*pid, Member { started: usage.started, rank });
             sample.pids.push((*pid, rank));
             add(&mut sample.total, usage);
             sample.read_bytes = sample.read_bytes.saturating_add(usage.read_bytes);
@@ -68,8 +72,8 @@ impl ProcessRanks {
     fn rank_of(&self, pid: i32, usages: &BTreeMap<i32, process::ProcessUsage>) -> Option<u32> {
         let mut ancestor = pid;
         for _ in 0..ANCESTORS_MAX {
-            let rank = match self.0.get(&ancestor) {
-                Some(member) => member.rank,
+            let rank = match self.by_pid.get(&ancestor) {
+                Some(known_process) => known_process.rank,
                 None => {
                     process::variable(ancestor, &RANK_VARIABLES).and_then(|rank| rank.parse().ok())
                 }
@@ -95,11 +99,12 @@ mod tests {
     use std::process::{Child, Command, Stdio};
 
     /// Starts a rank with a child that lacks the rank variable. Both exit when stdin is closed.
-    fn rank(number: u32) -> (Child, i32) {
+    /// Returns the rank's process and the id of its child.
+    fn rank(rank_number: u32) -> (Child, i32) {
         let script = "env -u YARD_RANK cat <&0 & echo $!; wait";
         let mut child = Command::new("bash")
             .args(["-c", script])
-            .env("YARD_RANK", number.to_string())
+            .env("YARD_RANK", rank_number.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -111,33 +116,37 @@ mod tests {
 
     #[test]
     fn processes_belong_to_the_rank_that_started_them() {
-        let (mut first, first_child) = rank(3);
-        let (mut second, second_child) = rank(4);
-        let pids = [first.id() as i32, first_child, second.id() as i32, second_child];
-        let mut processes = ProcessRanks::default();
-        let sample = processes.sample(&pids);
+        let (mut rank_3, rank_3_child) = rank(3);
+        let (mut rank_4, rank_4_child) = rank(4);
+        let pids = [rank_3.id() as i32, rank_3_child, rank_4.id() as i32, rank_4_child];
+        let mut process_ranks = ProcessRanks::default();
+        let sample = process_ranks.sample(&pids);
         let ranks: BTreeMap<i32, Option<u32>> = sample.pids.iter().copied().collect();
         let expected = pids.into_iter().zip([3, 3, 4, 4].map(Some)).collect();
         assert_eq!(ranks, expected);
         assert_eq!(sample.ranks.keys().copied().collect::<Vec<_>>(), [3, 4]);
         // The I/O of a child counts only for its own rank.
-        first.stdin.as_mut().unwrap().write_all(&[b'x'; 50_000]).unwrap();
+        rank_3.stdin.as_mut().unwrap().write_all(&[b'x'; 50_000]).unwrap();
         let io_bytes = |sample: &ProcessSample, rank: u32| sample.ranks[&rank].io_bytes;
-        let later = loop {
-            let later = processes.sample(&pids);
-            if io_bytes(&later, 3) >= io_bytes(&sample, 3) + 50_000 {
-                break later;
+        let later_sample = loop {
+            let later_sample = process_ranks.sample(&pids);
+            if io_bytes(&later_sample, 3) >= io_bytes(&sample, 3) + 50_000 {
+                break later_sample;
             }
             std::thread::sleep(std::time::Duration::from_millis(2));
         };
-        assert!(io_bytes(&later, 4) < io_bytes(&sample, 4) + 50_000, "{later:?}");
-        drop(first.stdin.take());
-        first.wait().unwrap();
-        let later = processes.sample(&pids);
-        assert_eq!(later.ranks.keys().copied().collect::<Vec<_>>(), [4], "rank 3 has exited");
-        drop(second.stdin.take());
-        second.wait().unwrap();
-        assert_eq!(processes.sample(&pids), ProcessSample::default());
-        assert!(processes.0.is_empty(), "exited processes are forgotten");
+        assert!(io_bytes(&later_sample, 4) < io_bytes(&sample, 4) + 50_000, "{later_sample:?}");
+        drop(rank_3.stdin.take());
+        rank_3.wait().unwrap();
+        let later_sample = process_ranks.sample(&pids);
+        assert_eq!(
+            later_sample.ranks.keys().copied().collect::<Vec<_>>(),
+            [4],
+            "rank 3 has exited"
+        );
+        drop(rank_4.stdin.take());
+        rank_4.wait().unwrap();
+        assert_eq!(process_ranks.sample(&pids), ProcessSample::default());
+        assert!(process_ranks.by_pid.is_empty(), "exited processes are forgotten");
     }
 }

@@ -1,9 +1,9 @@
 //! The TCP traffic of processes, from the kernel's per-socket counters.
 //!
-//! An attempt shares the node's network interfaces, so their counters say nothing about it.
-//! Instead, `sock_diag` gives the bytes received and acknowledged per connection, and `/proc` gives
-//! the process that holds it. This misses UDP, RDMA, Unix sockets, shared memory, and connections
-//! that open and close between two samples.
+//! An attempt shares the node's network interfaces with other jobs, so the interfaces' counters
+//! cannot be attributed to it. Instead, `sock_diag` gives the bytes received and acknowledged per
+//! connection, and `/proc` gives the process that holds each connection. This misses UDP, RDMA,
+//! Unix sockets, shared memory, and connections that open and close between two samples.
 
 use crate::limits::STALL_SOCKETS_MAX;
 use nix::sys::socket::sockopt::ReceiveTimeout;
@@ -17,7 +17,7 @@ use std::os::fd::AsRawFd;
 
 /// The buffer size for one netlink reply. The kernel sends at most 32 KiB.
 const REPLY_BYTES_MAX: usize = 64 * 1024;
-/// How long the kernel may take, in seconds.
+/// How long to wait for the kernel's reply, in seconds.
 const RECEIVE_TIMEOUT_S: i64 = 2;
 
 // From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
@@ -47,17 +47,19 @@ pub(super) fn bytes_by_inode() -> io::Result<BTreeMap<u64, u64>> {
     Ok(totals)
 }
 
+/// Adds the byte counts of one address family's connections to `totals`, by socket inode.
 fn dump_family(family: u8, totals: &mut BTreeMap<u64, u64>) -> io::Result<()> {
-    let kind = SockType::Datagram;
+    let socket_type = SockType::Datagram;
     let flags = SockFlag::SOCK_CLOEXEC;
     let protocol = SockProtocol::NetlinkSockDiag;
-    let socket = socket(AddressFamily::Netlink, kind, flags, protocol)?;
+    let socket = socket(AddressFamily::Netlink, socket_type, flags, protocol)?;
     setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(RECEIVE_TIMEOUT_S))?;
     send(socket.as_raw_fd(), &dump_request(family), MsgFlags::empty())?;
     let mut reply = vec![0; REPLY_BYTES_MAX];
     loop {
         let len = recv(socket.as_raw_fd(), &mut reply, MsgFlags::empty())?;
-        if !parse_reply(&reply[..len], totals)? {
+        let has_more_replies = parse_reply(&reply[..len], totals)?;
+        if !has_more_replies {
             return Ok(());
         }
     }
@@ -65,11 +67,14 @@ fn dump_family(family: u8, totals: &mut BTreeMap<u64, u64>) -> io::Result<()> {
 
 /// The request for all TCP sockets except listening ones, with their counters.
 fn dump_request(family: u8) -> Vec<u8> {
-    const LISTEN: u32 = 1 << 10;
+    const ALL_STATES: u32 = 0xfff;
+    const LISTEN_STATE: u32 = 1 << 10;
+    // `struct inet_diag_req_v2`: family, protocol, requested attributes, padding and TCP states.
     let mut body = vec![family, TCP, 1 << (INET_DIAG_INFO - 1), 0];
-    body.extend_from_slice(&(0xfff & !LISTEN).to_ne_bytes());
+    body.extend_from_slice(&(ALL_STATES & !LISTEN_STATE).to_ne_bytes());
     // A zeroed socket id matches every address.
     body.extend_from_slice(&[0; 48]);
+    // `struct nlmsghdr`: length, type, flags, and a zero sequence number and port id.
     let len = (HEADER_BYTES + body.len()) as u32;
     let mut message = len.to_ne_bytes().to_vec();
     message.extend_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
@@ -81,14 +86,16 @@ fn dump_request(family: u8) -> Vec<u8> {
 
 /// Adds the connections in one reply to `totals`. Returns whether more replies follow.
 fn parse_reply(mut reply: &[u8], totals: &mut BTreeMap<u64, u64>) -> io::Result<bool> {
-    while let (Some(len), Some(kind)) = (u32_at(reply, 0), u16_at(reply, 4)) {
+    // A message's header starts with its length and its type.
+    while let (Some(len), Some(message_type)) = (u32_at(reply, 0), u16_at(reply, 4)) {
         let len = len as usize;
         let Some(message) = reply.get(HEADER_BYTES..len) else { break };
-        match kind {
+        match message_type {
             NLMSG_DONE => return Ok(false),
             NLMSG_ERROR => {
-                let error = u32_at(message, 0).map_or(0, |number| (number as i32).wrapping_neg());
-                return Err(io::Error::from_raw_os_error(error));
+                let errno = u32_at(message, 0)
+                    .map_or(0, |negative_errno| (negative_errno as i32).wrapping_neg());
+                return Err(io::Error::from_raw_os_error(errno));
             }
             _ => {
                 if let Some((inode, bytes)) = parse_connection(message)
@@ -106,19 +113,21 @@ fn parse_reply(mut reply: &[u8], totals: &mut BTreeMap<u64, u64>) -> io::Result<
 /// The inode and byte count of one connection. A socket that its process has closed has no inode.
 fn parse_connection(message: &[u8]) -> Option<(u64, u64)> {
     let inode = u64::from(u32_at(message, INODE_OFFSET)?);
-    let mut rest = message.get(MESSAGE_BYTES..)?;
-    while let (Some(len), Some(kind)) = (u16_at(rest, 0), u16_at(rest, 2)) {
-        let value = rest.get(4..usize::from(len))?;
-        if kind == INET_DIAG_INFO {
+    let mut attributes = message.get(MESSAGE_BYTES..)?;
+    // Each attribute has a header of four bytes: its length and its type.
+    while let (Some(len), Some(attribute_type)) = (u16_at(attributes, 0), u16_at(attributes, 2)) {
+        let value = attributes.get(4..usize::from(len))?;
+        if attribute_type == INET_DIAG_INFO {
             let bytes =
                 u64_at(value, ACKED_OFFSET)?.saturating_add(u64_at(value, RECEIVED_OFFSET)?);
             return (inode > 0).then_some((inode, bytes));
         }
-        rest = rest.get(aligned(len.into())..)?;
+        attributes = attributes.get(aligned(len.into())..)?;
     }
     None
 }
 
+/// Rounds a length up to netlink's alignment of four bytes.
 fn aligned(len: usize) -> usize {
     len.saturating_add(3) & !3
 }
@@ -138,11 +147,11 @@ fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
 /// The inodes of a process's sockets, among its first `files_max` open files.
 fn socket_inodes(pid: i32, files_max: usize) -> Vec<u64> {
     let Ok(files) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return Vec::new() };
-    let inode = |file: io::Result<std::fs::DirEntry>| {
+    let socket_inode_of = |file: io::Result<std::fs::DirEntry>| {
         let target = std::fs::read_link(file.ok()?.path()).ok()?;
         target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
     };
-    files.take(files_max).filter_map(inode).collect()
+    files.take(files_max).filter_map(socket_inode_of).collect()
 }
 
 /// The accumulated TCP traffic of one assignment, over the periods in which it was sampled.
@@ -155,24 +164,25 @@ pub(super) struct Traffic {
 }
 
 impl Traffic {
-    /// Samples the connections of these processes. `bytes_by_inode` has those of the whole node.
+    /// Samples the connections of these processes. `bytes_by_inode` has the counters of all of the
+    /// node's connections.
     pub(super) fn sample(
         &mut self,
-        pids: &[(i32, Option<u32>)],
+        pids_with_ranks: &[(i32, Option<u32>)],
         bytes_by_inode: &BTreeMap<u64, u64>,
     ) {
-        let mut current = BTreeMap::new();
-        let mut files_remaining = STALL_SOCKETS_MAX;
-        for (pid, rank) in pids {
-            let inodes = socket_inodes(*pid, files_remaining);
-            files_remaining = files_remaining.saturating_sub(inodes.len());
+        let mut connections = BTreeMap::new();
+        let mut remaining_sockets = STALL_SOCKETS_MAX;
+        for (pid, rank) in pids_with_ranks {
+            let inodes = socket_inodes(*pid, remaining_sockets);
+            remaining_sockets = remaining_sockets.saturating_sub(inodes.len());
             // A connection that processes share counts once, for the first of them.
             for inode in inodes {
                 let Some(bytes) = bytes_by_inode.get(&inode) else { continue };
-                current.entry(inode).or_insert((*bytes, *rank));
+                connections.entry(inode).or_insert((*bytes, *rank));
             }
         }
-        self.count(&current);
+        self.count(&connections);
     }
 
     /// Suspends sampling. Traffic until the next sample is not counted.
@@ -185,16 +195,19 @@ impl Traffic {
         self.previous.is_some()
     }
 
-    fn count(&mut self, current: &BTreeMap<u64, (u64, Option<u32>)>) {
-        let totals = current.iter().map(|(inode, (bytes, _))| (*inode, *bytes)).collect();
-        let Some(previous) = self.previous.replace(totals) else { return };
-        for (inode, (bytes, rank)) in current {
+    /// Adds the traffic since the previous sample. `connections` has the byte counter and the rank
+    /// of each connection, by socket inode.
+    fn count(&mut self, connections: &BTreeMap<u64, (u64, Option<u32>)>) {
+        let counters = connections.iter().map(|(inode, (bytes, _))| (*inode, *bytes)).collect();
+        let Some(previous_counters) = self.previous.replace(counters) else { return };
+        for (inode, (bytes, rank)) in connections {
             // A connection that is new since the last sample counts with all its bytes.
-            let delta = bytes.saturating_sub(previous.get(inode).copied().unwrap_or(0));
-            self.total_bytes = self.total_bytes.saturating_add(delta);
+            let new_bytes =
+                bytes.saturating_sub(previous_counters.get(inode).copied().unwrap_or(0));
+            self.total_bytes = self.total_bytes.saturating_add(new_bytes);
             if let Some(rank) = rank {
                 let rank_total = self.by_rank.entry(*rank).or_default();
-                *rank_total = rank_total.saturating_add(delta);
+                *rank_total = rank_total.saturating_add(new_bytes);
             }
         }
     }
@@ -224,7 +237,7 @@ mod tests {
         let own_process = [(std::process::id() as i32, Some(7))];
         let mut traffic = Traffic::default();
         traffic.sample(&own_process, &bytes_by_inode().unwrap());
-        let previous = traffic.total_bytes();
+        let initial_bytes = traffic.total_bytes();
         client.write_all(&[b'x'; 50_000]).unwrap();
         server.read_exact(&mut [0; 50_000]).unwrap();
         // The reply ensures that all data has been acknowledged.
@@ -232,13 +245,13 @@ mod tests {
         client.read_exact(&mut [0]).unwrap();
         traffic.sample(&own_process, &bytes_by_inode().unwrap());
         // Both ends belong to this process.
-        let carried = traffic.total_bytes() - previous;
-        assert!(carried >= 100_000, "{carried}");
+        let transferred_bytes = traffic.total_bytes() - initial_bytes;
+        assert!(transferred_bytes >= 100_000, "{transferred_bytes}");
         assert_eq!(traffic.rank_bytes(7), traffic.total_bytes());
         assert_eq!(traffic.rank_bytes(8), 0);
-        let total_before = traffic.total_bytes();
+        let total_before_close = traffic.total_bytes();
         traffic.sample(&own_process, &BTreeMap::new());
-        assert_eq!(traffic.total_bytes(), total_before, "closed connections add nothing");
+        assert_eq!(traffic.total_bytes(), total_before_close, "closed connections add nothing");
     }
 
     #[test]
@@ -259,17 +272,18 @@ mod tests {
     #[test]
     fn malformed_netlink_replies_are_ignored() {
         let mut totals = BTreeMap::new();
-        // Truncated at every offset, and then with an invalid length.
+        // Parse the message truncated at every offset, and then with an invalid length.
         let mut message = vec![0; HEADER_BYTES + MESSAGE_BYTES + 4];
         let len = message.len() as u32;
         message[..4].copy_from_slice(&len.to_ne_bytes());
         message[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-        for cut in 0..message.len() {
-            assert!(parse_reply(&message[..cut], &mut totals).unwrap());
+        for truncated_len in 0..message.len() {
+            assert!(parse_reply(&message[..truncated_len], &mut totals).unwrap());
         }
         message[..4].copy_from_slice(&3u32.to_ne_bytes());
         assert!(parse_reply(&message, &mut totals).unwrap());
         assert!(totals.is_empty());
+        // An error message with `EACCES` (13).
         message[..4].copy_from_slice(&20u32.to_ne_bytes());
         message[4..6].copy_from_slice(&NLMSG_ERROR.to_ne_bytes());
         message[16..20].copy_from_slice(&(-13i32).to_ne_bytes());
