@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// Connections that are opened concurrently.
+/// The most connections that are opened concurrently.
 const CONCURRENT_CONNECTS: usize = 32;
 /// The timeout of a connect, read or write. It detects dropped packets.
 const IO_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,17 +21,20 @@ const IO_TIMEOUT: Duration = Duration::from_secs(3);
 const START_SKEW_MAX: Duration = Duration::from_secs(5);
 /// The pause before a refused connection is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// For how long a node sends data to the next one.
+/// How long a node sends test data to the next node, to measure the bandwidth.
 const MEASURE_DURATION: Duration = Duration::from_millis(300);
 const CHUNK_BYTES: usize = 256 * 1024;
-/// A connection starts with the sender's node rank, or with one of these tags: test data follows,
-/// or the measured rate.
+/// A connection starts with a `u32`: the sender's node rank, or a tag. After this tag, test data
+/// follows.
 const TAG_DATA: u32 = u32::MAX;
+/// After this tag, a measured bandwidth and the sender's node rank follow.
 const TAG_RATE: u32 = u32::MAX - 1;
-/// Unreachable nodes that are listed by name. Further ones are only counted.
+/// The most unreachable nodes that are listed by name. Further ones are only counted.
 const LISTED_NODES_MAX: usize = 20;
+/// The exit code for invalid arguments (`EX_USAGE`).
+const EXIT_USAGE: u8 = 64;
 
-/// A node of the gang.
+/// A node of the gang, and the address at which its check listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeEndpoint {
     pub(crate) name: String,
@@ -41,19 +44,21 @@ pub(crate) struct NodeEndpoint {
 }
 
 /// Formats the node table file: one line per node, in the order of node ranks.
-pub(crate) fn format_table(places: &[NodeEndpoint]) -> String {
-    let line = |place: &NodeEndpoint| format!("{} {} {}\n", place.name, place.address, place.port);
-    places.iter().map(line).collect()
+pub(crate) fn format_table(endpoints: &[NodeEndpoint]) -> String {
+    let format_line = |endpoint: &NodeEndpoint| {
+        format!("{} {} {}\n", endpoint.name, endpoint.address, endpoint.port)
+    };
+    endpoints.iter().map(format_line).collect()
 }
 
 fn parse_table(table: &str) -> Option<Vec<NodeEndpoint>> {
-    let place = |line: &str| {
+    let parse_line = |line: &str| {
         let mut fields = line.split(' ');
         let name = fields.next()?.to_string();
         let address = fields.next()?.to_string();
         Some(NodeEndpoint { name, address, port: fields.next()?.parse().ok()? })
     };
-    table.lines().map(place).collect()
+    table.lines().map(parse_line).collect()
 }
 
 /// Runs the check with the arguments after the subcommand's name.
@@ -62,38 +67,40 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     let arguments: Vec<String> = arguments.collect();
     let [node_rank, path] = arguments.as_slice() else {
         eprintln!("usage: network-check NODE_RANK TABLE");
-        return ExitCode::from(64);
+        return ExitCode::from(EXIT_USAGE);
     };
-    let places = std::fs::read_to_string(path).ok().and_then(|table| parse_table(&table));
-    let own_rank = node_rank.parse::<usize>().ok();
-    let Some((places, own_rank)) =
-        places.zip(own_rank).filter(|(places, own_rank)| *own_rank < places.len())
+    let endpoints = std::fs::read_to_string(path).ok().and_then(|table| parse_table(&table));
+    let own_node_rank = node_rank.parse::<usize>().ok();
+    let Some((endpoints, own_node_rank)) =
+        endpoints.zip(own_node_rank).filter(|(endpoints, rank)| *rank < endpoints.len())
     else {
         eprintln!("network check: {path} is not a valid node table with node rank {node_rank}");
         return ExitCode::FAILURE;
     };
-    match listen(places[own_rank].port).map(PeerReports::new) {
-        Ok(mut reports) => {
-            let unreachable = reports.check_reachability(&places, own_rank);
-            if unreachable.is_empty() {
-                reports.measure(&places, own_rank).iter().for_each(|summary| println!("{summary}"));
+    let own_endpoint = &endpoints[own_node_rank];
+    match listen(own_endpoint.port).map(PeerReports::new) {
+        Ok(mut check) => {
+            let unreachable_nodes = check.check_reachability(&endpoints, own_node_rank);
+            if unreachable_nodes.is_empty() {
+                if let Some(summary) = check.measure(&endpoints, own_node_rank) {
+                    println!("{summary}");
+                }
                 return ExitCode::SUCCESS;
             }
-            let name = &places[own_rank].name;
-            unreachable
-                .iter()
-                .take(LISTED_NODES_MAX)
-                .for_each(|peer| eprintln!("{name} cannot reach {peer}"));
-            let unlisted = unreachable.len().saturating_sub(LISTED_NODES_MAX);
-            if unlisted > 0 {
-                eprintln!("{name} cannot reach {unlisted} other nodes either");
+            let name = &own_endpoint.name;
+            for peer in unreachable_nodes.iter().take(LISTED_NODES_MAX) {
+                eprintln!("{name} cannot reach {peer}");
+            }
+            let unlisted_count = unreachable_nodes.len().saturating_sub(LISTED_NODES_MAX);
+            if unlisted_count > 0 {
+                eprintln!("{name} cannot reach {unlisted_count} other nodes either");
             }
             ExitCode::FAILURE
         }
         Err(error) => {
             eprintln!(
                 "network check: cannot listen on port {} of {}: {error}",
-                places[own_rank].port, places[own_rank].name
+                own_endpoint.port, own_endpoint.name
             );
             ExitCode::FAILURE
         }
@@ -106,23 +113,27 @@ fn listen(port: u16) -> io::Result<TcpListener> {
     listener.or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))
 }
 
-/// The messages received from other nodes.
+/// One node's side of the check, with the messages that it has received from other nodes.
 #[derive(Debug)]
 struct PeerReports {
     messages: mpsc::Receiver<PeerMessage>,
-    /// The nodes that have connected to this one.
+    /// The node ranks of the nodes that have connected to this one.
     connected_peers: BTreeSet<usize>,
     /// Whether the previous node has sent its test data.
     has_data: bool,
-    /// Bytes per second from each node to the next, as reported so far.
+    /// The bandwidth from each node to the next in bytes per second, by the sender's node rank.
+    /// Only the first node collects these.
     rates: BTreeMap<usize, u64>,
 }
 
 /// The content of one connection from another node.
 #[derive(Clone, Copy, Debug)]
 enum PeerMessage {
+    /// The node with this node rank has reached this node.
     Hello(usize),
+    /// The previous node has sent all of its test data.
     Data,
+    /// A node rank, and the bytes per second from that node to the next.
     Rate(usize, u64),
 }
 
@@ -149,121 +160,137 @@ impl PeerReports {
     /// Receives messages until `is_done` holds or the deadline passes.
     fn wait(&mut self, deadline: Instant, is_done: impl Fn(&PeerReports) -> bool) {
         while !is_done(self) {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            match self.messages.recv_timeout(remaining) {
-                Ok(PeerMessage::Hello(node)) => drop(self.connected_peers.insert(node)),
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            match self.messages.recv_timeout(timeout) {
+                Ok(PeerMessage::Hello(node_rank)) => drop(self.connected_peers.insert(node_rank)),
                 Ok(PeerMessage::Data) => self.has_data = true,
-                Ok(PeerMessage::Rate(node, rate)) => drop(self.rates.insert(node, rate)),
+                Ok(PeerMessage::Rate(node_rank, bytes_per_s)) => {
+                    drop(self.rates.insert(node_rank, bytes_per_s))
+                }
                 Err(_) => return,
             }
         }
     }
 
     /// Connects to all other nodes. Returns the unreachable ones, each with its error.
-    fn check_reachability(&mut self, places: &[NodeEndpoint], own_rank: usize) -> Vec<String> {
+    fn check_reachability(
+        &mut self,
+        endpoints: &[NodeEndpoint],
+        own_node_rank: usize,
+    ) -> Vec<String> {
         let deadline = Instant::now() + START_SKEW_MAX;
-        let unreachable = greet_all(places, own_rank, deadline);
-        // A node that fails to connect to this one reports that itself.
-        let others = places.len() - 1;
-        self.wait(deadline + IO_TIMEOUT, |reports| reports.connected_peers.len() >= others);
-        unreachable
+        let unreachable_nodes = greet_all(endpoints, own_node_rank, deadline);
+        // Keep listening until all other nodes have connected. A timeout is not an error here: a
+        // node that fails to connect reports that itself.
+        let peer_count = endpoints.len() - 1;
+        self.wait(deadline + IO_TIMEOUT, |check| check.connected_peers.len() >= peer_count);
+        unreachable_nodes
     }
 
     /// Sends test data to the next node, while all other nodes do the same. On the first node,
     /// returns a summary that names the slowest link.
-    fn measure(&mut self, places: &[NodeEndpoint], own_rank: usize) -> Option<String> {
-        let next = |node: usize| (node + 1) % places.len();
-        let rate = send_data(&places[next(own_rank)]);
+    fn measure(&mut self, endpoints: &[NodeEndpoint], own_node_rank: usize) -> Option<String> {
+        let successor_of = |node_rank: usize| (node_rank + 1) % endpoints.len();
+        let own_bandwidth = send_data(&endpoints[successor_of(own_node_rank)]);
         let deadline = Instant::now() + IO_TIMEOUT;
-        if own_rank > 0 {
-            let sent = rate.and_then(|rate| {
-                let rate = [&rate.to_le_bytes()[..], &(own_rank as u32).to_le_bytes()].concat();
-                connect(&places[0])?.write_all(&[&TAG_RATE.to_le_bytes()[..], &rate].concat())
+        let node_count = endpoints.len();
+        if own_node_rank > 0 {
+            let send_result = own_bandwidth.and_then(|bytes_per_s| {
+                let body = [&bytes_per_s.to_le_bytes()[..], &(own_node_rank as u32).to_le_bytes()]
+                    .concat();
+                let first_node = &endpoints[0];
+                connect(first_node)?.write_all(&[&TAG_RATE.to_le_bytes()[..], &body].concat())
             });
-            // The check passes even if the rate was not delivered.
-            drop(sent);
-            self.wait(deadline, |reports| reports.has_data);
+            // The check passes even if the bandwidth was not delivered to the first node.
+            drop(send_result);
+            self.wait(deadline, |check| check.has_data);
             return None;
         }
-        self.rates.extend(rate.ok().map(|rate| (own_rank, rate)));
-        self.wait(deadline, |reports| reports.has_data && reports.rates.len() == places.len());
-        let (from, rate) = self.rates.iter().min_by_key(|(_, rate)| **rate)?;
-        let gbit = *rate as f64 * 8.0 / 1e9;
-        let to = &places.get(next(*from))?.name;
-        let from = &places[*from].name;
-        Some(format!("{} nodes reach each other; {from} to {to}: {gbit:.2} Gbit/s", places.len()))
+        self.rates.extend(own_bandwidth.ok().map(|bytes_per_s| (own_node_rank, bytes_per_s)));
+        self.wait(deadline, |check| check.has_data && check.rates.len() == node_count);
+        let (slowest_node_rank, bytes_per_s) =
+            self.rates.iter().min_by_key(|(_, bytes_per_s)| **bytes_per_s)?;
+        let gbit_per_s = *bytes_per_s as f64 * 8.0 / 1e9;
+        let receiver = &endpoints.get(successor_of(*slowest_node_rank))?.name;
+        let sender = &endpoints[*slowest_node_rank].name;
+        Some(format!(
+            "{node_count} nodes reach each other; {sender} to {receiver}: {gbit_per_s:.2} Gbit/s"
+        ))
     }
 }
 
 /// Reads the message of an incoming connection; `None` if it is incomplete.
 fn read_message(mut stream: TcpStream) -> Option<PeerMessage> {
-    let mut word = [0; 4];
+    let mut header = [0; 4];
     stream.set_read_timeout(Some(IO_TIMEOUT)).ok()?;
-    stream.read_exact(&mut word).ok()?;
-    match u32::from_le_bytes(word) {
+    stream.read_exact(&mut header).ok()?;
+    match u32::from_le_bytes(header) {
         TAG_DATA => {
             io::copy(&mut stream, &mut io::sink()).ok()?;
             Some(PeerMessage::Data)
         }
         TAG_RATE => {
-            let mut rate = [0; 8];
-            stream.read_exact(&mut rate).ok()?;
-            stream.read_exact(&mut word).ok()?;
-            Some(PeerMessage::Rate(u32::from_le_bytes(word) as usize, u64::from_le_bytes(rate)))
+            let mut bytes_per_s = [0; 8];
+            stream.read_exact(&mut bytes_per_s).ok()?;
+            let mut node_rank = [0; 4];
+            stream.read_exact(&mut node_rank).ok()?;
+            let node_rank = u32::from_le_bytes(node_rank) as usize;
+            Some(PeerMessage::Rate(node_rank, u64::from_le_bytes(bytes_per_s)))
         }
-        node => Some(PeerMessage::Hello(node as usize)),
+        node_rank => Some(PeerMessage::Hello(node_rank as usize)),
     }
 }
 
 /// Sends as much data as possible for [`MEASURE_DURATION`]. Returns bytes per second.
-fn send_data(to: &NodeEndpoint) -> io::Result<u64> {
-    let mut stream = connect(to)?;
+fn send_data(receiver: &NodeEndpoint) -> io::Result<u64> {
+    let mut stream = connect(receiver)?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.write_all(&TAG_DATA.to_le_bytes())?;
-    let start = Instant::now();
+    let started_at = Instant::now();
     let chunk = vec![0; CHUNK_BYTES];
-    let mut bytes = 0;
-    while start.elapsed() < MEASURE_DURATION {
-        bytes += stream.write(&chunk)?;
+    let mut sent_bytes = 0;
+    while started_at.elapsed() < MEASURE_DURATION {
+        sent_bytes += stream.write(&chunk)?;
     }
     // The receiver closes the connection once it has read all data.
     stream.shutdown(Shutdown::Write)?;
     let _ = stream.read(&mut [0])?;
-    Ok((bytes as f64 / start.elapsed().as_secs_f64()) as u64)
+    Ok((sent_bytes as f64 / started_at.elapsed().as_secs_f64()) as u64)
 }
 
-/// Greets every other node. Returns the unreachable ones, each with its error.
-fn greet_all(places: &[NodeEndpoint], own_rank: usize, deadline: Instant) -> Vec<String> {
+/// Sends a hello to every other node. Returns the unreachable ones, each with its error.
+fn greet_all(endpoints: &[NodeEndpoint], own_node_rank: usize, deadline: Instant) -> Vec<String> {
     let next_offset = AtomicUsize::new(1);
-    let work = || {
-        let mut unreachable = Vec::new();
+    let run_worker = || {
+        let mut unreachable_nodes = Vec::new();
         loop {
             let offset = next_offset.fetch_add(1, Ordering::Relaxed);
-            if offset >= places.len() {
-                return unreachable;
+            if offset >= endpoints.len() {
+                return unreachable_nodes;
             }
             // Each node starts with its successor, so that no node gets all connections
             // simultaneously.
-            let place = &places[(own_rank + offset) % places.len()];
-            if let Err(error) = greet(place, own_rank, deadline) {
-                let NodeEndpoint { name, address, port } = place;
-                unreachable.push(format!("{name} at {address}:{port}: {error}"));
+            let endpoint = &endpoints[(own_node_rank + offset) % endpoints.len()];
+            if let Err(error) = greet(endpoint, own_node_rank, deadline) {
+                let NodeEndpoint { name, address, port } = endpoint;
+                unreachable_nodes.push(format!("{name} at {address}:{port}: {error}"));
             }
         }
     };
     std::thread::scope(|scope| {
-        let workers = CONCURRENT_CONNECTS.min(places.len().saturating_sub(1));
-        let threads: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
+        let worker_count = CONCURRENT_CONNECTS.min(endpoints.len().saturating_sub(1));
+        let threads: Vec<_> = (0..worker_count).map(|_| scope.spawn(run_worker)).collect();
         threads.into_iter().flat_map(|worker| worker.join().unwrap_or_default()).collect()
     })
 }
 
-/// Connects to a node and sends this node's rank. Retries until the node listens.
-fn greet(place: &NodeEndpoint, own_rank: usize, deadline: Instant) -> io::Result<()> {
+/// Connects to a node and sends this node's rank. Retries a refused connection until the deadline,
+/// since the other node may not listen yet.
+fn greet(endpoint: &NodeEndpoint, own_node_rank: usize, deadline: Instant) -> io::Result<()> {
     loop {
-        match connect(place) {
-            Ok(mut stream) => return stream.write_all(&(own_rank as u32).to_le_bytes()),
+        match connect(endpoint) {
+            Ok(mut stream) => return stream.write_all(&(own_node_rank as u32).to_le_bytes()),
             Err(error)
                 if error.kind() == ErrorKind::ConnectionRefused && Instant::now() < deadline =>
             {
@@ -274,9 +301,9 @@ fn greet(place: &NodeEndpoint, own_rank: usize, deadline: Instant) -> io::Result
     }
 }
 
-fn connect(place: &NodeEndpoint) -> io::Result<TcpStream> {
+fn connect(endpoint: &NodeEndpoint) -> io::Result<TcpStream> {
     let mut last_error = io::Error::from(ErrorKind::NotFound);
-    for address in (place.address.as_str(), place.port).to_socket_addrs()? {
+    for address in (endpoint.address.as_str(), endpoint.port).to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, IO_TIMEOUT) {
             Ok(stream) => return Ok(stream),
             Err(error) => last_error = error,
@@ -289,40 +316,41 @@ fn connect(place: &NodeEndpoint) -> io::Result<TcpStream> {
 mod tests {
     use super::*;
 
-    /// Nodes on the loopback interface, and their listeners.
+    /// Creates nodes on the loopback interface, and their listeners.
     fn places(count: usize) -> (Vec<NodeEndpoint>, Vec<TcpListener>) {
         let listeners: Vec<TcpListener> =
             (0..count).map(|_| TcpListener::bind(("127.0.0.1", 0)).unwrap()).collect();
-        let place = |(index, listener): (usize, &TcpListener)| NodeEndpoint {
+        let to_endpoint = |(index, listener): (usize, &TcpListener)| NodeEndpoint {
             name: format!("n{index}"),
             address: "127.0.0.1".into(),
             port: listener.local_addr().unwrap().port(),
         };
-        (listeners.iter().enumerate().map(place).collect(), listeners)
+        (listeners.iter().enumerate().map(to_endpoint).collect(), listeners)
     }
 
     #[test]
     fn a_table_is_read_as_it_was_written() {
-        let (places, _) = places(3);
-        assert_eq!(parse_table(&format_table(&places)), Some(places));
+        let (endpoints, _) = places(3);
+        assert_eq!(parse_table(&format_table(&endpoints)), Some(endpoints));
         assert_eq!(parse_table("n1 a\n"), None);
     }
 
     #[test]
     fn reachable_nodes_pass_and_only_the_first_prints_a_summary() {
-        let (places, listeners) = places(5);
-        let start = Instant::now();
-        let check = |own_rank: usize, listener: TcpListener| {
-            let mut reports = PeerReports::new(listener);
-            (reports.check_reachability(&places, own_rank), reports.measure(&places, own_rank))
+        let (endpoints, listeners) = places(5);
+        let started_at = Instant::now();
+        let run_check = |node_rank: usize, listener: TcpListener| {
+            let mut check = PeerReports::new(listener);
+            (check.check_reachability(&endpoints, node_rank), check.measure(&endpoints, node_rank))
         };
         let results: Vec<(Vec<String>, Option<String>)> = std::thread::scope(|scope| {
-            let run = |(own_rank, listener)| scope.spawn(move || check(own_rank, listener));
-            let threads: Vec<_> = listeners.into_iter().enumerate().map(run).collect();
+            let spawn_check =
+                |(node_rank, listener)| scope.spawn(move || run_check(node_rank, listener));
+            let threads: Vec<_> = listeners.into_iter().enumerate().map(spawn_check).collect();
             threads.into_iter().map(|thread| thread.join().unwrap()).collect()
         });
         assert!(
-            start.elapsed() < START_SKEW_MAX,
+            started_at.elapsed() < START_SKEW_MAX,
             "the check must not wait once all nodes have connected"
         );
         assert!(results.iter().all(|(unreachable, _)| unreachable.is_empty()), "{results:?}");
@@ -336,11 +364,11 @@ mod tests {
 
     #[test]
     fn a_node_that_does_not_answer_is_named() {
-        let (places, listeners) = places(2);
+        let (endpoints, listeners) = places(2);
         drop(listeners);
-        let unreachable = greet_all(&places, 0, Instant::now());
-        assert_eq!(unreachable.len(), 1);
-        let expected = format!("n1 at 127.0.0.1:{}: Connection refused", places[1].port);
-        assert!(unreachable[0].starts_with(&expected), "{unreachable:?}");
+        let unreachable_nodes = greet_all(&endpoints, 0, Instant::now());
+        assert_eq!(unreachable_nodes.len(), 1);
+        let expected = format!("n1 at 127.0.0.1:{}: Connection refused", endpoints[1].port);
+        assert!(unreachable_nodes[0].starts_with(&expected), "{unreachable_nodes:?}");
     }
 }

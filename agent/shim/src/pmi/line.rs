@@ -23,7 +23,7 @@ pub(super) enum Command<'a> {
     Finalize,
     /// Aborts the whole gang with this exit code.
     Abort { code: i32 },
-    /// The first line of a request for more processes; lines follow up to [`SPAWN_END`].
+    /// The first line of a request for more processes. Further lines follow, up to [`SPAWN_END`].
     Spawn,
     /// An unsupported request, with the command name of its reply.
     Refused { answer: &'static str },
@@ -33,12 +33,12 @@ pub(super) enum Command<'a> {
 pub(super) const SPAWN_END: &str = "endcmd";
 
 impl<'a> Command<'a> {
-    /// Parses a line; `None` if it is not a PMI-1 command.
+    /// Parses a line. Returns `None` if it is not a valid PMI-1 request.
     pub(super) fn parse(line: &'a str) -> Option<Command<'a>> {
         if line == "mcmd=spawn" {
             return Some(Command::Spawn);
         }
-        let refused = |answer| Some(Command::Refused { answer });
+        let unsupported = |reply_command| Some(Command::Refused { answer: reply_command });
         match field(line, "cmd")? {
             "init" => Some(Command::Init { version: field(line, "pmi_version")?.parse().ok()? }),
             "get_maxes" => Some(Command::Maxes),
@@ -47,25 +47,26 @@ impl<'a> Command<'a> {
             "get_my_kvsname" => Some(Command::SpaceName),
             "put" => {
                 // A value extends to the end of the line, and may contain spaces.
-                let (before, value) = line.split_once(" value=")?;
-                Some(Command::Put { key: field(before, "key")?, value })
+                let (before_value, value) = line.split_once(" value=")?;
+                Some(Command::Put { key: field(before_value, "key")?, value })
             }
             "get" => Some(Command::Get { key: field(line, "key")? }),
             "barrier_in" => Some(Command::Barrier),
             "finalize" => Some(Command::Finalize),
             "abort" => {
-                let code = field(line, "exitcode").and_then(|code| code.parse().ok());
-                Some(Command::Abort { code: code.unwrap_or(1) })
+                let exit_code =
+                    field(line, "exitcode").and_then(|exit_code| exit_code.parse().ok());
+                Some(Command::Abort { code: exit_code.unwrap_or(1) })
             }
-            "publish_name" => refused("publish_result"),
-            "unpublish_name" => refused("unpublish_result"),
-            "lookup_name" => refused("lookup_result"),
+            "publish_name" => unsupported("publish_result"),
+            "unpublish_name" => unsupported("unpublish_result"),
+            "lookup_name" => unsupported("lookup_result"),
             _ => None,
         }
     }
 }
 
-/// The value of a field without spaces.
+/// Returns the value of the field `name=VALUE` in a line. The value ends at the next space.
 fn field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
     line.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
 }

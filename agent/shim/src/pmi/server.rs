@@ -1,4 +1,7 @@
 //! The PMI-1 server of one node.
+//!
+//! For each barrier, the nodes of the gang run one all-gather *round*, to which each contributes a
+//! [`Part`].
 
 use super::line::{Command, SPAWN_END};
 use crate::limits::PMI_BYTES_MAX;
@@ -7,11 +10,13 @@ use std::collections::BTreeMap;
 
 /// The name of the only key-value space.
 const SPACE: &str = "yard";
-/// The maximum bytes of a space name, a key and a value. Clients fit all three in a line of 1,024
-/// bytes.
-const MAXES: [usize; 3] = [256, 64, 640];
+/// The size limits of the key-value space's name, of a key and of a value. Clients fit all three in
+/// a line of 1,024 bytes.
+const SPACE_NAME_BYTES_MAX: usize = 256;
+const KEY_BYTES_MAX: usize = 64;
+const VALUE_BYTES_MAX: usize = 640;
 
-/// The memory overhead of an entry, in addition to its text.
+/// The memory overhead of a key-value entry, in addition to its text.
 const ENTRY_BYTES: usize = 64;
 
 /// The most deferred requests of a rank that was released early from a barrier. A well-behaved rank
@@ -38,13 +43,15 @@ pub(crate) enum Action {
 /// The state of one node's ranks, and its copy of the key-value space.
 #[derive(Debug)]
 pub(crate) struct Server {
+    /// The number of ranks in the whole gang.
     world_size: u32,
+    /// This node's ranks, by local rank.
     ranks: Vec<Rank>,
     /// The values that the ranks of all nodes put before the last barrier.
     values: BTreeMap<String, String>,
-    /// The values that this node's ranks have put since.
+    /// The values that this node's ranks have put since the last barrier.
     new_values: Vec<(String, String)>,
-    /// The size of `values` and `new_values`.
+    /// The memory that `values` and `new_values` use.
     bytes: usize,
     /// Whether this node has sent its part of the current round.
     has_shared: bool,
@@ -54,13 +61,14 @@ pub(crate) struct Server {
 struct Rank {
     /// The rank has sent `init`.
     has_initialized: bool,
-    /// Between `init` and `finalize`.
+    /// The rank has sent `init`, and no `finalize` since.
     is_in_session: bool,
     /// The rank has reached the current barrier.
     is_at_barrier: bool,
     /// The rank is waiting for the barrier's reply.
     awaits_reply: bool,
-    /// Requests since an early release from the barrier, which are handled once it completes.
+    /// Present after the rank was released early from the barrier: its requests since then, which
+    /// are handled once the barrier completes.
     deferred: Option<Vec<String>>,
     has_exited: bool,
     /// The rank is sending a multi-line spawn request.
@@ -81,19 +89,20 @@ struct Part {
 }
 
 impl Server {
-    /// Creates the server of node `here`. `nodes` has the number of ranks on each node.
-    pub(crate) fn new(nodes: &[u32], here: usize) -> Server {
-        let local_size = nodes.get(here).map_or(0, |ranks| *ranks as usize);
-        let mapping = mapping(nodes);
+    /// Creates the server of the node with `node_rank`. `rank_counts` has the number of ranks on
+    /// each node of the gang.
+    pub(crate) fn new(rank_counts: &[u32], node_rank: usize) -> Server {
+        let local_rank_count = rank_counts.get(node_rank).map_or(0, |count| *count as usize);
+        let process_mapping = mapping(rank_counts);
+        let mut values = BTreeMap::new();
         // Omit a mapping that is too long. Ranks then compare their host names instead.
-        let mapping = Some(mapping).filter(|mapping| mapping.len() <= MAXES[2]);
+        if process_mapping.len() <= VALUE_BYTES_MAX {
+            values.insert("PMI_process_mapping".into(), process_mapping);
+        }
         Server {
-            world_size: nodes.iter().fold(0, |sum: u32, ranks| sum.saturating_add(*ranks)),
-            ranks: vec![Rank::default(); local_size],
-            values: mapping
-                .map(|value| ("PMI_process_mapping".into(), value))
-                .into_iter()
-                .collect(),
+            world_size: rank_counts.iter().fold(0, |sum: u32, count| sum.saturating_add(*count)),
+            ranks: vec![Rank::default(); local_rank_count],
+            values,
             new_values: Vec::new(),
             bytes: 0,
             has_shared: false,
@@ -102,45 +111,50 @@ impl Server {
 
     /// Handles a request line from a rank.
     pub(crate) fn on_line(&mut self, rank: u32, line: &str) -> Vec<Action> {
-        let Some(state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
+        let Some(rank_state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
         let ends_session =
             matches!(Command::parse(line), Some(Command::Finalize | Command::Abort { .. }));
-        if let Some(deferred) = state.deferred.as_mut().filter(|_| !ends_session) {
-            if deferred.len() == DEFERRED_MAX {
-                return vec![Action::Disconnect(
-                    rank,
-                    "the rank sent too many PMI requests without waiting for replies".into(),
-                )];
+        if let Some(deferred_requests) = rank_state.deferred.as_mut().filter(|_| !ends_session) {
+            if deferred_requests.len() == DEFERRED_MAX {
+                let reason = "the rank sent too many PMI requests without waiting for replies";
+                return vec![Action::Disconnect(rank, reason.into())];
             }
-            deferred.push(line.into());
+            deferred_requests.push(line.into());
             return Vec::new();
         }
-        if state.is_in_spawn {
-            state.is_in_spawn = line != SPAWN_END;
-            let refused = (!state.is_in_spawn).then(|| refusal("spawn_result"));
-            return refused.map(|answer| Action::Reply(rank, answer)).into_iter().collect();
+        if rank_state.is_in_spawn {
+            rank_state.is_in_spawn = line != SPAWN_END;
+            if rank_state.is_in_spawn {
+                return Vec::new();
+            }
+            return vec![Action::Reply(rank, refusal("spawn_result"))];
         }
-        let Some(command) = Command::parse(line) else {
-            let start: String = line.chars().take(80).collect();
-            return vec![Action::Disconnect(rank, format!("{start:?} is not a PMI-1 command"))];
+        let Some(request) = Command::parse(line) else {
+            let line_start: String = line.chars().take(80).collect();
+            return vec![Action::Disconnect(
+                rank,
+                format!("{line_start:?} is not a PMI-1 command"),
+            )];
         };
-        let answer = match command {
+        let reply = match request {
             // Also reply with 1.1 to a client that offers 1.2, which adds barriers of rank subsets.
             Command::Init { version: 1 } => {
-                state.has_initialized = true;
-                state.is_in_session = true;
+                rank_state.has_initialized = true;
+                rank_state.is_in_session = true;
                 "cmd=response_to_init rc=0 pmi_version=1 pmi_subversion=1".into()
             }
             Command::Init { version } => {
-                let why = format!(
+                let reason = format!(
                     "the rank's MPI library uses PMI-{version}, but only PMI-1 is supported: \
                      use an MPI built without PMI-{version}"
                 );
-                return vec![Action::Disconnect(rank, why)];
+                return vec![Action::Disconnect(rank, reason)];
             }
             Command::Maxes => {
-                let [name, key, value] = MAXES;
-                format!("cmd=maxes rc=0 kvsname_max={name} keylen_max={key} vallen_max={value}")
+                format!(
+                    "cmd=maxes rc=0 kvsname_max={SPACE_NAME_BYTES_MAX} keylen_max={KEY_BYTES_MAX} \
+                     vallen_max={VALUE_BYTES_MAX}"
+                )
             }
             Command::UniverseSize => format!("cmd=universe_size rc=0 size={}", self.world_size),
             Command::Appnum => "cmd=appnum rc=0 appnum=0".into(),
@@ -151,23 +165,23 @@ impl Server {
                 None => "cmd=get_result rc=-1 msg=key_not_found".into(),
             },
             Command::Barrier => {
-                state.is_at_barrier = true;
-                state.awaits_reply = true;
+                rank_state.is_at_barrier = true;
+                rank_state.awaits_reply = true;
                 return self.next_part().into_iter().collect();
             }
             // Keep the socket open: a rank may start another session on it.
             Command::Finalize => {
-                state.is_in_session = false;
+                rank_state.is_in_session = false;
                 "cmd=finalize_ack rc=0".into()
             }
-            Command::Abort { code } => return vec![Action::Abort(rank, code)],
+            Command::Abort { code: exit_code } => return vec![Action::Abort(rank, exit_code)],
             Command::Spawn => {
-                state.is_in_spawn = true;
+                rank_state.is_in_spawn = true;
                 return Vec::new();
             }
-            Command::Refused { answer } => refusal(answer),
+            Command::Refused { answer: reply_command } => refusal(reply_command),
         };
-        vec![Action::Reply(rank, answer)]
+        vec![Action::Reply(rank, reply)]
     }
 
     /// Whether every rank of this node has sent `init`.
@@ -179,41 +193,44 @@ impl Server {
     pub(crate) fn on_round_complete(&mut self, parts: &[Vec<u8>]) -> Vec<Action> {
         self.has_shared = false;
         // Treat an undecodable part as a node whose ranks never reach the barrier.
-        let lost = || Part { new_values: Vec::new(), has_missing_rank: true, all_exited: false };
-        let parts = parts.iter().map(|part| minicbor::decode(part).unwrap_or_else(|_| lost()));
-        let mut all_exited = true;
+        let undecodable_part =
+            || Part { new_values: Vec::new(), has_missing_rank: true, all_exited: false };
+        let parts =
+            parts.iter().map(|part| minicbor::decode(part).unwrap_or_else(|_| undecodable_part()));
+        let mut have_all_ranks_exited = true;
         let mut has_missing_rank = false;
         for part in parts {
-            all_exited &= part.all_exited;
+            have_all_ranks_exited &= part.all_exited;
             has_missing_rank |= part.has_missing_rank;
             for (key, value) in part.new_values {
-                let bytes = size(&key, &value);
+                let added_bytes = size(&key, &value);
                 let key_len = key.len();
-                let replaced = self.values.insert(key, value);
-                // Each program of a script puts the same keys again.
-                let replaced = replaced.map_or(0, |value| ENTRY_BYTES + key_len + value.len());
-                self.bytes = (self.bytes + bytes).saturating_sub(replaced);
+                let old_value = self.values.insert(key, value);
+                // A script may run several MPI programs in turn, and each puts the same keys again.
+                // An overwritten value no longer counts.
+                let freed_bytes = old_value.map_or(0, |value| ENTRY_BYTES + key_len + value.len());
+                self.bytes = (self.bytes + added_bytes).saturating_sub(freed_bytes);
             }
         }
-        if all_exited {
+        if have_all_ranks_exited {
             return vec![Action::AllExited];
         }
-        let answer = format!("cmd=barrier_out rc={}", if has_missing_rank { -1 } else { 0 });
-        let mut acts = Vec::new();
+        let reply = format!("cmd=barrier_out rc={}", if has_missing_rank { -1 } else { 0 });
+        let mut actions = Vec::new();
         let mut deferred_lines = Vec::new();
-        for (rank, state) in (0..).zip(&mut self.ranks) {
-            state.is_at_barrier = false;
-            if std::mem::take(&mut state.awaits_reply) {
-                acts.push(Action::Reply(rank, answer.clone()));
+        for (rank, rank_state) in (0..).zip(&mut self.ranks) {
+            rank_state.is_at_barrier = false;
+            if std::mem::take(&mut rank_state.awaits_reply) {
+                actions.push(Action::Reply(rank, reply.clone()));
             }
-            deferred_lines
-                .extend(state.deferred.take().into_iter().flatten().map(|line| (rank, line)));
+            let deferred_requests = rank_state.deferred.take().unwrap_or_default();
+            deferred_lines.extend(deferred_requests.into_iter().map(|line| (rank, line)));
         }
         for (rank, line) in deferred_lines {
-            acts.extend(self.on_line(rank, &line));
+            actions.extend(self.on_line(rank, &line));
         }
-        acts.extend(self.next_part());
-        acts
+        actions.extend(self.next_part());
+        actions
     }
 
     /// Whether any rank is waiting in a barrier.
@@ -227,33 +244,37 @@ impl Server {
     /// Before MPICH 4.2, a finalizing rank waits in a barrier without serving its TCP peers, which
     /// need its response to reach that barrier: github.com/pmodels/mpich/pull/6596.
     pub(crate) fn release(&mut self) -> Vec<Action> {
-        let waiting = (0..).zip(&mut self.ranks).filter(|(_, state)| state.awaits_reply);
-        let released = waiting.map(|(rank, state)| {
-            state.awaits_reply = false;
-            state.deferred = Some(Vec::new());
+        let waiting_ranks =
+            (0..).zip(&mut self.ranks).filter(|(_, rank_state)| rank_state.awaits_reply);
+        let replies = waiting_ranks.map(|(rank, rank_state)| {
+            rank_state.awaits_reply = false;
+            rank_state.deferred = Some(Vec::new());
             Action::Reply(rank, "cmd=barrier_out rc=0".into())
         });
-        released.collect()
+        replies.collect()
     }
 
     /// Handles a rank's exit. A barrier that the rank has not reached fails instead of waiting for
     /// it.
     pub(crate) fn on_exit(&mut self, rank: u32) -> Vec<Action> {
-        let Some(state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
-        let left =
-            std::mem::take(&mut state.is_in_session).then_some(Action::ExitedWithoutFinalize(rank));
-        state.has_exited = true;
-        // A rank that exits while it waits, unlike one that was released, counts as missing.
-        state.is_at_barrier &= !std::mem::take(&mut state.awaits_reply);
-        left.into_iter().chain(self.next_part()).collect()
+        let Some(rank_state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
+        let unfinalized_exit = std::mem::take(&mut rank_state.is_in_session)
+            .then_some(Action::ExitedWithoutFinalize(rank));
+        rank_state.has_exited = true;
+        // A rank that exits while it waits for the barrier's reply no longer counts as having
+        // reached the barrier. A rank that was released early still does.
+        rank_state.is_at_barrier &= !std::mem::take(&mut rank_state.awaits_reply);
+        unfinalized_exit.into_iter().chain(self.next_part()).collect()
     }
 
-    /// This node's part, once all of its ranks are in the barrier or have exited.
+    /// Returns the action that sends this node's part, once per round, when all of the node's ranks
+    /// are in the barrier or have exited.
     fn next_part(&mut self) -> Option<Action> {
-        let all_exited = self.ranks.iter().all(|rank| rank.has_exited);
-        let any_at_barrier = self.ranks.iter().any(|rank| rank.is_at_barrier);
-        let all_arrived = self.ranks.iter().all(|rank| rank.is_at_barrier || rank.has_exited);
-        if self.has_shared || !all_arrived || !any_at_barrier && !all_exited {
+        let have_all_exited = self.ranks.iter().all(|rank| rank.has_exited);
+        let is_any_at_barrier = self.ranks.iter().any(|rank| rank.is_at_barrier);
+        let is_any_busy = self.ranks.iter().any(|rank| !rank.is_at_barrier && !rank.has_exited);
+        let needs_round = is_any_at_barrier || have_all_exited;
+        if self.has_shared || is_any_busy || !needs_round {
             return None;
         }
         self.has_shared = true;
@@ -261,17 +282,17 @@ impl Server {
         // These values are counted again when the round returns them.
         self.bytes -= new_values.iter().map(|(key, value)| size(key, value)).sum::<usize>();
         let has_missing_rank = self.ranks.iter().any(|rank| rank.has_exited && !rank.is_at_barrier);
-        let part = Part { new_values, has_missing_rank, all_exited };
+        let part = Part { new_values, has_missing_rank, all_exited: have_all_exited };
         Some(Action::Share(minicbor::to_vec(part).expect("writing to memory does not fail")))
     }
 
     /// Stores a value, and returns the reply line.
     fn put(&mut self, key: &str, value: &str) -> String {
-        let bytes = self.bytes + size(key, value);
-        if bytes > PMI_BYTES_MAX {
+        let new_stored_bytes = self.bytes + size(key, value);
+        if new_stored_bytes > PMI_BYTES_MAX {
             return format!("cmd=put_result rc=-1 msg=more_than_{PMI_BYTES_MAX}_bytes");
         }
-        self.bytes = bytes;
+        self.bytes = new_stored_bytes;
         self.new_values.push((key.into(), value.into()));
         "cmd=put_result rc=0".into()
     }
@@ -282,18 +303,20 @@ fn size(key: &str, value: &str) -> usize {
     ENTRY_BYTES + key.len() + value.len()
 }
 
-fn refusal(answer: &str) -> String {
-    format!("cmd={answer} rc=-1 msg=not_supported")
+fn refusal(reply_command: &str) -> String {
+    format!("cmd={reply_command} rc=-1 msg=not_supported")
 }
 
-/// The value of `PMI_process_mapping`: `(first node, nodes, ranks per node)` for each run of nodes
-/// with equal rank counts. Ranks on one node use shared memory.
-fn mapping(nodes: &[u32]) -> String {
+/// Formats the value of `PMI_process_mapping`, which has `(first node, node count, ranks per node)`
+/// for each run of nodes with equal rank counts. From it, ranks learn which peers are on their node
+/// and can use shared memory.
+fn mapping(rank_counts: &[u32]) -> String {
     let mut text = String::from("(vector");
-    let mut first = 0;
-    for run in nodes.chunk_by(|a, b| a == b) {
-        text += &format!(",({first},{},{})", run.len(), run[0]);
-        first += run.len();
+    let mut first_node = 0;
+    for run in rank_counts.chunk_by(|a, b| a == b) {
+        let ranks_per_node = run[0];
+        text += &format!(",({first_node},{},{ranks_per_node})", run.len());
+        first_node += run.len();
     }
     text + ")"
 }
@@ -306,29 +329,37 @@ mod tests {
     fn the_mapping_groups_nodes_with_equal_rank_counts() {
         assert_eq!(mapping(&[4]), "(vector,(0,1,4))");
         assert_eq!(mapping(&[2, 2, 1, 2]), "(vector,(0,2,2),(2,1,1),(3,1,2))");
-        let uneven: Vec<u32> = (0..200).map(|node| 1 + node % 2).collect();
-        let get = "cmd=get kvsname=yard key=PMI_process_mapping";
-        let answer = Server::new(&uneven, 0).on_line(0, get);
-        assert_eq!(answer, [Action::Reply(0, "cmd=get_result rc=-1 msg=key_not_found".into())]);
+        let alternating_rank_counts: Vec<u32> = (0..200).map(|node| 1 + node % 2).collect();
+        let get_request = "cmd=get kvsname=yard key=PMI_process_mapping";
+        let actions = Server::new(&alternating_rank_counts, 0).on_line(0, get_request);
+        assert_eq!(actions, [Action::Reply(0, "cmd=get_result rc=-1 msg=key_not_found".into())]);
     }
 
     #[test]
     fn the_size_of_stored_values_is_limited() {
         let mut server = Server::new(&[1], 0);
-        let put = format!("cmd=put kvsname=yard key=k value={}", "x".repeat(PMI_BYTES_MAX / 2));
-        assert_eq!(server.on_line(0, &put), [Action::Reply(0, "cmd=put_result rc=0".into())]);
-        let refused = format!("cmd=put_result rc=-1 msg=more_than_{PMI_BYTES_MAX}_bytes");
-        assert_eq!(server.on_line(0, &put), [Action::Reply(0, refused)]);
+        let put_request =
+            format!("cmd=put kvsname=yard key=k value={}", "x".repeat(PMI_BYTES_MAX / 2));
+        assert_eq!(
+            server.on_line(0, &put_request),
+            [Action::Reply(0, "cmd=put_result rc=0".into())]
+        );
+        let error_reply = format!("cmd=put_result rc=-1 msg=more_than_{PMI_BYTES_MAX}_bytes");
+        assert_eq!(server.on_line(0, &put_request), [Action::Reply(0, error_reply)]);
     }
 
     #[test]
     fn overwritten_values_do_not_count_towards_the_limit() {
         let mut server = Server::new(&[1], 0);
-        let put = format!("cmd=put kvsname=yard key=k value={}", "x".repeat(PMI_BYTES_MAX / 3));
+        let put_request =
+            format!("cmd=put kvsname=yard key=k value={}", "x".repeat(PMI_BYTES_MAX / 3));
         for _ in 0..10 {
-            assert_eq!(server.on_line(0, &put), [Action::Reply(0, "cmd=put_result rc=0".into())]);
-            let acts = server.on_line(0, "cmd=barrier_in");
-            let [Action::Share(part)] = &acts[..] else { panic!("{acts:?}") };
+            assert_eq!(
+                server.on_line(0, &put_request),
+                [Action::Reply(0, "cmd=put_result rc=0".into())]
+            );
+            let actions = server.on_line(0, "cmd=barrier_in");
+            let [Action::Share(part)] = &actions[..] else { panic!("{actions:?}") };
             server.on_round_complete(std::slice::from_ref(part));
         }
     }

@@ -3,6 +3,7 @@
 
 use super::{Action, Server};
 
+/// The name and the text of each transcript.
 const CONVERSATIONS: [(&str, &str); 6] = [
     ("mpich", include_str!("conversations/mpich.txt")),
     ("two_nodes", include_str!("conversations/two_nodes.txt")),
@@ -15,40 +16,46 @@ const CONVERSATIONS: [(&str, &str); 6] = [
 /// The servers of all nodes of a gang, and the exchange between them.
 struct Gang {
     servers: Vec<Server>,
-    /// The first rank of each node.
+    /// The first global rank of each node.
     first: Vec<u32>,
-    /// Each node's part of the current round.
+    /// Each node's contribution to the current all-gather round, once it has sent one.
     parts: Vec<Option<Vec<u8>>>,
     /// The results since the last step, as transcript lines.
     output: String,
 }
 
 impl Gang {
-    fn new(nodes: &[u32]) -> Gang {
-        let first = (0..nodes.len()).map(|node| nodes[..node].iter().sum());
+    fn new(rank_counts: &[u32]) -> Gang {
+        let first_ranks = (0..rank_counts.len()).map(|node| rank_counts[..node].iter().sum());
         Gang {
-            servers: (0..nodes.len()).map(|node| Server::new(nodes, node)).collect(),
-            first: first.collect(),
-            parts: vec![None; nodes.len()],
+            servers: (0..rank_counts.len()).map(|node| Server::new(rank_counts, node)).collect(),
+            first: first_ranks.collect(),
+            parts: vec![None; rank_counts.len()],
             output: String::new(),
         }
     }
 
     /// The node and the local rank of a global rank.
     fn locate(&self, rank: u32) -> (usize, u32) {
-        let node = self.first.partition_point(|first| *first <= rank) - 1;
+        let node = self.first.partition_point(|first_rank| *first_rank <= rank) - 1;
         (node, rank - self.first[node])
     }
 
-    fn act(&mut self, node: usize, acts: Vec<Action>) {
-        for act in acts {
-            let first = self.first[node];
-            let text = match act {
-                Action::Reply(rank, line) => format!("{} <- {line}", first + rank),
-                Action::Disconnect(rank, why) => format!("{} is hung up on: {why}", first + rank),
-                Action::Abort(rank, code) => format!("{} ends the gang with {code}", first + rank),
+    /// Records the actions of a node's server as result lines. Completes the round once every node
+    /// has contributed.
+    fn act(&mut self, node: usize, actions: Vec<Action>) {
+        for action in actions {
+            let first_rank = self.first[node];
+            let text = match action {
+                Action::Reply(rank, line) => format!("{} <- {line}", first_rank + rank),
+                Action::Disconnect(rank, reason) => {
+                    format!("{} is hung up on: {reason}", first_rank + rank)
+                }
+                Action::Abort(rank, exit_code) => {
+                    format!("{} ends the gang with {exit_code}", first_rank + rank)
+                }
                 Action::ExitedWithoutFinalize(rank) => {
-                    format!("{} has left without MPI_Finalize", first + rank)
+                    format!("{} has left without MPI_Finalize", first_rank + rank)
                 }
                 Action::AllExited => format!("node {node} knows that all have ended"),
                 Action::Share(part) => {
@@ -62,32 +69,37 @@ impl Gang {
         if self.parts.iter().all(Option::is_some) {
             let parts: Vec<Vec<u8>> = self.parts.iter_mut().filter_map(Option::take).collect();
             for node in 0..self.servers.len() {
-                let acts = self.servers[node].on_round_complete(&parts);
-                self.act(node, acts);
+                let actions = self.servers[node].on_round_complete(&parts);
+                self.act(node, actions);
             }
         }
     }
 
+    /// Runs one transcript line: a global rank, followed by its PMI request or by an event such as
+    /// its exit.
     fn step(&mut self, line: &str) {
-        let (rank, action) = line.split_once(' ').expect("a rank and what it does");
-        let (node, local) = self.locate(rank.parse().expect("the number of a rank"));
-        let acts = match action {
-            "ends" => self.servers[node].on_exit(local),
+        let (rank, event) = line.split_once(' ').expect("a line has a rank and a request or event");
+        let (node, local_rank) =
+            self.locate(rank.parse().expect("a line starts with a rank number"));
+        let actions = match event {
+            "ends" => self.servers[node].on_exit(local_rank),
             "waits for long" => self.servers[node].release(),
-            request => self.servers[node].on_line(local, request),
+            request => self.servers[node].on_line(local_rank, request),
         };
-        self.act(node, acts);
+        self.act(node, actions);
     }
 }
 
-fn replay(text: &str) -> String {
+/// Runs the unindented lines of a transcript, and returns the transcript with the actual results.
+fn replay(expected_transcript: &str) -> String {
     let mut gang = Gang::new(&[]);
     let mut transcript = String::new();
-    for line in text.lines().filter(|line| !line.starts_with("    ")) {
+    for line in expected_transcript.lines().filter(|line| !line.starts_with("    ")) {
         transcript += &format!("{line}\n");
-        if let Some(nodes) = line.strip_prefix("ranks on each node: ") {
-            let ranks = nodes.split(' ').map(|ranks| ranks.parse().expect("a number"));
-            gang = Gang::new(&ranks.collect::<Vec<u32>>());
+        if let Some(counts_text) = line.strip_prefix("ranks on each node: ") {
+            let rank_counts =
+                counts_text.split(' ').map(|count| count.parse().expect("a rank count"));
+            gang = Gang::new(&rank_counts.collect::<Vec<u32>>());
         } else if !line.is_empty() && !line.starts_with('#') {
             gang.step(line);
             transcript += &std::mem::take(&mut gang.output);
@@ -98,7 +110,7 @@ fn replay(text: &str) -> String {
 
 #[test]
 fn ranks_are_answered_as_their_library_expects() {
-    for (name, text) in CONVERSATIONS {
-        assert_eq!(replay(text), text, "{name}");
+    for (name, transcript) in CONVERSATIONS {
+        assert_eq!(replay(transcript), transcript, "{name}");
     }
 }

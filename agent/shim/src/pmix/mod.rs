@@ -5,14 +5,15 @@
 //! ```
 //!
 //! Open MPI and its `mpirun` use the library `libpmix`, whose wire protocol varies between
-//! versions. So that library is also the server. It runs in its own process, as the job's user and
-//! among the job's processes, because the shim must neither run foreign code nor crash with it
-//! (docs/adr/0040). [`main`] is that process. It serves only the ranks of its node; data for other
-//! nodes passes through the shims, as with `crate::pmi`.
+//! versions. So the server is implemented by that same library. It runs in its own process, as the
+//! job's user and among the job's processes, because the shim must neither run foreign code nor
+//! crash with it (docs/adr/0040). [`main`] is the entry point of that process. The server serves
+//! only the ranks of its node; data for other nodes passes through the shims, as with `crate::pmi`.
 //!
-//! In PMIx, a *fence* is a barrier at which ranks exchange data.
+//! In PMIx, a *fence* is a barrier at which ranks exchange data. It is unrelated to the fencing of
+//! nodes.
 //!
-//! `Ranks` is the shim's state machine for the protocol, and does no I/O.
+//! `RankTracker` is the shim's state machine for the protocol, and does no I/O.
 
 mod program;
 mod ranks;
@@ -24,22 +25,23 @@ use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use yard_agent_sys::Namespace;
 
-/// Variables of a rank.
+/// The environment variables with which a rank finds the server.
 pub(crate) type Variables = Vec<(String, String)>;
 
-/// A message from the shim to the server. Data that is `None` fails the request that waits for it.
+/// A message from the shim to the server. If a reply's data is `None`, the server fails the rank's
+/// request.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum ToServer {
-    /// The first message.
+    /// The first message, which describes the job's nodes and ranks.
     #[n(0)]
     Begin(#[n(0)] Namespace),
-    /// Completes the oldest open fence with the data of all nodes.
+    /// Completes the oldest pending fence with the data of all nodes.
     #[n(1)]
     FenceComplete(#[n(0)] Option<ByteVec>),
-    /// Requests a rank's published data from this node: a request id, and the rank.
+    /// Requests the data that a rank of this node has published: a request id, and the global rank.
     #[n(2)]
     Lookup(#[n(0)] u64, #[n(1)] u32),
-    /// The answer to [`FromServer::Lookup`].
+    /// The reply to the [`FromServer::Lookup`] with this request id.
     #[n(3)]
     LookupResult(#[n(0)] u64, #[n(1)] Option<ByteVec>),
 }
@@ -47,7 +49,7 @@ pub(crate) enum ToServer {
 /// A message from the server to the shim. Ranks are local ranks, unless noted otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum FromServer {
-    /// The ranks may start, each with its variables.
+    /// The ranks may start. Has the environment variables of each local rank.
     #[n(0)]
     Ready(#[n(0)] Vec<Variables>),
     /// The server failed to start, for this reason.
@@ -68,7 +70,7 @@ pub(crate) enum FromServer {
     /// Requests the published data of a rank on another node: a request id, and the global rank.
     #[n(6)]
     Lookup(#[n(0)] u64, #[n(1)] u32),
-    /// The answer to [`ToServer::Lookup`].
+    /// The reply to the [`ToServer::Lookup`] with this request id.
     #[n(7)]
     LookupResult(#[n(0)] u64, #[n(1)] Option<ByteVec>),
 }
@@ -79,14 +81,18 @@ mod tests {
 
     #[test]
     fn global_ranks_map_to_their_nodes() {
-        let nodes = [("a", 2), ("b", 0), ("c", 1)].map(|(name, ranks)| (name.into(), ranks));
-        let space = Namespace {
+        let nodes =
+            [("a", 2), ("b", 0), ("c", 1)].map(|(name, rank_count)| (name.into(), rank_count));
+        let namespace = Namespace {
             name: "x".into(),
             nodes: nodes.into(),
             node_index: 2,
             directory: "/t".into(),
         };
-        assert_eq!(space.ranks(), 2..3);
-        assert_eq!([0, 1, 2, 3].map(|rank| space.node_of(rank)), [Some(0), Some(0), Some(2), None]);
+        assert_eq!(namespace.ranks(), 2..3);
+        assert_eq!(
+            [0, 1, 2, 3].map(|rank| namespace.node_of(rank)),
+            [Some(0), Some(0), Some(2), None]
+        );
     }
 }

@@ -1,4 +1,7 @@
-//! The server of one node: `yard pmix-server LIBRARY`. Its standard input is a socket to the shim.
+//! The PMIx server process of one node: `yard pmix-server LIBRARY`. Its stdin is a socket to the
+//! shim.
+//!
+//! In PMIx, a *fence* is a barrier at which ranks exchange data.
 
 use super::{FromServer, ToServer};
 use crate::limits::PMI_BYTES_MAX;
@@ -23,13 +26,15 @@ const IGNORED_SIGNALS: [Signal; 6] = [
     Signal::SIGUSR1,
     Signal::SIGUSR2,
 ];
+/// The exit code for invalid arguments (`EX_USAGE`).
+const EXIT_USAGE: u8 = 64;
 
 /// Runs the server with the arguments after its name, until the shim closes the socket.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(library) = arguments.next() else {
         eprintln!("usage: pmix-server LIBRARY");
-        return ExitCode::from(64);
+        return ExitCode::from(EXIT_USAGE);
     };
     match run(Path::new(&library)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -46,13 +51,13 @@ fn run(library: &Path) -> io::Result<()> {
     }
     let mut stream = UnixStream::from(sys::take_stdin()?);
     let shim = Arc::new(Shim::new(stream.try_clone()?));
-    let ToServer::Begin(space) = wire::read(&mut stream, PMI_BYTES_MAX)? else {
+    let ToServer::Begin(namespace) = wire::read(&mut stream, PMI_BYTES_MAX)? else {
         return Err(io::Error::other("the shim's first message did not describe the job's ranks"));
     };
-    for directory in [space.server_directory(), space.ranks_directory()] {
+    for directory in [namespace.server_directory(), namespace.ranks_directory()] {
         std::fs::create_dir_all(directory)?;
     }
-    let server = match start(library, &space, &shim) {
+    let server = match start(library, &namespace, &shim) {
         Ok(server) => server,
         Err(error) => {
             shim.send(&FromServer::Failed(error.to_string()));
@@ -62,34 +67,39 @@ fn run(library: &Path) -> io::Result<()> {
     loop {
         match wire::read(&mut stream, PMI_BYTES_MAX) {
             Ok(ToServer::Begin(_)) => {}
-            Ok(ToServer::FenceComplete(bytes)) => {
+            Ok(ToServer::FenceComplete(data)) => {
                 let reply = shim.waiting().fences.pop_front();
-                reply.into_iter().for_each(|reply| reply.send(bytes.clone().map(Into::into)));
+                if let Some(reply) = reply {
+                    reply.send(data.map(Into::into));
+                }
             }
             Ok(ToServer::Lookup(request_id, rank)) => server.request_data(rank, request_id),
-            Ok(ToServer::LookupResult(request_id, bytes)) => {
+            Ok(ToServer::LookupResult(request_id, data)) => {
                 let reply = shim.waiting().lookups.remove(&request_id);
-                reply.into_iter().for_each(|reply| reply.send(bytes.clone().map(Into::into)));
+                if let Some(reply) = reply {
+                    reply.send(data.map(Into::into));
+                }
             }
-            // No rank is left.
+            // The shim closes the socket once the server is no longer needed.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
             Err(error) => return Err(error),
         }
     }
     server.deregister();
-    match std::fs::remove_dir_all(&space.directory) {
-        // The job may have removed it already.
+    match std::fs::remove_dir_all(&namespace.directory) {
+        // The job may have removed the directory already.
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
-/// Starts the library's server, and sends each rank's variables to the shim.
-fn start(library: &Path, space: &Namespace, shim: &Arc<Shim>) -> Result<Server, PmixError> {
-    let ranks = space.ranks();
-    let host = shim.clone();
-    let first = ranks.start;
-    let server = Server::start(library, space, move |event| host.on_event(event, first))?;
+/// Starts the library's server, and sends each rank's environment variables to the shim.
+fn start(library: &Path, namespace: &Namespace, shim: &Arc<Shim>) -> Result<Server, PmixError> {
+    let ranks = namespace.ranks();
+    let callback_shim = shim.clone();
+    let first_rank = ranks.start;
+    let server =
+        Server::start(library, namespace, move |event| callback_shim.on_event(event, first_rank))?;
     let variables = ranks.map(|rank| server.variables(rank)).collect::<Result<_, _>>()?;
     shim.send(&FromServer::Ready(variables));
     Ok(server)
@@ -101,10 +111,12 @@ struct Shim {
     waiting: Mutex<Waiting>,
 }
 
+/// The library's requests that the shim has not answered yet, each with the handle for its reply.
 #[derive(Default)]
 struct Waiting {
     /// Oldest first.
     fences: VecDeque<Reply>,
+    /// By request id.
     lookups: BTreeMap<u64, Reply>,
     last_request_id: u64,
 }
@@ -115,7 +127,7 @@ impl Shim {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        // Nothing panics while it is held.
+        // No code panics while it holds the lock.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -125,26 +137,26 @@ impl Shim {
         let _ = stream.write_all(&wire::frame(message));
     }
 
-    /// Forwards a library event to the shim. `first` is this node's first global rank.
-    fn on_event(&self, event: Event, first: u32) {
-        let local = |rank: u32| rank.saturating_sub(first);
+    /// Forwards a library event to the shim. `first_rank` is this node's first global rank.
+    fn on_event(&self, event: Event, first_rank: u32) {
+        let to_local_rank = |rank: u32| rank.saturating_sub(first_rank);
         let message = match event {
-            Event::Connected(rank) => FromServer::Initialized(local(rank)),
-            Event::Finalized(rank) => FromServer::Finalized(local(rank)),
-            Event::Aborted(rank, code) => FromServer::Aborted(local(rank), code),
-            Event::Fence(bytes, reply) => {
+            Event::Connected(rank) => FromServer::Initialized(to_local_rank(rank)),
+            Event::Finalized(rank) => FromServer::Finalized(to_local_rank(rank)),
+            Event::Aborted(rank, exit_code) => FromServer::Aborted(to_local_rank(rank), exit_code),
+            Event::Fence(data, reply) => {
                 self.waiting().fences.push_back(reply);
-                FromServer::Fence(bytes.into())
+                FromServer::Fence(data.into())
             }
             Event::DataRequested(rank, reply) => {
-                let mut waiting = self.waiting();
-                waiting.last_request_id += 1;
-                let request_id = waiting.last_request_id;
-                waiting.lookups.insert(request_id, reply);
+                let mut pending_requests = self.waiting();
+                pending_requests.last_request_id += 1;
+                let request_id = pending_requests.last_request_id;
+                pending_requests.lookups.insert(request_id, reply);
                 FromServer::Lookup(request_id, rank)
             }
-            Event::DataReady(request_id, bytes) => {
-                FromServer::LookupResult(request_id, bytes.map(ByteVec::from))
+            Event::DataReady(request_id, data) => {
+                FromServer::LookupResult(request_id, data.map(ByteVec::from))
             }
         };
         self.send(&message);
