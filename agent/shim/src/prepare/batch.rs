@@ -1,5 +1,6 @@
-//! Creates `batch.output` before an image is mounted. The image shows only paths of the node that
-//! exist, and results in its own file system would be deleted with the attempt.
+//! Creates the directory `batch.output` before the job's image is mounted. Only paths that already
+//! exist on the node are bind-mounted into the image, and results in the image's writable layer
+//! would be deleted with the attempt.
 
 use super::{Step, StepProgram, create_directory};
 use crate::launch::Sandbox;

@@ -1,5 +1,5 @@
-//! Prepares a job with checkpoints: `yard` to report them with, their directory, and the checkpoint
-//! to resume from.
+//! Prepares a job with checkpoints: provides the `yard` command that reports them, creates their
+//! directory, and chooses the checkpoint to resume from.
 
 use super::{Step, StepProgram, create_directory, scripts};
 use crate::launch::Sandbox;
@@ -8,6 +8,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 use yard_core::launch::Checkpoint;
 
+/// Provides the `yard` command, and creates the checkpoint directory.
 pub(super) struct Checkpoints;
 
 impl Step for Checkpoints {
@@ -18,22 +19,22 @@ impl Step for Checkpoints {
     /// Puts a `yard` wrapper first on `PATH`, wherever the agent is installed. For a job with an
     /// image, the image step does this.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let directory = sandbox.wrappers().filter(|_| sandbox.launch.checkpoint.is_some());
-        let Some(directory) = directory.filter(|_| sandbox.launch.image.is_none()) else {
-            return Ok(());
-        };
-        let quoted = sandbox.orders.settings.program.replace('\'', "'\\''");
-        let text = format!("#!/bin/sh\nexec '{quoted}' \"$@\"\n");
-        scripts::write(&directory.join("yard"), &text, 0o500, &sandbox.account)
+        let needs_wrapper = sandbox.launch.checkpoint.is_some() && sandbox.launch.image.is_none();
+        let Some(directory) = sandbox.wrappers().filter(|_| needs_wrapper) else { return Ok(()) };
+        let quoted_program = sandbox.orders.settings.program.replace('\'', "'\\''");
+        let script = format!("#!/bin/sh\nexec '{quoted_program}' \"$@\"\n");
+        scripts::write(&directory.join("yard"), &script, 0o500, &sandbox.account)
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (task, attempt) = sandbox.first_task()?;
-        // Otherwise the job creates it. In an image it would be deleted with the attempt.
-        let is_needed = |spec: &&Checkpoint| {
-            spec.published || spec.format.is_some() || sandbox.launch.image.is_some()
+        // The directory must exist beforehand if yard reads or writes it, or if the job has an
+        // image: a directory that is created inside the image is deleted with the attempt. In all
+        // other cases the job creates it.
+        let needs_directory = |checkpoint: &&Checkpoint| {
+            checkpoint.published || checkpoint.format.is_some() || sandbox.launch.image.is_some()
         };
-        let Some(checkpoint) = sandbox.launch.checkpoint.as_ref().filter(is_needed) else {
+        let Some(checkpoint) = sandbox.launch.checkpoint.as_ref().filter(needs_directory) else {
             return Ok(None);
         };
         let path = sandbox.checkpoint_directory(checkpoint, task, attempt);
@@ -41,7 +42,8 @@ impl Step for Checkpoints {
     }
 }
 
-/// Chooses the checkpoint to resume from. It follows the job's `prepare`, which may fetch one.
+/// Chooses the checkpoint to resume from. This step follows the job's `prepare` command, which may
+/// download a checkpoint.
 pub(super) struct ChooseResume;
 
 impl Step for ChooseResume {
@@ -50,7 +52,7 @@ impl Step for ChooseResume {
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        // It may have to copy a checkpoint.
+        // Allow at least the prepare timeout, since the program may have to copy a checkpoint.
         let timeout_ms = sandbox.launch.prepare_ms.unwrap_or(0).max(CHECKPOINT_DIR_MS);
         Ok(sandbox.resume_chooser()?.map(|process| StepProgram {
             process,
@@ -66,7 +68,7 @@ impl Step for ChooseResume {
     }
 }
 
-/// Passes that checkpoint to the ranks.
+/// Passes the chosen checkpoint to the ranks.
 pub(super) struct AdoptResume;
 
 impl Step for AdoptResume {

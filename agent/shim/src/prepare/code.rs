@@ -1,5 +1,5 @@
 //! Unpacks the job's code into its scratch directory. A program that runs as the job's user reads
-//! the stream that staging has downloaded.
+//! the code bundle that staging has downloaded.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
@@ -9,12 +9,11 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::CODE_BUNDLE;
 use yard_common::cause::PrepareStep;
 
-/// The timeout for unpacking.
 const TIMEOUT_MS: u64 = 5 * 60 * 1_000;
 
 pub(super) struct Code;
 
-/// The directory of the job's code; `None` if it has none.
+/// The directory of the job's code; `None` if the job has no code bundle.
 pub(super) fn directory(sandbox: &Sandbox) -> Option<PathBuf> {
     sandbox.launch.code.is_some().then(|| sandbox.scratch.join("code"))
 }
@@ -33,9 +32,9 @@ impl Step for Code {
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let Some(directory) = directory(sandbox) else { return Ok(None) };
-        let stream = File::open(sandbox.shim_dir.join(CODE_BUNDLE)).map_err(PrepareError::Code)?;
+        let bundle = File::open(sandbox.shim_dir.join(CODE_BUNDLE)).map_err(PrepareError::Code)?;
         Ok(Some(StepProgram {
-            process: sandbox.unpacker(&directory, stream)?,
+            process: sandbox.unpacker(&directory, bundle)?,
             name: "the code unpacker",
             timeout_ms: TIMEOUT_MS,
             timeout_message: format!(

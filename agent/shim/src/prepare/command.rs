@@ -15,13 +15,13 @@ impl Step for Command {
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let Some(process) = sandbox.preparation()? else { return Ok(None) };
         let timeout_ms = sandbox.launch.prepare.as_ref().map_or(0, |prepare| prepare.timeout_ms);
-        let limit_s = timeout_ms / 1_000;
+        let timeout_s = timeout_ms / 1_000;
         Ok(Some(StepProgram {
             process,
             name: "the prepare command",
             timeout_ms,
             timeout_message: format!(
-                "the prepare command took longer than its prepare_timeout of {limit_s} s"
+                "the prepare command took longer than its prepare_timeout of {timeout_s} s"
             ),
             step: PrepareStep::Setup,
             prints_own_error: false,

@@ -5,16 +5,23 @@ use std::io;
 use std::os::fd::AsFd;
 use yard_agent_sys::EgressFilter;
 
+/// Attaches the pool's egress filter, if it has one. The addresses of the gang's nodes and of this
+/// node stay reachable.
 pub(super) fn restrict(sandbox: &mut Sandbox) -> io::Result<()> {
-    let Some((policy, gang)) = &sandbox.orders.assignment.egress else { return Ok(()) };
-    let local = interface::addresses().ok_or_else(|| io::Error::other("cannot list interfaces"))?;
-    let local = local.iter().map(|address| address.ip);
-    let rules = policy.rules(gang.iter().filter_map(|address| address.parse().ok()).chain(local));
+    let Some((policy, gang_addresses)) = &sandbox.orders.assignment.egress else { return Ok(()) };
+    let interfaces =
+        interface::addresses().ok_or_else(|| io::Error::other("cannot list interfaces"))?;
+    let local_ips = interfaces.iter().map(|address| address.ip);
+    let gang_ips = gang_addresses.iter().filter_map(|address| address.parse().ok());
+    let rules = policy.rules(gang_ips.chain(local_ips));
     let rules = rules.map_err(|entry| io::Error::other(format!("{entry:?} is not a network")))?;
-    let rules: Vec<_> =
-        rules.iter().map(|(to, allowed)| (to.address, to.prefix, *allowed)).collect();
-    let group = sandbox.cgroup.v2().ok_or_else(|| io::Error::other("the job has no cgroup v2"))?;
-    EgressFilter::new(&rules)?.attach(std::fs::File::open(group)?.as_fd())?;
+    let filter_rules: Vec<_> = rules
+        .iter()
+        .map(|(network, is_allowed)| (network.address, network.prefix, *is_allowed))
+        .collect();
+    let cgroup_path =
+        sandbox.cgroup.v2().ok_or_else(|| io::Error::other("the job has no cgroup v2"))?;
+    EgressFilter::new(&filter_rules)?.attach(std::fs::File::open(cgroup_path)?.as_fd())?;
     if sandbox.orders.assignment.node_rank == 0 {
         sandbox.notes.push(format!("network: jobs in this pool {policy}"));
     }

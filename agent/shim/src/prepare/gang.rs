@@ -21,21 +21,21 @@ impl Step for Gang {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         sandbox.check_interface()?;
         let open_mpi_line = |node: &GangNode| format!("{} slots={}\n", node.name, node.ranks);
-        let names = ["YARD_HOSTFILE", "AZ_BATCHAI_MPI_HOST_FILE"];
-        write_hosts(sandbox, "hostfile", names, open_mpi_line)?;
+        let variables = ["YARD_HOSTFILE", "AZ_BATCHAI_MPI_HOST_FILE"];
+        write_hosts(sandbox, "hostfile", variables, open_mpi_line)?;
         let is_single_node = sandbox.orders.assignment.nodes.len() == 1;
         if sandbox.launch.starts == Starts::FirstRank && !is_single_node {
             let mpich_line = |node: &GangNode| format!("{}:{}\n", node.address, node.ranks);
-            let names = ["HYDRA_HOST_FILE", "I_MPI_HYDRA_HOST_FILE"];
-            write_hosts(sandbox, "hydra.hosts", names, mpich_line)?;
+            let variables = ["HYDRA_HOST_FILE", "I_MPI_HYDRA_HOST_FILE"];
+            write_hosts(sandbox, "hydra.hosts", variables, mpich_line)?;
         }
         if let Some(socket) = sandbox.socket() {
             sandbox.set("YARD_SOCKET", socket.display());
         }
         if sandbox.launch.starts != Starts::Ranks {
             let path = sandbox.shim_dir.join("rsh");
-            let text = remote_shell(&sandbox.own_program().to_string_lossy());
-            scripts::write(&path, &text, 0o755, &sandbox.account)?;
+            let script = remote_shell(&sandbox.own_program().to_string_lossy());
+            scripts::write(&path, &script, 0o755, &sandbox.account)?;
             sandbox.set("YARD_RSH", path.display());
         }
         Ok(())
@@ -45,21 +45,22 @@ impl Step for Gang {
 /// Writes a hostfile with one line per node, and sets two variables to its path.
 fn write_hosts(
     sandbox: &mut Sandbox,
-    name: &str,
+    file_name: &str,
     variables: [&str; 2],
-    line: impl Fn(&GangNode) -> String,
+    format_line: impl Fn(&GangNode) -> String,
 ) -> Result<(), PrepareError> {
-    let path = sandbox.shim_dir.join(name);
-    let lines: String = sandbox.orders.assignment.nodes.iter().map(line).collect();
-    let written = fs::write(&path, lines);
-    written.map_err(|source| PrepareError::Scratch { path: path.clone(), source })?;
+    let path = sandbox.shim_dir.join(file_name);
+    let lines: String = sandbox.orders.assignment.nodes.iter().map(format_line).collect();
+    let write_result = fs::write(&path, lines);
+    write_result.map_err(|source| PrepareError::Scratch { path: path.clone(), source })?;
     variables.iter().for_each(|variable| sandbox.set(variable, path.display()));
     Ok(())
 }
 
+/// The text of the script that replaces `ssh`. `program` is the path of `yard`.
 fn remote_shell(program: &str) -> String {
-    let quoted = program.replace('\'', "'\\''");
-    format!("#!/bin/sh\nexec '{quoted}' shim-dial \"$@\"\n")
+    let quoted_program = program.replace('\'', "'\\''");
+    format!("#!/bin/sh\nexec '{quoted_program}' shim-dial \"$@\"\n")
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Mounts the job's image. A helper builds a mount namespace from the layers, with the directories
-//! of the earlier steps at their usual paths. From then on, the job's own programs start there.
+//! Mounts the job's image. A helper builds a mount namespace from the layers, and bind-mounts the
+//! directories of the earlier steps at the same paths as on the node. From then on, the job's own
+//! programs start in that namespace.
 
 use super::{Step, StepProgram, scratch, scripts};
 use crate::launch::{Container, Sandbox, c_string};
@@ -38,20 +39,20 @@ impl Step for Mount {
         scripts::write(&sandbox.own_program(), PROGRAM, 0o500, &sandbox.account)?;
         let path = sandbox.programs();
         python_package::install(&path).map_err(|source| PrepareError::Scratch { path, source })?;
-        let order = order(sandbox, &image, read_staged_image(sandbox)?)?;
-        let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
+        let request = order(sandbox, &image, read_staged_image(sandbox)?)?;
+        let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
         let path = sandbox.shim_dir.join(ORDER);
         fs::write(&path, bytes).map_err(|source| PrepareError::Scratch { path, source })?;
-        let (ours, theirs) = UnixDatagram::pair().map_err(PrepareError::Image)?;
-        ours.set_nonblocking(true).map_err(PrepareError::Image)?;
-        sandbox.handover = Some([ours, theirs].map(OwnedFd::from));
+        let (shim_socket, helper_socket) = UnixDatagram::pair().map_err(PrepareError::Image)?;
+        shim_socket.set_nonblocking(true).map_err(PrepareError::Image)?;
+        sandbox.handover = Some([shim_socket, helper_socket].map(OwnedFd::from));
         Ok(())
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let Some([_, theirs]) = &sandbox.handover else { return Ok(None) };
-        let input = File::from(theirs.try_clone().map_err(PrepareError::Image)?);
-        let mut process = sandbox.root_helper("image-root", input)?;
+        let Some([_, helper_socket]) = &sandbox.handover else { return Ok(None) };
+        let helper_stdin = File::from(helper_socket.try_clone().map_err(PrepareError::Image)?);
+        let mut process = sandbox.root_helper("image-root", helper_stdin)?;
         process.argv.push(c_string(&sandbox.shim_dir.join(ORDER).to_string_lossy())?);
         Ok(Some(StepProgram {
             process,
@@ -76,17 +77,18 @@ impl Step for Mounted {
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let Some([ours, _]) = sandbox.handover.take() else { return Ok(()) };
-        let root = Root::receive(ours.as_fd()).map_err(PrepareError::Image)?;
+        let Some([shim_socket, _]) = sandbox.handover.take() else { return Ok(()) };
+        let root = Root::receive(shim_socket.as_fd()).map_err(PrepareError::Image)?;
         let StagedImage { image, note, .. } = read_staged_image(sandbox)?;
         sandbox.workdir = c_string(&root.info.directory)?;
         sandbox.set("TMPDIR", "/tmp");
         sandbox.set("YARD_IMAGE_DIGEST", image.digest);
         sandbox.notes.extend(note.map(|note| format!("image: {note}")));
         sandbox.notes.extend(root.info.notes.clone());
-        let key = sandbox.launch.locality.as_ref().and_then(|keys| keys.image);
+        let locality_key = sandbox.launch.locality.as_ref().and_then(|keys| keys.image);
         let store = RootRequest::of(&Paths::new(&sandbox.orders.settings.root), &image).store;
-        super::note_kept(sandbox, key, &Path::new(&store).join(&image.largest));
+        let largest_layer = Path::new(&store).join(&image.largest);
+        super::note_kept(sandbox, locality_key, &largest_layer);
         sandbox.container = Some(Container { root, config: image.config });
         Ok(())
     }
@@ -97,61 +99,69 @@ fn read_staged_image(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
     minicbor::decode(&bytes).map_err(|error| PrepareError::Image(io::Error::other(error)))
 }
 
+/// Builds the input of the helper that mounts the image.
 fn order(
     sandbox: &Sandbox,
     image: &ImageSpec,
-    staged: StagedImage,
+    staged_image: StagedImage,
 ) -> Result<RootRequest, PrepareError> {
     let account = &sandbox.account;
     let assignment = &sandbox.orders.assignment;
     let settings = &sandbox.orders.settings;
-    let text = |path: &Path| path.to_string_lossy().into();
+    let path_to_string = |path: &Path| path.to_string_lossy().into();
     let groups =
         account.identity.as_ref().map_or(vec![account.gid], |identity| identity.groups.clone());
     let name = account.name.clone();
     let home = account.home.clone();
-    let uuids: Vec<String> = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-    let nodes = settings.gpu_nodes.clone();
-    let cdi_dirs = staged.cdi_dirs;
-    let memory = Some(assignment.amounts.memory_bytes).filter(|bytes| *bytes > 0);
+    let gpu_uuids: Vec<String> = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
+    let gpu_device_files = settings.gpu_nodes.clone();
+    let cdi_dirs = staged_image.cdi_dirs;
+    let memory_bytes = Some(assignment.amounts.memory_bytes).filter(|bytes| *bytes > 0);
     Ok(RootRequest {
-        writable_layer: text(&sandbox.shim_dir.join(WRITABLE_LAYER)),
+        writable_layer: path_to_string(&sandbox.shim_dir.join(WRITABLE_LAYER)),
         user: User { name, home, ids: sandbox.owner(), groups },
         as_root: image.root,
-        tmp: text(&scratch::tmp(&sandbox.scratch)),
-        shm_bytes: image.shm_bytes.or(memory),
-        host_paths: bind_paths(sandbox, image)?.iter().map(|path| text(path)).collect(),
+        tmp: path_to_string(&scratch::tmp(&sandbox.scratch)),
+        shm_bytes: image.shm_bytes.or(memory_bytes),
+        host_paths: bind_paths(sandbox, image)?.iter().map(|path| path_to_string(path)).collect(),
         has_job_mounts: sandbox.mounts.is_some(),
         workdir: sandbox.workdir.to_string_lossy().into(),
         default_workdir: image
             .use_workdir
-            .then(|| ImageWorkdir(staged.image.config.workdir.clone())),
-        devices: staged.devices,
-        rdma: !uuids.is_empty() || assignment.nodes.len() > 1,
-        gpus: (!uuids.is_empty()).then_some(Gpus { uuids, nodes, cdi_dirs }),
-        ..RootRequest::of(&Paths::new(&settings.root), &staged.image)
+            .then(|| ImageWorkdir(staged_image.image.config.workdir.clone())),
+        devices: staged_image.devices,
+        rdma: !gpu_uuids.is_empty() || assignment.nodes.len() > 1,
+        gpus: (!gpu_uuids.is_empty()).then_some(Gpus {
+            uuids: gpu_uuids,
+            nodes: gpu_device_files,
+            cdi_dirs,
+        }),
+        ..RootRequest::of(&Paths::new(&settings.root), &staged_image.image)
     })
 }
 
-/// The node's paths that the job knows about, and that must therefore be visible in the image.
+/// The paths on the node that the job's settings or variables refer to, and that must therefore be
+/// visible in the image.
 fn bind_paths(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathBuf>, PrepareError> {
     let launch = &sandbox.launch;
-    let orders = &sandbox.orders;
+    let shim_input = &sandbox.orders;
     let mut paths = vec![sandbox.scratch.clone(), sandbox.shim_dir.clone(), sandbox.first_logs()?];
-    // Relative targets are in the scratch directory.
+    // Relative targets are removed below. They are in the scratch directory, which is listed
+    // already.
     paths.extend(launch.mounts.iter().map(|mount| PathBuf::from(&*mount.target)));
-    let named = sandbox.variables.iter();
-    let named = named
-        .filter(|(name, _)| PATH_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
-    paths.extend(named.map(|(_, path)| path.into()));
-    let shared = launch.variables.iter().filter(|variable| *variable.name == *SHARED_TEMP);
-    paths.extend(shared.map(|variable| PathBuf::from(&*variable.value)));
+    let is_path_variable =
+        |name: &str| PATH_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    let path_variables = sandbox.variables.iter().filter(|(name, _)| is_path_variable(name));
+    paths.extend(path_variables.map(|(_, path)| path.into()));
+    let shared_temp_variables =
+        launch.variables.iter().filter(|variable| *variable.name == *SHARED_TEMP);
+    paths.extend(shared_temp_variables.map(|variable| PathBuf::from(&*variable.value)));
     paths.extend(launch.checkpoint.as_ref().map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
     paths.extend(launch.worker.as_ref().map(|worker| PathBuf::from(&worker.output)));
     if launch.secrets.iter().any(|secret| !secret.as_value) {
         paths.extend(
-            SecretDirectory::of(Path::new(&orders.settings.root), orders.id)
-                .map(|place| place.files()),
+            SecretDirectory::of(Path::new(&shim_input.settings.root), shim_input.id)
+                .map(|secret_directory| secret_directory.files()),
         );
     }
     paths.extend(image.home.then(|| PathBuf::from(&sandbox.account.home)));

@@ -12,8 +12,8 @@ use yard_agent_base::shim_dir::CPUS;
 use yard_agent_sys::ProcessLimit;
 use yard_core::launch::{self, Bound};
 
-/// The open file limit for `max`: more than any program needs, but low enough for programs that
-/// close every possible descriptor before `exec`. Some systems allow 10^9.
+/// The open file limit of a job that requests `max`: more than any program needs, but low enough
+/// for programs that close every possible descriptor before `exec`. Some systems allow 10^9.
 const FILES_MAX: u64 = 1 << 20;
 
 pub(super) struct Limits;
@@ -44,52 +44,55 @@ fn make_group(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
             Some(Bound::Max) => None,
             Some(Bound::At(count)) => u32::try_from(count).ok(),
         },
-        cpu_milli: Some(amounts.cpu_milli).filter(|milli| *milli > 0),
+        cpu_milli: Some(amounts.cpu_milli).filter(|cpu_milli| *cpu_milli > 0),
         cpus: match cpu_list.and_then(|text| text.parse().ok()) {
             Some(cpus) => CpuLimit::Pinned(cpus),
             None if settings.cpus_bound && amounts.cpu_milli > 0 => CpuLimit::Quota,
             None => CpuLimit::Unlimited,
         },
     };
-    let group = settings.cgroups().group(&tag(*id), &limits)?;
+    let cgroup = settings.cgroups().group(&tag(*id), &limits)?;
     if sandbox.launch.worker.is_some() {
-        group.disable_oom_group()?;
+        cgroup.disable_oom_group()?;
     }
     if let Some(rule) = settings.gpu_nodes.rule(&assignment.gpus) {
-        group.allow_devices(&rule, settings.cgroup_programs)?;
+        cgroup.allow_devices(&rule, settings.cgroup_programs)?;
     }
-    Ok(group)
+    Ok(cgroup)
 }
 
 /// The per-process limits, and a note for each requested value that this node cannot grant. A
 /// request for `max` never causes a note.
-fn process_limits(asked: &launch::Limits) -> (Vec<ProcessLimit>, Vec<String>) {
+fn process_limits(requested_limits: &launch::Limits) -> (Vec<ProcessLimit>, Vec<String>) {
     // The kernel's maximum, which even root cannot exceed.
-    let open_max = read_number("/proc/sys/fs/nr_open").unwrap_or(FILES_MAX);
+    let kernel_open_files_max = read_number("/proc/sys/fs/nr_open").unwrap_or(FILES_MAX);
     let requests = [
-        ("nofile", Resource::RLIMIT_NOFILE, libc::RLIMIT_NOFILE, Some(asked.nofile)),
-        ("memlock", Resource::RLIMIT_MEMLOCK, libc::RLIMIT_MEMLOCK, Some(asked.memlock)),
-        ("core", Resource::RLIMIT_CORE, libc::RLIMIT_CORE, Some(asked.core)),
-        ("stack", Resource::RLIMIT_STACK, libc::RLIMIT_STACK, asked.stack),
+        ("nofile", Resource::RLIMIT_NOFILE, libc::RLIMIT_NOFILE, Some(requested_limits.nofile)),
+        ("memlock", Resource::RLIMIT_MEMLOCK, libc::RLIMIT_MEMLOCK, Some(requested_limits.memlock)),
+        ("core", Resource::RLIMIT_CORE, libc::RLIMIT_CORE, Some(requested_limits.core)),
+        ("stack", Resource::RLIMIT_STACK, libc::RLIMIT_STACK, requested_limits.stack),
     ];
     let mut limits = Vec::new();
     let mut notes = Vec::new();
-    for (name, kind, resource, wanted) in requests {
-        let Some(wanted) = wanted else { continue };
-        let ceiling = if name == "nofile" { open_max } else { libc::RLIM_INFINITY };
-        let value = match wanted {
+    for (name, nix_resource, resource, request) in requests {
+        let Some(request) = request else { continue };
+        let ceiling = if name == "nofile" { kernel_open_files_max } else { libc::RLIM_INFINITY };
+        let value = match request {
             Bound::Max if name == "nofile" => ceiling.min(FILES_MAX),
             Bound::Max => ceiling,
             Bound::At(value) => value.min(ceiling),
         };
-        if let Bound::At(asked) = wanted {
-            let (got, why) = match try_raise_hard_limit(kind, value) {
-                Some(got) => (got, "the agent lacks CAP_SYS_RESOURCE to raise its own limit"),
+        if let Bound::At(requested_value) = request {
+            let (granted_value, reason) = match try_raise_hard_limit(nix_resource, value) {
+                Some(hard_limit) => {
+                    (hard_limit, "the agent lacks CAP_SYS_RESOURCE to raise its own limit")
+                }
                 None => (value, "this is the kernel's maximum (fs.nr_open)"),
             };
-            if got < asked {
-                let prefix = format!("limits.{name}: {asked} was requested, but this node allows");
-                notes.push(format!("{prefix} {got}: {why}"));
+            if granted_value < requested_value {
+                let prefix =
+                    format!("limits.{name}: {requested_value} was requested, but this node allows");
+                notes.push(format!("{prefix} {granted_value}: {reason}"));
             }
         }
         limits.push(ProcessLimit { resource, value });
@@ -98,19 +101,19 @@ fn process_limits(asked: &launch::Limits) -> (Vec<ProcessLimit>, Vec<String>) {
 }
 
 /// Raises the shim's own hard limit to `value`, since only trying shows whether that is permitted.
-/// Returns the lower hard limit if it fails.
-fn try_raise_hard_limit(kind: Resource, value: u64) -> Option<u64> {
-    let (soft, hard) = getrlimit(kind).ok()?;
-    let is_short = value > hard && setrlimit(kind, soft, value).is_err();
-    is_short.then_some(hard)
+/// If that fails, returns the current hard limit, which is lower.
+fn try_raise_hard_limit(resource: Resource, value: u64) -> Option<u64> {
+    let (soft_limit, hard_limit) = getrlimit(resource).ok()?;
+    let has_failed = value > hard_limit && setrlimit(resource, soft_limit, value).is_err();
+    has_failed.then_some(hard_limit)
 }
 
 /// The default limit on an assignment's processes and threads: half of the node's maximum, so that
 /// a fork bomb leaves capacity for other jobs and the agent.
 fn default_pids_max() -> u32 {
-    let machine = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
-    let ceiling = machine.into_iter().filter_map(read_number).min().unwrap_or(0);
-    u32::try_from(ceiling / 2).unwrap_or(u32::MAX).max(ASSIGNMENT_PIDS_MIN)
+    let sysctl_paths = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
+    let node_pids_max = sysctl_paths.into_iter().filter_map(read_number).min().unwrap_or(0);
+    u32::try_from(node_pids_max / 2).unwrap_or(u32::MAX).max(ASSIGNMENT_PIDS_MIN)
 }
 
 fn read_number(path: &str) -> Option<u64> {
@@ -131,10 +134,11 @@ mod tests {
     fn a_request_for_the_maximum_causes_no_note() {
         let (limits, notes) = limits(Bound::Max);
         assert_eq!(notes, Vec::<String>::new());
-        let core = limits.iter().find(|limit| limit.resource == libc::RLIMIT_CORE).unwrap();
-        assert_eq!((limits.len(), core.value), (3, 0));
-        let files = limits.iter().find(|limit| limit.resource == libc::RLIMIT_NOFILE).unwrap();
-        assert!(files.value <= 1 << 20, "{}", files.value);
+        let core_limit = limits.iter().find(|limit| limit.resource == libc::RLIMIT_CORE).unwrap();
+        assert_eq!((limits.len(), core_limit.value), (3, 0));
+        let files_limit =
+            limits.iter().find(|limit| limit.resource == libc::RLIMIT_NOFILE).unwrap();
+        assert!(files_limit.value <= 1 << 20, "{}", files_limit.value);
     }
 
     #[test]
@@ -146,9 +150,9 @@ mod tests {
 
     #[test]
     fn the_default_process_limit_is_at_most_half_of_the_node_maximum() {
-        let ceiling = read_number("/proc/sys/kernel/pid_max").unwrap();
+        let node_pids_max = read_number("/proc/sys/kernel/pid_max").unwrap();
         assert!(
-            u64::from(default_pids_max()) <= ceiling / 2
+            u64::from(default_pids_max()) <= node_pids_max / 2
                 || default_pids_max() == ASSIGNMENT_PIDS_MIN
         );
     }

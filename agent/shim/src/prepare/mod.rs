@@ -2,9 +2,10 @@
 //! its last.
 //!
 //! **A step** is a type in this directory with an entry in `STEPS`. The shim completes each step in
-//! order: first its `prepare`, then its program. The first failure fails the attempt. The agent
-//! undoes all steps in reverse order once no process is left. The shim's directory is deleted last:
-//! as long as it exists, a restarted agent finds the assignment, releases it and repeats the undo.
+//! order: first the step's `prepare` method, then its program. The first failure fails the attempt.
+//! The agent undoes all steps in reverse order once no process is left. The shim's directory is
+//! deleted last: as long as it exists, a restarted agent finds the assignment, releases it and
+//! repeats the undo.
 //!
 //! Everything except `undo` runs in the shim: looking up a user or creating a cgroup can be slow,
 //! and must not block the agent.
@@ -48,7 +49,7 @@ use yard_core::locality::LocalityKey;
 /// The steps, in execution order.
 ///
 /// The cgroup is first, so that the programs of all other steps run in it. Root owns the scratch
-/// directory until `Namespaces` has mounted it, so the job cannot replace any path that root
+/// directory until `CreateNamespaces` has mounted it, so the job cannot replace any path that root
 /// creates or mounts there. After that, root opens nothing that the job can write.
 pub(crate) const STEPS: &[&dyn Step] = &[
     &limits::Limits,
@@ -96,25 +97,26 @@ pub(crate) trait Step: Sync {
     }
 
     /// Does the step's immediate work, and records the result in the sandbox. It must not block:
-    /// slow work belongs in `program`.
+    /// slow work belongs in the step's program.
     fn prepare(&self, _: &mut Sandbox) -> Result<(), PrepareError> {
         Ok(())
     }
 
-    /// A program that must succeed before the next step. It runs like a rank: as the job's user, in
-    /// the job's cgroup and under the lease. Processes that it leaves behind are killed when it
-    /// exits.
+    /// Builds the step's program, if it has one, which must succeed before the next step. The
+    /// program runs like a rank: as the job's user, in the job's cgroup and under the lease.
+    /// Processes that it leaves behind are killed when it exits.
     fn program(&self, _: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         Ok(None)
     }
 
-    /// Where the result is stored if the program only answers a question. Such a program may fail,
-    /// time out or not exist: the answer is then no, and preparing continues.
+    /// For a step whose program is only a probe: the sandbox's field that receives whether the
+    /// probe succeeded. A probe may fail, time out or not exist; the result is then `false`, and
+    /// the preparation continues.
     fn answer<'a>(&self, _: &'a mut Sandbox) -> Option<&'a mut bool> {
         None
     }
 
-    /// Removes whatever the step created, even partially. Must be idempotent.
+    /// Removes everything that the step created, even if it failed halfway. Must be idempotent.
     fn undo(&self, _: &Finished<'_>) {}
 }
 
@@ -124,11 +126,10 @@ pub(crate) struct StepProgram {
     pub(crate) process: Process,
     /// The name in messages, such as "the prepare command".
     pub(crate) name: &'static str,
-    /// The timeout, in milliseconds.
     pub(crate) timeout_ms: u64,
     /// The error message for a timeout.
     pub(crate) timeout_message: String,
-    /// The step that a failure is attributed to.
+    /// The kind of failure that the attempt's exit cause reports if the program fails.
     pub(crate) step: PrepareStep,
     /// Whether the program prints its own error message.
     pub(crate) prints_own_error: bool,
@@ -136,9 +137,9 @@ pub(crate) struct StepProgram {
 
 /// An assignment whose processes have all exited.
 pub struct Finished<'a> {
-    /// The orders of the assignment.
+    /// The input that the assignment's shim received.
     pub orders: &'a Orders,
-    /// The agent's data directory.
+    /// The paths in the agent's data directory.
     pub paths: &'a Paths,
     /// Removes a directory in the background.
     pub remove: &'a dyn Fn(&Path),
@@ -148,8 +149,8 @@ pub struct Finished<'a> {
 /// nodes that lack the entry.
 fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
     let paths = Paths::new(&sandbox.orders.settings.root);
-    let noted = key.map_or(Ok(()), |key| cache::record_locality_key(&paths, key, entry));
-    if let Err(error) = noted {
+    let result = key.map_or(Ok(()), |key| cache::record_locality_key(&paths, key, entry));
+    if let Err(error) = result {
         log(format_args!(
             "shim: cannot record cache entry {} for locality scheduling: {error}",
             entry.display()
@@ -158,21 +159,22 @@ fn note_kept(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
 }
 
 /// Undoes all steps, in reverse order.
-pub fn undo(finished: &Finished<'_>) {
-    STEPS.iter().rev().for_each(|step| step.undo(finished));
+pub fn undo(finished_assignment: &Finished<'_>) {
+    STEPS.iter().rev().for_each(|step| step.undo(finished_assignment));
 }
 
-/// Creates the directory that a job field names, as the job's user and with its volumes.
+/// Builds a program that creates the directory that the job's `field` names, as the job's user and
+/// with the job's volumes mounted.
 fn create_directory(
     sandbox: &Sandbox,
     field: &str,
     path: &str,
 ) -> Result<StepProgram, PrepareError> {
     // A refused path is the job's mistake. If the storage hangs, the attempt is retried.
-    let fix = format!("yard: {field} must be writable by the user who runs the job");
-    let line = format!("mkdir -p -- \"$0\" || {{ echo '{fix}' >&2; exit {EXIT_JOB_ERROR}; }}");
+    let hint = format!("yard: {field} must be writable by the user who runs the job");
+    let script = format!("mkdir -p -- \"$0\" || {{ echo '{hint}' >&2; exit {EXIT_JOB_ERROR}; }}");
     Ok(StepProgram {
-        process: sandbox.tool(&["/bin/sh", "-c", &line, path])?,
+        process: sandbox.tool(&["/bin/sh", "-c", &script, path])?,
         name: "mkdir",
         timeout_ms: CHECKPOINT_DIR_MS,
         timeout_message: format!("{field} did not respond within {} s", CHECKPOINT_DIR_MS / 1_000),

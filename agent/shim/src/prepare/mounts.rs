@@ -7,7 +7,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_volumes::mounts::{BINDS, ROOT};
 use yard_common::cause::PrepareStep;
 
-/// The timeout for mounting. A source directory may be on a share that does not respond.
+/// A source directory may be on a share that does not respond.
 const TIMEOUT_MS: u64 = 30_000;
 
 pub(super) struct Mounts;
@@ -19,9 +19,9 @@ impl Step for Mounts {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if !sandbox.launch.mounts.is_empty() {
-            let root = sandbox.scratch.join(ROOT);
-            sandbox.set("YARD_JOB_MOUNT_ROOT", root.display());
-            sandbox.set("AZ_BATCHAI_JOB_MOUNT_ROOT", root.display());
+            let mount_root = sandbox.scratch.join(ROOT);
+            sandbox.set("YARD_JOB_MOUNT_ROOT", mount_root.display());
+            sandbox.set("AZ_BATCHAI_JOB_MOUNT_ROOT", mount_root.display());
         }
         Ok(())
     }
@@ -34,9 +34,10 @@ impl Step for Mounts {
             return Err(PrepareError::NoMounts { node: sandbox.orders.settings.node.clone() });
         }
         let path = sandbox.shim_dir.join(BINDS);
-        let binds = File::open(&path).map_err(|source| PrepareError::Scratch { path, source })?;
+        let binds_file =
+            File::open(&path).map_err(|source| PrepareError::Scratch { path, source })?;
         Ok(Some(StepProgram {
-            process: sandbox.root_helper("bind-volumes", binds)?,
+            process: sandbox.root_helper("bind-volumes", binds_file)?,
             name: "the volume mount helper",
             timeout_ms: TIMEOUT_MS,
             timeout_message: format!(

@@ -43,12 +43,14 @@ impl Step for Namespaces {
         "namespaces"
     }
 
-    /// Only root can create namespaces.
+    /// Only root can create namespaces, so a job is isolated only if the shim runs as root and
+    /// switches to another user. Afterwards, the scratch directory is given to the job's user.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let switches_user = sandbox.account.identity.is_some();
         let is_isolated = switches_user && !sandbox.orders.settings.jobs_as_agent;
-        // System V shared memory outlives its processes, and could fill the node's limit. The ranks
-        // of a node have one shim, so they share one IPC namespace.
+        // System V shared memory outlives its processes, and could exhaust the node's limit. A
+        // private IPC namespace frees it with the attempt. The ranks of a node have one shim, so
+        // they share that namespace.
         if is_isolated && let Err(errno) = unshare_ipc() {
             log(format_args!("shim: cannot create a private IPC namespace for the job: {errno}"));
         }
@@ -67,25 +69,26 @@ impl Step for Namespaces {
 fn needs_shared(sandbox: &Sandbox) -> bool {
     let settings = &sandbox.orders.settings;
     let workdir = sandbox.workdir.to_string_lossy();
-    let needed = [&*settings.root, &*settings.program, &*sandbox.account.home, &*workdir];
-    needed.into_iter().any(|path| is_shared(Path::new(path)))
+    let needed_paths = [&*settings.root, &*settings.program, &*sandbox.account.home, &*workdir];
+    needed_paths.into_iter().any(|path| is_shared(Path::new(path)))
 }
 
 /// Creates the job's mount namespace. `private_tmp` is mounted over the temporary directories; with
 /// `None`, the job shares the node's.
 fn set_up_mounts(sandbox: &mut Sandbox, private_tmp: Option<PathBuf>) {
     match create_mount_namespace(private_tmp.as_deref()) {
-        Ok(mounts) => {
+        Ok(mount_namespace) => {
             if let Some(private_tmp) = private_tmp {
                 // If the shim stayed inside the namespace, it needs no path translation.
-                if mounts.is_some() {
+                if mount_namespace.is_some() {
                     sandbox.bind_mounts = TEMP_DIRECTORIES
                         .map(|temp_directory| (temp_directory, private_tmp.clone()))
                         .into();
                 }
-                sandbox.set("TMPDIR", TEMP_DIRECTORIES[0]);
+                let [default_temp_directory, _] = TEMP_DIRECTORIES;
+                sandbox.set("TMPDIR", default_temp_directory);
             }
-            sandbox.mounts = mounts;
+            sandbox.mounts = mount_namespace;
         }
         Err(errno) => log(format_args!("shim: cannot create a private /tmp for the job: {errno}")),
     }
@@ -106,27 +109,32 @@ fn unshare_ipc() -> nix::Result<()> {
     Ok(())
 }
 
+/// Whether a path, with symlinks resolved, is in one of the node's temporary directories or in
+/// `/dev/shm`.
 fn is_shared(path: &Path) -> bool {
-    let real = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
-    TEMP_DIRECTORIES.iter().chain([&MEMORY]).any(|temp_directory| real.starts_with(temp_directory))
+    let resolved_path = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
+    TEMP_DIRECTORIES
+        .iter()
+        .chain([&MEMORY])
+        .any(|temp_directory| resolved_path.starts_with(temp_directory))
 }
 
 /// Creates a mount namespace for the job's processes and leaves it, so that paths which the shim
 /// opens as root resolve to the node's files, never the job's. Returns `None` if the shim could not
 /// return to its original namespace: it then stays in the new one, with all its children.
 fn create_mount_namespace(private_tmp: Option<&Path>) -> nix::Result<Option<OwnedFd>> {
-    let outside = open_mount_namespace()?;
-    let directory = open_directory(".")?;
-    let can_reenter = can_reenter(&outside)?;
-    fchdir(&directory)?;
+    let original_namespace = open_mount_namespace()?;
+    let working_directory = open_directory(".")?;
+    let can_reenter = can_reenter(&original_namespace)?;
+    fchdir(&working_directory)?;
     unshare(CloneFlags::CLONE_NEWNS)?;
     if !can_reenter {
         return mount_private(private_tmp).map(|()| None);
     }
-    let made = mount_private(private_tmp).and_then(|()| open_mount_namespace());
-    setns(&outside, CloneFlags::CLONE_NEWNS)?;
-    fchdir(&directory)?;
-    made.map(Some)
+    let job_namespace = mount_private(private_tmp).and_then(|()| open_mount_namespace());
+    setns(&original_namespace, CloneFlags::CLONE_NEWNS)?;
+    fchdir(&working_directory)?;
+    job_namespace.map(Some)
 }
 
 /// Whether this node can give a job a mount namespace that its shim is not in, as volumes require.
@@ -137,26 +145,26 @@ pub fn are_possible() -> bool {
         unshare(CloneFlags::CLONE_FS)?;
         create_mount_namespace(None)
     };
-    let made = std::thread::spawn(probe).join();
-    matches!(made, Ok(Ok(Some(_))))
+    let probe_result = std::thread::spawn(probe).join();
+    matches!(probe_result, Ok(Ok(Some(_))))
 }
 
-/// Whether this process can re-enter its own mount namespace and keep its root directory. `setns`
-/// moves it to the namespace's root, which differs under `chroot`, and some sandboxes forbid
-/// `setns`.
+/// Re-enters this process's own mount namespace, and returns whether that works and keeps the root
+/// directory. `setns` moves a process to the namespace's root, which differs under `chroot`, and
+/// some sandboxes forbid `setns`. Restores the root directory, but not the working directory.
 fn can_reenter(namespace: &OwnedFd) -> nix::Result<bool> {
     let root = open_directory("/")?;
     if setns(namespace, CloneFlags::CLONE_NEWNS).is_err() {
         return Ok(false);
     }
-    let before = fstat(&root)?;
-    let now = stat("/")?;
-    let is_same = (before.st_dev, before.st_ino) == (now.st_dev, now.st_ino);
-    if !is_same {
+    let old_root = fstat(&root)?;
+    let new_root = stat("/")?;
+    let is_same_root = (old_root.st_dev, old_root.st_ino) == (new_root.st_dev, new_root.st_ino);
+    if !is_same_root {
         fchdir(&root)?;
         chroot(".")?;
     }
-    Ok(is_same)
+    Ok(is_same_root)
 }
 
 fn open_mount_namespace() -> nix::Result<OwnedFd> {
@@ -174,7 +182,8 @@ fn mount_private(private_tmp: Option<&Path>) -> nix::Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_SLAVE | MsFlags::MS_REC, NONE)?;
     let Some(private_tmp) = private_tmp else { return Ok(()) };
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    // Its pages are charged to the cgroup that writes them, so the job's memory limit applies.
+    // The pages of a tmpfs are charged to the cgroup that writes them, so the job's memory limit
+    // applies.
     if Path::new(MEMORY).is_dir() {
         mount(Some("tmpfs"), MEMORY, Some("tmpfs"), flags, Some("mode=1777"))?;
     }
@@ -182,7 +191,8 @@ fn mount_private(private_tmp: Option<&Path>) -> nix::Result<()> {
     if Path::new(QUEUES).is_dir() {
         let _ = mount(Some("mqueue"), QUEUES, Some("mqueue"), flags, NONE);
     }
-    // Mount the usual name, /tmp, last: it stands for both directories.
+    // Mount over /tmp last, in reverse order. Both mounts show the same directory, whose usual name
+    // is /tmp.
     for temp_directory in
         TEMP_DIRECTORIES.iter().rev().filter(|temp_directory| Path::new(temp_directory).is_dir())
     {
@@ -199,17 +209,17 @@ mod tests {
     #[test]
     fn a_new_ipc_namespace_inherits_the_limits_of_the_node() {
         const LIMIT: &str = "/proc/sys/fs/mqueue/msg_max";
-        let read = || std::fs::read_to_string(LIMIT).unwrap_or_default();
-        let before = read();
-        let tried = std::thread::spawn(move || {
-            // Only root can try it.
+        let read_limit = || std::fs::read_to_string(LIMIT).unwrap_or_default();
+        let node_limit = read_limit();
+        let test_thread = std::thread::spawn(move || {
+            // Only root can create the namespace. For other users, the thread returns `None`.
             unshare(CloneFlags::CLONE_NEWIPC).ok()?;
             std::fs::write(LIMIT, "77").ok()?;
             unshare_ipc().unwrap();
-            Some(read())
+            Some(read_limit())
         });
-        assert!(tried.join().unwrap().is_none_or(|limit| limit.trim() == "77"));
-        assert_eq!(read(), before);
+        assert!(test_thread.join().unwrap().is_none_or(|limit| limit.trim() == "77"));
+        assert_eq!(read_limit(), node_limit);
     }
 
     #[test]
@@ -217,8 +227,8 @@ mod tests {
         let directory = tempfile::tempdir_in("/tmp").unwrap();
         assert!(is_shared(directory.path()));
         assert!(!is_shared(Path::new("/usr")) && !is_shared(Path::new("/tmpfiles")));
-        let home = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let link = home.path().join("link");
+        let outside_directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let link = outside_directory.path().join("link");
         std::os::unix::fs::symlink(directory.path(), &link).unwrap();
         assert!(is_shared(&link));
     }

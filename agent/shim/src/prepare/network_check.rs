@@ -2,22 +2,24 @@
 //! measures an all-reduce.
 
 use super::{Step, StepProgram};
-use crate::launch::Sandbox;
+use crate::launch::{GangNode, Sandbox};
 use crate::network_check::{NodeEndpoint, format_table};
 use std::fs;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::cause::PrepareStep;
 
-/// Longer than the check ever takes.
+/// Longer than the network check ever takes.
 const TIMEOUT_MS: u64 = 60_000;
 
-/// Asks the job's Python whether it has PyTorch. The answer is a part of the node's offer.
+/// Checks whether the job's Python has PyTorch. The result is sent to the gang's other nodes at the
+/// barrier before the network check.
 pub(super) struct TorchProbe;
 
+/// Waits for all nodes of the gang, and checks that they can connect to each other.
 pub(super) struct NetworkCheck;
 
-/// Runs after the network check. It only reports, and never fails the job, which may use another
-/// communication library.
+/// Measures an all-reduce with PyTorch, after the network check. A failed all-reduce is only
+/// reported and does not fail the job, which may use another communication library.
 pub(super) struct AllReduce;
 
 impl Step for TorchProbe {
@@ -75,21 +77,24 @@ impl Step for NetworkCheck {
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        // A node's offer is the data that it has sent to all other nodes at the barrier. It
+        // includes the port that the node has reserved for the check.
         let ports = sandbox.offers.iter().map(|offer| offer.ports.first().copied());
-        // A node that offers no port runs a version without the check.
+        // A node without a port runs a version that lacks the check.
         let Some(ports) = ports.collect::<Option<Vec<u16>>>() else { return Ok(None) };
         if !sandbox.launch.preflight || ports.len() < 2 {
             return Ok(None);
         }
         let nodes = sandbox.orders.assignment.nodes.iter().zip(ports);
-        let place = |(node, port): (&crate::launch::GangNode, u16)| NodeEndpoint {
+        let to_endpoint = |(node, port): (&GangNode, u16)| NodeEndpoint {
             name: node.name.clone(),
             address: node.address.clone(),
             port,
         };
         let path = sandbox.shim_dir.join("network");
-        let written = fs::write(&path, format_table(&nodes.map(place).collect::<Vec<_>>()));
-        written.map_err(|source| PrepareError::Scratch { path: path.clone(), source })?;
+        let endpoints: Vec<NodeEndpoint> = nodes.map(to_endpoint).collect();
+        fs::write(&path, format_table(&endpoints))
+            .map_err(|source| PrepareError::Scratch { path: path.clone(), source })?;
         Ok(Some(StepProgram {
             process: sandbox.network_check(&path)?,
             name: "the network check",

@@ -1,5 +1,6 @@
-//! A directory for each output, which outlives the attempt. Outputs that the cluster keeps are
-//! stored next to the attempt's logs. Those below the working directory are moved there at the end.
+//! Creates a directory for each output, which outlives the attempt. Outputs that the cluster keeps
+//! are stored next to the attempt's logs. An output that the job writes below its working directory
+//! is moved to its output directory after the ranks have exited.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
@@ -9,14 +10,15 @@ use yard_agent_base::task_files::make_dir;
 use yard_common::cause::PrepareStep;
 use yard_core::launch::OutputPlace;
 
-/// The timeout for creating the directories.
 const TIMEOUT_MS: u64 = 60_000;
 
-/// Creates directories with the `mkdir` in `$0`. The arguments are the exit code for the job's own
-/// errors, then the name, path and place of each output.
+/// A shell script that creates directories with the `mkdir` program in `$0`. The arguments are the
+/// exit code for the job's own errors, then the name, path and location (`volume`, `image` or
+/// `node`) of each output.
 ///
 /// A refused path is the job's error, unless it is below an empty directory: that is probably the
-/// mount point of a share which this node lacks. Some system directories are empty by default.
+/// mount point of a share which this node lacks. `/home`, `/opt` and `/srv` do not count, since
+/// they are often empty.
 const CREATE: &str = r#"
 job_error=$1
 shift
@@ -58,7 +60,8 @@ impl Step for Outputs {
         "outputs"
     }
 
-    /// Root owns all directories but the last, so the job cannot replace a path that root opens.
+    /// Creates the directories of the outputs that the cluster keeps. Root owns their parent
+    /// directories, so the job cannot replace a path that root opens.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         for output in sandbox.launch.outputs.clone() {
             let path = sandbox.output_directory(&output)?;
@@ -74,24 +77,31 @@ impl Step for Outputs {
         Ok(())
     }
 
+    /// Creates the directories of all other outputs, as the job's user.
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let mut outputs = Vec::new();
+        let mut output_arguments = Vec::new();
         for output in sandbox.launch.outputs.iter().filter(|output| output.to != OutputPlace::Kept)
         {
             let path = sandbox.output_directory(output)?;
-            let place = match (sandbox.is_on_volume(&path), &sandbox.launch.image) {
-                (true, _) => "volume",
-                (false, Some(_)) => "image",
-                (false, None) => "node",
+            let location = if sandbox.is_on_volume(&path) {
+                "volume"
+            } else if sandbox.launch.image.is_some() {
+                "image"
+            } else {
+                "node"
             };
-            outputs.extend([output.id.to_string(), path.to_string_lossy().into(), place.into()]);
+            output_arguments.extend([
+                output.id.to_string(),
+                path.to_string_lossy().into(),
+                location.into(),
+            ]);
         }
-        if outputs.is_empty() {
+        if output_arguments.is_empty() {
             return Ok(None);
         }
-        let job_error = EXIT_JOB_ERROR.to_string();
-        let argv = ["/bin/sh", "-c", CREATE, "/bin/mkdir", job_error.as_str()];
-        let argv = argv.into_iter().chain(outputs.iter().map(String::as_str));
+        let job_error_code = EXIT_JOB_ERROR.to_string();
+        let argv = ["/bin/sh", "-c", CREATE, "/bin/mkdir", job_error_code.as_str()];
+        let argv = argv.into_iter().chain(output_arguments.iter().map(String::as_str));
         Ok(Some(StepProgram {
             process: sandbox.tool(&argv.collect::<Vec<_>>())?,
             name: "mkdir for the output directories",
@@ -107,8 +117,8 @@ impl Step for Outputs {
 }
 
 /// Sets the variables by which the job finds an output.
-pub(super) fn set_variables(sandbox: &mut Sandbox, id: &str, path: &Path) {
-    let name = id.to_ascii_uppercase();
+pub(super) fn set_variables(sandbox: &mut Sandbox, output_id: &str, path: &Path) {
+    let name = output_id.to_ascii_uppercase();
     sandbox.set(&format!("YARD_OUTPUT_{name}"), path.display());
     sandbox.set(&format!("AZ_BATCHAI_OUTPUT_{name}"), path.display());
 }
@@ -119,12 +129,13 @@ mod tests {
     use std::fs;
     use std::process::Command;
 
-    /// Runs the script with a `mkdir` that fails with `error`; empty: with the real one.
-    fn create(error: &str, path: &Path, place: &str) -> (Option<i32>, String) {
+    /// Runs the script with a `mkdir` that fails with `error`, or with the real one if `error` is
+    /// empty. Returns the exit code and stderr.
+    fn create(error: &str, path: &Path, location: &str) -> (Option<i32>, String) {
         let script = format!("fail() {{ echo 'mkdir: a: {error}' >&2; return 1; }}{CREATE}");
         let mkdir = if error.is_empty() { "/bin/mkdir" } else { "fail" };
         let mut command = Command::new("/bin/sh");
-        command.env_clear().args(["-c", &script, mkdir, "65", "model"]).arg(path).arg(place);
+        command.env_clear().args(["-c", &script, mkdir, "65", "model"]).arg(path).arg(location);
         let output = command.output().unwrap();
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into())
     }
@@ -132,15 +143,20 @@ mod tests {
     #[test]
     fn a_refused_path_is_the_error_of_the_job_unless_a_share_may_be_missing() {
         let root = tempfile::tempdir().unwrap();
-        let at = |path: &str| root.path().join(path);
-        assert_eq!(create("", &at("empty"), "node"), (Some(0), String::new()));
-        assert!(at("empty").is_dir());
-        fs::write(at("file"), "").unwrap();
-        let (code, text) = create("", &at("file/model"), "image");
-        assert_eq!(code, Some(65), "{text}");
-        let failed = format!("outputs.model: cannot create {}", at("file/model").display());
-        assert!(text.contains(&failed) && text.contains("not in the image"), "{text}");
-        for (error, path, place, code) in [
+        let path_of = |path: &str| root.path().join(path);
+        assert_eq!(create("", &path_of("empty"), "node"), (Some(0), String::new()));
+        assert!(path_of("empty").is_dir());
+        fs::write(path_of("file"), "").unwrap();
+        let (exit_code, stderr) = create("", &path_of("file/model"), "image");
+        assert_eq!(exit_code, Some(65), "{stderr}");
+        let expected_message =
+            format!("outputs.model: cannot create {}", path_of("file/model").display());
+        assert!(
+            stderr.contains(&expected_message) && stderr.contains("not in the image"),
+            "{stderr}"
+        );
+        // Exit code 65 is the job's error, and 1 is the node's.
+        for (error, path, location, expected_code) in [
             ("Permission denied", "app/model", "node", 65),
             ("Permission denied", "empty/runs/model", "node", 1),
             ("Permission denied", "empty/runs/model", "volume", 65),
@@ -148,7 +164,8 @@ mod tests {
             ("Read-only file system", "model", "node", 1),
             ("Stale file handle", "model", "volume", 1),
         ] {
-            assert_eq!(create(error, &at(path), place).0, Some(code), "{error}, {path}, {place}");
+            let (exit_code, _) = create(error, &path_of(path), location);
+            assert_eq!(exit_code, Some(expected_code), "{error}, {path}, {location}");
         }
     }
 }

@@ -18,29 +18,35 @@ impl Step for Packages {
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let (Some(file), Some(code)) = (&sandbox.launch.packages, code::directory(sandbox)) else {
+        let (Some(package_file), Some(code_directory)) =
+            (&sandbox.launch.packages, code::directory(sandbox))
+        else {
             return Ok(None);
         };
         let cache_directory = directory(sandbox)?;
-        let code = code.to_string_lossy();
-        let order = EnvironmentRequest {
+        let code_directory = code_directory.to_string_lossy();
+        let request = EnvironmentRequest {
             cache: cache_directory.to_string_lossy().into_owned(),
-            code: code.to_string(),
+            code: code_directory.to_string(),
             code_hash: sandbox.launch.code.as_ref().map_or([0; 32], |code| code.tree),
-            file: file.to_string(),
+            file: package_file.to_string(),
             settings: sandbox.orders.settings.packages.clone(),
             node: sandbox.orders.settings.node.clone(),
             options: sandbox.launch.python.as_deref().cloned().unwrap_or_default(),
         };
-        let order = cache::write_request(&sandbox.shim_dir, Kind::Packages, &order)?;
-        let limit_s = sandbox.launch.prepare_ms.unwrap_or(0) / 1_000;
+        let request_file = cache::write_request(&sandbox.shim_dir, Kind::Packages, &request)?;
+        let timeout_s = sandbox.launch.prepare_ms.unwrap_or(0) / 1_000;
         Ok(Some(StepProgram {
-            process: sandbox.job_helper("python-packages", order, c_string(&code)?)?,
+            process: sandbox.job_helper(
+                "python-packages",
+                request_file,
+                c_string(&code_directory)?,
+            )?,
             name: "the Python package installer",
             timeout_ms: sandbox.remaining_prepare_ms(),
             timeout_message: format!(
                 "python: the packages were not installed within the job's prepare_timeout of \
-                 {limit_s} s; raise it"
+                 {timeout_s} s; raise it"
             ),
             step: PrepareStep::Code,
             prints_own_error: true,
@@ -48,7 +54,7 @@ impl Step for Packages {
     }
 }
 
-/// Activates the environment for all later steps and the ranks.
+/// Activates the virtual environment for all later steps and the ranks.
 pub(super) struct Environment;
 
 impl Step for Environment {
@@ -58,14 +64,16 @@ impl Step for Environment {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if sandbox.launch.packages.is_some() {
-            let answers = cache::read_response(&sandbox.shim_dir, Kind::Packages);
-            let entry = answers.iter().rfind(|line| cache::is_key(line));
+            // The installer's last cache key names the environment, and its last line describes the
+            // activation.
+            let response_lines = cache::read_response(&sandbox.shim_dir, Kind::Packages);
+            let cache_key = response_lines.iter().rfind(|line| cache::is_key(line));
             let cache_directory = directory(sandbox)?;
-            if let Some(entry) = entry.map(|entry| cache_directory.join(entry)) {
-                let key = sandbox.launch.locality.as_ref().and_then(|keys| keys.packages);
-                super::note_kept(sandbox, key, &entry);
-                let report = answers.last().map_or("", String::as_str);
-                sandbox.virtual_env = Activation::read(entry.join(ENVIRONMENT), report);
+            if let Some(entry) = cache_key.map(|cache_key| cache_directory.join(cache_key)) {
+                let locality_key = sandbox.launch.locality.as_ref().and_then(|keys| keys.packages);
+                super::note_kept(sandbox, locality_key, &entry);
+                let activation_line = response_lines.last().map_or("", String::as_str);
+                sandbox.virtual_env = Activation::read(entry.join(ENVIRONMENT), activation_line);
             }
             if sandbox.virtual_env.is_none() {
                 let source = std::io::Error::other("the installer reported no Python environment");
@@ -76,6 +84,7 @@ impl Step for Environment {
     }
 }
 
+/// Returns the directory of the account's package cache, and creates it if necessary.
 fn directory(sandbox: &Sandbox) -> Result<PathBuf, PrepareError> {
     let paths = Paths::new(&sandbox.orders.settings.root);
     directory_of(&paths, Kind::Packages, &sandbox.account)

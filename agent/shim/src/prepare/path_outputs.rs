@@ -1,7 +1,8 @@
-//! Outputs below the working directory, and the plan for collecting them.
+//! Outputs below the working directory, and the *collection plan*: a file from which the agent
+//! learns which files to collect after the ranks have exited.
 //!
-//! Nothing is created for them: scripts may expect to create, replace or rename the path. Both
-//! steps come after the image, which may choose the working directory.
+//! Nothing is created for these outputs: scripts may expect to create, replace or rename the path.
+//! Both steps come after the image is mounted, since the image may set the working directory.
 
 use super::{Step, code};
 use crate::launch::Sandbox;
@@ -21,8 +22,8 @@ impl Step for Variables {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         for output in sandbox.launch.outputs.clone() {
-            if let Some(path) = &output.from {
-                let path = job_path(sandbox, path);
+            if let Some(relative_path) = &output.from {
+                let path = job_path(sandbox, relative_path);
                 super::outputs::set_variables(sandbox, &output.id, &path);
             }
         }
@@ -30,7 +31,8 @@ impl Step for Variables {
     }
 }
 
-/// Writes the plan. It comes last: files that earlier steps created are not the job's results.
+/// Writes the collection plan. This step comes last, because only files that are newer than the
+/// plan count as the job's results.
 pub(super) struct Collection;
 
 impl Step for Collection {
@@ -42,30 +44,42 @@ impl Step for Collection {
         if !yard_agent_data::outputs::needs_collection(&sandbox.launch) {
             return Ok(());
         }
-        let written = plan(sandbox)?.write(&sandbox.shim_dir);
-        written
+        let write_result = plan(sandbox)?.write(&sandbox.shim_dir);
+        write_result
             .map_err(|source| PrepareError::Scratch { path: sandbox.shim_dir.join(PLAN), source })
     }
 }
 
 fn plan(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
     let (task, attempt) = sandbox.first_task()?;
-    let text = |path: &Path| path.to_string_lossy().into_owned();
-    let workdir = locate(sandbox, &job_path(sandbox, ""));
+    let path_to_string = |path: &Path| path.to_string_lossy().into_owned();
+    let workdir_source = locate(sandbox, &job_path(sandbox, ""));
     let outputs = sandbox.launch.outputs.iter().filter_map(|output| {
-        let path = output.from.as_deref()?;
-        let full = job_path(sandbox, path);
-        let source = if sandbox.is_on_volume(&full) { Source::Volume } else { workdir.join(path) };
+        let relative_path = output.from.as_deref()?;
+        let absolute_path = job_path(sandbox, relative_path);
+        let source = if sandbox.is_on_volume(&absolute_path) {
+            Source::Volume
+        } else {
+            workdir_source.join(relative_path)
+        };
         let name = output.id.to_string();
-        let job_path = text(&full);
-        Some(PathOutput { name, path: path.into(), job_path, source })
+        Some(PathOutput {
+            name,
+            path: relative_path.into(),
+            job_path: path_to_string(&absolute_path),
+            source,
+        })
     });
     let outputs = outputs.collect();
-    let search_root = match code::directory(sandbox).map_or(workdir, |code| locate(sandbox, &code))
-    {
-        Source::Temporary(place) => Some(place),
+    // Undeclared files are searched for in the code directory, or else in the working directory,
+    // but only if they would be deleted with the attempt.
+    let search_source =
+        code::directory(sandbox).map_or(workdir_source, |directory| locate(sandbox, &directory));
+    let search_root = match search_source {
+        Source::Temporary(path) => Some(path),
         Source::Permanent | Source::Volume => None,
     };
+    // They are stored as one more output, whose name must differ from the declared ones.
     let mut undeclared_name = "workdir".to_string();
     while sandbox.launch.outputs.iter().any(|output| *output.id == *undeclared_name) {
         undeclared_name.push('_');
@@ -73,44 +87,48 @@ fn plan(sandbox: &Sandbox) -> Result<Plan, PrepareError> {
     let identity = sandbox.account.identity.clone();
     Ok(Plan {
         identity: identity.map(|identity| (identity.uid, identity.gid, identity.groups)),
-        scratch: text(&sandbox.scratch),
-        destination: text(&sandbox.outputs(task, attempt)),
+        scratch: path_to_string(&sandbox.scratch),
+        destination: path_to_string(&sandbox.outputs(task, attempt)),
         outputs,
         search_root,
         undeclared_name,
     })
 }
 
-/// The absolute path of something below the working directory, without `.` and trailing slashes.
-fn job_path(sandbox: &Sandbox, below: &str) -> PathBuf {
-    Path::new(&*sandbox.workdir.to_string_lossy()).join(below).components().collect()
+/// Converts a path relative to the working directory to an absolute one, as the job sees it,
+/// without `.` and trailing slashes.
+fn job_path(sandbox: &Sandbox, relative_path: &str) -> PathBuf {
+    Path::new(&*sandbox.workdir.to_string_lossy()).join(relative_path).components().collect()
 }
 
-/// Where the agent will find a directory of the job.
+/// Determines where the agent will find one of the job's directories when it collects outputs.
 fn locate(sandbox: &Sandbox, directory: &Path) -> Source {
-    let temporary = |base, path: &Path| {
+    let temporary_source = |base, path: &Path| {
         Source::Temporary(BasedPath { base, path: path.to_string_lossy().into_owned() })
     };
     if sandbox.is_on_volume(directory) {
         return Source::Volume;
     }
-    if let Ok(below) = directory.strip_prefix(&sandbox.scratch) {
-        return temporary(Base::Scratch, below);
+    if let Ok(relative_path) = directory.strip_prefix(&sandbox.scratch) {
+        return temporary_source(Base::Scratch, relative_path);
     }
     let Some(container) = &sandbox.container else { return Source::Permanent };
     match in_image(&container.root.directory, directory) {
-        Some(below) => temporary(Base::Image, &below),
-        None if directory == Path::new("/tmp") => temporary(Base::Scratch, Path::new("tmp")),
+        Some(relative_path) => temporary_source(Base::Image, &relative_path),
+        None if directory == Path::new("/tmp") => temporary_source(Base::Scratch, Path::new("tmp")),
         None => Source::Permanent,
     }
 }
 
-/// The path of a directory relative to the image's root, with the image's links resolved within
-/// the image; none: it is mounted from the node.
+/// The path of a directory relative to the image's root, with symlinks resolved within the image.
+/// Returns `None` if the directory is on another mount, such as one from the node, or cannot be
+/// opened.
 fn in_image(root: &OwnedFd, directory: &Path) -> Option<PathBuf> {
-    let within = ResolveFlags::IN_ROOT | ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let opened = openat2(root, directory, flags, Mode::empty(), within).ok()?;
-    let path = |fd: &OwnedFd| std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd()));
-    Some(path(&opened).ok()?.strip_prefix(path(root).ok()?).ok()?.to_path_buf())
+    let resolve_flags = ResolveFlags::IN_ROOT | ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;
+    let open_flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let directory_fd = openat2(root, directory, open_flags, Mode::empty(), resolve_flags).ok()?;
+    let path_of = |fd: &OwnedFd| std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd()));
+    let resolved_path = path_of(&directory_fd).ok()?;
+    let root_path = path_of(root).ok()?;
+    Some(resolved_path.strip_prefix(root_path).ok()?.to_path_buf())
 }

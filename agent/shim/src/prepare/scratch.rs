@@ -33,14 +33,18 @@ impl Step for Scratch {
         Ok(())
     }
 
-    fn undo(&self, finished: &Finished<'_>) {
-        let scratch = finished.paths.scratch(finished.orders.assignment.job, finished.orders.id);
-        let home = finished.paths.shim(finished.orders.id);
-        // Files that were not collected yet wait in the shim's directory, which is removed last.
-        if !home.join(PLAN).exists() || fs::rename(&scratch, home.join(PARKED_SCRATCH)).is_err() {
-            (finished.remove)(&scratch);
+    fn undo(&self, finished_assignment: &Finished<'_>) {
+        let scratch = finished_assignment
+            .paths
+            .scratch(finished_assignment.orders.assignment.job, finished_assignment.orders.id);
+        let shim_dir = finished_assignment.paths.shim(finished_assignment.orders.id);
+        // If outputs have not been collected yet, move the scratch directory into the shim's
+        // directory, which is removed last.
+        let awaits_collection = shim_dir.join(PLAN).exists();
+        if !awaits_collection || fs::rename(&scratch, shim_dir.join(PARKED_SCRATCH)).is_err() {
+            (finished_assignment.remove)(&scratch);
         }
-        // Fails if other tasks of the job still have scratch directories there.
+        // Removing the parent fails if other tasks of the job still have scratch directories in it.
         let _ = scratch.parent().map(fs::remove_dir);
     }
 }
@@ -56,28 +60,29 @@ pub(super) fn give(scratch: &Path, account: &Account) -> Result<(), PrepareError
     account.chown(scratch)
 }
 
-/// Creates the directory and its `tmp`. Fails if it exists, since its contents are not trusted.
+/// Creates the scratch directory and its `tmp`. Fails if the directory exists, since its contents
+/// are not trusted.
 fn make(path: &Path) -> Result<(), PrepareError> {
     make_new(path)?;
-    let tmp = tmp(path);
-    make_new(&tmp)?;
+    let tmp_path = tmp(path);
+    make_new(&tmp_path)?;
     // Some programs expect the mode of /tmp. The parent directory keeps other users out.
-    let result = fs::set_permissions(&tmp, fs::Permissions::from_mode(0o1777));
-    result.map_err(|source| PrepareError::Scratch { path: tmp, source })
+    let result = fs::set_permissions(&tmp_path, fs::Permissions::from_mode(0o1777));
+    result.map_err(|source| PrepareError::Scratch { path: tmp_path, source })
 }
 
 /// Creates a directory that must not exist yet. The agent removes the parent whenever it is empty,
 /// which races with this function if another task of the job has just finished.
 fn make_new(path: &Path) -> Result<(), PrepareError> {
-    let failed = |source| PrepareError::Scratch { path: path.into(), source };
+    let scratch_error = |source| PrepareError::Scratch { path: path.into(), source };
     let mut last_result = Ok(());
     for _ in 0..NEW_TRIES {
         let parent_result = path.parent().map_or(Ok(()), |parent| make_dir(parent, 0o711));
         match fs::DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                last_result = parent_result.and(Err(failed(error)));
+                last_result = parent_result.and(Err(scratch_error(error)));
             }
-            made => return made.map_err(failed),
+            result => return result.map_err(scratch_error),
         }
     }
     last_result
@@ -109,34 +114,34 @@ mod tests {
     fn an_existing_directory_is_rejected_and_left_unchanged() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("57-0");
-        let other = directory.path().join("other");
+        let link_target = directory.path().join("other");
         fs::create_dir_all(&path).unwrap();
-        fs::DirBuilder::new().mode(0o700).create(&other).unwrap();
-        symlink(&other, path.join("tmp")).unwrap();
+        fs::DirBuilder::new().mode(0o700).create(&link_target).unwrap();
+        symlink(&link_target, path.join("tmp")).unwrap();
         assert!(matches!(make(&path), Err(PrepareError::Scratch { .. })));
-        assert_eq!(other.metadata().unwrap().mode() & 0o7777, 0o700);
+        assert_eq!(link_target.metadata().unwrap().mode() & 0o7777, 0o700);
     }
 
     #[test]
     fn creation_survives_concurrent_removal_of_the_parent() {
         let directory = tempfile::tempdir().unwrap();
-        let job = directory.path().join("812");
+        let job_directory = directory.path().join("812");
         let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
-                    let _ = fs::remove_dir(&job);
+                    let _ = fs::remove_dir(&job_directory);
                     // Without a pause the threads alternate in lockstep, and no try would succeed.
                     std::thread::sleep(Duration::from_micros(20));
                 }
             });
             for number in 0..300 {
-                let path = job.join(format!("{number}-0"));
-                let made = make(&path);
-                let removed = fs::remove_dir_all(&path);
-                if made.is_err() || removed.is_err() {
+                let path = job_directory.join(format!("{number}-0"));
+                let create_result = make(&path);
+                let remove_result = fs::remove_dir_all(&path);
+                if create_result.is_err() || remove_result.is_err() {
                     is_done.store(true, Ordering::Relaxed);
-                    panic!("{number}: {made:?}, {removed:?}");
+                    panic!("{number}: {create_result:?}, {remove_result:?}");
                 }
             }
             is_done.store(true, Ordering::Relaxed);

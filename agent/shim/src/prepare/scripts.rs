@@ -36,7 +36,7 @@ pub(super) fn write(
     path.parent().map_or(Ok(()), |directory| make_dir(directory, 0o711))?;
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(mode);
-    let written = options.open(path).and_then(|mut file| file.write_all(bytes.as_ref()));
-    written.map_err(|source| PrepareError::Scratch { path: path.into(), source })?;
+    let write_result = options.open(path).and_then(|mut file| file.write_all(bytes.as_ref()));
+    write_result.map_err(|source| PrepareError::Scratch { path: path.into(), source })?;
     account.chown(path)
 }

@@ -6,7 +6,7 @@ use crate::launch::Sandbox;
 use std::io;
 use std::path::Path;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::secret_files::{NO_TMPFS_MESSAGE, SecretDirectory};
+use yard_agent_base::secret_files::{NO_TMPFS_MESSAGE, SecretDirectory, Values};
 use yard_agent_base::task_files::make_dir;
 use yard_common::cause::PrepareStep;
 use yard_runtime::mask::Masker;
@@ -25,18 +25,18 @@ impl Step for Secrets {
         if sandbox.launch.secrets.is_empty() {
             return Ok(());
         }
-        let place = place(sandbox)?;
-        let values = place.read().map_err(failed)?;
+        let directory = place(sandbox)?;
+        let Values(values) = directory.read().map_err(failed)?;
         if sandbox.launch.secrets.iter().any(|secret| secret.masked) {
-            let masker = Masker::new(values.0.iter().map(|value| value.data.as_slice()));
+            let masker = Masker::new(values.iter().map(|value| value.data.as_slice()));
             sandbox.masker = Some(masker.into());
         }
         for secret in sandbox.launch.secrets.clone() {
             if !secret.as_value {
-                sandbox.set(&secret.variable, place.file(&secret.name).display());
+                sandbox.set(&secret.variable, directory.file(&secret.name).display());
                 continue;
             }
-            let secret_value = values.0.iter().find(|value| value.name == *secret.name);
+            let secret_value = values.iter().find(|value| value.name == *secret.name);
             let text = secret_value.and_then(|value| std::str::from_utf8(&value.data).ok());
             // Reject NUL here: the error for an invalid variable would reveal the value.
             let text = text.filter(|text| !text.contains('\0')).ok_or_else(|| {
@@ -48,23 +48,24 @@ impl Step for Secrets {
             })?;
             sandbox.set(&secret.variable, text);
         }
-        // If the job shares the node's tmpfs, it lacks the permission to create this directory.
-        make_dir(&place.files(), 0o700)?;
-        sandbox.account.chown(&place.files())
+        // Create the directory for the secret files here: a job that shares the node's tmpfs lacks
+        // the permission to do so.
+        make_dir(&directory.files(), 0o700)?;
+        sandbox.account.chown(&directory.files())
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let files = sandbox.launch.secrets.iter().filter(|secret| !secret.as_value);
-        let names: Vec<&str> = files.map(|secret| &*secret.name).collect();
+        let file_secrets = sandbox.launch.secrets.iter().filter(|secret| !secret.as_value);
+        let names: Vec<&str> = file_secrets.map(|secret| &*secret.name).collect();
         if names.is_empty() {
             return Ok(None);
         }
-        let place = place(sandbox)?;
-        let directory = place.files();
-        let directory = directory.to_string_lossy();
-        let words = [&["yard", "secret-files", &*directory], &names[..]].concat();
-        let mut process = sandbox.own_tool(&words)?;
-        process.input = Some(place.open().map_err(failed)?);
+        let directory = place(sandbox)?;
+        let files_path = directory.files();
+        let files_path = files_path.to_string_lossy();
+        let arguments = [&["yard", "secret-files", &*files_path], &names[..]].concat();
+        let mut process = sandbox.own_tool(&arguments)?;
+        process.input = Some(directory.open().map_err(failed)?);
         process.directory = Some(c"/".into());
         Ok(Some(StepProgram {
             process,
@@ -78,9 +79,9 @@ impl Step for Secrets {
 }
 
 fn place(sandbox: &Sandbox) -> Result<SecretDirectory, PrepareError> {
-    let orders = &sandbox.orders;
-    let place = SecretDirectory::of(Path::new(&orders.settings.root), orders.id);
-    place.ok_or_else(|| failed(io::Error::other(NO_TMPFS_MESSAGE)))
+    let shim_input = &sandbox.orders;
+    let directory = SecretDirectory::of(Path::new(&shim_input.settings.root), shim_input.id);
+    directory.ok_or_else(|| failed(io::Error::other(NO_TMPFS_MESSAGE)))
 }
 
 fn failed(error: io::Error) -> PrepareError {

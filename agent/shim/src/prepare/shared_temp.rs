@@ -17,15 +17,15 @@ const LOG_TARGET: &str = "yard_agent::prepare::shared";
 /// The file in the shim's directory that records the uid, gid and path for `undo`.
 const NOTE: &str = "shared";
 
-/// Creates the directory and this node's marker file. Checks the type and owner, since the parent
-/// may be world-writable. Retries, since a node that finishes may remove the directory
-/// concurrently.
+/// A shell script that creates the directory `$1`, and a marker file for the node with rank `$2`.
+/// It checks the directory's type and owner, since the parent may be world-writable. It retries,
+/// since a node that finishes may remove the directory concurrently.
 const MAKE: &str = "for try in 1 2 3; do mkdir -m 700 \"$1\" 2>/dev/null; \
     [ -d \"$1\" ] && [ ! -L \"$1\" ] && [ -O \"$1\" ] || continue; \
     mkdir \"$1/.nodes\" 2>/dev/null; : 2>/dev/null >\"$1/.nodes/$2\" && exit; done; \
     echo \"shared_dir: cannot create $1: make shared_dir writable by all users\" >&2; exit 1";
-/// Removes this node's marker, and the directory if that was the last one. Runs in the background,
-/// since it may be slow.
+/// A shell script that removes this node's marker file, and the directory if that was the last
+/// marker. It runs in the background, since it may be slow.
 const REMOVE: &str = "{ rm -f \"$1/.nodes/$2\"; \
     [ -n \"$(ls -A \"$1/.nodes\")\" ] || rm -rf -- \"$1\"; } >/dev/null 2>&1 &";
 
@@ -40,8 +40,8 @@ impl Step for Shared {
         let Some(directory) = directory(sandbox) else { return Ok(()) };
         let (uid, gid) = sandbox.owner();
         let path = sandbox.shim_dir.join(NOTE);
-        let noted = fs::write(&path, format!("{uid} {gid} {directory}"));
-        noted.map_err(|source| PrepareError::Scratch { path, source })
+        let write_result = fs::write(&path, format!("{uid} {gid} {directory}"));
+        write_result.map_err(|source| PrepareError::Scratch { path, source })
     }
 
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
@@ -60,14 +60,16 @@ impl Step for Shared {
         }))
     }
 
-    fn undo(&self, finished: &Finished<'_>) {
-        let note = fs::read_to_string(finished.paths.shim(finished.orders.id).join(NOTE));
-        let note = note.unwrap_or_default();
-        let mut parts = note.splitn(3, ' ');
-        let mut number = || parts.next()?.parse::<u32>().ok();
-        let (Some(uid), Some(gid)) = (number(), number()) else { return };
-        let Some(directory) = parts.next() else { return };
-        let node_rank = finished.orders.assignment.node_rank.to_string();
+    fn undo(&self, finished_assignment: &Finished<'_>) {
+        let undo_text = fs::read_to_string(
+            finished_assignment.paths.shim(finished_assignment.orders.id).join(NOTE),
+        );
+        let undo_text = undo_text.unwrap_or_default();
+        let mut fields = undo_text.splitn(3, ' ');
+        let mut next_id = || fields.next()?.parse::<u32>().ok();
+        let (Some(uid), Some(gid)) = (next_id(), next_id()) else { return };
+        let Some(directory) = fields.next() else { return };
+        let node_rank = finished_assignment.orders.assignment.node_rank.to_string();
         let mut command = Command::new("/bin/sh");
         command.args(["-c", REMOVE, "sh", directory, &node_rank]).env_clear().current_dir("/");
         if nix::unistd::geteuid().is_root() {

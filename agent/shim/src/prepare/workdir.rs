@@ -1,4 +1,4 @@
-//! The directory that ranks start in.
+//! Chooses the directory that ranks start in, and checks that it exists.
 
 use super::{Step, code};
 use crate::launch::{Sandbox, c_string};
@@ -13,21 +13,24 @@ impl Step for Workdir {
         "workdir"
     }
 
-    /// Only the ranks find out whether the user may enter the directory: root may have no access to
-    /// a home directory on a share with `root_squash`.
+    /// A permission error is ignored, since root may have no access to a home directory on a share
+    /// with `root_squash`. Whether the job's user may enter the directory is only known when a rank
+    /// starts.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        let code = code::directory(sandbox);
-        let submitted = sandbox.orders.assignment.submit_dir.as_ref().map(Path::new);
-        let root = code.as_deref().or(submitted).unwrap_or(&sandbox.scratch);
+        let code_directory = code::directory(sandbox);
+        let submit_directory = sandbox.orders.assignment.submit_dir.as_ref().map(Path::new);
+        let base = code_directory.as_deref().or(submit_directory).unwrap_or(&sandbox.scratch);
         let workdir = sandbox.launch.workdir.as_deref();
-        let path = workdir.map_or_else(|| root.to_path_buf(), |workdir| root.join(workdir));
-        if code.is_some_and(|code| path.starts_with(code)) || sandbox.launch.image.is_some() {
-            // It does not exist yet, or may be in the image. Starting a process there checks it.
+        let path = workdir.map_or_else(|| base.to_path_buf(), |workdir| base.join(workdir));
+        let is_in_code = code_directory.is_some_and(|directory| path.starts_with(directory));
+        if is_in_code || sandbox.launch.image.is_some() {
+            // The code is not unpacked and the image is not mounted yet. The directory is checked
+            // when a process starts in it.
             sandbox.workdir = c_string(&path.to_string_lossy())?;
             return Ok(());
         }
         match path.metadata() {
-            // It is mounted later.
+            // Volumes are mounted by a later step.
             _ if sandbox.is_on_volume(&path) => {}
             Ok(metadata) if metadata.is_dir() => {}
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {}

@@ -23,8 +23,8 @@ impl Step for Wrappers {
             let Some(name) = Path::new(&*wrapper.name).file_name() else { continue };
             let path = directory.join(name);
             scripts::write(&path, &*wrapper.text, 0o500, &sandbox.account)?;
-            let function = format!("BASH_FUNC_{}%%", name.to_string_lossy());
-            sandbox.set(&function, function_of(&path.to_string_lossy()));
+            let function_variable = format!("BASH_FUNC_{}%%", name.to_string_lossy());
+            sandbox.set(&function_variable, function_of(&path.to_string_lossy()));
         }
         Ok(())
     }
