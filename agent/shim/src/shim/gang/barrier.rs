@@ -1,6 +1,6 @@
 //! The barrier before a gang's first task. It opens when every node has finished its local prepare
-//! steps and has received the [`Offer`] of every other node. So a gang whose nodes cannot reach
-//! each other fails before it starts.
+//! steps and has received the [`Offer`] of every other node, which has that node's ports and MPI
+//! setup. So a gang whose nodes cannot reach each other fails before it starts.
 
 use super::{Gang, GangEvent};
 use crate::launch::Offer;
@@ -13,8 +13,11 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_sys as sys;
 use yard_core::launch::Starts;
 
-/// How long the parent node's agent may be unreachable before the preparation fails.
+/// How long the agent of this node's parent in the gang's tree may be unreachable before the
+/// preparation fails.
 const UNREACHABLE_TIMEOUT_MS: u64 = 10_000;
+/// The barrier is the gang's first all-gather round. The MPI servers use the later ones.
+const BARRIER_ROUND: u32 = 0;
 
 /// The state of a node that is prepared and waits for the others.
 #[derive(Debug)]
@@ -32,27 +35,32 @@ impl Barrier {
         (!self.is_reported).then(|| self.since_ms.saturating_add(SLOW_STEP_MS))
     }
 
-    /// Reports the wait again, for a new agent.
+    /// Makes the shim report the slow wait again, for a new agent.
     pub(in crate::shim) fn report_again(&mut self) {
         self.is_reported = false;
     }
 }
 
 impl Shim {
-    /// Enters the barrier if `next_step` has to wait for other nodes, and sends them this node's
-    /// offer. Returns whether it did.
-    pub(in crate::shim) fn enters_barrier(&mut self, next_step: usize) -> bool {
+    /// Enters the barrier if the step at `next_step_index` has to wait for other nodes, and sends
+    /// them this node's [`Offer`]. Returns whether it has entered.
+    pub(in crate::shim) fn enters_barrier(&mut self, next_step_index: usize) -> bool {
         let (Some(gang), Some(sandbox)) = (&mut self.gang, &mut self.sandbox) else {
             return false;
         };
         // A program that starts the other ranks itself may not need the other nodes.
         let is_needed = sandbox.launch.preflight || sandbox.launch.starts != Starts::FirstRank;
-        if !sandbox.offers.is_empty() || !is_needed {
+        let has_passed_barrier = !sandbox.offers.is_empty();
+        if has_passed_barrier || !is_needed {
             return false;
         }
-        let offer = minicbor::to_vec(sandbox.offer()).expect("writing to memory does not fail");
-        gang.share(0, offer);
-        self.barrier = Some(Barrier { next_step, since_ms: sys::boot_ms(), is_reported: false });
+        let own_part = minicbor::to_vec(sandbox.offer()).expect("writing to memory does not fail");
+        gang.share(BARRIER_ROUND, own_part);
+        self.barrier = Some(Barrier {
+            next_step: next_step_index,
+            since_ms: sys::boot_ms(),
+            is_reported: false,
+        });
         true
     }
 
@@ -72,19 +80,23 @@ impl Shim {
         }
         for event in self.gang.iter_mut().flat_map(Gang::take_events).collect::<Vec<_>>() {
             match event {
-                GangEvent::Shared { round: 0, parts } => self.leave_barrier(&parts)?,
+                GangEvent::Shared { round: BARRIER_ROUND, parts } => self.leave_barrier(&parts)?,
                 GangEvent::Shared { parts, .. } => self.on_exchange_complete(&parts),
-                GangEvent::Request { node, number, body } if number >= PMIX_REQUEST_BIT => {
-                    self.on_pmix_request(node, number, &body);
+                GangEvent::Request { node: node_rank, number: request_id, body }
+                    if request_id >= PMIX_REQUEST_BIT =>
+                {
+                    self.on_pmix_request(node_rank, request_id, &body);
                 }
-                GangEvent::Reply { number, body } if number >= PMIX_REQUEST_BIT => {
-                    self.on_pmix_reply(number, body.ok());
+                GangEvent::Reply { number: request_id, body } if request_id >= PMIX_REQUEST_BIT => {
+                    self.on_pmix_reply(request_id, body.ok());
                 }
-                GangEvent::Request { node, number, body } => {
-                    self.on_remote_exec_request(node, number, &body);
+                GangEvent::Request { node: node_rank, number: request_id, body } => {
+                    self.on_remote_exec_request(node_rank, request_id, &body);
                 }
-                GangEvent::Reply { number, body } => self.on_remote_exec_reply(number, body),
-                GangEvent::TooLong(bytes) => self.on_exchange_too_large(bytes),
+                GangEvent::Reply { number: request_id, body } => {
+                    self.on_remote_exec_reply(request_id, body)
+                }
+                GangEvent::TooLong(total_bytes) => self.on_exchange_too_large(total_bytes),
             }
         }
         self.check_barrier_timers()
@@ -99,22 +111,24 @@ impl Shim {
             return self.fail_and_explain(&error);
         }
         let now_ms = sys::boot_ms();
-        if barrier.due_ms().is_some_and(|due_ms| now_ms >= due_ms) {
+        if barrier.due_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             barrier.is_reported = true;
-            let since_ms = sys::wall_ms().saturating_sub(now_ms - barrier.since_ms);
-            self.journal.report(FromShim::Preparing("other nodes of the gang".into(), since_ms));
+            let entered_wall_ms = sys::wall_ms().saturating_sub(now_ms - barrier.since_ms);
+            self.journal
+                .report(FromShim::Preparing("other nodes of the gang".into(), entered_wall_ms));
         }
         Ok(())
     }
 
-    /// Continues the preparation once all nodes have reached the barrier.
+    /// Continues the preparation once all nodes have reached the barrier. `parts` has the encoded
+    /// [`Offer`] of each node.
     fn leave_barrier(&mut self, parts: &[Vec<u8>]) -> Result<(), ShimError> {
         let (Some(barrier), Some(sandbox)) = (self.barrier.take(), &mut self.sandbox) else {
             return Ok(());
         };
-        // An offer that cannot be decoded counts as empty.
-        let offer = |part: &Vec<u8>| minicbor::decode::<Offer>(part).unwrap_or_default();
-        sandbox.offers = parts.iter().map(offer).collect();
+        // A part that cannot be decoded gets the default values.
+        let decode_part = |part: &Vec<u8>| minicbor::decode::<Offer>(part).unwrap_or_default();
+        sandbox.offers = parts.iter().map(decode_part).collect();
         // If the next step has a program, the main loop starts it.
         self.prepare_from(barrier.next_step)
     }

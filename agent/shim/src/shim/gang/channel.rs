@@ -1,4 +1,4 @@
-//! A reliable, ordered stream of frames between two neighbours of a gang, across reconnects.
+//! A reliable, ordered stream of frames between two neighbours in a gang's tree, across reconnects.
 //!
 //! Each side counts the bytes that it has received, and starts every connection with that count.
 //! The other side keeps unacknowledged frames, and resumes from that offset. So no byte is lost or
@@ -13,6 +13,8 @@ use thiserror::Error;
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// Received bytes are acknowledged in steps of this size, to avoid needless wakeups of the peer.
 const ACKNOWLEDGE_BYTES: u64 = 64 * 1024;
+/// The size of a frame's header, which holds the length of its body.
+const FRAME_HEADER_BYTES: usize = 4;
 
 /// A message on a connection between two shims of a gang.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -20,8 +22,8 @@ pub enum Message {
     /// The first message, from this node's agent: the authenticated node rank of the peer.
     #[n(0)]
     Neighbour(#[n(0)] u32),
-    /// The only message, from this node's agent: why the parent's agent is unreachable. `None` if
-    /// it is reachable, but its shim has not started yet.
+    /// Sent by this node's agent as the only message of a connection: why the parent's agent is
+    /// unreachable. `None` if that agent is reachable, but its shim has not started yet.
     #[n(1)]
     ParentUnreachable(#[n(0)] Option<String>),
     /// A shim's first message: the number of bytes that it has received on the channel so far.
@@ -46,7 +48,8 @@ pub enum Message {
 /// Why a connection is closed. The next connection resumes from the received offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(super) enum ChannelError {
-    /// The peer acknowledged bytes that were never sent, or went back before released ones.
+    /// The peer acknowledged bytes that were never sent, or an offset before the frames that are
+    /// still kept.
     #[error("the peer's stream offset {found} is outside the range {first} to {end}")]
     Position { found: u64, first: u64, end: u64 },
     /// Bytes are missing.
@@ -65,13 +68,13 @@ pub(super) enum ChannelError {
 pub(super) struct Channel {
     /// The frames that the peer has not acknowledged, oldest first. Channels may share a frame.
     unacknowledged: VecDeque<Arc<[u8]>>,
-    /// The stream offset at which `unacknowledged` starts.
+    /// The stream offset at which `unacknowledged_frames` starts.
     first: u64,
-    /// The stream offset at which `unacknowledged` ends.
+    /// The stream offset at which `unacknowledged_frames` ends.
     end: u64,
     /// The next offset to send on this connection; `None` until the peer has sent `Resume`.
     next: Option<u64>,
-    /// The number of bytes received.
+    /// The number of bytes received from the peer, over all connections.
     received: u64,
     /// The number of received bytes that were acknowledged to the peer.
     acknowledged: u64,
@@ -86,7 +89,7 @@ pub(super) fn packed(body: &[u8]) -> Arc<[u8]> {
 }
 
 impl Channel {
-    /// Queues a [`packed`] frame, to be sent as soon as there is a connection.
+    /// Queues a frame from [`encode_frame`], to be sent as soon as there is a connection.
     pub(super) fn push(&mut self, frame: Arc<[u8]>) {
         self.end += frame.len() as u64;
         self.unacknowledged.push_back(frame);
@@ -99,21 +102,24 @@ impl Channel {
         Message::Resume(self.received)
     }
 
-    /// The next message to send, if any.
+    /// Returns the next message to send, if any, and counts it as sent.
     pub(super) fn outgoing(&mut self) -> Option<Message> {
         if self.received - self.acknowledged >= ACKNOWLEDGE_BYTES {
             self.acknowledged = self.received;
             return Some(Message::Received(self.received));
         }
-        let at = self.next.filter(|next| *next < self.end)?;
+        let offset = self.next.filter(|send_offset| *send_offset < self.end)?;
         let mut frame_start = self.first;
         for frame in &self.unacknowledged {
             let frame_end = frame_start + frame.len() as u64;
-            if at < frame_end {
-                let chunk_start = (at - frame_start) as usize;
+            if offset < frame_end {
+                let chunk_start = (offset - frame_start) as usize;
                 let chunk_end = frame.len().min(chunk_start + CHUNK_BYTES_MAX);
                 self.next = Some(frame_start + chunk_end as u64);
-                return Some(Message::Data { at, bytes: frame[chunk_start..chunk_end].to_vec() });
+                return Some(Message::Data {
+                    at: offset,
+                    bytes: frame[chunk_start..chunk_end].to_vec(),
+                });
             }
             frame_start = frame_end;
         }
@@ -130,20 +136,20 @@ impl Channel {
         frame_bytes_max: usize,
     ) -> Result<Vec<Vec<u8>>, ChannelError> {
         match message {
-            Message::Resume(received) => {
-                self.release_acknowledged(received)?;
-                self.next = Some(received);
+            Message::Resume(peer_offset) => {
+                self.release_acknowledged(peer_offset)?;
+                self.next = Some(peer_offset);
             }
-            Message::Received(received) => self.release_acknowledged(received)?,
-            Message::Data { at, bytes } => {
-                if at > self.received {
-                    return Err(ChannelError::Gap { found: at, expected: self.received });
+            Message::Received(peer_offset) => self.release_acknowledged(peer_offset)?,
+            Message::Data { at: offset, bytes } => {
+                if offset > self.received {
+                    return Err(ChannelError::Gap { found: offset, expected: self.received });
                 }
                 // Bytes from the previous connection may arrive again.
-                let duplicate_len = (self.received - at) as usize;
-                if let Some(new) = bytes.get(duplicate_len..) {
-                    self.received += new.len() as u64;
-                    self.input.extend_from_slice(new);
+                let duplicate_len = (self.received - offset) as usize;
+                if let Some(new_bytes) = bytes.get(duplicate_len..) {
+                    self.received += new_bytes.len() as u64;
+                    self.input.extend_from_slice(new_bytes);
                 }
             }
             Message::Neighbour(_) | Message::ParentUnreachable(_) => {
@@ -153,16 +159,20 @@ impl Channel {
         self.take_frames(frame_bytes_max)
     }
 
-    /// Drops the frames that lie entirely within the `received` bytes of the peer.
-    fn release_acknowledged(&mut self, received: u64) -> Result<(), ChannelError> {
-        let first = self.first;
-        let end = self.end;
-        if !(first..=end).contains(&received) {
-            return Err(ChannelError::Position { found: received, first, end });
+    /// Drops the frames that the peer has received entirely, which are those before `peer_offset`.
+    fn release_acknowledged(&mut self, peer_offset: u64) -> Result<(), ChannelError> {
+        let start_offset = self.first;
+        let end_offset = self.end;
+        if !(start_offset..=end_offset).contains(&peer_offset) {
+            return Err(ChannelError::Position {
+                found: peer_offset,
+                first: start_offset,
+                end: end_offset,
+            });
         }
         while let Some(frame) = self.unacknowledged.front() {
             let frame_end = self.first + frame.len() as u64;
-            if frame_end > received {
+            if frame_end > peer_offset {
                 break;
             }
             self.first = frame_end;
@@ -174,14 +184,15 @@ impl Channel {
     fn take_frames(&mut self, bytes_max: usize) -> Result<Vec<Vec<u8>>, ChannelError> {
         let mut frames = Vec::new();
         let mut offset = 0;
-        while let Some(header) = self.input.get(offset..offset + 4) {
+        while let Some(header) = self.input.get(offset..offset + FRAME_HEADER_BYTES) {
             let len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
             if len > bytes_max {
                 return Err(ChannelError::TooLong(len));
             }
-            let Some(body) = self.input.get(offset + 4..offset + 4 + len) else { break };
+            let body_start = offset + FRAME_HEADER_BYTES;
+            let Some(body) = self.input.get(body_start..body_start + len) else { break };
             frames.push(body.to_vec());
-            offset += 4 + len;
+            offset = body_start + len;
         }
         self.input.drain(..offset);
         if self.input.is_empty() {
@@ -198,49 +209,56 @@ mod tests {
 
     const MAX: usize = 1 << 20;
 
-    /// Delivers up to `count` messages from one side to the other.
-    fn deliver(from: &mut Channel, to: &mut Channel, count: usize) -> Vec<Vec<u8>> {
-        let messages: Vec<Message> = std::iter::from_fn(|| from.outgoing()).take(count).collect();
-        messages.into_iter().flat_map(|message| to.on_message(message, MAX).unwrap()).collect()
+    /// Delivers up to `count` messages from one side to the other. Returns the frames that they
+    /// complete.
+    fn deliver(sender: &mut Channel, receiver: &mut Channel, count: usize) -> Vec<Vec<u8>> {
+        let messages: Vec<Message> = std::iter::from_fn(|| sender.outgoing()).take(count).collect();
+        messages
+            .into_iter()
+            .flat_map(|message| receiver.on_message(message, MAX).unwrap())
+            .collect()
     }
 
-    fn connect(a: &mut Channel, b: &mut Channel) {
-        let resume_a = a.begin();
-        let resume_b = b.begin();
-        assert!(a.on_message(resume_b, MAX).unwrap().is_empty());
-        assert!(b.on_message(resume_a, MAX).unwrap().is_empty());
+    fn connect(sender: &mut Channel, receiver: &mut Channel) {
+        let sender_resume = sender.begin();
+        let receiver_resume = receiver.begin();
+        assert!(sender.on_message(receiver_resume, MAX).unwrap().is_empty());
+        assert!(receiver.on_message(sender_resume, MAX).unwrap().is_empty());
     }
 
     #[test]
     fn a_frame_resumes_where_the_connection_broke() {
-        let mut a = Channel::default();
-        let mut b = Channel::default();
-        let long: Vec<u8> = (0..300_000u32).map(|at| (at % 251) as u8).collect();
-        a.push(packed(b"first"));
-        a.push(packed(&long));
-        assert_eq!(a.outgoing(), None, "there is no connection yet");
-        connect(&mut a, &mut b);
-        assert_eq!(deliver(&mut a, &mut b, 3), [b"first".to_vec()]);
+        let mut sender = Channel::default();
+        let mut receiver = Channel::default();
+        let long_body: Vec<u8> = (0..300_000u32).map(|index| (index % 251) as u8).collect();
+        sender.push(packed(b"first"));
+        sender.push(packed(&long_body));
+        assert_eq!(sender.outgoing(), None, "there is no connection yet");
+        connect(&mut sender, &mut receiver);
+        assert_eq!(deliver(&mut sender, &mut receiver, 3), [b"first".to_vec()]);
         // Another chunk is in flight when the connection breaks.
-        let lost = a.outgoing().unwrap();
-        connect(&mut a, &mut b);
-        assert!(a.first > 0, "fully received frames are released");
-        assert_eq!(deliver(&mut a, &mut b, usize::MAX), [long]);
-        assert!(b.on_message(lost, MAX).unwrap().is_empty(), "a duplicate is ignored");
+        let delayed_chunk = sender.outgoing().unwrap();
+        connect(&mut sender, &mut receiver);
+        assert!(sender.first > 0, "fully received frames are released");
+        assert_eq!(deliver(&mut sender, &mut receiver, usize::MAX), [long_body]);
+        assert!(
+            receiver.on_message(delayed_chunk, MAX).unwrap().is_empty(),
+            "a duplicate is ignored"
+        );
     }
 
     #[test]
     fn acknowledged_frames_are_released() {
-        let mut a = Channel::default();
-        let mut b = Channel::default();
-        connect(&mut a, &mut b);
-        a.push(packed(b"small"));
-        deliver(&mut a, &mut b, usize::MAX);
-        assert_eq!(b.outgoing(), None, "a small frame is not acknowledged");
-        a.push(packed(&[7; 100_000]));
-        deliver(&mut a, &mut b, usize::MAX);
-        assert!(deliver(&mut b, &mut a, usize::MAX).is_empty());
-        assert!(a.unacknowledged.is_empty());
+        let mut sender = Channel::default();
+        let mut receiver = Channel::default();
+        connect(&mut sender, &mut receiver);
+        sender.push(packed(b"small"));
+        deliver(&mut sender, &mut receiver, usize::MAX);
+        assert_eq!(receiver.outgoing(), None, "a small frame is not acknowledged");
+        sender.push(packed(&[7; 100_000]));
+        deliver(&mut sender, &mut receiver, usize::MAX);
+        assert!(deliver(&mut receiver, &mut sender, usize::MAX).is_empty());
+        assert!(sender.unacknowledged.is_empty());
     }
 
     #[test]
@@ -249,12 +267,15 @@ mod tests {
         channel.push(packed(b"x"));
         let error_of =
             |channel: &mut Channel, message| channel.on_message(message, MAX).unwrap_err();
-        let ahead = error_of(&mut channel, Message::Resume(6));
-        assert_eq!(ahead, ChannelError::Position { found: 6, first: 0, end: 5 });
-        let gap = error_of(&mut channel, Message::Data { at: 1, bytes: vec![0] });
-        assert_eq!(gap, ChannelError::Gap { found: 1, expected: 0 });
+        let offset_error = error_of(&mut channel, Message::Resume(6));
+        assert_eq!(offset_error, ChannelError::Position { found: 6, first: 0, end: 5 });
+        let gap_error = error_of(&mut channel, Message::Data { at: 1, bytes: vec![0] });
+        assert_eq!(gap_error, ChannelError::Gap { found: 1, expected: 0 });
         assert_eq!(error_of(&mut channel, Message::Neighbour(1)), ChannelError::Misplaced);
-        let long = Message::Data { at: 0, bytes: u32::MAX.to_le_bytes().to_vec() };
-        assert_eq!(error_of(&mut channel, long), ChannelError::TooLong(u32::MAX as usize));
+        let oversized_header = Message::Data { at: 0, bytes: u32::MAX.to_le_bytes().to_vec() };
+        assert_eq!(
+            error_of(&mut channel, oversized_header),
+            ChannelError::TooLong(u32::MAX as usize)
+        );
     }
 }

@@ -1,13 +1,14 @@
-//! Communication between the shims of a gang: all-gather rounds, and requests to single nodes.
+//! Communication between the shims of a gang: all-gather *rounds*, to which each node contributes a
+//! *part*, and requests to single nodes.
 //!
 //! ```text
 //!   shim 0 === agent 0 <=== mTLS ===> agent 1 === shim 1
 //! ```
 //!
-//! A node's agent connects its shim to the parent in the tree, and accepts the connections of its
-//! children. It relays the bytes without interpreting them (`yard_agent::peers`), so agents may
-//! restart while a gang starts. If all nodes run on one host, the shims connect directly
-//! (`crate::gang`).
+//! The nodes form a tree. A node's agent connects its shim to the parent, and accepts the
+//! connections of its children. The agent relays the bytes without interpreting them
+//! (`yard_agent::peers`), so agents may restart while a gang starts. If all nodes run on one host,
+//! the shims connect directly (`crate::gang`).
 //!
 //! **Invariant:** the identity of a peer comes from this node's agent, which has verified the
 //! certificate, and never from the peer.
@@ -32,12 +33,14 @@ use yard_agent_base::shim_dir::log;
 use yard_agent_base::wire::{Wire, is_trusted};
 use yard_agent_sys as sys;
 
-/// The size of one message: a channel's chunk and its envelope.
+/// The maximum size of one message: a channel's chunk and its envelope.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
-/// Connections whose peer has not been identified yet. Only root and the agent can open them.
+/// The most connections whose peer has not been identified yet. Only root and the agent can open
+/// them.
 const UNIDENTIFIED_MAX: usize = 64;
 /// The initial and the maximum backoff between dials of a parent on the same host.
-const DIAL_BACKOFF_MS: (u64, u64) = (10, 1_000);
+const DIAL_BACKOFF_MS_MIN: u64 = 10;
+const DIAL_BACKOFF_MS_MAX: u64 = 1_000;
 
 /// An event caused by the other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,21 +49,21 @@ pub enum GangEvent {
     Shared {
         /// The number of the round.
         round: u32,
-        /// What each node contributed.
+        /// The part of each node.
         parts: Vec<Vec<u8>>,
     },
-    /// A request from a node, which waits for [`Gang::answer`] with the same number.
+    /// A request from a node, which waits for a [`GangNetwork::send_reply`] with the same id.
     Request {
-        /// The node that asks.
+        /// The rank of the requesting node.
         node: u32,
-        /// Identifies the request.
+        /// The id that the requesting node has chosen.
         number: u64,
         /// The request.
         body: Vec<u8>,
     },
-    /// The reply to the [`Gang::ask`] with this number.
+    /// The reply to a [`GangNetwork::send_request`].
     Reply {
-        /// Identifies the request.
+        /// The id of the request.
         number: u64,
         /// The reply, or why there is none.
         body: Result<Vec<u8>, String>,
@@ -69,14 +72,14 @@ pub enum GangEvent {
     TooLong(usize),
 }
 
-/// One shim's view of its gang.
+/// One shim's connections to the other nodes of its gang.
 #[derive(Debug)]
 pub struct Gang {
     own_rank: u32,
     protocol: Protocol,
     /// Accepts the connections of neighbours, if there are any.
     listener: Option<UnixListener>,
-    /// Connections to neighbours.
+    /// The connections to the parent and the children, by node rank.
     wires: BTreeMap<u32, Wire>,
     /// Connections whose peer has not been identified yet.
     unidentified: Vec<Wire>,
@@ -89,21 +92,21 @@ pub struct Gang {
 }
 
 impl Gang {
-    /// Creates the view of node `own_rank` in a gang of `len` nodes.
+    /// Creates the state of the node with `own_node_rank` in a gang of `node_count` nodes.
     pub fn new(
-        (own_rank, len): (u32, u32),
+        (own_node_rank, node_count): (u32, u32),
         listener: Option<UnixListener>,
-        local: Option<LocalGang>,
+        local_gang: Option<LocalGang>,
     ) -> Gang {
         Gang {
-            own_rank,
-            protocol: Protocol::new(own_rank, len),
+            own_rank: own_node_rank,
+            protocol: Protocol::new(own_node_rank, node_count),
             listener,
             wires: BTreeMap::new(),
             unidentified: Vec::new(),
-            local,
+            local: local_gang,
             dial_at_ms: 0,
-            dial_backoff_ms: DIAL_BACKOFF_MS.0,
+            dial_backoff_ms: DIAL_BACKOFF_MS_MIN,
             unreachable: None,
         }
     }
@@ -115,15 +118,16 @@ impl Gang {
         self.send_queued();
     }
 
-    /// Sends a request to another node, once. `number` must be unique, and identifies the reply.
-    pub fn ask(&mut self, node: u32, number: u64, body: Vec<u8>) {
-        self.protocol.with_tree(|tree| tree.ask(node, number, body));
+    /// Sends a request to another node, which receives it once. `request_id` must be unique, and
+    /// identifies the reply.
+    pub fn ask(&mut self, node_rank: u32, request_id: u64, body: Vec<u8>) {
+        self.protocol.with_tree(|tree| tree.ask(node_rank, request_id, body));
         self.send_queued();
     }
 
     /// Replies to a node's request.
-    pub fn answer(&mut self, node: u32, number: u64, body: Vec<u8>) {
-        self.protocol.with_tree(|tree| tree.answer(node, number, body));
+    pub fn answer(&mut self, node_rank: u32, request_id: u64, body: Vec<u8>) {
+        self.protocol.with_tree(|tree| tree.answer(node_rank, request_id, body));
         self.send_queued();
     }
 
@@ -137,10 +141,10 @@ impl Gang {
         self.unreachable = None;
     }
 
-    /// Why the parent's agent is unreachable, if it has been for at least `ms` milliseconds.
-    pub(crate) fn unreachable_for(&self, ms: u64) -> Option<&str> {
-        let (since_ms, reason) = self.unreachable.as_ref()?;
-        (since_ms + ms <= sys::boot_ms()).then_some(reason)
+    /// Why the parent's agent is unreachable, if it has been for at least `duration_ms`.
+    pub(crate) fn unreachable_for(&self, duration_ms: u64) -> Option<&str> {
+        let (first_failed_at_ms, reason) = self.unreachable.as_ref()?;
+        (first_failed_at_ms + duration_ms <= sys::boot_ms()).then_some(reason)
     }
 
     /// Adds the descriptors to poll.
@@ -165,12 +169,12 @@ impl Gang {
         self.dial();
         self.accept();
         self.identify_connections();
-        let nodes: Vec<u32> = self.wires.keys().copied().collect();
-        for node in nodes {
-            let Some(wire) = self.wires.get_mut(&node) else { continue };
+        let node_ranks: Vec<u32> = self.wires.keys().copied().collect();
+        for node_rank in node_ranks {
+            let Some(wire) = self.wires.get_mut(&node_rank) else { continue };
             match wire.flush().and_then(|()| wire.receive::<Message>()) {
-                Ok(messages) => self.handle_neighbour_messages(node, messages),
-                Err(_) => drop(self.wires.remove(&node)),
+                Ok(messages) => self.handle_neighbour_messages(node_rank, messages),
+                Err(_) => drop(self.wires.remove(&node_rank)),
             }
         }
         self.send_queued();
@@ -178,8 +182,8 @@ impl Gang {
 
     /// Closes all connections, and removes the local socket.
     pub(crate) fn close(&mut self) {
-        if let Some(local) = &self.local {
-            local.close(self.own_rank);
+        if let Some(local_gang) = &self.local {
+            local_gang.close(self.own_rank);
         }
         self.wires.clear();
         self.unidentified.clear();
@@ -193,28 +197,29 @@ impl Gang {
     /// Dials the parent, if it runs on this host.
     fn dial(&mut self) {
         let now_ms = sys::boot_ms();
-        let due = self.parent_to_dial().filter(|_| now_ms >= self.dial_at_ms);
-        let Some((local, parent)) = due else { return };
-        let dialled = local.dial(parent).and_then(|stream| {
+        let due_dial = self.parent_to_dial().filter(|_| now_ms >= self.dial_at_ms);
+        let Some((local_gang, parent)) = due_dial else { return };
+        let dial_result = local_gang.dial(parent).and_then(|stream| {
             let mut wire = Wire::with_receive_limit(stream, MESSAGE_BYTES_MAX)?;
             wire.send(&Message::Neighbour(self.own_rank)).map_err(std::io::Error::other)?;
             Ok(wire)
         });
-        match dialled {
+        match dial_result {
             Ok(wire) => {
-                self.dial_backoff_ms = DIAL_BACKOFF_MS.0;
+                self.dial_backoff_ms = DIAL_BACKOFF_MS_MIN;
                 self.connect(parent, wire);
             }
             // The parent's shim has not started yet, or has exited.
-            Err(_) => self.dial_backoff_ms = (2 * self.dial_backoff_ms).min(DIAL_BACKOFF_MS.1),
+            Err(_) => self.dial_backoff_ms = (2 * self.dial_backoff_ms).min(DIAL_BACKOFF_MS_MAX),
         }
         self.dial_at_ms = now_ms + self.dial_backoff_ms;
     }
 
     fn accept(&mut self) {
         let Some(listener) = &self.listener else { return };
+        let accept_one = || listener.accept().ok().map(|(stream, _)| stream);
         let streams: Vec<UnixStream> =
-            std::iter::from_fn(|| Some(listener.accept().ok()?.0)).take(UNIDENTIFIED_MAX).collect();
+            std::iter::from_fn(accept_one).take(UNIDENTIFIED_MAX).collect();
         for stream in streams.into_iter().filter(|stream| is_trusted(stream, None)) {
             if self.unidentified.len() >= UNIDENTIFIED_MAX {
                 self.unidentified.remove(0);
@@ -230,14 +235,16 @@ impl Gang {
             let mut messages = messages.into_iter();
             match messages.next() {
                 None => self.unidentified.push(wire),
-                Some(Message::Neighbour(node)) => {
-                    self.connect(node, wire);
-                    self.handle_neighbour_messages(node, messages.collect());
+                Some(Message::Neighbour(node_rank)) => {
+                    self.connect(node_rank, wire);
+                    self.handle_neighbour_messages(node_rank, messages.collect());
                 }
                 Some(Message::ParentUnreachable(reason)) => {
-                    let since_ms =
-                        self.unreachable.take().map_or(sys::boot_ms(), |previous| previous.0);
-                    self.unreachable = reason.map(|reason| (since_ms, reason));
+                    let first_failed_at_ms = self
+                        .unreachable
+                        .take()
+                        .map_or(sys::boot_ms(), |(failed_at_ms, _)| failed_at_ms);
+                    self.unreachable = reason.map(|reason| (first_failed_at_ms, reason));
                 }
                 Some(_) => {
                     log(format_args!("gang: an incoming connection did not identify its node"))
@@ -247,28 +254,28 @@ impl Gang {
     }
 
     /// Resumes the channel to a neighbour on a new connection.
-    fn connect(&mut self, node: u32, mut wire: Wire) {
-        let Some(first) = self.protocol.begin(node) else {
+    fn connect(&mut self, node_rank: u32, mut wire: Wire) {
+        let Some(resume_message) = self.protocol.begin(node_rank) else {
             log(format_args!(
-                "gang: rejected a connection from node rank {node}: not a neighbor of node \
+                "gang: rejected a connection from node rank {node_rank}: not a neighbor of node \
                  rank {}",
                 self.own_rank
             ));
             return;
         };
-        if parent(self.own_rank) == Some(node) {
+        if parent(self.own_rank) == Some(node_rank) {
             self.unreachable = None;
         }
-        if wire.send(&first).is_ok() {
-            self.wires.insert(node, wire);
+        if wire.send(&resume_message).is_ok() {
+            self.wires.insert(node_rank, wire);
         }
     }
 
-    fn handle_neighbour_messages(&mut self, node: u32, messages: Vec<Message>) {
+    fn handle_neighbour_messages(&mut self, node_rank: u32, messages: Vec<Message>) {
         for message in messages {
-            if let Err(error) = self.protocol.on_message(node, message) {
-                log(format_args!("gang: closing the connection to node rank {node}: {error}"));
-                self.wires.remove(&node);
+            if let Err(error) = self.protocol.on_message(node_rank, message) {
+                log(format_args!("gang: closing the connection to node rank {node_rank}: {error}"));
+                self.wires.remove(&node_rank);
                 return;
             }
         }
@@ -277,9 +284,9 @@ impl Gang {
     /// Sends queued messages until the sockets' buffers are full.
     fn send_queued(&mut self) {
         let protocol = &mut self.protocol;
-        self.wires.retain(|node, wire| {
+        self.wires.retain(|node_rank, wire| {
             while !wire.has_pending_output() {
-                let Some(message) = protocol.outgoing(*node) else { break };
+                let Some(message) = protocol.outgoing(*node_rank) else { break };
                 if wire.send(&message).is_err() {
                     return false;
                 }
@@ -297,16 +304,16 @@ mod tests {
     use yard_common::id::AllocationId;
     use yard_core::launch::MpiKind;
 
-    fn shims(directory: &std::path::Path, len: u32) -> Vec<Gang> {
-        let local = LocalGang::new(directory.into(), AllocationId(7));
-        let shim = |own_rank| {
-            let listener = local.listen(own_rank).unwrap();
-            Gang::new((own_rank, len), Some(listener), Some(local.clone()))
+    fn shims(directory: &std::path::Path, node_count: u32) -> Vec<Gang> {
+        let local_gang = LocalGang::new(directory.into(), AllocationId(7));
+        let create_shim = |node_rank| {
+            let listener = local_gang.listen(node_rank).unwrap();
+            Gang::new((node_rank, node_count), Some(listener), Some(local_gang.clone()))
         };
-        (0..len).map(shim).collect()
+        (0..node_count).map(create_shim).collect()
     }
 
-    /// Polls all shims until each has had an event.
+    /// Polls all shims until each has had an event, and returns one event per shim.
     fn events(gang: &mut [Gang]) -> Vec<GangEvent> {
         let mut events = vec![None; gang.len()];
         let deadline = Instant::now() + Duration::from_secs(30);
@@ -329,8 +336,8 @@ mod tests {
             for (shim, part) in gang.iter_mut().zip(&parts) {
                 shim.share(round, part.clone());
             }
-            let shared = GangEvent::Shared { round, parts: parts.clone() };
-            assert_eq!(events(&mut gang), vec![shared; 3]);
+            let round_complete = GangEvent::Shared { round, parts: parts.clone() };
+            assert_eq!(events(&mut gang), vec![round_complete; 3]);
             // Break the connections. Both ends must recover.
             gang[0].wires.clear();
         }
@@ -338,22 +345,23 @@ mod tests {
 
     #[test]
     fn a_shim_reports_why_its_parent_is_unreachable() {
-        let (ours, theirs) = UnixStream::pair().unwrap();
+        let (shim_socket, agent_socket) = UnixStream::pair().unwrap();
         let mut gang = Gang::new((1, 2), None, None);
-        let mut agent = Wire::new(theirs).unwrap();
+        let mut agent = Wire::new(agent_socket).unwrap();
         agent.send(&Message::ParentUnreachable(Some("connection refused".into()))).unwrap();
-        gang.unidentified.push(Wire::new(ours).unwrap());
+        gang.unidentified.push(Wire::new(shim_socket).unwrap());
         gang.poll_peers();
         assert_eq!(gang.unreachable_for(0), Some("connection refused"));
-        assert_eq!(gang.unreachable_for(60_000), None, "its agent may be back in a moment");
+        assert_eq!(gang.unreachable_for(60_000), None, "the parent's agent may only be restarting");
         assert!(gang.unidentified.is_empty());
     }
 
     #[test]
     fn offers_of_this_and_the_previous_version_are_decoded() {
-        let kind = Some(MpiKind::Openmpi);
+        // An offer is a node's part of the first round, the barrier before the start.
+        let mpi_kind = Some(MpiKind::Openmpi);
         let ports = vec![20_000, 20_001];
-        let offer = Offer { ports, mpi: kind, pmix: Some(7), all_reduce: true };
+        let offer = Offer { ports, mpi: mpi_kind, pmix: Some(7), all_reduce: true };
         let bytes = minicbor::to_vec(&offer).unwrap();
         assert_eq!(minicbor::decode::<Offer>(&bytes).unwrap(), offer);
         // The encoding of the previous version.

@@ -1,11 +1,13 @@
-//! The gang protocol of one node: the tree, and a channel to each neighbour. Without I/O.
+//! The gang protocol of one node: its state in the tree, and a channel to each neighbour (its
+//! parent and its children). This module does no I/O.
 
 use super::GangEvent;
 use super::channel::{Channel, ChannelError, Message, packed};
 use super::tree::{Frame, Tree};
 use std::collections::BTreeMap;
 
-/// The bytes that all nodes together may share in one round. Every shim briefly holds them.
+/// The maximum size of a frame, and thus of the data that all nodes together may contribute to one
+/// all-gather round. Every shim briefly holds that much.
 pub(in crate::shim) const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The state of one node.
@@ -19,10 +21,10 @@ pub(super) struct Protocol {
 }
 
 impl Protocol {
-    /// Creates the state of node `own_rank` in a gang of `len` nodes.
-    pub(super) fn new(own_rank: u32, len: u32) -> Protocol {
-        let tree = Tree::new(own_rank, len);
-        let channels = tree.neighbours().map(|node| (node, Channel::default())).collect();
+    /// Creates the state of the node with `own_node_rank` in a gang of `node_count` nodes.
+    pub(super) fn new(own_node_rank: u32, node_count: u32) -> Protocol {
+        let tree = Tree::new(own_node_rank, node_count);
+        let channels = tree.neighbours().map(|neighbour| (neighbour, Channel::default())).collect();
         Protocol { tree, channels, too_long: None }
     }
 
@@ -35,10 +37,10 @@ impl Protocol {
                 self.too_long = Some(body.len());
                 continue;
             }
-            let packed = packed(&body);
+            let encoded_frame = packed(&body);
             for neighbour in recipients {
                 if let Some(channel) = self.channels.get_mut(&neighbour) {
-                    channel.push(packed.clone());
+                    channel.push(encoded_frame.clone());
                 }
             }
         }
@@ -58,7 +60,7 @@ impl Protocol {
         self.channels.get_mut(&neighbour).map(Channel::begin)
     }
 
-    /// The next message to send to a neighbour, if any.
+    /// Returns the next message to send to a neighbour, if any, and counts it as sent.
     pub(super) fn outgoing(&mut self, neighbour: u32) -> Option<Message> {
         self.channels.get_mut(&neighbour)?.outgoing()
     }
@@ -73,9 +75,9 @@ impl Protocol {
         message: Message,
     ) -> Result<(), ChannelError> {
         let Some(channel) = self.channels.get_mut(&neighbour) else { return Ok(()) };
-        for frame in channel.on_message(message, FRAME_BYTES_MAX)? {
+        for body in channel.on_message(message, FRAME_BYTES_MAX)? {
             // Unknown frames, from a later version, are skipped.
-            if let Ok(frame) = minicbor::decode::<Frame>(&frame) {
+            if let Ok(frame) = minicbor::decode::<Frame>(&body) {
                 self.with_tree(|tree| tree.on_message(neighbour, frame));
             }
         }
@@ -92,16 +94,20 @@ mod tests {
     const ROUNDS: u32 = 3;
 
     /// A deterministic random number generator.
-    struct Rng(u64);
+    struct Rng {
+        state: u64,
+    }
 
     impl Rng {
         fn below(&mut self, bound: usize) -> usize {
-            self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_041);
-            (self.0 >> 33) as usize % bound
+            self.state =
+                self.state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_041);
+            (self.state >> 33) as usize % bound
         }
     }
 
-    /// The messages in flight between a node and its parent; `None` while disconnected.
+    /// The messages in flight from a node to its parent, and in the opposite direction; `None`
+    /// while they are disconnected.
     type Wire = Option<[VecDeque<Message>; 2]>;
 
     /// A gang whose connections break at any moment.
@@ -109,93 +115,106 @@ mod tests {
         nodes: Vec<Protocol>,
         /// Indexed by the child. The root's entry is unused.
         wires: Vec<Wire>,
+        /// For each node, the parts of each round that it has completed.
         shared: Vec<Vec<Vec<Vec<u8>>>>,
+        /// For each node, the replies that it has received.
         answers: Vec<Vec<GangEvent>>,
     }
 
+    /// The data that a node contributes to a round.
     fn part(node: usize, round: usize) -> Vec<u8> {
         format!("{round}/{node}").repeat(1 + node % 3).into_bytes()
     }
 
     impl Gang {
-        fn new(len: usize) -> Gang {
-            let new_node = |node| Protocol::new(node as u32, len as u32);
+        fn new(node_count: usize) -> Gang {
+            let new_node = |node| Protocol::new(node as u32, node_count as u32);
             Gang {
-                nodes: (0..len).map(new_node).collect(),
-                wires: vec![None; len],
-                shared: vec![Vec::new(); len],
-                answers: vec![Vec::new(); len],
+                nodes: (0..node_count).map(new_node).collect(),
+                wires: vec![None; node_count],
+                shared: vec![Vec::new(); node_count],
+                answers: vec![Vec::new(); node_count],
             }
         }
 
         /// Acts as a node's launcher: contributes the next part, replies, and records the events.
-        fn run_node(&mut self, index: usize) {
-            let mut events = VecDeque::from(self.nodes[index].take());
+        fn run_node(&mut self, node_index: usize) {
+            let mut events = VecDeque::from(self.nodes[node_index].take());
             while let Some(event) = events.pop_front() {
-                let node = &mut self.nodes[index];
-                let shared = &mut self.shared[index];
+                let node = &mut self.nodes[node_index];
+                let completed_rounds = &mut self.shared[node_index];
                 match event {
                     GangEvent::Shared { round, parts } => {
-                        assert_eq!(round as usize, shared.len(), "each round once, in order");
-                        shared.push(parts);
+                        assert_eq!(
+                            round as usize,
+                            completed_rounds.len(),
+                            "each round once, in order"
+                        );
+                        completed_rounds.push(parts);
                         if round + 1 < ROUNDS {
-                            let part = part(index, shared.len());
-                            node.with_tree(|tree| tree.share(round + 1, part));
+                            let next_part = part(node_index, completed_rounds.len());
+                            node.with_tree(|tree| tree.share(round + 1, next_part));
                         }
                     }
-                    GangEvent::Request { node: asker, number, body } => {
-                        let body = [body, index.to_string().into_bytes()].concat();
-                        node.with_tree(|tree| tree.answer(asker, number, body));
+                    GangEvent::Request { node: requester, number: request_id, body } => {
+                        let body = [body, node_index.to_string().into_bytes()].concat();
+                        node.with_tree(|tree| tree.answer(requester, request_id, body));
                     }
-                    GangEvent::Reply { .. } => self.answers[index].push(event),
+                    GangEvent::Reply { .. } => self.answers[node_index].push(event),
                     GangEvent::TooLong(bytes) => panic!("{bytes} bytes"),
                 }
                 events.extend(node.take());
             }
         }
 
-        /// Simulates one random event on the link between a node and its parent.
+        /// Simulates one random event on the link between a node and its parent: a reconnect, a
+        /// disconnect, a send or a delivery.
         fn step(&mut self, child: usize, rng: &mut Rng) {
             let parent_index = parent(child as u32).unwrap() as usize;
-            let Some(wire) = &mut self.wires[child] else {
-                let first =
-                    |node: &mut Protocol, other: usize| node.begin(other as u32).into_iter();
-                let up = first(&mut self.nodes[child], parent_index).collect();
-                let down = first(&mut self.nodes[parent_index], child).collect();
-                self.wires[child] = Some([up, down]);
+            let Some(link) = &mut self.wires[child] else {
+                let begin_connection = |node: &mut Protocol, neighbour: usize| {
+                    node.begin(neighbour as u32).into_iter()
+                };
+                let to_parent = begin_connection(&mut self.nodes[child], parent_index).collect();
+                let to_child = begin_connection(&mut self.nodes[parent_index], child).collect();
+                self.wires[child] = Some([to_parent, to_child]);
                 return;
             };
-            let (from, to, direction) = match rng.below(2) {
+            let (sender, receiver, direction) = match rng.below(2) {
                 0 => (child, parent_index, 0),
                 _ => (parent_index, child, 1),
             };
             match rng.below(20) {
                 0 => self.wires[child] = None,
-                1..10 => wire[direction].extend(self.nodes[from].outgoing(to as u32)),
+                1..10 => link[direction].extend(self.nodes[sender].outgoing(receiver as u32)),
                 _ => {
-                    if let Some(message) = wire[direction].pop_front() {
-                        self.nodes[to].on_message(from as u32, message).unwrap();
+                    if let Some(message) = link[direction].pop_front() {
+                        self.nodes[receiver].on_message(sender as u32, message).unwrap();
                     }
                 }
             }
-            self.run_node(to);
-            self.run_node(from);
+            self.run_node(receiver);
+            self.run_node(sender);
         }
 
         fn is_done(&self) -> bool {
-            let done = |shared: &Vec<_>| shared.len() == ROUNDS as usize;
-            self.shared.iter().all(done) && self.answers.iter().all(|answers| answers.len() == 1)
+            let has_all_rounds = |rounds: &Vec<_>| rounds.len() == ROUNDS as usize;
+            self.shared.iter().all(has_all_rounds)
+                && self.answers.iter().all(|replies| replies.len() == 1)
         }
     }
 
     #[test]
     fn every_node_gets_every_round_and_reply_once_despite_disconnects() {
-        for (len, seed) in [(1, 1), (2, 1), (2, 2), (2, 3), (33, 1), (34, 1), (34, 2), (1_000, 1)] {
-            let mut gang = Gang::new(len);
-            let mut rng = Rng(seed);
-            let target_of = |index: usize| (index * 7 + 1) % len;
-            for index in 0..len {
+        for (node_count, seed) in
+            [(1, 1), (2, 1), (2, 2), (2, 3), (33, 1), (34, 1), (34, 2), (1_000, 1)]
+        {
+            let mut gang = Gang::new(node_count);
+            let mut rng = Rng { state: seed };
+            let target_of = |index: usize| (index * 7 + 1) % node_count;
+            for index in 0..node_count {
                 gang.nodes[index].with_tree(|tree| tree.share(0, part(index, 0)));
+                // A second contribution to the same round must be ignored.
                 gang.nodes[index].with_tree(|tree| tree.share(0, b"said again".to_vec()));
                 gang.nodes[index]
                     .with_tree(|tree| tree.ask(target_of(index) as u32, 9, b"who: ".to_vec()));
@@ -203,16 +222,18 @@ mod tests {
             }
             let mut steps = 0;
             while !gang.is_done() {
-                assert!(steps < 10_000, "{len} nodes do not finish, seed {seed}");
+                assert!(steps < 10_000, "{node_count} nodes did not finish, seed {seed}");
                 steps += 1;
-                for _ in 0..len {
-                    let child = 1 + rng.below(len - 1);
+                for _ in 0..node_count {
+                    let child = 1 + rng.below(node_count - 1);
                     gang.step(child, &mut rng);
                 }
             }
-            for index in 0..len {
+            for index in 0..node_count {
                 for (round, parts) in gang.shared[index].iter().enumerate() {
-                    assert!(parts.iter().cloned().eq((0..len).map(|node| part(node, round))));
+                    assert!(
+                        parts.iter().cloned().eq((0..node_count).map(|node| part(node, round)))
+                    );
                 }
                 let body = Ok(format!("who: {}", target_of(index)).into_bytes());
                 assert_eq!(gang.answers[index], [GangEvent::Reply { number: 9, body }]);

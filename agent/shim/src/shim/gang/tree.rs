@@ -12,10 +12,10 @@ use crate::gang_tree::{FAN_OUT, parent};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
-/// The children of a node in a gang of `len` nodes.
-fn children(node: u32, len: u32) -> std::ops::Range<u32> {
-    let first = node.saturating_mul(FAN_OUT).saturating_add(1);
-    first.min(len)..first.saturating_add(FAN_OUT).min(len)
+/// The children of a node in a gang of `node_count` nodes.
+fn children(node_rank: u32, node_count: u32) -> std::ops::Range<u32> {
+    let first_child = node_rank.saturating_mul(FAN_OUT).saturating_add(1);
+    first_child.min(node_count)..first_child.saturating_add(FAN_OUT).min(node_count)
 }
 
 /// A frame between neighbours.
@@ -52,7 +52,7 @@ pub(super) struct Envelope {
     from: u32,
     #[n(1)]
     to: u32,
-    /// The request's number, chosen by the requesting node.
+    /// The id that the requesting node has chosen.
     #[n(2)]
     number: u64,
     #[n(3)]
@@ -60,7 +60,7 @@ pub(super) struct Envelope {
     body: Vec<u8>,
 }
 
-/// A frame and the neighbours that get it.
+/// The node ranks of the neighbours to which a frame is sent, and the frame.
 pub(super) type OutgoingFrame = (Vec<u32>, Frame);
 
 /// One node's state in the tree.
@@ -70,22 +70,22 @@ pub(super) struct Tree {
     len: u32,
     /// The first round that is not complete.
     round: u32,
-    /// Parts of this node for that round and later ones.
+    /// This node's parts for the current round and later ones, by round.
     own_parts: BTreeMap<u32, Vec<u8>>,
-    /// The parts of each child's subtree for that round.
+    /// The parts of each child's subtree for the current round, by the child's node rank.
     child_parts: BTreeMap<u32, Vec<Part>>,
-    /// Whether this node has sent its subtree's parts for that round to the parent.
+    /// Whether this node has sent its subtree's parts for the current round to the parent.
     has_sent_up: bool,
     outgoing: Vec<OutgoingFrame>,
     events: Vec<GangEvent>,
 }
 
 impl Tree {
-    /// Creates the state of node `own_rank` in a gang of `len` nodes.
-    pub(super) fn new(own_rank: u32, len: u32) -> Tree {
+    /// Creates the state of the node with `own_node_rank` in a gang of `node_count` nodes.
+    pub(super) fn new(own_node_rank: u32, node_count: u32) -> Tree {
         Tree {
-            own_rank,
-            len,
+            own_rank: own_node_rank,
+            len: node_count,
             round: 0,
             own_parts: BTreeMap::new(),
             child_parts: BTreeMap::new(),
@@ -110,42 +110,54 @@ impl Tree {
         std::mem::take(&mut self.events)
     }
 
-    /// See [`super::Gang::share`].
+    /// Contributes this node's part of a round. A repeated call for the same round has no effect.
     pub(super) fn share(&mut self, round: u32, part: Vec<u8>) {
-        let is_over = round < self.round || round == self.round && self.has_sent_up;
-        if !is_over {
+        let is_already_sent = round < self.round || round == self.round && self.has_sent_up;
+        if !is_already_sent {
             self.own_parts.entry(round).or_insert(part);
             self.advance_round();
         }
     }
 
-    /// See [`super::Gang::ask`].
-    pub(super) fn ask(&mut self, to: u32, number: u64, body: Vec<u8>) {
-        if to >= self.len {
-            let body = Err(format!("there is no node {to} in a gang of {}", self.len));
-            self.events.push(GangEvent::Reply { number, body });
+    /// Sends a request to a node. If there is no such node, the reply is an error.
+    pub(super) fn ask(&mut self, recipient_node_rank: u32, request_id: u64, body: Vec<u8>) {
+        if recipient_node_rank >= self.len {
+            let body =
+                Err(format!("there is no node {recipient_node_rank} in a gang of {}", self.len));
+            self.events.push(GangEvent::Reply { number: request_id, body });
             return;
         }
-        self.route(Frame::Ask(Envelope { from: self.own_rank, to, number, body }));
+        self.route(Frame::Ask(Envelope {
+            from: self.own_rank,
+            to: recipient_node_rank,
+            number: request_id,
+            body,
+        }));
     }
 
-    /// See [`super::Gang::answer`].
-    pub(super) fn answer(&mut self, to: u32, number: u64, body: Vec<u8>) {
-        self.route(Frame::Answer(Envelope { from: self.own_rank, to, number, body }));
+    /// Replies to a node's request.
+    pub(super) fn answer(&mut self, recipient_node_rank: u32, request_id: u64, body: Vec<u8>) {
+        self.route(Frame::Answer(Envelope {
+            from: self.own_rank,
+            to: recipient_node_rank,
+            number: request_id,
+            body,
+        }));
     }
 
     /// Handles a frame from a neighbour.
-    pub(super) fn on_message(&mut self, from: u32, frame: Frame) {
+    pub(super) fn on_message(&mut self, neighbour: u32, frame: Frame) {
         match frame {
-            // A child starts a round only after the previous one, which this node completed first.
+            // A child never sends parts for a later round: it starts a round only after the
+            // previous one, which this node has completed before the child.
             Frame::Up(round, parts)
-                if round == self.round && parent(from) == Some(self.own_rank) =>
+                if round == self.round && parent(neighbour) == Some(self.own_rank) =>
             {
-                self.child_parts.insert(from, parts);
+                self.child_parts.insert(neighbour, parts);
                 self.advance_round();
             }
             Frame::Down(round, parts)
-                if round == self.round && parent(self.own_rank) == Some(from) =>
+                if round == self.round && parent(self.own_rank) == Some(neighbour) =>
             {
                 self.finish_round(parts);
             }
@@ -154,7 +166,8 @@ impl Tree {
         }
     }
 
-    /// Sends the subtree's parts up once they are complete. On the root, that finishes the round.
+    /// Sends the subtree's parts to the parent once they are complete. On the root, that finishes
+    /// the round.
     fn advance_round(&mut self) {
         let children = children(self.own_rank, self.len);
         if self.has_sent_up || self.child_parts.len() < children.len() {
@@ -177,7 +190,8 @@ impl Tree {
 
     /// Completes the round with the parts of all nodes.
     fn finish_round(&mut self, parts: Vec<Part>) {
-        // Ignore an invalid list: it stalls only this gang, and prevents out-of-range indexing.
+        // Ignore a list that does not have one part per node, in order. That stalls only this gang,
+        // and prevents out-of-range indexing later.
         if !parts.iter().map(|part| part.node).eq(0..self.len) {
             return;
         }
@@ -190,7 +204,7 @@ impl Tree {
         self.events.push(GangEvent::Shared { round, parts });
         self.round = round + 1;
         self.has_sent_up = false;
-        // The part of the next round may be here already.
+        // This node may already have contributed to the next round.
         self.advance_round();
     }
 
@@ -198,24 +212,25 @@ impl Tree {
     fn route(&mut self, frame: Frame) {
         let (Frame::Ask(envelope) | Frame::Answer(envelope)) = &frame else { return };
         if envelope.to != self.own_rank {
-            let next = self.next_hop(envelope.to);
-            self.outgoing.extend(next.map(|next| (vec![next], frame)));
+            let next_hop = self.next_hop(envelope.to);
+            self.outgoing.extend(next_hop.map(|neighbour| (vec![neighbour], frame)));
             return;
         }
         self.events.push(match frame {
-            Frame::Ask(Envelope { from, number, body, .. }) => {
-                GangEvent::Request { node: from, number, body }
+            Frame::Ask(Envelope { from: sender_node_rank, number: request_id, body, .. }) => {
+                GangEvent::Request { node: sender_node_rank, number: request_id, body }
             }
-            Frame::Answer(Envelope { number, body, .. }) => {
-                GangEvent::Reply { number, body: Ok(body) }
+            Frame::Answer(Envelope { number: request_id, body, .. }) => {
+                GangEvent::Reply { number: request_id, body: Ok(body) }
             }
             Frame::Up(..) | Frame::Down(..) => return,
         });
     }
 
     /// The next neighbour on the path to another node; `None` if there is no such node.
-    fn next_hop(&self, to: u32) -> Option<u32> {
-        let mut node = Some(to).filter(|to| *to < self.len)?;
+    fn next_hop(&self, recipient_node_rank: u32) -> Option<u32> {
+        let mut node = Some(recipient_node_rank)
+            .filter(|recipient_node_rank| *recipient_node_rank < self.len)?;
         while let Some(ancestor) = parent(node) {
             if ancestor == self.own_rank {
                 return Some(node);
@@ -233,27 +248,31 @@ mod tests {
 
     #[test]
     fn a_gang_of_a_thousand_is_two_hops_deep() {
-        for len in [1, 2, 33, 34, 1_000, 10_000] {
+        for node_count in [1, 2, 33, 34, 1_000, 10_000] {
             let all_children: BTreeSet<u32> =
-                (0..len).flat_map(|node| children(node, len)).collect();
+                (0..node_count).flat_map(|node| children(node, node_count)).collect();
             assert!(
-                all_children.into_iter().eq(1..len),
-                "each but the first has one parent, of {len}"
+                all_children.into_iter().eq(1..node_count),
+                "every node but the root must have one parent, with {node_count} nodes"
             );
-            assert!(
-                (0..len)
-                    .all(|node| { children(node, len).all(|child| parent(child) == Some(node)) })
-            );
+            assert!((0..node_count).all(|node| {
+                children(node, node_count).all(|child| parent(child) == Some(node))
+            }));
         }
         assert_eq!(parent(999).and_then(parent).and_then(parent), None);
     }
 
     #[test]
     fn requests_are_routed_through_the_tree() {
-        let next = |own_rank, to| Tree::new(own_rank, 1_000).next_hop(to);
+        let next_hop = |own_node_rank, recipient_node_rank| {
+            Tree::new(own_node_rank, 1_000).next_hop(recipient_node_rank)
+        };
         // 999 is a child of 31, which is a child of the root.
-        assert_eq!([next(0, 999), next(31, 999), next(32, 999)], [Some(31), Some(999), Some(0)]);
-        assert_eq!([next(999, 0), next(5, 1_000)], [Some(31), None]);
+        assert_eq!(
+            [next_hop(0, 999), next_hop(31, 999), next_hop(32, 999)],
+            [Some(31), Some(999), Some(0)]
+        );
+        assert_eq!([next_hop(999, 0), next_hop(5, 1_000)], [Some(31), None]);
     }
 
     #[test]
