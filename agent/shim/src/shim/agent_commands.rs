@@ -15,8 +15,8 @@ impl Shim {
     /// Executes the commands that the agent has sent.
     pub(super) fn receive_agent_commands(&mut self) -> Result<(), ShimError> {
         let Some(agent) = &mut self.journal.agent else { return Ok(()) };
-        let received = agent.flush().and_then(|()| agent.receive::<ToShim>());
-        match received {
+        let receive_result = agent.flush().and_then(|()| agent.receive::<ToShim>());
+        match receive_result {
             Ok(messages) => {
                 for message in messages {
                     self.handle_command(&message)?;
@@ -29,14 +29,14 @@ impl Shim {
 
     fn handle_command(&mut self, message: &ToShim) -> Result<(), ShimError> {
         match message {
-            ToShim::Start(len) => {
+            ToShim::Start(task_count) => {
                 if !self.journal.history.start_given && self.journal.history.failed.is_none() {
-                    let len = if self.journal.is_stopping() { 0 } else { *len };
-                    self.journal.write(&Entry::StartGiven(len))?;
+                    let task_count = if self.journal.is_stopping() { 0 } else { *task_count };
+                    self.journal.write(&Entry::StartGiven(task_count))?;
                 }
                 Ok(())
             }
-            ToShim::TruncateChain(len) => self.truncate_chain(*len),
+            ToShim::TruncateChain(task_count) => self.truncate_chain(*task_count),
             ToShim::SignalStop => self.stop(),
             ToShim::Kill => {
                 if self.journal.history.reaped {
@@ -47,20 +47,20 @@ impl Shim {
             }
             ToShim::DiskQuotaExceeded if self.journal.history.reaped => Ok(()),
             ToShim::DiskQuotaExceeded => self.kill(KillReason::Disk),
-            ToShim::Saved(ended) => {
-                self.journal.on_saved(*ended);
+            ToShim::Saved(exit_count) => {
+                self.journal.on_saved(*exit_count);
                 Ok(())
             }
             ToShim::TimeLimit(limit_ms) => {
                 self.time_limit_ms = *limit_ms;
                 Ok(())
             }
-            ToShim::CheckpointBeforeStop(cause, stop_signal_by_ms) => {
-                self.request_checkpoint_before_stop(*cause, *stop_signal_by_ms);
+            ToShim::CheckpointBeforeStop(cause, stop_signal_at_ms) => {
+                self.request_checkpoint_before_stop(*cause, *stop_signal_at_ms);
                 Ok(())
             }
-            ToShim::Published(number) => {
-                self.reports.published = *number;
+            ToShim::Published(checkpoint_number) => {
+                self.reports.published = *checkpoint_number;
                 Ok(())
             }
             ToShim::Permit(permit) => {
@@ -79,9 +79,11 @@ impl Shim {
         }
     }
 
-    /// Limits the chain to `len` tasks. Tasks that have started are not affected.
-    fn truncate_chain(&mut self, len: u32) -> Result<(), ShimError> {
-        let len = len.max(self.journal.history.started).max(self.journal.history.starting);
+    /// Limits the chain to `requested_len` tasks, and reports its final length. Tasks that have
+    /// started are not affected.
+    fn truncate_chain(&mut self, requested_len: u32) -> Result<(), ShimError> {
+        let len =
+            requested_len.max(self.journal.history.started).max(self.journal.history.starting);
         if self.journal.history.start_given && len < self.journal.history.len {
             self.journal.write(&Entry::ChainTruncated(len))?;
         }
@@ -114,7 +116,7 @@ impl Shim {
         Ok(())
     }
 
-    /// Abandons a start that waits for the lease.
+    /// Abandons the start of a task that is waiting for a valid lease.
     fn cancel_pending_start(&mut self) -> Result<(), ShimError> {
         if self.waits_for_lease && self.running.is_none() {
             self.waits_for_lease = false;

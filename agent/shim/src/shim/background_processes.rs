@@ -10,34 +10,35 @@ use yard_agent_base::process;
 
 /// How long the processes have to exit before SIGTERM, in milliseconds.
 const TERMINATE_AFTER_MS: u64 = 1_000;
-/// How long they have after SIGTERM, in milliseconds.
+/// How long they have between SIGTERM and SIGKILL, in milliseconds.
 const TERMINATE_GRACE_MS: u64 = 2_000;
-/// Program names that the warning lists.
+/// The most program names that the warning lists.
 const LISTED_NAMES_MAX: usize = 4;
 
 /// The processes that outlive their task.
 #[derive(Debug)]
 pub(super) struct BackgroundProcesses {
-    /// When the last main process exited.
+    /// When the last main process exited, by the boot clock.
     since_ms: u64,
     /// The names of the processes that got SIGTERM; `None` until it is sent.
     terminated: Option<Vec<String>>,
 }
 
 impl BackgroundProcesses {
-    pub(super) fn new(since_ms: u64) -> BackgroundProcesses {
-        BackgroundProcesses { since_ms, terminated: None }
+    pub(super) fn new(main_processes_exited_at_ms: u64) -> BackgroundProcesses {
+        BackgroundProcesses { since_ms: main_processes_exited_at_ms, terminated: None }
     }
 
-    /// Sends SIGTERM to the remaining processes once it is due. Returns whether to kill them.
-    pub(super) fn advance(&mut self, remaining: &[i32], now_ms: u64) -> bool {
+    /// Sends SIGTERM to the remaining processes once it is due. Returns whether the caller must
+    /// kill them now.
+    pub(super) fn advance(&mut self, remaining_pids: &[i32], now_ms: u64) -> bool {
         if now_ms < self.since_ms + TERMINATE_AFTER_MS {
             return false;
         }
         if self.terminated.is_none() {
             self.terminated =
-                Some(remaining.iter().filter_map(|pid| process::name(*pid)).collect());
-            for pid in remaining {
+                Some(remaining_pids.iter().filter_map(|pid| process::name(*pid)).collect());
+            for pid in remaining_pids {
                 process::send(*pid, libc::SIGTERM);
             }
         }
@@ -72,18 +73,23 @@ mod tests {
 
     #[test]
     fn background_processes_get_a_delay_then_sigterm_then_the_kill() {
+        const EXITED_AT_MS: u64 = 7;
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
-        let remaining = [child.id() as i32];
+        let remaining_pids = [child.id() as i32];
         // `spawn` may return before the kernel has set the child's name.
-        let name = format!("/proc/{}/comm", child.id());
-        while std::fs::read_to_string(&name).unwrap() != "sleep\n" {}
-        let mut background = BackgroundProcesses::new(7);
-        assert!(!background.advance(&remaining, 7) && background.warning().is_none());
-        assert_eq!(background.due_ms(), 7 + TERMINATE_AFTER_MS);
-        assert!(!background.advance(&remaining, 7 + TERMINATE_AFTER_MS));
-        assert_eq!(child.wait().unwrap().code(), None, "SIGTERM terminated it");
-        assert_eq!(background.due_ms(), 7 + TERMINATE_AFTER_MS + TERMINATE_GRACE_MS);
-        assert!(background.advance(&remaining, 7 + TERMINATE_AFTER_MS + TERMINATE_GRACE_MS));
+        let name_path = format!("/proc/{}/comm", child.id());
+        while std::fs::read_to_string(&name_path).unwrap() != "sleep\n" {}
+        let mut background = BackgroundProcesses::new(EXITED_AT_MS);
+        assert!(
+            !background.advance(&remaining_pids, EXITED_AT_MS) && background.warning().is_none()
+        );
+        let sigterm_at_ms = EXITED_AT_MS + TERMINATE_AFTER_MS;
+        assert_eq!(background.due_ms(), sigterm_at_ms);
+        assert!(!background.advance(&remaining_pids, sigterm_at_ms));
+        assert_eq!(child.wait().unwrap().code(), None, "SIGTERM terminated the child");
+        let kill_at_ms = sigterm_at_ms + TERMINATE_GRACE_MS;
+        assert_eq!(background.due_ms(), kill_at_ms);
+        assert!(background.advance(&remaining_pids, kill_at_ms));
         let warning = background.warning().unwrap();
         assert!(warning.contains("the command exited: sleep. A job"), "{warning}");
     }

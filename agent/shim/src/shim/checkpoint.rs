@@ -15,10 +15,10 @@ const EARLY_SUCCESS: &str = "warning: the job exited with 0 after the checkpoint
     precedes its time limit, and counts as Succeeded. If it only saved its state, it is not done: \
     keep running after that request, or exit with another code";
 
-/// The timed checkpoint requests that a task has received. Times are milliseconds from its start.
+/// The timed checkpoint requests that a task has received.
 #[derive(Debug, Default)]
 pub(super) struct TimedRequests {
-    /// The time of the last request for `checkpoint.every`.
+    /// The task's run time at the last request for `checkpoint.every`.
     every_ms: u64,
     /// The time limit that has triggered a request. A changed limit triggers another.
     limit_ms: Option<u64>,
@@ -27,26 +27,31 @@ pub(super) struct TimedRequests {
 /// The reason for a timed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Trigger {
-    /// This time limit is near.
+    /// This time limit, in milliseconds, is near.
     Limit(u64),
+    /// The interval of `checkpoint.every` has passed.
     Every,
 }
 
 impl TimedRequests {
-    /// The next request, and when it is due. The nodes of a gang start together and count from
-    /// their start, so they request checkpoints simultaneously without communicating.
+    /// The task's run time at which the next request is due, and its trigger. The nodes of a gang
+    /// start together and count from their start, so they request checkpoints simultaneously
+    /// without communicating.
     fn next(
         &self,
-        every_ms: Option<u64>,
-        limit_ms: Option<u64>,
+        interval_ms: Option<u64>,
+        time_limit_ms: Option<u64>,
         notice_ms: u64,
     ) -> Option<(u64, Trigger)> {
-        let every_ms = every_ms.map(|every_ms| every_ms.max(CHECKPOINT_PAUSE_MS));
-        let every =
-            every_ms.map(|ms| ((self.every_ms / ms + 1).saturating_mul(ms), Trigger::Every));
-        let limit_ms = limit_ms.filter(|limit_ms| self.limit_ms != Some(*limit_ms));
-        let limit = limit_ms.map(|ms| (ms.saturating_sub(notice_ms), Trigger::Limit(ms)));
-        every.into_iter().chain(limit).min()
+        let periodic_request = interval_ms.map(|interval_ms| {
+            let interval_ms = interval_ms.max(CHECKPOINT_PAUSE_MS);
+            let next_period = self.every_ms / interval_ms + 1;
+            (next_period.saturating_mul(interval_ms), Trigger::Every)
+        });
+        let unhandled_limit_ms = time_limit_ms.filter(|limit_ms| self.limit_ms != Some(*limit_ms));
+        let time_limit_request = unhandled_limit_ms
+            .map(|limit_ms| (limit_ms.saturating_sub(notice_ms), Trigger::Limit(limit_ms)));
+        periodic_request.into_iter().chain(time_limit_request).min()
     }
 }
 
@@ -65,7 +70,7 @@ fn stop_reason(cause: ExitCause) -> &'static str {
 }
 
 impl Shim {
-    /// The next timed request, and when it is due by the boot clock.
+    /// When the next timed request is due by the boot clock, and its trigger.
     fn timed_request(&self) -> Option<(u64, Trigger)> {
         let (sandbox, running) = self.sandbox.as_ref().zip(self.running.as_ref())?;
         let checkpoint = sandbox.launch.checkpoint.as_ref()?;
@@ -73,25 +78,26 @@ impl Shim {
             return None;
         }
         let limit_ms = self.time_limit_ms.or(sandbox.orders.assignment.time_limit_ms);
-        let (ms, reason) =
+        let (due_run_time_ms, trigger) =
             running.timed_requests.next(checkpoint.every_ms, limit_ms, checkpoint.notice_ms)?;
-        Some((running.started_ms.saturating_add(ms), reason))
+        Some((running.started_ms.saturating_add(due_run_time_ms), trigger))
     }
 
     /// When the next timed request is due.
     pub(super) fn checkpoint_due_ms(&self) -> Option<u64> {
-        self.timed_request().map(|(at_ms, _)| at_ms)
+        self.timed_request().map(|(due_at_ms, _)| due_at_ms)
     }
 
     /// Requests a checkpoint from the running task if a timed request is due.
     pub(super) fn request_due_checkpoint(&mut self) {
         let now_ms = sys::boot_ms();
-        let due = self.timed_request().filter(|(at_ms, _)| now_ms >= *at_ms);
-        let Some(((_, reason), running)) = due.zip(self.running.as_mut()) else { return };
-        match reason {
+        let due_request = self.timed_request().filter(|(due_at_ms, _)| now_ms >= *due_at_ms);
+        let Some(((_, trigger), running)) = due_request.zip(self.running.as_mut()) else { return };
+        match trigger {
             Trigger::Limit(limit_ms) => {
                 running.timed_requests.limit_ms = Some(limit_ms);
-                // Not a stop's reason: a job that exits after this request counts as succeeded.
+                // This reason differs from the "timed out" of a stop: a job that exits with 0 after
+                // this request counts as succeeded.
                 self.request_checkpoint_or_log("time limit");
             }
             Trigger::Every => {
@@ -101,13 +107,14 @@ impl Shim {
         }
     }
 
-    /// Requests a checkpoint, once, for a stop whose signal follows by `stop_signal_by_ms`.
+    /// Requests a checkpoint, once, for a stop whose signal follows at `stop_signal_at_ms` at
+    /// the latest.
     pub(super) fn request_checkpoint_before_stop(
         &mut self,
         cause: ExitCause,
-        stop_signal_by_ms: u64,
+        stop_signal_at_ms: u64,
     ) {
-        if self.stop_signal_by_ms.replace(stop_signal_by_ms).is_none() {
+        if self.stop_signal_by_ms.replace(stop_signal_at_ms).is_none() {
             self.request_checkpoint_or_log(stop_reason(cause));
         }
     }
@@ -120,8 +127,8 @@ impl Shim {
     }
 
     /// Requests a checkpoint from the running task, unless `tasks` excludes it. Returns the number
-    /// of its main processes, which can all see the request file. The signal stays pending until a
-    /// process handles it.
+    /// of its main processes, which can all see the request file. The checkpoint signal, if the job
+    /// has one, stays pending until a process has a handler for it.
     pub(super) fn request_checkpoint(
         &mut self,
         tasks: Option<TaskRange>,
@@ -142,20 +149,22 @@ impl Shim {
         request
             .write(reason)
             .map_err(|error| format!("cannot write the checkpoint request file: {error}"))?;
-        let count = running.mains.len() as u32;
+        let main_process_count = running.mains.len() as u32;
         let has_signal = request.signal.is_some();
-        let roots = match running.plan.part {
+        let root_pids = match running.plan.part {
             NodeRole::Ranks | NodeRole::Launcher => running.live_mains(),
             NodeRole::Helpers => self.helpers(),
         };
-        if let Some(running) = self.running.as_mut().filter(|_| has_signal && !roots.is_empty()) {
-            running.checkpoint_signal.request(&roots);
+        if let Some(running) = self.running.as_mut().filter(|_| has_signal && !root_pids.is_empty())
+        {
+            running.checkpoint_signal.request(&root_pids);
             self.deliver_checkpoint_signal();
         }
-        Ok(count)
+        Ok(main_process_count)
     }
 
-    /// When the pending checkpoint signal is tried again. A task that is stopping gets none.
+    /// When the delivery of the pending checkpoint signal is tried again. A task that is stopping
+    /// gets no such signal.
     pub(super) fn checkpoint_signal_due_ms(&self) -> Option<u64> {
         let is_stopping = self.journal.is_stopping() || self.is_killing;
         let running =
@@ -163,46 +172,53 @@ impl Shim {
         running.checkpoint_signal.due_ms()
     }
 
-    /// Sends the pending checkpoint signal to the processes that handle it by now.
+    /// Sends the pending checkpoint signal to the processes that have installed a handler for it.
     pub(super) fn deliver_checkpoint_signal(&mut self) {
         let is_pending = self.checkpoint_signal_due_ms().is_some();
-        if let (true, Some(running), Some(sandbox)) = (is_pending, &mut self.running, &self.sandbox)
+        if is_pending
+            && let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox)
             && let Some(signal) = sandbox.checkpoint().and_then(|request| request.signal)
-            && let Some(text) = running.checkpoint_signal.deliver(signal, &sandbox.launch.program)
+            && let Some(warning) =
+                running.checkpoint_signal.deliver(signal, &sandbox.launch.program)
         {
-            running.report(sandbox, None, &text);
+            running.report(sandbox, None, &warning);
         }
     }
 }
 
 impl Running {
-    /// After the exit: warns if the checkpoint signal was never delivered, or terminated the job.
+    /// Warns if the checkpoint signal was never delivered, or if it terminated the job. Called
+    /// after the task has exited.
     pub(super) fn explain_checkpoint_signal(&mut self, sandbox: &Sandbox) {
-        let (status, rank) = self.failure.unwrap_or((ExitCause::Exited(0), None));
+        let (cause, rank) = self.failure.unwrap_or((ExitCause::Exited(0), None));
         let signal = sandbox.checkpoint().and_then(|request| request.signal);
-        if let Some(text) = signal.and_then(|signal| self.checkpoint_signal.at_exit(signal, status))
+        if let Some(warning) =
+            signal.and_then(|signal| self.checkpoint_signal.at_exit(signal, cause))
         {
-            self.report(sandbox, rank, &text);
+            self.report(sandbox, rank, &warning);
         }
     }
 
-    /// After an exit that no stop caused: warns if the job may have saved and exited because its
-    /// time limit was near. That cannot be distinguished from finishing its work.
+    /// Warns if the job may have saved its state and exited with 0 because its time limit was near,
+    /// which cannot be distinguished from finishing its work. Called after an exit that no stop
+    /// caused.
     pub(super) fn warn_of_early_success(&self, sandbox: &Sandbox) {
         if self.failure.is_none() && self.timed_requests.limit_ms.is_some() {
             self.report(sandbox, None, EARLY_SUCCESS);
         }
     }
 
-    /// Writes a line to the task's findings, and to the stderr of this rank or else the first.
-    fn report(&self, sandbox: &Sandbox, rank: Option<u32>, text: &str) {
+    /// Writes a line to the task's findings, and to the stderr of this local rank, or else of the
+    /// first process.
+    fn report(&self, sandbox: &Sandbox, local_rank: Option<u32>, text: &str) {
         self.plan.log_finding(text);
         let processes = &self.plan.processes;
         let process =
-            processes.iter().find(|process| process.local_rank == rank).or(processes.first());
+            processes.iter().find(|process| process.local_rank == local_rank).or(processes.first());
         if let Some(process) = process {
+            let [_, stderr_path] = &process.streams;
             // A full disk is no reason to fail the task.
-            let stderr = open_owned_stream(&process.streams[1], sandbox.owner());
+            let stderr = open_owned_stream(stderr_path, sandbox.owner());
             let _ =
                 stderr.and_then(|mut file| file.write_all(format!("yard: {text}\n").as_bytes()));
         }
@@ -215,26 +231,27 @@ mod tests {
 
     #[test]
     fn periodic_requests_stay_aligned_and_a_new_time_limit_triggers_a_request() {
+        const NOTICE_MS: u64 = 500;
         let mut timed_requests = TimedRequests::default();
-        assert_eq!(timed_requests.next(None, None, 500), None);
+        assert_eq!(timed_requests.next(None, None, NOTICE_MS), None);
         assert_eq!(
-            timed_requests.next(Some(1), None, 500),
+            timed_requests.next(Some(1), None, NOTICE_MS),
             Some((CHECKPOINT_PAUSE_MS, Trigger::Every))
         );
         // A node that was frozen for two periods makes only one request.
         timed_requests.every_ms = 6_100;
         assert_eq!(
-            timed_requests.next(Some(2_000), Some(9_000), 500),
+            timed_requests.next(Some(2_000), Some(9_000), NOTICE_MS),
             Some((8_000, Trigger::Every))
         );
         assert_eq!(
-            timed_requests.next(Some(2_000), Some(8_000), 500),
+            timed_requests.next(Some(2_000), Some(8_000), NOTICE_MS),
             Some((7_500, Trigger::Limit(8_000)))
         );
         timed_requests.limit_ms = Some(8_000);
-        assert_eq!(timed_requests.next(None, Some(8_000), 500), None);
+        assert_eq!(timed_requests.next(None, Some(8_000), NOTICE_MS), None);
         assert_eq!(
-            timed_requests.next(None, Some(9_000), 500),
+            timed_requests.next(None, Some(9_000), NOTICE_MS),
             Some((8_500, Trigger::Limit(9_000)))
         );
     }

@@ -20,7 +20,8 @@ use yard_common::cause::PrepareStep;
 
 /// How long the watcher has for its last scan after the ranks have exited.
 pub(super) const FINISH_MS: u64 = 3_000;
-/// How often it is signalled meanwhile. It misses a signal that arrives while it starts.
+/// How often the signal for the last scan is repeated. A process misses a signal that arrives while
+/// it starts.
 const SIGNAL_EVERY_MS: u64 = 20;
 
 /// The state of a process that scans files next to the ranks: the checkpoint watcher or the metric
@@ -29,33 +30,33 @@ const SIGNAL_EVERY_MS: u64 = 20;
 pub(super) enum Watcher {
     #[default]
     NotStarted,
+    /// The process runs with this id.
     Running(i32),
-    Finishing {
-        pid: i32,
-        until_ms: u64,
-    },
+    /// The process was signalled to do its last scan, and the task waits for it until the deadline.
+    Finishing { pid: i32, until_ms: u64 },
+    /// The process has exited, could not start, or is not needed.
     Ended,
 }
 
 impl Watcher {
     /// Whether the watcher runs with this process id.
-    pub(super) fn has_pid(self, other: i32) -> bool {
-        matches!(self, Self::Running(pid) | Self::Finishing { pid, .. } if pid == other)
+    pub(super) fn has_pid(self, expected_pid: i32) -> bool {
+        matches!(self, Self::Running(pid) | Self::Finishing { pid, .. } if pid == expected_pid)
     }
 
-    /// Signals the last scan, once the ranks have exited. Returns whether the task has to wait for
-    /// it.
+    /// Signals the process to do its last scan, once the ranks have exited. Returns whether the
+    /// task still has to wait for the process.
     pub(super) fn finish(&mut self, timeout_ms: u64) -> bool {
         let now_ms = sys::boot_ms();
         if let Self::Running(pid) = *self {
             *self = Self::Finishing { pid, until_ms: now_ms + timeout_ms };
         }
-        let Self::Finishing { pid, until_ms } = *self else { return false };
+        let Self::Finishing { pid, until_ms: deadline_at_ms } = *self else { return false };
         process::send(pid, FINISH_SIGNAL as i32);
-        now_ms < until_ms
+        now_ms < deadline_at_ms
     }
 
-    /// When [`Watcher::finish`] has to be called again.
+    /// When [`WatcherState::request_last_scan`] has to be called again.
     pub(super) fn due_ms(self) -> Option<u64> {
         matches!(self, Self::Finishing { .. }).then(|| sys::boot_ms() + SIGNAL_EVERY_MS)
     }
@@ -68,11 +69,11 @@ impl Shim {
         if self.reports.watcher != Watcher::NotStarted {
             return;
         }
-        let started = start(sandbox, running.plan.processes.first()).unwrap_or_else(|error| {
+        let pid = start(sandbox, running.plan.processes.first()).unwrap_or_else(|error| {
             log(format_args!("cannot start the checkpoint watcher: {error}"));
             None
         });
-        self.reports.watcher = started.map_or(Watcher::Ended, Watcher::Running);
+        self.reports.watcher = pid.map_or(Watcher::Ended, Watcher::Running);
     }
 
     /// Handles a reaped process. Returns whether it is the watcher, whose exit code may fail the
@@ -82,9 +83,10 @@ impl Shim {
             return false;
         }
         self.reports.watcher = Watcher::Ended;
-        let failures = [(EXIT_JOB_ERROR, PrepareStep::Setup), (NODES_DISAGREE, PrepareStep::Mount)];
-        for (code, step) in failures {
-            if status == WaitStatus::Exited(code.into()) {
+        let fatal_exit_codes =
+            [(EXIT_JOB_ERROR, PrepareStep::Setup), (NODES_DISAGREE, PrepareStep::Mount)];
+        for (exit_code, step) in fatal_exit_codes {
+            if status == WaitStatus::Exited(exit_code.into()) {
                 self.rank_failed(ExitCause::PrepareFailed(step), None);
             }
         }
@@ -92,19 +94,26 @@ impl Shim {
     }
 }
 
+/// Starts the watcher, and returns its process id; `None` if the job needs none on this node.
 fn start(sandbox: &Sandbox, first_rank: Option<&Process>) -> io::Result<Option<i32>> {
     let Some(watcher) = sandbox.checkpoint_watcher().map_err(io::Error::other)? else {
         return Ok(None);
     };
-    let watcher_log = open_owned_stream(&watcher.streams[1], sandbox.owner())?;
-    // A segmented log allows only one writer.
+    let [_, watcher_log_path] = &watcher.streams;
+    let watcher_log = open_owned_stream(watcher_log_path, sandbox.owner())?;
+    // The watcher's warnings go to the first rank's stderr. Without hole punching, they are
+    // discarded: the log is then split into segment files, which allow only one writer.
     let warnings = match first_rank.filter(|_| !sandbox.orders.settings.lacks_hole_punching) {
-        Some(rank) => open_owned_stream(&rank.streams[1], sandbox.owner())?,
+        Some(Process { streams: [_, stderr_path], .. }) => {
+            open_owned_stream(stderr_path, sandbox.owner())?
+        }
         None => File::options().write(true).open("/dev/null")?,
     };
-    let order = watcher.input.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
-    let stdio = [order.as_fd(), watcher_log.as_fd(), warnings.as_fd()];
-    // No deadline: the ranks have just started under the lease, and the fence covers both.
-    let started = start_with_stdio(sandbox, &watcher, (stdio, None), SessionKind::Group, u64::MAX);
-    started.map(Some).map_err(|error| io::Error::from_raw_os_error(error.errno))
+    let config_file = watcher.input.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
+    let stdio = [config_file.as_fd(), watcher_log.as_fd(), warnings.as_fd()];
+    // The start needs no lease deadline: the ranks have just started under the lease, and fencing
+    // kills the watcher together with them.
+    let start_result =
+        start_with_stdio(sandbox, &watcher, (stdio, None), SessionKind::Group, u64::MAX);
+    start_result.map(Some).map_err(|error| io::Error::from_raw_os_error(error.errno))
 }

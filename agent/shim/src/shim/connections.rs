@@ -1,5 +1,5 @@
 //! Observes whether the nodes of a job connect to each other. If they never do, each trains alone,
-//! and the job succeeds all the same.
+//! and the job still succeeds.
 //!
 //! The first two nodes sample the kernel's TCP table until they see a connection. A connection that
 //! is too short to be sampled stays in the table for a minute (`TIME_WAIT`), but only on the node
@@ -16,16 +16,18 @@ use yard_agent_base::process;
 use yard_agent_sys as sys;
 use yard_core::launch::{Finding, Starts};
 
-/// The shortest and the longest pause between two samples, in milliseconds. `TIME_WAIT` is longer.
-const SAMPLE_INTERVAL_MS: (u64, u64) = (500, 20_000);
+/// The shortest pause between two samples. The pause grows with the task's run time.
+const SAMPLE_INTERVAL_MS_MIN: u64 = 500;
+/// The longest pause. It is shorter than `TIME_WAIT`, so that no connection is missed.
+const SAMPLE_INTERVAL_MS_MAX: u64 = 20_000;
 /// After how long a running job without a connection is reported, in milliseconds.
 const REPORT_AFTER_MS: u64 = 60_000;
-/// Sockets of one address family, and open files of the job, that one sample reads.
+/// The most entries that one sample reads from each TCP table, and from the job's open files.
 const ENTRIES_MAX: usize = 100_000;
 /// States of the TCP table in which a socket has no peer: `SYN_SENT`, `CLOSE` and `LISTEN`.
 const UNCONNECTED_STATES: [&str; 3] = ["02", "07", "0A"];
 
-/// Watches one task until it has connected.
+/// Watches one task until this node has connected to another node of the gang.
 #[derive(Debug)]
 pub(super) struct ConnectionWatch {
     peers: Peers,
@@ -34,6 +36,7 @@ pub(super) struct ConnectionWatch {
     since_ms: u64,
     /// When the next sample is taken.
     pub(super) due_ms: u64,
+    /// Whether the finding has been raised.
     is_reported: bool,
 }
 
@@ -58,38 +61,47 @@ impl ConnectionWatch {
     /// Creates the watch for a task that is about to start; `None` if this node does not watch it.
     pub(super) fn new(plan: &TaskPlan, sandbox: &Sandbox) -> Option<ConnectionWatch> {
         let assignment = &sandbox.orders.assignment;
-        let port = sandbox.launch.port.map(|_| plan.rendezvous_port());
-        let watches = match sandbox.launch.starts {
-            Starts::Ranks => port.is_some() && assignment.node_rank < 2,
+        let rendezvous_port = sandbox.launch.port.map(|_| plan.rendezvous_port());
+        let should_watch = match sandbox.launch.starts {
+            Starts::Ranks => rendezvous_port.is_some() && assignment.node_rank < 2,
             Starts::FirstRank => assignment.node_rank == 0,
             Starts::Program(_) => false,
         };
-        let own = assignment.node().filter(|_| watches && assignment.nodes.len() > 1)?;
-        let others =
-            (0..).zip(&assignment.nodes).filter(|(index, _)| *index != assignment.node_rank);
-        let others: Vec<&str> = others.map(|(_, node)| node.address.as_str()).collect();
-        let addresses: Vec<IpAddr> = others.iter().filter_map(|text| text.parse().ok()).collect();
-        let shares_host =
-            others.contains(&own.address.as_str()) || addresses.iter().any(IpAddr::is_loopback);
-        let peers = Peers { port, addresses, shares_host };
-        let earlier = tcp_table()?.into_iter().map(|(connection, _)| connection);
-        let earlier = earlier.filter(|connection| peers.is_rendezvous(connection)).collect();
-        let since_ms = sys::boot_ms();
-        let due_ms = since_ms + SAMPLE_INTERVAL_MS.0;
-        Some(ConnectionWatch { peers, earlier, since_ms, due_ms, is_reported: false })
+        let own_node = assignment.node().filter(|_| should_watch && assignment.nodes.len() > 1)?;
+        let other_nodes = (0..)
+            .zip(&assignment.nodes)
+            .filter(|(node_rank, _)| *node_rank != assignment.node_rank);
+        let other_hosts: Vec<&str> = other_nodes.map(|(_, node)| node.address.as_str()).collect();
+        let addresses: Vec<IpAddr> =
+            other_hosts.iter().filter_map(|host| host.parse().ok()).collect();
+        let shares_host = other_hosts.contains(&own_node.address.as_str())
+            || addresses.iter().any(IpAddr::is_loopback);
+        let peers = Peers { port: rendezvous_port, addresses, shares_host };
+        let connections = tcp_table()?.into_iter().map(|(connection, _)| connection);
+        let stale_connections =
+            connections.filter(|connection| peers.is_rendezvous(connection)).collect();
+        let now_ms = sys::boot_ms();
+        Some(ConnectionWatch {
+            peers,
+            earlier: stale_connections,
+            since_ms: now_ms,
+            due_ms: now_ms + SAMPLE_INTERVAL_MS_MIN,
+            is_reported: false,
+        })
     }
 
     fn has_connected(&self) -> bool {
         let Some(table) = tcp_table() else { return false };
-        let is_new = |connection: &Connection| {
+        let is_new_rendezvous = |connection: &Connection| {
             self.peers.is_rendezvous(connection) && !self.earlier.contains(connection)
         };
-        table.iter().any(|(connection, _)| is_new(connection))
+        table.iter().any(|(connection, _)| is_new_rendezvous(connection))
             || self.peers.is_job_connected(&table, &sockets())
     }
 }
 
 impl Peers {
+    /// Whether a connection uses the rendezvous port, and may lead to another node.
     fn is_rendezvous(&self, Connection { local, remote }: &Connection) -> bool {
         let has_port = self.port.is_some_and(|port| local.port() == port || remote.port() == port);
         has_port && (self.shares_host || local.ip() != remote.ip() && !remote.ip().is_loopback())
@@ -97,12 +109,14 @@ impl Peers {
 
     /// Whether one of the job's sockets, given by inode, leads to another node. That covers
     /// programs that choose a port of their own.
-    fn is_job_connected(&self, table: &[(Connection, u64)], sockets: &BTreeSet<u64>) -> bool {
-        let own = table.iter().filter(|(_, inode)| sockets.contains(inode));
-        let own: BTreeSet<Connection> = own.map(|(connection, _)| *connection).collect();
-        own.iter().any(|&Connection { local, remote }| {
-            let is_internal = own.contains(&Connection { local: remote, remote: local });
-            self.addresses.contains(&remote.ip()) && !is_internal
+    fn is_job_connected(&self, table: &[(Connection, u64)], job_inodes: &BTreeSet<u64>) -> bool {
+        let job_entries = table.iter().filter(|(_, inode)| job_inodes.contains(inode));
+        let job_connections: BTreeSet<Connection> =
+            job_entries.map(|(connection, _)| *connection).collect();
+        job_connections.iter().any(|&Connection { local, remote }| {
+            let are_both_ends_local =
+                job_connections.contains(&Connection { local: remote, remote: local });
+            self.addresses.contains(&remote.ip()) && !are_both_ends_local
         })
     }
 }
@@ -117,11 +131,11 @@ impl Shim {
             return;
         };
         let age_ms = now_ms - watch.since_ms;
-        watch.due_ms = now_ms + (age_ms / 8).clamp(SAMPLE_INTERVAL_MS.0, SAMPLE_INTERVAL_MS.1);
-        let line = if self.remote_exec.has_used_other_nodes || watch.has_connected() {
-            let was_reported = watch.is_reported;
+        watch.due_ms = now_ms + (age_ms / 8).clamp(SAMPLE_INTERVAL_MS_MIN, SAMPLE_INTERVAL_MS_MAX);
+        let finding_line = if self.remote_exec.has_used_other_nodes || watch.has_connected() {
+            let was_finding_raised = watch.is_reported;
             running.connections = None;
-            was_reported.then_some(Finding::UNCONNECTED.cleared)
+            was_finding_raised.then_some(Finding::UNCONNECTED.cleared)
         } else if !watch.is_reported && age_ms >= REPORT_AFTER_MS {
             watch.is_reported = true;
             Some(Finding::UNCONNECTED.raised)
@@ -131,8 +145,8 @@ impl Shim {
             (has_exited && has_succeeded && !watch.is_reported)
                 .then_some(Finding::UNCONNECTED.raised)
         };
-        if let Some(line) = line {
-            running.plan.log_finding(line);
+        if let Some(finding_line) = finding_line {
+            running.plan.log_finding(finding_line);
         }
     }
 }
@@ -140,8 +154,8 @@ impl Shim {
 /// The connections of this host, each with its socket's inode; `None` if they cannot be read.
 fn tcp_table() -> Option<Vec<(Connection, u64)>> {
     let files = [Some(File::open("/proc/net/tcp").ok()?), File::open("/proc/net/tcp6").ok()];
-    let lines = |file| BufReader::new(file).lines().map_while(Result::ok).take(ENTRIES_MAX);
-    Some(files.into_iter().flatten().flat_map(lines).filter_map(|line| parse(&line)).collect())
+    let read_lines = |file| BufReader::new(file).lines().map_while(Result::ok).take(ENTRIES_MAX);
+    Some(files.into_iter().flatten().flat_map(read_lines).filter_map(|line| parse(&line)).collect())
 }
 
 /// Parses a line of the table, see `proc_net(5)`; `None` for the heading or an unconnected socket.
@@ -154,13 +168,14 @@ fn parse(line: &str) -> Option<(Connection, u64)> {
     (!UNCONNECTED_STATES.contains(&state)).then_some((connection, inode.parse().ok()?))
 }
 
-/// The kernel prints an address as 32-bit words in the byte order of the host.
+/// Parses `ADDRESS:PORT` in hexadecimal. The kernel prints the address as 32-bit words in the byte
+/// order of the host.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (host, port) = text.split_once(':')?;
-    let word = |index: usize| {
-        u32::from_str_radix(host.get(index..index + 8)?, 16).ok().map(u32::to_ne_bytes)
+    let parse_word_at = |offset: usize| {
+        u32::from_str_radix(host.get(offset..offset + 8)?, 16).ok().map(u32::to_ne_bytes)
     };
-    let bytes = (0..host.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
+    let bytes = (0..host.len()).step_by(8).map(parse_word_at).collect::<Option<Vec<_>>>()?.concat();
     let address = match <[u8; 4]>::try_from(bytes.as_slice()) {
         Ok(bytes) => IpAddr::V4(Ipv4Addr::from(bytes)),
         Err(_) => Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
@@ -170,13 +185,13 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
 
 /// The inodes of the sockets that the job's processes have open.
 fn sockets() -> BTreeSet<u64> {
-    let processes = process::descendants(std::process::id() as i32).into_iter();
-    let files = processes.filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok()).flatten();
-    let inode = |file: fs::DirEntry| {
+    let pids = process::descendants(std::process::id() as i32).into_iter();
+    let files = pids.filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok()).flatten();
+    let socket_inode_of = |file: fs::DirEntry| {
         let target = fs::read_link(file.path()).ok()?;
         target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
     };
-    files.take(ENTRIES_MAX).flatten().filter_map(inode).collect()
+    files.take(ENTRIES_MAX).flatten().filter_map(socket_inode_of).collect()
 }
 
 #[cfg(test)]
@@ -196,10 +211,11 @@ mod tests {
         let expected = Connection { local: client.local_addr().unwrap(), remote };
         drop(client);
         drop(listener.accept().unwrap());
-        let table = || tcp_table().unwrap().into_iter().map(|(connection, _)| connection);
+        let read_connections =
+            || tcp_table().unwrap().into_iter().map(|(connection, _)| connection);
         // The kernel may skip an entry while other tests change the table.
-        assert!((0..5).any(|_| table().any(|connection| connection == expected)));
-        assert!(table().all(|connection| connection.remote.port() != 0));
+        assert!((0..5).any(|_| read_connections().any(|connection| connection == expected)));
+        assert!(read_connections().all(|connection| connection.remote.port() != 0));
     }
 
     #[test]
@@ -208,9 +224,10 @@ mod tests {
         let peers = Peers { port: Some(20_001), addresses, shares_host: false };
         assert!(peers.is_rendezvous(&connection("10.0.0.1:20001", "10.0.0.2:40000")));
         assert!(!peers.is_rendezvous(&connection("10.0.0.1:20001", "10.0.0.1:40000")));
-        let own_port = connection("10.0.0.1:29500", "10.0.0.2:40000");
-        assert!(!peers.is_rendezvous(&own_port));
-        let table = [(own_port, 7), (connection("10.0.0.1:40000", "10.9.9.9:443"), 8)];
+        let custom_port_connection = connection("10.0.0.1:29500", "10.0.0.2:40000");
+        assert!(!peers.is_rendezvous(&custom_port_connection));
+        let table =
+            [(custom_port_connection, 7), (connection("10.0.0.1:40000", "10.9.9.9:443"), 8)];
         assert!(peers.is_job_connected(&table, &BTreeSet::from([7])));
         assert!(!peers.is_job_connected(&table, &BTreeSet::from([8])));
     }

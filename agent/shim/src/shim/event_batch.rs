@@ -11,7 +11,7 @@ use yard_agent_sys as sys;
 /// The events that have not been sent yet.
 #[derive(Debug, Default)]
 pub(super) struct EventBatch {
-    /// The number of tasks that have started.
+    /// The total number of tasks that have started, if it has changed since the last batch.
     started: Option<u32>,
     /// The position of the first exited task, and the exits from that position on.
     ends: Option<(u32, Vec<TaskExit>)>,
@@ -20,23 +20,25 @@ pub(super) struct EventBatch {
 }
 
 impl EventBatch {
-    /// Records that `count` tasks have started.
+    /// Records that `count` tasks have started in total.
     pub(super) fn started(&mut self, count: u32) {
         self.started = Some(count);
         self.due_ms.get_or_insert_with(|| sys::boot_ms() + SHIM_HOLD_MS);
     }
 
     /// Records a task's exit. Exits must be added in chain order.
-    pub(super) fn ended(&mut self, position: u32, end: TaskExit) {
-        self.ends.get_or_insert_with(|| (position, Vec::new())).1.push(end);
+    pub(super) fn ended(&mut self, position: u32, exit: TaskExit) {
+        let (_, exits) = self.ends.get_or_insert_with(|| (position, Vec::new()));
+        exits.push(exit);
         self.due_ms.get_or_insert_with(|| sys::boot_ms() + SHIM_HOLD_MS);
     }
 
     /// Empties the batch, and returns its messages: starts before exits.
     pub(super) fn take(&mut self) -> impl Iterator<Item = FromShim> + use<> {
-        let EventBatch { started, ends, .. } = std::mem::take(self);
-        let ends = ends.map(|(first, ends)| FromShim::Ended(first, ends));
-        started.map(FromShim::Started).into_iter().chain(ends)
+        let batch = std::mem::take(self);
+        let exits_message =
+            batch.ends.map(|(first_position, exits)| FromShim::Ended(first_position, exits));
+        batch.started.map(FromShim::Started).into_iter().chain(exits_message)
     }
 }
 
@@ -49,19 +51,19 @@ mod tests {
     fn many_starts_and_exits_become_one_message_each() {
         let mut events = EventBatch::default();
         assert_eq!(events.take().count(), 0);
-        let end = |code: u8| TaskExit {
+        let exit_with_code = |code: u8| TaskExit {
             status: ExitCause::Exited(code.into()),
             stopped: false,
             rank: None,
         };
         for position in 3..6u8 {
             events.started(u32::from(position) + 1);
-            events.ended(u32::from(position), end(position));
+            events.ended(u32::from(position), exit_with_code(position));
         }
         assert!(events.due_ms.is_some());
         let messages: Vec<FromShim> = events.take().collect();
-        let ends = (3..6).map(end).collect();
-        assert_eq!(messages, [FromShim::Started(6), FromShim::Ended(3, ends)]);
+        let exits = (3..6).map(exit_with_code).collect();
+        assert_eq!(messages, [FromShim::Started(6), FromShim::Ended(3, exits)]);
         assert_eq!((events.take().count(), events.due_ms), (0, None));
     }
 }

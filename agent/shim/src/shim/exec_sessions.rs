@@ -1,9 +1,9 @@
 //! Exec sessions: programs that users run next to the ranks with `yard exec`.
 //!
-//! The agent connects to `visit.sock`, and sends the program's file descriptors and then its
-//! request. The shim starts the program like a rank: as the job's user, in the assignment's cgroups
-//! and directory. So the program is killed with the assignment, and shares the ranks' accounting
-//! and limits. When the connection closes, the program gets SIGHUP.
+//! The agent connects to the shim's exec socket (`visit.sock`), and sends the program's file
+//! descriptors and then its request. The shim starts the program like a rank: as the job's user, in
+//! the assignment's cgroups and directory. So the program is killed with the assignment, and shares
+//! the ranks' accounting and limits. When the connection closes, the program gets SIGHUP.
 
 use super::message::{ExecProgram, ExecReply, ExecRequest};
 use super::run::Shim;
@@ -41,8 +41,8 @@ enum ExecSession {
     AwaitsRequest(Wire, Vec<OwnedFd>),
     /// The program runs with this process id.
     Running(Wire, i32),
-    /// The client has disconnected, and the program got SIGHUP. It is killed at this time; `None`
-    /// once it has been.
+    /// The client has disconnected, and the program with this process id got SIGHUP. The second
+    /// value is when the program is killed, or `None` once it has been.
     HungUp(i32, Option<u64>),
     /// The last reply is queued, and the client has yet to disconnect.
     Done(Wire),
@@ -60,8 +60,8 @@ impl ExecSessions {
         if let Some(listener) = &self.listener {
             add(listener.as_fd(), PollFlags::POLLIN);
         }
-        for exec in &self.connections {
-            match exec {
+        for session in &self.connections {
+            match session {
                 ExecSession::AwaitsFiles(stream) => add(stream.as_fd(), PollFlags::POLLIN),
                 ExecSession::AwaitsRequest(wire, _)
                 | ExecSession::Running(wire, _)
@@ -77,21 +77,21 @@ impl ExecSessions {
 
     /// When the next program that got SIGHUP must be killed.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        let due = self.connections.iter().filter_map(|exec| match exec {
+        let kill_times = self.connections.iter().filter_map(|session| match session {
             ExecSession::HungUp(_, kill_at_ms) => *kill_at_ms,
             _ => None,
         });
-        due.min()
+        kill_times.min()
     }
 
     /// Whether this Unix session belongs to an exec session.
-    pub(super) fn has_session(&self, session: i32) -> bool {
-        self.unix_sessions.contains(&session)
+    pub(super) fn has_session(&self, unix_session_id: i32) -> bool {
+        self.unix_sessions.contains(&unix_session_id)
     }
 
     /// Handles a reaped process. If it is an exec program, its client gets the exit code.
     pub(super) fn on_ended(&mut self, pid: i32, status: WaitStatus) {
-        let has_pid = |exec: &ExecSession| match exec {
+        let has_pid = |session: &ExecSession| match session {
             ExecSession::Running(_, session_pid) | ExecSession::HungUp(session_pid, _) => {
                 *session_pid == pid
             }
@@ -100,13 +100,13 @@ impl ExecSessions {
             }
         };
         let Some(index) = self.connections.iter().position(has_pid) else { return };
-        let code = match status {
-            WaitStatus::Exited(code) => code,
+        let exit_code = match status {
+            WaitStatus::Exited(exit_code) => exit_code,
             WaitStatus::Signaled(signal) => 128 + signal,
         };
         if let ExecSession::Running(mut wire, _) = self.connections.swap_remove(index) {
             // The client may have disconnected.
-            let _ = wire.send(&ExecReply::Exited(code));
+            let _ = wire.send(&ExecReply::Exited(exit_code));
             self.connections.push(ExecSession::Done(wire));
         }
     }
@@ -126,21 +126,23 @@ impl Shim {
     /// Serves exec sessions.
     pub(super) fn serve_exec_sessions(&mut self) {
         self.exec_sessions.accept();
-        for exec in std::mem::take(&mut self.exec_sessions.connections) {
-            let exec = self.advance_session(exec);
-            self.exec_sessions.connections.extend(exec);
+        for session in std::mem::take(&mut self.exec_sessions.connections) {
+            let session = self.advance_session(session);
+            self.exec_sessions.connections.extend(session);
         }
     }
 
-    /// The next state of an exec session; `None` once it is finished.
-    fn advance_session(&mut self, exec: ExecSession) -> Option<ExecSession> {
-        match exec {
+    /// Does the pending I/O of an exec session, and returns its next state; `None` once it is
+    /// finished.
+    fn advance_session(&mut self, session: ExecSession) -> Option<ExecSession> {
+        match session {
             ExecSession::AwaitsFiles(stream) => {
+                // The file descriptors arrive together with one byte of data.
                 let mut byte = [0];
                 match sys::receive_files(stream.as_fd(), &mut byte) {
-                    Ok((1, files)) => self.advance_session(ExecSession::AwaitsRequest(
+                    Ok((1, stdio_fds)) => self.advance_session(ExecSession::AwaitsRequest(
                         Wire::new(stream).ok()?,
-                        files,
+                        stdio_fds,
                     )),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                         Some(ExecSession::AwaitsFiles(stream))
@@ -148,29 +150,29 @@ impl Shim {
                     Ok(_) | Err(_) => None,
                 }
             }
-            ExecSession::AwaitsRequest(mut wire, files) => {
+            ExecSession::AwaitsRequest(mut wire, stdio_fds) => {
                 match wire.receive::<ExecRequest>().ok()?.into_iter().next() {
-                    Some(request) => Some(self.handle_request(wire, files, &request)),
-                    None => Some(ExecSession::AwaitsRequest(wire, files)),
+                    Some(request) => Some(self.handle_request(wire, stdio_fds, &request)),
+                    None => Some(ExecSession::AwaitsRequest(wire, stdio_fds)),
                 }
             }
             ExecSession::Running(mut wire, pid) => {
-                let received = wire.flush().and_then(|()| wire.receive::<ExecRequest>());
-                if received.is_ok() {
+                let receive_result = wire.flush().and_then(|()| wire.receive::<ExecRequest>());
+                if receive_result.is_ok() {
                     return Some(ExecSession::Running(wire, pid));
                 }
-                // The program leads a session and thus a process group, so its children get the
-                // signal too.
+                // The program leads a Unix session and thus a process group, so its children get
+                // the signal too.
                 process::send(-pid, libc::SIGHUP);
                 Some(ExecSession::HungUp(pid, Some(sys::boot_ms() + HANG_UP_GRACE_MS)))
             }
-            ExecSession::HungUp(pid, Some(at_ms)) if sys::boot_ms() >= at_ms => {
+            ExecSession::HungUp(pid, Some(kill_at_ms)) if sys::boot_ms() >= kill_at_ms => {
                 process::send(-pid, libc::SIGKILL);
                 Some(ExecSession::HungUp(pid, None))
             }
             ExecSession::Done(mut wire) => {
-                let received = wire.flush().and_then(|()| wire.receive::<ExecRequest>());
-                received.is_ok().then_some(ExecSession::Done(wire))
+                let receive_result = wire.flush().and_then(|()| wire.receive::<ExecRequest>());
+                receive_result.is_ok().then_some(ExecSession::Done(wire))
             }
             hung_up @ ExecSession::HungUp(..) => Some(hung_up),
         }
@@ -179,17 +181,17 @@ impl Shim {
     fn handle_request(
         &mut self,
         mut wire: Wire,
-        files: Vec<OwnedFd>,
+        stdio_fds: Vec<OwnedFd>,
         request: &ExecRequest,
     ) -> ExecSession {
         let (reply, pid) = match request {
             ExecRequest::Members => (ExecReply::Members(self.members()), None),
-            ExecRequest::Run(program) => match self.start_exec_program(program, files) {
+            ExecRequest::Run(program) => match self.start_exec_program(program, stdio_fds) {
                 Ok(pid) => (ExecReply::Started, Some(pid)),
                 Err(problem) => (ExecReply::Refused(problem), None),
             },
             ExecRequest::Checkpoint(tasks) => match self.request_checkpoint(*tasks, "user") {
-                Ok(count) => (ExecReply::CheckpointRequested(count), None),
+                Ok(process_count) => (ExecReply::CheckpointRequested(process_count), None),
                 Err(problem) => (ExecReply::Refused(problem), None),
             },
         };
@@ -201,25 +203,23 @@ impl Shim {
         }
     }
 
-    /// Every process of the assignment.
+    /// The ids of all processes of the assignment: the shim's descendants, and those in the cgroup.
     fn members(&self) -> Vec<i32> {
-        let cgroup_members = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.members());
+        let cgroup_pids = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.members());
         let descendants = process::descendants(std::process::id() as i32);
-        descendants
-            .into_iter()
-            .chain(cgroup_members.unwrap_or_default())
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .collect()
+        let unique_pids: BTreeSet<i32> =
+            descendants.into_iter().chain(cgroup_pids.unwrap_or_default()).collect();
+        unique_pids.into_iter().collect()
     }
 
     fn start_exec_program(
         &mut self,
         program: &ExecProgram,
-        files: Vec<OwnedFd>,
+        stdio_fds: Vec<OwnedFd>,
     ) -> Result<i32, String> {
-        let files = <[OwnedFd; 3]>::try_from(files)
-            .map_err(|files| format!("expected 3 file descriptors, received {}", files.len()))?;
+        let stdio_fds = <[OwnedFd; 3]>::try_from(stdio_fds).map_err(|stdio_fds| {
+            format!("expected 3 file descriptors, received {}", stdio_fds.len())
+        })?;
         if program.arguments.len() > EXEC_WORDS_MAX {
             return Err(format!(
                 "the command has {} arguments; at most {EXEC_WORDS_MAX} are allowed",
@@ -240,25 +240,27 @@ impl Shim {
         let process =
             running.plan.exec_process(sandbox, program.local_rank, &program.arguments, term);
         let process = process.map_err(|error| error.to_string())?;
-        let strict_ms =
+        let lease_expires_at_ms =
             self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
         let session_kind =
             if program.on_terminal { SessionKind::Terminal } else { SessionKind::Session };
-        let [stdin, stdout, stderr] = &files;
+        let [stdin, stdout, stderr] = &stdio_fds;
         let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
-        let started = start_with_stdio(sandbox, &process, (stdio, None), session_kind, strict_ms);
-        let name = process.argv.first().map(|word| word.to_string_lossy().into_owned());
-        let pid = started.map_err(|error| {
+        let start_result =
+            start_with_stdio(sandbox, &process, (stdio, None), session_kind, lease_expires_at_ms);
+        let program_name =
+            process.argv.first().map(|argument| argument.to_string_lossy().into_owned());
+        let pid = start_result.map_err(|error| {
             let reason = io::Error::from_raw_os_error(error.errno);
             let step = step_name(error.step);
-            format!("{} did not start ({step}): {reason}", name.unwrap_or_default())
+            format!("{} did not start ({step}): {reason}", program_name.unwrap_or_default())
         })?;
-        let live_sessions: BTreeSet<i32> = self
+        let live_session_ids: BTreeSet<i32> = self
             .live_children()
             .into_iter()
             .filter_map(|pid| Some(process::stat(pid)?.session))
             .collect();
-        self.exec_sessions.unix_sessions.retain(|session| live_sessions.contains(session));
+        self.exec_sessions.unix_sessions.retain(|session_id| live_session_ids.contains(session_id));
         self.exec_sessions.unix_sessions.insert(pid);
         Ok(pid)
     }

@@ -9,11 +9,11 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 
-/// How far the deadline must advance before it is recorded again. The entry is only for diagnosis,
-/// and the record must stay small even if a job runs for weeks.
+/// How far the deadline must advance before it is written to the shim's record again. The entry is
+/// only for diagnosis, and the record must stay small even if a job runs for weeks.
 const DEADLINE_RECORD_STEP_MS: u64 = 600_000;
 
-/// The fencing deadlines, as last read from the lease file.
+/// The fencing deadlines, as last read from the lease file. All times are by the boot clock.
 #[derive(Debug, Default)]
 pub(super) struct Fence {
     /// When the ranks get the stop signal; 0 until the lease has been read.
@@ -24,7 +24,7 @@ pub(super) struct Fence {
     pub(super) check_at_ms: u64,
     /// Whether the agent has reported a lease change, which may have made a deadline earlier.
     pub(super) has_lease_changed: bool,
-    /// The last deadline that was written to the record.
+    /// The last deadline that was written to the shim's record.
     recorded_deadline_ms: u64,
 }
 
@@ -32,9 +32,9 @@ impl Shim {
     /// Stops or kills the ranks when their deadline has passed, unless the lease was renewed.
     pub(super) fn enforce_fence(&mut self) -> Result<(), ShimError> {
         let now_ms = sys::boot_ms();
-        let is_due =
+        let is_check_due =
             std::mem::take(&mut self.fence.has_lease_changed) || now_ms >= self.fence.check_at_ms;
-        let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_due && self.is_fence_armed())
+        let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_check_due && self.is_fence_armed())
         else {
             return Ok(());
         };
@@ -42,37 +42,37 @@ impl Shim {
         match self.lease.as_ref().and_then(LeaseFile::read) {
             Some(lease) => {
                 let isolation = sandbox.orders.isolation;
-                let extra_ms = sandbox.orders.lease_extra_ms;
-                fence.deadline_ms = lease.deadline_ms(isolation, extra_ms);
+                let lease_extra_ms = sandbox.orders.lease_extra_ms;
+                fence.deadline_ms = lease.deadline_ms(isolation, lease_extra_ms);
                 fence.signal_ms =
-                    lease.signal_ms(isolation, extra_ms, sandbox.launch.stop.grace_ms);
+                    lease.signal_ms(isolation, lease_extra_ms, sandbox.launch.stop.grace_ms);
             }
-            // An unreadable lease counts as not renewed.
+            // An unreadable lease counts as not renewed, so the last deadlines still apply.
             None if fence.deadline_ms > 0 => {}
             None => return Ok(()),
         }
-        let Fence { signal_ms, deadline_ms, .. } = *fence;
-        fence.check_at_ms = if now_ms < signal_ms { signal_ms } else { deadline_ms };
-        if now_ms >= deadline_ms {
+        let Fence { signal_ms: signal_at_ms, deadline_ms: deadline_at_ms, .. } = *fence;
+        fence.check_at_ms = if now_ms < signal_at_ms { signal_at_ms } else { deadline_at_ms };
+        if now_ms >= deadline_at_ms {
             self.kill(KillReason::Deadline)?;
-        } else if now_ms >= signal_ms {
-            self.stop_for_fence(deadline_ms);
+        } else if now_ms >= signal_at_ms {
+            self.stop_for_fence(deadline_at_ms);
         }
-        if deadline_ms >= self.fence.recorded_deadline_ms + DEADLINE_RECORD_STEP_MS {
-            self.fence.recorded_deadline_ms = deadline_ms;
-            self.journal.write(&Entry::Deadline(deadline_ms))?;
+        if deadline_at_ms >= self.fence.recorded_deadline_ms + DEADLINE_RECORD_STEP_MS {
+            self.fence.recorded_deadline_ms = deadline_at_ms;
+            self.journal.write(&Entry::Deadline(deadline_at_ms))?;
         }
         Ok(())
     }
 
-    /// Sends the stop signal. The stop stands even if the lease returns: the ranks may have acted
-    /// on it.
+    /// Sends the stop signal. The stop stands even if the lease is regained: the ranks may already
+    /// have acted on the signal.
     fn stop_for_fence(&mut self, kill_at_ms: u64) {
         let (Some(running), Some(sandbox)) = (&mut self.running, &self.sandbox) else { return };
         if self.journal.history.signalled || running.failure.is_some() || running.is_over() {
             return;
         }
-        // A rank that exits with 0 on the signal has not finished its work.
+        // Record the failure now: a rank that exits with 0 on the signal has not finished its work.
         running.failure = Some((ExitCause::Lost(LostReason::LeaseExpired), None));
         running.signal(sandbox);
         running.is_fenced = true;

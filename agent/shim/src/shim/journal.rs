@@ -1,4 +1,5 @@
-//! A shim's journal: writes its state changes to the record on disk, and reports them to the agent.
+//! A shim's journal: writes its state changes to its *record*, an append-only file, and reports
+//! them to the agent.
 //!
 //! **Invariant:** a change is appended to the record before it is reported. If the disk is full,
 //! the entry waits in memory.
@@ -12,7 +13,7 @@ use yard_agent_base::wire::Wire;
 use yard_agent_sys as sys;
 use yard_core::agent::{CheckpointReport, Progress};
 
-/// How often a record that waits for free disk space is retried.
+/// How often a flush that has failed because of a full disk is retried.
 const DISK_FULL_RETRY_MS: u64 = 500;
 
 /// A shim's record, and its connection to the agent.
@@ -35,10 +36,10 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    pub(super) fn new(record: Writer, history: History, agent: Wire) -> Journal {
+    pub(super) fn new(record: Writer, recorded_state: History, agent: Wire) -> Journal {
         Journal {
             record,
-            history,
+            history: recorded_state,
             agent: Some(agent),
             events: EventBatch::default(),
             durable: 0,
@@ -53,17 +54,18 @@ impl Journal {
         self.record.has_unwritten_entries()
     }
 
-    /// Whether the stop signal was sent or the kill has begun. No further task starts.
+    /// Whether the stop signal was sent or the kill has begun. In either case, no further task
+    /// starts.
     pub(super) fn is_stopping(&self) -> bool {
         self.history.signalled || self.history.killing.is_some()
     }
 
-    /// How many tasks have ended.
+    /// The number of tasks that have exited.
     pub(super) fn ended(&self) -> u32 {
         self.history.endings.len() as u32
     }
 
-    /// Appends an entry to the record, and applies it to the history.
+    /// Appends an entry to the record, and applies it to the recorded state.
     pub(super) fn write(&mut self, entry: &Entry) -> Result<(), ShimError> {
         self.record.append(entry).map_err(ShimError::Record)?;
         self.history.apply(entry);
@@ -78,8 +80,8 @@ impl Journal {
 
     /// Sends the batched events if they are due, or if no more are expected.
     pub(super) fn flush_events(&mut self, expects_more: bool) {
-        let Some(due_ms) = self.events.due_ms else { return };
-        if !expects_more || sys::boot_ms() >= due_ms {
+        let Some(due_at_ms) = self.events.due_ms else { return };
+        if !expects_more || sys::boot_ms() >= due_at_ms {
             let events = self.events.take();
             self.send(events);
         }
@@ -89,8 +91,8 @@ impl Journal {
     /// receives the whole state when it reconnects.
     fn send(&mut self, mut messages: impl Iterator<Item = FromShim>) {
         let Some(agent) = &mut self.agent else { return };
-        let queued = messages.try_for_each(|message| agent.queue(&message));
-        if queued.and_then(|()| agent.flush()).is_err() {
+        let queue_result = messages.try_for_each(|message| agent.queue(&message));
+        if queue_result.and_then(|()| agent.flush()).is_err() {
             self.agent = None;
         }
     }
@@ -98,58 +100,59 @@ impl Journal {
     /// Switches to a new agent, and sends it the whole state.
     pub(super) fn attach_agent(&mut self, agent: Wire) {
         self.agent = Some(agent);
-        // The state includes the batched events.
+        // The state includes the batched events, so drop them.
         self.events = EventBatch::default();
         self.report(FromShim::State(self.state()));
     }
 
     fn state(&self) -> State {
-        let history = &self.history;
+        let recorded_state = &self.history;
         State {
-            prepared: history.prepared,
-            failed: history.failed,
-            start_given: history.start_given,
-            started: history.started,
-            len: history.len,
-            endings: history.endings.iter().map(|ending| (*ending).into()).collect(),
-            reaped: history.reaped,
+            prepared: recorded_state.prepared,
+            failed: recorded_state.failed,
+            start_given: recorded_state.start_given,
+            started: recorded_state.started,
+            len: recorded_state.len,
+            endings: recorded_state.endings.iter().map(|exit| (*exit).into()).collect(),
+            reaped: recorded_state.reaped,
             version: env!("CARGO_PKG_VERSION").to_string(),
             checkpoint: self.checkpoint.clone(),
             progress: self.progress.clone(),
         }
     }
 
-    /// Flushes the record when that is due. `has_zombies`: exited processes can only be reaped
-    /// after the flush.
+    /// Flushes the record when that is due. `has_zombies` means that exited processes wait to be
+    /// reaped, which is allowed only once their exits are durable.
     pub(super) fn make_durable(&mut self, has_zombies: bool) -> Result<(), ShimError> {
-        let ended = self.ended();
-        if self.durable < ended {
+        let exit_count = self.ended();
+        if self.durable < exit_count {
             let now_ms = sys::boot_ms();
-            let due_ms = *self.flush_at_ms.get_or_insert(now_ms + SHIM_FLUSH_MS);
+            let flush_at_ms = *self.flush_at_ms.get_or_insert(now_ms + SHIM_FLUSH_MS);
             // Without an agent, only the shim can make the exits durable.
             let has_no_agent = self.agent.is_none();
             let is_final_flush = self.history.killing.is_some() && has_zombies;
-            if has_no_agent || is_final_flush || now_ms >= due_ms {
-                if self.record.sync().map_err(ShimError::Record)? {
-                    self.durable = ended;
+            if has_no_agent || is_final_flush || now_ms >= flush_at_ms {
+                let is_flushed = self.record.sync().map_err(ShimError::Record)?;
+                if is_flushed {
+                    self.durable = exit_count;
                 } else {
                     // The disk is full. The agent has reserved space, and may save the exits first.
                     self.flush_at_ms = Some(now_ms + DISK_FULL_RETRY_MS);
                 }
             }
         }
-        if self.durable >= ended {
+        if self.durable >= exit_count {
             self.flush_at_ms = None;
         }
         Ok(())
     }
 
-    /// Records that the agent has made `ended` exits durable.
-    pub(super) fn on_saved(&mut self, ended: u32) {
-        let durable = ended.min(self.ended());
-        if durable > self.durable {
+    /// Records that the agent has made `saved_count` exits durable.
+    pub(super) fn on_saved(&mut self, saved_count: u32) {
+        let durable_exit_count = saved_count.min(self.ended());
+        if durable_exit_count > self.durable {
             // Later exits get a new flush deadline.
-            self.durable = durable;
+            self.durable = durable_exit_count;
             self.flush_at_ms = None;
         }
     }

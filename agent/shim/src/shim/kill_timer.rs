@@ -12,7 +12,9 @@ const REPORT_INTERVAL_MS: u64 = 60_000;
 /// The timer of one kill.
 #[derive(Debug, Default)]
 pub(super) struct KillTimer {
+    /// When killed processes were first found to remain.
     since_ms: Option<u64>,
+    /// When they were last reported as stuck.
     reported_ms: Option<u64>,
 }
 
@@ -22,13 +24,14 @@ impl KillTimer {
         *self = KillTimer::default();
     }
 
-    /// Called while killed processes remain. Returns whether to report them as stuck now.
+    /// Called while killed processes remain, which starts the timer. Returns whether to report them
+    /// as stuck now, and if so, records the report.
     pub(super) fn should_report(&mut self, now_ms: u64) -> bool {
-        let since_ms = *self.since_ms.get_or_insert(now_ms);
-        let due_ms = self
+        let started_at_ms = *self.since_ms.get_or_insert(now_ms);
+        let due_at_ms = self
             .reported_ms
-            .map_or(since_ms + STUCK_MS, |reported_ms| reported_ms + REPORT_INTERVAL_MS);
-        let is_due = now_ms >= due_ms;
+            .map_or(started_at_ms + STUCK_MS, |reported_at_ms| reported_at_ms + REPORT_INTERVAL_MS);
+        let is_due = now_ms >= due_at_ms;
         if is_due {
             self.reported_ms = Some(now_ms);
         }
@@ -40,9 +43,9 @@ impl KillTimer {
         self.reported_ms = None;
     }
 
-    /// How long to wait until the next poll.
+    /// How long to wait until the next poll: a sixteenth of the kill's age, within limits.
     pub(super) fn pause_ms(&self, now_ms: u64) -> u64 {
-        let age_ms = self.since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
+        let age_ms = self.since_ms.map_or(0, |started_at_ms| now_ms.saturating_sub(started_at_ms));
         (age_ms / 16).clamp(POLL_MS_MIN, KILL_LOOK_MS_MAX)
     }
 }
@@ -54,23 +57,23 @@ mod tests {
     #[test]
     fn polling_backs_off_and_stuck_processes_are_reported_periodically() {
         let mut kill_timer = KillTimer::default();
-        let mut report_times = Vec::new();
+        let mut report_times_s = Vec::new();
         let mut now_ms = 7;
-        let mut polls = 0;
+        let mut poll_count = 0;
         while now_ms < 200_000 {
             if kill_timer.should_report(now_ms) {
-                report_times.push(now_ms / 1_000);
+                report_times_s.push(now_ms / 1_000);
             }
             now_ms += kill_timer.pause_ms(now_ms);
-            polls += 1;
+            poll_count += 1;
         }
-        assert_eq!(report_times, [5, 65, 125, 185]);
-        assert!(polls < 1_000, "{polls}");
+        assert_eq!(report_times_s, [5, 65, 125, 185]);
+        assert!(poll_count < 1_000, "{poll_count}");
         kill_timer.report_again();
         assert!(kill_timer.should_report(now_ms) && !kill_timer.should_report(now_ms + 1));
         kill_timer.reset();
         assert_eq!(kill_timer.pause_ms(now_ms), POLL_MS_MIN);
         kill_timer.report_again();
-        assert!(!kill_timer.should_report(now_ms), "nothing hangs yet");
+        assert!(!kill_timer.should_report(now_ms), "the new kill is not stuck yet");
     }
 }

@@ -21,14 +21,16 @@ impl Shim {
             return;
         }
         let now_ms = sys::boot_ms();
-        if now_ms < *self.log_check_at_ms.get_or_insert(now_ms + CHECK_INTERVAL_MS) {
+        let check_at_ms = *self.log_check_at_ms.get_or_insert(now_ms + CHECK_INTERVAL_MS);
+        if now_ms < check_at_ms {
             return;
         }
         self.log_check_at_ms = Some(now_ms + CHECK_INTERVAL_MS);
         if let Some((task, attempt)) = sandbox.orders.chain.tasks().nth(running.position as usize) {
             let paths = Paths::new(&sandbox.orders.settings.root);
             let logs = AttemptLogs::new(&paths, sandbox.orders.assignment.job, task, attempt);
-            // Logs that are not exported yet wait for the next agent, up to a limit.
+            // Only an agent exports logs to `logs.dir`. Raise the limit, so that the next agent
+            // finds the bytes that have not been exported yet.
             let export_lag_bytes =
                 if sandbox.launch.output.dir.is_some() { LOG_EXPORT_LAG_BYTES_MAX } else { 0 };
             enforce_limits(&logs, sandbox.launch.output.bytes_max.saturating_add(export_lag_bytes));

@@ -1,7 +1,7 @@
 //! Messages between the agent and a shim, including those of exec sessions.
 //!
-//! A shim reports only monotonic facts, so duplicates are harmless. A connecting agent first
-//! receives the whole state. Unknown messages are skipped.
+//! A shim reports only states that never revert, so duplicates are harmless. A connecting agent
+//! first receives the whole state. Unknown messages are skipped.
 
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
@@ -35,17 +35,18 @@ pub enum ToShim {
     /// Kill all processes, because the assignment exceeds its disk quota.
     #[n(7)]
     DiskQuotaExceeded,
-    /// Stop a task that has run for this many milliseconds, even if no agent is connected.
+    /// Stop a task that has run for this many milliseconds, even if no agent is connected. `None`
+    /// means that the agent sets no limit.
     #[n(8)]
     TimeLimit(#[n(0)] Option<u64>),
-    /// Request a checkpoint for a stop with this cause. The stop signal follows by this time of the
-    /// boot clock.
+    /// Request a checkpoint for a stop with this cause. The second value is the latest time of the
+    /// stop signal, by the boot clock.
     #[n(9)]
     CheckpointBeforeStop(#[n(0)] ExitCause, #[n(1)] u64),
-    /// The checkpoint with this number is published.
+    /// The checkpoint with this number has been published.
     #[n(10)]
     Published(#[n(0)] u64),
-    /// What a trial or a batch worker may do next.
+    /// Allows a trial or a batch worker to continue.
     #[n(11)]
     Permit(#[n(0)] Permit),
 }
@@ -71,7 +72,7 @@ pub enum FromShim {
     /// The chain was truncated to this many tasks, including those that have started.
     #[n(5)]
     ChainTruncated(#[n(0)] u32),
-    /// No process is left.
+    /// No process of the assignment is left.
     #[n(6)]
     Reaped,
     /// The shim is on standby, and has no assignment yet.
@@ -80,13 +81,13 @@ pub enum FromShim {
     /// Killed processes have not exited. The text describes them for users.
     #[n(8)]
     Stuck(#[n(0)] String),
-    /// A prepare step is slow: its name, and its start time in UTC milliseconds.
+    /// A prepare step is slow: its name, and its start time in milliseconds since the Unix epoch.
     #[n(9)]
     Preparing(#[n(0)] String, #[n(1)] u64),
     /// The job has reported a checkpoint.
     #[n(10)]
     Checkpoint(#[n(0)] CheckpointReport),
-    /// The job is making progress with a checkpoint.
+    /// The job is still writing a checkpoint, and is making progress.
     #[n(11)]
     CheckpointProgress,
     /// A trial or a batch worker has made progress.
@@ -97,22 +98,22 @@ pub enum FromShim {
 /// The state of a shim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct State {
-    /// Whether preparation has finished.
+    /// Whether preparation has succeeded.
     #[n(0)]
     pub prepared: bool,
-    /// Why the assignment failed, if it did.
+    /// Why preparation failed, if it did.
     #[n(1)]
     pub failed: Option<ExitCause>,
-    /// Whether the agent has ordered the start.
+    /// Whether the shim has received [`ToShim::Start`].
     #[n(2)]
     pub start_given: bool,
     /// The number of tasks that have started.
     #[n(3)]
     pub started: u32,
-    /// The length of the chain of tasks.
+    /// The number of tasks of the chain that have started or may still start.
     #[n(4)]
     pub len: u32,
-    /// How the finished tasks ended.
+    /// The exits of the finished tasks, in chain order.
     #[n(5)]
     pub endings: Vec<TaskExit>,
     /// Whether no process of the assignment is left.
@@ -129,13 +130,13 @@ pub struct State {
     pub progress: Option<Progress>,
 }
 
-/// How a task ended.
+/// How a task exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskExit {
     /// The exit cause.
     #[n(0)]
     pub status: ExitCause,
-    /// Whether a stop had been ordered.
+    /// Whether a stop had been requested.
     #[n(1)]
     pub stopped: bool,
     /// The local rank that caused the exit, if any.
@@ -144,14 +145,14 @@ pub struct TaskExit {
 }
 
 impl From<Ending> for TaskExit {
-    fn from(ending: Ending) -> TaskExit {
-        TaskExit { status: ending.status, stopped: ending.stopped, rank: ending.rank }
+    fn from(exit: Ending) -> TaskExit {
+        TaskExit { status: exit.status, stopped: exit.stopped, rank: exit.rank }
     }
 }
 
 impl From<TaskExit> for Ending {
-    fn from(end: TaskExit) -> Ending {
-        Ending { status: end.status, stopped: end.stopped, rank: end.rank }
+    fn from(exit: TaskExit) -> Ending {
+        Ending { status: exit.status, stopped: exit.stopped, rank: exit.rank }
     }
 }
 
@@ -175,7 +176,7 @@ pub struct ExecProgram {
     /// The task, which must be running.
     #[n(0)]
     pub task: TaskIndex,
-    /// Its attempt.
+    /// The task's attempt.
     #[n(1)]
     pub attempt: AttemptNumber,
     /// The rank on this node.

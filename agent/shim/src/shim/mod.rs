@@ -1,17 +1,17 @@
 //! The shim: one small, single-threaded process per assignment that outlives the agent.
 //!
-//! The shim is the `yard` binary with a hidden subcommand, `yard shim GROUP...`. Some shims are
+//! The shim is the `yard` binary with a hidden subcommand, `yard shim CGROUP...`. Some shims are
 //! started ahead of their assignment, see `standby`. A shim has its own session and cgroup, and is
 //! the subreaper of its ranks' descendants. It communicates with the agent over a socket in its
 //! directory, so agents can restart and reconnect. It holds a lock on its directory until it exits,
-//! which shows whether it is alive.
+//! so the lock shows whether it is alive. It appends its state changes to a file, its *record*.
 //!
 //! Each exit is handled in this order: `waitid(WNOWAIT)`, record, make durable, reap. While an
-//! agent is connected, starts and exits are reported in batches, at most `SHIM_HOLD_MS` late, or
-//! immediately when no further task starts. The agent makes them durable, together with those of
-//! other shims, before it reports them. The shim flushes its own record if that takes longer than
-//! `SHIM_FLUSH_MS`, and always when no agent is connected. At most `SHIM_STARTS_AHEAD` tasks start
-//! beyond the last durable exit.
+//! agent is connected, starts and exits are reported in batches, at most `SHIM_BATCH_DELAY_MS`
+//! late, or immediately when no further task starts. The agent makes them durable, together with
+//! those of other shims, before it reports them. The shim flushes its own record if that takes
+//! longer than `SHIM_FLUSH_DELAY_MS`, and always when no agent is connected. At most
+//! `SHIM_STARTS_AHEAD_MAX` tasks start beyond the last durable exit.
 //!
 //! **Invariants:** a task starts only under a valid lease, which is checked again between fork and
 //! exec. A rank's status is in the record before the rank is reaped. When the shim reports
@@ -67,15 +67,15 @@ use yard_runtime::reserved_space::is_full;
 
 /// The file, in the directory of the shim, with the last checkpoint that the job has reported.
 const CHECKPOINT: &str = "checkpoint";
-/// The cgroup of all shims, separate from the cgroups of their ranks.
+/// The name of the cgroup of all shims, which is separate from the cgroups of their ranks.
 pub const GROUP: &str = "shims";
 
 /// Enters these cgroups, and waits for an assignment from the agent, whose connection is stdin.
-/// Then runs the assignment until the agent orders the shim to exit.
+/// Then runs the assignment until the agent commands the shim to exit.
 #[must_use]
-pub fn main(groups: impl Iterator<Item = OsString>) -> ExitCode {
-    let run = || match startup::stand_by(groups.map(PathBuf::from).collect())? {
-        Some(ready) => startup::setup(ready)?.run(),
+pub fn main(cgroups: impl Iterator<Item = OsString>) -> ExitCode {
+    let run = || match startup::stand_by(cgroups.map(PathBuf::from).collect())? {
+        Some(shim_startup) => startup::setup(shim_startup)?.run(),
         None => Ok(()),
     };
     match run() {
@@ -95,7 +95,7 @@ pub(crate) enum ShimError {
     /// A startup step failed.
     #[error("cannot {step}: {source}")]
     Setup {
-        /// The step.
+        /// The action that failed, worded to follow "cannot".
         step: &'static str,
         /// The operating system's error.
         source: std::io::Error,

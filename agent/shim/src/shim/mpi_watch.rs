@@ -1,9 +1,9 @@
 //! Detects ranks that load a different MPI library than the one they were launched for.
 //!
 //! Such a library finds no launcher and runs as a singleton: each rank trains alone, and all of
-//! them succeed. If the program does not reveal its MPI, as with Python, the process
-//! `yard mpi-watch KIND` checks which libraries the ranks have loaded. The shim cannot do that
-//! itself: reading a memory map blocks while its process is blocked, such as on a hung share.
+//! them succeed. If the program's MPI cannot be detected beforehand, as with Python, a *watcher*
+//! process, `yard mpi-watch KIND`, checks which libraries the ranks have loaded. The shim cannot do
+//! that itself: reading a memory map blocks while its process is blocked, such as on a hung share.
 //!
 //! A rank that exits before the first check is missed.
 
@@ -25,16 +25,20 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_core::launch::MpiKind;
 
-/// The delay before the watcher starts. Ranks that have connected by then are not checked.
+/// The delay before the watcher starts. It does not start if all ranks have connected to the MPI
+/// server by then.
 const START_DELAY_MS: u64 = 500;
 /// The initial and the maximum interval between two checks.
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(10));
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(25);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// How long the watcher runs. A rank that loads MPI later, after reading its data, is not checked.
 const WATCH_DURATION_MAX: Duration = Duration::from_secs(600);
-/// How long a rank may take to connect after loading its library.
+/// How long a rank may take to connect to the MPI server after loading its library.
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
 /// The watcher's exit code if a rank has loaded a different MPI.
 const EXIT_MISMATCH: u8 = 3;
+/// The exit code for invalid arguments (`EX_USAGE`).
+const EXIT_USAGE: u8 = 64;
 
 /// The shim's state of the watcher process.
 #[derive(Debug)]
@@ -78,13 +82,13 @@ impl Shim {
         if all_ranks_connected || running.failure.is_some() {
             return;
         }
-        let strict_ms =
+        let lease_expires_at_ms =
             self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
         // The ranks keep running even if the watcher cannot start.
         let process = running.plan.mpi_watch().ok().flatten();
-        let started =
-            process.and_then(|process| start_with_log_files(sandbox, &process, strict_ms).ok());
-        running.mpi_watch.pid = started;
+        let pid = process
+            .and_then(|process| start_with_log_files(sandbox, &process, lease_expires_at_ms).ok());
+        running.mpi_watch.pid = pid;
     }
 
     /// Handles a reaped process. Returns whether it is the watcher, whose exit code may fail the
@@ -93,7 +97,8 @@ impl Shim {
         let running = self.running.as_mut().filter(|running| running.mpi_watch.has_pid(pid));
         let Some(running) = running else { return false };
         running.mpi_watch.pid = None;
-        // A different Open MPI installation may have connected to the server anyway.
+        // A rank that has loaded a different Open MPI installation may have connected to the server
+        // anyway, which is no failure.
         let all_ranks_connected =
             self.rank_server.as_ref().is_some_and(RankServer::all_ranks_connected);
         if status == WaitStatus::Exited(EXIT_MISMATCH.into()) && !all_ranks_connected {
@@ -108,68 +113,82 @@ impl Shim {
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(expected_kind) = arguments.next().as_deref().and_then(mpi_kind::parse_family) else {
         eprintln!("usage: mpi-watch openmpi|mpich [LIBRARY]");
-        return ExitCode::from(64);
+        return ExitCode::from(EXIT_USAGE);
     };
-    let known = arguments.next().and_then(|path| std::fs::canonicalize(path).ok());
-    let shim = getppid();
-    let start = Instant::now();
-    let mut pause = POLL_INTERVAL.0;
-    while start.elapsed() < WATCH_DURATION_MAX && getppid() == shim {
-        if let Some((program, library, kind)) = find_other_family(shim.as_raw(), expected_kind) {
-            let name = library.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            eprintln!("{}", mpi_kind::mismatch(program, name, kind, expected_kind));
+    let expected_library = arguments.next().and_then(|path| std::fs::canonicalize(path).ok());
+    let shim_pid = getppid();
+    let started_at = Instant::now();
+    let mut pause = POLL_INTERVAL_MIN;
+    while started_at.elapsed() < WATCH_DURATION_MAX && getppid() == shim_pid {
+        if let Some(LoadedMpi { program, library, kind }) =
+            find_other_family(shim_pid.as_raw(), expected_kind)
+        {
+            let library_name =
+                library.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            eprintln!("{}", mpi_kind::mismatch(program, library_name, kind, expected_kind));
             return ExitCode::from(EXIT_MISMATCH);
         }
-        if let Some((program, library, known)) = find_other_library(shim.as_raw(), known.as_ref()) {
-            // The rank may be about to connect anyway.
+        if let Some(expected_library) = &expected_library
+            && let Some(LoadedMpi { program, library, .. }) =
+                find_other_library(shim_pid.as_raw(), expected_library)
+        {
+            // The rank may be about to connect anyway. The shim then ignores the mismatch.
             std::thread::sleep(CONNECT_GRACE);
-            eprintln!("{}", MpiError::Elsewhere { program, library, known });
+            eprintln!(
+                "{}",
+                MpiError::Elsewhere { program, library, known: expected_library.clone() }
+            );
             return ExitCode::from(EXIT_MISMATCH);
         }
         std::thread::sleep(pause);
-        pause = (2 * pause).min(POLL_INTERVAL.1);
+        pause = (2 * pause).min(POLL_INTERVAL_MAX);
     }
     ExitCode::SUCCESS
 }
 
-/// The first rank below `ancestor` that has loaded another MPI family: program, library and family.
-fn find_other_family(ancestor: i32, expected_kind: MpiKind) -> Option<(PathBuf, PathBuf, MpiKind)> {
-    ranks(ancestor).find(|(_, _, kind)| *kind != expected_kind)
+/// A rank's program, and the MPI library that it has loaded.
+#[derive(Debug, PartialEq, Eq)]
+struct LoadedMpi {
+    program: PathBuf,
+    library: PathBuf,
+    kind: MpiKind,
 }
 
-/// The first rank that has loaded another library than `known`: program, library and `known`.
-fn find_other_library(
-    ancestor: i32,
-    known: Option<&PathBuf>,
-) -> Option<(PathBuf, PathBuf, PathBuf)> {
-    let known = known?;
-    let (program, library, _) = ranks(ancestor).find(|(_, library, _)| library != known)?;
-    Some((program, library, known.clone()))
+/// Finds a rank below `ancestor_pid` that has loaded an MPI family other than `expected_kind`.
+fn find_other_family(ancestor_pid: i32, expected_kind: MpiKind) -> Option<LoadedMpi> {
+    ranks(ancestor_pid).find(|loaded_mpi| loaded_mpi.kind != expected_kind)
 }
 
-/// Ranks below a process that have loaded MPI: program, library and family.
-fn ranks(ancestor: i32) -> impl Iterator<Item = (PathBuf, PathBuf, MpiKind)> {
-    // This excludes exec sessions.
-    let ranks = process::descendants(ancestor).into_iter().filter(|pid| is_rank(*pid));
-    ranks.filter_map(|pid| {
+/// Finds a rank below `ancestor_pid` that has loaded an MPI library other than `expected_library`.
+fn find_other_library(ancestor_pid: i32, expected_library: &Path) -> Option<LoadedMpi> {
+    ranks(ancestor_pid).find(|loaded_mpi| loaded_mpi.library != expected_library)
+}
+
+/// The MPI library of each rank below `ancestor_pid` that has loaded one.
+fn ranks(ancestor_pid: i32) -> impl Iterator<Item = LoadedMpi> {
+    // The filter excludes the processes of exec sessions.
+    let rank_pids = process::descendants(ancestor_pid).into_iter().filter(|pid| is_rank(*pid));
+    rank_pids.filter_map(|pid| {
         let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).ok()?;
         let (library, kind) = loaded_library(&maps)?;
         let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
-        Some((program, library, kind))
+        Some(LoadedMpi { program, library, kind })
     })
 }
 
 /// Whether the process was launched as an MPI rank.
 fn is_rank(pid: i32) -> bool {
-    let variables = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    let mut variables = variables.split(|byte| *byte == 0);
-    let rank_variables: [&[u8]; 2] = [b"PMI_RANK=", b"OMPI_COMM_WORLD_RANK="];
-    variables.any(|variable| rank_variables.iter().any(|name| variable.starts_with(name)))
+    let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    let mut variables = environment.split(|byte| *byte == 0);
+    let rank_prefixes: [&[u8]; 2] = [b"PMI_RANK=", b"OMPI_COMM_WORLD_RANK="];
+    variables.any(|variable| rank_prefixes.iter().any(|prefix| variable.starts_with(prefix)))
 }
 
 /// The MPI library in a memory map. Launcher daemons such as `orted` have none.
 fn loaded_library(maps: &str) -> Option<(PathBuf, MpiKind)> {
-    let files = maps.lines().filter_map(|line| line.find('/').map(|at| Path::new(&line[at..])));
+    let files = maps
+        .lines()
+        .filter_map(|line| line.find('/').map(|path_start| Path::new(&line[path_start..])));
     let mut libraries = files.filter_map(|path| {
         Some((path.to_path_buf(), mpi_kind::family_of_library(path.file_name()?.to_str()?)?))
     });
@@ -177,9 +196,10 @@ fn loaded_library(maps: &str) -> Option<(PathBuf, MpiKind)> {
     let is_main_library = |(path, _): &(PathBuf, MpiKind)| {
         path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("libmpi.so."))
     };
-    let first = libraries.next()?;
-    let main_library = if is_main_library(&first) { None } else { libraries.find(is_main_library) };
-    Some(main_library.unwrap_or(first))
+    let first_library = libraries.next()?;
+    let main_library =
+        if is_main_library(&first_library) { None } else { libraries.find(is_main_library) };
+    Some(main_library.unwrap_or(first_library))
 }
 
 #[cfg(test)]
@@ -188,16 +208,16 @@ mod tests {
 
     #[test]
     fn the_mpi_library_is_found_in_a_memory_map() {
-        let line = "7f17-7f18 r-xp 00000000 fe:01 9 ";
+        let line_prefix = "7f17-7f18 r-xp 00000000 fe:01 9 ";
         let maps = format!(
-            "{line}[stack]\n{line}/usr/bin/python3.11\n{line}\n\
-             {line}/opt/a b/lib/libmpi.so.40.30.4\n"
+            "{line_prefix}[stack]\n{line_prefix}/usr/bin/python3.11\n{line_prefix}\n\
+             {line_prefix}/opt/a b/lib/libmpi.so.40.30.4\n"
         );
         assert_eq!(
             loaded_library(&maps),
             Some(("/opt/a b/lib/libmpi.so.40.30.4".into(), MpiKind::Openmpi))
         );
-        assert_eq!(loaded_library(&format!("{line}/usr/lib/libopen-rte.so.40\n")), None);
+        assert_eq!(loaded_library(&format!("{line_prefix}/usr/lib/libopen-rte.so.40\n")), None);
         assert_eq!(find_other_family(std::process::id() as i32, MpiKind::Mpich), None);
     }
 }

@@ -1,8 +1,10 @@
-//! Recognizes a shutdown of a node without systemd, which sends SIGTERM to all processes together.
+//! Recognizes the shutdown of a node without systemd, whose init sends SIGTERM to all processes
+//! together.
 //!
 //! The agent cannot distinguish that from its own restart, and the ranks exit before any stop is
-//! ordered. But no restart of the agent signals a shim. So a task that exits soon after the shim
-//! has received SIGTERM was interrupted, even with exit code 0: it may only have saved its work.
+//! requested. But a restart of the agent never signals a shim. So a task that exits soon after the
+//! shim has received SIGTERM was interrupted, even with exit code 0: it may only have saved its
+//! work.
 
 use super::run::Shim;
 use nix::libc::SIGTERM;
@@ -13,14 +15,16 @@ use yard_agent_sys::boot_ms;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 
-/// How long after its SIGTERM a shim expects the shutdown. Init systems send SIGKILL sooner.
+/// For this long after the shim's SIGTERM, exits are attributed to a shutdown. Init systems send
+/// SIGKILL sooner.
 const SHUTDOWN_MS: u64 = 120_000;
 /// How much later than a rank the shim may be signaled, if init signals processes one by one.
 const SIGNAL_DELAY: Duration = Duration::from_millis(100);
 
-/// When the shim last received SIGTERM.
+/// Detects a shutdown of the node from the shim's own SIGTERM.
 #[derive(Debug, Default)]
 pub(super) struct NodeShutdown {
+    /// When the shim last received SIGTERM, by the boot clock.
     signaled_ms: Option<u64>,
 }
 
@@ -31,7 +35,8 @@ impl NodeShutdown {
         }
     }
 
-    /// An agent has started, so the node is not shutting down, as after `pkill yard`.
+    /// Forgets the SIGTERM. An agent has started, so the node is not shutting down: the signal came
+    /// from a command such as `pkill yard`.
     pub(super) fn on_agent_connected(&mut self) {
         self.signaled_ms = None;
     }
@@ -39,24 +44,27 @@ impl NodeShutdown {
     /// Reads a SIGTERM that has arrived since the shim's loop read its signals.
     fn poll(&mut self) {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
-        let signals = SignalFd::with_flags(&SigSet::from(Signal::SIGTERM), flags);
-        if let Ok(Some(signal)) = signals.and_then(|signals| signals.read_signal()) {
+        let signal_fd = SignalFd::with_flags(&SigSet::from(Signal::SIGTERM), flags);
+        if let Ok(Some(signal)) = signal_fd.and_then(|signal_fd| signal_fd.read_signal()) {
             self.on_signal(signal.ssi_signo);
         }
     }
 }
 
 impl Shim {
-    /// The cause to report for a task or prepare step that exited with `cause` without being
-    /// stopped.
+    /// Returns the cause to report for a task or prepare step that exited with `cause` without
+    /// being stopped: `Lost` if the node is shutting down, and otherwise `cause`. After an exit by
+    /// SIGTERM, it waits briefly for the shim's own signal.
     pub(super) fn cause_unless_shut_down(&mut self, cause: ExitCause) -> ExitCause {
-        let is_terminated = [ExitCause::Signaled(SIGTERM), ExitCause::Exited(128 + SIGTERM)];
-        if self.node_shutdown.signaled_ms.is_none() && is_terminated.contains(&cause) {
+        let sigterm_causes = [ExitCause::Signaled(SIGTERM), ExitCause::Exited(128 + SIGTERM)];
+        if self.node_shutdown.signaled_ms.is_none() && sigterm_causes.contains(&cause) {
             std::thread::sleep(SIGNAL_DELAY);
         }
         self.node_shutdown.poll();
         match self.node_shutdown.signaled_ms {
-            Some(at_ms) if boot_ms() < at_ms + SHUTDOWN_MS => ExitCause::Lost(LostReason::Reboot),
+            Some(sigterm_at_ms) if boot_ms() < sigterm_at_ms + SHUTDOWN_MS => {
+                ExitCause::Lost(LostReason::Reboot)
+            }
             Some(_) | None => cause,
         }
     }

@@ -25,12 +25,13 @@ use yard_runtime::mask::MaskedStream;
 
 /// The size of one read, which is the capacity of a pipe.
 const READ_BYTES: usize = 64 * 1024;
-/// Bytes buffered from all pipes together; the last read may exceed it. Further data stays in the
-/// pipes, where it counts as the job's memory.
+/// The most bytes that are buffered from all pipes together; the last read may exceed it. Further
+/// data stays in the pipes, where it counts as the job's memory.
 const BUFFERED_BYTES_MAX: usize = 1024 * 1024;
-/// Reads after the ranks have exited. A process that inherited a pipe could write forever.
+/// The most times that the pipes are read after the ranks have exited. A process that inherited a
+/// pipe could write forever.
 const DRAIN_READS_MAX: u32 = 256;
-/// Writes per poll whose order is tracked.
+/// The most writes per poll whose order is tracked.
 const ORDERED_WRITES_MAX: usize = 512;
 /// The buffer size for `inotify` events.
 const INOTIFY_BUFFER_BYTES: usize = 4 * 1024;
@@ -39,16 +40,18 @@ const INOTIFY_BUFFER_BYTES: usize = 4 * 1024;
 #[derive(Debug, Default)]
 pub(super) struct Pipes {
     pipes: Vec<Pipe>,
-    /// Reports the order in which the pipes are written to. It is reused by the next task, because
-    /// closing it synchronizes with all CPUs, which takes tens of milliseconds on a busy node.
+    /// The `inotify` instance, which reports the order in which the pipes are written to. It is
+    /// reused by the next task, because closing it synchronizes with all CPUs, which takes tens of
+    /// milliseconds on a busy node.
     inotify_fd: Option<OwnedFd>,
     /// The `inotify` watches that were added for the current task.
     watches: Vec<i32>,
     /// Records the order in which the streams were written.
     order: Option<OrderRecorder>,
-    /// The directory of the logs, until the first byte creates `order`.
+    /// The directory of the logs. It is moved into `order_recorder`, which is created with the
+    /// first byte.
     directory: Option<PathBuf>,
-    /// See [`Pipes::keep_open`].
+    /// The write ends of the last process's pipes; see [`LogPipes::keep_open`].
     write_ends: Option<[OwnedFd; 2]>,
 }
 
@@ -56,6 +59,8 @@ pub(super) struct Pipes {
 struct Pipe {
     reader: File,
     sink: Sink,
+    /// The process and the stream (stdout or stderr) that the log belongs to, if its file name
+    /// identifies them.
     stream: Option<(Writer, Kind)>,
     /// The pipe's `inotify` watch descriptor.
     watch: Option<i32>,
@@ -67,13 +72,13 @@ struct Pipe {
 
 impl Drop for Pipe {
     fn drop(&mut self) {
-        if let Some(masked) = &mut self.masked {
-            self.sink.write(&masked.finish());
+        if let Some(masker) = &mut self.masked {
+            self.sink.write(&masker.finish());
         }
     }
 }
 
-/// The destination of a stream.
+/// The files to which a stream is written.
 #[derive(Debug)]
 enum Sink {
     /// One file, in which a hole is punched when it exceeds its size limit.
@@ -86,9 +91,10 @@ enum Sink {
 #[derive(Debug)]
 struct SingleFile {
     path: PathBuf,
-    /// The user and group that own the file.
+    /// The uid and gid that own the file.
     owner: (u32, u32),
-    /// Created on the first write: most tasks write no stderr, and a small disk has few inodes.
+    /// Usually created on the first write: most tasks write no stderr, and a small disk has few
+    /// inodes.
     file: Option<File>,
     /// Bytes that could not be written since the last successful write.
     lost_bytes: u64,
@@ -99,10 +105,10 @@ impl SingleFile {
     /// exist, and users expect every file in `logs.dir`.
     fn new(path: &Path, sandbox: &Sandbox) -> io::Result<SingleFile> {
         let is_rank_stdout = matches!(stream_of(path), Some((_, (Writer::Rank(_), Kind::Out))));
-        let create_now = is_rank_stdout || sandbox.launch.output.dir.is_some();
-        let owner = sandbox.owner();
-        let file = create_now.then(|| open_owned_stream(path, owner)).transpose()?;
-        Ok(SingleFile { path: path.into(), owner, file, lost_bytes: 0 })
+        let should_create_now = is_rank_stdout || sandbox.launch.output.dir.is_some();
+        let owner_ids = sandbox.owner();
+        let file = should_create_now.then(|| open_owned_stream(path, owner_ids)).transpose()?;
+        Ok(SingleFile { path: path.into(), owner: owner_ids, file, lost_bytes: 0 })
     }
 
     fn file(&mut self) -> io::Result<&mut File> {
@@ -115,8 +121,9 @@ impl SingleFile {
     /// Writes as much as the disk accepts, and drops the rest. A full disk never blocks a rank.
     fn write(&mut self, bytes: &[u8]) {
         if self.lost_bytes > 0 {
-            let missing = self.lost_bytes;
-            let notice = format!("\n[yard: {missing} bytes are missing here: the disk was full]\n");
+            let lost_bytes = self.lost_bytes;
+            let notice =
+                format!("\n[yard: {lost_bytes} bytes are missing here: the disk was full]\n");
             if self.file().and_then(|file| file.write_all(notice.as_bytes())).is_err() {
                 self.lost_bytes += bytes.len() as u64;
                 return;
@@ -138,17 +145,17 @@ impl SingleFile {
 }
 
 impl Sink {
-    fn new(stream: &Path, sandbox: &Sandbox) -> io::Result<Sink> {
+    fn new(log_path: &Path, sandbox: &Sandbox) -> io::Result<Sink> {
         // The two streams of a rank share its size limit.
         let bytes_max = sandbox.launch.output.bytes_max / 2;
         if sandbox.orders.settings.lacks_hole_punching {
-            SegmentWriter::new(stream, bytes_max, sandbox.owner()).map(Sink::Segmented)
+            SegmentWriter::new(log_path, bytes_max, sandbox.owner()).map(Sink::Segmented)
         } else {
-            SingleFile::new(stream, sandbox).map(Sink::SingleFile)
+            SingleFile::new(log_path, sandbox).map(Sink::SingleFile)
         }
     }
 
-    /// Bytes of the stream so far.
+    /// The number of bytes in the stream so far.
     fn len(&mut self) -> u64 {
         match self {
             Sink::SingleFile(SingleFile { file, .. }) => {
@@ -167,54 +174,63 @@ impl Sink {
 }
 
 impl Pipes {
-    /// Creates a pipe to the log of a stream, which starts with `preamble`. Returns the write end.
+    /// Creates a pipe to the log at `log_path`, and writes `preamble` to that log. Returns the
+    /// pipe's write end.
     pub(super) fn open(
         &mut self,
-        stream: &Path,
+        log_path: &Path,
         sandbox: &Sandbox,
         preamble: &str,
     ) -> io::Result<OwnedFd> {
-        let (read, write) = pipe2(OFlag::O_CLOEXEC)?;
-        chown_to_job_user(&write, sandbox)?;
-        fcntl(&read, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        let mut sink = Sink::new(stream, sandbox)?;
+        let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC)?;
+        chown_to_job_user(&write_end, sandbox)?;
+        fcntl(&read_end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        let mut sink = Sink::new(log_path, sandbox)?;
         sink.write(preamble.as_bytes());
-        self.add(File::from(read), sink, stream, sandbox);
-        Ok(write)
+        self.add(File::from(read_end), sink, log_path, sandbox);
+        Ok(write_end)
     }
 
     /// Keeps the write ends of the last process open until its task has finished. Otherwise its
     /// exit would wake the shim three times: once for each pipe, and with `SIGCHLD`.
-    pub(super) fn keep_open(&mut self, ends: [OwnedFd; 2]) {
-        // A masked stream writes its last bytes when its pipe closes.
-        self.write_ends = self.pipes.iter().all(|pipe| pipe.masked.is_none()).then_some(ends);
+    pub(super) fn keep_open(&mut self, write_ends: [OwnedFd; 2]) {
+        // Do not keep masked pipes open: a masked stream writes its last bytes only when its pipe
+        // closes.
+        self.write_ends = self.pipes.iter().all(|pipe| pipe.masked.is_none()).then_some(write_ends);
     }
 
     /// Creates a named pipe for a process that the job's launcher starts.
     pub(super) fn open_named(
         &mut self,
-        output_pipe: &OutputPipe,
+        log_pipe: &OutputPipe,
         sandbox: &Sandbox,
     ) -> io::Result<()> {
-        let reader = make_pipe(&output_pipe.name, sandbox)?;
-        self.add(reader, Sink::new(&output_pipe.stream, sandbox)?, &output_pipe.stream, sandbox);
+        let reader = make_pipe(&log_pipe.name, sandbox)?;
+        self.add(reader, Sink::new(&log_pipe.stream, sandbox)?, &log_pipe.stream, sandbox);
         Ok(())
     }
 
-    fn add(&mut self, reader: File, sink: Sink, stream: &Path, sandbox: &Sandbox) {
+    fn add(&mut self, reader: File, sink: Sink, log_path: &Path, sandbox: &Sandbox) {
         if self.inotify_fd.is_none() {
             self.inotify_fd = create_inotify(sandbox);
         }
         // Without a watch, only the order between streams is lost. Each stream is still complete.
-        let name = format!("/proc/self/fd/{}", reader.as_raw_fd());
+        let fd_path = format!("/proc/self/fd/{}", reader.as_raw_fd());
         let watch = self.inotify_fd.as_ref().and_then(|inotify_fd| {
-            inotify::add_watch(inotify_fd, name.as_str(), WatchFlags::MODIFY).ok()
+            inotify::add_watch(inotify_fd, fd_path.as_str(), WatchFlags::MODIFY).ok()
         });
         self.watches.extend(watch);
-        let (directory, stream) = stream_of(stream).unzip();
-        self.directory = self.directory.take().or(directory);
-        let masked = sandbox.masker.clone().map(MaskedStream::new);
-        self.pipes.push(Pipe { reader, sink, stream, watch, buffered: Vec::new(), masked });
+        let (log_directory, stream_id) = stream_of(log_path).unzip();
+        self.directory = self.directory.take().or(log_directory);
+        let masker = sandbox.masker.clone().map(MaskedStream::new);
+        self.pipes.push(Pipe {
+            reader,
+            sink,
+            stream: stream_id,
+            watch,
+            buffered: Vec::new(),
+            masked: masker,
+        });
     }
 
     /// Adds the descriptors to poll.
@@ -224,16 +240,18 @@ impl Pipes {
     }
 
     /// Copies pending data to the logs in the order in which it was written, so that a merged view
-    /// shows a warning next to its epoch. Returns whether there was any data.
+    /// shows a line of stderr next to the stdout that preceded it. Returns whether there was any
+    /// data.
     fn pump(&mut self) -> bool {
         let mut write_order = Vec::new();
         self.read_write_order(&mut write_order);
         self.read();
-        let count = self.pipes.iter().filter(|pipe| !pipe.buffered.is_empty()).count();
-        if count > 0 && self.order.is_none() {
+        let active_pipe_count = self.pipes.iter().filter(|pipe| !pipe.buffered.is_empty()).count();
+        if active_pipe_count > 0 && self.order.is_none() {
             self.order = self.directory.take().map(OrderRecorder::new);
         }
-        if count > 1 {
+        if active_pipe_count > 1 {
+            // Also collect the writes that happened during the read.
             self.read_write_order(&mut write_order);
             for (index, watch) in write_order.iter().enumerate() {
                 let has_watch = |pipe: &&mut Pipe| pipe.watch == Some(*watch);
@@ -247,34 +265,37 @@ impl Pipes {
         for pipe in &mut self.pipes {
             pipe.write(pipe.buffered.len(), &mut self.order);
         }
-        if let Some(order) = &mut self.order {
-            order.flush();
+        if let Some(order_recorder) = &mut self.order {
+            order_recorder.flush();
         }
-        count > 0
+        active_pipe_count > 0
     }
 
     /// Copies all remaining data from the pipes to the logs.
     pub(super) fn drain(&mut self) {
-        let mut reads = 0..DRAIN_READS_MAX;
-        while reads.next().is_some() && self.pump() {}
+        for _ in 0..DRAIN_READS_MAX {
+            if !self.pump() {
+                break;
+            }
+        }
     }
 
-    /// Reads the pipes round-robin, up to the buffer limit.
+    /// Reads the pipes round-robin, up to the buffer limit, and removes the closed ones.
     fn read(&mut self) {
-        let mut bytes = [MaybeUninit::uninit(); READ_BYTES];
-        let mut buffered = 0;
-        let mut pipes_read = 0;
+        let mut read_buffer = [MaybeUninit::uninit(); READ_BYTES];
+        let mut buffered_bytes = 0;
+        let mut read_pipe_count = 0;
         self.pipes.retain_mut(|pipe| {
-            if buffered >= BUFFERED_BYTES_MAX {
+            if buffered_bytes >= BUFFERED_BYTES_MAX {
                 return true;
             }
-            let is_open = pipe.read(&mut bytes);
-            buffered += pipe.buffered.len();
-            pipes_read += usize::from(is_open);
+            let is_open = pipe.read(&mut read_buffer);
+            buffered_bytes += pipe.buffered.len();
+            read_pipe_count += usize::from(is_open);
             is_open
         });
         // Pipes that were skipped go first next time.
-        self.pipes.rotate_left(pipes_read);
+        self.pipes.rotate_left(read_pipe_count);
     }
 
     /// Appends the watch descriptors of the pipes that were written to, in order.
@@ -292,14 +313,14 @@ impl Pipes {
     /// Drains and closes the pipes, once their processes have exited.
     pub(super) fn finish(&mut self) {
         self.drain();
-        let Pipes { inotify_fd, watches, order, .. } = std::mem::take(self);
-        // A watch would keep its pipe in kernel memory.
+        let Pipes { inotify_fd, watches, order: order_recorder, .. } = std::mem::take(self);
+        // Remove the watches, since each would keep its pipe in kernel memory.
         for watch in watches {
             let _ = inotify_fd.as_ref().map(|inotify_fd| inotify::remove_watch(inotify_fd, watch));
         }
         self.inotify_fd = inotify_fd;
-        if let Some(order) = order {
-            order.finish();
+        if let Some(order_recorder) = order_recorder {
+            order_recorder.finish();
         }
     }
 }
@@ -325,34 +346,38 @@ impl Pipe {
     }
 
     /// Writes the first `len` buffered bytes to the log.
-    fn write(&mut self, len: usize, order: &mut Option<OrderRecorder>) {
+    fn write(&mut self, len: usize, order_recorder: &mut Option<OrderRecorder>) {
         if len == 0 {
             return;
         }
         match &mut self.masked {
-            Some(masked) => self.sink.write(&masked.push(&self.buffered[..len])),
+            Some(masker) => self.sink.write(&masker.push(&self.buffered[..len])),
             None => self.sink.write(&self.buffered[..len]),
         }
         self.buffered.drain(..len);
         if self.buffered.is_empty() {
             self.buffered = Vec::new();
         }
-        if let (Some(order), Some(stream)) = (order, self.stream) {
-            order.record_write(stream, self.sink.len(), (sys::wall_ms(), sys::boot_ms()));
+        if let (Some(order_recorder), Some(stream_id)) = (order_recorder, self.stream) {
+            order_recorder.record_write(
+                stream_id,
+                self.sink.len(),
+                (sys::wall_ms(), sys::boot_ms()),
+            );
         }
     }
 }
 
 /// Creates and opens a named pipe, for processes that the job's launcher starts.
-pub(super) fn make_pipe(name: &Path, sandbox: &Sandbox) -> io::Result<File> {
-    match mkfifo(name, Mode::S_IRUSR | Mode::S_IWUSR) {
+pub(super) fn make_pipe(path: &Path, sandbox: &Sandbox) -> io::Result<File> {
+    match mkfifo(path, Mode::S_IRUSR | Mode::S_IWUSR) {
         Ok(()) | Err(Errno::EEXIST) => {}
         Err(errno) => return Err(errno.into()),
     }
     let mut options = OpenOptions::new();
     // Also open it for writing, or reads would return end-of-file until a writer opens it.
     options.read(true).write(true).custom_flags(nix::libc::O_NONBLOCK | nix::libc::O_NOFOLLOW);
-    let pipe = options.open(name)?;
+    let pipe = options.open(path)?;
     chown_to_job_user(&pipe, sandbox)?;
     Ok(pipe)
 }
@@ -362,7 +387,8 @@ pub(super) fn make_pipe(name: &Path, sandbox: &Sandbox) -> io::Result<File> {
 fn create_inotify(sandbox: &Sandbox) -> Option<OwnedFd> {
     let own_uid = geteuid();
     if own_uid.is_root() {
-        seteuid(Uid::from_raw(sandbox.owner().0)).ok()?;
+        let (job_uid, _) = sandbox.owner();
+        seteuid(Uid::from_raw(job_uid)).ok()?;
     }
     let inotify_fd = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
     seteuid(own_uid).expect("a process can always restore its original user id");
@@ -396,14 +422,15 @@ mod tests {
         let mut pipes = Pipes::default();
         let mut writers = Vec::new();
         for number in 0..COUNT {
-            let (read, write) = pipe2(OFlag::O_NONBLOCK | OFlag::O_CLOEXEC).unwrap();
-            let mut write = File::from(write);
-            write.write_all(&[b'x'; READ_BYTES]).unwrap();
-            writers.push(write);
+            let (read_end, write_end) = pipe2(OFlag::O_NONBLOCK | OFlag::O_CLOEXEC).unwrap();
+            let mut write_end = File::from(write_end);
+            write_end.write_all(&[b'x'; READ_BYTES]).unwrap();
+            writers.push(write_end);
             let path = directory.path().join(number.to_string());
-            let owner = (geteuid().as_raw(), nix::unistd::getegid().as_raw());
-            let sink = Sink::SingleFile(SingleFile { path, owner, file: None, lost_bytes: 0 });
-            let reader = File::from(read);
+            let owner_ids = (geteuid().as_raw(), nix::unistd::getegid().as_raw());
+            let sink =
+                Sink::SingleFile(SingleFile { path, owner: owner_ids, file: None, lost_bytes: 0 });
+            let reader = File::from(read_end);
             let buffered = Vec::new();
             pipes.pipes.push(Pipe {
                 reader,
@@ -415,8 +442,8 @@ mod tests {
             });
         }
         pipes.read();
-        let buffered: usize = pipes.pipes.iter().map(|pipe| pipe.buffered.len()).sum();
-        assert_eq!(buffered, BUFFERED_BYTES_MAX);
+        let buffered_bytes: usize = pipes.pipes.iter().map(|pipe| pipe.buffered.len()).sum();
+        assert_eq!(buffered_bytes, BUFFERED_BYTES_MAX);
         while pipes.pump() {}
         for number in 0..COUNT {
             let metadata = directory.path().join(number.to_string()).metadata().unwrap();

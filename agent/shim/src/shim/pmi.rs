@@ -1,4 +1,4 @@
-//! The sockets over which the ranks of a node speak PMI.
+//! The sockets over which the ranks of a node send their PMI requests, see [`crate::pmi`].
 //!
 //! Requests are answered inside the poll loop, like log copying: starting many ranks takes
 //! thousands of short lines, and none of them warrants a full pass of the main loop.
@@ -14,9 +14,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use yard_agent_sys as sys;
 
-/// Bytes that are read from one rank before the others are served.
+/// The most bytes that are read from one rank before the others are served.
 const READ_BYTES: usize = 16 * 1024;
-/// How long a rank waits in a barrier before it is released: see [`Server::release`].
+/// How long a rank waits in a barrier before it is released early: see
+/// [`PmiServer::release_barrier_early`].
 const BARRIER_TIMEOUT_MS: u64 = 1_000;
 /// A rank with this many bytes of unread replies is not served until it reads them.
 const BACKLOG_BYTES: usize = 64 * 1024;
@@ -28,7 +29,7 @@ pub(super) struct PmiRanks {
     /// The connections by local rank; `None` once closed.
     links: Vec<Option<Link>>,
     is_single_node: bool,
-    /// The gang round of the next exchange. Round 0 is the start barrier.
+    /// The number of the gang's next all-gather round. Round 0 is the barrier before the start.
     round: u32,
     /// Whether the ranks of all nodes have exited.
     all_ranks_exited: bool,
@@ -42,7 +43,9 @@ pub(super) struct PmiRanks {
 #[derive(Debug)]
 struct Link {
     stream: UnixStream,
+    /// The start of a request line that is not complete yet.
     input: Vec<u8>,
+    /// Replies that the socket has not accepted yet.
     output: Vec<u8>,
 }
 
@@ -57,17 +60,17 @@ impl PmiRanks {
     /// Creates the server for a task of this sandbox.
     pub(super) fn for_task(sandbox: &Sandbox) -> PmiRanks {
         let assignment = &sandbox.orders.assignment;
-        let ranks: Vec<u32> = assignment.nodes.iter().map(|node| node.ranks).collect();
-        PmiRanks::new(&ranks, assignment.node_rank as usize)
+        let rank_counts: Vec<u32> = assignment.nodes.iter().map(|node| node.ranks).collect();
+        PmiRanks::new(&rank_counts, assignment.node_rank as usize)
     }
 
-    /// `nodes` has the number of ranks on each node of the gang.
-    fn new(nodes: &[u32], node_rank: usize) -> PmiRanks {
-        let server = Server::new(nodes, node_rank);
+    /// `rank_counts` has the number of ranks on each node of the gang.
+    fn new(rank_counts: &[u32], node_rank: usize) -> PmiRanks {
+        let server = Server::new(rank_counts, node_rank);
         PmiRanks {
             server,
             links: Vec::new(),
-            is_single_node: nodes.len() == 1,
+            is_single_node: rank_counts.len() == 1,
             round: 1,
             all_ranks_exited: false,
             release_at_ms: None,
@@ -77,20 +80,20 @@ impl PmiRanks {
 
     /// Creates the socket for the next rank that starts, and returns the rank's end.
     pub(super) fn open(&mut self) -> io::Result<OwnedFd> {
-        let (ours, theirs) = UnixStream::pair()?;
-        ours.set_nonblocking(true)?;
-        let link = Link { stream: ours, input: Vec::new(), output: Vec::new() };
-        self.links.push(Some(link));
-        Ok(theirs.into())
+        let (shim_socket, rank_socket) = UnixStream::pair()?;
+        shim_socket.set_nonblocking(true)?;
+        let connection = Link { stream: shim_socket, input: Vec::new(), output: Vec::new() };
+        self.links.push(Some(connection));
+        Ok(rank_socket.into())
     }
 
     /// Adds the descriptors to poll.
     pub(super) fn add_poll_fds<'a>(&'a self, fds: &mut Vec<PollFd<'a>>) {
-        for link in self.links.iter().flatten() {
+        for connection in self.links.iter().flatten() {
             let mut events = PollFlags::empty();
-            events.set(PollFlags::POLLIN, link.accepts_requests());
-            events.set(PollFlags::POLLOUT, !link.output.is_empty());
-            fds.push(PollFd::new(link.stream.as_fd(), events));
+            events.set(PollFlags::POLLIN, connection.accepts_requests());
+            events.set(PollFlags::POLLOUT, !connection.output.is_empty());
+            fds.push(PollFd::new(connection.stream.as_fd(), events));
         }
     }
 
@@ -101,9 +104,9 @@ impl PmiRanks {
 
     /// Releases the ranks whose barrier has timed out.
     pub(super) fn release_expired_barrier(&mut self) {
-        if self.release_at_ms.is_some_and(|at_ms| sys::boot_ms() >= at_ms) {
-            let acts = self.server.release();
-            self.perform(acts);
+        if self.release_at_ms.is_some_and(|release_at_ms| sys::boot_ms() >= release_at_ms) {
+            let actions = self.server.release();
+            self.perform(actions);
         }
     }
 
@@ -119,17 +122,17 @@ impl PmiRanks {
 
     /// Answers the ranks' requests.
     pub(super) fn serve(&mut self) {
-        for rank in 0..self.links.len() {
-            let Some(link) = &mut self.links[rank] else { continue };
-            let local_rank = rank as u32;
-            match link.receive() {
+        for index in 0..self.links.len() {
+            let Some(connection) = &mut self.links[index] else { continue };
+            let local_rank = index as u32;
+            match connection.receive() {
                 Ok(lines) => {
                     for line in lines {
-                        let acts = self.server.on_line(local_rank, &line);
-                        self.perform(acts);
+                        let actions = self.server.on_line(local_rank, &line);
+                        self.perform(actions);
                     }
                 }
-                Err(LinkError::Closed) => self.links[rank] = None,
+                Err(LinkError::Closed) => self.links[index] = None,
                 Err(LinkError::TooLong) => {
                     let reason =
                         format!("the rank sent a PMI line longer than {PMI_LINE_BYTES_MAX} bytes");
@@ -141,42 +144,44 @@ impl PmiRanks {
 
     /// Handles the exit of a rank.
     pub(super) fn ended(&mut self, rank: u32) {
-        let acts = self.server.on_exit(rank);
-        self.perform(acts);
+        let actions = self.server.on_exit(rank);
+        self.perform(actions);
     }
 
-    /// Handles a completed exchange, with the part of every node.
+    /// Handles a completed all-gather round, with the part of every node.
     pub(super) fn shared(&mut self, parts: &[Vec<u8>]) {
-        let acts = self.server.on_round_complete(parts);
-        self.perform(acts);
+        let actions = self.server.on_round_complete(parts);
+        self.perform(actions);
     }
 
-    fn perform(&mut self, acts: Vec<Action>) {
-        let mut acts = VecDeque::from(acts);
-        while let Some(act) = acts.pop_front() {
-            match act {
+    fn perform(&mut self, actions: Vec<Action>) {
+        let mut actions = VecDeque::from(actions);
+        while let Some(action) = actions.pop_front() {
+            match action {
                 Action::Reply(rank, line) => {
-                    if let Some(Some(link)) = self.links.get_mut(rank as usize) {
-                        link.output.extend_from_slice(line.as_bytes());
-                        link.output.push(b'\n');
+                    if let Some(Some(connection)) = self.links.get_mut(rank as usize) {
+                        connection.output.extend_from_slice(line.as_bytes());
+                        connection.output.push(b'\n');
                         // The next receive detects a closed connection.
-                        let _ = link.flush();
+                        let _ = connection.flush();
                     }
                 }
                 Action::Share(part) if self.is_single_node => {
-                    acts.extend(self.server.on_round_complete(&[part]))
+                    actions.extend(self.server.on_round_complete(&[part]))
                 }
                 Action::Share(part) => {
                     self.pending.push_back(ShimAction::Share(self.round, part));
                     self.round += 1;
                 }
                 Action::Disconnect(rank, reason) => {
-                    if let Some(link) = self.links.get_mut(rank as usize) {
-                        *link = None;
+                    if let Some(connection) = self.links.get_mut(rank as usize) {
+                        *connection = None;
                     }
                     self.pending.push_back(ShimAction::Warn(rank, reason));
                 }
-                Action::Abort(rank, code) => self.pending.push_back(ShimAction::Abort(rank, code)),
+                Action::Abort(rank, exit_code) => {
+                    self.pending.push_back(ShimAction::Abort(rank, exit_code))
+                }
                 Action::ExitedWithoutFinalize(rank) => {
                     self.pending.push_back(ShimAction::Left(rank))
                 }
@@ -187,9 +192,11 @@ impl PmiRanks {
             }
         }
         let has_waiters = !self.is_single_node && self.server.has_barrier_waiters();
-        let or_new_deadline =
-            |at_ms: Option<u64>| at_ms.unwrap_or_else(|| sys::boot_ms() + BARRIER_TIMEOUT_MS);
-        self.release_at_ms = has_waiters.then(|| or_new_deadline(self.release_at_ms));
+        self.release_at_ms = if has_waiters {
+            self.release_at_ms.or_else(|| Some(sys::boot_ms() + BARRIER_TIMEOUT_MS))
+        } else {
+            None
+        };
     }
 }
 
@@ -199,7 +206,7 @@ impl Link {
         self.output.len() < BACKLOG_BYTES
     }
 
-    /// Returns the complete lines that have arrived.
+    /// Sends the queued replies, and returns the complete request lines that have arrived.
     fn receive(&mut self) -> Result<Vec<String>, LinkError> {
         self.flush().map_err(|_| LinkError::Closed)?;
         if !self.accepts_requests() {
@@ -212,11 +219,12 @@ impl Link {
             Err(error) if is_retryable(&error) => {}
             Err(_) => return Err(LinkError::Closed),
         }
-        let end = self.input.iter().rposition(|byte| *byte == b'\n').map_or(0, |offset| offset + 1);
-        let lines: Vec<u8> = self.input.drain(..end).collect();
-        let is_long = |line: &[u8]| line.len() > PMI_LINE_BYTES_MAX;
-        let lines = lines.split(|byte| *byte == b'\n');
-        if is_long(&self.input) || lines.clone().any(is_long) {
+        let last_newline = self.input.iter().rposition(|byte| *byte == b'\n');
+        let complete_len = last_newline.map_or(0, |offset| offset + 1);
+        let complete_bytes: Vec<u8> = self.input.drain(..complete_len).collect();
+        let is_too_long = |line: &[u8]| line.len() > PMI_LINE_BYTES_MAX;
+        let lines = complete_bytes.split(|byte| *byte == b'\n');
+        if is_too_long(&self.input) || lines.clone().any(is_too_long) {
             return Err(LinkError::TooLong);
         }
         // The split yields an empty item after the last newline.
@@ -246,55 +254,61 @@ mod tests {
     use super::*;
     use std::io::{BufRead, BufReader};
 
-    /// A server for `count` ranks, and the ranks' ends of their sockets.
+    /// Creates a server for `count` ranks, and the ranks' ends of their sockets.
     fn ranks(count: u32) -> (PmiRanks, Vec<BufReader<UnixStream>>) {
         let mut pmi = PmiRanks::new(&[count], 0);
-        let open = |_| BufReader::new(UnixStream::from(pmi.open().unwrap()));
-        let ranks = (0..count).map(open).collect();
-        (pmi, ranks)
+        let connect_rank = |_| BufReader::new(UnixStream::from(pmi.open().unwrap()));
+        let rank_sockets = (0..count).map(connect_rank).collect();
+        (pmi, rank_sockets)
     }
 
-    fn send(rank: &BufReader<UnixStream>, text: &str) {
-        rank.get_ref().write_all(text.as_bytes()).unwrap();
+    fn send(rank_socket: &BufReader<UnixStream>, text: &str) {
+        rank_socket.get_ref().write_all(text.as_bytes()).unwrap();
     }
 
-    fn receive_line(rank: &mut BufReader<UnixStream>) -> String {
+    fn receive_line(rank_socket: &mut BufReader<UnixStream>) -> String {
         let mut line = String::new();
-        rank.read_line(&mut line).unwrap();
+        rank_socket.read_line(&mut line).unwrap();
         line
     }
 
     #[test]
     fn lines_are_answered_however_they_are_split() {
-        let (mut pmi, mut ranks) = ranks(2);
-        send(&ranks[0], "cmd=get_app");
+        let (mut pmi, mut rank_sockets) = ranks(2);
+        send(&rank_sockets[0], "cmd=get_app");
         pmi.serve();
-        send(&ranks[0], "num\ncmd=barrier_in\n");
-        send(&ranks[1], "cmd=barrier_in\n");
+        send(&rank_sockets[0], "num\ncmd=barrier_in\n");
+        send(&rank_sockets[1], "cmd=barrier_in\n");
         pmi.serve();
-        assert_eq!(receive_line(&mut ranks[0]), "cmd=appnum rc=0 appnum=0\n");
-        for rank in &mut ranks {
-            assert_eq!(receive_line(rank), "cmd=barrier_out rc=0\n");
+        assert_eq!(receive_line(&mut rank_sockets[0]), "cmd=appnum rc=0 appnum=0\n");
+        for rank_socket in &mut rank_sockets {
+            assert_eq!(receive_line(rank_socket), "cmd=barrier_out rc=0\n");
         }
         assert!(pmi.pending.is_empty());
     }
 
     #[test]
     fn a_rank_that_sends_long_lines_or_reads_no_replies_uses_limited_memory() {
-        let (mut pmi, ranks) = ranks(2);
-        send(&ranks[0], &"x".repeat(PMI_LINE_BYTES_MAX + 1));
+        let (mut pmi, rank_sockets) = ranks(2);
+        send(&rank_sockets[0], &"x".repeat(PMI_LINE_BYTES_MAX + 1));
         pmi.serve();
         assert!(matches!(pmi.pending.pop_front(), Some(ShimAction::Warn(0, _))));
-        ranks[1].get_ref().set_nonblocking(true).unwrap();
+        rank_sockets[1].get_ref().set_nonblocking(true).unwrap();
         let requests = "cmd=get_maxes\n".repeat(1_000);
         let mut offset = 0;
         for _ in 0..1_000 {
-            let written = ranks[1].get_ref().write(&requests.as_bytes()[offset..]).unwrap_or(0);
-            offset = (offset + written) % requests.len();
+            let written_bytes =
+                rank_sockets[1].get_ref().write(&requests.as_bytes()[offset..]).unwrap_or(0);
+            offset = (offset + written_bytes) % requests.len();
             pmi.serve();
         }
-        let link = pmi.links[1].as_ref().unwrap();
-        let answers = READ_BYTES / "cmd=get_maxes\n".len() * 100;
-        assert!(link.output.len() <= BACKLOG_BYTES + answers, "{}", link.output.len());
+        let connection = pmi.links[1].as_ref().unwrap();
+        // The replies to one more read may exceed the limit. Each has fewer than 100 bytes.
+        let reply_bytes_per_read = READ_BYTES / "cmd=get_maxes\n".len() * 100;
+        assert!(
+            connection.output.len() <= BACKLOG_BYTES + reply_bytes_per_read,
+            "{}",
+            connection.output.len()
+        );
     }
 }

@@ -25,12 +25,12 @@ use yard_agent_sys::{Namespace, StartError, StartStep, WaitStatus};
 const READY_TIMEOUT_MS: u64 = 60_000;
 /// How long the server may take to clean up and exit.
 const EXIT_TIMEOUT_MS: u64 = 1_000;
-/// The maximum number of pending PMIx fences (barriers), and of their data in bytes. MPI ranks wait
-/// at each one.
-const FENCES_MAX: (usize, usize) = (16, PMI_BYTES_MAX);
-/// Pending requests from local ranks to other nodes.
+/// The most PMIx fences (barriers) that may be queued. MPI ranks wait at each one, so they queue
+/// few.
+const QUEUED_FENCES_MAX: usize = 16;
+/// The most pending requests from local ranks to other nodes.
 const OUTGOING_REQUESTS_MAX: usize = 1_024;
-/// Set in the number of a gang request that is for PMIx, rather than for a remote command.
+/// Set in the id of a request between nodes that is for PMIx, rather than for a remote command.
 pub(super) const PMIX_REQUEST_BIT: u64 = 1 << 63;
 
 /// The shim's state of the server process.
@@ -48,15 +48,18 @@ pub(super) struct PmixServer {
     /// Whether the shim has closed the connection to make the server exit.
     is_dismissed: bool,
     ranks: Ranks,
-    /// The gang round of the next exchange. Round 0 is the start barrier.
+    /// The number of the gang's next all-gather round. Round 0 is the barrier before the start.
     round: u32,
     /// Whether the ranks of all nodes have exited.
     all_ranks_exited: bool,
-    /// Unanswered requests of other nodes, by local number: the node, and its own number.
+    /// Unanswered requests of other nodes, by the id under which the server has received them. Each
+    /// has the requester's node rank, and the id that the requester has chosen.
     incoming_requests: BTreeMap<u64, (u32, u64)>,
     /// The number of unanswered requests to other nodes.
     outgoing_requests: usize,
+    /// The last id that was used for `incoming_requests`.
     last_request_number: u64,
+    /// Actions for the shim to perform.
     pub(super) pending: VecDeque<ShimAction>,
 }
 
@@ -72,12 +75,12 @@ enum State {
 }
 
 impl PmixServer {
-    fn new(pid: i32, wire: Wire, space: Namespace) -> PmixServer {
+    fn new(pid: i32, wire: Wire, namespace: Namespace) -> PmixServer {
         PmixServer {
             pid: Some(pid),
             wire: Some(wire),
-            ranks: Ranks::new(space.ranks().len() as u32),
-            space,
+            ranks: Ranks::new(namespace.ranks().len() as u32),
+            space: namespace,
             state: State::Starting,
             kill_at_ms: Some(sys::boot_ms() + READY_TIMEOUT_MS),
             is_dismissed: false,
@@ -90,7 +93,8 @@ impl PmixServer {
         }
     }
 
-    /// Takes the environment variables with which the ranks find the server.
+    /// Takes the environment variables with which the ranks find the server, and counts the ranks
+    /// as started.
     pub(super) fn take_variables(&mut self) -> Vec<Variables> {
         match std::mem::replace(&mut self.state, State::Serving) {
             State::Ready(variables) => variables,
@@ -134,44 +138,48 @@ impl PmixServer {
     }
 
     /// Closes the connection, and warns the user with the reason.
-    fn disconnect(&mut self, why: &str) {
+    fn disconnect(&mut self, reason: &str) {
         if self.wire.take().is_some() {
+            // The warning goes to the stderr of local rank 0.
             self.pending.push_back(ShimAction::Warn(
                 0,
-                format!("disconnected from the PMIx server: {why}"),
+                format!("disconnected from the PMIx server: {reason}"),
             ));
         }
     }
 
     fn on_message(&mut self, message: FromServer) {
-        let acts = match message {
+        let actions = match message {
             FromServer::Ready(variables) => return self.set_state(State::Ready(variables)),
-            FromServer::Failed(why) => return self.set_state(State::Failed(why)),
+            FromServer::Failed(reason) => return self.set_state(State::Failed(reason)),
             FromServer::Initialized(rank) => self.ranks.on_init(rank),
             FromServer::Finalized(rank) => {
                 self.ranks.on_finalize(rank);
                 Vec::new()
             }
-            FromServer::Aborted(rank, code) => {
-                return self.pending.push_back(ShimAction::Abort(rank, code));
+            FromServer::Aborted(rank, exit_code) => {
+                return self.pending.push_back(ShimAction::Abort(rank, exit_code));
             }
-            FromServer::Fence(bytes) => {
-                let (open, fence_bytes) = self.ranks.open_fences();
-                if open >= FENCES_MAX.0 || fence_bytes + bytes.len() > FENCES_MAX.1 {
+            FromServer::Fence(data) => {
+                let (fence_count, fence_bytes) = self.ranks.open_fences();
+                if fence_count >= QUEUED_FENCES_MAX || fence_bytes + data.len() > PMI_BYTES_MAX {
                     return self.disconnect("the ranks exceeded the limit on pending barriers");
                 }
-                self.ranks.fence(bytes.into())
+                self.ranks.fence(data.into())
             }
-            FromServer::Lookup(number, rank) => return self.request_remote_data(number, rank),
-            FromServer::LookupResult(number, bytes) => {
-                let requester = self.incoming_requests.remove(&number);
-                self.pending.extend(requester.map(|requester| reply_action(requester, bytes)));
+            FromServer::Lookup(request_id, rank) => {
+                return self.request_remote_data(request_id, rank);
+            }
+            FromServer::LookupResult(request_id, data) => {
+                let requester = self.incoming_requests.remove(&request_id);
+                self.pending.extend(requester.map(|requester| reply_action(requester, data)));
                 return;
             }
         };
-        self.perform(acts);
+        self.perform(actions);
     }
 
+    /// Records whether the server has started, and cancels the timeout for that.
     fn set_state(&mut self, state: State) {
         self.state = state;
         self.kill_at_ms = None;
@@ -179,17 +187,21 @@ impl PmixServer {
     }
 
     /// Requests the data that a rank on another node has published.
-    fn request_remote_data(&mut self, number: u64, rank: u32) {
+    fn request_remote_data(&mut self, request_id: u64, rank: u32) {
         match self.space.node_of(rank) {
             Some(_) if self.outgoing_requests >= OUTGOING_REQUESTS_MAX => {
                 self.disconnect("the ranks have too many pending requests to other nodes");
             }
-            Some(node) if node != self.space.node_index => {
+            Some(node_rank) if node_rank != self.space.node_index => {
                 self.outgoing_requests += 1;
                 let body = minicbor::to_vec(rank).expect("writing to memory does not fail");
-                self.pending.push_back(ShimAction::Ask(node, PMIX_REQUEST_BIT | number, body));
+                self.pending.push_back(ShimAction::Ask(
+                    node_rank,
+                    PMIX_REQUEST_BIT | request_id,
+                    body,
+                ));
             }
-            Some(_) | None => self.send(&ToServer::LookupResult(number, None)),
+            Some(_) | None => self.send(&ToServer::LookupResult(request_id, None)),
         }
     }
 
@@ -197,29 +209,29 @@ impl PmixServer {
     pub(super) fn ended(&mut self, rank: u32) {
         // First handle the messages that the rank caused before it exited.
         self.serve();
-        let acts = self.ranks.on_exit(rank);
-        self.perform(acts);
+        let actions = self.ranks.on_exit(rank);
+        self.perform(actions);
     }
 
-    /// Handles a completed exchange, with the part of every node.
+    /// Handles a completed all-gather round, with the part of every node.
     pub(super) fn shared(&mut self, parts: &[Vec<u8>]) {
-        let acts = self.ranks.on_round_complete(parts);
-        self.perform(acts);
+        let actions = self.ranks.on_round_complete(parts);
+        self.perform(actions);
     }
 
-    fn perform(&mut self, acts: Vec<Action>) {
-        let mut acts = VecDeque::from(acts);
-        while let Some(act) = acts.pop_front() {
-            match act {
+    fn perform(&mut self, actions: Vec<Action>) {
+        let mut actions = VecDeque::from(actions);
+        while let Some(action) = actions.pop_front() {
+            match action {
                 Action::Share(part) if self.space.nodes.len() == 1 => {
-                    acts.extend(self.ranks.on_round_complete(&[part]));
+                    actions.extend(self.ranks.on_round_complete(&[part]));
                 }
                 Action::Share(part) => {
                     self.pending.push_back(ShimAction::Share(self.round, part));
                     self.round += 1;
                 }
-                Action::CompleteFence(bytes) => {
-                    self.send(&ToServer::FenceComplete(bytes.map(ByteVec::from)))
+                Action::CompleteFence(data) => {
+                    self.send(&ToServer::FenceComplete(data.map(ByteVec::from)))
                 }
                 Action::Missing(rank) => self.pending.push_back(ShimAction::Left(rank)),
                 Action::AllExited => {
@@ -248,20 +260,21 @@ impl PmixServer {
             return false;
         }
         self.wire = None;
-        if !std::mem::replace(&mut self.is_dismissed, true) {
+        if !self.is_dismissed {
+            self.is_dismissed = true;
             self.kill_at_ms = Some(sys::boot_ms() + EXIT_TIMEOUT_MS);
         }
         self.kill_if_overdue();
         true
     }
 
-    /// Dismisses the server. Returns its process id while it still has time to exit.
+    /// Requests the server's exit. Returns its process id while it still has time to exit.
     pub(super) fn dismiss_and_get_pid(&mut self) -> Option<i32> {
         self.dismiss();
         self.pid.filter(|_| self.kill_at_ms.is_some())
     }
 
-    /// Kills the server if its timeout has expired. Returns whether it has.
+    /// Kills the server if its timeout has expired. Returns whether the timeout has expired.
     fn kill_if_overdue(&mut self) -> bool {
         let is_overdue = self.kill_at_ms.is_some_and(|kill_at_ms| sys::boot_ms() >= kill_at_ms);
         if let Some(pid) = self.pid.filter(|_| is_overdue) {
@@ -273,18 +286,19 @@ impl PmixServer {
 }
 
 /// The reply to another node's request: the data that the rank has published, if any.
-fn reply_action((node, number): (u32, u64), found: Option<ByteVec>) -> ShimAction {
-    let found = minicbor::to_vec(found).expect("writing to memory does not fail");
-    ShimAction::Answer(node, number, found)
+fn reply_action((node_rank, request_id): (u32, u64), data: Option<ByteVec>) -> ShimAction {
+    let body = minicbor::to_vec(data).expect("writing to memory does not fail");
+    ShimAction::Answer(node_rank, request_id, body)
 }
 
 impl Shim {
-    /// Starts the server before the task's start is ordered. Errors are reported at the start.
+    /// Starts the server for the first task, before the agent commands that task's start. Errors
+    /// are reported when the task starts.
     pub(super) fn start_pmix_ahead(&mut self) {
-        let strict_ms =
+        let lease_expires_at_ms =
             self.lease.as_ref().and_then(LeaseFile::read).map_or(0, |lease| lease.strict_ms);
-        if !self.journal.is_stopping() && sys::boot_ms() < strict_ms {
-            let _ = self.ensure_pmix_server(0, strict_ms);
+        if !self.journal.is_stopping() && sys::boot_ms() < lease_expires_at_ms {
+            let _ = self.ensure_pmix_server(0, lease_expires_at_ms);
         }
     }
 
@@ -293,13 +307,16 @@ impl Shim {
     pub(super) fn ensure_pmix_server(
         &mut self,
         position: u32,
-        strict_ms: u64,
+        lease_expires_at_ms: u64,
     ) -> Result<bool, PrepareError> {
         let Some(sandbox) = self.sandbox.as_ref().filter(|sandbox| sandbox.pmix.is_some()) else {
             return Ok(true);
         };
-        let failed = |why: String| {
-            Err(PrepareError::RankServer { node: sandbox.orders.settings.node.clone(), why })
+        let server_error = |reason: String| {
+            Err(PrepareError::RankServer {
+                node: sandbox.orders.settings.node.clone(),
+                why: reason,
+            })
         };
         if let Some(server) = self.rank_server.as_mut().and_then(RankServer::pmix) {
             if matches!(server.state, State::Starting) && server.kill_if_overdue() {
@@ -309,13 +326,14 @@ impl Shim {
             match &server.state {
                 State::Starting => return Ok(false),
                 State::Ready(_) => return Ok(true),
-                State::Failed(why) => {
-                    let why = why.clone();
+                State::Failed(reason) => {
+                    let reason = reason.clone();
                     // The next task starts a new server.
                     self.rank_server = None;
-                    return failed(why);
+                    return server_error(reason);
                 }
-                // The server of the previous task, or of one whose ranks did not start.
+                // This is the server of the previous task, or of one whose ranks did not start. It
+                // must exit before a new one starts.
                 State::Serving => {
                     if server.dismiss() {
                         return Ok(false);
@@ -323,14 +341,14 @@ impl Shim {
                 }
             }
         }
-        match start(sandbox, position, strict_ms) {
+        match start(sandbox, position, lease_expires_at_ms) {
             Ok(server) => self.rank_server = Some(RankServer::Pmix(server)),
             Err(StartFailure::Prepare(error)) => return Err(error),
             Err(StartFailure::Process(StartError { step: StartStep::Deadline, .. })) => {
                 self.waits_for_lease = true;
             }
             Err(StartFailure::Process(error)) => {
-                return failed(std::io::Error::from_raw_os_error(error.errno).to_string());
+                return server_error(std::io::Error::from_raw_os_error(error.errno).to_string());
             }
         }
         Ok(false)
@@ -340,7 +358,7 @@ impl Shim {
     pub(super) fn rank_server_ended(&mut self, pid: i32, status: WaitStatus) -> bool {
         let server = self.rank_server.as_mut().and_then(RankServer::pmix);
         let Some(server) = server.filter(|server| server.has_pid(pid)) else { return false };
-        // Its last message may give the reason.
+        // The server's last message may give the reason for its exit.
         server.serve();
         server.pid = None;
         server.kill_at_ms = None;
@@ -348,7 +366,7 @@ impl Shim {
         // Unblock the nodes that wait for a reply.
         let incoming_requests = std::mem::take(&mut server.incoming_requests).into_values();
         server.pending.extend(incoming_requests.map(|requester| reply_action(requester, None)));
-        let why = match status {
+        let reason = match status {
             WaitStatus::Exited(code) => format!("the process exited with code {code}"),
             WaitStatus::Signaled(signal) => match yard_common::cause::signal_name(signal) {
                 Some(name) => format!("the process was killed by {name}"),
@@ -356,11 +374,12 @@ impl Shim {
             },
         };
         match server.state {
-            State::Starting | State::Ready(_) => server.state = State::Failed(why),
+            State::Starting | State::Ready(_) => server.state = State::Failed(reason),
             State::Serving if !server.is_dismissed && !self.is_killing => {
+                // The warning goes to the stderr of local rank 0.
                 server.pending.push_back(ShimAction::Warn(
                     0,
-                    format!("the PMIx server stopped unexpectedly: {why}"),
+                    format!("the PMIx server stopped unexpectedly: {reason}"),
                 ));
             }
             State::Serving | State::Failed(_) => {}
@@ -369,26 +388,28 @@ impl Shim {
     }
 
     /// Handles another node's request for the data that a local rank has published.
-    pub(super) fn on_pmix_request(&mut self, node: u32, number: u64, body: &[u8]) {
+    pub(super) fn on_pmix_request(&mut self, node_rank: u32, request_id: u64, body: &[u8]) {
         let server = self.rank_server.as_mut().and_then(RankServer::pmix);
         let server = server.filter(|server| server.wire.is_some());
         if let (Some(server), Ok(rank)) = (server, minicbor::decode(body)) {
             server.last_request_number += 1;
-            server.incoming_requests.insert(server.last_request_number, (node, number));
+            server.incoming_requests.insert(server.last_request_number, (node_rank, request_id));
             server.send(&ToServer::Lookup(server.last_request_number, rank));
-        } else if let ShimAction::Answer(node, number, empty_reply) =
-            reply_action((node, number), None)
+        } else if let ShimAction::Answer(node_rank, request_id, empty_reply) =
+            reply_action((node_rank, request_id), None)
         {
-            self.gang.iter_mut().for_each(|gang| gang.answer(node, number, empty_reply.clone()));
+            self.gang
+                .iter_mut()
+                .for_each(|gang| gang.answer(node_rank, request_id, empty_reply.clone()));
         }
     }
 
     /// Handles another node's reply to a request for a rank's data.
-    pub(super) fn on_pmix_reply(&mut self, number: u64, body: Option<Vec<u8>>) {
+    pub(super) fn on_pmix_reply(&mut self, request_id: u64, body: Option<Vec<u8>>) {
         if let Some(server) = self.rank_server.as_mut().and_then(RankServer::pmix) {
             server.outgoing_requests = server.outgoing_requests.saturating_sub(1);
-            let found = body.and_then(|body| minicbor::decode::<Option<ByteVec>>(&body).ok()?);
-            server.send(&ToServer::LookupResult(number & !PMIX_REQUEST_BIT, found));
+            let data = body.and_then(|body| minicbor::decode::<Option<ByteVec>>(&body).ok()?);
+            server.send(&ToServer::LookupResult(request_id & !PMIX_REQUEST_BIT, data));
         }
     }
 }
@@ -399,19 +420,24 @@ enum StartFailure {
     Process(StartError),
 }
 
-fn start(sandbox: &Sandbox, position: u32, strict_ms: u64) -> Result<PmixServer, StartFailure> {
+fn start(
+    sandbox: &Sandbox,
+    position: u32,
+    lease_expires_at_ms: u64,
+) -> Result<PmixServer, StartFailure> {
     let setup_error = |error: std::io::Error| {
         let errno = error.raw_os_error().unwrap_or(libc::EIO);
         StartFailure::Process(StartError { step: StartStep::Setup, errno })
     };
-    let (ours, theirs) = UnixStream::pair().map_err(setup_error)?;
+    let (shim_socket, server_socket) = UnixStream::pair().map_err(setup_error)?;
     let task = sandbox.orders.chain.tasks().nth(position as usize);
     let task = task.map_or_else(|| sandbox.first_task(), Ok).map_err(StartFailure::Prepare)?;
-    let process = sandbox.pmix_server(task, File::from(OwnedFd::from(theirs)));
-    let (process, space) = process.map_err(StartFailure::Prepare)?;
-    let pid = start_with_log_files(sandbox, &process, strict_ms).map_err(StartFailure::Process)?;
-    let mut server =
-        PmixServer::new(pid, Wire::with_limit(ours, PMI_BYTES_MAX).map_err(setup_error)?, space);
+    let process = sandbox.pmix_server(task, File::from(OwnedFd::from(server_socket)));
+    let (process, namespace) = process.map_err(StartFailure::Prepare)?;
+    let pid = start_with_log_files(sandbox, &process, lease_expires_at_ms)
+        .map_err(StartFailure::Process)?;
+    let wire = Wire::with_limit(shim_socket, PMI_BYTES_MAX).map_err(setup_error)?;
+    let mut server = PmixServer::new(pid, wire, namespace);
     server.send(&ToServer::Begin(server.space.clone()));
     Ok(server)
 }

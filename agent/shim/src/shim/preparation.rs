@@ -1,7 +1,7 @@
 //! Runs the steps of [`crate::prepare`]. The assignment is prepared when all have succeeded.
 //!
-//! The programs of steps are not recorded. If the shim dies, the agent finds them by their cgroup
-//! or marker variable, like the leftover processes of ranks.
+//! The programs of steps are not written to the shim's record. If the shim dies, the agent finds
+//! them by their cgroup or marker variable, like the leftover processes of ranks.
 
 use super::ShimError;
 use super::message::FromShim;
@@ -27,29 +27,30 @@ pub(super) const SLOW_STEP_MS: u64 = 500;
 /// The program of a prepare step, which is about to start or is running.
 #[derive(Debug)]
 pub(super) struct Preparation {
-    /// The step's index in [`STEPS`].
+    /// The step's index in [`PREPARE_STEPS`].
     step_index: usize,
     program: StepProgram,
-    /// The user and group that own its logs.
+    /// The uid and gid that own the program's logs.
     owner: (u32, u32),
     /// `None` until the program has started.
     pid: Option<i32>,
-    /// When it started, by the boot clock.
+    /// When the program started, by the boot clock.
     since_ms: u64,
     /// Whether the step has been reported to the agent as slow.
     is_reported: bool,
     has_timed_out: bool,
     /// The cgroup's out-of-memory counters before the program started.
     out_of_memory: OomCounters,
+    /// `None` until the program has exited.
     status: Option<WaitStatus>,
 }
 
 impl Preparation {
-    fn new(step_index: usize, program: StepProgram, owner: (u32, u32)) -> Preparation {
+    fn new(step_index: usize, program: StepProgram, owner_ids: (u32, u32)) -> Preparation {
         Preparation {
             step_index,
             program,
-            owner,
+            owner: owner_ids,
             pid: None,
             since_ms: 0,
             is_reported: false,
@@ -82,31 +83,32 @@ impl Preparation {
         is_running.then(|| self.deadline_ms().min(report_at_ms))
     }
 
-    /// Reports a slow step again, for a new agent.
+    /// Makes the shim report a slow step again, for a new agent.
     pub(super) fn report_again(&mut self) {
         self.is_reported = false;
     }
 
     /// Appends an explanation of the failure to the program's stderr.
     fn write_to_stderr(&self, text: &str) {
+        let [_, stderr_path] = &self.program.process.streams;
         // The cause is reported to the agent even if this write fails.
-        let stderr = open_owned_stream(&self.program.process.streams[1], self.owner);
+        let stderr = open_owned_stream(stderr_path, self.owner);
         let _ = stderr.and_then(|mut file| writeln!(file, "{text}"));
     }
 }
 
 impl Shim {
-    /// Runs the steps from index `first` on, until the end or a step with a program. The main loop
-    /// starts that program.
-    pub(super) fn prepare_from(&mut self, first: usize) -> Result<(), ShimError> {
-        for (step_index, step) in STEPS.iter().enumerate().skip(first) {
+    /// Runs the steps from `first_step_index` on, until the end, the gang's barrier, or a step with
+    /// a program. The main loop starts that program.
+    pub(super) fn prepare_from(&mut self, first_step_index: usize) -> Result<(), ShimError> {
+        for (step_index, step) in STEPS.iter().enumerate().skip(first_step_index) {
             if step.needs_gang_barrier() && self.enters_barrier(step_index) {
                 return self.handle_gang_events();
             }
             let Some(sandbox) = &mut self.sandbox else { return Ok(()) };
-            let since_ms = sys::boot_ms();
+            let started_at_ms = sys::boot_ms();
             match step.prepare(sandbox).and_then(|()| step.program(sandbox)) {
-                Ok(None) => log_if_slow(step_index, since_ms),
+                Ok(None) => log_if_slow(step_index, started_at_ms),
                 Ok(Some(program)) => {
                     self.preparation = Some(Preparation::new(step_index, program, sandbox.owner()));
                     return Ok(());
@@ -146,8 +148,9 @@ impl Shim {
         let Some(pid) = preparation.pid.filter(|_| preparation.status.is_none()) else {
             return Ok(());
         };
+        let should_reap = true;
         if let WaitResult::Terminated(_, status) =
-            sys::wait(Some(pid), true).map_err(ShimError::Wait)?
+            sys::wait(Some(pid), should_reap).map_err(ShimError::Wait)?
         {
             preparation.status = Some(status);
         }
@@ -156,10 +159,10 @@ impl Shim {
 
     /// Starts the step's program, enforces its timeout, or handles its exit.
     pub(super) fn advance_preparation(&mut self) -> Result<(), ShimError> {
-        let is_stopped = self.journal.is_stopping();
+        let is_stopping = self.journal.is_stopping();
         let Some(preparation) = &mut self.preparation else { return Ok(()) };
         if !preparation.has_started() {
-            if is_stopped {
+            if is_stopping {
                 self.preparation = None;
                 return Ok(());
             }
@@ -173,6 +176,7 @@ impl Shim {
             self.report_slow_step();
             return Ok(());
         };
+        // The program has exited. Kill the processes that it has left behind.
         if !self.has_no_processes() {
             self.is_killing = true;
             return Ok(());
@@ -180,7 +184,7 @@ impl Shim {
         self.pipes.finish();
         // During a stop, the program's exit status does not matter.
         match self.preparation.take() {
-            Some(finished) if !is_stopped => self.finish_step_program(&finished, status),
+            Some(execution) if !is_stopping => self.finish_step_program(&execution, status),
             _ => Ok(()),
         }
     }
@@ -195,25 +199,25 @@ impl Shim {
         let elapsed_ms = sys::boot_ms().saturating_sub(preparation.since_ms);
         if elapsed_ms >= SLOW_STEP_MS {
             preparation.is_reported = true;
-            let since_ms = sys::wall_ms().saturating_sub(elapsed_ms);
+            let started_wall_ms = sys::wall_ms().saturating_sub(elapsed_ms);
             let name = STEPS[preparation.step_index].name().to_string();
-            self.journal.report(FromShim::Preparing(name, since_ms));
+            self.journal.report(FromShim::Preparing(name, started_wall_ms));
         }
     }
 
     fn start_step_program(&mut self) -> Result<(), ShimError> {
         let lease = self.lease.as_ref().and_then(LeaseFile::read);
-        let strict_ms = lease.map_or(0, |lease| lease.strict_ms);
+        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_ms);
         let (Some(sandbox), Some(preparation)) = (&mut self.sandbox, &mut self.preparation) else {
             return Ok(());
         };
-        if sys::boot_ms() >= strict_ms {
+        if sys::boot_ms() >= lease_expires_at_ms {
             self.waits_for_lease = true;
             return Ok(());
         }
         preparation.out_of_memory = sandbox.cgroup.out_of_memory();
         let program = &preparation.program;
-        match start_piped(sandbox, &program.process, None, strict_ms, &mut self.pipes) {
+        match start_piped(sandbox, &program.process, None, lease_expires_at_ms, &mut self.pipes) {
             Ok(pid) => {
                 self.waits_for_lease = false;
                 preparation.pid = Some(pid);
@@ -224,11 +228,12 @@ impl Shim {
                 self.waits_for_lease = true;
                 Ok(())
             }
+            // A probe that cannot start has a negative result, and the preparation continues.
             Err(_) if STEPS[preparation.step_index].answer(sandbox).is_some() => {
-                let next = preparation.step_index + 1;
+                let next_step_index = preparation.step_index + 1;
                 self.preparation = None;
                 self.waits_for_lease = false;
-                self.continue_preparing(next)
+                self.continue_preparing(next_step_index)
             }
             Err(error) => {
                 let cause = match cause_of_start(error) {
@@ -236,9 +241,9 @@ impl Shim {
                     cause => cause,
                 };
                 let os_error = std::io::Error::from_raw_os_error(error.errno);
-                let fix = sandbox.start_error_hint(&program.process, error.errno);
+                let hint = sandbox.start_error_hint(&program.process, error.errno);
                 preparation
-                    .write_to_stderr(&format!("{} did not start: {os_error}{fix}", program.name));
+                    .write_to_stderr(&format!("{} did not start: {os_error}{hint}", program.name));
                 self.preparation_failed(cause)
             }
         }
@@ -246,51 +251,58 @@ impl Shim {
 
     fn finish_step_program(
         &mut self,
-        finished: &Preparation,
+        execution: &Preparation,
         status: WaitStatus,
     ) -> Result<(), ShimError> {
         let cause = cause_of(status);
-        let has_succeeded = cause.is_success() && !finished.has_timed_out;
-        let answer =
-            self.sandbox.as_mut().and_then(|sandbox| STEPS[finished.step_index].answer(sandbox));
-        if answer.map(|answer| *answer = has_succeeded).is_some() || has_succeeded {
-            log_if_slow(finished.step_index, finished.since_ms);
-            // A program that was killed for its timeout is gone; the next one must not be killed.
-            self.is_killing &= !finished.has_timed_out;
-            return self.continue_preparing(finished.step_index + 1);
+        let has_succeeded = cause.is_success() && !execution.has_timed_out;
+        let probe_slot =
+            self.sandbox.as_mut().and_then(|sandbox| STEPS[execution.step_index].answer(sandbox));
+        let is_probe = probe_slot.is_some();
+        if let Some(probe_slot) = probe_slot {
+            *probe_slot = has_succeeded;
         }
-        let oom_counts = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.out_of_memory());
-        let killed = matches!(cause, ExitCause::Signaled(9) | ExitCause::Exited(137));
-        let oom_kind =
-            oom_counts.unwrap_or_default().since(finished.out_of_memory).filter(|_| killed);
-        let name = finished.program.name;
-        match oom_kind {
-            _ if finished.has_timed_out => {
-                finished.write_to_stderr(&finished.program.timeout_message)
+        if is_probe || has_succeeded {
+            log_if_slow(execution.step_index, execution.since_ms);
+            // A program that was killed for its timeout is gone; the next one must not be killed.
+            self.is_killing &= !execution.has_timed_out;
+            return self.continue_preparing(execution.step_index + 1);
+        }
+        let oom_counters = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.out_of_memory());
+        // SIGKILL, directly or as a shell's exit code.
+        let was_killed = matches!(cause, ExitCause::Signaled(9) | ExitCause::Exited(137));
+        let oom_cause =
+            oom_counters.unwrap_or_default().since(execution.out_of_memory).filter(|_| was_killed);
+        let name = execution.program.name;
+        match oom_cause {
+            _ if execution.has_timed_out => {
+                execution.write_to_stderr(&execution.program.timeout_message)
             }
             Some(OomCause::Node) => {
-                finished.write_to_stderr(&format!("{name} was killed: the node ran out of memory"));
+                execution
+                    .write_to_stderr(&format!("{name} was killed: the node ran out of memory"));
             }
             Some(OomCause::Limit) => {
-                finished
+                execution
                     .write_to_stderr(&format!("{name} ran out of memory: raise resources.memory"));
             }
-            None if finished.program.prints_own_error => {}
-            None => finished.write_to_stderr(&format!("{name} failed: {cause:#}")),
+            None if execution.program.prints_own_error => {}
+            None => execution.write_to_stderr(&format!("{name} failed: {cause:#}")),
         }
-        let node_cause = self
+        let oom_exit_cause = self
             .sandbox
             .as_ref()
-            .zip(oom_kind)
-            .map(|(sandbox, oom_kind)| sandbox.oom_cause(oom_kind));
-        let node_cause = node_cause
-            .filter(|cause| *cause == ExitCause::NodeOutOfMemory && !finished.has_timed_out);
-        let step = failed_step(finished.program.step, finished.has_timed_out, cause, oom_kind);
-        self.preparation_failed(node_cause.unwrap_or(ExitCause::PrepareFailed(step)))
+            .zip(oom_cause)
+            .map(|(sandbox, oom_cause)| sandbox.oom_cause(oom_cause));
+        let node_oom = oom_exit_cause
+            .filter(|cause| *cause == ExitCause::NodeOutOfMemory && !execution.has_timed_out);
+        let failure_kind =
+            failed_step(execution.program.step, execution.has_timed_out, cause, oom_cause);
+        self.preparation_failed(node_oom.unwrap_or(ExitCause::PrepareFailed(failure_kind)))
     }
 
-    fn continue_preparing(&mut self, next: usize) -> Result<(), ShimError> {
-        self.prepare_from(next)?;
+    fn continue_preparing(&mut self, next_step_index: usize) -> Result<(), ShimError> {
+        self.prepare_from(next_step_index)?;
         if self.preparation.is_some() { self.start_step_program() } else { Ok(()) }
     }
 
@@ -302,33 +314,34 @@ impl Shim {
     }
 }
 
-/// The step to report as failed. Failures that the job itself causes count as its setup, which a
-/// retry would not fix.
+/// Returns the kind of failure to report for a step's program, which is usually `default_kind`. A
+/// failure that the job itself causes is reported like one of its `prepare` command, which a retry
+/// would not fix.
 fn failed_step(
-    step: PrepareStep,
+    default_kind: PrepareStep,
     has_timed_out: bool,
     cause: ExitCause,
-    oom_kind: Option<OomCause>,
+    oom_cause: Option<OomCause>,
 ) -> PrepareStep {
     let is_job_error = !has_timed_out && cause == ExitCause::Exited(EXIT_JOB_ERROR.into());
     let lacks_workdir = !has_timed_out && cause == ExitCause::Exited(EXIT_NO_WORKDIR.into());
-    match step {
+    match default_kind {
         PrepareStep::Mount | PrepareStep::Code if is_job_error => PrepareStep::Setup,
         PrepareStep::Image if is_job_error => PrepareStep::ImageRefused,
         PrepareStep::Image if lacks_workdir => PrepareStep::Workdir,
         // The job sets the time and memory limits for installing its packages.
-        PrepareStep::Code if has_timed_out || oom_kind == Some(OomCause::Limit) => {
+        PrepareStep::Code if has_timed_out || oom_cause == Some(OomCause::Limit) => {
             PrepareStep::Setup
         }
-        step => step,
+        default_kind => default_kind,
     }
 }
 
 /// Logs the duration of a slow step.
-fn log_if_slow(step_index: usize, since_ms: u64) {
-    let took_ms = sys::boot_ms().saturating_sub(since_ms);
-    if took_ms >= SLOW_STEP_MS {
-        log(format_args!("preparing: {} took {took_ms} ms", STEPS[step_index].name()));
+fn log_if_slow(step_index: usize, started_at_ms: u64) {
+    let duration_ms = sys::boot_ms().saturating_sub(started_at_ms);
+    if duration_ms >= SLOW_STEP_MS {
+        log(format_args!("preparing: {} took {duration_ms} ms", STEPS[step_index].name()));
     }
 }
 
@@ -338,26 +351,26 @@ mod tests {
 
     #[test]
     fn package_installs_that_exceed_the_jobs_limits_are_not_retried() {
-        let killed = ExitCause::Signaled(9);
+        let sigkill = ExitCause::Signaled(9);
         let job_error = ExitCause::Exited(EXIT_JOB_ERROR.into());
-        let limit = Some(OomCause::Limit);
-        let machine = Some(OomCause::Node);
-        let code = PrepareStep::Code;
-        let mount = PrepareStep::Mount;
-        let setup = PrepareStep::Setup;
-        for (step, has_timed_out, cause, oom_kind, failed) in [
-            (code, false, killed, limit, setup),
-            (code, true, killed, None, setup),
-            (code, false, job_error, None, setup),
-            (code, false, killed, machine, code),
-            (code, false, killed, None, code),
-            (mount, false, job_error, None, setup),
-            (mount, true, killed, None, mount),
+        let job_oom = Some(OomCause::Limit);
+        let node_oom = Some(OomCause::Node);
+        let code_failure = PrepareStep::Code;
+        let mount_failure = PrepareStep::Mount;
+        let job_failure = PrepareStep::Setup;
+        for (default_kind, has_timed_out, cause, oom_cause, expected_kind) in [
+            (code_failure, false, sigkill, job_oom, job_failure),
+            (code_failure, true, sigkill, None, job_failure),
+            (code_failure, false, job_error, None, job_failure),
+            (code_failure, false, sigkill, node_oom, code_failure),
+            (code_failure, false, sigkill, None, code_failure),
+            (mount_failure, false, job_error, None, job_failure),
+            (mount_failure, true, sigkill, None, mount_failure),
         ] {
             assert_eq!(
-                failed_step(step, has_timed_out, cause, oom_kind),
-                failed,
-                "{step:?} {cause:?}"
+                failed_step(default_kind, has_timed_out, cause, oom_cause),
+                expected_kind,
+                "{default_kind:?} {cause:?}"
             );
         }
     }

@@ -1,11 +1,11 @@
 //! The server through which the MPI ranks of a node find each other, by PMI or PMIx.
 //!
 //! Requests are answered inside the poll loop, like log copying: starting many ranks takes
-//! thousands of short messages, and none of them warrants a full pass of the main loop. Anything
-//! more becomes a [`ShimAction`].
+//! thousands of short messages, and none of them warrants a full pass of the main loop. Work that
+//! needs the main loop is queued as a [`ShimAction`].
 
 use super::ShimError;
-use super::gang::FRAME_BYTES_MAX as SHARED_MAX;
+use super::gang::FRAME_BYTES_MAX;
 use super::pmi::PmiRanks;
 use super::pmix::PmixServer;
 use super::run::Shim;
@@ -33,7 +33,7 @@ pub(super) enum RankServer {
 /// An action that the server needs the shim to perform.
 #[derive(Debug)]
 pub(super) enum ShimAction {
-    /// Contribute this node's part to the gang round with this number.
+    /// Contribute this node's data to the gang's all-gather round with this number.
     Share(u32, Vec<u8>),
     /// Write a message to the stderr of this local rank.
     Warn(u32, String),
@@ -41,9 +41,9 @@ pub(super) enum ShimAction {
     Abort(u32, i32),
     /// This local rank has exited without `MPI_Finalize`. The others may wait for it forever.
     Left(u32),
-    /// Send a request to a node of the gang: node rank, request number and body.
+    /// Send a request to a node of the gang: node rank, request id and body.
     Ask(u32, u64, Vec<u8>),
-    /// Reply to a node's request: node rank, request number and body.
+    /// Reply to a node's request: node rank, request id and body.
     Answer(u32, u64, Vec<u8>),
     /// Run the main loop, because the server's state has changed.
     Wake,
@@ -54,10 +54,10 @@ impl RankServer {
     /// environment variables by which the ranks find the server.
     pub(super) fn install(
         mut plan: TaskPlan,
-        current: &mut Option<RankServer>,
+        server_slot: &mut Option<RankServer>,
         sandbox: &Sandbox,
     ) -> Result<TaskPlan, PrepareError> {
-        *current = match (plan.protocol, current.take()) {
+        *server_slot = match (plan.protocol, server_slot.take()) {
             (Some(Protocol::Pmi), _) => Some(RankServer::Pmi(PmiRanks::for_task(sandbox))),
             (Some(Protocol::Pmix), Some(RankServer::Pmix(mut server))) => {
                 plan.add_variables(&server.take_variables())?;
@@ -129,7 +129,8 @@ impl RankServer {
         }
     }
 
-    /// Shuts the server down. Returns whether its process still exists.
+    /// Requests the exit of the server's process, if it has one. Returns whether that process still
+    /// exists.
     pub(super) fn dismiss(&mut self) -> bool {
         self.pmix().is_some_and(PmixServer::dismiss)
     }
@@ -170,10 +171,10 @@ impl Shim {
         }
         while let Some(action) = self.rank_server.as_mut().and_then(RankServer::take_action) {
             match action {
-                ShimAction::Abort(rank, code) => {
+                ShimAction::Abort(rank, abort_code) => {
                     // An abort is a failure, even with exit code 0.
-                    let code = Some(code & 0xff).filter(|code| *code != 0);
-                    self.rank_failed(ExitCause::Exited(code.unwrap_or(1)), Some(rank));
+                    let exit_code = Some(abort_code & 0xff).filter(|exit_code| *exit_code != 0);
+                    self.rank_failed(ExitCause::Exited(exit_code.unwrap_or(1)), Some(rank));
                 }
                 ShimAction::Warn(rank, message) => self.write_to_rank_stderr(rank, &message),
                 ShimAction::Left(rank) => self.on_unfinalized_exit(rank),
@@ -182,11 +183,15 @@ impl Shim {
                     // This part may have completed the round.
                     self.handle_gang_events()?;
                 }
-                ShimAction::Ask(node, number, body) => {
-                    self.gang.iter_mut().for_each(|gang| gang.ask(node, number, body.clone()));
+                ShimAction::Ask(node_rank, request_id, body) => {
+                    self.gang
+                        .iter_mut()
+                        .for_each(|gang| gang.ask(node_rank, request_id, body.clone()));
                 }
-                ShimAction::Answer(node, number, body) => {
-                    self.gang.iter_mut().for_each(|gang| gang.answer(node, number, body.clone()));
+                ShimAction::Answer(node_rank, request_id, body) => {
+                    self.gang
+                        .iter_mut()
+                        .for_each(|gang| gang.answer(node_rank, request_id, body.clone()));
                 }
                 ShimAction::Wake => {}
             }
@@ -194,7 +199,7 @@ impl Shim {
         Ok(())
     }
 
-    /// Passes a completed exchange, with the part of every node, to the server.
+    /// Passes a completed all-gather round, with the data of every node, to the server.
     pub(super) fn on_exchange_complete(&mut self, parts: &[Vec<u8>]) {
         match &mut self.rank_server {
             Some(RankServer::Pmi(pmi)) => pmi.shared(parts),
@@ -203,11 +208,12 @@ impl Shim {
         }
     }
 
-    /// Fails the task, because its ranks would wait forever for an exchange that exceeds the limit.
+    /// Fails the task, because its ranks would wait forever for an all-gather round whose data
+    /// exceeds the size limit.
     pub(super) fn on_exchange_too_large(&mut self, bytes: usize) {
         let message = format!(
             "the ranks tried to exchange {bytes} bytes in one MPI barrier; the limit is \
-             {SHARED_MAX}"
+             {FRAME_BYTES_MAX}"
         );
         self.write_to_rank_stderr(0, &message);
         self.rank_failed(ExitCause::Exited(1), None);
@@ -228,13 +234,15 @@ impl Shim {
     }
 
     /// Called when `kill_at_ms` has passed. Returns whether to kill the remaining ranks: a rank has
-    /// failed, or has exited without `MPI_Finalize` while others still run.
+    /// failed, or has exited without `MPI_Finalize` while others still run. In the second case, it
+    /// records the failure. If there is no reason to kill, it cancels the deadline.
     pub(super) fn should_kill_ranks(&mut self) -> bool {
         let has_running_remote_ranks =
             self.rank_server.as_ref().is_some_and(RankServer::has_running_remote_ranks);
         let Some(running) = &mut self.running else { return true };
         if let (None, Some(rank)) = (running.failure, running.unfinalized_rank.take()) {
-            if running.is_over() && !has_running_remote_ranks || self.journal.is_stopping() {
+            let have_all_ranks_exited = running.is_over() && !has_running_remote_ranks;
+            if have_all_ranks_exited || self.journal.is_stopping() {
                 // All ranks have succeeded after all, or a stop has begun since.
                 running.kill_at_ms = None;
                 return false;
@@ -256,9 +264,10 @@ impl Shim {
         let Some(process) = processes.find(|process| process.local_rank == Some(rank)) else {
             return;
         };
-        let stderr = open_owned_stream(&process.streams[1], sandbox.owner());
-        let written = stderr.and_then(|mut file| writeln!(file, "yard: {message}"));
-        if let Err(error) = written {
+        let [_, stderr_path] = &process.streams;
+        let stderr = open_owned_stream(stderr_path, sandbox.owner());
+        let write_result = stderr.and_then(|mut file| writeln!(file, "yard: {message}"));
+        if let Err(error) = write_result {
             log(format_args!(
                 "cannot write to the log of local rank {rank}: {error}; the message was: \
                  {message}"

@@ -1,4 +1,6 @@
 //! Reaps and kills child processes, and detects when none is left.
+//!
+//! A task's *main processes* are the ranks or the launcher that the shim has started for it.
 
 use super::ShimError;
 use super::background_processes::BackgroundProcesses;
@@ -15,6 +17,10 @@ use yard_agent_sys as sys;
 use yard_agent_sys::{WaitResult, WaitStatus};
 use yard_core::launch::Starts;
 
+/// The values for the second argument of `sys::wait`: reap an exited child, or leave it a zombie.
+const REAP: bool = true;
+const KEEP_ZOMBIE: bool = false;
+
 impl Shim {
     /// Handles exited children. Main processes are recorded here, but reaped only once their exit
     /// is durable.
@@ -23,12 +29,12 @@ impl Shim {
         let main_count = self.running.as_ref().map_or(0, |running| running.mains.len());
         for index in 0..main_count {
             let Some(running) = &self.running else { break };
-            let main = &running.mains[index];
-            if main.status.is_some() {
+            let main_process = &running.mains[index];
+            if main_process.status.is_some() {
                 continue;
             }
             if let WaitResult::Terminated(_, status) =
-                sys::wait(Some(main.pid), false).map_err(ShimError::Wait)?
+                sys::wait(Some(main_process.pid), KEEP_ZOMBIE).map_err(ShimError::Wait)?
             {
                 self.main_ended(index, status)?;
             }
@@ -41,14 +47,14 @@ impl Shim {
     /// auxiliary processes, and orphans of the ranks.
     fn reap_others(&mut self) -> Result<(), ShimError> {
         while let WaitResult::Terminated(pid, status) =
-            sys::wait(None, false).map_err(ShimError::Wait)?
+            sys::wait(None, KEEP_ZOMBIE).map_err(ShimError::Wait)?
         {
             if self.must_not_reap(pid) {
                 // `waitid` keeps returning this zombie until it is reaped, so query the others by
                 // id.
                 return self.reap_others_by_pid();
             }
-            sys::wait(Some(pid), true).map_err(ShimError::Wait)?;
+            sys::wait(Some(pid), REAP).map_err(ShimError::Wait)?;
             self.on_other_reaped(pid, status);
         }
         Ok(())
@@ -60,7 +66,7 @@ impl Shim {
                 continue;
             }
             if let WaitResult::Terminated(_, status) =
-                sys::wait(Some(pid), true).map_err(ShimError::Wait)?
+                sys::wait(Some(pid), REAP).map_err(ShimError::Wait)?
             {
                 self.on_other_reaped(pid, status);
             }
@@ -83,17 +89,17 @@ impl Shim {
         }
         self.exec_sessions.on_ended(pid, status);
         if self.remote_exec.on_ended(pid, status) {
-            let mut inherited = self.live_children();
-            inherited.retain(|pid| !self.is_auxiliary(*pid));
+            let mut inherited_pids = self.live_children();
+            inherited_pids.retain(|pid| !self.is_auxiliary(*pid));
             if let Some(running) = &mut self.running {
-                running.daemons.extend(inherited);
+                running.daemons.extend(inherited_pids);
             }
         }
-        let stopping = self.journal.is_stopping();
+        let is_stopping = self.journal.is_stopping();
         if let Some(running) = &mut self.running
             && running.daemons.remove(&pid)
             && status != WaitStatus::Exited(0)
-            && !stopping
+            && !is_stopping
         {
             running.failure = running.failure.or(Some((cause_of(status), None)));
         }
@@ -110,7 +116,10 @@ impl Shim {
     }
 
     fn is_main(&self, pid: i32) -> bool {
-        self.running.iter().flat_map(|running| &running.mains).any(|main| main.pid == pid)
+        self.running
+            .iter()
+            .flat_map(|running| &running.mains)
+            .any(|main_process| main_process.pid == pid)
     }
 
     /// All children, except the main processes that are known to have exited.
@@ -120,12 +129,13 @@ impl Shim {
         children.into_iter().filter(|pid| !is_zombie(pid)).collect()
     }
 
-    /// Whether a process that was started for the launcher remains. Exec sessions do not count.
+    /// Whether a remote command, or a process that it has left behind, is still running.
     fn has_helpers(&self) -> bool {
         !self.helpers().is_empty()
     }
 
-    /// The children that were started for the launcher on the first node.
+    /// On a node that runs remote commands for the gang's launcher: the children that come from
+    /// those commands. Exec sessions and other auxiliary processes do not count.
     pub(super) fn helpers(&self) -> Vec<i32> {
         self.live_children().into_iter().filter(|pid| !self.is_auxiliary(*pid)).collect()
     }
@@ -144,49 +154,54 @@ impl Shim {
 
     /// Finishes the task once its main processes, and then their leftover processes, have exited.
     pub(super) fn end_task_if_over(&mut self) -> Result<(), ShimError> {
-        let stopping = self.journal.is_stopping();
+        let is_stopping = self.journal.is_stopping();
         let Some(running) = &self.running else { return Ok(()) };
-        let starts = self.sandbox.as_ref().map(|sandbox| &sandbox.launch.starts);
-        let is_script = starts == Some(&Starts::FirstRank);
+        let start_mode = self.sandbox.as_ref().map(|sandbox| &sandbox.launch.starts);
+        let is_launched_by_script = start_mode == Some(&Starts::FirstRank);
         let is_finished = match running.plan.part {
-            // A helper node is finished when all processes that it started for the launcher have
-            // exited. A script may request more, so it needs a stop.
+            // A node that runs remote commands is finished when all of their processes have exited.
+            // A launch script may send further commands, so then only a stop finishes the node.
             NodeRole::Helpers => {
-                (running.has_run_helper && !is_script || stopping) && !self.has_helpers()
+                let expects_no_more_commands = running.has_run_helper && !is_launched_by_script;
+                (expects_no_more_commands || is_stopping) && !self.has_helpers()
             }
-            // The gang ends with its first node, so wait for remote ranks that may still write.
+            // The attempt finishes when its first node does, so wait for ranks on other nodes,
+            // which may still be writing.
             NodeRole::Ranks | NodeRole::Launcher => {
-                running.is_over() && (stopping || !self.waits_for_remote_ranks(running))
+                running.is_over() && (is_stopping || !self.waits_for_remote_ranks(running))
             }
         };
         if !is_finished {
             return Ok(());
         }
         running.mpi_watch.kill();
-        if !self.is_killing
-            && (self.reports.watcher.finish(FINISH_MS)
-                | self.metrics.finish_reader(&mut self.pipes))
-        {
-            return Ok(());
+        if !self.is_killing {
+            let waits_for_watcher = self.reports.watcher.finish(FINISH_MS);
+            let waits_for_reader = self.metrics.finish_reader(&mut self.pipes);
+            if waits_for_watcher || waits_for_reader {
+                return Ok(());
+            }
         }
         if self.rank_server.as_mut().is_some_and(RankServer::dismiss) {
             // The server is cleaning up the ranks' files, and exits shortly.
             return Ok(());
         }
         if self.has_no_processes() {
-            if self.finish_metrics() {
+            let waits_for_upload = self.finish_metrics();
+            if waits_for_upload {
                 return Ok(());
             }
-            // An ordered kill continues until `Reaped` has been reported.
+            // A kill of the whole assignment continues until `Reaped` has been reported.
             self.is_killing = self.journal.history.killing.is_some();
             return self.finish_task();
         }
-        // Signalled processes get the grace period. The code that began the stop also ends it.
+        // Leftover processes that got the stop signal have the grace period. They are killed
+        // afterwards by the agent's command, or by the timer that began the stop.
         let all_have_grace =
             running.has_signalled_all && (self.journal.history.signalled || running.is_fenced);
         let has_grace =
             (all_have_grace || running.stop.is_waiting()) && self.journal.history.killing.is_none();
-        self.is_killing |= !has_grace && (stopping || self.should_kill_background());
+        self.is_killing |= !has_grace && (is_stopping || self.should_kill_background());
         Ok(())
     }
 
@@ -196,25 +211,25 @@ impl Shim {
             && self.rank_server.as_ref().is_some_and(RankServer::has_running_remote_ranks)
     }
 
-    /// Whether the task's background processes have had their time to exit. Exec sessions get none:
-    /// they are killed with the task.
+    /// Gives the task's background processes time to exit, and sends them SIGTERM when that is due.
+    /// Returns whether to kill all processes now. Exec sessions get no such time: they are killed
+    /// with the task.
     fn should_kill_background(&mut self) -> bool {
-        let remaining: Vec<i32> = process::descendants(std::process::id() as i32)
+        let remaining_pids: Vec<i32> = process::descendants(std::process::id() as i32)
             .into_iter()
             .filter(|pid| !self.is_auxiliary(*pid))
             .collect();
         let now_ms = sys::boot_ms();
         let Some(running) = &mut self.running else { return false };
         let background = running.background.get_or_insert_with(|| BackgroundProcesses::new(now_ms));
-        remaining.is_empty() || background.advance(&remaining, now_ms)
+        remaining_pids.is_empty() || background.advance(&remaining_pids, now_ms)
     }
 
     /// Whether all processes have exited, apart from zombies that wait to be reaped.
     pub(super) fn has_no_processes(&self) -> bool {
-        let members = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.members());
-        members.is_none_or(|members| {
-            members.iter().all(|pid| self.zombies.iter().any(|(_, zombie)| zombie == pid))
-        }) && self.live_children().is_empty()
+        let cgroup_pids = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.members());
+        let is_zombie = |pid: &i32| self.zombies.iter().any(|(_, zombie)| zombie == pid);
+        cgroup_pids.is_none_or(|pids| pids.iter().all(is_zombie)) && self.live_children().is_empty()
     }
 
     /// While a kill is in progress, kills the remaining processes on every call until none is left.
@@ -224,15 +239,15 @@ impl Shim {
             return Ok(());
         }
         if !self.has_no_processes() {
-            let spared = self.spared_server();
-            if let (None, Some(sandbox)) = (spared, &mut self.sandbox) {
+            let spared_pid = self.spared_server();
+            if let (None, Some(sandbox)) = (spared_pid, &mut self.sandbox) {
                 sandbox.kill();
             }
-            let mut remaining = process::descendants(std::process::id() as i32);
-            remaining.retain(|pid| spared != Some(*pid));
-            process::kill_all(&remaining);
+            let mut remaining_pids = process::descendants(std::process::id() as i32);
+            remaining_pids.retain(|pid| spared_pid != Some(*pid));
+            process::kill_all(&remaining_pids);
             if self.kill_timer.should_report(sys::boot_ms()) {
-                self.report_stuck(remaining);
+                self.report_stuck(remaining_pids);
             }
         }
         self.poll_children()?;
@@ -245,7 +260,7 @@ impl Shim {
         }
         // The order is: make the statuses durable, reap the zombies, report `Reaped`.
         if self.zombies.is_empty() && !self.journal.history.reaped {
-            if sys::wait(None, false).map_err(ShimError::Wait)? != WaitResult::NoChild {
+            if sys::wait(None, KEEP_ZOMBIE).map_err(ShimError::Wait)? != WaitResult::NoChild {
                 return Ok(());
             }
             self.is_killing = false;
@@ -255,31 +270,32 @@ impl Shim {
         Ok(())
     }
 
-    /// The PMIx server, while it has time to clean up the ranks' files. Fencing does not spare it.
+    /// Requests the exit of the PMIx server, and returns its process id while it has time to clean
+    /// up the ranks' files. Fencing does not spare it.
     fn spared_server(&mut self) -> Option<i32> {
         let has_grace = self.journal.history.killing != Some(KillReason::Deadline);
         self.rank_server.as_mut().filter(|_| has_grace)?.pmix()?.dismiss_and_get_pid()
     }
 
-    fn report_stuck(&mut self, mut remaining: Vec<i32>) {
-        remaining.extend(self.sandbox.iter().flat_map(|sandbox| sandbox.cgroup.members()));
-        let text = process::describe(&remaining);
-        log(format_args!("processes have not exited after SIGKILL: {text}"));
-        self.journal.report(FromShim::Stuck(text));
+    fn report_stuck(&mut self, mut remaining_pids: Vec<i32>) {
+        remaining_pids.extend(self.sandbox.iter().flat_map(|sandbox| sandbox.cgroup.members()));
+        let description = process::describe(&remaining_pids);
+        log(format_args!("processes have not exited after SIGKILL: {description}"));
+        self.journal.report(FromShim::Stuck(description));
     }
 
     /// Reaps the main processes of tasks whose exits are durable.
     pub(super) fn reap_durable(&mut self) -> Result<(), ShimError> {
-        let durable = self.journal.durable;
-        let mut unreaped = Vec::new();
+        let durable_exit_count = self.journal.durable;
+        let mut remaining_zombies = Vec::new();
         for (position, pid) in std::mem::take(&mut self.zombies) {
-            if position < durable {
-                sys::wait(Some(pid), true).map_err(ShimError::Wait)?;
+            if position < durable_exit_count {
+                sys::wait(Some(pid), REAP).map_err(ShimError::Wait)?;
             } else {
-                unreaped.push((position, pid));
+                remaining_zombies.push((position, pid));
             }
         }
-        self.zombies = unreaped;
+        self.zombies = remaining_zombies;
         Ok(())
     }
 }

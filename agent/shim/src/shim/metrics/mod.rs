@@ -1,4 +1,5 @@
-//! Collects the job's metrics, and leaves them in the node's spool for the agent (docs/adr/0072).
+//! Collects the job's metrics, and writes them to the node's *spool*: a directory whose files the
+//! agent uploads and then deletes (docs/adr/0072).
 //!
 //! **Invariants.** Reports are read whether or not an agent runs. A task's exit is reported after
 //! its last metrics were uploaded, unless that takes longer than [`UPLOAD_WAIT_MS`].
@@ -30,12 +31,13 @@ use yard_metrics::series::Point;
 const BATCH_MS: u64 = 500;
 /// How often a file that the agent has not uploaded is rewritten with newer batches.
 const REWRITE_MS: u64 = 10_000;
-/// How long the reader has for its last scan.
+/// How long the metric reader has for its last scan.
 const READER_FINISH_MS: u64 = 30_000;
 /// How long a task's exit waits for the upload of its last metrics.
 const UPLOAD_WAIT_MS: u64 = 5_000;
 const UPLOAD_POLL_MS: u64 = 2;
-/// How often the socket is polled after the job's processes have exited: enough to drain it.
+/// The most times that the socket is polled after the job's processes have exited: enough to drain
+/// it.
 const FINAL_POLLS_MAX: usize = 4_096;
 
 /// The metrics of an assignment.
@@ -45,23 +47,27 @@ pub(super) struct Metrics {
     /// The process that reads the job's logs and files: [`crate::metric_reader`].
     pub(super) reader: Watcher,
     task: Option<TaskMetrics>,
-    /// A file whose upload timed out. While it exists, later tasks do not wait.
+    /// A spool file whose upload timed out. While it exists, later tasks do not wait for their
+    /// uploads.
     stuck_upload: Option<PathBuf>,
-    /// Until when clients wait for the decision on a trial.
+    /// When reporting clients stop waiting for the decision whether their trial continues.
     decision_due_ms: Option<u64>,
 }
 
 /// The metrics of the task that runs, or is being prepared.
 struct TaskMetrics {
+    /// The task's position in its chain.
     position: u32,
     recorder: Recorder,
-    /// The name of the newest file.
+    /// The name of the newest spool file.
     name: SpoolFile,
-    /// That file, until it is known to be uploaded.
+    /// The path of that file, until it is known to be uploaded.
     spooled: Option<PathBuf>,
     /// The batches that are not known to be uploaded.
     unsent: Recording,
+    /// When the newest spool file was written.
     written_ms: u64,
+    /// When the next batch is written, or the upload is checked again.
     due_ms: Option<u64>,
 }
 
@@ -74,10 +80,11 @@ impl Metrics {
         self.socket.iter().for_each(|socket| socket.add_poll_fds(fds));
     }
 
-    /// The ranks have exited. Returns whether the task has to wait for the reader.
-    pub(super) fn finish_reader(&mut self, logs: &mut Pipes) -> bool {
+    /// Requests the reader's last scan, once the ranks have exited. Returns whether the task has to
+    /// wait for the reader.
+    pub(super) fn finish_reader(&mut self, log_pipes: &mut Pipes) -> bool {
         if matches!(self.reader, Watcher::Running(_)) {
-            logs.drain();
+            log_pipes.drain();
         }
         self.reader.finish(READER_FINISH_MS)
     }
@@ -102,14 +109,16 @@ impl TaskMetrics {
         let (task, attempt) = sandbox.orders.chain.tasks().nth(position as usize)?;
         let job = sandbox.orders.assignment.job;
         let rank = sandbox.orders.assignment.first_rank();
-        let resume =
+        let resume_checkpoint =
             sandbox.launch.checkpoint.as_ref().and_then(|checkpoint| checkpoint.resume.as_ref());
-        let environment = sandbox.virtual_env.as_ref().filter(|_| task == 0 && rank == 0);
+        let resume_step = resume_checkpoint.map_or(0, |(_, step)| *step);
+        // The Python packages are recorded once per job, by the first node of the first task.
+        let virtual_env = sandbox.virtual_env.as_ref().filter(|_| task == 0 && rank == 0);
         let packages =
-            environment.map(|virtual_env| virtual_env.packages.clone()).unwrap_or_default();
+            virtual_env.map(|virtual_env| virtual_env.packages.clone()).unwrap_or_default();
         Some(TaskMetrics {
             position,
-            recorder: Recorder::new(rank, resume.map_or(0, |(_, step)| *step), packages),
+            recorder: Recorder::new(rank, resume_step, packages),
             name: SpoolFile { job, task, attempt, rank, number: 0, is_last: false },
             spooled: None,
             unsent: Recording::default(),
@@ -120,7 +129,8 @@ impl TaskMetrics {
 
     /// Records a warning, and writes it to the stderr of the node's first rank.
     fn warn(&mut self, sandbox: &Sandbox, text: &str) {
-        // A segmented log allows only one writer, and a log with secrets must be masked.
+        // Do not write to the log if it is split into segment files, which allow only one writer,
+        // or if secrets must be masked in it.
         let may_write = !sandbox.orders.settings.lacks_hole_punching && sandbox.masker.is_none();
         if self.recorder.warn(text) && may_write {
             let SpoolFile { task, attempt, rank, .. } = self.name;
@@ -131,7 +141,8 @@ impl TaskMetrics {
         }
     }
 
-    /// Whether the agent still has to upload the newest file.
+    /// Returns whether the agent still has to upload the newest spool file. Once the agent has
+    /// deleted that file, drops the batches that were in it.
     fn is_spooled(&mut self) -> bool {
         if self.spooled.take_if(|path| !path.exists()).is_some() {
             self.unsent = Recording::default();
@@ -139,7 +150,7 @@ impl TaskMetrics {
         self.spooled.is_some()
     }
 
-    /// Replaces the spooled file by one that also has the new reports.
+    /// Replaces the spool file with one that also has the new reports.
     fn flush(&mut self, sandbox: &Sandbox) {
         self.due_ms = None;
         if !self.is_spooled() && self.unsent.batches.is_empty() && !self.recorder.has_changes() {
@@ -151,17 +162,17 @@ impl TaskMetrics {
         self.written_ms = sys::boot_ms();
         let path =
             Paths::new(&sandbox.orders.settings.root).metric_spool().join(self.name.to_string());
-        let temporary = path.with_extension("new");
-        let previous = self.spooled.take();
-        match fs::write(&temporary, self.unsent.to_bytes())
-            .and_then(|()| fs::rename(&temporary, &path))
-        {
+        let temporary_path = path.with_extension("new");
+        let previous_path = self.spooled.take();
+        let write_result = fs::write(&temporary_path, self.unsent.to_bytes())
+            .and_then(|()| fs::rename(&temporary_path, &path));
+        match write_result {
             Ok(()) => {
-                let _ = previous.map(fs::remove_file);
+                let _ = previous_path.map(fs::remove_file);
                 self.spooled = Some(path);
             }
             Err(error) => {
-                let _ = fs::remove_file(temporary);
+                let _ = fs::remove_file(temporary_path);
                 log(format_args!("cannot write {}: {error}", path.display()));
                 self.warn(sandbox, &format!("cannot store metrics on the node: {error}"));
             }
@@ -174,9 +185,11 @@ impl Shim {
     fn task_metrics(&mut self) -> Option<(&mut TaskMetrics, &Sandbox)> {
         let sandbox = self.sandbox.as_ref()?;
         let position = self.journal.ended();
-        // The earlier task reported while it was prepared, and then failed to start.
-        if let Some(mut earlier) = self.metrics.task.take_if(|task| task.position != position) {
-            earlier.flush(sandbox);
+        // An earlier task's metrics remain if it reported some during its preparation, and then
+        // failed to start.
+        if let Some(mut earlier_task) = self.metrics.task.take_if(|task| task.position != position)
+        {
+            earlier_task.flush(sandbox);
         }
         if self.metrics.task.is_none() {
             self.metrics.task = TaskMetrics::new(sandbox, position);
@@ -195,7 +208,8 @@ impl Shim {
     pub(super) fn serve_metrics(&mut self) -> bool {
         let Some(mut socket) = self.metrics.socket.take() else { return false };
         let node = self.sandbox.as_ref().and_then(|sandbox| sandbox.orders.assignment.node());
-        let is_busy = socket.serve(node.is_some_and(|node| node.ranks > 1), |report| {
+        let has_several_ranks = node.is_some_and(|node| node.ranks > 1);
+        let may_have_more = socket.serve(has_several_ranks, |report| {
             let Some((task, sandbox)) = self.task_metrics() else {
                 return vec!["the task has finished".into()];
             };
@@ -206,36 +220,43 @@ impl Shim {
             problems
         });
         self.metrics.decision_due_ms = self.decision_due_ms();
-        socket.finished.truncate(self.metrics.decision_due_ms.map_or(0, |_| METRIC_CLIENTS_MAX));
+        // A finished client waits until its connection is closed. Keep those connections open while
+        // the decision on a trial is pending, and close them otherwise.
+        let open_connections_max =
+            if self.metrics.decision_due_ms.is_some() { METRIC_CLIENTS_MAX } else { 0 };
+        socket.finished.truncate(open_connections_max);
         self.metrics.socket = Some(socket);
         let task = self.metrics.task.as_mut().filter(|task| task.recorder.has_changes());
         if let Some((task, sandbox)) = task.zip(self.sandbox.as_ref()) {
             let now_ms = sys::boot_ms();
-            if now_ms >= *task.due_ms.get_or_insert(now_ms + BATCH_MS) {
+            let batch_due_at_ms = *task.due_ms.get_or_insert(now_ms + BATCH_MS);
+            if now_ms >= batch_due_at_ms {
                 if task.is_spooled() && now_ms < task.written_ms + REWRITE_MS {
+                    // The previous file has not been uploaded yet. Check again soon.
                     task.due_ms = Some(now_ms + BATCH_MS / 4);
                 } else {
                     task.flush(sandbox);
                 }
             }
         }
-        is_busy
+        may_have_more
     }
 
-    /// Once the ranks run: starts the reader, if the job needs one on this node.
+    /// Starts the metric reader once the ranks run, if the job needs one on this node.
     pub(super) fn start_metric_reader(&mut self) {
-        let is_due = self.running.is_some() && self.metrics.reader == Watcher::NotStarted;
-        let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_due) else { return };
-        let start = |reader| {
+        let should_start = self.running.is_some() && self.metrics.reader == Watcher::NotStarted;
+        let Some(sandbox) = self.sandbox.as_ref().filter(|_| should_start) else { return };
+        let start_reader = |reader| {
             start_with_log_files(sandbox, &reader, u64::MAX)
                 .map_err(|error| io::Error::from_raw_os_error(error.errno))
         };
         let reader = sandbox.metric_reader("follow").map_err(io::Error::other);
-        let started = reader.and_then(|reader| reader.map(start).transpose());
+        let start_result = reader.and_then(|reader| reader.map(start_reader).transpose());
         self.metrics.reader = Watcher::Ended;
-        // This records the job's Python packages, even if it reports nothing.
+        // Creating the task's metrics records the job's Python packages, even if the job reports
+        // nothing.
         self.task_metrics();
-        match started {
+        match start_result {
             Ok(pid) => self.metrics.reader = pid.map_or(Watcher::Ended, Watcher::Running),
             Err(error) => self.warn_about_metrics(&format!("cannot start the reader: {error}")),
         }
@@ -255,15 +276,22 @@ impl Shim {
         is_reader
     }
 
-    /// The task's processes have exited. Returns whether the task has to wait for an upload.
+    /// Writes the last batch, once the task's processes have exited. Returns whether the task has
+    /// to wait for the upload.
     pub(super) fn finish_metrics(&mut self) -> bool {
-        let mut polls = 0..FINAL_POLLS_MAX;
-        while polls.next().is_some() && self.serve_metrics() {}
-        self.metrics.socket.iter_mut().for_each(|socket| socket.unranked_metric = None);
+        for _ in 0..FINAL_POLLS_MAX {
+            if !self.serve_metrics() {
+                break;
+            }
+        }
+        if let Some(socket) = &mut self.metrics.socket {
+            socket.unranked_metric = None;
+        }
         let (Some(task), Some(sandbox)) = (&mut self.metrics.task, &self.sandbox) else {
             return false;
         };
-        if !std::mem::replace(&mut task.name.is_last, true) {
+        if !task.name.is_last {
+            task.name.is_last = true;
             task.flush(sandbox);
         }
         let now_ms = sys::boot_ms();
@@ -274,9 +302,9 @@ impl Shim {
             task.due_ms = Some(now_ms + UPLOAD_POLL_MS);
             return true;
         }
-        let spooled = self.metrics.task.take().and_then(|task| task.spooled);
+        let spooled_path = self.metrics.task.take().and_then(|task| task.spooled);
         if may_wait {
-            self.metrics.stuck_upload = spooled;
+            self.metrics.stuck_upload = spooled_path;
         }
         false
     }

@@ -1,6 +1,7 @@
 //! The job's metrics socket. Clients write one report per line, and receive a line per error.
 //!
-//! **Invariant:** the shim never waits for a client, and reads a limited amount per turn.
+//! **Invariant:** the shim never waits for a client, and reads a limited amount in each call of
+//! [`MetricsSocket::serve`].
 
 use crate::limits::METRIC_CLIENTS_MAX;
 use nix::poll::{PollFd, PollFlags};
@@ -10,7 +11,7 @@ use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use yard_metrics::report::{Lines, Report};
 
-/// Bytes that are read per turn, before the shim checks its deadlines again.
+/// The bytes after which one call stops reading, so that the shim can check its deadlines.
 const TURN_BYTES: usize = 32 * 1024;
 const MIXED_RANKS: &str = "several processes report one metric without a rank, so its series mixes \
                            their values; add \"_rank\" to each line, or report from one rank";
@@ -18,7 +19,7 @@ const MIXED_RANKS: &str = "several processes report one metric without a rank, s
 pub(super) struct Socket {
     listener: UnixListener,
     clients: VecDeque<Client>,
-    /// The newest [`Client::unranked_metric`] of the current task.
+    /// The latest [`Client::first_unranked_metric`] of any client of the current task.
     pub(super) unranked_metric: Option<String>,
     /// Clients that have sent everything, and wait for the shim to close their connection.
     pub(super) finished: Vec<UnixStream>,
@@ -27,7 +28,7 @@ pub(super) struct Socket {
 struct Client {
     stream: UnixStream,
     lines: Lines,
-    /// The first metric that it reported without a rank.
+    /// The name of the first metric that the client has reported without a rank.
     unranked_metric: Option<String>,
 }
 
@@ -42,8 +43,8 @@ impl Socket {
         fds.extend(sockets.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
     }
 
-    /// Passes new reports to `record`, which returns their errors. Returns whether more may be
-    /// pending.
+    /// Passes new reports to `record`, which returns their errors. Returns whether more reports may
+    /// be pending.
     pub(super) fn serve(
         &mut self,
         has_several_ranks: bool,
@@ -55,10 +56,10 @@ impl Socket {
                 let _ = stream.write(format!("error: {problem}\n").as_bytes());
             }
         };
-        let accepted = yard_agent_base::wire::accept(&self.listener);
-        let mut is_busy = accepted.is_some();
+        let new_stream = yard_agent_base::wire::accept(&self.listener);
+        let mut may_have_more = new_stream.is_some();
         let mut bytes_read = 0;
-        if let Some(stream) = accepted.filter(|stream| stream.set_nonblocking(true).is_ok()) {
+        if let Some(stream) = new_stream.filter(|stream| stream.set_nonblocking(true).is_ok()) {
             if self.clients.len() < METRIC_CLIENTS_MAX {
                 self.clients.push_back(Client {
                     stream,
@@ -80,20 +81,23 @@ impl Socket {
             let (bytes, is_open) = match client.stream.read(&mut buffer) {
                 Ok(len @ 1..) => (&buffer[..len], true),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => (&[][..], true),
+                // The client has disconnected. Its last line may lack a newline.
                 Ok(0) | Err(_) => (&b"\n"[..], false),
             };
             for line in client.lines.push(bytes) {
                 let mut report = Report::parse(&line);
-                let is_first = report.rank.is_none() && client.unranked_metric.is_none();
-                if let Some((name, _)) = report.values.first().filter(|_| is_first) {
+                let may_be_first_unranked =
+                    report.rank.is_none() && client.unranked_metric.is_none();
+                if let Some((name, _)) = report.values.first().filter(|_| may_be_first_unranked) {
                     client.unranked_metric = Some(name.clone());
-                    let is_repeated =
+                    let is_same_as_last_client =
                         self.unranked_metric.replace(name.clone()) == client.unranked_metric;
-                    if (is_repeated && has_several_ranks)
-                        || self
-                            .clients
-                            .iter()
-                            .any(|other| other.unranked_metric == client.unranked_metric)
+                    let has_same_metric =
+                        |other: &Client| other.unranked_metric == client.unranked_metric;
+                    // Successive clients may belong to one rank, so they count only on a node with
+                    // several ranks. Concurrent clients always count.
+                    if (is_same_as_last_client && has_several_ranks)
+                        || self.clients.iter().any(has_same_metric)
                     {
                         report.problems.push(MIXED_RANKS.into());
                     }
@@ -101,13 +105,13 @@ impl Socket {
                 record_and_reply(&client.stream, report);
             }
             bytes_read += bytes.len();
-            is_busy |= !bytes.is_empty();
+            may_have_more |= !bytes.is_empty();
             if is_open {
                 self.clients.push_back(client);
             } else {
                 self.finished.push(client.stream);
             }
         }
-        is_busy
+        may_have_more
     }
 }
