@@ -1,8 +1,8 @@
 //! Mounts the volumes of jobs (docs/adr/0038).
 //!
-//! - `mounts` mounts each kind of volume, and binds volumes into the mount namespace of a job.
-//! - `proxy` has the proxy settings of bucket clients.
-//! - `temporary_mounts` gives users who run no job on the node access to the same mounts.
+//! - `mounts` mounts each kind of volume, and bind-mounts volumes into a job's mount namespace.
+//! - `proxy` has the proxy settings of the programs that mount buckets.
+//! - `temporary_mounts` mounts a volume outside any job, so that a user can transfer files.
 #![forbid(unsafe_code)]
 
 pub mod mounts;

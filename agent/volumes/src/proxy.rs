@@ -1,7 +1,7 @@
-//! The HTTP proxy of bucket clients: the section `[volumes]` of `agent.toml`.
+//! The HTTP proxy of the programs that mount buckets: the section `[volumes]` of `agent.toml`.
 //!
-//! A proxy URL may contain a password. Clients receive it in their environment, which only root
-//! can read, and never as an argument.
+//! A proxy URL may contain a password. Mount clients receive the URL in their environment, which
+//! only root can read, and never as an argument.
 
 use minicbor::{Decode, Encode};
 use std::fmt;
@@ -10,10 +10,13 @@ use yard_runtime::config::Section;
 /// The proxy settings. Each is `None` if it is not set.
 #[derive(Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Proxy {
+    /// The proxy URL for HTTPS requests.
     #[n(0)]
     https: Option<String>,
+    /// The proxy URL for HTTP requests.
     #[n(1)]
     http: Option<String>,
+    /// The hosts that bypass the proxy, in the format of `NO_PROXY`.
     #[n(2)]
     bypass: Option<String>,
 }
@@ -25,14 +28,14 @@ impl fmt::Debug for Proxy {
 }
 
 impl Proxy {
-    /// Reads the section.
+    /// Reads the settings from the section `[volumes]`.
     pub fn read(section: &mut Section<'_>) -> Proxy {
         section.about("Proxy for buckets; defaults to the agent's HTTPS_PROXY, and \"\" uses none");
         let url: Option<String> =
             section.optional("proxy", "a URL such as \"http://proxy.example:3128\"");
         if url.as_deref().is_some_and(|url| !url.is_empty() && !is_url(url)) {
             let fix = "write a URL such as \"http://proxy.example:3128\"";
-            // The value may contain a password.
+            // Mask the value in the error, since it may contain a password.
             section.refuse("proxy", "***", "this is not an HTTP or HTTPS URL", fix);
         }
         section.about("Hosts that bypass the proxy; defaults to the agent's NO_PROXY");
@@ -40,18 +43,20 @@ impl Proxy {
         Proxy { https: url.clone(), http: url, bypass }
     }
 
-    /// Completes the settings from the environment variables that `variable` returns.
+    /// Fills in the missing settings from the environment, which `read_variable` reads.
     #[must_use]
-    pub fn or_environment(self, variable: impl Fn(&str) -> Option<String>) -> Proxy {
-        let either = |name: &str| variable(name).or_else(|| variable(&name.to_lowercase()));
+    pub fn or_environment(self, read_variable: impl Fn(&str) -> Option<String>) -> Proxy {
+        let read_in_either_case =
+            |name: &str| read_variable(name).or_else(|| read_variable(&name.to_lowercase()));
         Proxy {
-            https: self.https.or_else(|| either("HTTPS_PROXY")),
-            http: self.http.or_else(|| either("HTTP_PROXY")),
-            bypass: self.bypass.or_else(|| either("NO_PROXY")),
+            https: self.https.or_else(|| read_in_either_case("HTTPS_PROXY")),
+            http: self.http.or_else(|| read_in_either_case("HTTP_PROXY")),
+            bypass: self.bypass.or_else(|| read_in_either_case("NO_PROXY")),
         }
     }
 
-    /// The variables of a client, in both spellings: libcurl ignores `HTTP_PROXY`.
+    /// The environment variables for a mount client, in upper and lower case, since libcurl ignores
+    /// the upper-case `HTTP_PROXY`.
     pub(crate) fn variables(&self) -> Vec<(String, String)> {
         let settings =
             [("HTTPS_PROXY", &self.https), ("HTTP_PROXY", &self.http), ("NO_PROXY", &self.bypass)];
@@ -66,9 +71,11 @@ impl Proxy {
 }
 
 fn is_url(text: &str) -> bool {
-    let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
-    let is_invalid = |c: char| c.is_whitespace() || c.is_control();
-    rest.is_some_and(|rest| !rest.is_empty() && !rest.contains(is_invalid))
+    let after_scheme = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
+    let is_invalid_char = |c: char| c.is_whitespace() || c.is_control();
+    after_scheme.is_some_and(|after_scheme| {
+        !after_scheme.is_empty() && !after_scheme.contains(is_invalid_char)
+    })
 }
 
 #[cfg(test)]
@@ -82,14 +89,20 @@ mod tests {
             "NO_PROXY" => Some("minio".to_string()),
             _ => None,
         };
-        let names = |proxy: &Proxy| -> Vec<String> {
+        let variable_names = |proxy: &Proxy| -> Vec<String> {
             proxy.variables().into_iter().map(|(name, _)| name).collect()
         };
-        let inherited = Proxy::default().or_environment(environment);
-        assert_eq!(names(&inherited), ["HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"]);
-        assert!(!format!("{inherited:?}").contains("sesame"));
-        let disabled = Proxy { https: Some(String::new()), ..Proxy::default() };
-        assert_eq!(names(&disabled.or_environment(environment)), ["NO_PROXY", "no_proxy"]);
+        let inherited_proxy = Proxy::default().or_environment(environment);
+        assert_eq!(
+            variable_names(&inherited_proxy),
+            ["HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"]
+        );
+        assert!(!format!("{inherited_proxy:?}").contains("sesame"));
+        let disabled_proxy = Proxy { https: Some(String::new()), ..Proxy::default() };
+        assert_eq!(
+            variable_names(&disabled_proxy.or_environment(environment)),
+            ["NO_PROXY", "no_proxy"]
+        );
         assert!(is_url("http://proxy:3128") && !is_url("proxy:3128") && !is_url("http://a b"));
     }
 }

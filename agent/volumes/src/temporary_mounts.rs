@@ -1,56 +1,64 @@
-//! Temporary mounts for users who run no job on this node. They share the mounts of jobs.
+//! Temporary mounts, through which a user accesses a volume without running a job on this node. A
+//! temporary mount reuses a job's mount if the settings allow that.
 
 use crate::mounts::{CLIENT_CGROUP, HelperRequest, MountRequest, Operation, kind_of, mount_key};
 use yard_agent_base::cgroup::{CgroupSupport, GroupLimits};
 use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
 
-/// How a user reaches a volume.
+/// Where the files of a volume are on this node.
 pub enum VolumeSource {
     /// A directory of the node.
     Local(String),
-    /// A volume that this order mounts. The caller fills in the order's user.
+    /// A volume that this request mounts. The caller must fill in the request's `consumer`.
     Mounted(HelperRequest),
 }
 
-/// Resolves a volume for the user and group ids `owner`.
+/// Resolves a volume for the uid and gid `owner`. `custom_programs` has the name and path of each
+/// program that may mount custom volumes.
 ///
 /// # Errors
 /// Why this node cannot provide the volume.
 pub fn volume_for(
     paths: &Paths,
     cgroups: &CgroupSupport,
-    programs: &[(String, String)],
+    custom_programs: &[(String, String)],
     spec: &MountSpec,
     owner: (u32, u32),
     credentials: Option<String>,
 ) -> Result<VolumeSource, String> {
     let kind = kind_of(&spec.kind)?;
-    match (kind.is_node_wide(), kind.name) {
-        (true, _) => {}
-        (false, "local") => return Ok(VolumeSource::Local(spec.source.to_string())),
-        (false, _) => {
-            return Err(
-                "an in-memory volume is private to each job, and cannot be accessed outside it"
-                    .into(),
-            );
+    if !kind.is_node_wide() {
+        if kind.name == "local" {
+            return Ok(VolumeSource::Local(spec.source.to_string()));
         }
+        return Err(
+            "an in-memory volume is private to each job, and cannot be accessed outside it".into(),
+        );
     }
     let exclusive_owner = kind.is_per_user.then_some(owner);
-    let exclusive_user = kind.is_write_back(spec).then(|| "visits".into());
-    let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_user));
+    // Temporary mounts of a write-back volume share one mount among themselves, but never with a
+    // job.
+    let exclusive_consumer = kind.is_write_back(spec).then(|| "visits".into());
+    let key = mount_key(spec, credentials.as_deref(), (exclusive_owner, exclusive_consumer));
     let directory = paths.volumes().join(&key).to_string_lossy().into_owned();
-    let cache = paths.volume_caches().join(&key).to_string_lossy().into_owned();
-    let mut programs = programs.iter();
-    let program = programs.find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name));
-    let program = program.map(|(_, path)| path.clone());
-    let groups = cgroups.group(CLIENT_CGROUP, &GroupLimits::default());
-    let groups = groups.map_err(|error| error.to_string())?;
-    let groups = groups.v2().into_iter().chain(groups.v1());
-    let groups = groups.map(|group| group.to_string_lossy().into_owned()).collect();
-    let spec = spec.clone();
-    let request =
-        MountRequest { spec, owner, credentials, cgroups: groups, cache, program, proxy: None };
-    let task = Operation::Mount(Box::new(request));
-    Ok(VolumeSource::Mounted(HelperRequest { directory, user: String::new(), task }))
+    let cache_prefix = paths.volume_caches().join(&key).to_string_lossy().into_owned();
+    let custom_program = custom_programs
+        .iter()
+        .find(|(name, _)| spec.kind.strip_prefix("custom.") == Some(name))
+        .map(|(_, path)| path.clone());
+    let client_cgroup =
+        cgroups.group(CLIENT_CGROUP, &GroupLimits::default()).map_err(|error| error.to_string())?;
+    let cgroup_dirs = client_cgroup.v2().into_iter().chain(client_cgroup.v1());
+    let request = MountRequest {
+        spec: spec.clone(),
+        owner,
+        credentials,
+        cgroups: cgroup_dirs.map(|path| path.to_string_lossy().into_owned()).collect(),
+        cache: cache_prefix,
+        program: custom_program,
+        proxy: None,
+    };
+    let operation = Operation::Mount(Box::new(request));
+    Ok(VolumeSource::Mounted(HelperRequest { directory, user: String::new(), task: operation }))
 }

@@ -2,11 +2,13 @@
 //! a job. It reads the list of mounts from standard input.
 //!
 //! **Invariants:** this program runs as root, before any process of the job. Paths that the job
-//! names are opened as its user, so that private directories stay private, and are bound through
-//! the open descriptor, never by path. No symlink is followed to reach a mount point.
+//! specifies are opened as the job's user, so that private directories stay private. They are
+//! bind-mounted through the open descriptor, never by path. No symlink is followed to reach a mount
+//! point.
 
 use super::mount_point::MountPoint;
 use super::table;
+use super::volume::MOUNT_POINT_DIR;
 use minicbor::{Decode, Encode};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat, openat2};
@@ -20,23 +22,23 @@ use std::process::ExitCode;
 use yard_agent_base::prepare_error::EXIT_JOB_ERROR;
 use yard_agent_sys::{FsIdentityGuard, JobMounts};
 
-/// The flags that open a directory, and never follow a symlink.
+/// The flags that open a directory without following a symlink in the last path component.
 pub(super) const DIRECTORY: OFlag =
     OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
-/// All mounts of a job.
+/// All bind mounts of a job: the input of `yard bind-volumes`.
 #[derive(Debug, PartialEq, Encode, Decode)]
 pub struct Binds {
-    /// User and group of the job.
+    /// The uid and gid of the job's user.
     #[n(0)]
     pub owner: (u32, u32),
-    /// All groups of the user.
+    /// The gids of all groups of that user.
     #[n(1)]
     pub groups: Vec<u32>,
-    /// The base of relative targets.
+    /// The job's scratch directory, against which relative targets are resolved.
     #[n(2)]
     pub scratch: String,
-    /// The mounts, each parent before those nested in it.
+    /// The mounts, each before the mounts that are nested in it.
     #[n(3)]
     pub mounts: Vec<Bind>,
 }
@@ -44,19 +46,20 @@ pub struct Binds {
 /// One directory that is mounted into a job's namespace.
 #[derive(Debug, PartialEq, Encode, Decode)]
 pub struct Bind {
-    /// What is mounted.
+    /// The volume, directory or tmpfs to mount.
     #[n(0)]
     pub source: Source,
-    /// A directory below the source.
+    /// A directory below the source, to mount instead of the whole source.
     #[n(1)]
     pub sub: Option<String>,
     /// The mount point; a relative path is below the scratch directory.
     #[n(2)]
     pub target: String,
-    /// Whether the job may only read it.
+    /// Whether the mount is read-only.
     #[n(3)]
     pub read_only: bool,
-    /// Whether the job asks for it itself. A job may not need the volumes of its pool.
+    /// Whether the job itself requests the mount. False for a volume that the pool mounts for all
+    /// jobs, which this job may not need.
     #[n(4)]
     #[cbor(default)]
     pub is_required: bool,
@@ -65,7 +68,7 @@ pub struct Bind {
 /// The source of a bind mount.
 #[derive(Debug, PartialEq, Encode, Decode)]
 pub enum Source {
-    /// A volume, by its directory on this node.
+    /// A mounted volume, identified by its directory on this node (the parent of its mount point).
     #[n(0)]
     Volume(#[n(0)] String),
     /// A directory of this node.
@@ -81,24 +84,25 @@ pub enum Source {
 pub struct Failure {
     /// The message for the user.
     pub why: String,
-    /// Whether the job or its volume is to blame, rather than the node or a server. If so, no other
-    /// node would succeed.
+    /// Whether the job or its volume is to blame, rather than the node or a server. If so, the
+    /// mount would fail on every other node too.
     pub is_job_fault: bool,
 }
 
 impl From<String> for Failure {
-    fn from(why: String) -> Failure {
-        Failure { why, is_job_fault: false }
+    fn from(reason: String) -> Failure {
+        Failure { why: reason, is_job_fault: false }
     }
 }
 
 impl Failure {
-    /// The failure to open a path that the job names.
+    /// The failure to open a path that the job specifies. `description` identifies that path.
     fn open(description: &str, errno: Errno) -> Failure {
-        let job_errors = [Errno::ENOENT, Errno::ENOTDIR, Errno::ELOOP, Errno::EACCES, Errno::EXDEV];
+        let job_fault_errnos =
+            [Errno::ENOENT, Errno::ENOTDIR, Errno::ELOOP, Errno::EACCES, Errno::EXDEV];
         Failure {
             why: format!("{description}: {}", errno.desc()),
-            is_job_fault: job_errors.contains(&errno),
+            is_job_fault: job_fault_errnos.contains(&errno),
         }
     }
 }
@@ -106,12 +110,14 @@ impl Failure {
 /// The entry point of `yard bind-volumes`.
 #[must_use]
 pub fn main() -> ExitCode {
-    // The job's umask is for the files of its ranks, not for the paths to its mount points.
+    // This process inherits the job's umask, which must not make the directories that it creates
+    // for mount points inaccessible.
     umask(Mode::from_bits_truncate(0o022));
-    match read_binds().map_err(Failure::from).and_then(|binds| binds.mount_in_job_namespace()) {
+    let bind_list = read_binds().map_err(Failure::from);
+    match bind_list.and_then(|bind_list| bind_list.mount_in_job_namespace()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure { why, is_job_fault }) => {
-            eprintln!("{why}");
+        Err(Failure { why: reason, is_job_fault }) => {
+            eprintln!("{reason}");
             if is_job_fault { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
         }
     }
@@ -132,24 +138,26 @@ impl Binds {
     }
 
     fn mount_all(&self) -> Result<(), Failure> {
-        // Open this before any mount: one that the user controls may later cover its path.
-        let scratch = open_trusted_dir(&self.scratch)?;
+        // Open the scratch directory first: a mount that the user controls may later cover its
+        // path.
+        let scratch_dir = open_trusted_dir(&self.scratch)?;
         self.mounts.iter().enumerate().try_for_each(|(index, bind)| {
-            let covers = |earlier: &Bind| Path::new(&bind.target).starts_with(&earlier.target);
-            let is_nested = self.mounts[..index].iter().any(covers);
-            let with_target = |failure: Failure| {
-                let why = format!("mounts: {}: {}", bind.target, failure.why);
-                Failure { why, ..failure }
+            let contains_target =
+                |earlier_bind: &Bind| Path::new(&bind.target).starts_with(&earlier_bind.target);
+            let is_nested = self.mounts[..index].iter().any(contains_target);
+            let prefix_with_target = |failure: Failure| {
+                let reason = format!("mounts: {}: {}", bind.target, failure.why);
+                Failure { why: reason, ..failure }
             };
-            let mount_point = MountPoint::find(&bind.target, &scratch, self.owner, is_nested);
+            let mount_point = MountPoint::find(&bind.target, &scratch_dir, self.owner, is_nested);
             mount_point
                 .and_then(|mount_point| self.mount_one(bind, &mount_point))
-                .map_err(with_target)
+                .map_err(prefix_with_target)
         })
     }
 
     fn mount_one(&self, bind: &Bind, mount_point: &MountPoint) -> Result<(), Failure> {
-        let failed = |errno: Errno| Failure::from(errno.desc().to_string());
+        let to_failure = |errno: Errno| Failure::from(errno.desc().to_string());
         let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         if bind.read_only {
             flags |= MsFlags::MS_RDONLY;
@@ -157,85 +165,71 @@ impl Binds {
         const NONE: Option<&str> = None;
         let (uid, gid) = self.owner;
         let source = match &bind.source {
-            Source::Memory(bytes) => {
-                let size = bytes.as_ref().map_or(String::new(), |bytes| format!(",size={bytes}"));
-                let options = format!("mode=0700,uid={uid},gid={gid}{size}");
+            Source::Memory(size_limit) => {
+                let size_option =
+                    size_limit.as_ref().map_or(String::new(), |bytes| format!(",size={bytes}"));
+                let options = format!("mode=0700,uid={uid},gid={gid}{size_option}");
                 let tmpfs = Some("tmpfs");
-                let target = mount_point.open().map_err(failed)?;
+                let target = mount_point.open().map_err(to_failure)?;
                 return mount(tmpfs, &*path_of(&target), tmpfs, flags, Some(&*options))
-                    .map_err(failed);
+                    .map_err(to_failure);
             }
-            Source::Volume(directory) => {
-                let volume_path = Path::new(directory).join("at");
-                let opened = open(&volume_path, DIRECTORY, Mode::empty()).map_err(failed)?;
-                // While a volume is being remounted, its mount point is an empty directory of
-                // root's. Anything that a job wrote there would be lost.
-                let to_message = |error: std::io::Error| error.to_string();
-                let current = table::find(&volume_path);
-                let opened_id = table::mount_id_of(&opened);
-                match current.map_err(to_message)? {
-                    Some(entry) if opened_id.map_err(to_message)? == Some(entry.id) => opened,
-                    _ => {
-                        return Err("the volume was unmounted while the job was starting"
-                            .to_string()
-                            .into());
-                    }
-                }
-            }
+            Source::Volume(directory) => open_mounted_volume(directory)?,
             Source::Local(path) => {
-                let _disguise = FsIdentityGuard::switch_to(self.owner);
-                let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-                open(&**path, flags, Mode::empty())
+                let _identity_guard = FsIdentityGuard::switch_to(self.owner);
+                let open_flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+                open(&**path, open_flags, Mode::empty())
                     .map_err(|errno| Failure::open(&format!("{path} on this node"), errno))?
             }
         };
         let source = match &bind.sub {
-            Some(sub) => self.open_subdirectory(&source, sub)?,
+            Some(subdirectory) => self.open_subdirectory(&source, subdirectory)?,
             None => source,
         };
         self.check_access(bind, &source)?;
         // A bind mount inherits the flags of its source, and the remount must not clear them.
-        let source_flags = fstatvfs(&source).map_err(failed)?.flags();
-        for (flag, mount_flag) in [
+        let source_flags = fstatvfs(&source).map_err(to_failure)?.flags();
+        for (source_flag, mount_flag) in [
             (FsFlags::ST_RDONLY, MsFlags::MS_RDONLY),
             (FsFlags::ST_NOEXEC, MsFlags::MS_NOEXEC),
             (FsFlags::ST_NOATIME, MsFlags::MS_NOATIME),
             (FsFlags::ST_NODIRATIME, MsFlags::MS_NODIRATIME),
             (FsFlags::ST_RELATIME, MsFlags::MS_RELATIME),
         ] {
-            if source_flags.contains(flag) {
+            if source_flags.contains(source_flag) {
                 flags |= mount_flag;
             }
         }
-        let target = mount_point.open().map_err(failed)?;
+        let target = mount_point.open().map_err(to_failure)?;
         let source_path = path_of(&source);
         mount(Some(&*source_path), &*path_of(&target), NONE, MsFlags::MS_BIND, NONE)
-            .map_err(failed)?;
+            .map_err(to_failure)?;
         // Open the target again, to get the new mount instead of the directory under it.
-        let target = mount_point.open().map_err(failed)?;
+        let target = mount_point.open().map_err(to_failure)?;
         let flags = flags | MsFlags::MS_BIND | MsFlags::MS_REMOUNT;
-        mount(NONE, &*path_of(&target), NONE, flags, NONE).map_err(failed)
+        mount(NONE, &*path_of(&target), NONE, flags, NONE).map_err(to_failure)
     }
 
-    /// Fails if the user cannot enter a volume that the job asks for. A directory that can be
-    /// entered but not listed is usable, as is common for the parent of home directories.
+    /// Fails if the job's user cannot enter a required volume; for other volumes, prints a note. A
+    /// directory that can be entered but not listed is usable, as is common for the parent of home
+    /// directories.
     fn check_access(&self, bind: &Bind, source: &OwnedFd) -> Result<(), Failure> {
-        let _disguise = FsIdentityGuard::switch_to(self.owner);
+        let _identity_guard = FsIdentityGuard::switch_to(self.owner);
         let is_denied = |flags: OFlag| {
-            let opened = openat(source, ".", flags | OFlag::O_CLOEXEC, Mode::empty());
-            matches!(opened, Err(Errno::EACCES))
+            let open_result = openat(source, ".", flags | OFlag::O_CLOEXEC, Mode::empty());
+            matches!(open_result, Err(Errno::EACCES))
         };
-        let uid = self.owner.0;
+        let (uid, _gid) = self.owner;
         let target = &bind.target;
         if is_denied(OFlag::O_PATH) {
-            let why = format!(
+            let reason = format!(
                 "the volume is not accessible to the job's user (uid {uid}): Permission denied; \
                  give that account access to the directory"
             );
             if bind.is_required {
-                return Err(Failure { why, is_job_fault: true });
+                return Err(Failure { why: reason, is_job_fault: true });
             }
-            eprintln!("mounts: {target}: note: {why}");
+            eprintln!("mounts: {target}: note: {reason}");
         } else if is_denied(OFlag::O_RDONLY) {
             eprintln!("mounts: {target}: note: the job's user (uid {uid}) cannot list the volume");
         }
@@ -243,12 +237,28 @@ impl Binds {
     }
 
     /// Opens a subdirectory of a volume as the job's user, without leaving the volume.
-    fn open_subdirectory(&self, source: &OwnedFd, sub: &str) -> Result<OwnedFd, Failure> {
-        let _disguise = FsIdentityGuard::switch_to(self.owner);
-        let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS;
+    fn open_subdirectory(&self, source: &OwnedFd, subdirectory: &str) -> Result<OwnedFd, Failure> {
+        let _identity_guard = FsIdentityGuard::switch_to(self.owner);
+        let resolve_flags = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS;
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        openat2(source, sub, OpenHow::new().flags(flags).resolve(resolve))
-            .map_err(|errno| Failure::open(&format!("sub: {sub}"), errno))
+        openat2(source, subdirectory, OpenHow::new().flags(flags).resolve(resolve_flags))
+            .map_err(|errno| Failure::open(&format!("sub: {subdirectory}"), errno))
+    }
+}
+
+/// Opens the mount point of the volume in `directory`, and checks that the volume is mounted there.
+fn open_mounted_volume(directory: &str) -> Result<OwnedFd, Failure> {
+    let mount_point = Path::new(directory).join(MOUNT_POINT_DIR);
+    let volume_fd = open(&mount_point, DIRECTORY, Mode::empty())
+        .map_err(|errno| Failure::from(errno.desc().to_string()))?;
+    // While a volume is being remounted, its mount point is an empty directory that root owns.
+    // Anything that a job wrote there would be lost.
+    let to_message = |error: std::io::Error| error.to_string();
+    let current_mount = table::find(&mount_point);
+    let opened_mount_id = table::mount_id_of(&volume_fd);
+    match current_mount.map_err(to_message)? {
+        Some(entry) if opened_mount_id.map_err(to_message)? == Some(entry.id) => Ok(volume_fd),
+        _ => Err("the volume was unmounted while the job was starting".to_string().into()),
     }
 }
 
@@ -272,6 +282,9 @@ mod tests {
 
     const USER: u32 = 60_001;
     const OTHER: u32 = 60_002;
+    /// The values of `is_required`.
+    const REQUIRED: bool = true;
+    const OPTIONAL: bool = false;
 
     /// Runs a test in a mount namespace with an empty `/mnt`.
     fn with_empty_mnt(test: fn()) {
@@ -291,19 +304,21 @@ mod tests {
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
     }
 
-    /// Mounts directories of the node, by source and target.
+    /// Bind-mounts directories of the node, given as (source, target). Returns the reason of a
+    /// failure, which must be the job's fault.
     fn mount_all(mounts: &[(&str, &str)], is_required: bool) -> Result<(), String> {
-        let bind = |(source, target): &(&str, &str)| Bind {
+        let to_bind = |(source, target): &(&str, &str)| Bind {
             source: Source::Local(source.to_string()),
             sub: None,
             target: target.to_string(),
             read_only: false,
             is_required,
         };
-        let all = mounts.iter().map(bind).collect();
-        let scratch = "/mnt".into();
+        let binds = mounts.iter().map(to_bind).collect();
+        let scratch_dir = "/mnt".into();
         let result =
-            Binds { owner: (USER, USER), groups: Vec::new(), scratch, mounts: all }.mount_all();
+            Binds { owner: (USER, USER), groups: Vec::new(), scratch: scratch_dir, mounts: binds }
+                .mount_all();
         result.map_err(|failure| {
             assert!(failure.is_job_fault, "{}", failure.why);
             failure.why
@@ -318,13 +333,17 @@ mod tests {
             directory("/mnt/private/there", OTHER, 0o755);
             directory("/mnt/open", OTHER, 0o755);
             directory("/mnt/shared", 0, 0o1777);
-            let mount_at = |target: &str| mount_all(&[("/mnt/source", target)], true);
-            for hidden in ["/mnt/private/new", "/mnt/private/there"] {
-                assert!(mount_at(hidden).unwrap_err().contains("not accessible to the job's user"));
+            let mount_at = |target: &str| mount_all(&[("/mnt/source", target)], REQUIRED);
+            for private_target in ["/mnt/private/new", "/mnt/private/there"] {
+                assert!(
+                    mount_at(private_target)
+                        .unwrap_err()
+                        .contains("not accessible to the job's user")
+                );
             }
             assert!(mount_at("/mnt/open/new").unwrap_err().contains("cannot create new"));
-            let nested = [("/mnt/source", "/mnt/outer"), ("/mnt/source", "/mnt/outer/new")];
-            assert!(mount_all(&nested, true).unwrap_err().contains("cannot create new"));
+            let nested_mounts = [("/mnt/source", "/mnt/outer"), ("/mnt/source", "/mnt/outer/new")];
+            assert!(mount_all(&nested_mounts, REQUIRED).unwrap_err().contains("cannot create new"));
             for parent in ["private", "open", "source"] {
                 assert!(!Path::new("/mnt").join(parent).join("new").exists(), "{parent}");
             }
@@ -340,10 +359,10 @@ mod tests {
         with_empty_mnt(|| {
             directory("/mnt/closed", OTHER, 0o700);
             directory("/mnt/homes", OTHER, 0o711);
-            let error = mount_all(&[("/mnt/closed", "/mnt/a")], true).unwrap_err();
+            let error = mount_all(&[("/mnt/closed", "/mnt/a")], REQUIRED).unwrap_err();
             assert!(error.contains("/mnt/a: the volume is not accessible"), "{error}");
-            mount_all(&[("/mnt/closed", "/mnt/of-pool")], false).unwrap();
-            mount_all(&[("/mnt/homes", "/mnt/b")], true).unwrap();
+            mount_all(&[("/mnt/closed", "/mnt/of-pool")], OPTIONAL).unwrap();
+            mount_all(&[("/mnt/homes", "/mnt/b")], REQUIRED).unwrap();
         });
     }
 }

@@ -1,4 +1,4 @@
-//! The log of a volume's client, and the errors in it that a job's owner must see.
+//! The log of a volume's mount client, and the errors in it that a job's owner must see.
 //!
 //! A failed upload is often invisible to a job: rclone uploads after `close`, and shells and many
 //! programs ignore the error of `close`. The log is in memory, so reading it cannot hang.
@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 
 /// The name of the log in a volume's directory.
 pub(super) const LOG: &str = "said";
-/// How much of the end of the log is kept.
+/// How many bytes at the end of the log are kept.
 const LOG_BYTES_MAX: u64 = 64 * 1024;
 /// The length limit of a quote from the log.
 const QUOTE_CHARS_MAX: usize = 300;
-/// Part of rclone's line for the third failed upload of a file. It keeps retrying.
+/// A substring of the line that rclone logs when the upload of a file has failed three times.
+/// rclone keeps retrying after that.
 const UPLOAD_FAILED: &str = "failed to upload try #3,";
 
 const DENIED: &str = "the server denied a request: check that the volume's key is still valid";
@@ -23,7 +24,7 @@ const FAILED: &str = "a request to the server failed";
 const RETRIED: &str = "an upload keeps failing, and is retried until the final flush times out";
 const TOO_LARGE: &str = "a file has more than 10,000 parts: raise the volume's option part_size";
 
-/// A client, a part of a line in its log, and the meaning of that line.
+/// Each entry has a client's program, a substring of a line in its log, and the cause to report.
 const ERRORS: &[(&str, &str, &str)] = &[
     ("gcsfuse", "FlushFile: ", "a file could not be uploaded"),
     ("rclone", UPLOAD_FAILED, RETRIED),
@@ -37,9 +38,9 @@ const ERRORS: &[(&str, &str, &str)] = &[
 /// An error in the log of a client, after which writes may be missing.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ClientError {
-    /// What happened. Errors with the same cause have the same text.
+    /// The explanation for the user. Errors with the same cause have the same text.
     pub cause: &'static str,
-    /// The client's first line about it, without credentials.
+    /// The client's first log line about the error, without credentials.
     pub quote: String,
 }
 
@@ -51,59 +52,64 @@ impl ClientError {
     }
 }
 
-/// The errors that a volume's client has logged since `user` mounted it, one per cause.
+/// The errors that the client of the volume in `directory` has logged since `consumer` (usually an
+/// assignment's tag) began to use the volume, one per cause.
 #[must_use]
-pub fn client_errors(directory: &str, user: &str) -> Vec<ClientError> {
+pub fn client_errors(directory: &str, consumer: &str) -> Vec<ClientError> {
     let directory = Path::new(directory);
-    let start = fs::read_to_string(start_file(directory, user)).ok();
-    let Some(start) = start.and_then(|text| text.parse().ok()) else { return Vec::new() };
-    let text = read_from(directory, start);
-    if text.is_empty() {
+    let offset_text = fs::read_to_string(start_file(directory, consumer)).ok();
+    let Some(start_offset) = offset_text.and_then(|text| text.parse().ok()) else {
+        return Vec::new();
+    };
+    let log = read_from(directory, start_offset);
+    if log.is_empty() {
         return Vec::new();
     }
-    Running::read(directory).map_or_else(Vec::new, |running| find_errors(&running.client, &text))
+    Running::read(directory).map_or_else(Vec::new, |record| find_errors(&record.client, &log))
 }
 
-/// rclone's messages about files that the server keeps refusing, the latest last.
+/// rclone's messages about files whose upload keeps failing, oldest first.
 #[must_use]
 pub fn failed_uploads(directory: &str) -> Vec<String> {
-    let text = read_from(Path::new(directory), 0);
-    text.lines().filter(|line| line.contains(UPLOAD_FAILED)).map(quote).collect()
+    let log = read_from(Path::new(directory), 0);
+    log.lines().filter(|line| line.contains(UPLOAD_FAILED)).map(quote).collect()
 }
 
-/// The file that holds the length of the log when `user` mounted the volume.
-pub(super) fn start_file(directory: &Path, user: &str) -> PathBuf {
-    directory.join(format!("log-start.{user}"))
+/// The file that holds the length that the log had when `consumer` began to use the volume.
+pub(super) fn start_file(directory: &Path, consumer: &str) -> PathBuf {
+    directory.join(format!("log-start.{consumer}"))
 }
 
 /// Frees the memory of all but the end of the log. The offsets of later lines do not change.
 pub(super) fn trim(directory: &Path) {
     let Ok(file) = OpenOptions::new().write(true).open(directory.join(LOG)) else { return };
-    let excess = file.metadata().map_or(0, |metadata| metadata.len().saturating_sub(LOG_BYTES_MAX));
-    if let Ok(excess @ 1..) = i64::try_from(excess) {
+    let excess_bytes =
+        file.metadata().map_or(0, |metadata| metadata.len().saturating_sub(LOG_BYTES_MAX));
+    if let Ok(excess_bytes @ 1..) = i64::try_from(excess_bytes) {
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        // The next probe retries.
-        let _ = fallocate(&file, flags, 0, excess);
+        // If this fails, the next probe of the volume trims again.
+        let _ = fallocate(&file, flags, 0, excess_bytes);
     }
 }
 
-/// The last two lines of a client's output, without credentials: the cause usually precedes the
-/// last line.
+/// Quotes the last two informative lines of a client's output, without credentials. Two are needed
+/// because the cause usually precedes the last line.
 pub(super) fn quote(output: &str) -> String {
     let is_useful = |line: &&str| {
         !line.is_empty() && !line.contains("[INF]") && !line.starts_with("Refer to the ")
     };
     let lines: Vec<&str> = output.lines().map(message_of).filter(is_useful).collect();
-    let last = without_queries(&lines[lines.len().saturating_sub(2)..].join("; "));
-    let last = without_logins(&last);
-    let visible: String = last.chars().filter(|c| !c.is_control()).take(QUOTE_CHARS_MAX).collect();
-    if visible.is_empty() { "failed without any output".into() } else { visible }
+    let last_lines = lines[lines.len().saturating_sub(2)..].join("; ");
+    let redacted = without_logins(&without_queries(&last_lines));
+    let printable: String =
+        redacted.chars().filter(|c| !c.is_control()).take(QUOTE_CHARS_MAX).collect();
+    if printable.is_empty() { "failed without any output".into() } else { printable }
 }
 
-fn find_errors(client: &str, text: &str) -> Vec<ClientError> {
+fn find_errors(client: &str, log: &str) -> Vec<ClientError> {
     let mut errors: Vec<ClientError> = Vec::new();
     for &(_, pattern, cause) in ERRORS.iter().filter(|(program, ..)| *program == client) {
-        if let Some(line) = text.lines().find(|line| line.contains(pattern))
+        if let Some(line) = log.lines().find(|line| line.contains(pattern))
             && errors.iter().all(|error| error.cause != cause)
         {
             errors.push(ClientError { cause, quote: format!("{client}: {}", quote(line)) });
@@ -112,14 +118,14 @@ fn find_errors(client: &str, text: &str) -> Vec<ClientError> {
     errors
 }
 
-/// Reads the log from an offset, or from the oldest byte that is still kept.
-pub(super) fn read_from(directory: &Path, start: u64) -> String {
+/// Reads the log from `start_offset`, or from the oldest byte that is still kept.
+pub(super) fn read_from(directory: &Path, start_offset: u64) -> String {
     let Ok(file) = File::open(directory.join(LOG)) else { return String::new() };
-    let end = file.metadata().map_or(0, |metadata| metadata.len());
-    let start = start.max(end.saturating_sub(LOG_BYTES_MAX));
-    let mut bytes = vec![0; usize::try_from(end.saturating_sub(start)).unwrap_or(0)];
-    let read = file.read_at(&mut bytes, start).unwrap_or(0);
-    String::from_utf8_lossy(&bytes[..read]).into_owned()
+    let end_offset = file.metadata().map_or(0, |metadata| metadata.len());
+    let start_offset = start_offset.max(end_offset.saturating_sub(LOG_BYTES_MAX));
+    let mut bytes = vec![0; usize::try_from(end_offset.saturating_sub(start_offset)).unwrap_or(0)];
+    let read_len = file.read_at(&mut bytes, start_offset).unwrap_or(0);
+    String::from_utf8_lossy(&bytes[..read_len]).into_owned()
 }
 
 /// A line without its timestamp, and without the source location and the response body that s3fs
@@ -131,27 +137,30 @@ fn message_of(line: &str) -> &str {
     {
         return message;
     }
-    let is_time = |c: char| c.is_ascii_digit() || "/:. ".contains(c);
-    if line.as_bytes().get(4) == Some(&b'/') { line.trim_start_matches(is_time) } else { line }
+    // rclone begins its lines with a timestamp such as `2026/12/24 16:01:46`.
+    let has_timestamp = line.as_bytes().get(4) == Some(&b'/');
+    let is_timestamp_char = |c: char| c.is_ascii_digit() || "/:. ".contains(c);
+    if has_timestamp { line.trim_start_matches(is_timestamp_char) } else { line }
 }
 
-/// Removes the queries of URLs, which may be tokens.
+/// Removes the query strings of URLs, which may contain tokens.
 fn without_queries(text: &str) -> String {
-    let mut is_query = false;
-    let visible = text.chars().filter(|c| {
-        is_query &= !c.is_whitespace() && !"\"'".contains(*c);
-        let is_shown = !is_query;
-        is_query |= *c == '?';
-        is_shown
+    let mut is_in_query = false;
+    let kept_chars = text.chars().filter(|c| {
+        is_in_query &= !c.is_whitespace() && !"\"'".contains(*c);
+        let is_kept = !is_in_query;
+        is_in_query |= *c == '?';
+        is_kept
     });
-    visible.collect()
+    kept_chars.collect()
 }
 
 /// Masks the user name and password of URLs, such as that of a proxy.
 fn without_logins(text: &str) -> String {
     let mask = |word: &str| {
         let (scheme, rest) = word.split_once("://")?;
-        Some(format!("{scheme}://***@{}", rest.rsplit_once('@')?.1))
+        let (_login, host_and_path) = rest.rsplit_once('@')?;
+        Some(format!("{scheme}://***@{host_and_path}"))
     };
     let words = text.split(' ').map(|word| mask(word).unwrap_or_else(|| word.to_string()));
     words.collect::<Vec<_>>().join(" ")
@@ -174,15 +183,15 @@ mod tests {
         assert_eq!(causes, [TOO_LARGE, DENIED]);
         assert_eq!(errors[1].quote, "s3fs: HTTP response code 403, returning EPERM.");
         assert_eq!(find_errors("sshfs", log), []);
-        let proxy = quote("invalid proxy \"http://ann:s@same@proxy:3128\": no route");
-        assert_eq!(proxy, "invalid proxy \"http://***@proxy:3128\": no route");
+        let proxy_quote = quote("invalid proxy \"http://ann:s@same@proxy:3128\": no route");
+        assert_eq!(proxy_quote, "invalid proxy \"http://***@proxy:3128\": no route");
     }
 
     #[test]
     fn trimming_keeps_the_end_of_the_log_at_its_offset() {
         let directory = tempfile::tempdir().unwrap();
-        let old = "x".repeat(4 * usize::try_from(LOG_BYTES_MAX).unwrap());
-        fs::write(directory.path().join(LOG), format!("{old}new")).unwrap();
+        let old_text = "x".repeat(4 * usize::try_from(LOG_BYTES_MAX).unwrap());
+        fs::write(directory.path().join(LOG), format!("{old_text}new")).unwrap();
         trim(directory.path());
         assert_eq!(fs::read(directory.path().join(LOG)).unwrap()[0], 0);
         assert_eq!(read_from(directory.path(), 4 * LOG_BYTES_MAX), "new");

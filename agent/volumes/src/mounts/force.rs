@@ -20,14 +20,15 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the kernel may take to detach a mount.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// For how long, and how often, the pending I/O of killed processes is failed.
+/// For how long the pending I/O of killed processes is repeatedly made to fail.
 const UNBLOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between two such rounds.
 const UNBLOCK_INTERVAL: Duration = Duration::from_millis(200);
-/// The control file system of FUSE connections.
+/// The mount point of `fusectl`, the control file system of FUSE connections.
 const FUSE_CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
-/// Detaches a mount. This runs `umount` as a separate process, since it may then wait forever for
-/// unwritten data. `is_used` says whether running jobs still use the mount.
+/// Detaches a mount. This runs `umount` as a separate process, since the unmount may block forever
+/// on unwritten data. `is_used` is whether running jobs still use the mount.
 pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> Result<(), String> {
     if entry.kind.starts_with("fuse") {
         abort(entry.minor);
@@ -56,12 +57,12 @@ pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> R
     Ok(())
 }
 
-/// Repeatedly fails the pending I/O of a job's processes until they have exited: a killed process
-/// moves on to flush its next file, and blocks again. This is impossible once the mount is
-/// detached.
+/// Repeatedly makes the pending I/O of a job's killed processes fail, until they have exited: a
+/// killed process continues by flushing its next file, and blocks again. This must happen first,
+/// since it is impossible once the mount is detached.
 fn unblock_killed_processes(mount_point: &Path, entry: &MountEntry) {
     let deadline = Instant::now() + UNBLOCK_TIMEOUT;
-    // If this fails, the mount is detached anyway.
+    // If this does not succeed, the caller detaches the mount anyway.
     while table::is_mounted_in_job(entry, mount_point)
         && Instant::now() < deadline
         && fail_pending_io(mount_point).is_ok()
@@ -70,8 +71,8 @@ fn unblock_killed_processes(mount_point: &Path, entry: &MountEntry) {
     }
 }
 
-/// Fails all pending I/O on a mount. The mount stays, since it is unmounted only in a private
-/// namespace.
+/// Makes all pending I/O on a mount fail, with a forced unmount. The volume stays mounted, since
+/// that unmount happens in a private mount namespace.
 pub(super) fn fail_pending_io(mount_point: &Path) -> io::Result<()> {
     let mount_point = mount_point.to_path_buf();
     in_private_namespace(move || {
@@ -81,15 +82,16 @@ pub(super) fn fail_pending_io(mount_point: &Path) -> io::Result<()> {
 
 /// Aborts a FUSE connection, which fails its pending requests. A process that waits for a hung FUSE
 /// server ignores signals.
-fn abort(connection: u32) {
-    let abort = move || fs::write(format!("{FUSE_CONNECTIONS}/{connection}/abort"), "1");
-    if abort().is_ok() {
+fn abort(connection_id: u32) {
+    let write_abort_file =
+        move || fs::write(format!("{FUSE_CONNECTIONS}/{connection_id}/abort"), "1");
+    if write_abort_file().is_ok() {
         return;
     }
     // Without systemd, fusectl may not be mounted. If this fails too, the mount is detached anyway.
     let _ = in_private_namespace(move || {
         mount(Some("fusectl"), FUSE_CONNECTIONS, Some("fusectl"), MsFlags::empty(), None::<&str>)?;
-        abort()
+        write_abort_file()
     });
 }
 

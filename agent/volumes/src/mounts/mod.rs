@@ -1,24 +1,26 @@
 //! The volumes of jobs on this node. Jobs with identical settings share one mount, which is removed
-//! with its last user. Each job sees the volume at its own path, in its own mount namespace.
+//! when its last *consumer* releases it. A consumer is an assignment, named by its tag (such as
+//! `57-0`), or a temporary mount. Each job sees the volume at its own path, in its own mount
+//! namespace. A volume's *client* is the program that mounts it, such as `mount.nfs` or rclone.
 //!
 //! ```text
 //! /run/yard/<agent>/volumes/   a tmpfs, so that credentials never reach a disk
 //!   <key>/at                   the mount point
-//!         uses/57-0            one file per user, which holds the volume's path in that job
+//!         uses/57-0            one file per consumer, which holds the volume's path in that job
 //!         what                 the volume's spec, without its credentials
 //!         said                 the log of its client
 //!         running              the record of its client, with its credentials
 //! ```
 //!
-//! - `kind` has the client programs of each kind of volume, and their command lines.
+//! - `kind` has the clients of each kind of volume, and their command lines.
 //! - `volume` mounts and unmounts: the helper program `yard mount-volume`.
-//! - `force` unmounts a volume whose server does not respond.
-//! - `client_log` finds the errors of a client, and `rotation` passes it a new key.
+//! - `force_unmount` unmounts a volume whose server does not respond.
+//! - `client_log` finds the errors of a client, and `rotation` passes a new secret to a client.
 //! - `bind` mounts volumes and other directories into a job: the program `yard bind-volumes`.
 //!
-//! **Invariants:** any access to a mount may block forever, so the agent never makes one: each
-//! access is a helper process with a deadline. These directories and the kernel's mount table are
-//! the only record of mounts and their users, so that record survives agent restarts.
+//! **Invariants:** any access to a mount may block forever, so the agent never accesses one itself:
+//! a helper process with a deadline does. These directories and the kernel's mount table are the
+//! only record of mounts and their consumers, so that record survives agent restarts.
 
 mod bind;
 mod client_log;
@@ -62,7 +64,7 @@ pub const BINDS: &str = "volumes";
 /// The directory, below the job's scratch directory, for volumes without an absolute path.
 pub const ROOT: &str = "mounts";
 
-/// The placeholder user of a volume that has none. It collides with no assignment's tag.
+/// The placeholder consumer of a volume that has none. It equals no assignment's tag.
 const NO_USER: &str = "nobody";
 
 /// The timeout of a mount.
@@ -72,96 +74,118 @@ pub const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unmount may take before it is forced.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a flush with pending uploads waits for a failing server to recover, or for a rotated
-/// key to arrive; and the interval of its probes.
+/// secret to arrive.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the server is probed during that wait.
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout of a flush. The caller may cancel it earlier.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(900);
 /// A helper kills itself this long after its timeout, in case the agent has died.
 const SELF_KILL_MARGIN: Duration = Duration::from_secs(5);
 
-/// Mounts a volume, unless it is already mounted. Returns `None` after [`MOUNT_TIMEOUT`].
+/// Mounts a volume, unless it is already mounted. `yard_executable` is run as the helper. Returns
+/// `None` after [`MOUNT_TIMEOUT`].
 ///
 /// # Errors
 /// The mount client's error, and how to fix it.
-pub async fn mount(program: &Path, order: &HelperRequest) -> Option<Result<(), Failure>> {
-    run_helper(program, order, MOUNT_TIMEOUT).await.map(|outcome| outcome.map(drop))
+pub async fn mount(yard_executable: &Path, request: &HelperRequest) -> Option<Result<(), Failure>> {
+    run_helper(yard_executable, request, MOUNT_TIMEOUT).await.map(|result| result.map(drop))
 }
 
-/// Waits until the server has all that jobs have written, unless it is unresponsive. Cancel-safe.
+/// Waits until the server has received all data that jobs have written to the volume in
+/// `directory`. Fails if the server is unresponsive. Cancel-safe.
 ///
 /// # Errors
 /// Why some writes may be missing on the server.
-pub async fn flush(program: &Path, directory: &str) -> Result<(), String> {
-    let order = |task| HelperRequest { directory: directory.into(), user: String::new(), task };
+pub async fn flush(yard_executable: &Path, directory: &str) -> Result<(), String> {
+    let request_for = |operation| HelperRequest {
+        directory: directory.into(),
+        user: String::new(),
+        task: operation,
+    };
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let why = match run_helper(program, &order(Operation::Probe), PROBE_TIMEOUT).await {
+        let probe_outcome =
+            run_helper(yard_executable, &request_for(Operation::Probe), PROBE_TIMEOUT).await;
+        let reason = match probe_outcome {
             Some(Ok(_)) => break,
             Some(Err(failure)) => format!("the volume {}", failure.why),
             None => "the volume's server does not respond".to_string(),
         };
         if Instant::now() > deadline || pending_files(directory).is_empty() {
-            return Err(why);
+            return Err(reason);
         }
         sleep(RECOVERY_POLL_INTERVAL).await;
     }
-    let flushed = run_helper(program, &order(Operation::Flush), FLUSH_TIMEOUT).await;
-    let flushed = flushed.unwrap_or_else(|| {
+    let flush_result =
+        run_helper(yard_executable, &request_for(Operation::Flush), FLUSH_TIMEOUT).await;
+    let flush_result = flush_result.unwrap_or_else(|| {
         Err("timed out flushing writes to the volume's server".to_string().into())
     });
-    flushed.map(drop).map_err(|failure| failure.why)
+    flush_result.map(drop).map_err(|failure| failure.why)
 }
 
-/// Releases a volume, and unmounts it if it has no other user. If `is_unresponsive`, the unmount is
-/// forced immediately.
-pub async fn release(program: &Path, directory: &str, user: &str, is_unresponsive: bool) {
-    let order = |is_forced| HelperRequest {
+/// Removes `consumer` from the volume in `directory`, and unmounts the volume if it has no other
+/// consumer. The unmount is forced if a normal one times out, or immediately if `is_unresponsive`.
+pub async fn release(
+    yard_executable: &Path,
+    directory: &str,
+    consumer: &str,
+    is_unresponsive: bool,
+) {
+    let request_for = |operation| HelperRequest {
         directory: directory.into(),
-        user: user.into(),
-        task: Operation::Release { is_forced },
+        user: consumer.into(),
+        task: operation,
     };
-    let graceful = if is_unresponsive {
+    let graceful_outcome = if is_unresponsive {
         None
     } else {
-        run_helper(program, &order(false), UNMOUNT_TIMEOUT).await
+        let request = request_for(Operation::Release { is_forced: false });
+        run_helper(yard_executable, &request, UNMOUNT_TIMEOUT).await
     };
-    let outcome = match graceful {
-        None => run_helper(program, &order(true), UNMOUNT_TIMEOUT).await,
+    let outcome = match graceful_outcome {
+        None => {
+            let request = request_for(Operation::Release { is_forced: true });
+            run_helper(yard_executable, &request, UNMOUNT_TIMEOUT).await
+        }
         outcome => outcome,
     };
     match outcome {
         Some(Ok(_)) => {}
-        Some(Err(Failure { why, .. })) => {
-            tracing::warn!(target: LOG_TARGET, directory, why, "cannot unmount a volume");
+        Some(Err(Failure { why: reason, .. })) => {
+            tracing::warn!(target: LOG_TARGET, directory, why = reason, "cannot unmount a volume");
         }
         None => tracing::warn!(target: LOG_TARGET, directory, "volume unmount timed out"),
     }
 }
 
-/// Lists the (volume directory, user) pairs of an agent. A leftover volume is listed with
-/// [`NO_USER`].
+/// Lists the (volume directory, consumer) pairs of an agent. A volume without consumers is listed
+/// with [`NO_CONSUMER`].
 fn uses(paths: &Paths) -> Vec<(String, String)> {
-    let list = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
-    let volumes = list(&paths.volumes()).map(|entry| entry.path());
-    let uses = volumes.flat_map(|volume| {
-        let users = list(&volume.join("uses")).map(|entry| entry.file_name());
-        let mut users: Vec<_> = users.collect();
-        if users.is_empty() {
-            users.push(NO_USER.into());
+    let list_entries = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
+    let mut pairs = Vec::new();
+    for volume_dir in list_entries(&paths.volumes()).map(|entry| entry.path()) {
+        let mut consumers: Vec<_> =
+            list_entries(&volume_dir.join("uses")).map(|entry| entry.file_name()).collect();
+        if consumers.is_empty() {
+            consumers.push(NO_USER.into());
         }
-        let volume = volume.to_string_lossy().into_owned();
-        users.into_iter().map(move |user| (volume.clone(), user.to_string_lossy().into_owned()))
-    });
-    uses.collect()
+        let directory = volume_dir.to_string_lossy().into_owned();
+        for consumer in consumers {
+            pairs.push((directory.clone(), consumer.to_string_lossy().into_owned()));
+        }
+    }
+    pairs
 }
 
-/// Releases the volumes of assignments that this agent does not know, because its data directory
-/// was lost or restored. Also deletes leftover caches.
-pub async fn sweep(paths: &Paths, program: &Path) {
-    for (volume, user) in uses(paths) {
-        if from_tag(&user).is_none_or(|id| !paths.shim(id).exists()) {
-            release(program, &volume, &user, false).await;
+/// Releases the volumes of consumers that this agent does not know, such as assignments from before
+/// its data directory was lost or restored. Also deletes leftover caches.
+pub async fn sweep(paths: &Paths, yard_executable: &Path) {
+    for (directory, consumer) in uses(paths) {
+        if from_tag(&consumer).is_none_or(|id| !paths.shim(id).exists()) {
+            let is_unresponsive = false;
+            release(yard_executable, &directory, &consumer, is_unresponsive).await;
         }
     }
     let paths = paths.clone();
@@ -171,36 +195,48 @@ pub async fn sweep(paths: &Paths, program: &Path) {
 
 /// Force-unmounts all volumes of an agent whose processes have all exited.
 pub fn unmount_all(paths: &Paths) {
-    for (directory, user) in uses(paths) {
-        let order = HelperRequest { directory, user, task: Operation::Release { is_forced: true } };
-        if let Err(Failure { why, .. }) = order.execute() {
+    for (directory, consumer) in uses(paths) {
+        let request = HelperRequest {
+            directory,
+            user: consumer,
+            task: Operation::Release { is_forced: true },
+        };
+        if let Err(Failure { why: reason, .. }) = request.execute() {
             tracing::warn!(
                 target: LOG_TARGET,
-                volume = order.directory,
-                why,
+                volume = request.directory,
+                why = reason,
                 "cannot unmount a volume"
             );
         }
     }
 }
 
-/// The result of a helper process; `None` if it timed out or was killed.
+/// The result of a helper process; `None` if it timed out or was killed. Only a probe returns a
+/// capacity.
 pub type TaskOutcome = Option<Result<Option<Capacity>, Failure>>;
 
-/// Executes an order in a helper process, which is killed after `time_limit`.
-async fn run_helper(program: &Path, order: &HelperRequest, time_limit: Duration) -> TaskOutcome {
-    run_helper_with(program, order, time_limit, false).await
+/// Executes a request in a helper process, which is killed after `time_limit`. Does not wait for a
+/// killed helper to exit.
+async fn run_helper(
+    yard_executable: &Path,
+    request: &HelperRequest,
+    time_limit: Duration,
+) -> TaskOutcome {
+    let should_await_exit = false;
+    run_helper_with(yard_executable, request, time_limit, should_await_exit).await
 }
 
-/// Executes an order in a helper process, which is killed after `time_limit`. If `awaits_exit`,
-/// also waits for the killed helper to exit: it may ignore the signal while its server hangs.
+/// Executes a request in a helper process, which is killed after `time_limit`. If
+/// `should_await_exit`, also waits for the killed helper to exit, which may take long: the helper
+/// may ignore the signal while its server hangs.
 pub async fn run_helper_with(
-    program: &Path,
-    order: &HelperRequest,
+    yard_executable: &Path,
+    request: &HelperRequest,
     time_limit: Duration,
-    awaits_exit: bool,
+    should_await_exit: bool,
 ) -> TaskOutcome {
-    let mut command = Command::new(program);
+    let mut command = Command::new(yard_executable);
     command.arg("mount-volume").arg((time_limit + SELF_KILL_MARGIN).as_secs().to_string());
     command.env_clear().current_dir("/").process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -208,34 +244,36 @@ pub async fn run_helper_with(
         Ok(child) => child,
         Err(error) => return Some(Err(format!("cannot start the mount helper: {error}").into())),
     };
-    let group = child.id().and_then(|id| i32::try_from(id).ok());
-    let bytes = minicbor::to_vec(order).expect("writing to memory does not fail");
-    let mut running = pin!(async {
-        if let Some(mut input) = child.stdin.take() {
+    let process_group = child.id().and_then(|id| i32::try_from(id).ok());
+    let request_bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
+    let mut helper_output = pin!(async {
+        if let Some(mut stdin) = child.stdin.take() {
             // If the helper exits without reading, its stderr explains why.
-            let _ = input.write_all(&bytes).await;
+            let _ = stdin.write_all(&request_bytes).await;
         }
         child.wait_with_output().await
     });
-    match timeout(time_limit, running.as_mut()).await {
+    match timeout(time_limit, helper_output.as_mut()).await {
         Ok(Ok(output)) if output.status.success() => {
             Some(Ok(Capacity::read(&String::from_utf8_lossy(&output.stdout))))
         }
-        // A signal killed the helper, such as its own timeout.
+        // A signal killed the helper, for example when its own timeout expired.
         Ok(Ok(output)) if output.status.code().is_none() => None,
         Ok(Ok(output)) => {
-            let why = String::from_utf8_lossy(&output.stderr).trim().to_string();
+            let reason = String::from_utf8_lossy(&output.stderr).trim().to_string();
             Some(Err(Failure {
-                why,
+                why: reason,
                 is_job_fault: output.status.code() == Some(EXIT_JOB_ERROR.into()),
             }))
         }
         Ok(Err(error)) => Some(Err(error.to_string().into())),
         Err(_) => {
-            // Kill the whole group, which includes the client.
-            group.iter().for_each(|group| process::send(-group, nix::libc::SIGKILL));
-            if awaits_exit {
-                let _ = running.await;
+            // Kill the whole process group, which includes the client.
+            if let Some(process_group) = process_group {
+                process::send(-process_group, nix::libc::SIGKILL);
+            }
+            if should_await_exit {
+                let _ = helper_output.await;
             }
             None
         }
@@ -249,17 +287,33 @@ mod tests;
 pub const CLIENT_CGROUP: &str = "volumes";
 
 /// The name of a volume's directory: a hash of everything that jobs must have in common to share a
-/// mount. `exclusive_to` holds the account and the assignment, if the mount is limited to one.
+/// mount. `exclusive_to` has the uid and gid if the mount is limited to one user, and the consumer
+/// if it is limited to one consumer.
 pub fn mount_key(
     spec: &MountSpec,
     credentials: Option<&str>,
     exclusive_to: (Option<(u32, u32)>, Option<String>),
 ) -> String {
-    let MountSpec { kind, source, options, secret, read_only, answers, .. } = spec;
-    // `answers` depends on the workspace of the secret. Two workspaces must not share a mount even
-    // if their keys are equal now: one of them may rotate its key.
-    let settings =
-        (kind, source, options, secret, read_only, secret.as_ref().and(answers.as_ref()));
+    let MountSpec {
+        kind,
+        source,
+        options,
+        secret,
+        read_only,
+        answers: reachability_capability,
+        ..
+    } = spec;
+    // The name of `reachability_capability` depends on the workspace of the secret, so hashing it
+    // separates workspaces. Two workspaces must not share a mount even if their secrets are equal
+    // now: one of them may rotate its secret.
+    let settings = (
+        kind,
+        source,
+        options,
+        secret,
+        read_only,
+        secret.as_ref().and(reachability_capability.as_ref()),
+    );
     let mut hash = Sha256::default();
     hash.update(
         &minicbor::to_vec((settings, exclusive_to)).expect("writing to memory does not fail"),

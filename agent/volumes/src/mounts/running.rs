@@ -1,6 +1,8 @@
-//! The record of a running client, from which later helpers probe it and replace its key.
+//! The record of a running mount client. Later helper processes use it to probe the volume's server
+//! and to replace the client's credentials.
 //!
-//! It contains credentials, so it is stored like the client's own files: in memory, for root alone.
+//! The record contains credentials, so it is stored like the client's own files: on a tmpfs, and
+//! readable only by root.
 
 use super::MountRequest;
 use minicbor::{Decode, Encode};
@@ -10,7 +12,7 @@ use std::path::Path;
 /// The name of the record in a volume's directory.
 pub(super) const RUNNING: &str = "running";
 
-/// How a volume is mounted. Mounts made by agents before 0.5 have no record.
+/// How a volume's client was started. Mounts made by agents before 0.5 have no record.
 #[derive(Clone, Encode, Decode)]
 pub(super) struct Running {
     /// The request, with the credentials that the client has now.
@@ -19,7 +21,7 @@ pub(super) struct Running {
     /// The client's program; empty for a custom volume.
     #[n(1)]
     pub(super) client: String,
-    /// The process that was started.
+    /// The pid with which the client was started.
     #[n(2)]
     pub(super) pid: u32,
     /// The arguments with which the client checks the server without using the mount.
@@ -28,12 +30,13 @@ pub(super) struct Running {
     /// The client's environment.
     #[n(4)]
     pub(super) variables: Vec<(String, String)>,
-    /// A limitation of the client, see [`limitation`].
+    /// A known defect of the client; see [`client_limitation`].
     #[n(5)]
     pub(super) limitation: Option<String>,
 }
 
 impl Running {
+    /// Reads the record of the volume in `directory`; `None` if it is missing or invalid.
     pub(super) fn read(directory: &Path) -> Option<Running> {
         minicbor::decode(&fs::read(directory.join(RUNNING)).ok()?).ok()
     }
@@ -43,7 +46,8 @@ impl Running {
     }
 }
 
-/// A known cause of I/O errors in the client of the volume in `directory`, with the fix.
+/// A known defect that causes I/O errors in the client of the volume in `directory`, as a message
+/// that includes the fix.
 #[must_use]
 pub fn limitation(directory: &str) -> Option<String> {
     Running::read(Path::new(directory))?.limitation

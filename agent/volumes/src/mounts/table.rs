@@ -20,11 +20,12 @@ pub struct MountEntry {
 }
 
 impl MountEntry {
-    /// Whether the mount accesses all files as one user. If so, a denial means wrong credentials.
+    /// Whether the mount accesses all files with one identity on the server. If so, a permission
+    /// error means that the credentials are wrong.
     pub(super) fn is_single_user(&self) -> bool {
         // These FUSE clients enforce the permissions of the node's users.
         let is_multi_user = ["fuse.ceph-fuse", "fuse.glusterfs"].contains(&&*self.kind);
-        self.kind.starts_with("fuse") && !is_multi_user || ["cifs", "smb3"].contains(&&*self.kind)
+        (self.kind.starts_with("fuse") && !is_multi_user) || ["cifs", "smb3"].contains(&&*self.kind)
     }
 }
 
@@ -35,47 +36,51 @@ pub fn find(mount_point: &Path) -> io::Result<Option<MountEntry>> {
     Ok(table.lines().filter_map(|line| parse_line(line, mount_point)).next_back())
 }
 
-/// The id of the mount that contains an open directory. Does not contact its server.
+/// The id of the mount that contains an open directory. Does not contact the mount's server.
 pub(super) fn mount_id_of(directory: &OwnedFd) -> io::Result<Option<u32>> {
     let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", directory.as_raw_fd()))?;
     let id = text.lines().find_map(|line| line.strip_prefix("mnt_id:"));
     Ok(id.and_then(|id| id.trim().parse().ok()))
 }
 
-/// Whether the same file system is also mounted elsewhere on the node. The kernel shares its state
-/// among all its mounts.
+/// Whether the same file system is also mounted elsewhere on the node. The kernel keeps one state
+/// for all mounts of a file system, so a forced unmount affects them all.
 pub fn is_shared(entry: &MountEntry, mount_point: &Path) -> io::Result<bool> {
     Ok(is_elsewhere(&fs::read_to_string("/proc/self/mountinfo")?, entry, mount_point))
 }
 
 /// Whether the file system is still mounted in another mount namespace, such as a job's.
 pub(super) fn is_mounted_in_job(entry: &MountEntry, mount_point: &Path) -> bool {
-    let list = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
+    let list_entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
     // Check all threads: the main thread of a killed process may exit before the others.
-    let threads = list("/proc".into()).flat_map(|process| list(process.path().join("task")));
-    let mut seen: BTreeSet<PathBuf> = fs::read_link("/proc/self/ns/mnt").into_iter().collect();
-    threads.map(|thread| thread.path()).any(|thread| {
-        let Ok(namespace) = fs::read_link(thread.join("ns/mnt")) else { return false };
-        if seen.contains(&namespace) {
+    let threads =
+        list_entries("/proc".into()).flat_map(|process| list_entries(process.path().join("task")));
+    let mut seen_namespaces: BTreeSet<PathBuf> =
+        fs::read_link("/proc/self/ns/mnt").into_iter().collect();
+    threads.map(|entry| entry.path()).any(|thread_dir| {
+        let Ok(namespace) = fs::read_link(thread_dir.join("ns/mnt")) else { return false };
+        if seen_namespaces.contains(&namespace) {
             return false;
         }
-        let Ok(table) = fs::read_to_string(thread.join("mountinfo")) else { return false };
-        seen.insert(namespace);
+        let Ok(table) = fs::read_to_string(thread_dir.join("mountinfo")) else { return false };
+        seen_namespaces.insert(namespace);
         is_elsewhere(&table, entry, mount_point)
     })
 }
 
-/// Whether a mount table has the file system at another path. Network file systems have the major
-/// number 0.
+/// Whether a mount table has the file system of `entry` at a path other than `mount_point`. Network
+/// and FUSE file systems have the major device number 0.
 fn is_elsewhere(table: &str, entry: &MountEntry, mount_point: &Path) -> bool {
     let device = format!("0:{}", entry.minor);
     table.lines().any(|line| {
+        // The fields are: mount id, parent id, device, root, mount point, and more.
         let mut fields = line.split(' ').skip(2);
         fields.next() == Some(&*device)
             && fields.nth(1).is_some_and(|path| Path::new(path) != mount_point)
     })
 }
 
+/// Parses a line of `mountinfo`; `None` unless it describes a mount at `mount_point`.
 fn parse_line(line: &str, mount_point: &Path) -> Option<MountEntry> {
     let (mount_fields, file_system_fields) = line.split_once(" - ")?;
     let fields: Vec<&str> = mount_fields.split(' ').collect();
@@ -105,8 +110,11 @@ mod tests {
         assert!(!is_elsewhere(&table, &entry, Path::new("/run/v/at")));
         let table = format!("{table}\n33 22 0:47 /sub /mnt/people rw - fuse.sshfs a:/b rw");
         assert!(is_elsewhere(&table, &entry, Path::new("/run/v/at")));
-        let proc = find(Path::new("/proc")).unwrap().unwrap();
-        let opened = std::fs::File::open("/proc").unwrap();
-        assert_eq!((&*proc.kind, mount_id_of(&opened.into()).unwrap()), ("proc", Some(proc.id)));
+        let proc_entry = find(Path::new("/proc")).unwrap().unwrap();
+        let proc_directory = std::fs::File::open("/proc").unwrap();
+        assert_eq!(
+            (&*proc_entry.kind, mount_id_of(&proc_directory.into()).unwrap()),
+            ("proc", Some(proc_entry.id))
+        );
     }
 }

@@ -8,6 +8,9 @@ use std::process::{Child, Command, Stdio};
 use tokio::net::TcpSocket;
 use yard_core::launch::MountSpec;
 
+/// The uid and gid of the user `nobody`.
+const NOBODY_ID: u32 = 65_534;
+
 /// An SSH server for the account that runs the tests.
 struct Sshd {
     directory: tempfile::TempDir,
@@ -19,25 +22,25 @@ impl Sshd {
     fn start() -> Sshd {
         let directory = tempfile::tempdir().unwrap();
         let path_of = |name: &str| directory.path().join(name).display().to_string();
-        for key in ["host", "user"] {
+        for key_name in ["host", "user"] {
             let mut keygen = Command::new("ssh-keygen");
-            keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &path_of(key)]);
+            keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &path_of(key_name)]);
             assert!(keygen.status().unwrap().success());
         }
         // The socket stays bound without listening, so the kernel assigns the port to no other
         // test.
-        let reserved = TcpSocket::new_v4().unwrap();
-        reserved.set_reuseaddr(true).unwrap();
-        reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let port = reserved.local_addr().unwrap().port();
-        let text = format!(
+        let port_reservation = TcpSocket::new_v4().unwrap();
+        port_reservation.set_reuseaddr(true).unwrap();
+        port_reservation.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let port = port_reservation.local_addr().unwrap().port();
+        let config = format!(
             "ListenAddress 127.0.0.1\nPort {port}\nHostKey {}\nAuthorizedKeysFile {}\n\
              StrictModes no\nPermitRootLogin yes\nUsePAM no\nPidFile none\n\
              Subsystem sftp internal-sftp\n",
             path_of("host"),
             path_of("user.pub"),
         );
-        fs::write(path_of("config"), text).unwrap();
+        fs::write(path_of("config"), config).unwrap();
         fs::create_dir_all("/run/sshd").unwrap();
         let mut command = Command::new("/usr/sbin/sshd");
         command.args(["-D", "-f", &path_of("config")]).stderr(Stdio::null());
@@ -60,6 +63,7 @@ impl Sshd {
         }
     }
 
+    /// The server's public key, without its comment.
     fn host_key(&self) -> String {
         self.read("host.pub").split(' ').take(2).collect::<Vec<_>>().join(" ")
     }
@@ -74,7 +78,7 @@ impl Drop for Sshd {
     }
 }
 
-/// Volumes of a test, in a directory of its own.
+/// A fake node: the volumes of one test, in a temporary directory.
 struct Node {
     directory: tempfile::TempDir,
 }
@@ -84,9 +88,9 @@ impl Node {
         self.directory.path().join("volumes")
     }
 
-    fn execute(&self, volume: &str, user: &str, task: Operation) -> Result<(), String> {
+    fn execute(&self, volume: &str, consumer: &str, operation: Operation) -> Result<(), String> {
         let directory = self.base().join(volume).to_string_lossy().into_owned();
-        let result = HelperRequest { directory, user: user.into(), task }.execute();
+        let result = HelperRequest { directory, user: consumer.into(), task: operation }.execute();
         result.map(drop).map_err(|failure| failure.why)
     }
 
@@ -113,7 +117,7 @@ fn mount_task(sshd: &Sshd, path: &Path, host_key: &str) -> Operation {
     let credentials = Some(sshd.read("user"));
     let request = MountRequest {
         spec,
-        owner: (65_534, 65_534),
+        owner: (NOBODY_ID, NOBODY_ID),
         credentials,
         cgroups: Vec::new(),
         cache: String::new(),
@@ -131,37 +135,38 @@ fn a_share_is_mounted_once_and_unmounted_with_its_last_user_as_root() {
     let sshd = Sshd::start();
     let share = tempfile::tempdir().unwrap();
     let node = Node { directory: tempfile::tempdir().unwrap() };
-    let mount = |volume, user, path: &Path, key: &str| {
-        node.execute(volume, user, mount_task(&sshd, path, key))
+    let mount = |volume, consumer, path: &Path, host_key: &str| {
+        node.execute(volume, consumer, mount_task(&sshd, path, host_key))
     };
-    let key = sshd.host_key();
-    for user in ["57-0", "58-0"] {
-        mount("a", user, share.path(), &key).unwrap();
+    let host_key = sshd.host_key();
+    for consumer in ["57-0", "58-0"] {
+        mount("a", consumer, share.path(), &host_key).unwrap();
     }
     fs::write(node.mount_point("a").join("made"), "x").unwrap();
     node.execute("a", "", Operation::Probe).unwrap();
     node.execute("a", "", Operation::Flush).unwrap();
     assert_eq!(fs::read_to_string(share.path().join("made")).unwrap(), "x");
-    assert_eq!(node.mount_point("a").join("made").metadata().unwrap().uid(), 65_534);
+    assert_eq!(node.mount_point("a").join("made").metadata().unwrap().uid(), NOBODY_ID);
     let entry = table::find(&node.mount_point("a")).unwrap().unwrap();
     assert!(entry.options.contains(&"nosuid".into()) && entry.options.contains(&"nodev".into()));
     let permissions = fs::metadata(node.base()).unwrap().permissions();
     assert_eq!(permissions, Permissions::from_mode(0o40_700), "only root has access");
     node.execute("a", "57-0", RELEASE).unwrap();
-    assert!(node.mount_point("a").join("made").exists(), "it has another user");
+    assert!(node.mount_point("a").join("made").exists(), "the volume has another consumer");
     // A failed mount reports its cause, and leaves no files.
     let wrong_key = sshd.read("user.pub").split(' ').take(2).collect::<Vec<_>>().join(" ");
     let error = mount("b", "59-0", share.path(), &wrong_key).unwrap_err();
     assert!(error.contains("host_key must be the server's key"), "{error}");
-    let error = mount("c", "59-0", &share.path().join("none"), &key).unwrap_err();
+    let error = mount("c", "59-0", &share.path().join("none"), &host_key).unwrap_err();
     assert!(error.contains("the server has no such directory"), "{error}");
     assert!(!node.base().join("b").exists() && !node.base().join("c").exists());
     node.execute("a", "58-0", RELEASE).unwrap();
     assert!(!node.base().exists());
+    // Releasing again is harmless.
     node.execute("a", "58-0", RELEASE).unwrap();
 }
 
-/// Pending I/O can be failed repeatedly while a job has the mount.
+/// Pending I/O can be made to fail repeatedly while a job has the mount.
 #[test]
 fn failing_pending_io_keeps_the_mount_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -170,23 +175,23 @@ fn failing_pending_io_keeps_the_mount_as_root() {
     for path in [&mount_point, &job_path] {
         fs::create_dir(path).unwrap();
     }
-    let run = |program: &str| Command::new(program).arg(&mount_point).status().unwrap().success();
-    let tmpfs =
+    let mount_status =
         Command::new("mount").args(["-t", "tmpfs", "tmpfs"]).arg(&mount_point).status().unwrap();
-    assert!(tmpfs.success());
+    assert!(mount_status.success());
     let entry = table::find(&mount_point).unwrap().unwrap();
     assert!(
         !table::is_shared(&entry, &mount_point).unwrap()
             && !table::is_mounted_in_job(&entry, &mount_point)
     );
-    let mut job = Command::new("unshare");
-    job.args(["--mount", "sh", "-c", "mount --bind \"$0\" \"$1\" && echo && exec cat"]);
-    let mut job = job
+    let mut job_command = Command::new("unshare");
+    job_command.args(["--mount", "sh", "-c", "mount --bind \"$0\" \"$1\" && echo && exec cat"]);
+    let mut job = job_command
         .args([&mount_point, &job_path])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+    // The job prints a newline once it has bind-mounted the volume.
     std::io::Read::read_exact(job.stdout.as_mut().unwrap(), &mut [0]).unwrap();
     for _ in 0..2 {
         force::fail_pending_io(&mount_point).unwrap();
@@ -199,7 +204,7 @@ fn failing_pending_io_keeps_the_mount_as_root() {
     drop(job.stdin.take());
     job.wait().unwrap();
     assert!(!table::is_mounted_in_job(&entry, &mount_point));
-    assert!(run("umount"));
+    assert!(Command::new("umount").arg(&mount_point).status().unwrap().success());
 }
 
 /// A hung server blocks readers, but not a forced unmount.

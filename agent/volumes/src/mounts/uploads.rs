@@ -1,7 +1,8 @@
 //! Files that a job has written to a write-back volume, and that its server does not have yet.
 //!
-//! rclone keeps a JSON file for each cached file, on the agent's own disk. Only those are read
-//! here: nothing touches the mount, which may hang.
+//! rclone keeps a JSON *state file* for each cached file, on the agent's own disk. It records
+//! whether the file is *dirty*: not uploaded yet. Only state files are read here: nothing touches
+//! the mount, which may hang.
 
 use super::{BINDS, Binds, Source, kind};
 use serde_json::Value;
@@ -12,72 +13,92 @@ use std::path::{Path, PathBuf};
 /// The uploads that a checkpoint waits for.
 #[derive(Debug, Default)]
 pub struct Uploads {
-    /// rclone's state file for each, and the modification time that it had.
-    pending: Vec<(PathBuf, Value)>,
+    /// The files to wait for.
+    pending: Vec<DirtyFile>,
     /// A file of the checkpoint that the job has not closed. Its upload starts only after that.
     pub still_open: Option<PathBuf>,
 }
 
+/// A cached file that is not uploaded yet.
+#[derive(Debug)]
+struct DirtyFile {
+    state_path: PathBuf,
+    /// The modification time in the state file. Null matches any modification time.
+    modified_at: Value,
+}
+
 impl Uploads {
-    /// Finds the pending uploads of the assignment in `shim_dir`, whose processes `pids` lists.
+    /// Finds the pending uploads of the assignment in `shim_dir`. `list_job_pids` lists its
+    /// processes.
     ///
-    /// A small reported file may refer to others, so files outside the checkpoint count too, unless
-    /// the job keeps them open, as it does with logs.
+    /// The reported checkpoint may be a small file that refers to other files. So files outside the
+    /// checkpoint count too, unless the job keeps them open, as it does with logs.
     pub fn find(
         shim_dir: &Path,
         checkpoint: Option<&Path>,
-        pids: impl FnOnce() -> Vec<i32>,
+        list_job_pids: impl FnOnce() -> Vec<i32>,
     ) -> Uploads {
         let bytes = fs::read(shim_dir.join(BINDS)).unwrap_or_default();
-        let Ok(binds) = minicbor::decode::<Binds>(&bytes) else { return Uploads::default() };
-        let mut dirty = Vec::new();
-        for bind in binds.mounts.iter().filter(|bind| !bind.read_only) {
+        let Ok(bind_list) = minicbor::decode::<Binds>(&bytes) else { return Uploads::default() };
+        let mut dirty_by_mount = Vec::new();
+        for bind in bind_list.mounts.iter().filter(|bind| !bind.read_only) {
             let Source::Volume(directory) = &bind.source else { continue };
-            let target = Path::new(&binds.scratch).join(&bind.target);
-            let states = kind::upload_states(Path::new(directory));
-            dirty.extend(dirty_files(&states).into_iter().map(|file| (target.clone(), file)));
+            let target = Path::new(&bind_list.scratch).join(&bind.target);
+            let states_dir = kind::upload_states(Path::new(directory));
+            dirty_by_mount
+                .extend(dirty_files(&states_dir).into_iter().map(|file| (target.clone(), file)));
         }
-        let open = if dirty.is_empty() { Vec::new() } else { open_files(&pids()) };
-        Uploads::select(dirty, &open, checkpoint)
+        let open_paths =
+            if dirty_by_mount.is_empty() { Vec::new() } else { open_files(&list_job_pids()) };
+        Uploads::select(dirty_by_mount, &open_paths, checkpoint)
     }
 
-    /// `dirty` has the mount point of each file. The path of a state file ends with the path of its
-    /// file below the mount point.
+    /// Selects the files to wait for. `dirty_by_mount` pairs each file with its volume's path in
+    /// the job, and `open_paths` are the files that the job has open.
     fn select(
-        dirty: Vec<(PathBuf, (PathBuf, Value))>,
-        open: &[PathBuf],
+        dirty_by_mount: Vec<(PathBuf, DirtyFile)>,
+        open_paths: &[PathBuf],
         checkpoint: Option<&Path>,
     ) -> Uploads {
         let mut uploads = Uploads::default();
-        for (target, (state, modified)) in dirty {
-            // The record of the previous report is no part of a checkpoint.
-            if state.file_name().is_some_and(|name| name.to_string_lossy().starts_with(".yard-")) {
+        for (target, DirtyFile { state_path, modified_at }) in dirty_by_mount {
+            // Skip Trainyard's own files, such as the record of the previous checkpoint report.
+            if state_path
+                .file_name()
+                .is_some_and(|name| name.to_string_lossy().starts_with(".yard-"))
+            {
                 continue;
             }
-            let matches_state = |path: &&PathBuf| {
-                let relative = path.strip_prefix(&target);
-                relative.is_ok_and(|relative| {
-                    relative.file_name().is_some() && state.ends_with(relative)
+            // The path of a state file ends with the path of its file below the mount point.
+            let is_this_file = |path: &&PathBuf| {
+                let relative_path = path.strip_prefix(&target);
+                relative_path.is_ok_and(|relative_path| {
+                    relative_path.file_name().is_some() && state_path.ends_with(relative_path)
                 })
             };
-            match open.iter().find(matches_state) {
+            match open_paths.iter().find(is_this_file) {
                 Some(path) if checkpoint.is_some_and(|checkpoint| path.starts_with(checkpoint)) => {
                     uploads.still_open = Some(path.clone());
-                    uploads.pending.push((state, Value::Null));
+                    uploads.pending.push(DirtyFile { state_path, modified_at: Value::Null });
                 }
                 Some(_) => {}
-                None => uploads.pending.push((state, modified)),
+                None => uploads.pending.push(DirtyFile { state_path, modified_at }),
             }
         }
         uploads
     }
 
-    /// Whether all are uploaded. A file that the job has deleted or rewritten since is not waited
-    /// for: one that changes every second is never uploaded.
+    /// Forgets the files that need no more waiting, and returns whether none remains. A file that
+    /// the job has deleted or rewritten meanwhile is not waited for: a file that changes every
+    /// second is never uploaded.
     pub fn are_done(&mut self) -> bool {
-        while let Some((state, modified)) = self.pending.last() {
-            let is_same = |now: Value| now.is_null() || modified.is_null() || now == *modified;
-            if modified_if_dirty(state).is_some_and(is_same) {
+        while let Some(DirtyFile { state_path, modified_at }) = self.pending.last() {
+            let is_unchanged = |current_modified_at: Value| {
+                current_modified_at.is_null()
+                    || modified_at.is_null()
+                    || current_modified_at == *modified_at
+            };
+            if modified_if_dirty(state_path).is_some_and(is_unchanged) {
                 return false;
             }
             self.pending.pop();
@@ -89,20 +110,23 @@ impl Uploads {
 /// The files of the volume in `directory` that are not uploaded yet, as sorted `BUCKET/PATH`.
 #[must_use]
 pub fn pending_files(directory: &str) -> Vec<String> {
-    let states = kind::upload_states(Path::new(directory));
-    let name = |(state, _): (PathBuf, Value)| {
+    let states_dir = kind::upload_states(Path::new(directory));
+    let to_bucket_path = |file: DirtyFile| {
         // The first component is the name of rclone's remote.
-        let path: PathBuf = state.strip_prefix(&states).ok()?.components().skip(1).collect();
+        let path: PathBuf =
+            file.state_path.strip_prefix(&states_dir).ok()?.components().skip(1).collect();
         Some(path.to_string_lossy().into_owned())
     };
-    let mut names: Vec<String> = dirty_files(&states).into_iter().filter_map(name).collect();
-    names.sort();
-    names
+    let mut bucket_paths: Vec<String> =
+        dirty_files(&states_dir).into_iter().filter_map(to_bucket_path).collect();
+    bucket_paths.sort();
+    bucket_paths
 }
 
-/// The modification time of a file that is not uploaded; null while rclone rewrites its state.
-fn modified_if_dirty(state: &Path) -> Option<Value> {
-    let bytes = match fs::read(state) {
+/// The modification time in a state file; `None` if the cached file is uploaded or deleted. The
+/// time is null while rclone is rewriting the state file.
+fn modified_if_dirty(state_path: &Path) -> Option<Value> {
+    let bytes = match fs::read(state_path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return None,
         bytes => bytes.unwrap_or_default(),
     };
@@ -110,25 +134,30 @@ fn modified_if_dirty(state: &Path) -> Option<Value> {
     (state["Dirty"] != false).then(|| state["ModTime"].clone())
 }
 
-fn dirty_files(states: &Path) -> Vec<(PathBuf, Value)> {
-    let mut directories = vec![states.to_path_buf()];
-    let mut dirty = Vec::new();
+fn dirty_files(states_dir: &Path) -> Vec<DirtyFile> {
+    let mut directories = vec![states_dir.to_path_buf()];
+    let mut files = Vec::new();
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            if entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
                 directories.push(entry.path());
-            } else if let Some(modified) = modified_if_dirty(&entry.path()) {
-                dirty.push((entry.path(), modified));
+            } else if let Some(modified_at) = modified_if_dirty(&entry.path()) {
+                files.push(DirtyFile { state_path: entry.path(), modified_at });
             }
         }
     }
-    dirty
+    files
 }
 
-/// Reading a link in `/proc` does not touch the file that it names.
+/// The paths of the files that these processes have open. Reading a link in `/proc` does not touch
+/// the file that it refers to, so this cannot hang.
 fn open_files(pids: &[i32]) -> Vec<PathBuf> {
-    let tables = pids.iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
-    tables.flatten().flatten().filter_map(|entry| fs::read_link(entry.path()).ok()).collect()
+    let fd_directories = pids.iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
+    fd_directories
+        .flatten()
+        .flatten()
+        .filter_map(|entry| fs::read_link(entry.path()).ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -137,25 +166,38 @@ mod tests {
 
     #[test]
     fn closed_files_are_awaited_and_an_open_log_is_not() {
-        let states = tempfile::tempdir().unwrap();
-        fs::create_dir_all(states.path().join("volume/bucket/ck")).unwrap();
-        let state_path = |name: &str| states.path().join("volume/bucket").join(name);
-        let set = |name: &str, dirty: bool, time: u32| {
-            fs::write(state_path(name), format!(r#"{{"ModTime": "{time}", "Dirty": {dirty}}}"#))
-                .unwrap();
+        let states_dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(states_dir.path().join("volume/bucket/ck")).unwrap();
+        let state_path = |name: &str| states_dir.path().join("volume/bucket").join(name);
+        let write_state = |name: &str, is_dirty: bool, modified_at: u32| {
+            fs::write(
+                state_path(name),
+                format!(r#"{{"ModTime": "{modified_at}", "Dirty": {is_dirty}}}"#),
+            )
+            .unwrap();
         };
-        let find = |open: &str| {
-            let dirty = dirty_files(states.path()).into_iter().map(|file| ("/data".into(), file));
-            Uploads::select(dirty.collect(), &[open.into()], Some(Path::new("/data/ck")))
+        let find_uploads = |open_path: &str| {
+            let dirty_by_mount =
+                dirty_files(states_dir.path()).into_iter().map(|file| ("/data".into(), file));
+            Uploads::select(
+                dirty_by_mount.collect(),
+                &[open_path.into()],
+                Some(Path::new("/data/ck")),
+            )
         };
-        ["ck/weights", "log", "metrics"].iter().for_each(|name| set(name, true, 1));
-        assert_eq!(find("/data/ck/weights").still_open, Some("/data/ck/weights".into()));
-        let mut uploads = find("/data/log");
+        let is_dirty = true;
+        for name in ["ck/weights", "log", "metrics"] {
+            write_state(name, is_dirty, 1);
+        }
+        assert_eq!(find_uploads("/data/ck/weights").still_open, Some("/data/ck/weights".into()));
+        let mut uploads = find_uploads("/data/log");
         assert!(uploads.still_open.is_none() && !uploads.are_done());
-        set("metrics", true, 2);
+        // The job rewrites one file, and rclone has truncated the state file of another.
+        write_state("metrics", is_dirty, 2);
         fs::write(state_path("ck/weights"), "").unwrap();
-        assert!(!uploads.are_done(), "a state that is being rewritten proves nothing");
-        set("ck/weights", false, 1);
+        assert!(!uploads.are_done(), "a state file that is being rewritten proves nothing");
+        let is_dirty = false;
+        write_state("ck/weights", is_dirty, 1);
         assert!(uploads.are_done());
     }
 }

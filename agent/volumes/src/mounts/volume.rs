@@ -1,9 +1,10 @@
 //! `yard mount-volume`, the helper process that mounts, probes, flushes or releases a volume. It
-//! reads its order from stdin, and writes errors to stderr.
+//! reads its request from stdin, and writes errors to stderr.
 //!
-//! A helper that mounts or unmounts holds the volume's lock, which is released when it exits. It
-//! records its use before it takes the lock, so that no other helper removes the directory
-//! meanwhile. Probes and flushes hold no lock, since they may hang.
+//! A helper that mounts or unmounts holds the volume's lock, which is released when it exits.
+//! Before a mounting helper takes that lock, it records its *consumer* (the assignment or temporary
+//! mount that uses the volume) as a file in `uses/`, so that no other helper removes the volume's
+//! directory meanwhile. Probes and flushes hold no lock, since they may hang.
 
 use super::bind::Failure;
 use super::client_log::{self, LOG};
@@ -27,13 +28,15 @@ use yard_core::launch::MountSpec;
 
 /// The limit on mounts stacked on one mount point, which dead clients may leave behind.
 const STACKED_MOUNTS_MAX: usize = 8;
+/// The name of the mount point in a volume's directory.
+pub(super) const MOUNT_POINT_DIR: &str = "at";
 /// The file that holds a volume's spec.
 pub const SPEC_FILE: &str = "what";
-/// The problem of a volume whose server does not respond.
+/// The phrase that describes a volume whose server does not respond.
 pub const UNRESPONSIVE: &str = "does not answer";
-/// The problem of a volume whose server rejects its key.
+/// The phrase that describes a volume whose server rejects its credentials.
 pub(super) const REJECTED: &str = "refuses its credentials";
-/// How often to check whether a client has mounted, or a lock is free.
+/// How often to check whether a client has mounted its volume, or whether a lock is free.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a forced unmount waits for the volume's lock, whose holder may hang.
 const FORCED_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,7 +47,8 @@ pub struct HelperRequest {
     /// The directory of the volume.
     #[n(0)]
     pub directory: String,
-    /// The assignment that uses it.
+    /// The tag of the assignment, or the name of the temporary mount, that uses the volume. Only
+    /// mounts and releases need it.
     #[n(1)]
     pub user: String,
     /// What to do with the volume.
@@ -55,13 +59,13 @@ pub struct HelperRequest {
 /// An operation on a volume.
 #[derive(Clone, Encode, Decode)]
 pub enum Operation {
-    /// Records a use, and mounts the volume if it is not mounted yet.
+    /// Records the consumer, and mounts the volume if it is not mounted yet.
     #[n(0)]
     Mount(#[n(0)] Box<MountRequest>),
-    /// Removes a use, and unmounts the volume if that was the last.
+    /// Removes the consumer, and unmounts the volume if that was the last one.
     #[n(1)]
     Release {
-        /// Unmounts without contacting the server, which does not respond.
+        /// Whether to unmount without contacting the server, because it does not respond.
         #[n(0)]
         is_forced: bool,
     },
@@ -71,7 +75,7 @@ pub enum Operation {
     /// Flushes all writes to the server.
     #[n(3)]
     Flush,
-    /// Passes a new value of its secret to its client.
+    /// Passes a new value of the volume's secret to the client.
     #[n(4)]
     Reload(#[n(0)] String),
 }
@@ -79,27 +83,27 @@ pub enum Operation {
 /// The size of a volume and its free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
-    /// The total size in bytes.
+    /// The total size.
     pub bytes: u64,
-    /// The free space in bytes.
+    /// The free space.
     pub free: u64,
 }
 
 impl Capacity {
     /// Parses the output of a probe.
     pub fn read(text: &str) -> Option<Capacity> {
-        let (bytes, free) = text.trim().split_once(' ')?;
-        Some(Capacity { bytes: bytes.parse().ok()?, free: free.parse().ok()? })
+        let (total_bytes, free_bytes) = text.trim().split_once(' ')?;
+        Some(Capacity { bytes: total_bytes.parse().ok()?, free: free_bytes.parse().ok()? })
     }
 }
 
-/// The volume to mount, and the user to mount it for.
+/// The volume to mount, and the Unix user to mount it for.
 #[derive(Clone, Encode, Decode)]
 pub struct MountRequest {
     /// The volume as the job specifies it.
     #[n(0)]
     pub spec: MountSpec,
-    /// User and group of the job.
+    /// The uid and gid of the job's user.
     #[n(1)]
     pub owner: (u32, u32),
     /// The value of the volume's secret.
@@ -128,17 +132,19 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     if let Some(seconds) = arguments.next().and_then(|text| text.parse().ok()) {
         kill_self_after(Duration::from_secs(seconds));
     }
-    let mut bytes = Vec::new();
-    let read = io::stdin().read_to_end(&mut bytes).map_err(|error| error.to_string());
-    let order = read.and_then(|_| minicbor::decode(&bytes).map_err(|error| error.to_string()));
-    match order.map_err(Failure::from).and_then(|order: HelperRequest| order.execute()) {
-        Ok(Some(Capacity { bytes, free })) => {
-            println!("{bytes} {free}");
+    let mut request_bytes = Vec::new();
+    let read_result =
+        io::stdin().read_to_end(&mut request_bytes).map_err(|error| error.to_string());
+    let request = read_result
+        .and_then(|_| minicbor::decode(&request_bytes).map_err(|error| error.to_string()));
+    match request.map_err(Failure::from).and_then(|request: HelperRequest| request.execute()) {
+        Ok(Some(Capacity { bytes: total_bytes, free: free_bytes })) => {
+            println!("{total_bytes} {free_bytes}");
             ExitCode::SUCCESS
         }
         Ok(None) => ExitCode::SUCCESS,
-        Err(Failure { why, is_job_fault }) => {
-            eprintln!("{why}");
+        Err(Failure { why: reason, is_job_fault }) => {
+            eprintln!("{reason}");
             if is_job_fault { ExitCode::from(EXIT_JOB_ERROR) } else { ExitCode::FAILURE }
         }
     }
@@ -148,7 +154,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 fn kill_self_after(delay: Duration) {
     let kill_group = move || {
         std::thread::sleep(delay);
-        // Pid 0 is this process group.
+        // Pid 0 addresses the caller's own process group.
         process::send(0, nix::libc::SIGKILL);
     };
     // If the thread cannot be spawned, the agent's own timeout still applies.
@@ -160,12 +166,13 @@ impl HelperRequest {
         let volume = Volume { directory: Path::new(&self.directory) };
         match &self.task {
             Operation::Mount(request) => {
-                let mounted = volume.mount(&self.user, request);
-                if mounted.is_err() {
-                    // Clean up the partial mount, unless the volume has other users.
-                    let _ = volume.release(&self.user, false);
+                let mount_result = volume.mount(&self.user, request);
+                if mount_result.is_err() {
+                    // Clean up the partial mount, unless the volume has other consumers.
+                    let is_forced = false;
+                    let _ = volume.release(&self.user, is_forced);
                 }
-                mounted.map(|()| None)
+                mount_result.map(|()| None)
             }
             Operation::Release { is_forced } => {
                 volume.release(&self.user, *is_forced)?;
@@ -181,7 +188,7 @@ impl HelperRequest {
     }
 }
 
-/// The directory of a volume.
+/// The directory of a volume, with its mount point, its consumers and the files of its client.
 #[derive(Clone, Copy)]
 pub(super) struct Volume<'a> {
     directory: &'a Path,
@@ -195,7 +202,7 @@ impl<'a> Volume<'a> {
 
     /// The path at which the volume is mounted.
     pub(super) fn mount_point(self) -> PathBuf {
-        self.directory.join("at")
+        self.directory.join(MOUNT_POINT_DIR)
     }
 
     /// The path of a file in the volume's directory, next to the mount point.
@@ -203,30 +210,35 @@ impl<'a> Volume<'a> {
         self.directory.join(name)
     }
 
-    /// Writes a file for the client that only root can read. Returns its path.
+    /// Writes a file that only root can read into the volume's directory. Returns its path.
     pub(super) fn write(self, name: &str, text: &str) -> Result<String, String> {
         let path = self.directory.join(name);
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(&path);
-        let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
-        written.map_err(io_message("write", &path))?;
+        let write_result = file.and_then(|mut file| file.write_all(text.as_bytes()));
+        write_result.map_err(io_message("write", &path))?;
         Ok(path.to_string_lossy().into_owned())
     }
 
-    /// Like [`Volume::write`], but atomically, for a file that another process may be reading.
+    /// Like [`VolumeDirectory::write_file`], but atomically, for a file that another process may be
+    /// reading.
     pub(super) fn replace(self, name: &str, bytes: impl AsRef<[u8]>) -> Result<String, String> {
         let path = self.file(name);
         let temp_path = self.file(&format!("{name}.part"));
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(&temp_path);
-        let written = file.and_then(|mut file| file.write_all(bytes.as_ref()));
-        written.and_then(|()| fs::rename(temp_path, &path)).map_err(io_message("write", &path))?;
+        let write_result = file.and_then(|mut file| file.write_all(bytes.as_ref()));
+        write_result
+            .and_then(|()| fs::rename(temp_path, &path))
+            .map_err(io_message("write", &path))?;
         Ok(path.to_string_lossy().into_owned())
     }
 
-    fn mount(self, user: &str, request: &MountRequest) -> Result<(), Failure> {
-        request.cgroups.iter().for_each(|group| drop(cgroup::enter(Path::new(group))));
-        let is_new_user = !self.file(&format!("uses/{user}")).exists();
+    fn mount(self, consumer: &str, request: &MountRequest) -> Result<(), Failure> {
+        for cgroup_path in &request.cgroups {
+            drop(cgroup::enter(Path::new(cgroup_path)));
+        }
+        let is_new_consumer = !self.file(&format!("uses/{consumer}")).exists();
         {
             let _base_lock = self.lock_base()?;
             make_base(self.base())?;
@@ -240,33 +252,34 @@ impl<'a> Volume<'a> {
                     _ => {}
                 }
             }
-            self.write(&format!("uses/{user}"), &request.spec.target)?;
-            let spec = minicbor::to_vec(&request.spec).expect("writing to memory does not fail");
-            self.replace(SPEC_FILE, spec)?;
+            self.write(&format!("uses/{consumer}"), &request.spec.target)?;
+            let spec_bytes =
+                minicbor::to_vec(&request.spec).expect("writing to memory does not fail");
+            self.replace(SPEC_FILE, spec_bytes)?;
         }
         let _volume_lock = self.lock()?;
         if self.is_mounted()? {
             // A mount whose client has died fails every call, and must be replaced.
             if self.check_client().is_ok() {
-                if is_new_user {
-                    self.mark_log_start(user)?;
+                if is_new_consumer {
+                    self.mark_log_start(consumer)?;
                     kind::forget_directories(self);
                 }
                 return Ok(());
             }
-            self.unmount(true)?;
+            let is_forced = true;
+            self.unmount(is_forced)?;
         }
         let client = kind::prepare_client(request, self)?;
         let pid = self.start_client(&client)?;
         self.replace(RUNNING, client.record(request, pid).to_bytes())?;
-        self.mark_log_start(user)?;
-        let entry =
-            table::find(&self.mount_point()).map_err(io_message("read", &self.mount_point()))?;
-        let options = entry
-            .ok_or_else(|| "the mount client reported success, but nothing is mounted".to_string())?
-            .options;
-        match ["nosuid", "nodev"].iter().find(|name| !options.iter().any(|option| option == *name))
-        {
+        self.mark_log_start(consumer)?;
+        let entry = self.find_mount()?.ok_or_else(|| {
+            "the mount client reported success, but nothing is mounted".to_string()
+        })?;
+        let has_option = |name: &str| entry.options.iter().any(|option| option == name);
+        let missing_option = ["nosuid", "nodev"].into_iter().find(|name| !has_option(name));
+        match missing_option {
             None => Ok(()),
             Some(name) => Err(format!(
                 "{} mounted the volume without the required option {name}",
@@ -276,48 +289,50 @@ impl<'a> Volume<'a> {
         }
     }
 
-    /// Records that the errors which the client has logged so far do not concern `user`.
-    fn mark_log_start(self, user: &str) -> Result<(), String> {
-        let length = fs::metadata(self.file(LOG)).map_or(0, |metadata| metadata.len());
-        let path = client_log::start_file(self.directory, user);
-        fs::write(&path, length.to_string()).map_err(io_message("write", &path))
+    /// Records the current length of the client's log, since earlier errors do not concern
+    /// `consumer`.
+    fn mark_log_start(self, consumer: &str) -> Result<(), String> {
+        let log_len = fs::metadata(self.file(LOG)).map_or(0, |metadata| metadata.len());
+        let path = client_log::start_file(self.directory, consumer);
+        fs::write(&path, log_len.to_string()).map_err(io_message("write", &path))
     }
 
-    /// The record of its client.
+    /// Reads the record of the volume's client.
     pub(super) fn running(self) -> Option<Running> {
         Running::read(self.directory)
     }
 
-    /// Passes a new key to the client. The lock prevents writes to a directory that is being
+    /// Passes a new secret to the client. The lock prevents writes to a directory that is being
     /// removed.
     fn reload(self, secret: &str) -> Result<(), Failure> {
         let _volume_lock = self.lock()?;
-        let unsupported = || "the client cannot reload it".to_string();
-        let running = self.running().ok_or_else(unsupported)?;
-        let reload = kind::reload_of(&running, secret).ok_or_else(unsupported)?;
-        let request = MountRequest { credentials: Some(secret.into()), ..running.request.clone() };
-        (reload.apply)(&running, &request, self)?;
-        self.replace(RUNNING, Running { request, ..running }.to_bytes())?;
+        let unsupported_message = || "the client cannot reload it".to_string();
+        let record = self.running().ok_or_else(unsupported_message)?;
+        let reload_method = kind::reload_of(&record, secret).ok_or_else(unsupported_message)?;
+        let request = MountRequest { credentials: Some(secret.into()), ..record.request.clone() };
+        (reload_method.apply)(&record, &request, self)?;
+        self.replace(RUNNING, Running { request, ..record }.to_bytes())?;
         Ok(())
     }
 
     /// Starts the client, and waits until the volume is mounted. Returns the client's process id.
     fn start_client(self, client: &PreparedClient) -> Result<u32, Failure> {
-        let path = self.file(LOG);
-        // Other users of a mount whose client died keep their offsets in the log.
-        let start = fs::metadata(&path).map_or(0, |metadata| metadata.len());
-        let log = OpenOptions::new().append(true).create(true).mode(0o600).open(&path);
-        let log = log.map_err(io_message("open", &path))?;
-        let errors = log.try_clone().map_err(io_message("open", &path))?;
+        let log_path = self.file(LOG);
+        // Append to the log: the other consumers of a mount whose client died keep their offsets in
+        // it.
+        let start_offset = fs::metadata(&log_path).map_or(0, |metadata| metadata.len());
+        let log = OpenOptions::new().append(true).create(true).mode(0o600).open(&log_path);
+        let log = log.map_err(io_message("open", &log_path))?;
+        let stderr_log = log.try_clone().map_err(io_message("open", &log_path))?;
         let mut command =
             kind::command(client.program(), &client.invocation.args, &client.invocation.variables);
         // Log to a file: a pipe would stay open for as long as the client's daemon runs.
-        command.stdout(log).stderr(errors);
-        let failed = |error| format!("{}: {error}", client.program());
-        let mut process = command.spawn().map_err(failed)?;
+        command.stdout(log).stderr(stderr_log);
+        let to_message = |error| format!("{}: {error}", client.program());
+        let mut process = command.spawn().map_err(to_message)?;
         // A foreground client is ready when its mount responds.
         let is_ready = loop {
-            match process.try_wait().map_err(failed)? {
+            match process.try_wait().map_err(to_message)? {
                 // A custom program may either stay in the foreground or daemonize.
                 Some(status) => {
                     break status.success()
@@ -335,10 +350,11 @@ impl<'a> Volume<'a> {
         if is_ready {
             return Ok(process.id());
         }
-        Err(client.failure(&client_log::read_from(self.directory, start)))
+        Err(client.failure(&client_log::read_from(self.directory, start_offset)))
     }
 
-    fn release(self, user: &str, is_forced: bool) -> Result<(), String> {
+    /// Removes a consumer. After the last one, unmounts the volume and removes its directory.
+    fn release(self, consumer: &str, is_forced: bool) -> Result<(), String> {
         if !self.directory.exists() {
             return Ok(());
         }
@@ -348,11 +364,11 @@ impl<'a> Volume<'a> {
             match self.lock() {
                 // Another helper has removed the volume meanwhile.
                 Err(_) if !self.directory.exists() => return Ok(()),
-                locked => Some(locked?),
+                lock_result => Some(lock_result?),
             }
         };
-        let _ = fs::remove_file(self.directory.join("uses").join(user));
-        let _ = fs::remove_file(client_log::start_file(self.directory, user));
+        let _ = fs::remove_file(self.directory.join("uses").join(consumer));
+        let _ = fs::remove_file(client_log::start_file(self.directory, consumer));
         if self.is_used() {
             return Ok(());
         }
@@ -362,7 +378,8 @@ impl<'a> Volume<'a> {
             kind::remove_cache(self).map_err(io_message("remove the cache of", self.directory))?;
         }
         let _base_lock = self.lock_base()?;
-        // Another helper may have recorded a use meanwhile, and be waiting for the lock.
+        // Another helper may have recorded a consumer meanwhile, and be waiting for the volume's
+        // lock.
         if !self.is_used() && !self.is_mounted()? {
             self.remove().map_err(io_message("remove", self.directory))?;
         }
@@ -375,42 +392,41 @@ impl<'a> Volume<'a> {
         stats.map(drop).map_err(|errno| format!("the volume is disconnected: {}", errno.desc()))
     }
 
-    /// Sends a request to the server. Returns `None` if the volume is not mounted.
+    /// Checks that the server responds, and trims the client's log. Returns `None` if the volume is
+    /// not mounted.
     fn probe(self) -> Result<Option<Capacity>, String> {
-        let Some(mounted) =
-            table::find(&self.mount_point()).map_err(io_message("read", &self.mount_point()))?
-        else {
-            return Ok(None);
-        };
+        let Some(entry) = self.find_mount()? else { return Ok(None) };
         client_log::trim(self.directory);
-        match self.query_server(&mounted) {
+        match self.query_server(&entry) {
             // The volume was unmounted meanwhile.
             Err(_) if !self.is_mounted()? => Ok(None),
             result => result.map(Some),
         }
     }
 
-    fn query_server(self, mounted: &MountEntry) -> Result<Capacity, String> {
+    fn query_server(self, entry: &MountEntry) -> Result<Capacity, String> {
         let stats = nix::sys::statvfs::statvfs(&self.mount_point());
-        let stats = stats.map_err(|errno| describe_problem(errno.into(), mounted))?;
-        // Many clients answer `statvfs` without their server.
-        match self.running().filter(|running| running.check.is_some()) {
-            Some(running) => kind::probe_server(&running)?,
-            None => self.look_up_new_name(mounted)?,
+        let stats = stats.map_err(|errno| describe_problem(errno.into(), entry))?;
+        // Many clients answer `statvfs` without contacting their server, so send a real request
+        // too.
+        match self.running().filter(|record| record.check.is_some()) {
+            Some(record) => kind::probe_server(&record)?,
+            None => self.look_up_new_name(entry)?,
         }
-        let size = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
-        Ok(Capacity { bytes: size(stats.blocks()), free: size(stats.blocks_available()) })
+        let to_bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
+        Ok(Capacity { bytes: to_bytes(stats.blocks()), free: to_bytes(stats.blocks_available()) })
     }
 
-    /// Looks up a name that no client can have cached.
-    fn look_up_new_name(self, mounted: &MountEntry) -> Result<(), String> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        let name = format!(".yard-look-{}-{now}", std::process::id());
+    /// Looks up a unique file name, which no client can have cached.
+    fn look_up_new_name(self, entry: &MountEntry) -> Result<(), String> {
+        let now_wall_ns =
+            SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+        let name = format!(".yard-look-{}-{now_wall_ns}", std::process::id());
         match fs::symlink_metadata(self.mount_point().join(name)) {
-            // s3fs shows each name for which it gets status 403 as an existing file.
-            Ok(_) if mounted.kind == "fuse.s3fs" => Err(REJECTED.into()),
-            Err(error) if !is_healthy_response(&error, mounted) => {
-                Err(describe_problem(error, mounted))
+            // s3fs reports a name as an existing file if the server answers with status 403.
+            Ok(_) if entry.kind == "fuse.s3fs" => Err(REJECTED.into()),
+            Err(error) if !is_healthy_response(&error, entry) => {
+                Err(describe_problem(error, entry))
             }
             Ok(_) | Err(_) => Ok(()),
         }
@@ -422,23 +438,26 @@ impl<'a> Volume<'a> {
                 "the volume was already unmounted because its server did not respond".into()
             );
         }
-        let opened =
+        let mount_dir =
             File::open(self.mount_point()).map_err(io_message("open", &self.mount_point()))?;
-        let synced = nix::unistd::syncfs(&opened);
-        synced.map_err(|errno| io_message("write to", &self.mount_point())(errno.into()))?;
+        let sync_result = nix::unistd::syncfs(&mount_dir);
+        sync_result.map_err(|errno| io_message("write to", &self.mount_point())(errno.into()))?;
         kind::flush(self);
         Ok(())
     }
 
     fn is_used(self) -> bool {
-        let uses = fs::read_dir(self.directory.join("uses"));
-        uses.is_ok_and(|mut uses| uses.next().is_some())
+        let consumer_files = fs::read_dir(self.directory.join("uses"));
+        consumer_files.is_ok_and(|mut consumer_files| consumer_files.next().is_some())
     }
 
     fn is_mounted(self) -> Result<bool, String> {
-        Ok(table::find(&self.mount_point())
-            .map_err(io_message("read", &self.mount_point()))?
-            .is_some())
+        Ok(self.find_mount()?.is_some())
+    }
+
+    /// The topmost mount at the volume's mount point.
+    fn find_mount(self) -> Result<Option<MountEntry>, String> {
+        table::find(&self.mount_point()).map_err(io_message("read", &self.mount_point()))
     }
 
     /// Deletes the volume's files one by one, so that nothing is ever deleted inside a mount.
@@ -465,17 +484,14 @@ impl<'a> Volume<'a> {
     fn unmount(self, is_forced: bool) -> Result<(), String> {
         let mount_point = self.mount_point();
         for _ in 0..STACKED_MOUNTS_MAX {
-            let Some(entry) =
-                table::find(&mount_point).map_err(io_message("read", &mount_point))?
-            else {
-                return Ok(());
-            };
+            let Some(entry) = self.find_mount()? else { return Ok(()) };
             if is_forced {
                 force::detach(&mount_point, &entry, self.is_used())?;
                 continue;
             }
             let result = match umount2(&mount_point, MntFlags::UMOUNT_NOFOLLOW) {
-                // A process is using the mount. The detached mount disappears once it is done.
+                // A process is using the mount. A detached mount disappears when its last file is
+                // closed.
                 Err(Errno::EBUSY) => umount2(&mount_point, MntFlags::MNT_DETACH),
                 result => result,
             };
@@ -484,7 +500,7 @@ impl<'a> Volume<'a> {
         Err(format!("cannot unmount {}: too many stacked mounts", mount_point.display()))
     }
 
-    /// The parent directory of all volumes.
+    /// The *base directory*: the parent of all volume directories.
     fn base(self) -> &'a Path {
         self.directory.parent().unwrap_or(self.directory)
     }
@@ -496,8 +512,9 @@ impl<'a> Volume<'a> {
         lock(&path).map_err(io_message("lock", &path))
     }
 
-    /// Takes the volume's lock, unless its holder hangs. Without the lock, a forced unmount might
-    /// remove a mount that another helper has just decided to use.
+    /// Takes the volume's lock; returns `None` if its holder hangs. A forced unmount tries this
+    /// first, since without the lock it might remove a mount that another helper has just decided
+    /// to use.
     fn lock_with_timeout(self) -> Option<File> {
         let path = self.directory.join("lock");
         let deadline = Instant::now() + FORCED_LOCK_TIMEOUT;
@@ -511,61 +528,63 @@ impl<'a> Volume<'a> {
         }
     }
 
-    /// Takes the lock of all volumes, which is held briefly to create or remove directories.
+    /// Takes the lock of the base directory, which is held briefly to create or remove directories.
     fn lock_base(self) -> Result<File, String> {
         let path = self.base().with_extension("lock");
         loop {
             path.parent().map_or(Ok(()), make_dir).map_err(io_message("make", &path))?;
             match lock(&path) {
-                // The last volume's user has removed the directory meanwhile.
+                // The helper that released the last volume has removed the directory meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                locked => return locked.map_err(io_message("lock", &path)),
+                lock_result => return lock_result.map_err(io_message("lock", &path)),
             }
         }
     }
 }
 
-/// Whether a lookup error comes from a healthy server. A denial may, since servers can squash root.
-fn is_healthy_response(error: &io::Error, mounted: &MountEntry) -> bool {
+/// Whether a lookup error is a normal answer of a healthy server. A permission error can be one,
+/// since servers may squash root.
+fn is_healthy_response(error: &io::Error, entry: &MountEntry) -> bool {
     match error.kind() {
         io::ErrorKind::NotFound => true,
-        io::ErrorKind::PermissionDenied => !mounted.is_single_user(),
+        io::ErrorKind::PermissionDenied => !entry.is_single_user(),
         _ => false,
     }
 }
 
-/// Describes a volume's problem, as a phrase that follows the name of its source.
-fn describe_problem(error: io::Error, mounted: &MountEntry) -> String {
+/// Describes a volume's problem, as a phrase that follows the name of the volume's source in a
+/// message.
+fn describe_problem(error: io::Error, entry: &MountEntry) -> String {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::ENOTCONN | Errno::ECONNABORTED) => "has lost its client".into(),
         Some(Errno::ESTALE) => "has a stale file handle".into(),
-        Some(Errno::EACCES | Errno::EPERM) if mounted.is_single_user() => REJECTED.into(),
+        Some(Errno::EACCES | Errno::EPERM) if entry.is_single_user() => REJECTED.into(),
         Some(Errno::ETIMEDOUT | Errno::EHOSTDOWN | Errno::EHOSTUNREACH) => UNRESPONSIVE.into(),
         Some(errno) => format!("fails: {}", errno.desc()),
         None => format!("fails: {error}"),
     }
 }
 
-/// Creates the base directory of all volumes: a tmpfs with shared propagation, so that an unmount
-/// there reaches the namespaces of all jobs, which would otherwise keep the mount.
-fn make_base(base: &Path) -> Result<(), String> {
-    make_dir(base).map_err(io_message("make", base))?;
-    if table::find(base).map_err(io_message("read", base))?.is_some() {
+/// Creates the base directory of all volumes: a tmpfs with shared propagation. So an unmount there
+/// propagates to the mount namespaces of all jobs, which would otherwise keep the mount.
+fn make_base(base_dir: &Path) -> Result<(), String> {
+    make_dir(base_dir).map_err(io_message("make", base_dir))?;
+    if table::find(base_dir).map_err(io_message("read", base_dir))?.is_some() {
         return Ok(());
     }
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     let options = Some("mode=0700,size=16m");
-    let result = mount(Some("tmpfs"), base, Some("tmpfs"), flags, options);
+    let result = mount(Some("tmpfs"), base_dir, Some("tmpfs"), flags, options);
     const NONE: Option<&str> = None;
-    let result = result.and_then(|()| mount(NONE, base, NONE, MsFlags::MS_SHARED, NONE));
-    result.map_err(|errno| io_message("mount", base)(errno.into()))
+    let result = result.and_then(|()| mount(NONE, base_dir, NONE, MsFlags::MS_SHARED, NONE));
+    result.map_err(|errno| io_message("mount", base_dir)(errno.into()))
 }
 
 fn make_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Waits for the lock of a file that other helpers may remove.
+/// Waits for the lock of a file. Retries if another helper has removed the file meanwhile.
 fn lock(path: &Path) -> io::Result<File> {
     loop {
         let file = open_lock(path)?;
@@ -586,6 +605,7 @@ fn is_same_file(path: &Path, file: &File) -> bool {
     inode(file.metadata()).is_some_and(|open_inode| inode(fs::metadata(path)) == Some(open_inode))
 }
 
+/// Returns a function that turns an I/O error into the message `cannot <action> <path>: <error>`.
 pub(super) fn io_message(action: &'static str, path: &Path) -> impl Fn(io::Error) -> String {
     let path = path.to_path_buf();
     move |error| format!("cannot {action} {}: {error}", path.display())

@@ -1,9 +1,8 @@
 //! Azure Blob Storage containers, mounted with `blobfuse2` or `rclone`.
 
-use super::Blame::{Node, Volume as OfVolume};
 use super::{
-    Client, Invocation, Kind, cache, cache_time_s, config_error, one_line, option, owner_options,
-    rclone,
+    Blame, Client, Invocation, Kind, cache, cache_time_s, config_error, one_line, option,
+    owner_options, rclone,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
@@ -22,15 +21,19 @@ pub(super) static KIND: Kind = Kind {
             stays_in_foreground: true,
             invocation: blobfuse_invocation,
             known_errors: &[
-                ("AuthenticationFailed", OfVolume, "the key or token in the secret is wrong"),
+                ("AuthenticationFailed", Blame::Volume, "the key or token in the secret is wrong"),
                 (
                     "AuthorizationFailure",
-                    OfVolume,
+                    Blame::Volume,
                     "the token in the secret lacks the required permissions",
                 ),
-                ("ContainerNotFound", OfVolume, "the account has no such container"),
-                ("no such host", Node, "this node cannot resolve the storage account's host name"),
-                ("connection refused", Node, "no server is listening at that address"),
+                ("ContainerNotFound", Blame::Volume, "the account has no such container"),
+                (
+                    "no such host",
+                    Blame::Node,
+                    "this node cannot resolve the storage account's host name",
+                ),
+                ("connection refused", Blame::Node, "no server is listening at that address"),
             ],
         },
         rclone::client(rclone_invocation),
@@ -38,6 +41,9 @@ pub(super) static KIND: Kind = Kind {
 };
 
 pub(super) const BLOBFUSE: &str = "blobfuse2";
+
+/// How long blobfuse2 caches file attributes, unless the volume sets `cache_time`.
+const BLOBFUSE_CACHE_TIME_S: u32 = 5;
 
 /// The published account and key of Azure's storage emulators.
 const EMULATOR_CREDENTIALS: (&str, &str) = (
@@ -71,12 +77,13 @@ fn parse_location(request: &MountRequest) -> Result<Location<'_>, Failure> {
     })
 }
 
-/// Whether a secret is a SAS token. An account key may also end with `sig=`.
+/// Whether a secret is a SAS token. `sig=` alone does not prove that: a Base64 account key may end
+/// with it.
 pub(super) fn is_token(secret: &str) -> bool {
     secret.contains("sig=") && secret.contains('&')
 }
 
-/// Passes a new token to blobfuse2.
+/// Passes a new SAS token to a running blobfuse2, by rewriting its configuration file.
 pub(super) fn reload_blobfuse(
     _: &Running,
     request: &MountRequest,
@@ -89,41 +96,43 @@ pub(super) fn reload_blobfuse(
 fn write_config(
     request: &MountRequest,
     volume: Volume<'_>,
-    cache: &str,
+    cache_dir: &str,
 ) -> Result<String, Failure> {
-    let Location { account, container, endpoint, secret, is_token } = parse_location(request)?;
-    let (mode, name) = if is_token { ("sas", "sas") } else { ("key", "account-key") };
-    let cache_time_s = cache_time_s(request).unwrap_or(5);
+    let Location { account, container, endpoint, secret, is_token: is_sas_token } =
+        parse_location(request)?;
+    let (auth_mode, secret_field) =
+        if is_sas_token { ("sas", "sas") } else { ("key", "account-key") };
+    let cache_time_s = cache_time_s(request).unwrap_or(BLOBFUSE_CACHE_TIME_S);
     // YAML escapes a single quote by doubling it.
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
-    let text = format!(
+    let config_yaml = format!(
         "components: [libfuse, file_cache, attr_cache, azstorage]\n\
          file_cache: {{path: {}, timeout-sec: 0}}\n\
          attr_cache: {{timeout-sec: {cache_time_s}}}\n\
          libfuse: {{kernel-list-cache-expiration-sec: 0}}\n\
          azstorage:\n  type: block\n  account-name: {}\n  container: {}\n  endpoint: {}\n  \
-         mode: {mode}\n  {name}: {}\n",
-        quoted(&format!("{cache}/files")),
+         mode: {auth_mode}\n  {secret_field}: {}\n",
+        quoted(&format!("{cache_dir}/files")),
         quoted(account),
         quoted(container),
         quoted(&endpoint),
         quoted(secret),
     );
-    Ok(volume.replace("credentials", text)?)
+    Ok(volume.replace("credentials", config_yaml)?)
 }
 
-/// blobfuse2 uploads a file when it is closed.
+/// Builds the invocation of blobfuse2, which uploads a file when it is closed.
 fn blobfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
-    let cache = cache::create(request, volume)?;
-    let config = write_config(request, volume, &cache)?;
+    let cache_dir = cache::create(request, volume)?;
+    let config_path = write_config(request, volume, &cache_dir)?;
     let mut args = vec![
         "mount".into(),
         volume.mount_point().to_string_lossy().into_owned(),
-        format!("--config-file={config}"),
-        format!("--default-working-dir={cache}"),
+        format!("--config-file={config_path}"),
+        format!("--default-working-dir={cache_dir}"),
     ];
-    let fixed = ["--foreground=true", "--disable-version-check=true", "--log-type=silent"];
-    args.extend(fixed.map(String::from));
+    let fixed_args = ["--foreground=true", "--disable-version-check=true", "--log-type=silent"];
+    args.extend(fixed_args.map(String::from));
     // Do not cache negative lookups: a job may be waiting for a file from another node.
     let fuse_options =
         ["allow_other", "umask=0077", "attr_timeout=5", "entry_timeout=5", "negative_timeout=0"];
@@ -132,23 +141,25 @@ fn blobfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Inv
     if request.spec.read_only {
         args.push("--read-only=true".into());
     }
-    Ok(Invocation { args, variables: vec![("HOME".into(), cache)], ..Invocation::default() })
+    Ok(Invocation { args, variables: vec![("HOME".into(), cache_dir)], ..Invocation::default() })
 }
 
 fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
-    let Location { account, container, endpoint, secret, is_token } = parse_location(request)?;
-    let url = format!("{endpoint}/{container}?{secret}");
+    let Location { account, container, endpoint, secret, is_token: is_sas_token } =
+        parse_location(request)?;
+    let sas_url = format!("{endpoint}/{container}?{secret}");
     let mut remote_config = vec![("type", "azureblob"), ("no_check_container", "true")];
-    // The emulator mode works with all versions, but ignores the key.
+    // rclone's emulator mode works in all its versions, but ignores the key. So it is used only if
+    // the secret is the emulator's published key.
     let is_emulated = (account, secret) == EMULATOR_CREDENTIALS;
-    if is_token {
-        remote_config.push(("sas_url", &url));
+    if is_sas_token {
+        remote_config.push(("sas_url", &sas_url));
     } else if is_emulated {
         remote_config.push(("use_emulator", "true"));
     } else {
         remote_config.extend([("account", account), ("key", secret)]);
     }
-    let custom_endpoint = option(request, "endpoint").filter(|_| !is_token);
+    let custom_endpoint = option(request, "endpoint").filter(|_| !is_sas_token);
     remote_config.extend(custom_endpoint.map(|url| ("endpoint", url)));
     let invocation = rclone::invocation(request, volume, &remote_config, container)?;
     Ok(Invocation { has_key_and_endpoint: custom_endpoint.is_some() && !is_emulated, ..invocation })

@@ -1,7 +1,8 @@
 //! Azure Files shares, mounted over SMB with the account name as user and its key as password.
 
 use super::{
-    Client, Invocation, Kind, config_error, mount_args, one_line, option, owner_options, smb,
+    Client, Invocation, Kind, config_error, mount_args_with_source, one_line, option,
+    owner_options, smb,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
@@ -32,7 +33,6 @@ fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, 
     options.extend(option(request, "port").map(|port| format!("port={port}")));
     let default_host = format!("{account}.file.core.windows.net");
     let host = option(request, "host").unwrap_or(&default_host);
-    let mut args = mount_args(request, volume, options);
-    args[0] = format!("//{host}/{share}");
-    Ok(args.into())
+    let source = format!("//{host}/{share}");
+    Ok(mount_args_with_source(source, request, volume, options).into())
 }

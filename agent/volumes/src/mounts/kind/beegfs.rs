@@ -1,7 +1,6 @@
 //! BeeGFS, mounted by the kernel.
 
-use super::Blame::Node;
-use super::{Client, Invocation, Kind, mount_args, option};
+use super::{Blame, Client, Invocation, Kind, mount_args_with_source, option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -17,13 +16,13 @@ pub(super) static KIND: Kind = Kind {
         stays_in_foreground: false,
         invocation,
         known_errors: &[
-            ("unknown filesystem", Node, "this node's kernel has no BeeGFS module"),
+            ("unknown filesystem", Blame::Node, "this node's kernel has no BeeGFS module"),
             (
                 "Can not open config",
-                Node,
+                Blame::Node,
                 "the BeeGFS client configuration file is missing on this node",
             ),
-            ("Can not resolve", Node, "this node cannot resolve the server name"),
+            ("Can not resolve", Blame::Node, "this node cannot resolve the server name"),
         ],
     }],
 };
@@ -32,12 +31,12 @@ pub(super) static KIND: Kind = Kind {
 const CONFIG: &str = "/etc/beegfs/beegfs-client.conf";
 
 fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
-    let config = option(request, "config").unwrap_or(CONFIG);
+    let config_path = option(request, "config").unwrap_or(CONFIG);
     let options =
-        vec![format!("cfgFile={config}"), format!("sysMgmtdHost={}", request.spec.source)];
-    let mut args = mount_args(request, volume, options);
-    args[0] = "beegfs_nodev".into();
-    // `mount` uses the client's mount helper if one is installed.
+        vec![format!("cfgFile={config_path}"), format!("sysMgmtdHost={}", request.spec.source)];
+    // BeeGFS takes its server from the options, so the source is a placeholder.
+    let mut args = mount_args_with_source("beegfs_nodev".into(), request, volume, options);
+    // With this file system type, `mount` runs the BeeGFS mount helper if one is installed.
     args.splice(0..0, ["-t", "beegfs"].map(String::from));
     Ok(args.into())
 }

@@ -19,7 +19,8 @@ const LOG_TARGET: &str = "yard_agent::mounts::kind::cache";
 
 /// The name of the symlink in the volume's directory.
 const CACHE_LINK: &str = "cache";
-/// Where `rclone` records for each file whether it is uploaded.
+/// The directory in the cache where rclone keeps a state file for each cached file. The state file
+/// records whether that file is *dirty*: not uploaded yet.
 const UPLOAD_STATES_DIR: &str = "vfsMeta";
 /// How often to check for finished uploads, or for the client's exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,30 +29,29 @@ const CLIENT_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates an empty cache directory, and returns its path. The caller holds the volume's lock.
 pub(super) fn create(request: &MountRequest, volume: Volume<'_>) -> Result<String, Failure> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // Requests from older agents have no cache path.
-    let base = if request.cache.is_empty() {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    // Requests from older agents have no cache prefix.
+    let path_prefix = if request.cache.is_empty() {
         volume.file("kept").to_string_lossy().into_owned()
     } else {
         request.cache.clone()
     };
-    let cache_dir = format!("{base}.{}", now.as_nanos());
-    let failed = |error: io::Error| format!("cannot create {cache_dir}: {error}");
+    let cache_dir = format!("{path_prefix}.{}", since_epoch.as_nanos());
+    let to_message = |error: io::Error| format!("cannot create {cache_dir}: {error}");
     if cache_dir.contains(',') {
         return Err(format!("the volume cache path must not contain a comma: {cache_dir}").into());
     }
-    remove(volume).map_err(failed)?;
-    // Create the link first, so that `sweep` never sees the directory without an owner.
-    symlink(&cache_dir, volume.file(CACHE_LINK)).map_err(failed)?;
-    DirBuilder::new().recursive(true).mode(0o700).create(&cache_dir).map_err(failed)?;
+    remove(volume).map_err(to_message)?;
+    // Create the link first, so that `remove_unlinked_caches` never deletes the new directory.
+    symlink(&cache_dir, volume.file(CACHE_LINK)).map_err(to_message)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(&cache_dir).map_err(to_message)?;
     Ok(cache_dir)
 }
 
 /// The path of the cache of a mounted volume.
 pub(super) fn path(volume: Volume<'_>) -> Result<String, Failure> {
-    let cache_dir = fs::read_link(volume.file(CACHE_LINK));
-    let cache_dir =
-        cache_dir.map_err(|error| format!("cannot find the volume's cache: {error}"))?;
+    let cache_dir = fs::read_link(volume.file(CACHE_LINK))
+        .map_err(|error| format!("cannot find the volume's cache: {error}"))?;
     Ok(cache_dir.to_string_lossy().into_owned())
 }
 
@@ -78,8 +78,9 @@ pub(in crate::mounts) fn remove(volume: Volume<'_>) -> io::Result<()> {
 pub(in crate::mounts) fn sweep(paths: &Paths) {
     for entry in fs::read_dir(paths.volume_caches()).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let key = name.split('.').next().unwrap_or_default();
-        let linked_dir = fs::read_link(paths.volumes().join(key).join(CACHE_LINK));
+        // A cache directory is named `<mount key>.<timestamp>`.
+        let mount_key = name.split('.').next().unwrap_or_default();
+        let linked_dir = fs::read_link(paths.volumes().join(mount_key).join(CACHE_LINK));
         if linked_dir.is_ok_and(|cache_dir| cache_dir == entry.path()) {
             continue;
         }
@@ -94,44 +95,46 @@ pub(in crate::mounts) fn sweep(paths: &Paths) {
     }
 }
 
-/// Where rclone records which files of the volume in this directory are uploaded. With other
-/// clients the path does not exist.
-pub(in crate::mounts) fn upload_states(volume: &Path) -> PathBuf {
-    volume.join(CACHE_LINK).join(UPLOAD_STATES_DIR)
+/// The directory of rclone's state files for the volume in `volume_dir`. With other clients it does
+/// not exist.
+pub(in crate::mounts) fn upload_states(volume_dir: &Path) -> PathBuf {
+    volume_dir.join(CACHE_LINK).join(UPLOAD_STATES_DIR)
 }
 
-/// Waits until all of a job's files are uploaded. The job has exited, so no more files are closed.
+/// Waits until rclone has uploaded all files that are dirty now. The job has exited, so no further
+/// files become dirty.
 pub(in crate::mounts) fn flush(volume: Volume<'_>) {
     let Ok(cache_dir) = fs::read_link(volume.file(CACHE_LINK)) else { return };
-    let mut dirty = Vec::new();
-    collect_dirty(&cache_dir.join(UPLOAD_STATES_DIR), &mut dirty);
-    while !dirty.is_empty() {
+    let mut dirty_states = Vec::new();
+    collect_dirty(&cache_dir.join(UPLOAD_STATES_DIR), &mut dirty_states);
+    while !dirty_states.is_empty() {
         std::thread::sleep(POLL_INTERVAL);
-        dirty.retain(|path| is_dirty(path));
+        dirty_states.retain(|path| is_dirty(path));
     }
 }
 
-fn collect_dirty(directory: &Path, dirty: &mut Vec<PathBuf>) {
+/// Adds the state files of all dirty files below `directory` to `dirty_states`.
+fn collect_dirty(directory: &Path, dirty_states: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         match entry.file_type() {
-            Ok(kind) if kind.is_dir() => collect_dirty(&entry.path(), dirty),
-            // A transfer in progress flushes its own file later.
+            Ok(file_type) if file_type.is_dir() => collect_dirty(&entry.path(), dirty_states),
+            // A `yard files put` that is in progress flushes its own file later.
             Ok(_) if is_partial_upload(&entry.file_name().to_string_lossy()) => {}
-            Ok(_) => dirty.extend(Some(entry.path()).filter(|path| is_dirty(path))),
+            Ok(_) => dirty_states.extend(Some(entry.path()).filter(|path| is_dirty(path))),
             // The file was deleted meanwhile.
             Err(_) => {}
         }
     }
 }
 
-/// Whether a name is that of an incomplete file of `yard files put`.
+/// Whether a file name is that of an incomplete file of `yard files put`.
 fn is_partial_upload(name: &str) -> bool {
     name.starts_with(".yard-") && name.ends_with(".part")
 }
 
-/// Whether a state file says that its file is not uploaded yet.
-fn is_dirty(state: &Path) -> bool {
-    let text = fs::read_to_string(state).unwrap_or_default();
+/// Whether rclone's state file marks its cached file as not uploaded yet.
+fn is_dirty(state_path: &Path) -> bool {
+    let text = fs::read_to_string(state_path).unwrap_or_default();
     text.split_whitespace().collect::<String>().contains("\"Dirty\":true")
 }
 
@@ -141,18 +144,18 @@ mod tests {
 
     #[test]
     fn finds_the_files_that_are_not_uploaded() {
-        let states = tempfile::tempdir().unwrap();
-        let dirty = || {
-            let mut dirty = Vec::new();
-            collect_dirty(states.path(), &mut dirty);
-            dirty
+        let states_dir = tempfile::tempdir().unwrap();
+        let find_dirty_states = || {
+            let mut dirty_states = Vec::new();
+            collect_dirty(states_dir.path(), &mut dirty_states);
+            dirty_states
         };
-        fs::create_dir(states.path().join("a")).unwrap();
-        let file = states.path().join("a/b");
-        fs::write(&file, "{\n\t\"Size\": 5,\n\t\"Dirty\": true\n}\n").unwrap();
-        fs::copy(&file, states.path().join("a/.yard-07.part")).unwrap();
-        assert_eq!(dirty(), std::slice::from_ref(&file));
-        fs::write(&file, "{\n\t\"Size\": 5,\n\t\"Dirty\": false\n}\n").unwrap();
-        assert_eq!(dirty(), [""; 0].map(PathBuf::from));
+        fs::create_dir(states_dir.path().join("a")).unwrap();
+        let state_path = states_dir.path().join("a/b");
+        fs::write(&state_path, "{\n\t\"Size\": 5,\n\t\"Dirty\": true\n}\n").unwrap();
+        fs::copy(&state_path, states_dir.path().join("a/.yard-07.part")).unwrap();
+        assert_eq!(find_dirty_states(), std::slice::from_ref(&state_path));
+        fs::write(&state_path, "{\n\t\"Size\": 5,\n\t\"Dirty\": false\n}\n").unwrap();
+        assert_eq!(find_dirty_states(), Vec::<PathBuf>::new());
     }
 }

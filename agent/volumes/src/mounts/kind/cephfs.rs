@@ -1,7 +1,6 @@
 //! CephFS, mounted by the kernel.
 
-use super::Blame::{Node, Volume as OfVolume};
-use super::{Client, Invocation, Kind, mount_args, one_line, option};
+use super::{Blame, Client, Invocation, Kind, mount_args, one_line, option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -16,16 +15,17 @@ pub(super) static KIND: Kind = Kind {
         supports_writes: true,
         stays_in_foreground: false,
         invocation,
+        // `mount.ceph` reports errno values: 13 is EACCES, 1 EPERM, 2 ENOENT and 110 ETIMEDOUT.
         known_errors: &[
-            ("error 13", OfVolume, "the file system rejected the volume's user and key"),
-            ("error 1 ", OfVolume, "the file system rejected the volume's user and key"),
-            ("error 2 ", OfVolume, "the file system has no such directory"),
-            ("error 110", Node, "no Ceph monitor responds at that address"),
+            ("error 13", Blame::Volume, "the file system rejected the volume's user and key"),
+            ("error 1 ", Blame::Volume, "the file system rejected the volume's user and key"),
+            ("error 2 ", Blame::Volume, "the file system has no such directory"),
+            ("error 110", Blame::Node, "no Ceph monitor responds at that address"),
         ],
     }],
 };
 
-/// Without a secret, the key comes from the node's own keyring.
+/// Builds the invocation of `mount.ceph`. Without a secret, the key comes from the node's keyring.
 fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
     let mut options = Vec::new();
     options.extend(option(request, "user").map(|user| format!("name={user}")));

@@ -11,6 +11,7 @@ pub(super) static KIND: Kind = Kind {
     name: "custom",
     is_per_user: true,
     clients: &[Client {
+        // Empty, since each volume selects its own program.
         program: "",
         package: "",
         needs_one_of: &[],
@@ -22,10 +23,11 @@ pub(super) static KIND: Kind = Kind {
 };
 
 fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
-    let name = request.spec.kind.split_once('.').map_or("", |(_, name)| name);
+    // The kind is written `custom.PROGRAM`.
+    let program_name = request.spec.kind.split_once('.').map_or("", |(_, name)| name);
     let program = request.program.clone();
     let program = program.ok_or_else(|| {
-        format!("this node has no program {name}: add it to volume_programs in agent.toml")
+        format!("this node has no program {program_name}: add it to volume_programs in agent.toml")
     })?;
     let (uid, gid) = request.owner;
     let mut variables = vec![
@@ -44,7 +46,7 @@ fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, 
     Ok(Invocation { program: Some(program), args, variables, ..Invocation::default() })
 }
 
-/// Writes the program's secret file, and returns its path; none if the volume has no secret.
+/// Writes the program's secret file, and returns its path; `None` if the volume has no secret.
 pub(super) fn write_secret(
     request: &MountRequest,
     volume: Volume<'_>,

@@ -1,8 +1,8 @@
 //! Google Cloud Storage buckets, mounted with `gcsfuse` or `rclone`.
 
-use super::Blame::{Node, Volume as OfVolume};
 use super::{
-    Client, Invocation, Kind, cache, cache_time_s, config_error, option, owner_options, rclone,
+    Blame, Client, Invocation, Kind, cache, cache_time_s, config_error, option, owner_options,
+    rclone,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
@@ -21,50 +21,57 @@ pub(super) static KIND: Kind = Kind {
             stays_in_foreground: true,
             invocation: gcsfuse_invocation,
             known_errors: &[
-                ("bucket doesn't exist", OfVolume, "there is no such bucket"),
-                ("invalid_grant", OfVolume, "the service account in the secret is not valid"),
+                ("bucket doesn't exist", Blame::Volume, "there is no such bucket"),
+                ("invalid_grant", Blame::Volume, "the service account in the secret is not valid"),
                 (
                     "Error 403",
-                    OfVolume,
+                    Blame::Volume,
                     "the service account in the secret lacks the required permissions",
                 ),
-                ("Error 401", OfVolume, "the bucket is not public: give the volume a secret"),
-                ("unknown flag", Node, "gcsfuse on this node is too old: upgrade to 2.12 or later"),
-                ("connection refused", Node, "no server is listening at that address"),
+                ("Error 401", Blame::Volume, "the bucket is not public: give the volume a secret"),
+                (
+                    "unknown flag",
+                    Blame::Node,
+                    "gcsfuse on this node is too old: upgrade to 2.12 or later",
+                ),
+                ("connection refused", Blame::Node, "no server is listening at that address"),
             ],
         },
         rclone::client(rclone_invocation),
     ],
 };
 
+/// How long gcsfuse caches metadata, unless the volume sets `cache_time`.
+const GCSFUSE_CACHE_TIME_S: u32 = 5;
 /// Google's OAuth token endpoint.
 const TOKEN_URI: &str = "https://oauth2.googleapis.com/token";
 /// The fields that are copied from a service account file.
 const ACCOUNT_FIELDS: [&str; 6] =
     ["type", "project_id", "private_key_id", "private_key", "client_email", "client_id"];
 
-/// Rebuilds the secret's service account from known fields. Other Google credentials can name files
-/// and URLs, which would make the client read any file as root and send it anywhere.
+/// Rebuilds the secret's service account file from known fields only. Other Google credentials can
+/// refer to files and URLs, which would make the client read any file as root and send it anywhere.
 fn sanitize_account(secret: &str) -> Result<String, Failure> {
     let original: Value = serde_json::from_str(secret).unwrap_or_default();
     if original["type"] != "service_account" {
         return Err(config_error("the volume's secret must be a service account JSON file"));
     }
-    let present = ACCOUNT_FIELDS.iter().filter(|name| original[**name].is_string());
+    let present_fields = ACCOUNT_FIELDS.iter().filter(|name| original[**name].is_string());
     let mut sanitized: Map<String, Value> =
-        present.map(|name| (name.to_string(), original[*name].clone())).collect();
+        present_fields.map(|name| (name.to_string(), original[*name].clone())).collect();
     sanitized.insert("token_uri".into(), TOKEN_URI.into());
     Ok(Value::Object(sanitized).to_string())
 }
 
-/// gcsfuse uploads a file when it is closed. The credentials and the machine type are passed
-/// explicitly, since it would otherwise query the node's metadata service.
+/// Builds the invocation of gcsfuse, which uploads a file when it is closed. The credentials and
+/// the machine type are passed explicitly, since gcsfuse would otherwise query the node's metadata
+/// service.
 fn gcsfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
     let (bucket, directory) = match request.spec.source.split_once('/') {
         Some((bucket, directory)) => (bucket, Some(directory)),
         None => (&*request.spec.source, None),
     };
-    let fixed = [
+    let fixed_args = [
         "--foreground",
         "--machine-type=other",
         "--implicit-dirs",
@@ -76,9 +83,10 @@ fn gcsfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invo
         "--log-format=text",
         "-o=allow_other",
     ];
-    let mut args: Vec<String> = fixed.map(String::from).into();
+    let mut args: Vec<String> = fixed_args.map(String::from).into();
     args.extend(owner_options(request).into_iter().map(|option| format!("--{option}")));
-    args.push(format!("--metadata-cache-ttl-secs={}", cache_time_s(request).unwrap_or(5)));
+    let ttl_s = cache_time_s(request).unwrap_or(GCSFUSE_CACHE_TIME_S);
+    args.push(format!("--metadata-cache-ttl-secs={ttl_s}"));
     args.push(format!("--temp-dir={}", cache::create(request, volume)?));
     args.push(match &request.credentials {
         Some(secret) => {
@@ -96,7 +104,7 @@ fn gcsfuse_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invo
 }
 
 fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
-    let account = match &request.credentials {
+    let service_account_path = match &request.credentials {
         Some(secret) => Some(volume.write("account", &sanitize_account(secret)?)?),
         None => None,
     };
@@ -107,7 +115,7 @@ fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invoc
         ("no_check_bucket", "true"),
         ("env_auth", "false"),
     ];
-    remote_config.push(match &account {
+    remote_config.push(match &service_account_path {
         Some(path) => ("service_account_file", path),
         None => ("anonymous", "true"),
     });

@@ -1,7 +1,6 @@
 //! Lustre, mounted by the kernel.
 
-use super::Blame::{Node, Volume as OfVolume};
-use super::{Client, Invocation, Kind, mount_args, option};
+use super::{Blame, Client, Invocation, Kind, mount_args, option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -17,21 +16,27 @@ pub(super) static KIND: Kind = Kind {
         stays_in_foreground: false,
         invocation,
         known_errors: &[
-            ("No such file or directory", OfVolume, "the servers have no such file system"),
-            ("Is the MGS specification correct", OfVolume, "the servers have no such file system"),
+            ("No such file or directory", Blame::Volume, "the servers have no such file system"),
+            (
+                "Is the MGS specification correct",
+                Blame::Volume,
+                "the servers have no such file system",
+            ),
             (
                 "No such device",
-                Node,
+                Blame::Node,
                 "this node's kernel has no Lustre module loaded: run `modprobe lustre`",
             ),
-            ("Input/output error", Node, "no Lustre server responds at that address"),
-            ("Connection timed out", Node, "no Lustre server responds at that address"),
+            ("Input/output error", Blame::Node, "no Lustre server responds at that address"),
+            ("Connection timed out", Blame::Node, "no Lustre server responds at that address"),
         ],
     }],
 };
 
-/// File locks are cluster-wide, unless `flock=false` selects the faster node-local ones.
+/// Builds the invocation of `mount.lustre`. File locks are cluster-wide, unless the volume's option
+/// `flock=false` selects the faster node-local locks.
 fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
-    let locks = if option(request, "flock") == Some("false") { "localflock" } else { "flock" };
-    Ok(mount_args(request, volume, vec![locks.into()]).into())
+    let lock_option =
+        if option(request, "flock") == Some("false") { "localflock" } else { "flock" };
+    Ok(mount_args(request, volume, vec![lock_option.into()]).into())
 }

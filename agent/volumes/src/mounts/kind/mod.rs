@@ -46,23 +46,25 @@ use yard_core::launch::MountSpec;
 /// The search path for clients, regardless of the agent's own `PATH`.
 pub(super) const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The pauses between the checks of a server that throttles requests, before a mount fails.
+/// The pauses before each repeated check of a server that throttles requests. If the server still
+/// throttles after the last one, the mount fails.
 const THROTTLE_PAUSES_S: [u64; 4] = [1, 2, 4, 8];
 
 /// A kind of volume.
 pub struct Kind {
     /// The name of the kind in job files.
     pub name: &'static str,
-    /// Whether the mount presents all files as owned by one user. If so, each account gets its own.
+    /// Whether the mount presents all files as owned by one user. If so, each Unix user gets a
+    /// separate mount.
     pub is_per_user: bool,
-    /// The clients, in order of preference. Empty for kinds that are mounted separately for each
-    /// job.
+    /// The clients, in order of preference. Empty for the kinds that need no client, and are
+    /// mounted separately for each job.
     clients: &'static [Client],
 }
 
 /// A program that mounts volumes.
 struct Client {
-    /// The program's name; empty for custom volumes, which each name their own.
+    /// The program's name; empty for custom volumes, which each select their own program.
     program: &'static str,
     /// The package that provides the program.
     package: &'static str,
@@ -71,17 +73,18 @@ struct Client {
     /// Whether the client supports all writes that its kind promises. If not, it is used only for
     /// read-only mounts.
     supports_writes: bool,
-    /// Whether it stays in the foreground while its volume is mounted.
+    /// Whether the program stays in the foreground while its volume is mounted.
     stays_in_foreground: bool,
-    /// Writes the client's files, and builds its command line.
+    /// Writes the client's configuration and credential files, and builds its command line.
     invocation: fn(&MountRequest, Volume<'_>) -> Result<Invocation, Failure>,
+    /// The errors that have an explanation. The first entry that matches is used.
     known_errors: &'static [KnownError],
 }
 
-/// A substring of a client's output, who is to blame, and the explanation for the user.
+/// A substring of a client's output, the side that is to blame, and the explanation for the user.
 type KnownError = (&'static str, Blame, &'static str);
 
-/// Who must fix a client's error.
+/// The side that is to blame for a client's error.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Blame {
     /// The volume's definition or secret is wrong, so the mount fails on every node.
@@ -95,12 +98,14 @@ enum Blame {
 pub(super) struct Invocation {
     /// Overrides the client's program.
     program: Option<String>,
-    /// The arguments of a check that must succeed first: some clients mount even a missing bucket.
+    /// The arguments of a run that checks the server, and must succeed before the mount: some
+    /// clients mount even a missing bucket.
     check_args: Option<Vec<String>>,
     pub(super) args: Vec<String>,
     /// Environment variables in addition to `PATH` and `LANG`.
     pub(super) variables: Vec<(String, String)>,
-    /// Whether it passes an Azure account key with a custom endpoint to rclone.
+    /// Whether the invocation passes an Azure account key with a custom endpoint to rclone, which
+    /// old versions of rclone do not support.
     has_key_and_endpoint: bool,
 }
 
@@ -108,6 +113,7 @@ pub(super) struct Invocation {
 pub(super) struct PreparedClient {
     client: &'static Client,
     pub(super) invocation: Invocation,
+    /// A known defect of the installed version of the client, as a message for the user.
     limitation: Option<String>,
 }
 
@@ -130,20 +136,20 @@ pub static KINDS: &[&Kind] = &[
 ];
 
 impl Kind {
-    /// Whether the volume is mounted on the node and shared by its users, rather than per job.
+    /// Whether the volume is mounted once on the node and shared by jobs, rather than per job.
     pub fn is_node_wide(&self) -> bool {
         !self.clients.is_empty()
     }
 
-    /// Returns the path of a client, or the packages to install. The path is empty if none is
-    /// needed.
+    /// Returns the path of an installed client that supports writes. The path is empty if the kind
+    /// has no fixed client. The error lists the packages to install.
     pub fn find(&self) -> Result<String, String> {
         if self.clients.is_empty() {
             return Ok(String::new());
         }
-        let candidates = || self.clients.iter().filter(|client| client.supports_writes);
-        candidates().find_map(Client::path).ok_or_else(|| {
-            let packages: Vec<&str> = candidates().map(|client| client.package).collect();
+        let writing_clients = || self.clients.iter().filter(|client| client.supports_writes);
+        writing_clients().find_map(Client::path).ok_or_else(|| {
+            let packages: Vec<&str> = writing_clients().map(|client| client.package).collect();
             format!(
                 "this node has no client for this volume type: install {}",
                 packages.join(" or ")
@@ -151,19 +157,21 @@ impl Kind {
         })
     }
 
-    /// Whether files are uploaded some time after they are closed. If so, each writing job gets its
-    /// own mount, since its files could not be distinguished from those that other jobs have open.
+    /// Whether files are uploaded some time after they are closed. If so, each job that writes gets
+    /// its own mount: otherwise its pending uploads could not be distinguished from the files that
+    /// other jobs have open.
     pub fn is_write_back(&self, spec: &MountSpec) -> bool {
         !spec.read_only && self.client(spec).is_some_and(|client| client.program == rclone::PROGRAM)
     }
 
-    /// The client that a volume selects, or else the best one, if it is installed.
+    /// The client that the volume's `client` option selects, or else the most preferred one. Only
+    /// installed clients are considered.
     fn client(&self, spec: &MountSpec) -> Option<&'static Client> {
-        let selected = selected_client(spec);
+        let selected_program = selected_client(spec);
         let candidates =
             self.clients.iter().filter(|client| client.supports_writes || spec.read_only);
         let mut candidates =
-            candidates.filter(|client| selected.is_none_or(|name| name == client.program));
+            candidates.filter(|client| selected_program.is_none_or(|name| name == client.program));
         candidates.find(|client| client.path().is_some())
     }
 }
@@ -174,12 +182,12 @@ impl Client {
         if self.program.is_empty() {
             return Some(String::new());
         }
-        let find = |program: &str| {
+        let find_file = |program: &str| {
             paths(program, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file())
         };
         let has_dependencies = self.needs_one_of.is_empty()
-            || self.needs_one_of.iter().any(|candidate| find(candidate).is_some());
-        find(self.program).filter(|_| has_dependencies)
+            || self.needs_one_of.iter().any(|candidate| find_file(candidate).is_some());
+        find_file(self.program).filter(|_| has_dependencies)
     }
 }
 
@@ -190,16 +198,18 @@ pub fn kind_of(name: &str) -> Result<&'static Kind, String> {
     kind.ok_or_else(|| format!("this agent does not support {name} volumes; upgrade the agent"))
 }
 
-/// Selects a client for the volume, writes its files, and checks the server.
+/// Chooses a client for the volume, writes the client's files, and checks the server.
 pub(super) fn prepare_client(
     request: &MountRequest,
     volume: Volume<'_>,
 ) -> Result<PreparedClient, Failure> {
     let kind = kind_of(&request.spec.kind)?;
     let Some(client) = kind.client(&request.spec) else {
-        let missing = |name| format!("the volume has client={name}: install {name} on this node");
-        let why = selected_client(&request.spec).map(missing).or_else(|| kind.find().err());
-        return Err(why
+        let describe_missing =
+            |name| format!("the volume has client={name}: install {name} on this node");
+        let reason =
+            selected_client(&request.spec).map(describe_missing).or_else(|| kind.find().err());
+        return Err(reason
             .unwrap_or_else(|| format!("{} volumes cannot be mounted node-wide", kind.name))
             .into());
     };
@@ -211,16 +221,17 @@ pub(super) fn prepare_client(
         rclone::PROGRAM => rclone::check_version(&rclone::version(), &invocation)?,
         _ => None,
     };
-    let prepared = PreparedClient { client, invocation, limitation };
-    prepared.check_server()?;
-    Ok(prepared)
+    let prepared_client = PreparedClient { client, invocation, limitation };
+    prepared_client.check_server()?;
+    Ok(prepared_client)
 }
 
-/// A client's command, with nothing from the agent's environment.
+/// Builds the command that runs a client, with nothing from the agent's environment.
 pub(super) fn command(program: &str, args: &[String], variables: &[(String, String)]) -> Command {
     let mut command = Command::new(program);
     command.args(args).env_clear().env("PATH", SEARCH_PATH).env("LANG", "C.UTF-8");
-    // The AWS SDKs would query the instance metadata service for credentials and the region.
+    // The AWS SDKs would otherwise query the instance metadata service for credentials and the
+    // region.
     command.env("AWS_EC2_METADATA_DISABLED", "true");
     command.envs(variables.iter().map(|(name, value)| (name, value)));
     command.current_dir("/").stdin(Stdio::null());
@@ -243,21 +254,22 @@ impl PreparedClient {
         self.invocation.program.as_deref().unwrap_or(self.client.program)
     }
 
+    /// Runs the client's check of the server, if it has one. Retries while the server throttles.
     fn check_server(&self) -> Result<(), Failure> {
         let Some(args) = &self.invocation.check_args else { return Ok(()) };
-        let check = || run_check(self.program(), args, &self.invocation.variables);
-        let mut outcome = check();
+        let run_once = || run_check(self.program(), args, &self.invocation.variables);
+        let mut result = run_once();
         for pause_s in THROTTLE_PAUSES_S {
-            if !outcome.as_ref().is_err_and(|output| rclone::is_throttled(output)) {
+            if !result.as_ref().is_err_and(|output| rclone::is_throttled(output)) {
                 break;
             }
             std::thread::sleep(Duration::from_secs(pause_s));
-            outcome = check();
+            result = run_once();
         }
-        outcome.map_err(|output| self.failure(&output))
+        result.map_err(|output| self.failure(&output))
     }
 
-    /// The record of the client, once it runs as the process `pid`.
+    /// Builds the record of the client, which runs as the process `pid`.
     pub(super) fn record(&self, request: &MountRequest, pid: u32) -> Running {
         Running {
             request: request.clone(),
@@ -283,28 +295,28 @@ impl PreparedClient {
 /// Explains the first known error in a client's output, and quotes the matching line.
 fn explain(program: &str, known_errors: &[KnownError], output: &str) -> Failure {
     // Some clients already prefix their lines with their name.
-    let with_program =
+    let prefix_with_program =
         |line: &str| format!("{program}: {}", line.trim_start_matches(&format!("{program}: ")));
-    let mut matches = known_errors.iter().filter_map(|known_error| {
-        let line = output.lines().find(|line| line.contains(known_error.0))?;
-        Some((line, known_error))
+    let first_match = known_errors.iter().find_map(|(pattern, blame, advice)| {
+        let line = output.lines().find(|line| line.contains(*pattern))?;
+        Some((line, blame, advice))
     });
-    match matches.next() {
-        Some((line, (_, blame, advice))) => {
-            let why = format!("{advice} ({})", with_program(&quote(line)));
-            Failure { why, is_job_fault: *blame == Blame::Volume }
+    match first_match {
+        Some((line, blame, advice)) => {
+            let reason = format!("{advice} ({})", prefix_with_program(&quote(line)));
+            Failure { why: reason, is_job_fault: *blame == Blame::Volume }
         }
-        None => with_program(&quote(output)).into(),
+        None => prefix_with_program(&quote(output)).into(),
     }
 }
 
 /// A failure caused by the volume's definition or secret.
-fn config_error(why: impl Into<String>) -> Failure {
-    Failure { why: why.into(), is_job_fault: true }
+fn config_error(reason: impl Into<String>) -> Failure {
+    Failure { why: reason.into(), is_job_fault: true }
 }
 
-/// Checks that credentials are a single line. Further lines could inject settings into a client's
-/// configuration file.
+/// Returns the trimmed credentials, and fails unless they are a single line. Further lines could
+/// inject settings into a client's configuration file.
 fn one_line(credentials: &str) -> Result<&str, Failure> {
     let line = credentials.trim();
     if line.is_empty() || line.contains(char::is_control) {
@@ -313,18 +325,23 @@ fn one_line(credentials: &str) -> Result<&str, Failure> {
     Ok(line)
 }
 
-/// Splits credentials at the first colon. `form` describes the expected format.
-fn split_credentials<'a>(credentials: &'a str, form: &str) -> Result<(&'a str, &'a str), Failure> {
+/// Splits credentials at the first colon. `expected_format` appears in the error message.
+fn split_credentials<'a>(
+    credentials: &'a str,
+    expected_format: &str,
+) -> Result<(&'a str, &'a str), Failure> {
     let parts = one_line(credentials)?.split_once(':');
-    parts.ok_or_else(|| config_error(format!("the volume's secret must be {form}")))
+    parts.ok_or_else(|| config_error(format!("the volume's secret must be {expected_format}")))
 }
 
+/// The value of one of the volume's options.
 fn option<'a>(request: &'a MountRequest, name: &str) -> Option<&'a str> {
     let mut options = request.spec.options.iter();
     options.find(|(key, _)| **key == *name).map(|(_, value)| &**value)
 }
 
-/// The value of the option `client`. On a custom volume, that name belongs to its program.
+/// The value of a bucket's option `client`. Other kinds have none: on a custom volume, an option of
+/// that name belongs to the custom program.
 fn selected_client(spec: &MountSpec) -> Option<&str> {
     let entry = spec.options.iter().find(|(name, _)| **name == *bucket::CLIENT);
     entry.filter(|_| bucket::is_bucket(&spec.kind)).map(|(_, value)| &**value)
@@ -336,13 +353,23 @@ fn cache_time_s(request: &MountRequest) -> Option<u32> {
 }
 
 /// The arguments of a `mount`-style program: source, mount point, `-o` and the options.
-fn mount_args(request: &MountRequest, volume: Volume<'_>, mut options: Vec<String>) -> Vec<String> {
+fn mount_args(request: &MountRequest, volume: Volume<'_>, options: Vec<String>) -> Vec<String> {
+    mount_args_with_source(request.spec.source.to_string(), request, volume, options)
+}
+
+/// Like [`mount_args`], for a program that expects the source in another form than the volume's.
+fn mount_args_with_source(
+    source: String,
+    request: &MountRequest,
+    volume: Volume<'_>,
+    mut options: Vec<String>,
+) -> Vec<String> {
     options.extend(["nosuid", "nodev"].map(String::from));
     if request.spec.read_only {
         options.push("ro".into());
     }
     let mount_point = volume.mount_point().to_string_lossy().into_owned();
-    vec![request.spec.source.to_string(), mount_point, "-o".into(), options.join(",")]
+    vec![source, mount_point, "-o".into(), options.join(",")]
 }
 
 /// The options that present all files as owned by the job's user.

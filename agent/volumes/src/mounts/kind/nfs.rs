@@ -1,7 +1,6 @@
 //! NFS shares, mounted by the kernel.
 
-use super::Blame::Node;
-use super::{Client, Invocation, Kind, mount_args, option};
+use super::{Blame, Client, Invocation, Kind, mount_args, option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -16,26 +15,32 @@ pub(super) static KIND: Kind = Kind {
         supports_writes: true,
         stays_in_foreground: false,
         invocation,
-        // All blame the node, since a server that is still starting causes several of these too.
+        // None of these errors blames the volume, since a server that is still starting causes
+        // several of them too.
         known_errors: &[
-            ("access denied", Node, "access denied: export the path to this node on the server"),
-            ("No such file", Node, "the server does not export that path to this node"),
-            ("No such device", Node, "this node's kernel has no NFS support"),
-            ("Connection refused", Node, "no NFS server is listening at that address"),
-            ("No route to host", Node, "the server is unreachable from this node"),
-            ("rpc.statd", Node, "NFSv3 needs rpcbind and rpc.statd on this node"),
+            (
+                "access denied",
+                Blame::Node,
+                "access denied: export the path to this node on the server",
+            ),
+            ("No such file", Blame::Node, "the server does not export that path to this node"),
+            ("No such device", Blame::Node, "this node's kernel has no NFS support"),
+            ("Connection refused", Blame::Node, "no NFS server is listening at that address"),
+            ("No route to host", Blame::Node, "the server is unreachable from this node"),
+            ("rpc.statd", Blame::Node, "NFSv3 needs rpcbind and rpc.statd on this node"),
             (
                 "not supported",
-                Node,
+                Blame::Node,
                 "the server does not support this NFS version, or is still starting",
             ),
-            ("resolve server", Node, "this node cannot resolve the server name"),
+            ("resolve server", Blame::Node, "this node cannot resolve the server name"),
         ],
     }],
 };
 
-/// With `hard`, writes survive a server outage. With `retry=0`, a failed mount is retried by the
-/// cluster instead, possibly on another node.
+/// Builds the invocation of `mount.nfs`. With `hard`, writes survive a server outage. With
+/// `retry=0`, the program does not retry a failed mount: the cluster does, possibly on another
+/// node.
 fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
     let mut options: Vec<String> = ["hard", "retry=0"].map(String::from).into();
     options.extend(option(request, "version").map(|version| format!("vers={version}")));

@@ -18,15 +18,15 @@ pub(super) const FUSE_HELPERS: &[&str] = &["fusermount3", "fusermount"];
 
 /// The name of the remote in rclone's configuration.
 const REMOTE: &str = "volume";
-/// A directory that does not exist. Listing it checks the bucket and the key, at a cost that does
-/// not depend on the bucket's size.
+/// A directory name that is not expected to exist in any bucket. Listing it checks the bucket and
+/// the key, at a cost that does not depend on the bucket's size.
 const PROBE_DIRECTORY: &str = ".yard-looks";
 
 /// How long rclone caches the directories of a writable mount by default.
 const CACHE_TIME_S: u32 = 8;
 /// How long rclone may take after mounting to install its `SIGHUP` handler.
 const STARTUP_PERIOD: Duration = Duration::from_secs(2);
-/// Parts of the responses with which S3, Azure and Google throttle requests.
+/// Substrings of the responses with which S3, Azure and Google throttle requests.
 const THROTTLED: [&str; 4] = ["SlowDown", "ServerBusy", "Error 429", "Error 503"];
 
 /// The errors that rclone reports for object stores.
@@ -58,8 +58,10 @@ pub(super) const KNOWN_ERRORS: &[KnownError] = &[
     ("Error 401", Blame::Volume, "the server rejected the credentials in the secret"),
 ];
 
+/// rclone as the client of one kind of volume, which supplies the function that builds the
+/// invocation.
 pub(super) const fn client(
-    invocation: fn(&MountRequest, Volume<'_>) -> Result<Invocation, Failure>,
+    build_invocation: fn(&MountRequest, Volume<'_>) -> Result<Invocation, Failure>,
 ) -> Client {
     Client {
         program: PROGRAM,
@@ -67,42 +69,43 @@ pub(super) const fn client(
         needs_one_of: FUSE_HELPERS,
         supports_writes: true,
         stays_in_foreground: true,
-        invocation,
+        invocation: build_invocation,
         known_errors: KNOWN_ERRORS,
     }
 }
 
-/// Writes the configuration of the remote, and builds the command line that mounts its `path`.
+/// Writes the configuration of the rclone remote, and builds the command line that mounts
+/// `remote_path`, a bucket or a directory in one.
 pub(super) fn invocation(
     request: &MountRequest,
     volume: Volume<'_>,
     remote_config: &[(&str, &str)],
-    path: &str,
+    remote_path: &str,
 ) -> Result<Invocation, Failure> {
-    let mut text = format!("[{REMOTE}]\n");
+    let mut config_text = format!("[{REMOTE}]\n");
     for (name, value) in remote_config {
         // rclone would interpret quotes and `%(name)s` references.
         if value.starts_with(['"', '`']) || value.contains("%(") || value.contains(char::is_control)
         {
             return Err(config_error(format!("the volume's secret is not a valid {name}")));
         }
-        text.push_str(&format!("{name} = {value}\n"));
+        config_text.push_str(&format!("{name} = {value}\n"));
     }
-    let config = volume.write("credentials", &text)?;
+    let config_path = volume.write("credentials", &config_text)?;
     let (uid, gid) = request.owner;
     let default_cache_time_s =
         if request.spec.read_only { READ_ONLY_CACHE_TIME_S } else { CACHE_TIME_S };
     let mut args: Vec<String> = vec![
         "mount".into(),
-        format!("{REMOTE}:{path}"),
+        format!("{REMOTE}:{remote_path}"),
         volume.mount_point().to_string_lossy().into_owned(),
-        format!("--config={config}"),
+        format!("--config={config_path}"),
         format!("--cache-dir={}", cache::create(request, volume)?),
         format!("--uid={uid}"),
         format!("--gid={gid}"),
         format!("--dir-cache-time={}s", cache_time_s(request).unwrap_or(default_cache_time_s)),
     ];
-    let fixed = [
+    let fixed_args = [
         "--allow-other",
         "--default-permissions",
         "--umask=077",
@@ -119,11 +122,15 @@ pub(super) fn invocation(
         "--timeout=30s",
         "--log-level=ERROR",
     ];
-    args.extend(fixed.map(String::from));
+    args.extend(fixed_args.map(String::from));
     if request.spec.read_only {
         args.push("--read-only".into());
     }
-    Ok(Invocation { args, check_args: Some(check_args(&config, path)), ..Invocation::default() })
+    Ok(Invocation {
+        args,
+        check_args: Some(check_args(&config_path, remote_path)),
+        ..Invocation::default()
+    })
 }
 
 /// The installed version, such as `v1.60.1-DEV`; empty if it is unknown.
@@ -133,14 +140,15 @@ pub(super) fn version() -> String {
     text.unwrap_or_default().split_whitespace().nth(1).unwrap_or_default().into()
 }
 
-/// Fails if this version cannot mount a volume. Otherwise returns its limitation, if it has one.
+/// Fails if this version of rclone cannot run `invocation`. Otherwise returns the version's known
+/// defect, if it has one, as a message for the user.
 pub(super) fn check_version(
     version: &str,
     invocation: &Invocation,
 ) -> Result<Option<String>, Failure> {
     let minor = version.strip_prefix("v1.").and_then(|rest| rest.split('.').next());
     let minor: Option<u32> = minor.and_then(|minor| minor.parse().ok());
-    // These versions append the endpoint to the account name, as if it were a domain.
+    // Versions up to 1.60 append the endpoint to the account name, as if it were a domain.
     if invocation.has_key_and_endpoint && minor.is_some_and(|minor| minor <= 60) {
         return Err(format!(
             "rclone {version} needs a SAS token with a custom endpoint, but the volume's secret \
@@ -148,9 +156,10 @@ pub(super) fn check_version(
         )
         .into());
     }
-    // Distributions build it with a FUSE library that turns its ENOSYS into EIO.
-    let is_affected = minor == Some(60) && version.ends_with("-DEV");
-    Ok(is_affected.then(|| {
+    // Distributions build 1.60 with a FUSE library that turns rclone's ENOSYS for extended
+    // attributes into EIO.
+    let has_xattr_defect = minor == Some(60) && version.ends_with("-DEV");
+    Ok(has_xattr_defect.then(|| {
         format!(
             "with this node's rclone {version}, shutil.copy2 and copytree fail with an I/O error \
              on extended attributes: use shutil.copy, or ask an operator to upgrade rclone"
@@ -164,17 +173,18 @@ pub(super) fn is_throttled(output: &str) -> bool {
 }
 
 /// Probes the server of a running client with one request. A lookup in the mount would either list
-/// the whole root directory, or be answered from the cache. The error is the volume's problem.
-pub(in crate::mounts) fn probe_server(running: &Running) -> Result<(), String> {
-    let Some(args) = &running.check else { return Ok(()) };
-    match run_check(PROGRAM, args, &running.variables) {
+/// the whole root directory, or be answered from the cache. The error is a phrase from
+/// [`describe_check_failure`].
+pub(in crate::mounts) fn probe_server(record: &Running) -> Result<(), String> {
+    let Some(args) = &record.check else { return Ok(()) };
+    match run_check(PROGRAM, args, &record.variables) {
         Err(output) if !is_throttled(&output) => Err(problem_of(&output).into()),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
-/// Empties the directory cache of a read-only mount that a job joins, so that the job sees the
-/// files of the jobs before it. A volume with `cache_time` has opted out.
+/// Clears rclone's directory cache when another job begins to use a read-only mount, so that this
+/// job sees the files that earlier jobs wrote. Does nothing if the volume sets `cache_time`.
 pub(in crate::mounts) fn forget_directories(volume: Volume<'_>) {
     let Some(Running { request, client, pid, .. }) = volume.running() else { return };
     if client != PROGRAM || !request.spec.read_only || cache_time_s(&request).is_some() {
@@ -183,9 +193,10 @@ pub(in crate::mounts) fn forget_directories(volume: Volume<'_>) {
     let started_at = fs::metadata(volume.file(RUNNING)).and_then(|metadata| metadata.modified());
     let is_starting = started_at
         .is_ok_and(|started_at| started_at.elapsed().is_ok_and(|age| age < STARTUP_PERIOD));
-    let arguments = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let is_client = arguments.contains(&*volume.mount_point().to_string_lossy());
-    if is_client
+    // The client may have exited, and its pid may have been reused.
+    let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let is_client_process = command_line.contains(&*volume.mount_point().to_string_lossy());
+    if is_client_process
         && !is_starting
         && let Ok(pid) = i32::try_from(pid)
     {
@@ -193,7 +204,8 @@ pub(in crate::mounts) fn forget_directories(volume: Volume<'_>) {
     }
 }
 
-/// The problem of a mounted volume whose check failed. All users see it, so it quotes nothing.
+/// Describes why the check of a mounted volume failed, as a phrase that follows the volume's name.
+/// All users can see the phrase, so it quotes nothing from the output.
 pub(super) fn problem_of(output: &str) -> &'static str {
     match KNOWN_ERRORS.iter().find(|(pattern, ..)| output.contains(pattern)) {
         Some(("directory not found" | "NoSuchBucket", ..)) => "has lost its bucket",
@@ -202,11 +214,11 @@ pub(super) fn problem_of(output: &str) -> &'static str {
     }
 }
 
-/// The arguments that check that the bucket exists. A mount would show a missing one as empty.
-fn check_args(config: &str, path: &str) -> Vec<String> {
-    let fixed = ["--retries=1", "--low-level-retries=2", "--contimeout=15s", "--timeout=20s"];
-    let mut args = vec!["lsf".into(), format!("{REMOTE}:{path}/{PROBE_DIRECTORY}")];
-    args.push(format!("--config={config}"));
-    args.extend(fixed.map(String::from));
+/// The arguments that check that the bucket exists. A mount would show a missing bucket as empty.
+fn check_args(config_path: &str, remote_path: &str) -> Vec<String> {
+    let fixed_args = ["--retries=1", "--low-level-retries=2", "--contimeout=15s", "--timeout=20s"];
+    let mut args = vec!["lsf".into(), format!("{REMOTE}:{remote_path}/{PROBE_DIRECTORY}")];
+    args.push(format!("--config={config_path}"));
+    args.extend(fixed_args.map(String::from));
     args
 }

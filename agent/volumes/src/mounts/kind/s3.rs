@@ -1,12 +1,11 @@
 //! Buckets of S3 and compatible servers, mounted with `mount-s3` if they are read-only, and
 //! otherwise with `s3fs` or `rclone`.
 
-use super::Blame::{Node, Volume as OfVolume};
 use super::{
-    Client, Invocation, Kind, cache, cache_time_s, explain, option, owner_options,
+    Blame, Client, Invocation, Kind, cache, cache_time_s, explain, option, owner_options,
     split_credentials,
 };
-use super::{mount_args, rclone, run_check};
+use super::{mount_args_with_source, rclone, run_check};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::client_log::LOG;
@@ -18,19 +17,24 @@ use yard_common::spec::volume::bucket;
 pub(super) static KIND: Kind = Kind {
     name: "s3",
     is_per_user: true,
+    // Some error patterns omit their first letter, so that they match in either case.
     clients: &[
         Client {
             program: MOUNTPOINT,
             package: "mount-s3",
             needs_one_of: &[],
-            // It can neither modify nor rename existing files.
+            // `mount-s3` can neither modify nor rename existing files.
             supports_writes: false,
             stays_in_foreground: true,
             invocation: mountpoint_invocation,
             known_errors: &[
-                ("does not exist", OfVolume, "there is no such bucket"),
-                ("orbidden", OfVolume, "the key in the secret is wrong, or cannot list the bucket"),
-                ("onnection refused", Node, "no S3 server is listening at that address"),
+                ("does not exist", Blame::Volume, "there is no such bucket"),
+                (
+                    "orbidden",
+                    Blame::Volume,
+                    "the key in the secret is wrong, or cannot list the bucket",
+                ),
+                ("onnection refused", Blame::Node, "no S3 server is listening at that address"),
             ],
         },
         Client {
@@ -42,37 +46,42 @@ pub(super) static KIND: Kind = Kind {
             stays_in_foreground: true,
             invocation: s3fs_invocation,
             known_errors: &[
-                ("nvalid credentials", OfVolume, "the server rejected the key in the secret"),
-                ("ucket or key not found", OfVolume, "there is no such bucket"),
-                ("response code 407", Node, "the proxy rejected this node's credentials"),
+                ("nvalid credentials", Blame::Volume, "the server rejected the key in the secret"),
+                ("ucket or key not found", Blame::Volume, "there is no such bucket"),
+                ("response code 407", Blame::Node, "the proxy rejected this node's credentials"),
                 // s3fs does not log the status with which a proxy refuses an HTTPS tunnel.
                 (
                     "CURLE_RECV_ERROR",
-                    Node,
+                    Blame::Node,
                     "the server or a proxy refused the connection: if the node uses a proxy, check \
                      its credentials in volumes.proxy of agent.toml",
                 ),
-                ("nable to connect", Node, "no S3 server responds at that address"),
+                ("nable to connect", Blame::Node, "no S3 server responds at that address"),
             ],
         },
         rclone::client(rclone_invocation),
     ],
 };
 
+/// The program of Mountpoint for Amazon S3.
 pub(super) const MOUNTPOINT: &str = "mount-s3";
 const SECRET_FORMAT: &str = "KEY_ID:SECRET_KEY";
+/// How long s3fs caches file attributes, unless the volume sets `cache_time`.
+const S3FS_CACHE_TIME_S: u32 = 10;
 
-/// The file from which rclone gets its key, and the variable that holds the path of that file.
+/// The file from which rclone gets its key.
 const KEY_FILE: &str = "key";
+/// The environment variable that holds the path of [`KEY_FILE`].
 const KEY_VARIABLE: &str = "VOLUME_KEY_FILE";
-/// The `credential_process` of rclone's AWS SDK. The SDK runs it again when the key has expired,
-/// and so finds a new key within seconds. The key file has the rest of the JSON object.
+/// The `credential_process` of rclone's AWS SDK. It prints a JSON object whose key expires after 5
+/// seconds, so the SDK runs it again and finds a new key quickly. The key file has the rest of that
+/// object.
 const KEY_SCRIPT: &str = r#"printf '{"Version": 1, "Expiration": "%s", ' \
     "$(date -u -d '+5 seconds' +%Y-%m-%dT%H:%M:%SZ)"
 cat "$VOLUME_KEY_FILE"
 "#;
 
-/// The key id and the secret key, or `None` for a public bucket.
+/// Parses the volume's secret into the key id and the secret key; `None` for a public bucket.
 fn key(request: &MountRequest) -> Result<Option<(&str, &str)>, Failure> {
     request
         .credentials
@@ -89,9 +98,9 @@ fn mountpoint_invocation(
         Some((bucket, directory)) => (bucket, Some(directory)),
         None => (&*request.spec.source, None),
     };
-    let fixed = ["--foreground", "--read-only", "--allow-other", "--file-mode=0500"];
+    let fixed_args = ["--foreground", "--read-only", "--allow-other", "--file-mode=0500"];
     let mut args = vec![bucket.to_string(), volume.mount_point().to_string_lossy().into_owned()];
-    args.extend(fixed.map(String::from));
+    args.extend(fixed_args.map(String::from));
     args.push("--dir-mode=0500".into());
     args.extend(owner_options(request).into_iter().map(|option| format!("--{option}")));
     args.extend(directory.map(|prefix| format!("--prefix={}/", prefix.trim_end_matches('/'))));
@@ -108,13 +117,14 @@ fn mountpoint_invocation(
     Ok(Invocation { args, variables, ..Invocation::default() })
 }
 
-/// Writes the credentials file of `mount-s3`, and returns its path; none for a public bucket.
+/// Writes the credentials file of `mount-s3`, and returns its path; `None` for a public bucket.
 pub(super) fn write_profile(
     request: &MountRequest,
     volume: Volume<'_>,
 ) -> Result<Option<String>, Failure> {
-    let Some((id, key)) = key(request)? else { return Ok(None) };
-    let text = format!("[default]\naws_access_key_id={id}\naws_secret_access_key={key}\n");
+    let Some((key_id, secret_key)) = key(request)? else { return Ok(None) };
+    let text =
+        format!("[default]\naws_access_key_id={key_id}\naws_secret_access_key={secret_key}\n");
     Ok(Some(volume.replace("credentials", text)?))
 }
 
@@ -122,24 +132,26 @@ fn part_size_mib(request: &MountRequest) -> Option<u64> {
     option(request, bucket::PART_SIZE).and_then(bucket::part_size_mib)
 }
 
-/// s3fs uploads a file when it is closed, so other nodes see it as soon as `close` returns.
+/// Builds the invocation of s3fs, which uploads a file when it is closed. So other nodes see the
+/// file as soon as `close` returns.
 fn s3fs_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
     let mut options = owner_options(request);
-    let fixed = [
+    let fixed_options = [
         "allow_other",
         "umask=0077",
-        // By default it does not log failed uploads.
+        // By default s3fs does not log failed uploads.
         "dbglevel=err",
         "connect_timeout=20",
         "readwrite_timeout=30",
     ];
-    options.extend(fixed.map(String::from));
-    options.push(format!("stat_cache_expire={}", cache_time_s(request).unwrap_or(10)));
+    options.extend(fixed_options.map(String::from));
+    let ttl_s = cache_time_s(request).unwrap_or(S3FS_CACHE_TIME_S);
+    options.push(format!("stat_cache_expire={ttl_s}"));
     options.extend(part_size_mib(request).map(|mib| format!("multipart_size={mib}")));
     options.push(format!("tmpdir={}", cache::create(request, volume)?));
     match key(request)? {
-        Some((id, key)) => {
-            let path = volume.write("credentials", &format!("{id}:{key}\n"))?;
+        Some((key_id, secret_key)) => {
+            let path = volume.write("credentials", &format!("{key_id}:{secret_key}\n"))?;
             options.push(format!("passwd_file={path}"));
         }
         None => options.push("public_bucket=1".into()),
@@ -148,11 +160,11 @@ fn s3fs_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocat
         options.extend([format!("url={endpoint}"), "use_path_request_style".into()]);
     }
     options.extend(option(request, "region").map(|region| format!("endpoint={region}")));
-    let mut args = mount_args(request, volume, options);
     // s3fs expects `BUCKET:/DIRECTORY`.
-    args[0] = request.spec.source.replacen('/', ":/", 1);
+    let source = request.spec.source.replacen('/', ":/", 1);
+    let mut args = mount_args_with_source(source, request, volume, options);
     args.push("-f".into());
-    // It flushes each line to a log file, but buffers its standard output until it exits.
+    // s3fs flushes each line to a log file, but buffers its standard output until it exits.
     let variables = vec![("S3FS_LOGFILE".into(), volume.file(LOG).to_string_lossy().into_owned())];
     Ok(Invocation { args, variables, ..Invocation::default() })
 }
@@ -161,30 +173,31 @@ fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invoc
     let endpoint = option(request, "endpoint");
     let region = option(request, "region");
     let provider = if endpoint.is_some() { "Other" } else { "AWS" };
-    let key = key(request)?;
+    let access_key = key(request)?;
     let mut remote_config = vec![
         ("type", "s3"),
         ("provider", provider),
-        ("env_auth", if key.is_some() { "true" } else { "false" }),
+        ("env_auth", if access_key.is_some() { "true" } else { "false" }),
         ("no_check_bucket", "true"),
     ];
     let chunk_size = part_size_mib(request).map(|mib| format!("{mib}M"));
-    // By default, it uploads a file of up to 200 MiB in one request.
-    let sizes = chunk_size.as_deref().map(|size| [("chunk_size", size), ("upload_cutoff", size)]);
-    remote_config.extend(sizes.into_iter().flatten());
+    // Set the cutoff too: by default, rclone uploads a file of up to 200 MiB in one request.
+    let size_settings =
+        chunk_size.as_deref().map(|size| [("chunk_size", size), ("upload_cutoff", size)]);
+    remote_config.extend(size_settings.into_iter().flatten());
     remote_config.extend(
         endpoint.into_iter().flat_map(|url| [("endpoint", url), ("force_path_style", "true")]),
     );
     remote_config.extend(region.map(|region| ("region", region)));
     let mut invocation = rclone::invocation(request, volume, &remote_config, &request.spec.source)?;
-    if let Some(key) = key {
-        let script = volume.write("key.sh", KEY_SCRIPT)?;
-        let profile = format!("[default]\ncredential_process = /bin/sh {script}\n");
+    if let Some(access_key) = access_key {
+        let script_path = volume.write("key.sh", KEY_SCRIPT)?;
+        let profile = format!("[default]\ncredential_process = /bin/sh {script_path}\n");
         invocation.variables = vec![
             ("AWS_CONFIG_FILE".into(), volume.write("profile", &profile)?),
-            // Root's own credentials would take precedence.
+            // Root's own credentials would otherwise take precedence.
             ("AWS_SHARED_CREDENTIALS_FILE".into(), "/dev/null".into()),
-            (KEY_VARIABLE.into(), volume.replace(KEY_FILE, key_fields(key))?),
+            (KEY_VARIABLE.into(), volume.replace(KEY_FILE, key_fields(access_key))?),
         ];
     }
     Ok(invocation)
@@ -192,20 +205,26 @@ fn rclone_invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invoc
 
 /// Passes a new key to rclone, unless the server rejects it: a typo must not break running jobs.
 pub(super) fn reload_rclone(
-    running: &Running,
+    record: &Running,
     request: &MountRequest,
     volume: Volume<'_>,
 ) -> Result<(), Failure> {
-    let Some((key, args)) = key(request)?.zip(running.check.as_ref()) else { return Ok(()) };
-    let mut variables = running.variables.clone();
-    variables.push((KEY_VARIABLE.into(), volume.replace("key.new", key_fields(key))?));
-    run_check(rclone::PROGRAM, args, &variables)
+    let Some((access_key, check_args)) = key(request)?.zip(record.check.as_ref()) else {
+        return Ok(());
+    };
+    let mut variables = record.variables.clone();
+    variables.push((KEY_VARIABLE.into(), volume.replace("key.new", key_fields(access_key))?));
+    run_check(rclone::PROGRAM, check_args, &variables)
         .map_err(|output| explain(rclone::PROGRAM, rclone::KNOWN_ERRORS, &output))?;
-    volume.replace(KEY_FILE, key_fields(key))?;
+    volume.replace(KEY_FILE, key_fields(access_key))?;
     Ok(())
 }
 
-/// The end of the JSON object that [`KEY_SCRIPT`] prints.
-fn key_fields((id, key): (&str, &str)) -> String {
-    format!("\"AccessKeyId\": {}, \"SecretAccessKey\": {}}}\n", Value::from(id), Value::from(key))
+/// Formats a key as the end of the JSON object that [`KEY_SCRIPT`] prints.
+fn key_fields((key_id, secret_key): (&str, &str)) -> String {
+    format!(
+        "\"AccessKeyId\": {}, \"SecretAccessKey\": {}}}\n",
+        Value::from(key_id),
+        Value::from(secret_key)
+    )
 }

@@ -1,8 +1,7 @@
 //! SMB shares of Windows and Samba servers, mounted by the kernel.
 
-use super::Blame::{Node, Volume as OfVolume};
 use super::{
-    Client, Invocation, Kind, KnownError, config_error, mount_args, option, owner_options,
+    Blame, Client, Invocation, Kind, KnownError, config_error, mount_args, option, owner_options,
     split_credentials,
 };
 use crate::mounts::MountRequest;
@@ -25,16 +24,17 @@ pub(super) static KIND: Kind = Kind {
 
 /// The errors of `mount.cifs`, most of which are identified only by their errno.
 pub(super) const KNOWN_ERRORS: &[KnownError] = &[
-    ("error(13)", OfVolume, "the server rejected the user and password in the secret"),
-    ("error(2)", OfVolume, "the server has no such share"),
-    ("error(19)", Node, "this node's kernel has no SMB support"),
-    ("error(111)", Node, "no SMB server is listening at that address"),
-    ("error(113)", Node, "the server is unreachable from this node"),
-    ("error(95)", OfVolume, "the server does not support this SMB version"),
-    ("could not resolve", Node, "this node cannot resolve the server name"),
+    ("error(13)", Blame::Volume, "the server rejected the user and password in the secret"),
+    ("error(2)", Blame::Volume, "the server has no such share"),
+    ("error(19)", Blame::Node, "this node's kernel has no SMB support"),
+    ("error(111)", Blame::Node, "no SMB server is listening at that address"),
+    ("error(113)", Blame::Node, "the server is unreachable from this node"),
+    ("error(95)", Blame::Volume, "the server does not support this SMB version"),
+    ("could not resolve", Blame::Node, "this node cannot resolve the server name"),
 ];
 
-/// The secret is `USER:PASSWORD`. It is passed in a file, never on the command line.
+/// Builds the invocation of `mount.cifs`. The secret is `USER:PASSWORD`, and is passed in a file,
+/// never on the command line.
 fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
     let secret = request.credentials.as_deref();
     let login = secret.map(|secret| split_credentials(secret, "USER:PASSWORD")).transpose()?;
@@ -48,14 +48,16 @@ fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, 
     Ok(mount_args(request, volume, options).into())
 }
 
-/// The options of every SMB mount: the login, and that the job's user owns all files, can execute
-/// them and can create symlinks. With `hard`, I/O waits for an unreachable server.
+/// Writes the credentials file for `login` (user and password), and returns the options of every
+/// SMB mount. With these, the job's user owns all files, can execute them and can create symlinks.
+/// With `hard`, I/O waits for an unreachable server.
 pub(super) fn options(
     volume: Volume<'_>,
     login: Option<(&str, &str)>,
 ) -> Result<Vec<String>, Failure> {
-    let fixed = ["hard", "forceuid", "forcegid", "file_mode=0700", "dir_mode=0700", "mfsymlinks"];
-    let mut options: Vec<String> = fixed.map(String::from).into();
+    let fixed_options =
+        ["hard", "forceuid", "forcegid", "file_mode=0700", "dir_mode=0700", "mfsymlinks"];
+    let mut options: Vec<String> = fixed_options.map(String::from).into();
     options.push(match login {
         // The kernel would treat the comma as the end of the option.
         Some((user, _)) if user.contains(',') => {

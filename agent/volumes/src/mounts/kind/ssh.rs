@@ -1,7 +1,6 @@
 //! Directories on SSH servers, mounted with `sshfs`.
 
-use super::Blame::{Node, Volume as OfVolume};
-use super::{Client, Invocation, Kind, config_error, mount_args, option, owner_options};
+use super::{Blame, Client, Invocation, Kind, config_error, mount_args, option, owner_options};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::Failure;
 use crate::mounts::volume::Volume;
@@ -19,16 +18,16 @@ pub(super) static KIND: Kind = Kind {
         known_errors: &[
             (
                 "Permission denied",
-                OfVolume,
+                Blame::Volume,
                 "the volume's secret must hold a private key authorized for that account",
             ),
             (
                 "Host key verification",
-                OfVolume,
+                Blame::Volume,
                 "host_key must be the server's key, as printed by ssh-keyscan",
             ),
-            ("No such file", OfVolume, "the server has no such directory"),
-            ("Connection refused", Node, "no SSH server is listening at that address"),
+            ("No such file", Blame::Volume, "the server has no such directory"),
+            ("Connection refused", Blame::Node, "no SSH server is listening at that address"),
         ],
     }],
 };
@@ -36,17 +35,17 @@ pub(super) static KIND: Kind = Kind {
 fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, Failure> {
     let host_key = option(request, "host_key")
         .ok_or_else(|| config_error("the volume has no host_key; get it with ssh-keyscan"))?;
-    let hosts = volume.write("known_hosts", &format!("* {host_key}\n"))?;
-    let identity = write_identity(request, volume)?;
+    let known_hosts_path = volume.write("known_hosts", &format!("* {host_key}\n"))?;
+    let identity_path = write_identity(request, volume)?;
     let mut options = owner_options(request);
-    let fixed = [
+    let fixed_options = [
         "allow_other",
         "default_permissions",
         "reconnect",
         // Changes by other clients become visible after this many seconds.
         "dcache_timeout=5",
-        // A process that waits for the server ignores signals, so a killed one exits only when this
-        // keepalive drops the connection.
+        // A process that waits for the server ignores signals, so a killed process exits only when
+        // this keepalive drops the connection.
         "ServerAliveInterval=15",
         "ConnectTimeout=20",
         "BatchMode=yes",
@@ -55,8 +54,11 @@ fn invocation(request: &MountRequest, volume: Volume<'_>) -> Result<Invocation, 
         // Without this option, the errors of `ssh` are not shown.
         "sshfs_verbose",
     ];
-    options.extend(fixed.map(String::from));
-    options.extend([format!("UserKnownHostsFile={hosts}"), format!("IdentityFile={identity}")]);
+    options.extend(fixed_options.map(String::from));
+    options.extend([
+        format!("UserKnownHostsFile={known_hosts_path}"),
+        format!("IdentityFile={identity_path}"),
+    ]);
     options.extend(option(request, "port").map(|port| format!("port={port}")));
     let mut args = mount_args(request, volume, options);
     // Ignore root's own SSH configuration.

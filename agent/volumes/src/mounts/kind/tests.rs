@@ -8,7 +8,7 @@ use yard_common::spec::volume;
 /// A credential that must appear only in files.
 const CANARY: &str = "AKIACANARY:c4n4ry/of+kinds=";
 
-/// Kind, source and options of a volume.
+/// The kind, source and options of a volume.
 type VolumeExample = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
 /// A valid volume of each kind, with all of its options.
@@ -70,108 +70,135 @@ fn mount_request(kind: &str, source: &str, options: &[(String, String)]) -> Moun
     }
 }
 
-/// The invocation of each client of the request's kind.
+/// The invocation of each client of the request's kind, with `/home` in place of the temporary
+/// directory.
 fn invocations(request: &MountRequest) -> Vec<Invocation> {
     let volume_dir = tempfile::tempdir().unwrap();
-    let cache = volume_dir.path().join("kept").display().to_string();
-    let request = MountRequest { cache, ..request.clone() };
+    let cache_prefix = volume_dir.path().join("kept").display().to_string();
+    let request = MountRequest { cache: cache_prefix, ..request.clone() };
     let volume = Volume::at_directory(volume_dir.path());
     let clients = kind_of(&request.spec.kind).unwrap().clients.iter();
     let invocations = clients.map(|client| (client.invocation)(&request, volume));
     let temp_path = volume_dir.path().display().to_string();
     let normalize = |arg: String| arg.replace(&temp_path, "/home");
     let invocations = invocations.map(|invocation| {
-        let Invocation { program, check_args, args, variables, has_key_and_endpoint } =
-            invocation.unwrap();
+        let Invocation {
+            program,
+            check_args,
+            args,
+            variables,
+            has_key_and_endpoint: has_azure_key_and_endpoint,
+        } = invocation.unwrap();
         let check_args = check_args.map(|args| args.into_iter().map(normalize).collect());
         let variables =
             variables.into_iter().map(|(name, value)| (name, normalize(value))).collect();
         let args = args.into_iter().map(normalize).collect();
-        Invocation { program, check_args, args, variables, has_key_and_endpoint }
+        Invocation {
+            program,
+            check_args,
+            args,
+            variables,
+            has_key_and_endpoint: has_azure_key_and_endpoint,
+        }
     });
     invocations.collect()
 }
 
-/// Reduces a list of arguments to the names of its options.
+/// Reduces a list of arguments to the names of its options, and a placeholder for each positional
+/// value.
 fn shape(args: &[String]) -> Vec<String> {
-    let name = |text: &str| text.split('=').next().unwrap_or_default().to_string();
-    let mut previous = "";
-    let shape = args.iter().map(|arg| {
-        let is_list = std::mem::replace(&mut previous, arg) == "-o";
+    let option_name = |text: &str| text.split('=').next().unwrap_or_default().to_string();
+    let mut previous_arg = "";
+    let names = args.iter().map(|arg| {
+        let is_option_list = std::mem::replace(&mut previous_arg, arg) == "-o";
         if arg.starts_with('-') {
-            name(arg)
-        } else if is_list {
-            arg.split(',').map(name).collect::<Vec<_>>().join(",")
+            option_name(arg)
+        } else if is_option_list {
+            arg.split(',').map(option_name).collect::<Vec<_>>().join(",")
         } else {
             "VALUE".into()
         }
     });
-    shape.collect()
+    names.collect()
 }
 
 fn describe(kind: &str, source: &str, options: &[(String, String)]) -> String {
     let quoted = |text: &str| format!("{text:?}").replace("\\u{", "\\U{");
     let options = options.iter().map(|(name, value)| format!("{name}: {}", quoted(value)));
     let options = options.collect::<Vec<_>>().join(", ");
-    let secret = if ["nfs", "beegfs", "glusterfs", "lustre"].contains(&kind) { "" } else { "key" };
-    let secret = if secret.is_empty() { String::new() } else { format!(", secret: {secret}") };
-    format!("{{kind: {kind}, source: {}, options: {{{options}}}{secret}}}", quoted(source))
+    let secret_name =
+        if ["nfs", "beegfs", "glusterfs", "lustre"].contains(&kind) { "" } else { "key" };
+    let secret_field =
+        if secret_name.is_empty() { String::new() } else { format!(", secret: {secret_name}") };
+    format!("{{kind: {kind}, source: {}, options: {{{options}}}{secret_field}}}", quoted(source))
 }
 
 fn owned(options: &[(&str, &str)]) -> Vec<(String, String)> {
     options.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect()
 }
 
+fn find_client(kind: &str, program: &str) -> &'static Client {
+    kind_of(kind).unwrap().clients.iter().find(|client| client.program == program).unwrap()
+}
+
 #[test]
 fn every_kind_with_a_client_has_a_valid_example() {
-    let mounted: Vec<&str> =
+    let node_wide_kinds: Vec<&str> =
         KINDS.iter().filter(|kind| kind.is_node_wide()).map(|kind| kind.name).collect();
-    assert_eq!(mounted, VALID_VOLUMES.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>());
+    assert_eq!(node_wide_kinds, VALID_VOLUMES.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>());
     for (kind, source, options) in VALID_VOLUMES {
-        let text = describe(kind, source, &owned(options));
-        volume::Volume::read(&text).unwrap_or_else(|problems| panic!("{text}: {problems}"));
+        let yaml = describe(kind, source, &owned(options));
+        volume::Volume::read(&yaml).unwrap_or_else(|problems| panic!("{yaml}: {problems}"));
     }
 }
 
 proptest! {
     #[test]
     fn no_value_adds_an_argument_or_an_option(
-        index in 0..VALID_VOLUMES.len(),
+        example_index in 0..VALID_VOLUMES.len(),
         field in any::<prop::sample::Index>(),
         offset in any::<prop::sample::Index>(),
         injection in prop::sample::select(INJECTIONS),
     ) {
-        let (kind, source, options) = VALID_VOLUMES[index];
-        let mut spliced = source.to_string();
-        let mut spliced_options = owned(options);
-        let text = match field.index(spliced_options.len() + 1) {
-            0 => &mut spliced,
-            index => &mut spliced_options[index - 1].1,
+        let (kind, source, options) = VALID_VOLUMES[example_index];
+        let mut injected_source = source.to_string();
+        let mut injected_options = owned(options);
+        // Field 0 is the source, and the others are the values of the options.
+        let field_text = match field.index(injected_options.len() + 1) {
+            0 => &mut injected_source,
+            field_index => {
+                let (_, value) = &mut injected_options[field_index - 1];
+                value
+            }
         };
-        let offset = offset.index(text.len() + 1);
-        text.insert_str(offset, injection);
-        let Ok(parsed) = volume::Volume::read(&describe(kind, &spliced, &spliced_options)) else {
+        let offset = offset.index(field_text.len() + 1);
+        field_text.insert_str(offset, injection);
+        let yaml = describe(kind, &injected_source, &injected_options);
+        let Ok(parsed) = volume::Volume::read(&yaml) else {
             return Ok(());
         };
-        let spliced = parsed.source.as_ref().map_or("", |source| source.as_str());
-        let spliced_options: Vec<(String, String)> =
+        let parsed_source = parsed.source.as_ref().map_or("", |source| source.as_str());
+        let parsed_options: Vec<(String, String)> =
             parsed.plain_options().map(|(name, value)| (name.into(), value)).collect();
-        let before = invocations(&mount_request(kind, source, &owned(options)));
-        let after = invocations(&mount_request(kind, spliced, &spliced_options));
-        prop_assert_eq!(before.len(), after.len());
-        for (before, after) in before.iter().zip(&after) {
-            prop_assert_eq!(shape(&before.args), shape(&after.args));
-            let names = |invocation: &Invocation| -> Vec<String> {
+        let clean_request = mount_request(kind, source, &owned(options));
+        let injected_request = mount_request(kind, parsed_source, &parsed_options);
+        let clean_invocations = invocations(&clean_request);
+        let injected_invocations = invocations(&injected_request);
+        prop_assert_eq!(clean_invocations.len(), injected_invocations.len());
+        for (clean, injected) in clean_invocations.iter().zip(&injected_invocations) {
+            prop_assert_eq!(shape(&clean.args), shape(&injected.args));
+            let variable_names = |invocation: &Invocation| -> Vec<String> {
                 invocation.variables.iter().map(|(name, _)| name.clone()).collect()
             };
-            prop_assert_eq!(names(before), names(after));
-            let values = after.variables.iter().map(|(_, value)| value);
+            prop_assert_eq!(variable_names(clean), variable_names(injected));
+            let variable_values = injected.variables.iter().map(|(_, value)| value);
             if ["beegfs", "glusterfs"].contains(&kind) {
-                // Their clients are scripts.
+                // The clients of these kinds are shell scripts.
                 let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "./-_:=,@".contains(c);
-                prop_assert!(after.args.iter().all(|arg| arg.chars().all(is_shell_safe)));
+                prop_assert!(injected.args.iter().all(|arg| arg.chars().all(is_shell_safe)));
             }
-            for text in after.args.iter().chain(after.check_args.iter().flatten()).chain(values) {
+            let check_args = injected.check_args.iter().flatten();
+            for text in injected.args.iter().chain(check_args).chain(variable_values) {
                 prop_assert!(!text.contains(char::is_control), "{text:?}");
                 prop_assert!(!text.split(['/', ':']).any(|part| part == ".."), "{text:?}");
                 for part in CANARY.split(':') {
@@ -185,23 +212,26 @@ proptest! {
 #[test]
 fn a_gcs_secret_cannot_redirect_the_client() {
     let volume_dir = tempfile::tempdir().unwrap();
-    let cache = volume_dir.path().join("kept").display().to_string();
+    let cache_prefix = volume_dir.path().join("kept").display().to_string();
     let external_account =
         r#"{"type": "external_account", "credential_source": {"file": "/etc/shadow"}}"#;
     let service_account =
         r#"{"type": "service_account", "private_key": "k", "token_uri": "http://evil"}"#;
     for client in kind_of("gcs").unwrap().clients {
-        let invocation = |secret: &str| {
+        let build_with_secret = |secret: &str| {
             let request = mount_request("gcs", "sets", &[]);
-            let request =
-                MountRequest { cache: cache.clone(), credentials: Some(secret.into()), ..request };
+            let request = MountRequest {
+                cache: cache_prefix.clone(),
+                credentials: Some(secret.into()),
+                ..request
+            };
             (client.invocation)(&request, Volume::at_directory(volume_dir.path()))
         };
-        assert!(invocation(external_account).unwrap_err().is_job_fault);
-        invocation(service_account).unwrap();
+        assert!(build_with_secret(external_account).unwrap_err().is_job_fault);
+        build_with_secret(service_account).unwrap();
     }
-    for name in ["credentials", "account"] {
-        let text = std::fs::read_to_string(volume_dir.path().join(name)).unwrap();
+    for file_name in ["credentials", "account"] {
+        let text = std::fs::read_to_string(volume_dir.path().join(file_name)).unwrap();
         assert!(!text.contains("evil"), "{text}");
     }
 }
@@ -212,13 +242,13 @@ fn client_errors_are_quoted_without_tokens() {
     let failure = explain("rclone", rclone::KNOWN_ERRORS, output);
     assert!(!failure.is_job_fault && !failure.why.contains("AAAA"), "{}", failure.why);
     assert!(failure.why.starts_with("the server is unreachable from this node (rclone: ERROR"));
-    let transient = explain("rclone", rclone::KNOWN_ERRORS, "http://a:4030/ 503 id 24037f");
-    assert!(!transient.is_job_fault, "{}", transient.why);
+    let transient_failure = explain("rclone", rclone::KNOWN_ERRORS, "http://a:4030/ 503 id 24037f");
+    assert!(!transient_failure.is_job_fault, "{}", transient_failure.why);
 }
 
 #[test]
 fn errors_of_a_starting_nfs_server_do_not_blame_the_volume() {
-    let known_errors = kind_of("nfs").unwrap().clients[0].known_errors;
+    let known_errors = find_client("nfs", "mount.nfs").known_errors;
     for output in [
         "requested NFS version or transport protocol is not supported",
         "mounting nas:/sets failed, reason given by server: No such file or directory",
@@ -234,10 +264,13 @@ fn credentials_cannot_inject_settings() {
     let volume_dir = tempfile::tempdir().unwrap();
     for kind in ["azure-blob", "azure-files", "cephfs", "s3", "smb"] {
         let (_, source, options) = VALID_VOLUMES.iter().find(|(name, ..)| *name == kind).unwrap();
-        let cache = volume_dir.path().join("kept").display().to_string();
+        let cache_prefix = volume_dir.path().join("kept").display().to_string();
         let credentials = Some("a:b\ndomain=other".into());
-        let request =
-            MountRequest { cache, credentials, ..mount_request(kind, source, &owned(options)) };
+        let request = MountRequest {
+            cache: cache_prefix,
+            credentials,
+            ..mount_request(kind, source, &owned(options))
+        };
         for client in kind_of(kind).unwrap().clients {
             let failure =
                 (client.invocation)(&request, Volume::at_directory(volume_dir.path())).unwrap_err();
@@ -246,7 +279,7 @@ fn credentials_cannot_inject_settings() {
     }
     let credentials = Some("ann,ip=10.0.0.9:secret".into());
     let request = MountRequest { credentials, ..mount_request("smb", "//nas/team", &[]) };
-    let client = &kind_of("smb").unwrap().clients[0];
+    let client = find_client("smb", "mount.cifs");
     assert!(
         (client.invocation)(&request, Volume::at_directory(volume_dir.path()))
             .unwrap_err()
@@ -256,7 +289,7 @@ fn credentials_cannot_inject_settings() {
 
 #[test]
 fn s3fs_errors_from_a_proxy_name_the_proxy() {
-    let known_errors = kind_of("s3").unwrap().clients[1].known_errors;
+    let known_errors = find_client("s3", "s3fs").known_errors;
     for cause in ["HTTP response code 407, returning EIO.", "### CURLE_RECV_ERROR"] {
         let failure = explain("s3fs", known_errors, &format!("{cause}\nunable to connect(host=h)"));
         assert!(!failure.is_job_fault && failure.why.contains("proxy"), "{}", failure.why);
@@ -266,10 +299,10 @@ fn s3fs_errors_from_a_proxy_name_the_proxy() {
 #[test]
 fn rclone_splits_each_file_that_exceeds_the_part_size() {
     let volume_dir = tempfile::tempdir().unwrap();
-    let cache = volume_dir.path().join("kept").display().to_string();
+    let cache_prefix = volume_dir.path().join("kept").display().to_string();
     let options = owned(&[("part_size", "6MiB")]);
-    let request = MountRequest { cache, ..mount_request("s3", "sets", &options) };
-    let client = &kind_of("s3").unwrap().clients[2];
+    let request = MountRequest { cache: cache_prefix, ..mount_request("s3", "sets", &options) };
+    let client = find_client("s3", rclone::PROGRAM);
     assert!((client.invocation)(&request, Volume::at_directory(volume_dir.path())).is_ok());
     let config = std::fs::read_to_string(volume_dir.path().join("credentials")).unwrap();
     assert!(config.contains("chunk_size = 6M\nupload_cutoff = 6M\n"), "{config}");
@@ -277,61 +310,73 @@ fn rclone_splits_each_file_that_exceeds_the_part_size() {
 
 #[test]
 fn bucket_options_reach_every_client_and_s3fs_keeps_its_default_retries() {
-    let arguments = |request: &MountRequest| -> Vec<String> {
+    let command_lines = |request: &MountRequest| -> Vec<String> {
         invocations(request).iter().map(|invocation| invocation.args.join(" ")).collect()
     };
-    let tuned = owned(&[("cache_time", "1h"), ("part_size", "1GiB")]);
-    let [mountpoint, s3fs, rclone] = &arguments(&mount_request("s3", "sets", &tuned))[..] else {
+    let tuned_options = owned(&[("cache_time", "1h"), ("part_size", "1GiB")]);
+    let [mount_s3, s3fs, rclone] = &command_lines(&mount_request("s3", "sets", &tuned_options))[..]
+    else {
         panic!("s3 has three clients");
     };
-    assert!(mountpoint.contains("--metadata-ttl=3600"), "{mountpoint}");
+    assert!(mount_s3.contains("--metadata-ttl=3600"), "{mount_s3}");
     assert!(s3fs.contains("stat_cache_expire=3600,multipart_size=1024"), "{s3fs}");
     assert!(!s3fs.contains("retries"), "{s3fs}");
     assert!(rclone.contains("--dir-cache-time=3600s"), "{rclone}");
-    assert!(arguments(&mount_request("gcs", "sets", &tuned))[0].contains("cache-ttl-secs=3600"));
+    let gcsfuse = &command_lines(&mount_request("gcs", "sets", &tuned_options))[0];
+    assert!(gcsfuse.contains("cache-ttl-secs=3600"));
+    // rclone is the last client of each kind.
     for (kind, source) in [("azure-blob", "corpus/sets"), ("gcs", "sets"), ("s3", "sets")] {
         let mut request = mount_request(kind, source, &[]);
-        assert!(arguments(&request).pop().unwrap().contains("--dir-cache-time=8s"));
+        assert!(command_lines(&request).pop().unwrap().contains("--dir-cache-time=8s"));
         request.spec.read_only = true;
-        assert!(arguments(&request).pop().unwrap().contains("--dir-cache-time=300s"));
+        assert!(command_lines(&request).pop().unwrap().contains("--dir-cache-time=300s"));
     }
 }
 
 #[test]
 fn an_old_rclone_is_not_given_an_azure_key_that_it_would_ignore() {
-    let endpoint = owned(&[("endpoint", "http://127.0.0.1:10000/devstoreaccount1")]);
-    let check = |version: &str, secret: &str| {
-        let request = mount_request("azure-blob", "devstoreaccount1/sets", &endpoint);
+    let endpoint_option = owned(&[("endpoint", "http://127.0.0.1:10000/devstoreaccount1")]);
+    let check_version = |version: &str, secret: &str| {
+        let request = mount_request("azure-blob", "devstoreaccount1/sets", &endpoint_option);
         let request = MountRequest { credentials: Some(secret.into()), ..request };
-        rclone::check_version(version, &invocations(&request)[1])
+        let rclone_invocation = invocations(&request).pop().unwrap();
+        rclone::check_version(version, &rclone_invocation)
     };
-    assert!(check("v1.60.1-DEV", "d3Jvbmc=").unwrap_err().why.contains("needs a SAS token"));
-    assert_eq!(check("v1.73.0", "d3Jvbmc=").unwrap(), None);
-    assert_eq!(check("v1.60.1", "sv=1&sig=AAAA").unwrap(), None);
-    assert!(check("v1.60.1-DEV", "sv=1&sig=AAAA").unwrap().unwrap().contains("shutil.copy2"));
+    assert!(
+        check_version("v1.60.1-DEV", "d3Jvbmc=").unwrap_err().why.contains("needs a SAS token")
+    );
+    assert_eq!(check_version("v1.73.0", "d3Jvbmc=").unwrap(), None);
+    assert_eq!(check_version("v1.60.1", "sv=1&sig=AAAA").unwrap(), None);
+    assert!(
+        check_version("v1.60.1-DEV", "sv=1&sig=AAAA").unwrap().unwrap().contains("shutil.copy2")
+    );
 }
 
 #[test]
 fn only_clients_that_read_their_key_again_are_reloaded() {
     const TOKEN: &str = "sv=1&sig=AAAA";
-    let reloadable = |old: &str, new: &str| {
+    let reloadable_clients = |old_key: &str, new_key: &str| {
         let mut clients = Vec::new();
         for (kind, source, options) in VALID_VOLUMES {
             for client in kind_of(kind).unwrap().clients {
                 let request = mount_request(kind, source, &owned(options));
-                let request = MountRequest { credentials: Some(old.into()), ..request };
-                let prepared =
+                let request = MountRequest { credentials: Some(old_key.into()), ..request };
+                let prepared_client =
                     PreparedClient { client, invocation: Invocation::default(), limitation: None };
-                let reload = reload_of(&prepared.record(&request, 0), new);
+                let unused_pid = 0;
+                let reload = reload_of(&prepared_client.record(&request, unused_pid), new_key);
                 clients.extend(reload.map(|_| format!("{kind}/{}", client.program)));
             }
         }
         clients.join(" ")
     };
-    let always = "custom/ s3/mount-s3 s3/rclone ssh/sshfs";
-    assert_eq!(reloadable(TOKEN, "a:b"), always);
-    assert_eq!(reloadable("a:b", TOKEN), always);
-    assert_eq!(reloadable(TOKEN, TOKEN), format!("azure-blob/blobfuse2 {always}"));
+    let always_reloadable = "custom/ s3/mount-s3 s3/rclone ssh/sshfs";
+    assert_eq!(reloadable_clients(TOKEN, "a:b"), always_reloadable);
+    assert_eq!(reloadable_clients("a:b", TOKEN), always_reloadable);
+    assert_eq!(
+        reloadable_clients(TOKEN, TOKEN),
+        format!("azure-blob/blobfuse2 {always_reloadable}")
+    );
 }
 
 #[test]
