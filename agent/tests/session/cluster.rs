@@ -33,14 +33,15 @@ pub(crate) fn wall_ms() -> u64 {
 /// The fake coordinators, and the events that they record.
 pub(crate) struct Cluster {
     pub(crate) shared: Arc<Mutex<SharedState>>,
+    /// The behavior of each coordinator, by its id.
     pub(crate) behaviors: BTreeMap<u64, Arc<Mutex<Behavior>>>,
     pub(crate) events: mpsc::UnboundedReceiver<Event>,
     _servers: JoinSet<()>,
 }
 
 impl Cluster {
-    /// Starts coordinators with the ids 1 to `count`.
-    pub(crate) async fn start(count: u64) -> Cluster {
+    /// Starts coordinators with the ids 1 to `coordinator_count`.
+    pub(crate) async fn start(coordinator_count: u64) -> Cluster {
         let authority = Authority::create(ClusterId::from_u128(rand::random()), wall_ms()).unwrap();
         let trust = authority.trust().clone();
         let shared = SharedState {
@@ -58,18 +59,19 @@ impl Cluster {
         let (events_tx, events) = mpsc::unbounded_channel();
         let mut behaviors = BTreeMap::new();
         let mut servers = JoinSet::new();
-        for id in 1..=count {
-            let key = KeyRequest::new().unwrap();
+        for id in 1..=coordinator_count {
+            let key_request = KeyRequest::new().unwrap();
             let principal = Principal::Member(MemberId(id));
-            let names = ["localhost".to_string()];
-            let issued = shared.lock().unwrap().authority.issue(
-                key.der(),
+            let dns_names = ["localhost".to_string()];
+            let issue_result = shared.lock().unwrap().authority.issue(
+                key_request.der(),
                 principal,
-                &names,
+                &dns_names,
                 wall_ms(),
                 LONG_MS,
             );
-            let identity = key.complete(&issued.unwrap().certificate, trust.clone()).unwrap();
+            let identity =
+                key_request.complete(&issue_result.unwrap().certificate, trust.clone()).unwrap();
             let tls = ServerTls::new(&identity, Admit::Anyone).unwrap();
             let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
             let incoming = Incoming::bind(any_port, tls).await.unwrap();
@@ -77,18 +79,18 @@ impl Cluster {
             shared.lock().unwrap().members.push((id, address));
             let behavior = Arc::new(Mutex::new(Behavior::default()));
             behaviors.insert(id, behavior.clone());
-            let member =
+            let coordinator =
                 FakeCoordinator { id, shared: shared.clone(), behavior, events: events_tx.clone() };
             let server = Server::builder()
-                .add_service(AgentServiceServer::new(member.clone()))
-                .add_service(NodeServiceServer::new(member))
+                .add_service(AgentServiceServer::new(coordinator.clone()))
+                .add_service(NodeServiceServer::new(coordinator))
                 .serve_with_incoming(incoming);
             servers.spawn(async move { server.await.unwrap() });
         }
         Cluster { shared, behaviors, events, _servers: servers }
     }
 
-    /// A single-use join token.
+    /// Creates a single-use join token.
     pub(crate) fn token(&self) -> Token {
         let mut shared = self.shared.lock().unwrap();
         let token = Token::mint(TokenKind::Join, shared.authority.trust().fingerprint());
@@ -96,102 +98,140 @@ impl Cluster {
         token
     }
 
-    pub(crate) fn address(&self, id: u64) -> String {
+    pub(crate) fn address(&self, coordinator_id: u64) -> String {
         let shared = self.shared.lock().unwrap();
-        shared.members.iter().find(|(member, _)| *member == id).unwrap().1.clone()
+        let (_, address) = shared.members.iter().find(|(id, _)| *id == coordinator_id).unwrap();
+        address.clone()
     }
 
-    /// The next event for which `pick` returns a value. Skips other events.
-    pub(crate) async fn next<T>(&mut self, mut pick: impl FnMut(Event) -> Option<T>) -> T {
-        let picked = async {
+    /// Waits for the next event for which `extract` returns a value, and discards earlier events.
+    pub(crate) async fn next<T>(&mut self, mut extract: impl FnMut(Event) -> Option<T>) -> T {
+        let first_match = async {
             loop {
-                if let Some(picked) = pick(self.events.recv().await.unwrap()) {
-                    return picked;
+                if let Some(value) = extract(self.events.recv().await.unwrap()) {
+                    return value;
                 }
             }
         };
-        timeout(TIMEOUT, picked).await.expect("it happens in time")
+        timeout(TIMEOUT, first_match).await.expect("the event occurs in time")
     }
 
-    /// The next `Hello` of an agent, with the id of the coordinator that received it.
+    /// Waits for the next `Hello` of an agent. Returns it with the id of the coordinator that
+    /// received it.
     pub(crate) async fn hello(&mut self) -> (u64, Hello) {
         self.next(|event| match event {
-            Event::Hello(member, hello, _) => Some((member, *hello)),
+            Event::Hello { coordinator_id, hello, .. } => Some((coordinator_id, *hello)),
             _ => None,
         })
         .await
     }
 
+    /// Waits until an agent opens a control stream, and returns the id of that coordinator.
+    pub(crate) async fn wait_for_connection(&mut self) -> u64 {
+        let (coordinator_id, _) = self.hello().await;
+        coordinator_id
+    }
+
     /// Sends a message on a coordinator's current control stream.
-    pub(crate) async fn send(&self, member: u64, what: ToAgent) {
-        let out = self.behaviors[&member].lock().unwrap().out.clone().unwrap();
-        out.send(Ok(coordinator_message(what))).await.unwrap();
+    pub(crate) async fn send(&self, coordinator_id: u64, message: ToAgent) {
+        let control_tx = self.behaviors[&coordinator_id].lock().unwrap().out.clone().unwrap();
+        control_tx.send(Ok(coordinator_message(message))).await.unwrap();
     }
 
     /// Breaks a coordinator's current control stream without a `Goodbye`.
-    pub(crate) async fn drop_stream(&self, member: u64) {
-        let out = self.behaviors[&member].lock().unwrap().out.take().unwrap();
-        out.send(Err(tonic::Status::unavailable("cut"))).await.unwrap();
+    pub(crate) async fn drop_stream(&self, coordinator_id: u64) {
+        let control_tx = self.behaviors[&coordinator_id].lock().unwrap().out.take().unwrap();
+        control_tx.send(Err(tonic::Status::unavailable("cut"))).await.unwrap();
     }
 
-    /// Receives batches of reports until `is_last` matches one, and acknowledges them if requested.
-    /// Returns each report with its batch number.
+    /// Receives and acknowledges batches of reports, until `is_last` matches a report.
+    pub(crate) async fn acknowledge_reports_until(
+        &mut self,
+        is_last: impl FnMut(&Report) -> bool,
+    ) -> Vec<Report> {
+        let should_acknowledge = true;
+        let numbered_reports = self.reports(should_acknowledge, is_last).await;
+        numbered_reports.into_iter().map(|(_, report)| report).collect()
+    }
+
+    /// Receives batches of reports until `is_last` matches a report. Returns each report with the
+    /// number of its batch.
     pub(crate) async fn reports(
         &mut self,
-        acknowledge: bool,
+        should_acknowledge: bool,
         mut is_last: impl FnMut(&Report) -> bool,
     ) -> Vec<(u64, Report)> {
-        let mut reports: Vec<(u64, Report)> = Vec::new();
+        let mut numbered_reports: Vec<(u64, Report)> = Vec::new();
         loop {
-            let (member, nth, batch) = self
+            let (coordinator_id, batch_number, batch) = self
                 .next(|event| match event {
-                    Event::Reports(member, nth, batch) => Some((member, nth, batch)),
+                    Event::Reports { coordinator_id, batch_number, batch } => {
+                        Some((coordinator_id, batch_number, batch))
+                    }
                     _ => None,
                 })
                 .await;
-            let done = batch.iter().any(&mut is_last);
+            let is_last_batch = batch.iter().any(&mut is_last);
             let Sequence(sequence) = batch.last().unwrap().sequence;
-            reports.extend(batch.into_iter().map(|report| (nth, report)));
-            if acknowledge {
-                self.send(member, ToAgent::Reported(Reported { sequence })).await;
+            numbered_reports.extend(batch.into_iter().map(|report| (batch_number, report)));
+            if should_acknowledge {
+                self.send(coordinator_id, ToAgent::Reported(Reported { sequence })).await;
             }
-            if done {
-                return reports;
+            if is_last_batch {
+                return numbered_reports;
             }
         }
     }
 
-    /// Makes a data call through a coordinator, and returns the agent's messages, the ticket first.
-    pub(crate) async fn request_data(&mut self, member: u64, want: DataRequest) -> Vec<AgentData> {
-        self.start_data_call(member, want).await;
+    /// Makes a data call through a coordinator. Returns the agent's messages, of which the first is
+    /// the call's ticket.
+    pub(crate) async fn request_data(
+        &mut self,
+        coordinator_id: u64,
+        request: DataRequest,
+    ) -> Vec<AgentData> {
+        self.start_data_call(coordinator_id, request).await;
         self.data_responses().await
     }
 
-    /// Starts a data call. [`Cluster::data_responses`] collects the responses.
-    pub(crate) async fn start_data_call(&mut self, member: u64, want: DataRequest) {
-        self.start_data_call_as(1, member, want).await;
+    /// Starts a data call for user 1. [`FakeCluster::collect_data_responses`] collects the
+    /// responses.
+    pub(crate) async fn start_data_call(&mut self, coordinator_id: u64, request: DataRequest) {
+        let user_id = 1;
+        self.start_data_call_as(user_id, coordinator_id, request).await;
     }
 
     /// Starts a data call on behalf of a specific user.
-    pub(crate) async fn start_data_call_as(&mut self, user: u32, member: u64, want: DataRequest) {
-        self.behaviors[&member].lock().unwrap().want = Some(want);
+    pub(crate) async fn start_data_call_as(
+        &mut self,
+        user_id: u32,
+        coordinator_id: u64,
+        request: DataRequest,
+    ) {
+        self.behaviors[&coordinator_id].lock().unwrap().want = Some(request);
         let ticket = b"ticket".as_slice().into();
-        let address = self.address(member);
-        let call =
-            DataCall { ticket, address, member_id: member, user_id: Some(user), is_small: false };
-        self.send(member, ToAgent::DataCall(call)).await;
+        let address = self.address(coordinator_id);
+        let call = DataCall {
+            ticket,
+            address,
+            member_id: coordinator_id,
+            user_id: Some(user_id),
+            is_small: false,
+        };
+        self.send(coordinator_id, ToAgent::DataCall(call)).await;
     }
 
-    /// The agent's next data messages, up to the end of the call.
+    /// Collects the agent's next data messages, up to the end of the call.
     pub(crate) async fn data_responses(&mut self) -> Vec<AgentData> {
         let mut responses = Vec::new();
         loop {
             use yard_proto::internal::agent_data::What;
-            let data = self.next(|event| match event {
-                Event::Data(data) => Some(*data),
-                _ => None,
-            });
-            let data = data.await;
+            let data = self
+                .next(|event| match event {
+                    Event::Data(data) => Some(*data),
+                    _ => None,
+                })
+                .await;
             let is_last = matches!(data.what, Some(What::End(_) | What::Error(_)));
             responses.push(data);
             if is_last {

@@ -1,11 +1,14 @@
-//! Data calls: reading logs and files, and exec sessions.
+//! Data calls, with which a coordinator reads logs and files from an agent, or starts an exec
+//! session.
 
 use crate::session::cluster::Cluster;
 use crate::session::fake_coordinator::Event;
 use crate::session::node::{
-    Root, assignment_ref, desired_message, desired_set, detail, join_cluster, start_agent,
+    ALLOCATION, JOB, Root, assignment_ref, desired_message, desired_set, detail, join_cluster,
+    release_job, start_agent, start_job,
 };
 use yard_agent::limits::{DATA_CALLS_USER_MAX, EXEC_CHUNK_BYTES_MAX, EXEC_WINDOW_BYTES};
+use yard_common::id::Generation;
 use yard_core::agent::ReportKind;
 use yard_proto::internal::agent_data::What;
 use yard_proto::internal::member_data::What as DataRequest;
@@ -15,23 +18,27 @@ use yard_proto::internal::{
 };
 use yard_proto::v1::{ExecInput, ExecStart, FileRoot, LogStream, exec_input};
 
-fn log_want(allocation: u64, follow: bool, offset: u64, tail_lines: u32) -> DataRequest {
+/// A request for the stdout of the job's first rank, from `offset`.
+fn stdout_request(offset: u64) -> LogWant {
     let stream = LogStream::Stdout.into();
     let sources = vec![LogSource { local_rank: 0, stream, offset }];
-    let assignment = assignment_ref(allocation);
-    DataRequest::Log(LogWant { assignment, sources, tail_lines, follow, ..LogWant::default() })
+    LogWant { assignment: assignment_ref(ALLOCATION), sources, ..LogWant::default() }
 }
 
-/// The text and the end marker of a log stream. Its chunks must be contiguous from offset `from`.
-fn text(responses: &[AgentData], from: u64) -> (String, LogEnd) {
+fn follow_stdout_request() -> DataRequest {
+    DataRequest::Log(LogWant { follow: true, ..stdout_request(0) })
+}
+
+/// The text and the end marker of a log stream. Its chunks must be contiguous from `start_offset`.
+fn text(responses: &[AgentData], start_offset: u64) -> (String, LogEnd) {
     assert_eq!(responses[0].what, Some(What::Ticket(b"ticket".as_slice().into())));
     let mut bytes = Vec::new();
     let mut end = None;
-    for data in &responses[1..] {
-        match data.what.clone().unwrap() {
-            What::Log(data) => {
-                assert_eq!(data.offset, from + bytes.len() as u64);
-                bytes.extend_from_slice(&data.data);
+    for response in &responses[1..] {
+        match response.what.clone().unwrap() {
+            What::Log(chunk) => {
+                assert_eq!(chunk.offset, start_offset + bytes.len() as u64);
+                bytes.extend_from_slice(&chunk.data);
             }
             What::LogEnd(log_end) => end = Some(log_end),
             What::End(_) => {}
@@ -50,263 +57,291 @@ fn error(responses: &[AgentData]) -> DataErrorKind {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logs_are_followed_to_the_end_and_read_again_later() {
-    let root = Root::new();
+    let data_dir = Root::new();
     let mut cluster = Cluster::start(1).await;
-    join_cluster(&root, &cluster).await;
-    let handle = start_agent(&root).await;
-    let (member, _) = cluster.hello().await;
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let leader_id = cluster.wait_for_connection().await;
     let command = "for i in 1 2 3; do echo line $i; sleep 0.05; done";
-    cluster.send(member, desired_message(&desired_set(2, &[57]), vec![detail(57, command)])).await;
-    let responses = cluster.request_data(member, log_want(57, true, 0, 0)).await;
+    start_job(&cluster, leader_id, command).await;
+    let responses = cluster.request_data(leader_id, follow_stdout_request()).await;
     let (log, end) = text(&responses, 0);
     assert_eq!(log, "line 1\nline 2\nline 3\n");
-    assert!(end.complete && end.offset == 21, "{end:?}");
+    let line_len = "line 1\n".len() as u64;
+    assert!(end.complete && end.offset == 3 * line_len, "{end:?}");
     // After the assignment is released, its logs are still readable from any offset.
-    cluster.send(member, desired_message(&desired_set(3, &[]), Vec::new())).await;
-    let shim = root.path().join("shims/57-0");
-    while shim.exists() {
+    release_job(&cluster, leader_id).await;
+    let shim_dir = data_dir.path().join("shims/57-0");
+    while shim_dir.exists() {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
-    let responses = cluster.request_data(member, log_want(57, false, 7, 0)).await;
-    let (log, end) = text(&responses, 7);
+    let responses =
+        cluster.request_data(leader_id, DataRequest::Log(stdout_request(line_len))).await;
+    let (log, end) = text(&responses, line_len);
     assert_eq!(log, "line 2\nline 3\n");
     assert!(end.complete, "{end:?}");
-    let responses = cluster.request_data(member, log_want(57, false, 0, 1)).await;
-    assert_eq!(text(&responses, 14).0, "line 3\n");
-    // An unknown assignment.
-    let responses = cluster.request_data(member, log_want(99, false, 0, 0)).await;
+    let last_line_request = LogWant { tail_lines: 1, ..stdout_request(0) };
+    let responses = cluster.request_data(leader_id, DataRequest::Log(last_line_request)).await;
+    let (log, _) = text(&responses, 2 * line_len);
+    assert_eq!(log, "line 3\n");
+    let unknown_allocation = 99;
+    let request = LogWant { assignment: assignment_ref(unknown_allocation), ..stdout_request(0) };
+    let responses = cluster.request_data(leader_id, DataRequest::Log(request)).await;
     assert_eq!(error(&responses), DataErrorKind::NotFound);
-    handle.stop().await.unwrap();
+    agent.stop().await.unwrap();
 }
 
-/// The stderr file is created with its first byte, which may be the job's last output.
+/// The stderr file is created only when its first byte is written, which may be just before the job
+/// exits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn following_the_tail_includes_a_stderr_file_that_appears_later() {
-    let root = Root::new();
+    let data_dir = Root::new();
     let mut cluster = Cluster::start(1).await;
-    join_cluster(&root, &cluster).await;
-    let handle = start_agent(&root).await;
-    let (member, _) = cluster.hello().await;
-    let gates = tempfile::tempdir().unwrap();
-    let gate = gates.path().join("gate");
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let leader_id = cluster.wait_for_connection().await;
+    let gate_dir = tempfile::tempdir().unwrap();
+    let gate = gate_dir.path().join("gate");
     let command = format!(
         "echo old; echo begun; while [ ! -e {} ]; do sleep 0.1; done; printf '1\\n2\\n3\\n' >&2",
         gate.display()
     );
-    cluster.send(member, desired_message(&desired_set(2, &[57]), vec![detail(57, &command)])).await;
-    let DataRequest::Log(mut want) = log_want(57, true, 0, 1) else { panic!() };
-    want.sources[0].stream = LogStream::Unspecified.into();
-    cluster.start_data_call(member, DataRequest::Log(want)).await;
-    let is_begun = |event| match event {
+    start_job(&cluster, leader_id, &command).await;
+    let mut request = LogWant { follow: true, tail_lines: 1, ..stdout_request(0) };
+    // `Unspecified` selects both stdout and stderr.
+    request.sources[0].stream = LogStream::Unspecified.into();
+    cluster.start_data_call(leader_id, DataRequest::Log(request)).await;
+    let match_log_chunk = |event| match event {
         Event::Data(data) => matches!(data.what, Some(What::Log(_))).then_some(()),
         _ => None,
     };
-    cluster.next(is_begun).await;
+    cluster.next(match_log_chunk).await;
     std::fs::write(gate, "").unwrap();
-    let mut errors = Vec::new();
+    let mut stderr = Vec::new();
     for data in cluster.data_responses().await {
         if let Some(What::Log(log)) = data.what
             && log.stream() == LogStream::Stderr
         {
-            errors.extend_from_slice(&log.data);
+            stderr.extend_from_slice(&log.data);
         }
     }
-    assert_eq!(String::from_utf8(errors).unwrap(), "1\n2\n3\n");
-    handle.stop().await.unwrap();
+    assert_eq!(String::from_utf8(stderr).unwrap(), "1\n2\n3\n");
+    agent.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_assignments_of_a_gang_on_one_node_keep_their_ranks() {
-    let root = Root::new();
+    let data_dir = Root::new();
     let mut cluster = Cluster::start(1).await;
-    join_cluster(&root, &cluster).await;
-    let handle = start_agent(&root).await;
-    let (member, _) = cluster.hello().await;
-    let mut both = desired_set(2, &[57, 57]);
-    both.assignments[1].id.group = 1;
-    let share = |group: u32| {
-        let mut share = detail(57, "echo group $YARD_RANK");
-        let node = share.gang[0].clone();
-        share.gang.push(GangNode { group: 1, first_rank: 1, ..node });
-        (share.group, share.node_rank) = (group, group);
-        share
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let leader_id = cluster.wait_for_connection().await;
+    let mut desired = desired_set(Generation(2), &[ALLOCATION, ALLOCATION]);
+    desired.assignments[1].id.group = 1;
+    let detail_for = |group: u32| {
+        let mut group_detail = detail(ALLOCATION, "echo group $YARD_RANK");
+        let node = group_detail.gang[0].clone();
+        group_detail.gang.push(GangNode { group: 1, first_rank: 1, ..node });
+        group_detail.group = group;
+        group_detail.node_rank = group;
+        group_detail
     };
-    cluster.send(member, desired_message(&both, vec![share(0), share(1)])).await;
-    let mut reaped = 0;
+    cluster.send(leader_id, desired_message(&desired, vec![detail_for(0), detail_for(1)])).await;
+    let mut reaped_count = 0;
     cluster
-        .reports(true, |report| {
-            reaped += u32::from(report.what == ReportKind::Reaped);
-            reaped == 2
+        .acknowledge_reports_until(|report| {
+            reaped_count += u32::from(report.what == ReportKind::Reaped);
+            reaped_count == 2
         })
         .await;
-    cluster.send(member, desired_message(&desired_set(3, &[]), Vec::new())).await;
-    while root.path().join("shims/57-0").exists() || root.path().join("shims/57-1").exists() {
+    release_job(&cluster, leader_id).await;
+    while data_dir.path().join("shims/57-0").exists() || data_dir.path().join("shims/57-1").exists()
+    {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
     for (group, expected) in [(0, "group 0\n"), (1, "group 1\n")] {
-        let DataRequest::Log(mut want) = log_want(57, false, 0, 0) else { panic!() };
-        want.assignment.as_mut().unwrap().group = group;
-        let responses = cluster.request_data(member, DataRequest::Log(want)).await;
-        assert_eq!(text(&responses, 0).0, expected);
+        let mut request = stdout_request(0);
+        request.assignment.as_mut().unwrap().group = group;
+        let responses = cluster.request_data(leader_id, DataRequest::Log(request)).await;
+        let (log, _) = text(&responses, 0);
+        assert_eq!(log, expected);
     }
-    handle.stop().await.unwrap();
+    agent.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logs_of_a_short_job_are_replicated_to_two_coordinators() {
-    let root = Root::new();
+    let data_dir = Root::new();
     let mut cluster = Cluster::start(3).await;
-    join_cluster(&root, &cluster).await;
-    let handle = start_agent(&root).await;
-    let (member, _) = cluster.hello().await;
-    let details = [detail(57, "echo quick; echo bad >&2")];
-    cluster.send(member, desired_message(&desired_set(2, &[57]), details.into())).await;
-    cluster.reports(true, |report| report.what == ReportKind::Reaped).await;
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let leader_id = cluster.wait_for_connection().await;
+    start_job(&cluster, leader_id, "echo quick; echo bad >&2").await;
+    cluster.acknowledge_reports_until(|report| report.what == ReportKind::Reaped).await;
     // Release the assignment before its logs were read.
-    cluster.send(member, desired_message(&desired_set(3, &[]), Vec::new())).await;
-    let mut received = Vec::new();
-    while received.len() < 4 {
-        let copies = cluster.next(|event| match event {
-            Event::Copies(copies) => Some(copies),
+    release_job(&cluster, leader_id).await;
+    // Expect stdout and stderr on each of two coordinators.
+    let mut replicas = Vec::new();
+    while replicas.len() < 4 {
+        let received_replicas = cluster.next(|event| match event {
+            Event::Copies(batch) => Some(batch),
             _ => None,
         });
-        received.extend(copies.await.into_iter().filter(|copy| !copy.is_end));
+        replicas.extend(received_replicas.await.into_iter().filter(|replica| !replica.is_end));
     }
-    received.sort_by_key(|copy| copy.stream);
-    let actual: Vec<_> = received
+    replicas.sort_by_key(|replica| replica.stream);
+    let actual: Vec<_> = replicas
         .iter()
-        .map(|copy| {
-            (copy.job_id, copy.attempt, copy.rank, copy.stream, copy.offset, &copy.data[..])
+        .map(|replica| {
+            (
+                replica.job_id,
+                replica.attempt,
+                replica.rank,
+                replica.stream,
+                replica.offset,
+                &replica.data[..],
+            )
         })
         .collect();
-    let out = (812, 1, 0, 1, 0, &b"quick\n"[..]);
-    let err = (812, 1, 0, 2, 0, &b"bad\n"[..]);
-    assert_eq!(actual, [out, out, err, err], "once to each of two");
-    handle.stop().await.unwrap();
+    let stdout_replica = (JOB, 1, 0, i32::from(LogStream::Stdout), 0, &b"quick\n"[..]);
+    let stderr_replica = (JOB, 1, 0, i32::from(LogStream::Stderr), 0, &b"bad\n"[..]);
+    assert_eq!(
+        actual,
+        [stdout_replica, stdout_replica, stderr_replica, stderr_replica],
+        "each stream is sent once to each of two coordinators"
+    );
+    agent.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_are_read_and_no_path_escapes_their_root_as_root() {
-    let root = Root::new();
+    let data_dir = Root::new();
     let mut cluster = Cluster::start(1).await;
-    join_cluster(&root, &cluster).await;
-    let handle = start_agent(&root).await;
-    let (member, _) = cluster.hello().await;
-    let gate = root.path().join("gate");
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let leader_id = cluster.wait_for_connection().await;
+    let gate = data_dir.path().join("gate");
     let command = format!(
         "echo said; printf abcdef > f; ln -s ../../../identity/identity.pem key; mkdir d; \
          touch ready; until test -e {}; do sleep 0.1; done",
         gate.display()
     );
-    cluster.send(member, desired_message(&desired_set(2, &[57]), vec![detail(57, &command)])).await;
-    cluster.reports(true, |report| matches!(report.what, ReportKind::Started(_))).await;
-    let scratch = root.path().join("jobs/812/57-0");
-    while !scratch.join("ready").exists() {
+    start_job(&cluster, leader_id, &command).await;
+    cluster.acknowledge_reports_until(|report| matches!(report.what, ReportKind::Started(_))).await;
+    let scratch_dir = data_dir.path().join("jobs/812/57-0");
+    while !scratch_dir.join("ready").exists() {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
-    let temp: i32 = FileRoot::Temp.into();
-    let list = |path: &str| {
+    let temp_root: i32 = FileRoot::Temp.into();
+    let list_request = |path: &str| {
+        let path = path.into();
         DataRequest::Files(FileListWant {
-            assignment: assignment_ref(57),
-            root: temp,
-            path: path.into(),
-            after_name: String::new(),
-            entries_max: 0,
-            volume: None,
+            assignment: assignment_ref(ALLOCATION),
+            root: temp_root,
+            path,
+            ..FileListWant::default()
         })
     };
-    let responses = cluster.request_data(member, list("")).await;
+    let responses = cluster.request_data(leader_id, list_request("")).await;
+    // The first response is the ticket.
     let Some(What::Files(listing)) = responses[1].what.clone() else { panic!("{responses:?}") };
     let names: Vec<&str> = listing.entries.iter().map(|entry| &*entry.name).collect();
     assert_eq!(names, ["d", "f", "key", "ready", "tmp"]);
-    let read = |path: &str, root: i32, offset: u64, len: u64| {
-        let assignment = assignment_ref(57);
-        let path = path.into();
-        let follow = false;
-        let volume = None;
-        DataRequest::File(FileWant { assignment, root, path, offset, len, follow, volume })
+    let read_request = |path: &str, file_root: i32, offset: u64, len: u64| {
+        let assignment = assignment_ref(ALLOCATION);
+        DataRequest::File(FileWant {
+            assignment,
+            root: file_root,
+            path: path.into(),
+            offset,
+            len,
+            ..FileWant::default()
+        })
     };
-    let responses = cluster.request_data(member, read("f", temp, 2, 3)).await;
+    let responses = cluster.request_data(leader_id, read_request("f", temp_root, 2, 3)).await;
     let Some(What::File(file)) = responses[1].what.clone() else { panic!("{responses:?}") };
     assert_eq!((file.offset, &file.data[..], file.size_bytes), (2, &b"cde"[..], 6));
-    for (path, root, kind) in [
-        ("key", temp, DataErrorKind::NotAllowed),
-        ("../../../identity/identity.pem", temp, DataErrorKind::NotAllowed),
-        ("/etc/passwd", temp, DataErrorKind::NotAllowed),
-        ("d", temp, DataErrorKind::NotAllowed),
-        ("none", temp, DataErrorKind::NotFound),
+    for (path, file_root, expected_kind) in [
+        ("key", temp_root, DataErrorKind::NotAllowed),
+        ("../../../identity/identity.pem", temp_root, DataErrorKind::NotAllowed),
+        ("/etc/passwd", temp_root, DataErrorKind::NotAllowed),
+        ("d", temp_root, DataErrorKind::NotAllowed),
+        ("none", temp_root, DataErrorKind::NotFound),
         ("f", FileRoot::Unspecified.into(), DataErrorKind::NotAllowed),
     ] {
-        let responses = cluster.request_data(member, read(path, root, 0, 0)).await;
-        assert_eq!(error(&responses), kind, "{path}");
+        let responses = cluster.request_data(leader_id, read_request(path, file_root, 0, 0)).await;
+        assert_eq!(error(&responses), expected_kind, "{path}");
     }
     std::fs::write(&gate, "").unwrap();
-    cluster.reports(true, |report| report.what == ReportKind::Reaped).await;
-    // MPI ranks own the log files that they open themselves, although root owns the directory.
-    let output = root.path().join("logs/812/57.1/0.out");
+    cluster.acknowledge_reports_until(|report| report.what == ReportKind::Reaped).await;
+    // A log file is readable even if the job's user owns it: MPI ranks create their own log files,
+    // although root owns the directory.
+    let stdout_path = data_dir.path().join("logs/812/57.1/0.out");
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    std::os::unix::fs::chown(&output, Some(65_534), None).unwrap();
-    let responses = cluster.request_data(member, read("0.out", FileRoot::Logs.into(), 0, 0)).await;
+    let nobody_uid = 65_534;
+    std::os::unix::fs::chown(&stdout_path, Some(nobody_uid), None).unwrap();
+    let responses =
+        cluster.request_data(leader_id, read_request("0.out", FileRoot::Logs.into(), 0, 0)).await;
     let Some(What::File(file)) = responses[1].what.clone() else { panic!("{responses:?}") };
     assert_eq!(file.data, "said\n");
-    handle.stop().await.unwrap();
+    agent.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_exceeds_its_window_is_disconnected() {
-    let root = Root::new();
+    let data_dir = Root::new();
     let mut cluster = Cluster::start(1).await;
-    join_cluster(&root, &cluster).await;
-    let handle = start_agent(&root).await;
-    let (member, _) = cluster.hello().await;
-    cluster
-        .send(member, desired_message(&desired_set(2, &[57]), vec![detail(57, "exec sleep 1000")]))
-        .await;
-    cluster.reports(true, |report| matches!(report.what, ReportKind::Started(_))).await;
-    let words = ["sleep", "1000"].map(String::from).to_vec();
-    let start = Some(ExecStart { words, ..ExecStart::default() });
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let leader_id = cluster.wait_for_connection().await;
+    start_job(&cluster, leader_id, "exec sleep 1000").await;
+    cluster.acknowledge_reports_until(|report| matches!(report.what, ReportKind::Started(_))).await;
+    let command = ["sleep", "1000"].map(String::from).to_vec();
+    let start = Some(ExecStart { words: command, ..ExecStart::default() });
     let bytes = bytes::Bytes::from(vec![b'x'; EXEC_CHUNK_BYTES_MAX]);
     let input = DataRequest::ExecInput(ExecInput { what: Some(exec_input::What::Stdin(bytes)) });
-    let chunks = 4 * EXEC_WINDOW_BYTES / EXEC_CHUNK_BYTES_MAX;
-    cluster.behaviors[&member].lock().unwrap().follow_ups = vec![input; chunks];
-    let want = ExecWant { assignment: assignment_ref(57), local_rank: 0, start };
-    let responses = cluster.request_data(member, DataRequest::Exec(want)).await;
+    let chunk_count = 4 * EXEC_WINDOW_BYTES / EXEC_CHUNK_BYTES_MAX;
+    cluster.behaviors[&leader_id].lock().unwrap().follow_ups = vec![input; chunk_count];
+    let request = ExecWant { assignment: assignment_ref(ALLOCATION), local_rank: 0, start };
+    let responses = cluster.request_data(leader_id, DataRequest::Exec(request)).await;
     assert_eq!(error(&responses), DataErrorKind::Limit, "{:?}", responses.last());
-    handle.stop().await.unwrap();
+    agent.stop().await.unwrap();
 }
 
 /// A call that follows a log occupies a slot for as long as the job runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_data_call_limit_applies_per_user() {
-    let root = Root::new();
+    let data_dir = Root::new();
     let mut cluster = Cluster::start(1).await;
-    join_cluster(&root, &cluster).await;
-    let handle = start_agent(&root).await;
-    let (member, _) = cluster.hello().await;
-    cluster
-        .send(member, desired_message(&desired_set(2, &[57]), vec![detail(57, "sleep 1000")]))
-        .await;
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let leader_id = cluster.wait_for_connection().await;
+    start_job(&cluster, leader_id, "sleep 1000").await;
     for _ in 0..DATA_CALLS_USER_MAX {
-        cluster.start_data_call(member, log_want(57, true, 0, 0)).await;
+        cluster.start_data_call(leader_id, follow_stdout_request()).await;
         // Wait for this call to connect, or it would receive the next call's request.
         let is_ticket = |data: &AgentData| matches!(data.what, Some(What::Ticket(_)));
-        let dialled = |event| matches!(event, Event::Data(data) if is_ticket(&data)).then_some(());
-        cluster.next(dialled).await;
+        let match_ticket =
+            |event| matches!(event, Event::Data(data) if is_ticket(&data)).then_some(());
+        cluster.next(match_ticket).await;
     }
-    let responses = cluster.request_data(member, log_want(57, true, 0, 0)).await;
+    let responses = cluster.request_data(leader_id, follow_stdout_request()).await;
     let Some(What::Error(error)) = &responses.last().unwrap().what else { panic!("{responses:?}") };
     assert_eq!(error.kind(), DataErrorKind::Busy, "the error is retryable");
     assert!(error.message.contains(&DATA_CALLS_USER_MAX.to_string()), "{}", error.message);
-    let files = FileListWant { assignment: assignment_ref(57), ..FileListWant::default() };
-    let files = FileListWant { root: FileRoot::Temp.into(), ..files };
-    cluster.start_data_call_as(2, member, DataRequest::Files(files)).await;
+    let list_request = FileListWant {
+        assignment: assignment_ref(ALLOCATION),
+        root: FileRoot::Temp.into(),
+        ..FileListWant::default()
+    };
+    let other_user_id = 2;
+    cluster.start_data_call_as(other_user_id, leader_id, DataRequest::Files(list_request)).await;
     let responses = cluster.data_responses().await;
-    // The job may not have its directory yet.
-    let is_refused =
-        |what: &What| matches!(what, What::Error(error) if error.kind() == DataErrorKind::Busy);
-    assert!(
-        !responses.iter().filter_map(|data| data.what.as_ref()).any(is_refused),
-        "{responses:?}"
-    );
-    handle.stop().await.unwrap();
+    // Other errors are acceptable, since the job's directory may not exist yet.
+    let is_busy_error = |response: &AgentData| match &response.what {
+        Some(What::Error(error)) => error.kind() == DataErrorKind::Busy,
+        _ => false,
+    };
+    assert!(!responses.iter().any(is_busy_error), "{responses:?}");
+    agent.stop().await.unwrap();
 }

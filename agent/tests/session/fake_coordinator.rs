@@ -33,19 +33,46 @@ use yard_proto::v1::node_service_server::NodeService;
 use yard_runtime::identity::{Authority, Principal, Secret, key_sha256};
 use yard_runtime::tls::Caller;
 
-/// A message that a coordinator received. A leading `u64` is that coordinator's id.
+/// The id of the first node that joins.
+pub(crate) const FIRST_NODE_ID: u32 = 7;
+/// The lease duration that the coordinators announce.
+pub(crate) const LEASE_MS: u64 = 3_000;
+
+/// A message that a coordinator received from an agent.
 #[derive(Debug)]
 pub(crate) enum Event {
-    Join(RequestId, [u8; 32]),
-    Renewed(u64, Renewal),
-    /// With the serial number of the certificate that the agent showed.
-    Hello(u64, Box<Hello>, Vec<u8>),
-    Reports(u64, u64, Vec<Report>),
+    Join {
+        request_id: RequestId,
+        key_sha256: [u8; 32],
+    },
+    Renewed {
+        coordinator_id: u64,
+        renewal: Renewal,
+    },
+    Hello {
+        coordinator_id: u64,
+        hello: Box<Hello>,
+        /// The serial number of the certificate that the agent presented.
+        certificate_serial: Vec<u8>,
+    },
+    Reports {
+        coordinator_id: u64,
+        batch_number: u64,
+        batch: Vec<Report>,
+    },
     Closed,
     Data(Box<AgentData>),
     Certificate,
-    /// Log replicas that a coordinator received.
     Copies(Vec<LogCopy>),
+}
+
+/// An agent's request that opens or ends a maintenance window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MaintenanceCall {
+    /// The duration of the window; 0 when the agent returns from maintenance.
+    pub(crate) window_ms: u64,
+    /// Whether the returning agent's ranks still rely on the window, so that it must stay open.
+    pub(crate) keeps_window: bool,
 }
 
 /// The state that all fake coordinators share.
@@ -54,36 +81,36 @@ pub(crate) struct SharedState {
     pub(crate) authority: Authority,
     /// The coordinators' ids and addresses.
     pub(crate) members: Vec<(u64, String)>,
-    /// Tokens that are not used yet.
+    /// The SHA-256 of the secret of each unused join token.
     pub(crate) tokens: BTreeMap<TokenId, [u8; 32]>,
     /// Node ids, by the join request that created them.
     pub(crate) nodes: BTreeMap<RequestId, u32>,
-    /// The maintenance requests of agents: the duration, and whether the agent is back.
-    pub(crate) maintenance: Vec<(u64, bool)>,
-    /// How many successful join requests lose their reply.
+    /// The maintenance requests of agents, in order of arrival.
+    pub(crate) maintenance: Vec<MaintenanceCall>,
+    /// How many more successful join requests lose their reply.
     pub(crate) join_replies_to_drop: u32,
     /// The lifetime of issued certificates.
     pub(crate) certificate_lifetime_ms: u64,
     /// How far the clock that signs certificates is ahead.
     pub(crate) clock_ahead_ms: u64,
-    /// How many coordinators a join reply names. The leader announces the rest.
+    /// How many coordinators a join reply lists. The leader announces the others.
     pub(crate) members_in_join_reply: usize,
 }
 
 /// The behavior of one coordinator, which the test sets.
 #[derive(Debug, Default)]
 pub(crate) struct Behavior {
-    /// Renewals are never answered.
+    /// Lease renewals are never answered.
     pub(crate) ignores_renewals: bool,
     /// Pings are not answered.
     pub(crate) ignores_pings: bool,
-    /// The reply to a return from maintenance is delayed until the agent leaves again.
+    /// The reply to a return from maintenance is delayed until the agent requests its next window.
     pub(crate) delays_maintenance_reply: bool,
     /// The leader to redirect agents to; `None` if this coordinator leads.
     pub(crate) leader: Option<u64>,
     /// The sequence number of the node's last report that the cluster has received.
     pub(crate) reported_sequence: u64,
-    /// The cluster incarnation that it reports; 0 for none.
+    /// The cluster incarnation that this coordinator reports; 0 for none.
     pub(crate) incarnation: u32,
     /// The sender of the current control stream.
     pub(crate) out: Option<mpsc::Sender<Result<CoordinatorMessage, Status>>>,
@@ -102,31 +129,40 @@ pub(crate) struct FakeCoordinator {
     pub(crate) events: mpsc::UnboundedSender<Event>,
 }
 
-pub(crate) fn coordinator_message(what: ToAgent) -> CoordinatorMessage {
-    CoordinatorMessage { what: Some(what) }
+pub(crate) fn coordinator_message(message: ToAgent) -> CoordinatorMessage {
+    CoordinatorMessage { what: Some(message) }
 }
 
 impl FakeCoordinator {
     fn emit(&self, event: Event) {
-        // The test may be over.
+        // The receiver is gone if the test has finished.
         let _ = self.events.send(event);
     }
 
-    fn members(&self, count: usize, index: u64) -> Members {
+    /// The first `count` coordinators, as the membership at `log_index`.
+    fn members(&self, count: usize, log_index: u64) -> Members {
         let shared = self.shared.lock().unwrap();
         let to_address = |(id, address): &(u64, String)| MemberAddress {
             member_id: *id,
             address: address.clone(),
         };
-        Members { members: shared.members.iter().take(count).map(to_address).collect(), index }
+        Members {
+            members: shared.members.iter().take(count).map(to_address).collect(),
+            index: log_index,
+        }
     }
 
-    fn issue(&self, csr: &[u8], node: u32) -> Result<AgentCertificate, Status> {
+    fn issue(&self, csr: &[u8], node_id: u32) -> Result<AgentCertificate, Status> {
         let shared = self.shared.lock().unwrap();
-        let now_ms = crate::session::cluster::wall_ms() + shared.clock_ahead_ms;
-        let principal = Principal::Node(NodeId(node));
-        let issued =
-            shared.authority.issue(csr, principal, &[], now_ms, shared.certificate_lifetime_ms);
+        let now_wall_ms = crate::session::cluster::wall_ms() + shared.clock_ahead_ms;
+        let principal = Principal::Node(NodeId(node_id));
+        let issued = shared.authority.issue(
+            csr,
+            principal,
+            &[],
+            now_wall_ms,
+            shared.certificate_lifetime_ms,
+        );
         let issued = issued.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let trust = shared.authority.trust().certificates();
         Ok(AgentCertificate {
@@ -136,23 +172,24 @@ impl FakeCoordinator {
         })
     }
 
-    /// Delays the reply to a maintenance request. A return waits for the next request, and that
-    /// request waits until the agent has received the earlier reply.
-    async fn answer_late(&self, request: (u64, bool)) {
-        let moment = std::time::Duration::from_millis(20);
-        match request.0 {
-            0 => {
-                while self.shared.lock().unwrap().maintenance.last() == Some(&request) {
-                    tokio::time::sleep(moment).await;
-                }
+    /// Delays the reply to a maintenance request, so that replies arrive in an unfavorable order.
+    /// The reply to a return waits for the agent's next request. The reply to that request waits
+    /// long enough for the agent to receive the earlier reply first.
+    async fn answer_late(&self, call: MaintenanceCall) {
+        let poll_interval = std::time::Duration::from_millis(20);
+        let is_return = call.window_ms == 0;
+        if is_return {
+            while self.shared.lock().unwrap().maintenance.last() == Some(&call) {
+                tokio::time::sleep(poll_interval).await;
             }
-            _ => tokio::time::sleep(10 * moment).await,
+        } else {
+            tokio::time::sleep(10 * poll_interval).await;
         }
     }
 
     /// Redeems a join token, and returns the id of the new or existing node.
     fn redeem(&self, request: &JoinRequest) -> Result<u32, Status> {
-        let refused = || {
+        let invalid_token_error = || {
             let code = ErrorCode::BadToken;
             Status::from(Refused::new(
                 tonic::Code::PermissionDenied,
@@ -160,30 +197,32 @@ impl FakeCoordinator {
                 "the token is not valid",
             ))
         };
-        let id = convert::request_id(&request.request_id).map_err(|_| refused())?;
-        let token = convert::token_id(&request.token_id).map_err(|_| refused())?;
+        let request_id =
+            convert::request_id(&request.request_id).map_err(|_| invalid_token_error())?;
+        let token_id = convert::token_id(&request.token_id).map_err(|_| invalid_token_error())?;
         let secret =
             request.token_secret.as_ref().and_then(|secret| Secret::from_text(&secret.text));
-        let secret = secret.ok_or_else(refused)?;
+        let secret = secret.ok_or_else(invalid_token_error)?;
         let mut shared = self.shared.lock().unwrap();
-        if let Some(node) = shared.nodes.get(&id) {
-            return Ok(*node);
+        if let Some(node_id) = shared.nodes.get(&request_id) {
+            return Ok(*node_id);
         }
-        if shared.tokens.get(&token) != Some(&secret.sha256()) {
-            return Err(refused());
+        if shared.tokens.get(&token_id) != Some(&secret.sha256()) {
+            return Err(invalid_token_error());
         }
-        shared.tokens.remove(&token);
-        let node = shared.nodes.len() as u32 + 7;
-        shared.nodes.insert(id, node);
-        Ok(node)
+        shared.tokens.remove(&token_id);
+        let node_id = shared.nodes.len() as u32 + FIRST_NODE_ID;
+        shared.nodes.insert(request_id, node_id);
+        Ok(node_id)
     }
 }
 
+/// The id of the calling node, and the serial number of its certificate.
 fn node_of<T>(request: &Request<T>) -> Result<(u32, Vec<u8>), Status> {
     let caller = request.extensions().get::<Caller>().cloned();
     let peer = caller.and_then(|caller| caller.peer);
     match peer.as_ref().map(|peer| peer.principal) {
-        Some(Principal::Node(node)) => Ok((node.0, peer.unwrap().serial.clone())),
+        Some(Principal::Node(NodeId(node_id))) => Ok((node_id, peer.unwrap().serial.clone())),
         _ => Err(Status::unauthenticated("no node")),
     }
 }
@@ -251,8 +290,8 @@ impl AgentService for FakeCoordinator {
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let request = request.into_inner();
-        let id = convert::request_id(&request.request_id).unwrap();
-        self.emit(Event::Join(id, key_sha256(&request.csr_der).unwrap()));
+        let request_id = convert::request_id(&request.request_id).unwrap();
+        self.emit(Event::Join { request_id, key_sha256: key_sha256(&request.csr_der).unwrap() });
         let node_id = self.redeem(&request)?;
         {
             let mut shared = self.shared.lock().unwrap();
@@ -262,16 +301,16 @@ impl AgentService for FakeCoordinator {
             }
         }
         let member_count = self.shared.lock().unwrap().members_in_join_reply;
-        let cluster = self.shared.lock().unwrap().authority.trust().cluster();
+        let cluster_id = self.shared.lock().unwrap().authority.trust().cluster();
         Ok(Response::new(JoinResponse {
             certificate: Some(self.issue(&request.csr_der, node_id)?),
             node_id,
             lease_id: 1,
             generation: 1,
-            cluster_id: convert::cluster_id_bytes(cluster),
+            cluster_id: convert::cluster_id_bytes(cluster_id),
             incarnation: 1,
             members: Some(self.members(member_count, 1)),
-            lease_ms: 3_000,
+            lease_ms: LEASE_MS,
             is_managed: false,
         }))
     }
@@ -280,10 +319,10 @@ impl AgentService for FakeCoordinator {
         &self,
         request: Request<RenewRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
-        let (node, _) = node_of(&request)?;
+        let (node_id, _) = node_of(&request)?;
         let renewal = Renewal::from_payload(&request.into_inner().renewal).unwrap();
-        assert_eq!(renewal.node, NodeId(node));
-        self.emit(Event::Renewed(self.id, renewal));
+        assert_eq!(renewal.node, NodeId(node_id));
+        self.emit(Event::Renewed { coordinator_id: self.id, renewal });
         if self.behavior.lock().unwrap().ignores_renewals {
             return std::future::pending().await;
         }
@@ -302,7 +341,8 @@ impl AgentService for FakeCoordinator {
 
     type RenewStreamStream = Out<RenewResponse>;
 
-    /// Like a coordinator before 0.9.0. The end-to-end tests use the stream.
+    /// Unimplemented, as in coordinators before 0.9.0, so the agent uses `renew`. The end-to-end
+    /// tests cover the stream.
     async fn renew_stream(
         &self,
         _: Request<Streaming<RenewRequest>>,
@@ -316,17 +356,18 @@ impl AgentService for FakeCoordinator {
         &self,
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
-        let (_, serial) = node_of(&request)?;
+        let (_, certificate_serial) = node_of(&request)?;
         let mut inbound = request.into_inner();
-        let (out, queue) = mpsc::channel(64);
-        let leader = self.behavior.lock().unwrap().leader;
-        if let Some(leader) = leader {
+        let (control_tx, control_rx) = mpsc::channel(64);
+        let leader_id = self.behavior.lock().unwrap().leader;
+        if let Some(leader_id) = leader_id {
             let members = self.shared.lock().unwrap().members.clone();
-            let (member_id, address) = members.into_iter().find(|(id, _)| *id == leader).unwrap();
+            let (member_id, address) =
+                members.into_iter().find(|(id, _)| *id == leader_id).unwrap();
             let leader = Some(MemberAddress { member_id, address });
             let goodbye = Goodbye { leader, reason: "another one leads".into(), removed: false };
-            out.send(Ok(coordinator_message(ToAgent::Goodbye(goodbye)))).await.unwrap();
-            return Ok(Response::new(Box::pin(ReceiverStream::new(queue))));
+            control_tx.send(Ok(coordinator_message(ToAgent::Goodbye(goodbye)))).await.unwrap();
+            return Ok(Response::new(Box::pin(ReceiverStream::new(control_rx))));
         }
         let (reported_sequence, incarnation) = {
             let behavior = self.behavior.lock().unwrap();
@@ -337,13 +378,13 @@ impl AgentService for FakeCoordinator {
             term: 1,
             member_id: self.id,
             members: Some(self.members(usize::MAX, 2)),
-            lease_ms: 3_000,
+            lease_ms: LEASE_MS,
             reported_sequence,
             incarnation,
             wall_ms: 0,
         };
-        self.behavior.lock().unwrap().out = Some(out.clone());
-        let member = self.clone();
+        self.behavior.lock().unwrap().out = Some(control_tx.clone());
+        let coordinator = self.clone();
         tokio::spawn(async move {
             let mut welcome = Some(welcome);
             while let Some(Ok(message)) = inbound.next().await {
@@ -352,26 +393,34 @@ impl AgentService for FakeCoordinator {
                         // Send the welcome first: the test may send messages as soon as it sees the
                         // event.
                         if let Some(welcome) = welcome.take() {
-                            let _ =
-                                out.send(Ok(coordinator_message(ToAgent::Welcome(welcome)))).await;
+                            let message = coordinator_message(ToAgent::Welcome(welcome));
+                            let _ = control_tx.send(Ok(message)).await;
                         }
-                        member.emit(Event::Hello(member.id, Box::new(hello), serial.clone()));
+                        coordinator.emit(Event::Hello {
+                            coordinator_id: coordinator.id,
+                            hello: Box::new(hello),
+                            certificate_serial: certificate_serial.clone(),
+                        });
                     }
                     FromAgent::Reports(reports) => {
                         let batch = Vec::<Report>::from_payload(&reports.payload).unwrap();
-                        member.emit(Event::Reports(member.id, reports.nth, batch));
+                        coordinator.emit(Event::Reports {
+                            coordinator_id: coordinator.id,
+                            batch_number: reports.nth,
+                            batch,
+                        });
                     }
                     FromAgent::Facts(_) | FromAgent::Kept(_) | FromAgent::Receipt(_) => {}
-                    FromAgent::Ping(_) if member.behavior.lock().unwrap().ignores_pings => {}
+                    FromAgent::Ping(_) if coordinator.behavior.lock().unwrap().ignores_pings => {}
                     FromAgent::Ping(_) => {
-                        let _ =
-                            out.send(Ok(coordinator_message(ToAgent::Pong(Pong::default())))).await;
+                        let message = coordinator_message(ToAgent::Pong(Pong::default()));
+                        let _ = control_tx.send(Ok(message)).await;
                     }
                 }
             }
-            member.emit(Event::Closed);
+            coordinator.emit(Event::Closed);
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(queue))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(control_rx))))
     }
 
     type DataStream = Out<MemberData>;
@@ -382,38 +431,40 @@ impl AgentService for FakeCoordinator {
     ) -> Result<Response<Self::DataStream>, Status> {
         node_of(&request)?;
         let mut inbound = request.into_inner();
-        let (out, queue) = mpsc::channel(1);
-        let (want, follow_ups) = {
+        let (request_tx, request_rx) = mpsc::channel(1);
+        let (first_request, follow_up_requests) = {
             let mut behavior = self.behavior.lock().unwrap();
             (behavior.want.take(), std::mem::take(&mut behavior.follow_ups))
         };
-        let member = self.clone();
+        let coordinator = self.clone();
         tokio::spawn(async move {
             let send_requests = async {
-                for what in [want].into_iter().chain(follow_ups.into_iter().map(Some)) {
-                    let _ = out.send(Ok(MemberData { what })).await;
+                for data_request in
+                    [first_request].into_iter().chain(follow_up_requests.into_iter().map(Some))
+                {
+                    let _ = request_tx.send(Ok(MemberData { what: data_request })).await;
                 }
             };
             let forward_responses = async {
                 while let Some(Ok(data)) = inbound.next().await {
-                    member.emit(Event::Data(Box::new(data)));
+                    coordinator.emit(Event::Data(Box::new(data)));
                 }
             };
             tokio::join!(send_requests, forward_responses);
-            drop(out);
+            drop(request_tx);
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(queue))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(request_rx))))
     }
 
     async fn renew_certificate(
         &self,
         request: Request<RenewAgentCertificateRequest>,
     ) -> Result<Response<AgentCertificate>, Status> {
-        let (node, _) = node_of(&request)?;
+        let (node_id, _) = node_of(&request)?;
         self.shared.lock().unwrap().certificate_lifetime_ms = crate::session::cluster::LONG_MS;
-        let issued = self.issue(&request.into_inner().csr_der, node)?;
+        let certificate = self.issue(&request.into_inner().csr_der, node_id)?;
         self.emit(Event::Certificate);
-        Ok(Response::new(issued))
+        Ok(Response::new(certificate))
     }
 
     async fn secrets(
@@ -467,10 +518,11 @@ macro_rules! node_service {
                 node_of(&request)?;
                 let request = request.into_inner();
                 assert_eq!(request.node, crate::session::node::NAME);
-                let entry = (request.for_ms, request.back);
-                self.shared.lock().unwrap().maintenance.push(entry);
+                let call =
+                    MaintenanceCall { window_ms: request.for_ms, keeps_window: request.back };
+                self.shared.lock().unwrap().maintenance.push(call);
                 if self.behavior.lock().unwrap().delays_maintenance_reply {
-                    self.answer_late(entry).await;
+                    self.answer_late(call).await;
                 }
                 Ok(Response::new(v1::Changed { applied_index: 3 }))
             }

@@ -1,37 +1,38 @@
 //! Log export: the identity and privileges of the process that writes to the user's directory.
 
-use crate::session::cluster::Cluster;
+use crate::session::cluster::{Cluster, TIMEOUT};
 use crate::session::node::{
-    JOB, Root, desired_message, desired_set, detail, join_cluster, start_agent,
+    ALLOCATION, JOB, Root, desired_message, desired_set, detail, join_cluster, start_agent,
 };
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use yard_common::id::Generation;
 use yard_common::spec::JobSpec;
 use yard_core::agent::ReportKind;
 
-/// The timeout of every wait.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The fields of `/proc/PID/status` of this process's `deliver` child.
+/// The fields of `/proc/PID/status` of the log exporter, which is this process's child with the
+/// argument `deliver`.
 fn exporter_status() -> Option<BTreeMap<String, String>> {
     let own_pid = std::process::id().to_string();
-    let read = |path: &Path, file: &str| fs::read_to_string(path.join(file)).unwrap_or_default();
-    let process_directory =
-        fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path()).find(|path| {
-            let parent = read(path, "stat").rsplit_once(") ").and_then(|(_, rest)| {
-                let mut words = rest.split(' ');
-                words.nth(1).map(str::to_string)
-            });
-            parent.as_ref() == Some(&own_pid) && read(path, "cmdline").ends_with("\0deliver\0")
-        })?;
-    let lines = read(&process_directory, "status");
-    let pairs = lines.lines().filter_map(|line| line.split_once(':'));
-    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    Some(pairs.map(|(name, value)| (name.to_string(), words(value))).collect())
+    let read_file =
+        |path: &Path, name: &str| fs::read_to_string(path.join(name)).unwrap_or_default();
+    let is_exporter = |process_dir: &PathBuf| {
+        // In `stat`, the process name is followed by the state and the parent's pid.
+        let stat = read_file(process_dir, "stat");
+        let parent_pid = stat.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(1));
+        parent_pid == Some(own_pid.as_str())
+            && read_file(process_dir, "cmdline").ends_with("\0deliver\0")
+    };
+    let process_dir =
+        fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path()).find(is_exporter)?;
+    let status = read_file(&process_dir, "status");
+    let fields = status.lines().filter_map(|line| line.split_once(':'));
+    let normalize_spaces = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    Some(fields.map(|(name, value)| (name.to_string(), normalize_spaces(value))).collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,38 +41,40 @@ async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let uid = nobody.uid.as_raw();
     let gid = nobody.gid.as_raw();
-    let root = Root::new();
+    let data_dir = Root::new();
     let mut cluster = Cluster::start(1).await;
-    fs::set_permissions(root.path(), fs::Permissions::from_mode(0o711)).unwrap();
-    // Outside the jobs' private temporary directories.
-    let share = tempfile::tempdir_in("/var/lib").unwrap();
-    chown(share.path(), Some(uid), Some(gid)).unwrap();
-    join_cluster(&root, &cluster).await;
-    let handle = start_agent(&root).await;
-    let (member, _) = cluster.hello().await;
-    let mut detail = detail(57, "true");
+    fs::set_permissions(data_dir.path(), fs::Permissions::from_mode(0o711)).unwrap();
+    // The export directory must be outside the jobs' private temporary directories.
+    let export_dir = tempfile::tempdir_in("/var/lib").unwrap();
+    chown(export_dir.path(), Some(uid), Some(gid)).unwrap();
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let leader_id = cluster.wait_for_connection().await;
+    let mut detail = detail(ALLOCATION, "true");
     let yaml = format!(
         "name: j\ncommand: echo told; sleep 600\nworkdir: /\numask: '027'\n\
          logs: {{dir: {}}}\n",
-        share.path().display()
+        export_dir.path().display()
     );
     detail.spec = JobSpec::from_yaml(&yaml).unwrap().to_json();
     detail.unix_login = "nobody".into();
-    cluster.send(member, desired_message(&desired_set(2, &[57]), vec![detail])).await;
-    cluster.reports(true, |report| matches!(report.what, ReportKind::Started(_))).await;
-    let written = share.path().join(format!("{JOB}/attempt-1/0.out"));
-    let arrives = async {
-        while !fs::read(&written).is_ok_and(|text| text == b"told\n") {
+    let desired = desired_set(Generation(2), &[ALLOCATION]);
+    cluster.send(leader_id, desired_message(&desired, vec![detail])).await;
+    cluster.acknowledge_reports_until(|report| matches!(report.what, ReportKind::Started(_))).await;
+    let exported_log = export_dir.path().join(format!("{JOB}/attempt-1/0.out"));
+    let wait_for_export = async {
+        while !fs::read(&exported_log).is_ok_and(|text| text == b"told\n") {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, arrives).await.expect("it is delivered");
-    let made = written.metadata().unwrap();
-    assert_eq!((made.uid(), made.gid(), made.mode() & 0o7777), (uid, gid, 0o640));
-    let status = exporter_status().expect("a process delivers");
+    tokio::time::timeout(TIMEOUT, wait_for_export).await.expect("the log is exported");
+    let metadata = exported_log.metadata().unwrap();
+    assert_eq!((metadata.uid(), metadata.gid(), metadata.mode() & 0o7777), (uid, gid, 0o640));
+    let status = exporter_status().expect("the exporter is running");
+    // The status has the real, effective, saved and file system id.
     let all_four_ids = |id: u32| [id; 4].map(|id| id.to_string()).join(" ");
-    let name = CString::new("nobody").unwrap();
-    let groups = nix::unistd::getgrouplist(&name, nobody.gid).unwrap();
+    let user_name = CString::new("nobody").unwrap();
+    let groups = nix::unistd::getgrouplist(&user_name, nobody.gid).unwrap();
     let mut groups: Vec<u32> = groups.into_iter().map(nix::unistd::Gid::as_raw).collect();
     groups.sort_unstable();
     let groups: Vec<String> = groups.iter().map(u32::to_string).collect();
@@ -88,5 +91,5 @@ async fn the_exporter_runs_as_the_user_without_privileges_as_root() {
     ] {
         assert_eq!(status.get(name), Some(&value), "{name}");
     }
-    handle.stop().await.unwrap();
+    agent.stop().await.unwrap();
 }

@@ -1,6 +1,8 @@
-//! A node that has joined, and jobs for it.
+//! Helpers that join a node to the fake cluster, start its agent, and build the messages that give
+//! it jobs.
 
 use crate::session::cluster::Cluster;
+use crate::session::fake_coordinator::FIRST_NODE_ID;
 use std::path::Path;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -21,6 +23,9 @@ use yard_runtime::identity::Token;
 const HOST: &str = env!("CARGO_BIN_EXE_yard-agent-host");
 pub(crate) const NAME: &str = "n1";
 pub(crate) const JOB: u64 = 812;
+/// The allocation of a test's first job, which is also its task index. So its assignment has the
+/// tag `57-0`, and its logs are in `logs/812/57.1`.
+pub(crate) const ALLOCATION: u64 = 57;
 
 /// An agent's data directory. Dropping it kills the test's remaining processes.
 pub(crate) struct Root(TempDir);
@@ -50,9 +55,9 @@ impl Drop for Root {
     }
 }
 
-pub(crate) fn join_options(root: &Root, token: Token, addresses: Vec<String>) -> join::Options {
+pub(crate) fn join_options(data_dir: &Root, token: Token, addresses: Vec<String>) -> join::Options {
     join::Options {
-        directory: root.path().into(),
+        directory: data_dir.path().into(),
         token,
         addresses,
         name: NAME.into(),
@@ -66,13 +71,13 @@ pub(crate) fn join_options(root: &Root, token: Token, addresses: Vec<String>) ->
 }
 
 /// Joins through the first coordinator.
-pub(crate) async fn join_cluster(root: &Root, cluster: &Cluster) -> Joined {
-    let options = join_options(root, cluster.token(), vec![cluster.address(1)]);
+pub(crate) async fn join_cluster(data_dir: &Root, cluster: &Cluster) -> Joined {
+    let options = join_options(data_dir, cluster.token(), vec![cluster.address(1)]);
     join::join(options).await.unwrap()
 }
 
-pub(crate) fn options(root: &Root) -> Options {
-    let mut options = Options::new(root.path().into(), HOST.into());
+pub(crate) fn options(data_dir: &Root) -> Options {
+    let mut options = Options::new(data_dir.path().into(), HOST.into());
     options.gpus_fake = Some(2);
     options.address = Some("127.0.0.1".into());
     options.cgroup = Some("none".into());
@@ -82,8 +87,8 @@ pub(crate) fn options(root: &Root) -> Options {
     options
 }
 
-pub(crate) async fn start_agent(root: &Root) -> Handle {
-    Service::start(options(root)).await.unwrap()
+pub(crate) async fn start_agent(data_dir: &Root) -> Handle {
+    Service::start(options(data_dir)).await.unwrap()
 }
 
 pub(crate) fn id(allocation: u64) -> AssignmentId {
@@ -91,12 +96,12 @@ pub(crate) fn id(allocation: u64) -> AssignmentId {
 }
 
 /// A desired set of running assignments, each with one task.
-pub(crate) fn desired_set(generation: u64, allocations: &[u64]) -> Desired {
-    let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
-    let entry = |allocation: &u64| DesiredAssignment {
+pub(crate) fn desired_set(generation: Generation, allocations: &[u64]) -> Desired {
+    let fence = Fence { incarnation: Incarnation(1), generation };
+    let to_assignment = |allocation: &u64| DesiredAssignment {
         id: id(*allocation),
         job: JobId(JOB),
-        // Use a different task for each, since only a task's highest attempt runs.
+        // Use a different task for each allocation, since only a task's highest attempt runs.
         chain: Chain::one(*allocation as u32, AttemptNumber(1)),
         keep: 1,
         phase: DesiredPhase::Run,
@@ -106,11 +111,11 @@ pub(crate) fn desired_set(generation: u64, allocations: &[u64]) -> Desired {
         checkpoint_ms: None,
         permit: None,
     };
-    let assignments = allocations.iter().map(entry).collect();
+    let assignments = allocations.iter().map(to_assignment).collect();
     Desired { fence, lease: LeaseId(1), assignments, check: 0 }
 }
 
-/// The details of a single-node job with this command.
+/// The details that the leader sends for the assignment of a single-node job with this command.
 pub(crate) fn detail(allocation: u64, command: &str) -> Detail {
     let yaml = format!("name: j\ncommand: {command:?}\n");
     let spec = JobSpec::from_yaml(&yaml).unwrap_or_else(|problems| panic!("{problems}"));
@@ -118,7 +123,7 @@ pub(crate) fn detail(allocation: u64, command: &str) -> Detail {
     let node = GangNode {
         group: 0,
         group_name: "main".into(),
-        node_id: 7,
+        node_id: FIRST_NODE_ID,
         name: NAME.into(),
         address: "127.0.0.1".into(),
         ranks: 1,
@@ -150,6 +155,17 @@ pub(crate) fn detail(allocation: u64, command: &str) -> Detail {
 /// The message in which the leader sends a desired set.
 pub(crate) fn desired_message(desired: &Desired, details: Vec<Detail>) -> ToAgent {
     ToAgent::Desired(internal::Desired { payload: desired.to_payload().unwrap(), details })
+}
+
+/// Sends the first desired set after the join, which runs `command` as [`ALLOCATION`].
+pub(crate) async fn start_job(cluster: &Cluster, leader_id: u64, command: &str) {
+    let desired = desired_set(Generation(2), &[ALLOCATION]);
+    cluster.send(leader_id, desired_message(&desired, vec![detail(ALLOCATION, command)])).await;
+}
+
+/// Sends the empty desired set that follows the one of [`start_job`].
+pub(crate) async fn release_job(cluster: &Cluster, leader_id: u64) {
+    cluster.send(leader_id, desired_message(&desired_set(Generation(3), &[]), Vec::new())).await;
 }
 
 /// A reference to the only task of an assignment.

@@ -8,6 +8,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use yard_agent_base::paths::Paths;
 use yard_common::cause::PrepareStep;
+use yard_common::id::Generation;
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, ExitCause};
 use yard_convert::wire::Payload;
@@ -15,7 +16,7 @@ use yard_core::agent::{Report, ReportKind};
 use yard_core::launch::{self, MountSpec, Sources};
 use yard_proto::internal::Detail;
 
-/// A directory that other users can traverse.
+/// Creates a directory that other users can traverse.
 fn open_directory() -> tempfile::TempDir {
     let directory = tempfile::tempdir_in("/var/lib").unwrap();
     fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
@@ -36,7 +37,7 @@ fn volume(kind: &str, source: &str, options: &[(&str, &str)]) -> MountSpec {
     }
 }
 
-/// A job of the user `nobody`, whose volumes are resolved by `find_volume`.
+/// The assignment details of a job of the user `nobody`, whose volumes `find_volume` resolves.
 fn job(allocation: u64, yaml: &str, find_volume: &dyn Fn(&str) -> Option<MountSpec>) -> Detail {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let nodes = [launch::GangNode { group: 0, address: "127.0.0.1", ranks: 1 }];
@@ -47,36 +48,39 @@ fn job(allocation: u64, yaml: &str, find_volume: &dyn Fn(&str) -> Option<MountSp
     Detail { launch, unix_login: "nobody".into(), ..detail(allocation, "true") }
 }
 
-/// Runs a job until it is released. Returns its exit cause, its stdout and its prepare log.
+/// Runs a job until its shim's directory is removed. Returns its exit cause, its stdout and its
+/// prepare log. `generation` is that of the desired set, and must rise with each call.
 async fn run(
-    root: &Root,
+    data_dir: &Root,
     cluster: &mut Cluster,
-    (member, generation): (u64, u64),
+    leader_id: u64,
+    generation: Generation,
     job: Detail,
 ) -> (ExitCause, String, String) {
     let allocation = job.allocation_id;
-    cluster.send(member, desired_message(&desired_set(generation, &[allocation]), vec![job])).await;
-    let is_own = |report: &Report| report.assignment == id(allocation);
-    let is_last = |report: &Report| is_own(report) && report.what == ReportKind::Reaped;
-    let reports = cluster.reports(true, is_last).await;
-    let cause = reports.iter().find_map(|(_, report)| match &report.what {
-        ReportKind::Exited(exits) if is_own(report) => Some(exits[0].cause),
+    let desired = desired_set(generation, &[allocation]);
+    cluster.send(leader_id, desired_message(&desired, vec![job])).await;
+    let is_of_job = |report: &Report| report.assignment == id(allocation);
+    let is_last = |report: &Report| is_of_job(report) && report.what == ReportKind::Reaped;
+    let reports = cluster.acknowledge_reports_until(is_last).await;
+    let cause = reports.iter().find_map(|report| match &report.what {
+        ReportKind::Exited(exits) if is_of_job(report) => Some(exits[0].cause),
         _ => None,
     });
-    let logs = root.path().join(format!("logs/812/{allocation}.1"));
-    let read = |name: &str| fs::read_to_string(logs.join(name)).unwrap_or_default();
-    let prepare_log = read("prepare.err");
-    let home = root.path().join(format!("shims/{allocation}-0"));
-    while home.exists() {
+    let log_dir = data_dir.path().join(format!("logs/812/{allocation}.1"));
+    let read_log = |name: &str| fs::read_to_string(log_dir.join(name)).unwrap_or_default();
+    let prepare_log = read_log("prepare.err");
+    let shim_dir = data_dir.path().join(format!("shims/{allocation}-0"));
+    while shim_dir.exists() {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
-    (cause.unwrap(), read("0.out"), prepare_log)
+    (cause.unwrap(), read_log("0.out"), prepare_log)
 }
 
 /// The mounts below the node's directories, in this process's mount namespace.
-fn mounted(root: &Root) -> Vec<String> {
-    let directories =
-        [root.path(), &Paths::new(root.path()).volumes()].map(|path| path.display().to_string());
+fn mounted(data_dir: &Root) -> Vec<String> {
+    let directories = [data_dir.path(), &Paths::new(data_dir.path()).volumes()]
+        .map(|path| path.display().to_string());
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
     let mounts = table.lines().filter(|line| directories.iter().any(|path| line.contains(path)));
     mounts.map(str::to_string).collect()
@@ -85,23 +89,23 @@ fn mounted(root: &Root) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volumes_are_mounted_only_for_their_job_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let root = Root::open_to_all();
+    let data_dir = Root::open_to_all();
     let mut cluster = Cluster::start(1).await;
-    let share = open_directory();
-    join_cluster(&root, &cluster).await;
-    let handle = start_agent(&root).await;
-    let (member, _) = cluster.hello().await;
-    fs::create_dir_all(share.path().join("sets/a")).unwrap();
-    fs::write(share.path().join("sets/a/one"), "1\n").unwrap();
-    std::os::unix::fs::symlink("/etc", share.path().join("out")).unwrap();
-    let private = share.path().join("private");
-    fs::create_dir_all(private.join("open")).unwrap();
-    fs::set_permissions(private.join("open"), Permissions::from_mode(0o777)).unwrap();
-    fs::set_permissions(&private, Permissions::from_mode(0o700)).unwrap();
-    let path = share.path().display().to_string();
+    let source_dir = open_directory();
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let leader_id = cluster.wait_for_connection().await;
+    fs::create_dir_all(source_dir.path().join("sets/a")).unwrap();
+    fs::write(source_dir.path().join("sets/a/one"), "1\n").unwrap();
+    std::os::unix::fs::symlink("/etc", source_dir.path().join("out")).unwrap();
+    let private_dir = source_dir.path().join("private");
+    fs::create_dir_all(private_dir.join("open")).unwrap();
+    fs::set_permissions(private_dir.join("open"), Permissions::from_mode(0o777)).unwrap();
+    fs::set_permissions(&private_dir, Permissions::from_mode(0o700)).unwrap();
+    let source_path = source_dir.path().display().to_string();
     let find_volume = |name: &str| match name {
-        "data" => Some(volume("local", &path, &[])),
-        "private" => Some(volume("local", &format!("{path}/private/open"), &[])),
+        "data" => Some(volume("local", &source_path, &[])),
+        "private" => Some(volume("local", &format!("{source_path}/private/open"), &[])),
         "fast" => Some(volume("tmpfs", "", &[("size", "1m")])),
         _ => None,
     };
@@ -110,21 +114,22 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
                 grep \" $PWD/\" /proc/self/mountinfo | cut -d\" \" -f6'\n\
                 mounts: [{name: data, sub: sets/a, path: in, read_only: true}, \
                          {name: fast, path: fast}]";
-    let (cause, out, prepare_log) =
-        run(&root, &mut cluster, (member, 2), job(57, yaml, &find_volume)).await;
+    let (cause, stdout, prepare_log) =
+        run(&data_dir, &mut cluster, leader_id, Generation(2), job(57, yaml, &find_volume)).await;
     assert_eq!((cause, &*prepare_log), (ExitCause::Exited(0), ""));
-    let (text, flags) = out.split_at(out.find("full\n").unwrap() + 5);
-    assert_eq!(text, "1\nread-only\nfull\n");
-    assert_eq!(flags.lines().count(), 2, "{flags}");
-    assert!(flags.lines().all(|line| line.contains("nosuid,nodev")), "{flags}");
-    assert_eq!(mounted(&root), [""; 0]);
+    let (messages, mount_flags) = stdout.split_at(stdout.find("full\n").unwrap() + "full\n".len());
+    assert_eq!(messages, "1\nread-only\nfull\n");
+    assert_eq!(mount_flags.lines().count(), 2, "{mount_flags}");
+    assert!(mount_flags.lines().all(|line| line.contains("nosuid,nodev")), "{mount_flags}");
+    assert_eq!(mounted(&data_dir), Vec::<String>::new());
     // The mount point is accessible regardless of the job's umask.
     let yaml = "umask: \"0077\"\ncommand: 'cat $YARD_JOB_MOUNT_ROOT/in/one'\n\
                 mounts: [{name: data, sub: sets/a, path: in}]";
-    let (cause, out, _) = run(&root, &mut cluster, (member, 57), job(56, yaml, &find_volume)).await;
-    assert_eq!((cause, &*out), (ExitCause::Exited(0), "1\n"));
+    let (cause, stdout, _) =
+        run(&data_dir, &mut cluster, leader_id, Generation(3), job(56, yaml, &find_volume)).await;
+    assert_eq!((cause, &*stdout), (ExitCause::Exited(0), "1\n"));
     // Mounts do not bypass the user's permissions, and `sub` cannot escape its volume.
-    for (allocation, mount, why) in [
+    for (allocation, mount, expected_reason) in [
         (58, "{name: private, path: in}", "Permission denied"),
         (59, "{name: data, sub: out, path: in}", "sub: out: "),
         (60, "{name: data, sub: gone, path: in}", "sub: gone: No such file or directory"),
@@ -132,10 +137,15 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
     ] {
         let yaml = format!("command: 'true'\nmounts: [{mount}]");
         let job = job(allocation, &yaml, &find_volume);
-        let (cause, _, prepare_log) = run(&root, &mut cluster, (member, allocation), job).await;
+        let generation = Generation(allocation);
+        let (cause, _, prepare_log) =
+            run(&data_dir, &mut cluster, leader_id, generation, job).await;
         assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup), "{prepare_log}");
-        assert!(prepare_log.starts_with("mounts: ") && prepare_log.contains(why), "{prepare_log}");
+        assert!(
+            prepare_log.starts_with("mounts: ") && prepare_log.contains(expected_reason),
+            "{prepare_log}"
+        );
     }
-    assert_eq!(mounted(&root), [""; 0]);
-    handle.stop().await.unwrap();
+    assert_eq!(mounted(&data_dir), Vec::<String>::new());
+    agent.stop().await.unwrap();
 }

@@ -1,5 +1,8 @@
 //! The executable that tests run as the shim, as the replacement for `ssh`, and as a killable
-//! agent: `host agent ROOT CGROUP`, which reads commands from its standard input.
+//! agent.
+//!
+//! As `host agent DATA_DIR CGROUP`, it reads one command per line from standard input (`desired`,
+//! `lease` or `acknowledged`), and prints each report as a line of hex-encoded CBOR.
 #![forbid(unsafe_code)]
 
 use std::io::{BufRead, Write};
@@ -12,20 +15,20 @@ use yard_core::agent::{AssignmentId, Desired, Fence, Lease};
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
-    let Some(name) = arguments.next() else { return ExitCode::FAILURE };
-    if name == "agent" {
-        return agent(arguments.map(|word| word.to_string_lossy().into_owned()).collect());
+    let Some(subcommand) = arguments.next() else { return ExitCode::FAILURE };
+    if subcommand == "agent" {
+        return agent(arguments.map(|argument| argument.to_string_lossy().into_owned()).collect());
     }
-    yard_agent::run_subprogram(&name, arguments).unwrap_or(ExitCode::FAILURE)
+    yard_agent::run_subprogram(&subcommand, arguments).unwrap_or(ExitCode::FAILURE)
 }
 
-/// An agent whose coordinator is the test.
+/// Runs an agent's driver, for which the test acts as the coordinator.
 fn agent(arguments: Vec<String>) -> ExitCode {
-    let [root, group] = arguments.as_slice() else { return ExitCode::FAILURE };
+    let [data_dir, cgroup_name] = arguments.as_slice() else { return ExitCode::FAILURE };
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let Ok(runtime) = runtime else { return ExitCode::FAILURE };
-    let handle = match runtime.block_on(Driver::start(options(root, group))) {
+    let handle = match runtime.block_on(Driver::start(options(data_dir, cgroup_name))) {
         Ok(handle) => handle,
         Err(error) => {
             eprintln!("the agent does not start: {error}");
@@ -35,62 +38,69 @@ fn agent(arguments: Vec<String>) -> ExitCode {
     let Ok(mut reports) = runtime.block_on(handle.connected(Sequence(0))) else {
         return ExitCode::FAILURE;
     };
-    let printer = runtime.spawn(async move {
+    let report_printer = runtime.spawn(async move {
         while let Some(report) = reports.recv().await {
             let bytes = minicbor::to_vec(&report).unwrap_or_default();
-            let mut out = std::io::stdout().lock();
-            let _ = writeln!(out, "{}", hex(&bytes));
-            let _ = out.flush();
+            let mut stdout = std::io::stdout().lock();
+            let _ = writeln!(stdout, "{}", hex(&bytes));
+            let _ = stdout.flush();
         }
     });
     for line in std::io::stdin().lock().lines().map_while(Result::ok) {
         let words: Vec<&str> = line.split(' ').collect();
-        let succeeded = match words.as_slice() {
-            ["desired", set, details] => {
-                let set: Option<Desired> = minicbor::decode(&unhex(set)).ok();
+        let has_succeeded = match words.as_slice() {
+            ["desired", desired_hex, details_hex] => {
+                let desired: Option<Desired> = minicbor::decode(&unhex(desired_hex)).ok();
                 let details: Option<Vec<(AssignmentId, Assignment)>> =
-                    minicbor::decode(&unhex(details)).ok();
-                let (Some(set), Some(details)) = (set, details) else { return ExitCode::FAILURE };
-                runtime.block_on(handle.desired(set, details)).is_ok()
+                    minicbor::decode(&unhex(details_hex)).ok();
+                let (Some(desired), Some(details)) = (desired, details) else {
+                    return ExitCode::FAILURE;
+                };
+                runtime.block_on(handle.desired(desired, details)).is_ok()
             }
-            ["lease", ahead_ms, fenced_ms] => {
-                let deadline = |ahead: &str| yard_agent_sys::boot_ms() + ahead.parse().unwrap_or(0);
-                let at_ms = deadline(ahead_ms);
-                let fenced_ms = deadline(fenced_ms);
+            ["lease", expires_in_ms, fenced_in_ms] => {
+                let to_deadline =
+                    |delay_ms: &str| yard_agent_sys::boot_ms() + delay_ms.parse().unwrap_or(0);
+                let expires_at_ms = to_deadline(expires_in_ms);
+                let fenced_at_ms = to_deadline(fenced_in_ms);
                 let lease = Lease {
                     id: LeaseId(1),
-                    strict_ms: at_ms,
-                    fenced_ms,
-                    tolerant_ms: at_ms,
+                    strict_ms: expires_at_ms,
+                    fenced_ms: fenced_at_ms,
+                    tolerant_ms: expires_at_ms,
                     maintenance_ms: 0,
                     grace_ms: 0,
                 };
                 runtime.block_on(handle.lease(lease)).is_ok()
             }
-            ["acknowledged", up_to] => {
-                let up_to = Sequence(up_to.parse().unwrap_or(0));
-                runtime.block_on(handle.acknowledged(up_to)).is_ok()
+            ["acknowledged", last_sequence] => {
+                let last_sequence = Sequence(last_sequence.parse().unwrap_or(0));
+                runtime.block_on(handle.acknowledged(last_sequence)).is_ok()
             }
             _ => false,
         };
-        if !succeeded {
+        if !has_succeeded {
             return ExitCode::FAILURE;
         }
     }
-    let stopped_cleanly = runtime.block_on(handle.shutdown()).is_ok();
-    let _ = runtime.block_on(printer);
-    if stopped_cleanly { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let has_stopped_cleanly = runtime.block_on(handle.shutdown()).is_ok();
+    let _ = runtime.block_on(report_printer);
+    if has_stopped_cleanly { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn options(root: &str, group: &str) -> Options {
+fn options(data_dir: &str, cgroup_name: &str) -> Options {
     Options {
-        root: root.into(),
+        root: data_dir.into(),
         node: "n1".into(),
         program: std::env::current_exe().unwrap_or_default(),
         job_path: Options::JOB_PATH.into(),
         volume_programs: Vec::new(),
         gang_dir: None,
-        cgroups: if group == "none" { CgroupSupport::none() } else { CgroupSupport::detect(group) },
+        cgroups: if cgroup_name == "none" {
+            CgroupSupport::none()
+        } else {
+            CgroupSupport::detect(cgroup_name)
+        },
         jobs_as_agent: false,
         cpus_bound: true,
         root_logins: vec!["root".into()],

@@ -1,5 +1,5 @@
-//! A fake cloud metadata service on loopback. It serves the items that a test sets, to clients that
-//! send the headers which the real service requires.
+//! A fake cloud metadata service on loopback. It serves the items that a test sets, but only to
+//! clients that send the headers that the real service requires.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,16 +12,18 @@ pub(crate) const EC2_TOKEN: &str = "/latest/api/token";
 pub(crate) const EC2_SPOT: &str = "/latest/meta-data/spot/instance-action";
 pub(crate) const GCP_PREEMPTED: &str = "/computeMetadata/v1/instance/preempted";
 pub(crate) const GCP_MAINTENANCE: &str = "/computeMetadata/v1/instance/maintenance-event";
-/// The server's fixed clock, which is years behind that of any machine.
+/// The server's fixed clock, which is years behind the real time.
 pub(crate) const DATE: &str = "Mon, 11 Apr 2022 22:00:00 GMT";
-/// As an item's value: requests for the item never get a response.
+/// A special value of an item: requests for that item never get a response.
 pub(crate) const HANGS: &str = "hangs";
 
 #[derive(Default)]
 struct ServerState {
+    /// The response body for each path.
     items: BTreeMap<String, String>,
     /// Method, path and body of each request.
     requests: Vec<String>,
+    /// The connections that get no response. They are held so that they stay open.
     hanging: Vec<TcpStream>,
 }
 
@@ -32,11 +34,14 @@ pub(crate) struct MetadataServer {
 }
 
 impl MetadataServer {
+    /// Starts a server with these (path, response body) items.
     pub(crate) fn start(items: &[(&str, &str)]) -> MetadataServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a port");
-        let address = listener.local_addr().expect("it is bound");
+        let address = listener.local_addr().expect("the listener is bound");
         let server = MetadataServer { address, state: Arc::default() };
-        items.iter().for_each(|(path, text)| server.put(path, text));
+        for (path, text) in items {
+            server.put(path, text);
+        }
         let state = server.state.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -48,48 +53,49 @@ impl MetadataServer {
     }
 
     pub(crate) fn put(&self, path: &str, text: &str) {
-        self.state.lock().expect("nobody panics").items.insert(path.into(), text.into());
+        self.state.lock().expect("the lock is not poisoned").items.insert(path.into(), text.into());
     }
 
-    /// The requests so far that start with `prefix`, such as `POST /metadata/scheduledevents
-    /// {...}`.
+    /// The requests so far that start with `prefix`. Each has the form `METHOD PATH BODY`.
     pub(crate) fn requests(&self, prefix: &str) -> Vec<String> {
-        let state = self.state.lock().expect("nobody panics");
+        let state = self.state.lock().expect("the lock is not poisoned");
         state.requests.iter().filter(|request| request.starts_with(prefix)).cloned().collect()
     }
 }
 
 fn answer(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
-    let head: Vec<String> =
+    let head_lines: Vec<String> =
         reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    let header = |name: &str| {
-        let mut headers = head.iter().filter_map(|line| line.split_once(": "));
+    let find_header = |name: &str| {
+        let mut headers = head_lines.iter().filter_map(|line| line.split_once(": "));
         headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
     };
     let mut body =
-        vec![0; header("Content-Length").and_then(|length| length.parse().ok()).unwrap_or(0)];
+        vec![0; find_header("Content-Length").and_then(|length| length.parse().ok()).unwrap_or(0)];
     reader.read_exact(&mut body)?;
-    let mut words = head.first().map_or("", String::as_str).split([' ', '?']);
-    let method = words.next().unwrap_or("");
-    let path = words.next().unwrap_or("");
-    let mut state = state.lock().expect("nobody panics");
+    let mut request_line_parts = head_lines.first().map_or("", String::as_str).split([' ', '?']);
+    let method = request_line_parts.next().unwrap_or("");
+    let path = request_line_parts.next().unwrap_or("");
+    let mut state = state.lock().expect("the lock is not poisoned");
     state.requests.push(format!("{method} {path} {}", String::from_utf8_lossy(&body)));
-    let (is_allowed, refusal) = match path.split('/').nth(1) {
-        Some("metadata") => {
-            (header("Metadata") == Some("true") && head[0].contains("?api-version="), 400)
-        }
-        Some("computeMetadata") => (header("Metadata-Flavor") == Some("Google"), 403),
+    let (is_allowed, refusal_status) = match path.split('/').nth(1) {
+        Some("metadata") => (
+            find_header("Metadata") == Some("true") && head_lines[0].contains("?api-version="),
+            400,
+        ),
+        Some("computeMetadata") => (find_header("Metadata-Flavor") == Some("Google"), 403),
         _ if path == EC2_TOKEN => {
-            (method == "PUT" && header("X-aws-ec2-metadata-token-ttl-seconds").is_some(), 400)
+            (method == "PUT" && find_header("X-aws-ec2-metadata-token-ttl-seconds").is_some(), 400)
         }
         _ => (
-            header("X-aws-ec2-metadata-token") == state.items.get(EC2_TOKEN).map(|token| &**token),
+            find_header("X-aws-ec2-metadata-token")
+                == state.items.get(EC2_TOKEN).map(|token| &**token),
             401,
         ),
     };
     let (status, text) = match state.items.get(path).cloned() {
-        _ if !is_allowed => (refusal, String::new()),
+        _ if !is_allowed => (refusal_status, String::new()),
         Some(text) if text == HANGS => {
             state.hanging.push(stream);
             return Ok(());
@@ -98,23 +104,29 @@ fn answer(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::Result<
         None => (404, String::new()),
     };
     drop(state);
-    let len = text.len();
-    let text =
-        format!("HTTP/1.1 {status} -\r\nDate: {DATE}\r\nContent-Length: {len}\r\n\r\n{text}");
-    stream.write_all(text.as_bytes())
+    let content_length = text.len();
+    let response = format!(
+        "HTTP/1.1 {status} -\r\nDate: {DATE}\r\nContent-Length: {content_length}\r\n\r\n{text}"
+    );
+    stream.write_all(response.as_bytes())
 }
 
-/// An Azure scheduled event for these machines, at a time on the day of [`DATE`]. An empty `time`
-/// means that the event has started.
-pub(crate) fn azure_event(kind: &str, machines: &[&str], time: &str, lasts_s: i64) -> String {
-    let (status, not_before) = match time {
+/// An Azure scheduled event of the type `kind` for these machines. `start_time` is `HH:MM:SS` on
+/// the day of [`SERVER_DATE`], or empty if the event has started.
+pub(crate) fn azure_event(
+    kind: &str,
+    machines: &[&str],
+    start_time: &str,
+    duration_s: i64,
+) -> String {
+    let (status, not_before) = match start_time {
         "" => ("Started", String::new()),
-        time => ("Scheduled", DATE.replace("22:00:00", time)),
+        start_time => ("Scheduled", DATE.replace("22:00:00", start_time)),
     };
     format!(
         r#"{{"EventId": "id-{kind}", "EventType": "{kind}", "ResourceType": "VirtualMachine",
         "Resources": {machines:?}, "EventStatus": "{status}", "NotBefore": "{not_before}",
-        "EventSource": "Platform", "DurationInSeconds": {lasts_s}}}"#
+        "EventSource": "Platform", "DurationInSeconds": {duration_s}}}"#
     )
 }
 
