@@ -11,6 +11,7 @@ use yard_proto::internal::{RenewRequest, RenewResponse};
 pub(super) struct RenewalCall {
     client: Client,
     stream: Option<(mpsc::Sender<RenewRequest>, Streaming<RenewResponse>)>,
+    /// Whether the coordinator has rejected the stream as unimplemented.
     is_unary: bool,
 }
 
@@ -19,20 +20,20 @@ impl RenewalCall {
         RenewalCall { client, stream: None, is_unary: false }
     }
 
-    /// Sends one renewal. With `reconnects`, a closed stream is reopened immediately, in case the
-    /// coordinator has restarted.
+    /// Sends one renewal. With `should_reopen`, a closed stream is reopened immediately, in case
+    /// the coordinator has restarted.
     pub(super) async fn renew(
         &mut self,
         request: RenewRequest,
-        reconnects: bool,
+        should_reopen: bool,
     ) -> Result<RenewResponse, Status> {
-        if let Some((requests, responses)) = &mut self.stream
-            && requests.try_send(request.clone()).is_ok()
+        if let Some((request_tx, responses)) = &mut self.stream
+            && request_tx.try_send(request.clone()).is_ok()
             && let Ok(Some(response)) = responses.message().await
         {
             return Ok(response);
         }
-        if self.stream.is_some() && !reconnects {
+        if self.stream.is_some() && !should_reopen {
             return Err(closed());
         }
         if !self.is_unary {
@@ -44,12 +45,14 @@ impl RenewalCall {
         Ok(Box::pin(self.client.renew(request)).await?.into_inner())
     }
 
-    async fn open(&mut self, first: RenewRequest) -> Result<RenewResponse, Status> {
+    /// Opens the stream with its first renewal, and returns the response.
+    async fn open(&mut self, first_request: RenewRequest) -> Result<RenewResponse, Status> {
         self.stream = None;
-        let (requests, queue) = mpsc::channel(1);
-        requests.try_send(first).expect("a new channel is open and empty");
-        let responses = self.client.renew_stream(ReceiverStream::new(queue)).await?.into_inner();
-        let (_, responses) = self.stream.insert((requests, responses));
+        let (request_tx, request_rx) = mpsc::channel(1);
+        request_tx.try_send(first_request).expect("a new channel is open and empty");
+        let responses =
+            self.client.renew_stream(ReceiverStream::new(request_rx)).await?.into_inner();
+        let (_, responses) = self.stream.insert((request_tx, responses));
         responses.message().await?.ok_or_else(closed)
     }
 }

@@ -1,7 +1,8 @@
 //! Groups a node's reports into batches for the control stream.
 //!
 //! Each batch costs the cluster a log entry and a scheduling round. So reports of very short tasks
-//! wait for the next ones. Any other report is sent immediately, together with all earlier ones.
+//! are delayed briefly, to share a batch with later reports. Any other report is sent immediately,
+//! together with all earlier ones.
 
 use crate::limits::REPORTS_PER_BATCH_MAX;
 use std::time::Duration;
@@ -20,8 +21,8 @@ pub(super) struct ReportQueue {
 }
 
 impl ReportQueue {
-    pub(super) fn new(reports: mpsc::Receiver<Report>) -> ReportQueue {
-        ReportQueue { reports, batch: Vec::new(), deadline: Instant::now() }
+    pub(super) fn new(report_rx: mpsc::Receiver<Report>) -> ReportQueue {
+        ReportQueue { reports: report_rx, batch: Vec::new(), deadline: Instant::now() }
     }
 
     /// The next batch; `None` if the driver has closed the queue. Cancel-safe.
@@ -31,19 +32,20 @@ impl ReportQueue {
             self.deadline = Instant::now() + LINGER;
         }
         while self.batch.len() < REPORTS_PER_BATCH_MAX {
-            let next = if self.batch.iter().all(may_linger) {
+            let next_report = if self.batch.iter().all(may_linger) {
                 timeout_at(self.deadline, self.reports.recv()).await.ok().flatten()
             } else {
                 self.reports.try_recv().ok()
             };
-            let Some(report) = next else { break };
+            let Some(report) = next_report else { break };
             self.batch.push(report);
         }
         Some(std::mem::take(&mut self.batch))
     }
 }
 
-/// Whether several tasks of a chain have started or succeeded since its last report.
+/// Whether a report may wait for later ones: it covers several tasks of a chain that have started
+/// or succeeded, so the tasks are short and another report follows soon.
 fn may_linger(report: &Report) -> bool {
     match &report.what {
         ReportKind::Started(chain) => chain.len() > 1,
@@ -62,8 +64,9 @@ mod tests {
     use yard_common::id::{AllocationId, AttemptNumber, Sequence, TaskRange};
     use yard_core::agent::{AssignmentId, ChainLink, Exit};
 
-    fn exited(tasks: u32, cause: ExitCause) -> ReportKind {
-        let link = ChainLink { tasks: TaskRange::between(0, tasks), attempt: AttemptNumber(1) };
+    fn exited(task_count: u32, cause: ExitCause) -> ReportKind {
+        let link =
+            ChainLink { tasks: TaskRange::between(0, task_count), attempt: AttemptNumber(1) };
         ReportKind::Exited(vec![Exit { link, cause, status: None, rank: None }])
     }
 
@@ -73,19 +76,20 @@ mod tests {
         let mut queue = ReportQueue::new(receiver);
         let success = ExitCause::Exited(0);
         let assignment = AssignmentId { allocation: AllocationId(1), group: 0 };
-        for (second, delay) in [
+        for (second_kind, expected_delay) in [
             (exited(9, success), LINGER),
             (exited(1, success), LINGER / 2),
             (exited(9, ExitCause::Exited(1)), LINGER / 2),
             (ReportKind::Reaped, LINGER / 2),
         ] {
-            let report = |what| Report { sequence: Sequence(1), assignment, what };
-            let start = Instant::now();
-            let reports = [exited(5, success), second].map(report);
+            let report = |kind| Report { sequence: Sequence(1), assignment, what: kind };
+            let started_at = Instant::now();
+            let reports = [exited(5, success), second_kind].map(report);
             sender.try_send(reports[0].clone()).unwrap();
             timeout(LINGER / 2, queue.next()).await.unwrap_err();
             sender.try_send(reports[1].clone()).unwrap();
-            assert_eq!((queue.next().await.unwrap(), start.elapsed()), (reports.into(), delay));
+            assert_eq!(queue.next().await.unwrap(), reports);
+            assert_eq!(started_at.elapsed(), expected_delay);
         }
     }
 }

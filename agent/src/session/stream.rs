@@ -43,8 +43,8 @@ use yard_core::lease::Terms;
 use yard_core::locality::Kept;
 use yard_core::provision::Evacuation;
 use yard_proto::convert::error::Refused;
-use yard_proto::internal::agent_message::What as Out;
-use yard_proto::internal::coordinator_message::What as In;
+use yard_proto::internal::agent_message::What as Outbound;
+use yard_proto::internal::coordinator_message::What as Inbound;
 use yard_proto::internal::{
     self, AgentMessage, CoordinatorMessage, Goodbye, Hello, Ping, Reports, Welcome,
 };
@@ -52,7 +52,7 @@ use yard_proto::v1;
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::Expect;
 
-/// The minimum interval between two reports of the node's facts.
+/// The minimum interval between two messages with the node details (`NodeFacts`).
 pub(crate) const FACTS_INTERVAL: Duration = Duration::from_secs(5);
 /// After this many heartbeat intervals without a message, the leader counts as unreachable.
 pub(crate) const TIMEOUT_INTERVALS: u32 = 3;
@@ -139,7 +139,7 @@ impl From<DriverError> for StreamError {
 /// A desired set that the driver is applying.
 type PendingApply = Pin<Box<dyn Future<Output = Result<(), StreamError>> + Send>>;
 
-/// An open stream.
+/// The state of one control stream.
 struct Stream<'a> {
     shared: &'a Arc<Shared>,
     calls: &'a mut DataCalls,
@@ -147,35 +147,35 @@ struct Stream<'a> {
     out: mpsc::Sender<AgentMessage>,
     /// Opened by the first welcome.
     reports: Option<ReportQueue>,
-    /// A batch that waits for space in `out`.
+    /// A batch that waits for space in `outbound_tx`.
     batch: Option<Vec<Report>>,
-    /// The number of batches sent.
     sent: u64,
     /// The coordinator's cluster incarnation.
     incarnation: Incarnation,
     /// The cluster's feature level, which determines the format of reports.
     level: FeatureLevel,
-    /// When the node's facts were last sent.
+    /// When the node details were last sent.
     facts_sent_at: Option<Instant>,
-    /// Assignment details that arrived ahead of their desired set.
+    /// The details of assignments, such as their launch specs, that arrived ahead of their desired
+    /// set.
     pending_details: BTreeMap<AssignmentId, Assignment>,
     pending_details_bytes: usize,
 }
 
-/// Opens a stream to a coordinator and serves it until it ends. Sets `welcomed` to the time at
-/// which the leader accepted it.
+/// Opens a stream to a coordinator and serves it until it closes. Sets `welcomed_at` to the time at
+/// which the leader accepted the stream.
 pub(super) async fn serve(
     shared: &Arc<Shared>,
-    calls: &mut DataCalls,
+    data_requests: &mut DataCalls,
     route: &Route,
-    welcomed: &mut Option<Instant>,
+    welcomed_at: &mut Option<Instant>,
 ) -> StreamError {
-    let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+    let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let mut stream = Stream {
         shared,
-        calls,
+        calls: data_requests,
         route,
-        out,
+        out: outbound_tx,
         reports: None,
         batch: None,
         sent: 0,
@@ -186,9 +186,9 @@ pub(super) async fn serve(
         pending_details_bytes: 0,
     };
     // Subscribe before the hello, so that every later change is reported or closes the stream.
-    let mut updates = Subscriptions::of(shared);
-    let error = match stream.open(queue).await {
-        Ok(mut inbound) => match stream.run(&mut inbound, &mut updates, welcomed).await {
+    let mut subscriptions = Subscriptions::of(shared);
+    let error = match stream.open(outbound_rx).await {
+        Ok(mut inbound) => match stream.run(&mut inbound, &mut subscriptions, welcomed_at).await {
             Ok(never) => match never {},
             Err(error) => error,
         },
@@ -210,27 +210,35 @@ struct Subscriptions {
 impl Subscriptions {
     fn of(shared: &Shared) -> Subscriptions {
         let mut inventory = shared.inventory.clone();
-        let mut certificate = shared.certificate.clone();
+        let mut certificate_generation = shared.certificate.clone();
         inventory.mark_unchanged();
-        certificate.mark_unchanged();
-        // The facts and the cache contents are sent after the welcome.
-        let mut facts = shared.facts.clone();
-        facts.mark_changed();
-        let mut kept = shared.cache.subscribe_contents();
-        kept.mark_changed();
+        certificate_generation.mark_unchanged();
+        // The node details and the cache contents are sent after the welcome.
+        let mut node_details = shared.facts.clone();
+        node_details.mark_changed();
+        let mut cache_contents = shared.cache.subscribe_contents();
+        cache_contents.mark_changed();
         let evacuation = shared.evacuation.answer.subscribe();
-        Subscriptions { inventory, certificate, facts, kept, evacuation }
+        Subscriptions {
+            inventory,
+            certificate: certificate_generation,
+            facts: node_details,
+            kept: cache_contents,
+            evacuation,
+        }
     }
 }
 
 impl Stream<'_> {
+    /// Queues the hello, and opens the stream. Stops the file server if the node's certificate is
+    /// revoked.
     async fn open(
         &mut self,
-        queue: mpsc::Receiver<AgentMessage>,
+        outbound_rx: mpsc::Receiver<AgentMessage>,
     ) -> Result<Streaming<CoordinatorMessage>, StreamError> {
         let hello = self.hello()?;
         self.out.try_send(hello).map_err(|_| StreamError::Closed)?;
-        open(&self.shared.cluster, self.route, queue).await?.map_err(|status| {
+        open(&self.shared.cluster, self.route, outbound_rx).await?.map_err(|status| {
             if Refused::read(&status).reason == ErrorCode::Revoked.to_string() {
                 self.stop_file_server();
             }
@@ -242,145 +250,155 @@ impl Stream<'_> {
     async fn run(
         &mut self,
         inbound: &mut Streaming<CoordinatorMessage>,
-        updates: &mut Subscriptions,
-        welcomed: &mut Option<Instant>,
+        changes: &mut Subscriptions,
+        welcomed_at: &mut Option<Instant>,
     ) -> Result<std::convert::Infallible, StreamError> {
         let mut heartbeats = self.shared.cluster.connections.interval_ms.subscribe();
-        let mut last_received = Instant::now();
+        let mut last_received_at = Instant::now();
         let mut longest_interval = Duration::ZERO;
-        let mut applying: Option<PendingApply> = None;
-        let out = self.out.clone();
+        let mut pending_apply: Option<PendingApply> = None;
+        let outbound_tx = self.out.clone();
         let route = self.route;
-        let mut direct_again = pin!(link::reached(route, &self.shared.cluster.tls));
+        let mut direct_route_restored = pin!(link::reached(route, &self.shared.cluster.tls));
         loop {
             // A shrinking interval must not make the last pong look late.
             longest_interval = longest_interval.max(self.shared.cluster.connections.interval());
             tokio::select! {
-                done = async { applying.as_mut().expect("the branch guard checks it").await },
-                    if applying.is_some() =>
+                result = async {
+                    pending_apply.as_mut().expect("the branch guard checks it").await
+                },
+                    if pending_apply.is_some() =>
                 {
-                    applying = None;
-                    done?;
+                    pending_apply = None;
+                    result?;
                     // No messages were read while the set was applied.
-                    last_received = Instant::now();
+                    last_received_at = Instant::now();
                 }
-                message = inbound.message(), if applying.is_none() => {
+                message = inbound.message(), if pending_apply.is_none() => {
                     let message = message.map_err(Box::new).map_err(StreamError::Status)?;
-                    let what = message.ok_or(StreamError::Closed)?.what;
-                    let what = what.ok_or(StreamError::Protocol("empty message"))?;
-                    applying = self.on_message(what, welcomed).await?;
+                    let content = message.ok_or(StreamError::Closed)?.what;
+                    let content = content.ok_or(StreamError::Protocol("empty message"))?;
+                    pending_apply = self.on_message(content, welcomed_at).await?;
                     // Set after handling: a slow local disk must not look like a dead leader.
-                    last_received = Instant::now();
+                    last_received_at = Instant::now();
                 }
-                () = sleep_until(last_received + TIMEOUT_INTERVALS * longest_interval),
-                    if applying.is_none() =>
-                {
-                    return Err(StreamError::TimedOut);
+                () = sleep_until(last_received_at + TIMEOUT_INTERVALS * longest_interval),
+                    if pending_apply.is_none() => return Err(StreamError::TimedOut),
+                permit = outbound_tx.reserve(), if self.batch.is_some() => {
+                    self.send_pending_batch(permit.map_err(|_| StreamError::Closed)?)?;
                 }
-                permit = out.reserve(), if self.batch.is_some() => {
-                    let permit = permit.map_err(|_| StreamError::Closed)?;
-                    if let Some(batch) = self.batch.take() {
-                        self.sent += 1;
-                        let level = self.level;
-                        let reports = batch.into_iter().map(|report| report.at_level(level));
-                        let payload = reports.collect::<Vec<Report>>().to_payload()?;
-                        let reports = Reports { nth: self.sent, payload };
-                        permit.send(agent_message(Out::Reports(reports)));
-                    }
-                }
-                batch = next_batch(&mut self.reports), if self.batch.is_none() => {
-                    self.batch = Some(batch?);
-                }
+                batch = next_batch(&mut self.reports),
+                    if self.batch.is_none() => self.batch = Some(batch?),
                 Ok(()) = heartbeats.changed() => self.ping()?,
-                () = &mut direct_again, if applying.is_none() => return Err(StreamError::Reached),
-                changed = either_changed(&mut updates.inventory, &mut updates.evacuation) => {
+                () = &mut direct_route_restored, if pending_apply.is_none() => {
+                    return Err(StreamError::Reached);
+                }
+                changed = either_changed(&mut changes.inventory, &mut changes.evacuation) => {
                     changed.map_err(|_| StreamError::Closed)?;
                     let hello = self.hello()?;
-                    out.send(hello).await.map_err(|_| StreamError::Closed)?;
+                    outbound_tx.send(hello).await.map_err(|_| StreamError::Closed)?;
                 }
-                changed = updates.facts.changed(), if welcomed.is_some() && self.facts_due() => {
+                changed = changes.facts.changed(),
+                    if welcomed_at.is_some() && self.facts_due() =>
+                {
                     self.facts_sent_at = Some(Instant::now());
                     changed.map_err(|_| StreamError::Closed)?;
-                    let facts = Some(updates.facts.borrow_and_update().clone());
-                    // If the queue is full, drop these facts: later ones supersede them.
-                    let _ = out.try_send(agent_message(Out::Facts(internal::Facts { facts })));
+                    let node_details = Some(changes.facts.borrow_and_update().clone());
+                    let content = Outbound::Facts(internal::Facts { facts: node_details });
+                    // If the queue is full, drop these details: later ones supersede them.
+                    let _ = outbound_tx.try_send(agent_message(content));
                 }
-                changed = updates.kept.changed(), if welcomed.is_some() => {
+                changed = changes.kept.changed(), if welcomed_at.is_some() => {
                     changed.map_err(|_| StreamError::Closed)?;
-                    let payload = updates.kept.borrow_and_update().to_payload()?;
-                    let kept = agent_message(Out::Kept(internal::KeptThings { payload }));
-                    out.send(kept).await.map_err(|_| StreamError::Closed)?;
+                    let payload = changes.kept.borrow_and_update().to_payload()?;
+                    let message = agent_message(Outbound::Kept(internal::KeptThings { payload }));
+                    outbound_tx.send(message).await.map_err(|_| StreamError::Closed)?;
                 }
-                changed = updates.certificate.changed() => {
-                    return Err(changed.map_or(StreamError::Closed, |()| StreamError::Certificate));
+                changed = changes.certificate.changed() => {
+                    changed.map_err(|_| StreamError::Closed)?;
+                    return Err(StreamError::Certificate);
                 }
             }
         }
     }
 
+    /// Numbers the pending batch of reports, and sends it in the format of the feature level.
+    fn send_pending_batch(
+        &mut self,
+        permit: mpsc::Permit<'_, AgentMessage>,
+    ) -> Result<(), StreamError> {
+        let Some(batch) = self.batch.take() else { return Ok(()) };
+        self.sent += 1;
+        let reports: Vec<Report> =
+            batch.into_iter().map(|report| report.at_level(self.level)).collect();
+        let message = Reports { nth: self.sent, payload: reports.to_payload()? };
+        permit.send(agent_message(Outbound::Reports(message)));
+        Ok(())
+    }
+
     /// Handles one message. For a desired set, returns the future that applies it.
     async fn on_message(
         &mut self,
-        what: In,
-        welcomed: &mut Option<Instant>,
+        message: Inbound,
+        welcomed_at: &mut Option<Instant>,
     ) -> Result<Option<PendingApply>, StreamError> {
-        match what {
-            In::Welcome(welcome) => {
+        match message {
+            Inbound::Welcome(welcome) => {
                 self.welcome(welcome).await?;
-                welcomed.get_or_insert_with(Instant::now);
+                welcomed_at.get_or_insert_with(Instant::now);
             }
-            In::Goodbye(goodbye) => {
+            Inbound::Goodbye(goodbye) => {
                 if goodbye.removed {
                     self.stop_file_server();
                 }
                 return Err(StreamError::Goodbye(goodbye));
             }
-            In::Members(members) => self.learn(&members).await?,
-            In::Pong(pong) => self.shared.cluster.learn_lease(pong.lease_ms),
-            In::Desired(_)
-            | In::Reported(_)
-            | In::DataCall(_)
-            | In::Setup(_)
-            | In::Preload(_)
-            | In::Evacuate(_)
-            | In::FileServer(_)
-            | In::Terms(_)
-                if welcomed.is_none() =>
+            Inbound::Members(members) => self.learn(&members).await?,
+            Inbound::Pong(pong) => self.shared.cluster.learn_lease(pong.lease_ms),
+            Inbound::Desired(_)
+            | Inbound::Reported(_)
+            | Inbound::DataCall(_)
+            | Inbound::Setup(_)
+            | Inbound::Preload(_)
+            | Inbound::Evacuate(_)
+            | Inbound::FileServer(_)
+            | Inbound::Terms(_)
+                if welcomed_at.is_none() =>
             {
                 return Err(StreamError::Protocol("message received before the welcome"));
             }
-            In::Desired(desired) => return self.desired(desired),
-            In::Reported(reported) => {
+            Inbound::Desired(desired) => return self.desired(desired),
+            Inbound::Reported(reported) => {
                 self.shared.driver.acknowledged(Sequence(reported.sequence)).await?;
             }
-            In::DataCall(call) => self.calls.answer(call),
-            In::Evacuate(request) => self.shared.evacuation.request(request),
-            In::Setup(setup) => {
+            Inbound::DataCall(call) => self.calls.answer(call),
+            Inbound::Evacuate(request) => self.shared.evacuation.request(request),
+            Inbound::Setup(setup) => {
                 self.level = self.level.max(FeatureLevel(setup.feature_level));
                 self.on_setup(setup)?;
             }
-            In::Preload(mut images) => {
+            Inbound::Preload(mut images) => {
                 images.references.truncate(IMAGES_PRELOADED_MAX);
                 self.shared.images.set_preloaded(images.references);
             }
-            In::Terms(terms) => {
+            Inbound::Terms(terms) => {
                 let terms = Terms::from_payload(&terms.payload)?;
                 let receipt =
                     self.shared.arbiter.accept_terms(&terms).await.map_err(Fatal::from)?;
                 let receipt = internal::ArbiterReceipt { payload: receipt.to_payload()? };
                 self.out
-                    .send(agent_message(Out::Receipt(receipt)))
+                    .send(agent_message(Outbound::Receipt(receipt)))
                     .await
                     .map_err(|_| StreamError::Closed)?;
             }
-            In::FileServer(message) => {
+            Inbound::FileServer(message) => {
                 let (exports, clients) =
                     file_server_told(message).map_err(StreamError::FileServer)?;
-                let wanted = Some(DesiredExports { exports, clients });
+                let desired_exports = Some(DesiredExports { exports, clients });
                 self.shared.file_server.desired.send_if_modified(|current| {
-                    let is_new = *current != wanted;
-                    *current = wanted;
-                    is_new
+                    let has_changed = *current != desired_exports;
+                    *current = desired_exports;
+                    has_changed
                 });
             }
         }
@@ -389,28 +407,31 @@ impl Stream<'_> {
 
     async fn welcome(&mut self, welcome: Welcome) -> Result<(), StreamError> {
         // A coordinator that sends no incarnation belongs to the first.
-        let found = Incarnation(welcome.incarnation.max(1));
-        let obeyed = self.shared.fence.borrow().incarnation;
-        if found < obeyed {
-            return Err(StreamError::OldIncarnation { found, obeyed });
+        let coordinator_incarnation = Incarnation(welcome.incarnation.max(1));
+        let node_incarnation = self.shared.fence.borrow().incarnation;
+        if coordinator_incarnation < node_incarnation {
+            return Err(StreamError::OldIncarnation {
+                found: coordinator_incarnation,
+                obeyed: node_incarnation,
+            });
         }
         self.compare_clocks(welcome.wall_ms);
         let leader = MemberId(welcome.member_id);
-        if let Some(through) = &self.route.through {
+        if let Some(relay_address) = &self.route.through {
             tracing::info!(
                 %leader,
-                through,
+                through = relay_address,
                 "relaying traffic to the leader through another coordinator"
             );
         }
         let leader_relay =
             self.route.through.clone().map(|through| LeaderRelay { leader, through });
         self.shared.leader_relay.send_if_modified(|current| {
-            let is_new = *current != leader_relay;
+            let has_changed = *current != leader_relay;
             *current = leader_relay;
-            is_new
+            has_changed
         });
-        self.incarnation = found;
+        self.incarnation = coordinator_incarnation;
         self.level = FeatureLevel(welcome.feature_level);
         self.shared.cluster.learn_lease(welcome.lease_ms);
         if let Some(members) = &welcome.members {
@@ -425,13 +446,17 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Raises a finding if this node's clock is far from the coordinator's. No decision depends on
-    /// either clock.
+    /// Reports a health problem if this node's clock is far from the coordinator's. No decision
+    /// depends on either clock.
     fn compare_clocks(&self, coordinator_wall_ms: u64) {
-        let off_ms = wall_ms().abs_diff(coordinator_wall_ms);
-        let is_off = coordinator_wall_ms > 0 && off_ms > CLOCK_SKEW_MS;
-        let why = format!("the clock differs from the coordinator's by {} s", off_ms / 1_000);
-        health::set_finding(&self.shared.findings, ConditionKind::ClockOff, is_off.then_some(why));
+        let skew_ms = wall_ms().abs_diff(coordinator_wall_ms);
+        let is_skewed = coordinator_wall_ms > 0 && skew_ms > CLOCK_SKEW_MS;
+        let reason = format!("the clock differs from the coordinator's by {} s", skew_ms / 1_000);
+        health::set_finding(
+            &self.shared.findings,
+            ConditionKind::ClockOff,
+            is_skewed.then_some(reason),
+        );
     }
 
     /// Publishes the pool's setup, path checks and default image. The message includes the setup
@@ -444,16 +469,16 @@ impl Stream<'_> {
             Vec::<PathCheck>::from_payload(&message.looks)?
         };
         self.shared.path_checks.send_if_modified(|current| {
-            let is_new = current.as_ref() != Some(&path_checks);
+            let has_changed = current.as_ref() != Some(&path_checks);
             *current = Some(path_checks);
-            is_new
+            has_changed
         });
         self.shared.images.set_default(message.default_image.clone());
         let pool = message.pool.clone();
         let (id, setup) = setup_told(message).map_err(StreamError::Setup)?;
-        let before = self.shared.setup.borrow().desired.clone();
-        let after = before.updated(self.incarnation, id, setup, pool);
-        match after.map_err(StreamError::Protocol)? {
+        let current_setup = self.shared.setup.borrow().desired.clone();
+        let updated_setup = current_setup.updated(self.incarnation, id, setup, pool);
+        match updated_setup.map_err(StreamError::Protocol)? {
             Some(desired) => {
                 self.shared.setup.send_replace(SetupRequest { desired, is_confirmed: true });
             }
@@ -462,29 +487,32 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Withdraws all exports, once the node no longer belongs to the cluster whose nodes it serves.
+    /// Withdraws all exports. Called when the node no longer belongs to the cluster whose nodes it
+    /// serves.
     fn stop_file_server(&self) {
         self.shared.file_server.desired.send_replace(Some(DesiredExports::default()));
     }
 
+    /// Stores the list of coordinators.
     async fn learn(&self, members: &internal::Members) -> Result<(), StreamError> {
         Ok(self.shared.cluster.rosters.learn(members).await.map_err(Fatal::from)?)
     }
 
-    /// Decodes a desired set and its details. Neither is used until both are complete.
+    /// Decodes a desired set, or buffers the assignment details that precede it. Once the set has
+    /// arrived, returns the future that applies it with all its details.
     fn desired(&mut self, message: internal::Desired) -> Result<Option<PendingApply>, StreamError> {
-        let set = if message.payload.is_empty() {
+        let desired_set = if message.payload.is_empty() {
             None
         } else {
             Some(Desired::from_payload(&message.payload)?)
         };
-        for entry in message.details {
-            self.buffer_detail(entry)?;
+        for detail_message in message.details {
+            self.buffer_detail(detail_message)?;
         }
-        let Some(set) = set else { return Ok(None) };
+        let Some(desired_set) = desired_set else { return Ok(None) };
         self.pending_details_bytes = 0;
         let details = std::mem::take(&mut self.pending_details).into_iter().collect();
-        Ok(Some(Box::pin(apply_desired(self.shared.clone(), set, details))))
+        Ok(Some(Box::pin(apply_desired(self.shared.clone(), desired_set, details))))
     }
 
     /// Buffers the details of one assignment until its set arrives. Invalid details are dropped,
@@ -498,10 +526,10 @@ impl Stream<'_> {
         }
         let inventory = self.shared.inventory.borrow();
         let allocation = message.allocation_id;
-        let read =
+        let decoded =
             detail::id(&message).and_then(|id| Ok((id, detail::assignment(message, &inventory)?)));
         drop(inventory);
-        match read {
+        match decoded {
             Ok((id, mut assignment)) => {
                 if self.shared.accounts.is_some() && assignment.login.is_none() {
                     assignment.login = Some(default_login(&assignment.owner));
@@ -515,7 +543,7 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Whether the minimum interval since the last facts has passed.
+    /// Whether `NODE_DETAILS_INTERVAL` has passed since the node details were last sent.
     fn facts_due(&self) -> bool {
         self.facts_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= FACTS_INTERVAL)
     }
@@ -523,7 +551,7 @@ impl Stream<'_> {
     fn hello(&self) -> Result<AgentMessage, StreamError> {
         let evacuation = self.shared.evacuation.answer.borrow().clone();
         let inventory = Inventory { evacuation, ..self.shared.inventory.borrow().clone() };
-        Ok(agent_message(Out::Hello(Hello {
+        Ok(agent_message(Outbound::Hello(Hello {
             reads_packed_gang: true,
             inventory: inventory.to_payload()?,
             fence: self.shared.fence.borrow().to_payload()?,
@@ -539,44 +567,54 @@ impl Stream<'_> {
         })))
     }
 
-    /// Sends a heartbeat. If the queue is full, the queued messages serve as one.
+    /// Sends a heartbeat. If the queue is full, the queued messages serve as the heartbeat.
     fn ping(&self) -> Result<(), StreamError> {
         let ping = Ping {
             held_lease_id: held_now(&self.shared.lease.borrow()).map(|lease| lease.0),
             sent: self.sent,
             fence: self.shared.fence.borrow().to_payload()?,
         };
-        match self.out.try_send(agent_message(Out::Ping(ping))) {
+        match self.out.try_send(agent_message(Outbound::Ping(ping))) {
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => Ok(()),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(StreamError::Closed),
         }
     }
 }
 
-/// Opens a control stream whose hello is in the queue.
+/// Opens a control stream. `outbound_rx` must already hold the hello. The inner error is the status
+/// with which the call failed.
 pub(crate) async fn open(
     cluster: &Cluster,
     route: &Route,
-    queue: mpsc::Receiver<AgentMessage>,
+    outbound_rx: mpsc::Receiver<AgentMessage>,
 ) -> Result<Result<Streaming<CoordinatorMessage>, tonic::Status>, StreamError> {
     let connections = &cluster.connections;
-    let expect = Expect::Any(PrincipalKind::Member);
-    let limit = TIMEOUT_INTERVALS * connections.interval();
-    let (mut client, limit) = match &route.through {
-        None => (connections.to(&route.address)?, limit),
-        Some(through) => {
-            let carrier = connections.to(through)?;
-            (link::client_through(&route.address, carrier, None, &cluster.tls, expect)?, 2 * limit)
+    let expected_peer = Expect::Any(PrincipalKind::Member);
+    let open_timeout = TIMEOUT_INTERVALS * connections.interval();
+    let (mut client, open_timeout) = match &route.through {
+        None => (connections.to(&route.address)?, open_timeout),
+        Some(relay_address) => {
+            let relay_client = connections.to(relay_address)?;
+            (
+                link::client_through(
+                    &route.address,
+                    relay_client,
+                    None,
+                    &cluster.tls,
+                    expected_peer,
+                )?,
+                2 * open_timeout,
+            )
         }
     };
-    let opened = timeout(limit, client.control(ReceiverStream::new(queue))).await;
-    let opened = opened.map_err(|_| StreamError::TimedOut)?;
-    cluster.control.send_replace(opened.is_ok().then_some(client));
-    Ok(opened.map(tonic::Response::into_inner))
+    let response = timeout(open_timeout, client.control(ReceiverStream::new(outbound_rx))).await;
+    let response = response.map_err(|_| StreamError::TimedOut)?;
+    cluster.control.send_replace(response.is_ok().then_some(client));
+    Ok(response.map(tonic::Response::into_inner))
 }
 
-fn agent_message(what: Out) -> AgentMessage {
-    AgentMessage { what: Some(what) }
+fn agent_message(content: Outbound) -> AgentMessage {
+    AgentMessage { what: Some(content) }
 }
 
 /// Waits until one of two values changes.
@@ -591,47 +629,52 @@ async fn either_changed<A, B>(
 }
 
 /// The next batch of reports. Stays pending until the welcome. Cancel-safe.
-async fn next_batch(reports: &mut Option<ReportQueue>) -> Result<Vec<Report>, StreamError> {
-    let Some(reports) = reports else { return std::future::pending().await };
-    reports.next().await.ok_or(StreamError::Slow)
+async fn next_batch(report_queue: &mut Option<ReportQueue>) -> Result<Vec<Report>, StreamError> {
+    let Some(report_queue) = report_queue else { return std::future::pending().await };
+    report_queue.next().await.ok_or(StreamError::Slow)
 }
 
 /// Passes a desired set to the driver, and switches to its lease if that is new.
 async fn apply_desired(
     shared: Arc<Shared>,
-    set: Desired,
+    desired_set: Desired,
     details: Vec<(AssignmentId, Assignment)>,
 ) -> Result<(), StreamError> {
-    let fence = set.fence;
-    let lease = set.lease;
-    let check = set.check;
-    let obeyed = *shared.fence.borrow();
-    let is_newer = fence > obeyed;
-    let previous = shared.lease.borrow().id;
-    let has_new_lease = is_newer && lease > previous;
+    let fence = desired_set.fence;
+    let lease = desired_set.lease;
+    let check_number = desired_set.check;
+    let current_fence = *shared.fence.borrow();
+    let is_newer = fence > current_fence;
+    let previous_lease = shared.lease.borrow().id;
+    let has_new_lease = is_newer && lease > previous_lease;
     if has_new_lease {
         // Save the lease first, so that after a crash it is known for the set that was applied.
         let node_files = shared.node_files.clone();
-        let file = LeaseFile { fence, lease, previous };
-        let saved = tokio::task::spawn_blocking(move || node_files.save_lease(&file)).await;
-        saved.expect("writing a file does not panic").map_err(Fatal::from)?;
+        let file = LeaseFile { fence, lease, previous: previous_lease };
+        let save_result = tokio::task::spawn_blocking(move || node_files.save_lease(&file)).await;
+        save_result.expect("writing a file does not panic").map_err(Fatal::from)?;
     }
-    let sharing_node =
+    let with_first_rank_file =
         details.iter().filter(|(_, assignment)| data::needs_first_rank_file(assignment));
-    let first_ranks: Vec<_> = sharing_node
+    let first_ranks: Vec<_> = with_first_rank_file
         .map(|(id, assignment)| (*id, assignment.job, assignment.first_rank()))
         .collect();
-    if is_newer && check > *shared.self_check.borrow() {
+    if is_newer && check_number > *shared.self_check.borrow() {
         // Save the request first: the leader does not resend a set that the agent has applied.
         let node_files = shared.node_files.clone();
-        let saved =
-            tokio::task::spawn_blocking(move || node_files.save_requested_check(check)).await;
-        saved.expect("writing a file does not panic").map_err(Fatal::from)?;
+        let save_result =
+            tokio::task::spawn_blocking(move || node_files.save_requested_check(check_number))
+                .await;
+        save_result.expect("writing a file does not panic").map_err(Fatal::from)?;
     }
-    let linked = details.iter().filter(|(_, assignment)| assignment.needs_gang_link(false));
-    let linked: Vec<AssignmentId> = linked.map(|(id, _)| *id).collect();
-    shared.driver.desired(set, details).await?;
-    for id in linked {
+    let is_single_host = false;
+    let gang_link_ids: Vec<AssignmentId> = details
+        .iter()
+        .filter(|(_, assignment)| assignment.needs_gang_link(is_single_host))
+        .map(|(id, _)| *id)
+        .collect();
+    shared.driver.desired(desired_set, details).await?;
+    for id in gang_link_ids {
         shared.linked.send(id).await.map_err(|_| StreamError::Closed)?;
     }
     for (id, job, first_rank) in first_ranks {
@@ -647,15 +690,14 @@ async fn apply_desired(
         return Ok(());
     }
     shared.fence.send_replace(fence);
-    shared.self_check.send_if_modified(|asked| {
-        let is_new_check = check > *asked;
-        *asked = check.max(*asked);
+    shared.self_check.send_if_modified(|requested_number| {
+        let is_new_check = check_number > *requested_number;
+        *requested_number = check_number.max(*requested_number);
         is_new_check
     });
     if has_new_lease {
         tracing::info!(%lease, "switching to a new lease");
-        let sent = shared.new_leases.send(lease).await;
-        sent.map_err(|_| StreamError::Closed)?;
+        shared.new_leases.send(lease).await.map_err(|_| StreamError::Closed)?;
     }
     Ok(())
 }

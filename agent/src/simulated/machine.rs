@@ -14,6 +14,10 @@ use yard_core::agent::{
 use yard_core::command::{Capability, Inventory, capability};
 use yard_proto::{internal, v1};
 
+/// The port for gang traffic that the node advertises. Nothing listens on it.
+const GANG_PORT: &str = "7101";
+
+/// The inventory of a node with 64 CPUs and 8 GPUs.
 pub(super) fn inventory(name: &str) -> Inventory {
     let device = |index| GpuDevice {
         uuid: format!("GPU-{name:0>34}-{index}"),
@@ -23,11 +27,11 @@ pub(super) fn inventory(name: &str) -> Inventory {
         healthy: true,
     };
     let mut capabilities =
-        [(capability::FENCING, ""), (capability::GANG, "7101"), (capability::LAUNCH, "")];
+        [(capability::FENCING, ""), (capability::GANG, GANG_PORT), (capability::LAUNCH, "")];
     capabilities.sort_unstable();
-    let capabilities = capabilities.map(|(name, found)| Capability {
+    let capabilities = capabilities.map(|(name, detail)| Capability {
         name: name.into(),
-        found: found.into(),
+        found: detail.into(),
         lacks: None,
     });
     Inventory {
@@ -50,21 +54,24 @@ pub(super) fn inventory(name: &str) -> Inventory {
 struct Shim {
     duration_ms: u64,
     usage: UsageReport,
-    /// The number of tasks to run, and of those that have started.
+    /// The number of tasks to run.
     len: u32,
     started: u32,
-    /// When the running task exits.
+    /// When the running task exits, by the boot clock; `None` if no task runs.
     exit_ms: Option<u64>,
 }
 
 impl Shim {
-    /// Finishes the running task, and starts the next unless the assignment was `stopped`.
-    fn advance(&mut self, stopped: bool) -> Vec<ShimEvent> {
-        let endings = vec![Ending { status: ExitCause::Exited(0), stopped, rank: None }];
-        let ended =
-            self.exit_ms.take().map(|_| ShimEvent::Ended { first: self.started - 1, endings });
-        let mut events = Vec::from_iter(ended);
-        if stopped || self.started >= self.len {
+    /// Finishes the running task, and starts the next one unless `is_stopped`. Returns the events
+    /// that a real shim would report.
+    fn advance(&mut self, is_stopped: bool) -> Vec<ShimEvent> {
+        let exits = vec![Ending { status: ExitCause::Exited(0), stopped: is_stopped, rank: None }];
+        let exit_event = self
+            .exit_ms
+            .take()
+            .map(|_| ShimEvent::Ended { first: self.started - 1, endings: exits });
+        let mut events = Vec::from_iter(exit_event);
+        if is_stopped || self.started >= self.len {
             events.extend([ShimEvent::Cut(self.started), ShimEvent::Reaped]);
         } else {
             self.started += 1;
@@ -75,6 +82,7 @@ impl Shim {
     }
 }
 
+/// The automaton and the simulated shims of one node.
 pub(super) struct Machine {
     pub(super) inventory: Inventory,
     pub(super) agent: Agent,
@@ -82,13 +90,15 @@ pub(super) struct Machine {
     /// The samples of the running tasks.
     pub(super) usage: watch::Sender<Vec<UsageReport>>,
     shims: BTreeMap<AssignmentId, Shim>,
+    /// When the automaton's timer fires, by the boot clock.
     tick_ms: Option<u64>,
 }
 
 impl Machine {
     pub(super) fn new(inventory: Inventory) -> Machine {
-        let kept = PersistentState::new(inventory.boot, Fence::NONE, Sequence(0));
-        let (agent, _) = Agent::restore(kept, inventory.boot, Vec::new(), None, boot_ms());
+        let persistent_state = PersistentState::new(inventory.boot, Fence::NONE, Sequence(0));
+        let (agent, _) =
+            Agent::restore(persistent_state, inventory.boot, Vec::new(), None, boot_ms());
         Machine {
             inventory,
             agent,
@@ -99,7 +109,8 @@ impl Machine {
         }
     }
 
-    /// The node's facts. Real GPU readings differ in every report; here only the timestamp does.
+    /// The node details. Real GPU readings differ in every report; here only the
+    /// timestamp does.
     pub(super) fn facts(&self) -> v1::NodeFacts {
         let gpus = self.inventory.devices.iter().map(|device| v1::GpuFacts {
             uuid: device.uuid.clone(),
@@ -109,20 +120,21 @@ impl Machine {
         v1::NodeFacts { told_wall_ms: wall_ms(), gpus: gpus.collect(), ..v1::NodeFacts::default() }
     }
 
+    /// Creates the shim of an assignment, unless it exists.
     pub(super) fn add(&mut self, assignment: &DesiredAssignment, detail: &internal::Detail) {
-        let Some(link) = assignment.chain.0.first() else { return };
+        let Some(first_link) = assignment.chain.0.first() else { return };
         let duration_ms = detail
             .job_name
             .rsplit('-')
             .next()
-            .and_then(|ms| ms.parse().ok())
+            .and_then(|suffix| suffix.parse().ok())
             .unwrap_or(u32::MAX.into());
         let usage = UsageReport {
             job: assignment.job,
             first_rank: detail.node_rank,
             idle_gpus: Vec::new(),
-            task: link.tasks.first,
-            attempt: link.attempt,
+            task: first_link.tasks.first,
+            attempt: first_link.attempt,
             age_ms: 0,
             usage: Default::default(),
             rates: Some(Rates::default()),
@@ -146,16 +158,20 @@ impl Machine {
 
     pub(super) fn on_timer(&mut self) {
         let now_ms = boot_ms();
-        let mut inputs =
-            Vec::from_iter(self.tick_ms.take_if(|ms| *ms <= now_ms).map(|_| Input::Tick));
+        let due_tick = self.tick_ms.take_if(|tick_at_ms| *tick_at_ms <= now_ms);
+        let mut inputs = Vec::from_iter(due_tick.map(|_| Input::Tick));
+        let is_stopped = false;
         for (id, shim) in &mut self.shims {
-            if shim.exit_ms.is_some_and(|ms| ms <= now_ms) {
-                inputs.extend(shim.advance(false).into_iter().map(|event| Input::Shim(*id, event)));
+            if shim.exit_ms.is_some_and(|exit_at_ms| exit_at_ms <= now_ms) {
+                inputs.extend(
+                    shim.advance(is_stopped).into_iter().map(|event| Input::Shim(*id, event)),
+                );
             }
         }
         inputs.into_iter().for_each(|input| self.step(input));
     }
 
+    /// Passes an input to the automaton, followed by all shim events that result from it.
     pub(super) fn step(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
@@ -164,17 +180,19 @@ impl Machine {
                 inputs.extend(events.into_iter().map(|event| Input::Shim(id, event)));
             }
         }
-        let running = self.shims.values().filter(|shim| shim.exit_ms.is_some());
-        self.usage.send_replace(running.map(|shim| shim.usage.clone()).collect());
+        let running_shims = self.shims.values().filter(|shim| shim.exit_ms.is_some());
+        self.usage.send_replace(running_shims.map(|shim| shim.usage.clone()).collect());
     }
 
+    /// Carries out an action of the automaton. Returns the shim events that it causes, if any.
     fn perform(&mut self, action: Action) -> Option<(AssignmentId, Vec<ShimEvent>)> {
         match action {
             Action::Prepare(id) => return Some((id, vec![ShimEvent::Prepared])),
             Action::Start { id, len } => {
                 let shim = self.shims.get_mut(&id).filter(|shim| shim.started == 0)?;
                 shim.len = len;
-                return Some((id, shim.advance(false)));
+                let is_stopped = false;
+                return Some((id, shim.advance(is_stopped)));
             }
             Action::Cut { id, len } => {
                 let shim = self.shims.get_mut(&id)?;
@@ -182,12 +200,10 @@ impl Machine {
                 return Some((id, vec![ShimEvent::Cut(shim.len)]));
             }
             Action::SignalStop(id) | Action::Kill(id) => {
-                return Some((
-                    id,
-                    self.shims
-                        .get_mut(&id)
-                        .map_or(vec![ShimEvent::Reaped], |shim| shim.advance(true)),
-                ));
+                let is_stopped = true;
+                let shim = self.shims.get_mut(&id);
+                let events = shim.map_or(vec![ShimEvent::Reaped], |shim| shim.advance(is_stopped));
+                return Some((id, events));
             }
             Action::Release(id) => drop(self.shims.remove(&id)),
             Action::Send(report) => self.unsent.push(report),

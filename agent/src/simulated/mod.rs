@@ -73,69 +73,81 @@ impl SimulatedAgent {
             inventory: inventory.to_payload()?,
         };
         let mut retries = 0..JOIN_RETRIES;
-        let (joined, pinned) = loop {
-            let attempt = async {
-                let (channel, pinned) = first_contact(address, token.fingerprint).await?;
-                Ok::<_, Error>((
-                    link::client_with_limits(channel).join(request.clone()).await?.into_inner(),
-                    pinned,
-                ))
+        let (response, pinned_authority) = loop {
+            let try_join = async {
+                let (channel, pinned_authority) = first_contact(address, token.fingerprint).await?;
+                let response = link::client_with_limits(channel).join(request.clone()).await?;
+                Ok::<_, Error>((response.into_inner(), pinned_authority))
             };
-            match attempt.await {
+            match try_join.await {
                 Err(_) if retries.next().is_some() => tokio::time::sleep(JOIN_PAUSE).await,
-                joined => break joined?,
+                result => break result?,
             }
         };
-        let trust = pinned.learned().ok_or("the coordinator presented no authority")?;
+        let trust = pinned_authority.learned().ok_or("the coordinator presented no authority")?;
         let identity =
-            certificate::build_identity(key, &joined.certificate.unwrap_or_default(), &trust)?;
+            certificate::build_identity(key, &response.certificate.unwrap_or_default(), &trust)?;
         let rosters = Rosters::load(NodeFiles::create(directory)?, Vec::new())?;
-        rosters.learn(&joined.members.unwrap_or_default()).await?;
-        let cluster =
-            Cluster::new(name.into(), ClientTls::new(&identity)?, rosters, watch::channel(0).1);
-        let holder = LeaseHolder::new(
-            NodeId(joined.node_id),
-            LeaseId(joined.lease_id),
-            lease_times(joined.lease_ms),
+        rosters.learn(&response.members.unwrap_or_default()).await?;
+        let (_, certificate_generation_rx) = watch::channel(0);
+        let cluster = Cluster::new(
+            name.into(),
+            ClientTls::new(&identity)?,
+            rosters,
+            certificate_generation_rx,
         );
-        Ok(SimulatedAgent { cluster, holder, inventory })
+        let lease_holder = LeaseHolder::new(
+            NodeId(response.node_id),
+            LeaseId(response.lease_id),
+            lease_times(response.lease_ms),
+        );
+        Ok(SimulatedAgent { cluster, holder: lease_holder, inventory })
     }
 
     /// Runs until an error that would stop a real agent.
     pub async fn run(self) -> Error {
-        let SimulatedAgent { cluster, holder, inventory } = self;
-        let held = watch::Sender::new(not_held(holder.lease()));
-        let (new_leases, queue) = mpsc::channel(1);
+        let SimulatedAgent { cluster, holder: lease_holder, inventory } = self;
+        let lease_tx = watch::Sender::new(not_held(lease_holder.lease()));
+        let (new_lease_tx, new_lease_rx) = mpsc::channel(1);
         let machine = Machine::new(inventory);
-        let running = machine.usage.subscribe();
-        let mut node =
-            Node { cluster: &cluster, machine, held: held.subscribe(), new_leases, terms: None };
-        let terms = watch::channel(None).1;
-        let leader_relay = watch::channel(None).1;
+        let usage_rx = machine.usage.subscribe();
+        let mut stream_handler = Node {
+            cluster: &cluster,
+            machine,
+            held: lease_tx.subscribe(),
+            new_leases: new_lease_tx,
+            terms: None,
+        };
+        // A simulated node has no arbiters and uses no relay, so these values never change.
+        let (_, terms) = watch::channel(None);
+        let (_, leader_relay) = watch::channel(None);
         let renewer = LeaseRenewer {
-            holder,
+            holder: lease_holder,
             cluster: cluster.clone(),
             terms,
             leader_relay,
-            new_leases: queue,
-            held,
+            new_leases: new_lease_rx,
+            held: lease_tx,
         };
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(renewer.run(CancellationToken::new()));
-        tasks.spawn(upload_samples(cluster.clone(), running));
-        format!("{:?}", control::maintain_stream(&cluster, &mut node).await).into()
+        tasks.spawn(upload_samples(cluster.clone(), usage_rx));
+        format!("{:?}", control::maintain_stream(&cluster, &mut stream_handler).await).into()
     }
 }
 
-async fn upload_samples(cluster: Arc<Cluster>, running: watch::Receiver<Vec<UsageReport>>) {
+async fn upload_samples(cluster: Arc<Cluster>, usage_rx: watch::Receiver<Vec<UsageReport>>) {
     let mut series = SystemSeries::default();
     let mut uploader = Uploader::default();
-    let mut due = None;
+    let mut upload_at: Option<Instant> = None;
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        series.add(&running.borrow(), yard_agent_sys::wall_ms());
-        due = due.into_iter().chain([Instant::now() + sample_delay(&cluster)]).min();
-        if due.take_if(|due| *due < Instant::now() + SAMPLE_INTERVAL).is_none() {
+        series.add(&usage_rx.borrow(), yard_agent_sys::wall_ms());
+        let latest_upload_at = Instant::now() + sample_delay(&cluster);
+        upload_at = upload_at.into_iter().chain([latest_upload_at]).min();
+        // Upload now if the next sample would come too late.
+        let next_sample_at = Instant::now() + SAMPLE_INTERVAL;
+        if upload_at.take_if(|upload_at| *upload_at < next_sample_at).is_none() {
             continue;
         }
         let mut request = PutMetricsRequest::default();
