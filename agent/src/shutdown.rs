@@ -1,11 +1,11 @@
 //! Distinguishes a shutdown of the node from a stop of the agent alone. Both send the same signal.
 //!
 //! For any shutdown (power-off, reboot, halt, kexec or soft reboot), systemd stops all services and
-//! then starts `shutdown.target`. That start job is queued before the first service is signaled,
+//! then starts `shutdown.target`. That systemd job is queued before the first service is signaled,
 //! and remains queued until the last one has exited, so this module checks for it. The alternatives
-//! are unreliable: the manager's own state hides a shutdown if the boot never completed, and the
-//! file that `shutdown +5` writes is a schedule that can be cancelled. Without systemd, every stop
-//! counts as one of the agent alone.
+//! are unreliable: `systemctl is-system-running` hides a shutdown if the boot never completed, and
+//! the file that `shutdown +5` writes is a schedule that can be cancelled. Without systemd, every
+//! stop counts as a stop of the agent alone.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -27,8 +27,8 @@ pub(crate) async fn is_in_progress() -> bool {
 }
 
 /// Whether the output of `systemctl list-jobs` (id, unit, type, state) contains a shutdown job.
-fn has_shutdown(jobs: &str) -> bool {
-    jobs.lines().any(|line| {
+fn has_shutdown(job_list: &str) -> bool {
+    job_list.lines().any(|line| {
         let mut columns = line.split_whitespace().skip(1);
         columns.next() == Some("shutdown.target") && columns.next() == Some("start")
     })
@@ -41,13 +41,13 @@ mod tests {
     #[test]
     fn a_shutdown_is_distinguished_from_a_stop() {
         // The output of systemd 252 at the moment when a service is signaled.
-        let shutting_down = "19 final.target             start waiting\n\
+        let list_during_shutdown = "19 final.target             start waiting\n\
                     20 shutdown.target          start waiting\n\
                     18 systemd-poweroff.service start waiting\n\
                     25 yard-agent.service       stop  running\n\
                     17 poweroff.target          start waiting\n";
-        assert!(has_shutdown(shutting_down));
-        let others = [
+        assert!(has_shutdown(list_during_shutdown));
+        let lists_without_shutdown = [
             "",
             "No jobs running.\n",
             "10 yard-agent.service restart running\n1  multi-user.target  start   waiting\n",
@@ -55,8 +55,8 @@ mod tests {
             "2012 shutdown.target stop waiting\n",
             "2013 my-shutdown.target start waiting\n",
         ];
-        for jobs in others {
-            assert!(!has_shutdown(jobs), "{jobs}");
+        for job_list in lists_without_shutdown {
+            assert!(!has_shutdown(job_list), "{job_list}");
         }
     }
 }

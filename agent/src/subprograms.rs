@@ -1,5 +1,5 @@
 //! The hidden sub-programs of the `yard` executable, which the agent, its shims and MPI launchers
-//! run. Running shims and stored orders refer to them by name, so the names must not change.
+//! run. Running shims and stored shim inputs refer to them by name, so the names must not change.
 
 use crate::session;
 use std::ffi::{OsStr, OsString};

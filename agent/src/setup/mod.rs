@@ -41,21 +41,23 @@ pub struct Options {
     pub allowed: bool,
     /// The script's `PATH`.
     pub path: String,
-    /// Reboots the node when the script requests it; empty: such a request is a failure.
+    /// The command that reboots the node when the script requests it. If empty, such a request
+    /// fails the setup.
     pub reboot_command: Vec<String>,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        let path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_string();
-        Options { allowed: true, path, reboot_command: Vec::new() }
+        let search_path =
+            "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_string();
+        Options { allowed: true, path: search_path, reboot_command: Vec::new() }
     }
 }
 
 /// The pool's setup, as last received from the coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct DesiredSetup {
-    /// The cluster's incarnation when it was received.
+    /// The cluster's incarnation when the setup was received.
     #[n(0)]
     pub(crate) incarnation: u32,
     /// The revision and hash of the setup.
@@ -70,8 +72,8 @@ pub(crate) struct DesiredSetup {
 }
 
 impl DesiredSetup {
-    /// Applies an update from the coordinator, which omits the script if `id` is unchanged. Returns
-    /// `None` if the update is older than `self`.
+    /// Returns the result of an update from the coordinator, which omits the script if `id` is
+    /// unchanged. Returns `None` if the update is older than `self`.
     ///
     /// # Errors
     /// If the update names a new setup, but lacks its script.
@@ -120,7 +122,6 @@ pub(crate) struct SetupFile {
     /// The last desired setup that was received.
     #[n(0)]
     pub(crate) desired: DesiredSetup,
-    /// The last success.
     #[n(1)]
     pub(crate) done: Option<Done>,
     /// The number of the last run; 0 if there was none.
@@ -129,10 +130,10 @@ pub(crate) struct SetupFile {
     /// Whether the last run started, and its exit has not been observed.
     #[n(3)]
     pub(crate) is_running: bool,
-    /// The boot in which a run began that has neither succeeded nor failed.
+    /// The boot in which a run started that has neither succeeded nor failed.
     #[n(4)]
     pub(crate) unfinished_in: Option<BootId>,
-    /// Reboots that interrupted the wanted revision since its last success.
+    /// The number of reboots that interrupted the desired revision since its last success.
     #[n(5)]
     #[cbor(default)]
     pub(crate) reboots: u32,
@@ -158,11 +159,11 @@ impl SetupFile {
 
     /// The status that follows from the stored state: the last success, if it was in this boot.
     pub(crate) fn initial_status(&self, boot: BootId) -> SetupStatus {
-        let done = self.done.filter(|done| done.boot == boot);
-        let report = done.map(|done| SetupReport {
-            id: done.id,
+        let success = self.done.filter(|success| success.boot == boot);
+        let report = success.map(|success| SetupReport {
+            id: success.id,
             stage: SetupStage::Done,
-            since_wall_ms: done.at_wall_ms,
+            since_wall_ms: success.at_wall_ms,
         });
         SetupStatus { report, why: None }
     }
@@ -201,10 +202,14 @@ struct Retry {
 
 impl Retry {
     fn after_failure(self) -> Retry {
-        let doubled = SETUP_PAUSE_MS.checked_shl(self.failures).unwrap_or(SETUP_PAUSE_MS_MAX);
-        let pause = Duration::from_millis(doubled.min(SETUP_PAUSE_MS_MAX));
-        // Cap the count: the pause has reached its maximum by then.
-        Retry { at: Some(Instant::now() + pause), failures: (self.failures + 1).min(16) }
+        // The delay has reached its maximum by this count.
+        const FAILURE_COUNT_MAX: u32 = 16;
+        let delay_ms = SETUP_PAUSE_MS.checked_shl(self.failures).unwrap_or(SETUP_PAUSE_MS_MAX);
+        let delay = Duration::from_millis(delay_ms.min(SETUP_PAUSE_MS_MAX));
+        Retry {
+            at: Some(Instant::now() + delay),
+            failures: (self.failures + 1).min(FAILURE_COUNT_MAX),
+        }
     }
 }
 
@@ -215,26 +220,28 @@ impl Runner {
     /// If the state cannot be saved.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), Fatal> {
         self.clean_up_interrupted_run().await?;
-        if self.file.unfinished_in.take_if(|boot| *boot != self.context.boot).is_some() {
+        let interrupted_boot = self.file.unfinished_in.take_if(|boot| *boot != self.context.boot);
+        if interrupted_boot.is_some() {
             self.file.reboots = self.file.reboots.saturating_add(1);
             self.save().await?;
         }
         let mut retry = Retry::default();
         loop {
-            if self.apply_request().await? {
+            let has_setup_changed = self.apply_request().await?;
+            if has_setup_changed {
                 retry = Retry::default();
             }
-            let is_due = self.is_due();
-            let is_exhausted = is_due && self.file.reboots > SETUP_REBOOTS_MAX;
-            let retry_at = retry.at.filter(|_| is_due && !is_exhausted);
-            if is_exhausted {
+            let needs_run = self.is_due();
+            let has_too_many_reboots = needs_run && self.file.reboots > SETUP_REBOOTS_MAX;
+            let retry_at = retry.at.filter(|_| needs_run && !has_too_many_reboots);
+            if has_too_many_reboots {
                 let id = self.file.desired.id;
                 let failure = too_many_reboots();
                 if !self.has_failed(id) {
                     tracing::warn!(%id, how = failure.how, "pool setup failed");
                 }
                 self.report_failure(id, &failure);
-            } else if is_due && self.context.options.allowed && retry_at.is_none() {
+            } else if needs_run && self.context.options.allowed && retry_at.is_none() {
                 self.check_rx.mark_unchanged();
                 match self.run_once(&stop).await? {
                     Outcome::Done => retry = Retry::default(),
@@ -254,7 +261,9 @@ impl Runner {
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
                     retry.at = None;
                 }
-                changed = self.check_rx.changed(), if retry_at.is_some() || is_exhausted => {
+                changed = self.check_rx.changed(),
+                    if retry_at.is_some() || has_too_many_reboots =>
+                {
                     if changed.is_err() {
                         return Ok(());
                     }
@@ -280,8 +289,8 @@ impl Runner {
     /// desired setup has changed.
     async fn apply_request(&mut self) -> Result<bool, Fatal> {
         let request = self.request_rx.borrow_and_update().clone();
-        let is_new = request.desired.id != self.file.desired.id;
-        if is_new {
+        let has_setup_changed = request.desired.id != self.file.desired.id;
+        if has_setup_changed {
             self.file.unfinished_in = None;
             self.file.reboots = 0;
         }
@@ -290,22 +299,22 @@ impl Runner {
             self.save().await?;
         }
         if !request.is_confirmed {
-            return Ok(is_new);
+            return Ok(has_setup_changed);
         }
         if !self.file.desired.id.is_some() {
             self.status_tx.send_replace(SetupStatus::default());
         } else if self.is_done() {
             self.status_tx.send_replace(self.file.initial_status(self.context.boot));
         } else if !self.context.options.allowed {
-            let why = "the node's agent.toml does not allow setups".to_string();
-            self.publish(SetupStage::Refused, Some(why));
+            let reason = "the node's agent.toml does not allow setups".to_string();
+            self.publish(SetupStage::Refused, Some(reason));
         }
-        Ok(is_new)
+        Ok(has_setup_changed)
     }
 
     fn is_done(&self) -> bool {
-        let done = self.file.done.filter(|done| done.boot == self.context.boot);
-        done.is_some_and(|done| done.id == self.file.desired.id)
+        let success = self.file.done.filter(|success| success.boot == self.context.boot);
+        success.is_some_and(|success| success.id == self.file.desired.id)
     }
 
     fn is_due(&self) -> bool {
@@ -326,12 +335,12 @@ impl Runner {
         if !self.has_failed(id) {
             self.publish(SetupStage::Running, Some(format!("{id} is running")));
         }
-        let number = self.file.runs;
-        tracing::info!(%id, run = number, "pool setup started");
-        let run = Run { context: &self.context, number, setup: &setup, pool: &pool };
-        let started = SystemTime::now();
+        let run_number = self.file.runs;
+        tracing::info!(%id, run = run_number, "pool setup started");
+        let run = Run { context: &self.context, number: run_number, setup: &setup, pool: &pool };
+        let started_at = SystemTime::now();
         let outcome = run.finish(interrupted(self.request_rx.clone(), id, stop)).await;
-        let outcome = self.follow_reboot(outcome, started, stop).await;
+        let outcome = self.follow_reboot(outcome, started_at, stop).await;
         self.file.is_running = false;
         if outcome != Outcome::Interrupted {
             self.file.unfinished_in = None;
@@ -343,34 +352,37 @@ impl Runner {
         self.save().await?;
         match &outcome {
             Outcome::Done => {
-                tracing::info!(%id, run = number, "pool setup succeeded");
+                tracing::info!(%id, run = run_number, "pool setup succeeded");
                 self.status_tx.send_replace(self.file.initial_status(self.context.boot));
             }
             Outcome::Failed(failure) => {
-                let how = failure.how.as_str();
+                let cause = failure.how.as_str();
                 let output = failure.tail.as_str();
-                tracing::warn!(%id, run = number, how, output, "pool setup failed");
+                tracing::warn!(%id, run = run_number, how = cause, output, "pool setup failed");
                 self.report_failure(id, failure);
             }
-            Outcome::Interrupted => tracing::info!(%id, run = number, "pool setup was interrupted"),
+            Outcome::Interrupted => {
+                tracing::info!(%id, run = run_number, "pool setup was interrupted")
+            }
         }
         Ok(outcome)
     }
 
-    /// If the script has requested or started a reboot, waits for it instead of reporting the exit.
+    /// If the script has requested a reboot, starts it. If a reboot is then under way, waits for it
+    /// instead of returning `outcome`.
     async fn follow_reboot(
         &mut self,
         outcome: Outcome,
-        started: SystemTime,
+        started_at: SystemTime,
         stop: &CancellationToken,
     ) -> Outcome {
-        let is_requested = match &outcome {
+        let is_reboot_requested = match &outcome {
             Outcome::Interrupted => return outcome,
             Outcome::Done => false,
             Outcome::Failed(failure) => failure.code == Some(reboot::EXIT_CODE),
         };
-        if !reboot::is_pending(started).await {
-            if !is_requested {
+        if !reboot::is_pending(started_at).await {
+            if !is_reboot_requested {
                 return outcome;
             }
             if self.file.reboots >= SETUP_REBOOTS_MAX {
@@ -378,15 +390,15 @@ impl Runner {
                 return Outcome::Failed(too_many_reboots());
             }
             let Options { reboot_command, path, .. } = &self.context.options;
-            if let Err(how) = reboot::start(reboot_command, path).await {
-                return Outcome::Failed(Failure::of(how));
+            if let Err(cause) = reboot::start(reboot_command, path).await {
+                return Outcome::Failed(Failure::of(cause));
             }
         }
         let id = self.file.desired.id;
         tracing::info!(%id, "pool setup is rebooting the node");
         self.publish(SetupStage::Running, Some(format!("{id} is rebooting the node")));
-        let wait = Duration::from_millis(SETUP_REBOOT_MS);
-        match timeout(wait, interrupted(self.request_rx.clone(), id, stop)).await {
+        let reboot_timeout = Duration::from_millis(SETUP_REBOOT_MS);
+        match timeout(reboot_timeout, interrupted(self.request_rx.clone(), id, stop)).await {
             Ok(()) => Outcome::Interrupted,
             Err(_) => Outcome::Failed(Failure::of("a reboot that did not happen")),
         }
@@ -397,33 +409,33 @@ impl Runner {
         report.is_some_and(|report| report.id == id && report.stage == SetupStage::Failed)
     }
 
-    /// Reports a failure, unless the last one was of the same kind. The script's last line may
+    /// Reports a failure, unless the last one had the same cause. The script's last line may
     /// contain a timestamp, and thousands of nodes would otherwise report every retry.
     fn report_failure(&self, id: SetupId, failure: &Failure) {
         let prefix = format!("{id} failed with {}", failure.how);
         let is_reported =
-            self.status_tx.borrow().why.as_ref().is_some_and(|why| why.starts_with(&prefix));
+            self.status_tx.borrow().why.as_ref().is_some_and(|reason| reason.starts_with(&prefix));
         if self.has_failed(id) && is_reported {
             return;
         }
-        let why = match failure.last_line.as_str() {
+        let reason = match failure.last_line.as_str() {
             "" => prefix,
             line => format!("{prefix}: {line}"),
         };
-        self.publish(SetupStage::Failed, Some(why));
+        self.publish(SetupStage::Failed, Some(reason));
     }
 
-    fn publish(&self, stage: SetupStage, why: Option<String>) {
+    fn publish(&self, stage: SetupStage, reason: Option<String>) {
         let id = self.file.desired.id;
         self.status_tx.send_if_modified(|status| {
             let is_same_stage =
                 status.report.is_some_and(|report| (report.id, report.stage) == (id, stage));
-            if is_same_stage && status.why == why {
+            if is_same_stage && status.why == reason {
                 return false;
             }
             *status = SetupStatus {
                 report: Some(SetupReport { id, stage, since_wall_ms: wall_ms() }),
-                why,
+                why: reason,
             };
             true
         });
@@ -431,20 +443,20 @@ impl Runner {
 
     async fn save(&self) -> Result<(), Fatal> {
         let node_files = self.node_files.clone();
-        let file = self.file.clone();
-        let saved = tokio::task::spawn_blocking(move || file.save(&node_files)).await;
-        Ok(saved.expect("writing a file does not panic")?)
+        let state = self.file.clone();
+        let save_result = tokio::task::spawn_blocking(move || state.save(&node_files)).await;
+        Ok(save_result.expect("writing a file does not panic")?)
     }
 }
 
-/// Waits until the agent stops, or a revision other than `id` is wanted.
+/// Waits until the agent stops, or the desired revision is no longer `id`.
 async fn interrupted(
-    mut requests: watch::Receiver<SetupRequest>,
+    mut request_rx: watch::Receiver<SetupRequest>,
     id: SetupId,
     stop: &CancellationToken,
 ) {
     tokio::select! {
-        _ = requests.wait_for(|request| request.desired.id != id) => {}
+        _ = request_rx.wait_for(|request| request.desired.id != id) => {}
         () = stop.cancelled() => {}
     }
 }

@@ -19,42 +19,47 @@ const READ_BUFFER_BYTES: usize = 16 * 1024;
 const TAIL_BYTES: usize = 1_024;
 /// The length limit of the last line in a failure report.
 const LINE_CHARS_MAX: usize = 150;
+/// How many entries of the log directory are examined.
+const DIRECTORY_ENTRIES_MAX: usize = 1_000;
 
-/// The log of a running setup.
+/// The log of a running setup script.
 #[derive(Debug)]
 pub(super) struct Output {
     directory: PathBuf,
     number: u32,
-    /// `None` if the log cannot be written; further output is discarded.
+    /// `None` if the log cannot be written; later bytes are then discarded.
     file: Option<tokio::fs::File>,
+    /// The size of `file`.
     len: u64,
+    /// The last `TAIL_BYTES` of the log.
     tail: Vec<u8>,
 }
 
-fn current_path(directory: &Path, number: u32) -> PathBuf {
-    directory.join(format!("{number}.log"))
+fn current_path(directory: &Path, run_number: u32) -> PathBuf {
+    directory.join(format!("{run_number}.log"))
 }
 
-fn rotated_path(directory: &Path, number: u32) -> PathBuf {
-    directory.join(format!("{number}.old"))
+fn rotated_path(directory: &Path, run_number: u32) -> PathBuf {
+    directory.join(format!("{run_number}.old"))
 }
 
 impl Output {
     /// Creates the log of a run, and deletes those of old runs.
-    pub(super) async fn begin(paths: &Paths, number: u32) -> Output {
+    pub(super) async fn begin(paths: &Paths, run_number: u32) -> Output {
         let directory = paths.setup();
         let log_dir = directory.clone();
-        let prepared =
-            tokio::task::spawn_blocking(move || prepare_directory(&log_dir, number)).await;
-        let prepared = prepared.unwrap_or_else(|error| Err(io::Error::other(error)));
-        let file = match prepared {
-            Ok(()) => open(&directory, number).await,
+        let directory_result =
+            tokio::task::spawn_blocking(move || prepare_directory(&log_dir, run_number)).await;
+        let directory_result =
+            directory_result.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let file = match directory_result {
+            Ok(()) => open(&directory, run_number).await,
             Err(error) => Err(error),
         };
         if let Err(error) = &file {
             tracing::warn!(%error, "cannot create the setup log");
         }
-        Output { directory, number, file: file.ok(), len: 0, tail: Vec::new() }
+        Output { directory, number: run_number, file: file.ok(), len: 0, tail: Vec::new() }
     }
 
     /// Copies `reader` to the log, until all writers have closed it.
@@ -87,7 +92,7 @@ impl Output {
         Ok(())
     }
 
-    /// The end of the output.
+    /// The end of the log.
     pub(super) fn tail(&self) -> String {
         String::from_utf8_lossy(&self.tail).trim().into()
     }
@@ -100,20 +105,23 @@ impl Output {
     }
 }
 
-async fn open(directory: &Path, number: u32) -> io::Result<tokio::fs::File> {
+/// Creates or truncates the current log file of a run.
+async fn open(directory: &Path, run_number: u32) -> io::Result<tokio::fs::File> {
     let mut options = tokio::fs::OpenOptions::new();
     let options = options.create(true).write(true).truncate(true).mode(0o600);
-    options.open(current_path(directory, number)).await
+    options.open(current_path(directory, run_number)).await
 }
 
-/// Creates the directory, and deletes everything but the logs of the runs just before `number`.
-fn prepare_directory(directory: &Path, number: u32) -> io::Result<()> {
+/// Creates the directory, and deletes everything but the logs of the runs just before `run_number`.
+fn prepare_directory(directory: &Path, run_number: u32) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    for entry in fs::read_dir(directory)?.take(1_000) {
+    for entry in fs::read_dir(directory)?.take(DIRECTORY_ENTRIES_MAX) {
         let path = entry?.path();
-        let run = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u32>().ok());
-        if run.is_none_or(|run| run >= number || number - run >= SETUP_LOGS_MAX) {
+        let entry_run = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u32>().ok());
+        let is_recent =
+            |entry_run: u32| entry_run < run_number && run_number - entry_run < SETUP_LOGS_MAX;
+        if !entry_run.is_some_and(is_recent) {
             fs::remove_file(path)?;
         }
     }
@@ -126,18 +134,18 @@ fn prepare_directory(directory: &Path, number: u32) -> io::Result<()> {
 /// If there is no such run, or its log cannot be read.
 pub(crate) fn read(paths: &Paths, runs_ago: u32) -> io::Result<Vec<u8>> {
     let directory = paths.setup();
-    let mut runs = Vec::new();
-    for entry in fs::read_dir(&directory)?.take(1_000) {
+    let mut run_numbers = Vec::new();
+    for entry in fs::read_dir(&directory)?.take(DIRECTORY_ENTRIES_MAX) {
         let path = entry?.path();
         let is_log = path.extension().is_some_and(|extension| extension == "log");
         let stem = path.file_stem().filter(|_| is_log);
-        runs.extend(stem.and_then(|stem| stem.to_str()?.parse::<u32>().ok()));
+        run_numbers.extend(stem.and_then(|stem| stem.to_str()?.parse::<u32>().ok()));
     }
-    runs.sort_unstable_by(|a, b| b.cmp(a));
-    let number = usize::try_from(runs_ago).ok().and_then(|runs_ago| runs.get(runs_ago));
-    let number = *number.ok_or(io::ErrorKind::NotFound)?;
+    run_numbers.sort_unstable_by(|a, b| b.cmp(a));
+    let run_number = usize::try_from(runs_ago).ok().and_then(|runs_ago| run_numbers.get(runs_ago));
+    let run_number = *run_number.ok_or(io::ErrorKind::NotFound)?;
     let mut bytes = Vec::new();
-    for path in [rotated_path(&directory, number), current_path(&directory, number)] {
+    for path in [rotated_path(&directory, run_number), current_path(&directory, run_number)] {
         match File::open(path) {
             Ok(file) => drop(file.take(2 * PART_BYTES_MAX).read_to_end(&mut bytes)?),
             // Either file may be missing: before the first rotation, or during one.
@@ -152,10 +160,11 @@ pub(crate) fn read(paths: &Paths, runs_ago: u32) -> io::Result<Vec<u8>> {
 mod tests {
     use super::*;
 
-    async fn record_run(paths: &Paths, number: u32, mut text: &[u8]) -> String {
-        let mut output = Output::begin(paths, number).await;
-        output.copy_from(&mut text).await;
-        output.last_line()
+    /// Logs `text` as the output of a run, and returns its last line.
+    async fn record_run(paths: &Paths, run_number: u32, mut text: &[u8]) -> String {
+        let mut log = Output::begin(paths, run_number).await;
+        log.copy_from(&mut text).await;
+        log.last_line()
     }
 
     #[tokio::test]
@@ -165,20 +174,22 @@ mod tests {
         assert_eq!(read(&paths, 0).unwrap_err().kind(), io::ErrorKind::NotFound);
         assert_eq!(record_run(&paths, 1, b"one\n\n").await, "one");
         assert_eq!(record_run(&paths, 2, b"").await, "");
-        assert_eq!(
-            (read(&paths, 0).unwrap(), read(&paths, 1).unwrap()),
-            (vec![], b"one\n\n".into())
-        );
-        let mut long: Vec<u8> =
+        assert_eq!(read(&paths, 0).unwrap(), b"");
+        assert_eq!(read(&paths, 1).unwrap(), b"one\n\n");
+        let mut long_text: Vec<u8> =
             (0..300_000u32).flat_map(|line| format!("{line}\n").into_bytes()).collect();
-        long.extend(b"the \x1bend");
-        assert_eq!(record_run(&paths, 3, &long).await, "the end");
-        let kept = read(&paths, 0).unwrap();
-        assert!(long.ends_with(&kept), "nothing of the end is lost");
-        let bounds = PART_BYTES_MAX as usize..=SETUP_LOG_BYTES_MAX as usize + 2 * READ_BUFFER_BYTES;
-        assert!(long.len() > SETUP_LOG_BYTES_MAX as usize && bounds.contains(&kept.len()));
-        for number in 4..9 {
-            record_run(&paths, number, b"x").await;
+        long_text.extend(b"the \x1bend");
+        assert_eq!(record_run(&paths, 3, &long_text).await, "the end");
+        let retained = read(&paths, 0).unwrap();
+        assert!(long_text.ends_with(&retained), "the end of the log is complete");
+        let expected_bytes =
+            PART_BYTES_MAX as usize..=SETUP_LOG_BYTES_MAX as usize + 2 * READ_BUFFER_BYTES;
+        assert!(
+            long_text.len() > SETUP_LOG_BYTES_MAX as usize
+                && expected_bytes.contains(&retained.len())
+        );
+        for run_number in 4..9 {
+            record_run(&paths, run_number, b"x").await;
         }
         assert_eq!(fs::read_dir(paths.setup()).unwrap().count(), SETUP_LOGS_MAX as usize);
         assert!(read(&paths, SETUP_LOGS_MAX - 1).is_ok() && read(&paths, SETUP_LOGS_MAX).is_err());

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 /// The exit code with which a script requests a reboot, as in AWS Systems Manager.
 pub(super) const EXIT_CODE: i32 = 194;
-/// The file in which systemd records the plan of `shutdown -r`.
+/// The file in which systemd records a shutdown that `shutdown -r` has scheduled.
 const SCHEDULED: &str = "/run/systemd/shutdown/scheduled";
 /// Time limit of the reboot command and of a query to systemd.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -20,20 +20,20 @@ pub(super) async fn is_pending(since: SystemTime) -> bool {
     if !Path::new("/run/systemd/system").is_dir() {
         return false;
     }
-    let planned = Path::new(SCHEDULED).metadata().and_then(|file| file.modified());
-    // A shutdown passes these stages in order, so it cannot slip between the checks.
-    planned.is_ok_and(|planned_at| planned_at >= since)
+    let scheduled = Path::new(SCHEDULED).metadata().and_then(|file| file.modified());
+    // A shutdown is scheduled, delayed and in progress in this order, so the checks cannot miss it.
+    scheduled.is_ok_and(|scheduled_at| scheduled_at >= since)
         || is_delayed().await
         || shutdown::is_in_progress().await
 }
 
 /// Runs the node's `reboot_command`. The error is a phrase that follows "failed with".
-pub(super) async fn start(command: &[String], path: &str) -> Result<(), String> {
+pub(super) async fn start(command: &[String], search_path: &str) -> Result<(), String> {
     let Some((program, arguments)) = command.split_first() else {
         return Err("a reboot request, but agent.toml has no reboot_command".into());
     };
-    let started = run(Command::new(program).args(arguments).env("PATH", path)).await;
-    started.map(drop).map_err(|why| format!("a reboot request, and {program} failed: {why}"))
+    let result = run(Command::new(program).args(arguments).env("PATH", search_path)).await;
+    result.map(drop).map_err(|reason| format!("a reboot request, and {program} failed: {reason}"))
 }
 
 /// Whether logind has accepted a shutdown, and waits for services that delay it.
@@ -49,10 +49,10 @@ async fn is_delayed() -> bool {
 pub(crate) async fn run(command: &mut Command) -> Result<String, String> {
     let output = timeout(COMMAND_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output());
     let output = output.await.map_err(|_| "timed out")?.map_err(|error| error.to_string())?;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() {
-        Ok(text(&output.stdout))
+        Ok(to_text(&output.stdout))
     } else {
-        Err(text(&output.stderr).lines().last().unwrap_or("no message").into())
+        Err(to_text(&output.stderr).lines().last().unwrap_or("no message").into())
     }
 }

@@ -1,4 +1,4 @@
-//! One run of the setup.
+//! One run of the pool's setup script.
 //!
 //! The script runs in its own process group and, where cgroups are available, in its own cgroup.
 //! The process group is killed when the script exits. After a failure, all its other processes are
@@ -23,11 +23,12 @@ use tokio::time::{Instant, sleep, timeout};
 use yard_common::spec::interpreter::plain_text;
 use yard_core::command::Setup;
 
-/// How long output is still read after the script exits. A daemon may hold the pipe open forever.
+/// How long the pipe is still read after the script exits. A daemon may hold it open forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check whether killed processes have exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Waits for a line on stdin before it runs the script, so that every process starts in the cgroup.
+/// A wrapper that waits for a line on stdin before it runs the setup script. The agent moves it
+/// into the cgroup first, so that all its children start there.
 const GATE_SCRIPT: &str = "read -r _ && exec /bin/bash -c \"$1\" setup </dev/null";
 
 /// The parameters of one run.
@@ -62,94 +63,110 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    pub(super) fn of(how: impl Into<String>) -> Failure {
-        Failure { how: how.into(), ..Failure::default() }
+    pub(super) fn of(cause: impl Into<String>) -> Failure {
+        Failure { how: cause.into(), ..Failure::default() }
     }
 }
 
 /// The environment entry, `NAME=value`, that identifies all processes of a run.
-fn marker_entry(context: &SetupContext, number: u32) -> String {
-    format!("{MARKER_VARIABLE}={}", marker_value(context, number))
+fn marker_entry(context: &SetupContext, run_number: u32) -> String {
+    format!("{MARKER_VARIABLE}={}", marker_value(context, run_number))
 }
 
+/// The environment variable that marks the processes of a run, so that they can be found without
+/// cgroups.
 const MARKER_VARIABLE: &str = "YARD_SETUP_RUN";
 
-fn marker_value(context: &SetupContext, number: u32) -> String {
-    format!("{}:{number}", context.paths.root().display())
+fn marker_value(context: &SetupContext, run_number: u32) -> String {
+    format!("{}:{run_number}", context.paths.root().display())
 }
 
-fn cgroup_name(number: u32) -> String {
-    format!("setup-{number}")
+fn cgroup_name(run_number: u32) -> String {
+    format!("setup-{run_number}")
 }
 
 /// Kills all remaining processes of a run, and waits for them to exit.
-pub(super) async fn kill_leftovers(context: &SetupContext, number: u32) {
-    let group = context.cgroups.find(&cgroup_name(number));
-    let mut orphans = Orphans::new(group, marker_entry(context, number), Vec::new());
+pub(super) async fn kill_leftovers(context: &SetupContext, run_number: u32) {
+    let cgroup = context.cgroups.find(&cgroup_name(run_number));
+    let mut orphans = Orphans::new(cgroup, marker_entry(context, run_number), Vec::new());
     let deadline = Instant::now() + Duration::from_millis(SETUP_KILL_MS);
     loop {
         // This blocks: it reads the environment of every process on the node.
-        let sweep = tokio::task::spawn_blocking(move || {
-            let all_exited = orphans.kill();
-            (orphans, all_exited)
+        let kill_task = tokio::task::spawn_blocking(move || {
+            let have_all_exited = orphans.kill();
+            (orphans, have_all_exited)
         });
-        let (remaining, all_exited) = sweep.await.expect("looking at processes does not panic");
-        if all_exited {
+        let (returned_orphans, have_all_exited) =
+            kill_task.await.expect("looking at processes does not panic");
+        if have_all_exited {
             return;
         }
         if Instant::now() >= deadline {
-            tracing::warn!(run = number, "setup processes have not exited after being killed");
+            tracing::warn!(run = run_number, "setup processes have not exited after being killed");
             return;
         }
-        orphans = remaining;
+        orphans = returned_orphans;
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// How the wait for the script finished.
+enum ScriptEnd {
+    Exited(ExitStatus),
+    WaitFailed(io::Error),
+    TimedOut,
+    Interrupted,
 }
 
 impl Run<'_> {
     /// Runs the script until it exits or times out, or `interrupt` completes.
     pub(super) async fn finish(self, interrupt: impl Future<Output = ()>) -> Outcome {
-        let mut output = Output::begin(&self.context.paths, self.number).await;
+        let mut log = Output::begin(&self.context.paths, self.number).await;
         let (mut child, mut pipe) = match self.start().await {
-            Ok(started) => started,
+            Ok(child_and_pipe) => child_and_pipe,
             Err(error) => {
                 return Outcome::Failed(Failure::of(format!("an error at startup: {error}")));
             }
         };
-        let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
+        let process_group = process_group_of(&child);
         let time_limit = Duration::from_millis(self.setup.timeout_ms);
-        let result = tokio::select! {
-            result = timeout(time_limit, supervise(&mut child, &mut pipe, &mut output)) => {
-                Some(result)
+        let end = tokio::select! {
+            result = timeout(time_limit, supervise(&mut child, &mut pipe, &mut log)) => {
+                match result {
+                    Ok(Ok(status)) => ScriptEnd::Exited(status),
+                    Ok(Err(error)) => ScriptEnd::WaitFailed(error),
+                    Err(_) => ScriptEnd::TimedOut,
+                }
             }
-            () = interrupt => None,
+            () = interrupt => ScriptEnd::Interrupted,
         };
         // If the script has exited, its group was already killed, and the id may have been reused.
-        if let Some(group) = group.filter(|_| !matches!(result, Some(Ok(Ok(_))))) {
-            kill_group(group);
+        let has_exited = matches!(end, ScriptEnd::Exited(_));
+        if !has_exited && let Some(process_group) = process_group {
+            kill_group(process_group);
         }
-        let failed =
-            |how, code| Failure { how, last_line: output.last_line(), tail: output.tail(), code };
-        let failure = match result {
-            Some(Ok(Ok(status))) if status.success() => None,
-            Some(Ok(Ok(status))) => Some(failed(describe_exit(status), status.code())),
-            Some(Ok(Err(error))) => Some(Failure::of(format!("an unknown exit status: {error}"))),
-            Some(Err(_)) => {
-                let how = format!("a timeout after {} s", self.setup.timeout_ms / 1_000);
-                Some(failed(how, None))
-            }
-            None => {
-                self.clean_up(&mut child).await;
-                return Outcome::Interrupted;
-            }
+        let failure_with_log = |cause, exit_code| Failure {
+            how: cause,
+            last_line: log.last_line(),
+            tail: log.tail(),
+            code: exit_code,
         };
-        match failure {
-            None => Outcome::Done,
-            Some(failure) => {
-                self.clean_up(&mut child).await;
-                Outcome::Failed(failure)
+        let outcome = match end {
+            ScriptEnd::Exited(status) if status.success() => return Outcome::Done,
+            ScriptEnd::Exited(status) => {
+                Outcome::Failed(failure_with_log(describe_exit(status), status.code()))
             }
-        }
+            ScriptEnd::WaitFailed(error) => {
+                Outcome::Failed(Failure::of(format!("an unknown exit status: {error}")))
+            }
+            ScriptEnd::TimedOut => {
+                let cause = format!("a timeout after {} s", self.setup.timeout_ms / 1_000);
+                Outcome::Failed(failure_with_log(cause, None))
+            }
+            ScriptEnd::Interrupted => Outcome::Interrupted,
+        };
+        self.clean_up(&mut child).await;
+        outcome
     }
 
     /// Reaps the script, and kills all its remaining processes.
@@ -159,6 +176,7 @@ impl Run<'_> {
         kill_leftovers(self.context, self.number).await;
     }
 
+    /// Starts the script. Returns its process, and the pipe with its stdout and stderr.
     async fn start(&self) -> io::Result<(Child, pipe::Receiver)> {
         let (sender, receiver) = pipe::pipe()?;
         let write_end = sender.into_blocking_fd()?;
@@ -174,9 +192,9 @@ impl Run<'_> {
             (MARKER_VARIABLE, marker_value(self.context, self.number)),
         ];
         for (name, value) in defaults {
-            // The setup's own variables override the first three. Validation rejects the other
-            // names.
-            if !self.setup.variables.iter().any(|(defined, _)| defined == name) {
+            // The setup's own variables may override `HOME`, `PATH` and `LANG`. Validation rejects
+            // the `YARD_` names.
+            if !self.setup.variables.iter().any(|(defined_name, _)| defined_name == name) {
                 command.env(name, value);
             }
         }
@@ -199,11 +217,11 @@ impl Run<'_> {
         // Reset the low OOM score that the process inherits from the agent.
         let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");
         self.context.cgroups.remove_empty(|name| name.starts_with("setup-"));
-        let group = self.context.cgroups.find(&cgroup_name(self.number));
-        let Some(cgroup_dir) = group.v2().or(group.v1().next()) else { return };
-        let entered = fs::create_dir_all(cgroup_dir)
+        let cgroup = self.context.cgroups.find(&cgroup_name(self.number));
+        let Some(cgroup_dir) = cgroup.v2().or(cgroup.v1().next()) else { return };
+        let move_result = fs::create_dir_all(cgroup_dir)
             .and_then(|()| fs::write(cgroup_dir.join("cgroup.procs"), pid.to_string()));
-        if let Err(error) = entered {
+        if let Err(error) = move_result {
             let group = cgroup_dir.display();
             tracing::warn!(%error, %group, "cannot move the setup into its cgroup");
         }
@@ -220,29 +238,34 @@ fn home_dir() -> String {
 async fn supervise(
     child: &mut Child,
     pipe: &mut pipe::Receiver,
-    output: &mut Output,
+    log: &mut Output,
 ) -> io::Result<ExitStatus> {
-    let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
-    let mut copying = Box::pin(output.copy_from(pipe));
+    let process_group = process_group_of(child);
+    let mut log_copy = Box::pin(log.copy_from(pipe));
     let mut is_eof = false;
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
-            () = &mut copying, if !is_eof => is_eof = true,
+            () = &mut log_copy, if !is_eof => is_eof = true,
         }
     };
     // Kill the rest of the process group, which also closes its ends of the pipe.
-    if let Some(group) = group {
-        kill_group(group);
+    if let Some(process_group) = process_group {
+        kill_group(process_group);
     }
     if !is_eof {
-        let _ = timeout(DRAIN_TIMEOUT, copying).await;
+        let _ = timeout(DRAIN_TIMEOUT, log_copy).await;
     }
     Ok(status)
 }
 
-fn kill_group(group: Pid) {
-    if let Err(errno) = killpg(group, Signal::SIGKILL)
+/// The process group that the script leads; `None` once the script has been reaped.
+fn process_group_of(child: &Child) -> Option<Pid> {
+    child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw)
+}
+
+fn kill_group(process_group: Pid) {
+    if let Err(errno) = killpg(process_group, Signal::SIGKILL)
         && errno != Errno::ESRCH
     {
         tracing::warn!(%errno, "cannot kill the setup's processes");

@@ -2,7 +2,7 @@
 
 use super::*;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -21,6 +21,7 @@ struct TestNode {
     agent: Option<Agent>,
 }
 
+/// A running setup runner, which stands for the agent.
 struct Agent {
     task: JoinHandle<Result<(), Fatal>>,
     stop: CancellationToken,
@@ -93,8 +94,8 @@ impl TestNode {
             timeout_ms: SETUP_MS,
         };
         let setup = Some(setup).filter(|_| !script.is_empty());
-        let before = SetupId { revision: revision - 1, hash: 1 };
-        let id = before.next(setup.as_ref());
+        let previous_id = SetupId { revision: revision - 1, hash: 1 };
+        let id = previous_id.next(setup.as_ref());
         let desired = DesiredSetup { incarnation: 1, id, setup, pool: "gpu".into() };
         self.request_tx.send_replace(SetupRequest { desired, is_confirmed: true });
     }
@@ -111,12 +112,12 @@ impl TestNode {
 
     /// Waits until a revision reaches a stage, and returns the reported reason.
     async fn wait_for_stage(&mut self, revision: u32, stage: SetupStage) -> String {
-        let is_reached = |status: &SetupStatus| {
+        let has_reached_stage = |status: &SetupStatus| {
             status
                 .report
                 .is_some_and(|report| report.id.revision == revision && report.stage == stage)
         };
-        self.wait_for_status(is_reached).await.why.unwrap_or_default()
+        self.wait_for_status(has_reached_stage).await.why.unwrap_or_default()
     }
 
     fn line_count(&self, name: &str) -> usize {
@@ -136,6 +137,10 @@ async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
+fn has_complete_line(path: &Path) -> bool {
+    fs::read_to_string(path).is_ok_and(|text| text.ends_with('\n'))
+}
+
 fn is_alive(pid: &str) -> bool {
     let pid = pid.trim().parse().unwrap();
     yard_agent_base::process::stat(pid).is_some_and(|stat| !stat.zombie)
@@ -144,11 +149,11 @@ fn is_alive(pid: &str) -> bool {
 #[tokio::test]
 async fn a_setup_runs_once_per_boot_and_revision() {
     let mut node = TestNode::new();
-    let count = format!("echo x >> {}", node.path("count").display());
+    let count_run = format!("echo x >> {}", node.path("count").display());
     node.start_agent();
     node.set_setup(
         1,
-        &format!("{count}; echo $OWN $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),
+        &format!("{count_run}; echo $OWN $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),
     );
     assert_eq!(node.wait_for_stage(1, SetupStage::Done).await, "");
     assert_eq!((node.log().as_str(), node.line_count("count")), ("mine n1 gpu\n", 1));
@@ -156,9 +161,10 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     // A restarted agent reports the success, and does not run the script again.
     node.start_agent();
     node.wait_for_stage(1, SetupStage::Done).await;
-    let stored = SetupFile::load(&node.node_files()).unwrap().desired;
-    node.request_tx.send_replace(SetupRequest { desired: stored.clone(), is_confirmed: true });
-    node.set_setup(2, &format!("{count}; echo two"));
+    let stored_setup = SetupFile::load(&node.node_files()).unwrap().desired;
+    node.request_tx
+        .send_replace(SetupRequest { desired: stored_setup.clone(), is_confirmed: true });
+    node.set_setup(2, &format!("{count_run}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!((node.log().as_str(), node.line_count("count")), ("two\n", 2));
     node.stop_agent().await;
@@ -166,7 +172,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     node.boot = 2;
     node.start_agent();
     assert_eq!(*node.agent.as_ref().unwrap().status_rx.borrow(), SetupStatus::default());
-    node.set_setup(2, &format!("{count}; echo two"));
+    node.set_setup(2, &format!("{count_run}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!(node.line_count("count"), 3);
     node.set_setup(3, "");
@@ -177,23 +183,23 @@ async fn a_setup_runs_once_per_boot_and_revision() {
 #[tokio::test]
 async fn a_failure_reports_its_last_line_and_is_retried_on_request() {
     let mut node = TestNode::new();
-    let gate = node.path("gate");
-    let count = node.path("count");
+    let success_file = node.path("gate");
+    let count_file = node.path("count");
     let script = format!(
         "echo x >> {}; [ -e {} ] && exit 0; echo no mirror >&2; exit 3",
-        count.display(),
-        gate.display()
+        count_file.display(),
+        success_file.display()
     );
     node.start_agent();
     node.set_setup(1, &script);
-    let why = node.wait_for_stage(1, SetupStage::Failed).await;
-    assert_eq!(why, "revision 1 failed with exit code 3: no mirror");
+    let reason = node.wait_for_stage(1, SetupStage::Failed).await;
+    assert_eq!(reason, "revision 1 failed with exit code 3: no mirror");
     node.check_tx.send_replace(1);
-    wait_until("it was tried again", || node.line_count("count") == 2).await;
-    fs::write(gate, "").unwrap();
+    wait_until("the script was retried", || node.line_count("count") == 2).await;
+    fs::write(success_file, "").unwrap();
     // The second run may still be active, so keep requesting retries.
-    for check in 2.. {
-        node.check_tx.send_replace(check);
+    for check_number in 2.. {
+        node.check_tx.send_replace(check_number);
         let status = node.agent.as_ref().unwrap().status_rx.borrow().clone();
         match status.report.unwrap().stage {
             SetupStage::Done => break,
@@ -207,18 +213,18 @@ async fn a_failure_reports_its_last_line_and_is_retried_on_request() {
 #[tokio::test]
 async fn a_replaced_or_timed_out_run_is_killed_with_its_children() {
     let mut node = TestNode::new();
-    let pid = node.path("pid");
-    let script = format!("setsid sleep 1000 & echo $! > {}; wait", pid.display());
+    let pid_file = node.path("pid");
+    let script = format!("setsid sleep 1000 & echo $! > {}; wait", pid_file.display());
     node.start_agent();
     node.set_setup(1, &script);
-    wait_until("it runs", || fs::read_to_string(&pid).is_ok_and(|pid| pid.ends_with('\n'))).await;
+    wait_until("the script runs", || has_complete_line(&pid_file)).await;
     assert_eq!(node.wait_for_stage(1, SetupStage::Running).await, "revision 1 is running");
-    let first = fs::read_to_string(&pid).unwrap();
-    assert!(is_alive(&first));
-    fs::remove_file(&pid).unwrap();
+    let daemon_pid = fs::read_to_string(&pid_file).unwrap();
+    assert!(is_alive(&daemon_pid));
+    fs::remove_file(&pid_file).unwrap();
     node.set_setup(2, "true");
     node.wait_for_stage(2, SetupStage::Done).await;
-    assert!(!is_alive(&first), "the next one runs alone");
+    assert!(!is_alive(&daemon_pid), "the old run is killed before the new one starts");
     node.stop_agent().await;
 
     let setup = Setup { command: script, variables: Vec::new(), timeout_ms: 300 };
@@ -227,44 +233,44 @@ async fn a_replaced_or_timed_out_run_is_killed_with_its_children() {
     let outcome = run.finish(std::future::pending()).await;
     let Outcome::Failed(failure) = outcome else { panic!("{outcome:?}") };
     assert_eq!(failure.how, "a timeout after 0 s");
-    assert!(!is_alive(&fs::read_to_string(&pid).unwrap()));
+    assert!(!is_alive(&fs::read_to_string(&pid_file).unwrap()));
 }
 
 #[tokio::test]
 async fn a_success_kills_the_process_group_but_not_a_daemon() {
     let node = TestNode::new();
-    let daemon = node.path("daemon");
-    let child = node.path("child");
+    let daemon_pid_file = node.path("daemon");
+    let child_pid_file = node.path("child");
     // The daemon writes its pid after it has left the process group, and the script waits for that.
     let command = format!(
         "setsid sh -c 'echo $$ > {daemon}; exec sleep 1000' >/dev/null 2>&1 & \
          until [ -s {daemon} ]; do sleep 0.01; done; sleep 1001 & echo $! > {}",
-        child.display(),
-        daemon = daemon.display(),
+        child_pid_file.display(),
+        daemon = daemon_pid_file.display(),
     );
     let setup = Setup { command, variables: Vec::new(), timeout_ms: SETUP_MS };
     let context = node.context();
     let run = Run { context: &context, number: 1, setup: &setup, pool: "gpu" };
     assert_eq!(run.finish(std::future::pending()).await, Outcome::Done);
-    let child = fs::read_to_string(child).unwrap();
-    wait_until("its child has exited", || !is_alive(&child)).await;
-    assert!(is_alive(&fs::read_to_string(daemon).unwrap()));
+    let child_pid = fs::read_to_string(child_pid_file).unwrap();
+    wait_until("the child has exited", || !is_alive(&child_pid)).await;
+    assert!(is_alive(&fs::read_to_string(daemon_pid_file).unwrap()));
     run::kill_leftovers(&context, 1).await;
 }
 
 #[tokio::test]
 async fn a_run_of_a_crashed_agent_is_killed_and_repeated() {
     let mut node = TestNode::new();
-    let pid = node.path("pid");
-    let count = node.path("count");
+    let pid_file = node.path("pid");
+    let count_file = node.path("count");
     let script = format!(
         "echo x >> {}; [ -e {pid} ] && exit 0; echo $$ > {pid}; exec sleep 1000",
-        count.display(),
-        pid = pid.display()
+        count_file.display(),
+        pid = pid_file.display()
     );
     node.start_agent();
     node.set_setup(1, &script);
-    wait_until("it runs", || fs::read_to_string(&pid).is_ok_and(|pid| pid.ends_with('\n'))).await;
+    wait_until("the script runs", || has_complete_line(&pid_file)).await;
     // Simulate an agent crash: the file records an active run, and one of its processes survives.
     let file = SetupFile::load(&node.node_files()).unwrap();
     assert!(file.is_running && file.done.is_none());
@@ -289,28 +295,29 @@ async fn a_run_of_a_crashed_agent_is_killed_and_repeated() {
 #[tokio::test]
 async fn a_script_may_request_a_limited_number_of_reboots() {
     let mut node = TestNode::new();
-    let gate = node.path("gate");
-    let reboots = node.path("reboots");
-    let script = format!("[ -e {} ] || exit 194", gate.display());
+    let success_file = node.path("gate");
+    let reboots_file = node.path("reboots");
+    let script = format!("[ -e {} ] || exit 194", success_file.display());
     node.start_agent();
     node.set_setup(1, &script);
-    let why = node.wait_for_stage(1, SetupStage::Failed).await;
-    assert!(why.contains("no reboot_command"), "{why}");
-    let record = format!("echo >> {}", reboots.display());
-    node.options.reboot_command = vec!["sh".into(), "-c".into(), record];
-    for boot in 0..=SETUP_REBOOTS_MAX {
+    let reason = node.wait_for_stage(1, SetupStage::Failed).await;
+    assert!(reason.contains("no reboot_command"), "{reason}");
+    let record_reboot = format!("echo >> {}", reboots_file.display());
+    node.options.reboot_command = vec!["sh".into(), "-c".into(), record_reboot];
+    for reboot_count in 0..=SETUP_REBOOTS_MAX {
         node.stop_agent().await;
         node.boot += 1;
         node.start_agent();
         node.set_setup(1, &script);
-        let expected = if boot < SETUP_REBOOTS_MAX { "is rebooting" } else { "more than 3" };
+        let expected =
+            if reboot_count < SETUP_REBOOTS_MAX { "is rebooting" } else { "more than 3" };
         node.wait_for_status(|status| {
-            status.why.as_ref().is_some_and(|why| why.contains(expected))
+            status.why.as_ref().is_some_and(|reason| reason.contains(expected))
         })
         .await;
     }
     assert_eq!(node.line_count("reboots"), SETUP_REBOOTS_MAX as usize);
-    fs::write(gate, "").unwrap();
+    fs::write(success_file, "").unwrap();
     node.check_tx.send_replace(1);
     node.wait_for_stage(1, SetupStage::Done).await;
     node.stop_agent().await;
@@ -320,17 +327,17 @@ async fn a_script_may_request_a_limited_number_of_reboots() {
 async fn a_script_that_always_reboots_the_node_itself_is_not_run_for_ever() {
     let mut node = TestNode::new();
     let script = format!("echo >> {}; exec sleep 1000", node.path("count").display());
-    for runs in 1..=SETUP_REBOOTS_MAX as usize + 1 {
+    for run_count in 1..=SETUP_REBOOTS_MAX as usize + 1 {
         node.start_agent();
         node.set_setup(1, &script);
-        wait_until("it runs", || node.line_count("count") == runs).await;
+        wait_until("the script runs", || node.line_count("count") == run_count).await;
         node.stop_agent().await;
         node.boot += 1;
     }
     node.start_agent();
     node.set_setup(1, &script);
-    let why = node.wait_for_stage(1, SetupStage::Failed).await;
-    assert!(why.contains("more than 3 reboots"), "{why}");
+    let reason = node.wait_for_stage(1, SetupStage::Failed).await;
+    assert!(reason.contains("more than 3 reboots"), "{reason}");
     node.set_setup(2, "true");
     node.wait_for_stage(2, SetupStage::Done).await;
     node.stop_agent().await;
@@ -342,8 +349,8 @@ async fn a_node_may_refuse_setups() {
     node.options.allowed = false;
     node.start_agent();
     node.set_setup(1, "true");
-    let why = node.wait_for_stage(1, SetupStage::Refused).await;
-    assert!(why.contains("does not allow setups"), "{why}");
+    let reason = node.wait_for_stage(1, SetupStage::Refused).await;
+    assert!(reason.contains("does not allow setups"), "{reason}");
     node.stop_agent().await;
     assert_eq!(SetupFile::load(&node.node_files()).unwrap().runs, 0);
 }
@@ -354,13 +361,14 @@ fn stale_updates_are_ignored_and_a_new_incarnation_resets_revisions() {
     let id = |revision| SetupId { revision, hash: 7 };
     let current =
         DesiredSetup { incarnation: 2, id: id(5), setup: Some(setup()), pool: "a".into() };
-    let after = |life, id, setup| current.updated(Incarnation(life), id, setup, "b".into());
-    assert_eq!(after(2, id(4), Some(setup())).unwrap(), None, "from a former leader");
-    let same = after(2, id(5), None).unwrap().unwrap();
-    assert_eq!((same.setup, same.pool.as_str()), (Some(setup()), "b"));
-    assert!(after(2, id(6), None).is_err(), "the script is missing");
-    let restored = after(3, id(4), Some(setup())).unwrap().unwrap();
+    let update =
+        |incarnation, id, setup| current.updated(Incarnation(incarnation), id, setup, "b".into());
+    assert_eq!(update(2, id(4), Some(setup())).unwrap(), None, "from a former leader");
+    let unchanged = update(2, id(5), None).unwrap().unwrap();
+    assert_eq!((unchanged.setup, unchanged.pool.as_str()), (Some(setup()), "b"));
+    assert!(update(2, id(6), None).is_err(), "the script is missing");
+    let restored = update(3, id(4), Some(setup())).unwrap().unwrap();
     assert_eq!((restored.incarnation, restored.id), (3, id(4)));
-    let none = after(2, SetupId { revision: 6, hash: 0 }, None).unwrap().unwrap();
-    assert_eq!(none.setup, None);
+    let removed = update(2, SetupId { revision: 6, hash: 0 }, None).unwrap().unwrap();
+    assert_eq!(removed.setup, None);
 }
