@@ -1,5 +1,5 @@
 //! The stage that fetches a job's code bundle, once per node, from any coordinator that has it or
-//! from a node that the coordinator names. An interrupted download resumes at another source.
+//! from a node that the coordinator names. An interrupted download resumes from another source.
 
 use super::{Context, Stage, StageFuture, StagedAssignment};
 use crate::cluster::link;
@@ -36,8 +36,8 @@ enum Failure {
 }
 
 impl From<String> for Failure {
-    fn from(why: String) -> Failure {
-        Failure::Other(why)
+    fn from(reason: String) -> Failure {
+        Failure::Other(reason)
     }
 }
 
@@ -61,62 +61,76 @@ impl Stage for Code {
             let job = staged.orders.assignment.job;
             let destination = staged.shim_path.join(CODE_BUNDLE);
             provide_code(&staged.context, job, code.tree, &destination).await.map_err(|failure| {
-                let (step, why) = match failure {
-                    Failure::Lost(why) => (PrepareStep::CodeLost, why),
-                    Failure::Other(why) => (PrepareStep::Code, why),
+                let (step, reason) = match failure {
+                    Failure::Lost(reason) => (PrepareStep::CodeLost, reason),
+                    Failure::Other(reason) => (PrepareStep::Code, reason),
                 };
-                PreflightFailure { step, why: format!("cannot download the job's code: {why}") }
+                PreflightFailure { step, why: format!("cannot download the job's code: {reason}") }
             })
         })
     }
 }
 
+/// Downloads a bundle unless the node has cached it, and links it to `destination`.
 async fn provide_code(
     context: &Arc<Context>,
     job: JobId,
-    tree: Hash,
+    bundle_hash: Hash,
     destination: &Path,
 ) -> Result<(), Failure> {
-    let _guard = context.code_cache.lock_download(tree).await;
-    if !context.code_cache.path(tree).exists() {
-        download_to_cache(context, job, tree).await?;
+    let _guard = context.code_cache.lock_download(bundle_hash).await;
+    if !context.code_cache.path(bundle_hash).exists() {
+        download_to_cache(context, job, bundle_hash).await?;
     }
     let context = Arc::clone(context);
     let destination = destination.to_path_buf();
-    let create_link = move || context.code_cache.link_to(tree, &destination);
-    let linked =
+    let create_link = move || context.code_cache.link_to(bundle_hash, &destination);
+    let link_result =
         tokio::task::spawn_blocking(create_link).await.map_err(|error| error.to_string())?;
-    Ok(linked.map_err(|error| error.to_string())?)
+    Ok(link_result.map_err(|error| error.to_string())?)
 }
 
 /// Downloads a bundle into the cache. Fails if it makes no progress for `PROGRESS_TIMEOUT`.
-async fn download_to_cache(context: &Context, job: JobId, tree: Hash) -> Result<(), Failure> {
+async fn download_to_cache(
+    context: &Context,
+    job: JobId,
+    bundle_hash: Hash,
+) -> Result<(), Failure> {
     context.code_cache.create_directory().map_err(|error| error.to_string())?;
-    // This can be slow, so it runs in the background.
+    // Removing the bundles of earlier boots can be slow, so it runs in the background.
     let code_cache = Arc::clone(&context.code_cache);
     tokio::task::spawn_blocking(move || code_cache.remove_earlier_boots());
-    let part = Part::begin(&context.code_cache, tree).map_err(|error| error.to_string())?;
-    let from_nodes = context.code_cache.may_use_peers();
-    // A node that cannot reach its peers is presumably unreachable for them too.
-    let name = if from_nodes { Bytes::copy_from_slice(&part.name()) } else { Bytes::new() };
-    let mut download = Download { context, job, part, name, from_nodes };
-    let mut most_bytes = 0;
+    let partial_bundle =
+        Part::begin(&context.code_cache, bundle_hash).map_err(|error| error.to_string())?;
+    let may_use_peers = context.code_cache.may_use_peers();
+    // If this node cannot reach its peers, they presumably cannot reach it, so it offers no
+    // download.
+    let secret_name =
+        if may_use_peers { Bytes::copy_from_slice(&partial_bundle.name()) } else { Bytes::new() };
+    let mut download = Download {
+        context,
+        job,
+        part: partial_bundle,
+        name: secret_name,
+        from_nodes: may_use_peers,
+    };
+    let mut received_bytes_max = 0;
     let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
     // Many nodes start together; spread them over the coordinators.
-    let mut index = rand::random::<u32>() as usize;
+    let mut coordinator_index = rand::random::<u32>() as usize;
     let mut last_error = "no coordinator is known".to_string();
     while Instant::now() < deadline {
-        let members = context.cluster.rosters.watch().borrow().members.clone();
-        for _ in 0..members.len() {
-            index = index.wrapping_add(1);
-            let (member, address) = &members[index % members.len()];
-            match download.read_via(*member, address).await {
+        let coordinators = context.cluster.rosters.watch().borrow().members.clone();
+        for _ in 0..coordinators.len() {
+            coordinator_index = coordinator_index.wrapping_add(1);
+            let (coordinator, address) = &coordinators[coordinator_index % coordinators.len()];
+            match download.read_via(*coordinator, address).await {
                 Ok(()) => return Ok(download.part.finish().map_err(|error| error.to_string())?),
                 Err(Failure::Other(error)) => last_error = error,
                 Err(lost @ Failure::Lost(_)) => return Err(lost),
             }
-            if download.part.held() > most_bytes {
-                most_bytes = download.part.held();
+            if download.part.held() > received_bytes_max {
+                received_bytes_max = download.part.held();
                 deadline = Instant::now() + PROGRESS_TIMEOUT;
             }
         }
@@ -132,47 +146,55 @@ struct Download<'a> {
     part: Part<'a>,
     /// The secret name under which other nodes can read this download; empty if they should not.
     name: Bytes,
-    /// Whether another node may be the source. True only until the first accepted request: after
-    /// that, other nodes may be reading from this one, and could end up waiting for each other.
+    /// Whether another node may be the source. True only until a coordinator accepts the first
+    /// request: after that, other nodes may be reading from this one, and two nodes could end up
+    /// waiting for each other.
     from_nodes: bool,
 }
 
 impl Download<'_> {
     /// Downloads the rest of the bundle from a coordinator, or from the node that it names.
-    async fn read_via(&mut self, member: MemberId, address: &str) -> Result<(), Failure> {
-        let (mut piece, mut pieces) = self.open_stream(member, address).await?;
+    async fn read_via(&mut self, coordinator: MemberId, address: &str) -> Result<(), Failure> {
+        let (mut piece, mut pieces) = self.open_stream(coordinator, address).await?;
         if let Some(source) = piece.source.take() {
-            let Err(why) = self.read_from_node(&source, &mut pieces).await else { return Ok(()) };
+            let Err(reason) = self.read_from_node(&source, &mut pieces).await else {
+                return Ok(());
+            };
             tracing::info!(
                 node = source.node_id,
                 at = &source.address,
-                why,
+                why = reason,
                 "stopped downloading the job's code from a node; using a coordinator instead"
             );
-            // Closing the stream frees our download slot at the coordinator.
+            // Closing the stream frees this node's download slot at the coordinator.
             drop(pieces);
-            (piece, pieces) = self.open_stream(member, address).await?;
+            (piece, pieces) = self.open_stream(coordinator, address).await?;
         }
-        let timed_out = |_| format!("coordinator {address} does not respond");
+        let timeout_message = |_| format!("coordinator {address} does not respond");
         loop {
             self.part.append(piece).await?;
             if self.part.is_whole() {
                 return Ok(());
             }
-            piece =
-                expect_piece(timeout(PIECE_TIMEOUT, pieces.message()).await.map_err(timed_out)?)?;
+            piece = expect_piece(
+                timeout(PIECE_TIMEOUT, pieces.message()).await.map_err(timeout_message)?,
+            )?;
         }
     }
 
     /// Requests the rest of the bundle from a coordinator. Returns the first piece and the stream.
     async fn open_stream(
         &mut self,
-        member: MemberId,
+        coordinator: MemberId,
         address: &str,
     ) -> Result<(TreePiece, Streaming<TreePiece>), Failure> {
         let relay = self.context.cluster.relay_for(address);
-        let client =
-            link::client_for_member(relay.as_deref(), member, address, &self.context.cluster.tls);
+        let client = link::client_for_member(
+            relay.as_deref(),
+            coordinator,
+            address,
+            &self.context.cluster.tls,
+        );
         let mut client = client.map_err(|error| error.to_string())?;
         let request = FetchTreeRequest {
             job_id: self.job.0,
@@ -182,22 +204,23 @@ impl Download<'_> {
         };
         let response = timeout(PIECE_TIMEOUT, client.fetch_tree(request)).await;
         let response = response.map_err(|_| format!("coordinator {address} does not respond"))?;
-        let failure = |status: Status| match status.code() {
+        let to_failure = |status: Status| match status.code() {
             tonic::Code::DataLoss => Failure::Lost(status.message().into()),
             _ => Failure::Other(link::describe_status(&status)),
         };
-        let mut pieces = response.map_err(failure)?.into_inner();
+        let mut pieces = response.map_err(to_failure)?.into_inner();
         self.from_nodes = false;
         // No timeout: the coordinator serves a few nodes at a time, and sends the first piece when
         // a slot is free. Keepalive pings detect a dead coordinator.
         Ok((expect_piece(pieces.message().await)?, pieces))
     }
 
-    /// Downloads the rest from another node, unless the coordinator gets a free slot first.
+    /// Downloads the rest of the bundle from another node. Stops early, with an error, when the
+    /// coordinator has a free download slot.
     async fn read_from_node(
         &mut self,
         source: &TreeSource,
-        coordinator: &mut Streaming<TreePiece>,
+        coordinator_stream: &mut Streaming<TreePiece>,
     ) -> Result<(), String> {
         let response = peers::fetch(&self.context.cluster.tls, source, self.part.held()).await;
         if let Err(FetchError::Unreachable) = response {
@@ -208,7 +231,7 @@ impl Download<'_> {
         while !self.part.is_whole() {
             let piece = tokio::select! {
                 piece = timeout(NODE_PIECE_TIMEOUT, pieces.message()) => piece,
-                () = wait_for_slot(coordinator) => {
+                () = wait_for_slot(coordinator_stream) => {
                     return Err("the coordinator has capacity again".into());
                 }
             };
@@ -233,8 +256,8 @@ fn expect_piece(piece: Result<Option<TreePiece>, Status>) -> Result<TreePiece, S
 
 /// Waits until the coordinator that redirected this node has a free slot. Never returns if its
 /// stream fails.
-async fn wait_for_slot(coordinator: &mut Streaming<TreePiece>) {
-    if !matches!(coordinator.message().await, Ok(Some(_))) {
+async fn wait_for_slot(coordinator_stream: &mut Streaming<TreePiece>) {
+    if !matches!(coordinator_stream.message().await, Ok(Some(_))) {
         std::future::pending().await
     }
 }

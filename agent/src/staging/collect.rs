@@ -1,5 +1,5 @@
-//! Collects outputs and undeclared files from the working directory, records how long the node
-//! keeps them, and queues the outputs for copying.
+//! The stage that collects outputs and undeclared files from the working directory, records how
+//! long the node keeps them, and queues the outputs for copying.
 
 use super::{Stage, StageFuture, StagedAssignment, copy_queue};
 use crate::limits::{ENDED_LIFE_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_KEPT_MS};
@@ -34,8 +34,8 @@ impl Stage for Collect {
         })
     }
 
-    /// Collects the outputs if the plan still exists: saving timed out, or was skipped after a
-    /// reboot.
+    /// Collects the outputs if the collection plan still exists, which means that `save` timed out
+    /// or was skipped after a reboot.
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
             if staged.shim_path.join(PLAN).exists() {
@@ -45,63 +45,86 @@ impl Stage for Collect {
     }
 }
 
+/// Runs the collector if there are files to collect, stores the attempt's output record, and
+/// deletes the collection plan.
 async fn collect(staged: &StagedAssignment) {
-    let Some(key) = copy_queue::Key::of(staged) else { return };
+    let Some(attempt) = copy_queue::Key::of(staged) else { return };
     let mut record = new_record(staged);
-    let shim_path = staged.shim_path.clone();
-    let plan =
-        spawn_blocking(move || Plan::read(&shim_path).filter(|plan| has_work(plan, &shim_path)))
-            .await;
-    if let Ok(Some(plan)) = plan {
-        let directory = Path::new(&plan.destination).join(&plan.undeclared_name);
-        let mut notes = run_collector(staged, &plan, &directory).await.unwrap_or_else(|error| {
-            let names = plan.outputs.iter().map(|output| &output.name);
-            let names = names.chain(plan.search_root.as_ref().map(|_| &plan.undeclared_name));
-            names.map(|name| (name.clone(), format!("cannot collect the files: {error}"))).collect()
-        });
-        let mut note = |name: &str| truncate_note(&notes.remove(name).unwrap_or_default());
-        record.outputs.iter_mut().for_each(|output| output.note = note(&output.name));
-        let note = note(&plan.undeclared_name);
-        if is_empty(&directory) && note.is_empty() {
-            let _ = fs::remove_dir(&directory);
+    let shim_dir = staged.shim_path.clone();
+    let collection_plan = spawn_blocking(move || {
+        Plan::read(&shim_dir).filter(|collection_plan| has_work(collection_plan, &shim_dir))
+    })
+    .await;
+    if let Ok(Some(collection_plan)) = collection_plan {
+        let undeclared_dir =
+            Path::new(&collection_plan.destination).join(&collection_plan.undeclared_name);
+        let collector_result = run_collector(staged, &collection_plan, &undeclared_dir).await;
+        let mut notes =
+            collector_result.unwrap_or_else(|error| failure_notes(&collection_plan, &error));
+        let mut take_note = |name: &str| truncate_note(&notes.remove(name).unwrap_or_default());
+        for output in &mut record.outputs {
+            output.note = take_note(&output.name);
+        }
+        let undeclared_note = take_note(&collection_plan.undeclared_name);
+        if is_empty(&undeclared_dir) && undeclared_note.is_empty() {
+            let _ = fs::remove_dir(&undeclared_dir);
         } else {
-            let until_wall_ms = record.until_wall_ms.min(wall_ms() + UNDECLARED_KEPT_MS);
-            record.undeclared =
-                Some(Undeclared { name: plan.undeclared_name, note, until_wall_ms });
+            let expiry_wall_ms = record.until_wall_ms.min(wall_ms() + UNDECLARED_KEPT_MS);
+            record.undeclared = Some(Undeclared {
+                name: collection_plan.undeclared_name,
+                note: undeclared_note,
+                until_wall_ms: expiry_wall_ms,
+            });
         }
     }
     if !record.outputs.is_empty() || record.undeclared.is_some() {
         let paths = staged.context.paths.clone();
-        let store = move || {
+        let store_record = move || {
             let has_outputs = !record.outputs.is_empty();
-            Record::update(&key.directory(&paths), |stored| merged(record, stored))?;
-            if has_outputs { key.enqueue(&paths) } else { Ok(()) }
+            Record::update(&attempt.directory(&paths), |stored_record| {
+                merged(record, stored_record)
+            })?;
+            if has_outputs { attempt.enqueue(&paths) } else { Ok(()) }
         };
-        if let Ok(Err(error)) = spawn_blocking(store).await {
-            tracing::warn!(job = %key.job, %error, "cannot write the record of a job's outputs");
+        if let Ok(Err(error)) = spawn_blocking(store_record).await {
+            let job = attempt.job;
+            tracing::warn!(%job, %error, "cannot write the record of a job's outputs");
         }
     }
     let _ = fs::remove_file(staged.shim_path.join(PLAN));
 }
 
+/// The same note for each output and for the undeclared files, after the collector has failed.
+fn failure_notes(collection_plan: &Plan, error: &io::Error) -> Notes {
+    let output_names = collection_plan.outputs.iter().map(|output| &output.name);
+    let undeclared_name =
+        collection_plan.search_root.as_ref().map(|_| &collection_plan.undeclared_name);
+    let names = output_names.chain(undeclared_name);
+    names.map(|name| (name.clone(), format!("cannot collect the files: {error}"))).collect()
+}
+
 /// A new record for an attempt that has just finished, without notes or copies.
 pub(super) fn new_record(staged: &StagedAssignment) -> Record {
-    let output = |spec: &OutputSpec| KeptOutput { name: spec.id.to_string(), ..Default::default() };
+    let to_output =
+        |spec: &OutputSpec| KeptOutput { name: spec.id.to_string(), ..Default::default() };
     Record {
         until_wall_ms: wall_ms().saturating_add(staged.launch.output.keep_ms.min(ENDED_LIFE_MS)),
         assignment: staged.orders.id,
         login: staged.orders.assignment.login.clone(),
-        outputs: kept_outputs(&staged.launch).map(output).collect(),
+        outputs: kept_outputs(&staged.launch).map(to_output).collect(),
         undeclared: None,
     }
 }
 
-/// Merges in the notes of an earlier agent, or of another assignment of the gang. Earlier copies
-/// are not kept, since files may have been added.
+/// Adds the notes of the stored record, which an earlier agent or another assignment of the gang
+/// wrote. The stored list of copies is dropped, since files may have been added.
 fn merged(mut record: Record, stored: Option<Record>) -> Record {
     let Some(stored) = stored else { return record };
     for output in record.outputs.iter_mut().filter(|output| output.note.is_empty()) {
-        output.note = stored.output(&output.name).map(|old| old.note.clone()).unwrap_or_default();
+        output.note = stored
+            .output(&output.name)
+            .map(|stored_output| stored_output.note.clone())
+            .unwrap_or_default();
     }
     record.undeclared = record.undeclared.or(stored.undeclared);
     record
@@ -112,17 +135,20 @@ pub(super) fn truncate_note(text: &str) -> String {
     text[..text.floor_char_boundary(OUTPUT_NOTE_BYTES_MAX)].to_string()
 }
 
+/// Runs the `collect-outputs` sub-program, which moves the files as the job's user. Returns its
+/// warnings by output name.
 async fn run_collector(
     staged: &StagedAssignment,
-    plan: &Plan,
-    undeclared: &Path,
+    collection_plan: &Plan,
+    undeclared_dir: &Path,
 ) -> io::Result<Notes> {
-    // Only the agent can create entries here. Without the directory, declared outputs are still
-    // collected, and the collector reports the files that it could not keep.
-    let created = make_dir(undeclared, 0o700);
-    let _ = fs::set_permissions(&plan.destination, fs::Permissions::from_mode(0o711));
-    if let (Ok(()), Some((uid, gid, _))) = (created, &plan.identity) {
-        lchown(undeclared, Some(*uid), Some(*gid))?;
+    // Only the agent can create entries in the destination. If `undeclared_dir` cannot be created,
+    // declared outputs are still collected, and the collector reports the files that it could not
+    // keep.
+    let create_result = make_dir(undeclared_dir, 0o700);
+    let _ = fs::set_permissions(&collection_plan.destination, fs::Permissions::from_mode(0o711));
+    if let (Ok(()), Some((uid, gid, _))) = (create_result, &collection_plan.identity) {
+        lchown(undeclared_dir, Some(*uid), Some(*gid))?;
     }
     let mut command = Command::new(&staged.context.program);
     command.arg("collect-outputs").arg(&staged.shim_path).current_dir("/").env_clear();

@@ -1,4 +1,4 @@
-//! Retries the copies of outputs after their attempts have ended.
+//! Retries the copies of outputs after their attempts have finished.
 //!
 //! The queue is a directory with one empty file per attempt, so it survives restarts. An attempt
 //! leaves it when all copies exist, or when the node no longer has its outputs.
@@ -18,8 +18,9 @@ use yard_runtime::files;
 
 /// How often the queue is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The initial and the maximum delay between retries for one attempt, in milliseconds.
-const RETRY_MS: (u64, u64) = (2_000, 300_000);
+/// The first delay between retries for one attempt.
+const FIRST_RETRY_DELAY_MS: u64 = 2_000;
+const RETRY_DELAY_MS_MAX: u64 = 300_000;
 
 /// An attempt with outputs on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,21 +31,23 @@ pub(super) struct Key {
 }
 
 impl Key {
-    /// The first task of an assignment. Jobs with outputs have only one.
+    /// The attempt of an assignment's first task. An assignment of a job with outputs has only one
+    /// task.
     pub(super) fn of(staged: &StagedAssignment) -> Option<Key> {
         let (task, attempt) = staged.orders.chain.tasks().next()?;
         Some(Key { job: staged.orders.assignment.job, task, attempt })
     }
 
-    fn parse(name: &str) -> Option<Key> {
-        let (job, rest) = name.split_once('.')?;
+    /// Parses the file name of a queue entry.
+    fn parse(file_name: &str) -> Option<Key> {
+        let (job, rest) = file_name.split_once('.')?;
         let (task, attempt) = rest.split_once('.')?;
         let job = JobId(job.parse().ok()?);
         let attempt = AttemptNumber(attempt.parse().ok()?);
         Some(Key { job, task: task.parse().ok()?, attempt })
     }
 
-    /// The directory with the attempt's logs and record.
+    /// The directory with the attempt's logs and output record.
     pub(super) fn directory(self, paths: &Paths) -> PathBuf {
         paths.attempt_logs(self.job, self.task, self.attempt)
     }
@@ -64,18 +67,18 @@ impl Key {
     }
 }
 
-/// Queues an output whose copies the coordinators have lost. `record` is used if its attempt has no
-/// stored record. Blocks.
+/// Queues an output whose copies the coordinators have lost. `fallback_record` is used if its
+/// attempt has no stored record. Blocks.
 pub(crate) fn copy_again(
     paths: &Paths,
     (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
-    record: Record,
-    name: &str,
+    fallback_record: Record,
+    output_name: &str,
 ) -> io::Result<()> {
     let key = Key { job, task, attempt };
     Record::update(&key.directory(paths), |stored| {
-        let mut record = stored.unwrap_or(record);
-        for output in record.outputs.iter_mut().filter(|output| output.name == name) {
+        let mut record = stored.unwrap_or(fallback_record);
+        for output in record.outputs.iter_mut().filter(|output| output.name == output_name) {
             output.holders.clear();
         }
         record
@@ -83,26 +86,28 @@ pub(crate) fn copy_again(
     key.enqueue(paths)
 }
 
-/// Works through the queue, one attempt at a time, until the task is dropped.
+/// Works through the queue, one attempt at a time, until its Tokio task is aborted.
 pub(super) async fn run(context: Arc<Context>) {
     let mut retries = std::collections::BTreeMap::<Key, (Instant, Backoff)>::new();
     loop {
         sleep(POLL_INTERVAL).await;
         let paths = context.paths.clone();
-        let queued = tokio::task::spawn_blocking(move || queued(&paths)).await.unwrap_or_default();
-        retries.retain(|key, _| queued.binary_search(key).is_ok());
-        for key in queued {
-            let initial = || (Instant::now(), Backoff::new(RETRY_MS.0, RETRY_MS.1));
-            let (due, backoff) = retries.entry(key).or_insert_with(initial);
-            if *due <= Instant::now() && retry(&context, key).await {
-                *due = Instant::now() + backoff.next(rand::random());
+        let queued_keys =
+            tokio::task::spawn_blocking(move || queued(&paths)).await.unwrap_or_default();
+        retries.retain(|key, _| queued_keys.binary_search(key).is_ok());
+        for key in queued_keys {
+            let first_retry =
+                || (Instant::now(), Backoff::new(FIRST_RETRY_DELAY_MS, RETRY_DELAY_MS_MAX));
+            let (retry_at, backoff) = retries.entry(key).or_insert_with(first_retry);
+            if *retry_at <= Instant::now() && retry(&context, key).await {
+                *retry_at = Instant::now() + backoff.next(rand::random());
             }
         }
     }
 }
 
-/// Retries an attempt's missing copies. Returns false if its assignment still exists, and so makes
-/// the copies itself.
+/// Retries an attempt's missing copies. Returns false, without trying, if the attempt's assignment
+/// still exists: its output stage makes the copies.
 async fn retry(context: &Context, key: Key) -> bool {
     let Some(mut record) = Record::read(&key.directory(&context.paths)) else {
         key.dequeue(&context.paths);

@@ -6,6 +6,7 @@ use crate::driver::PreflightFailure;
 use crate::node_images;
 use yard_agent_base::account::{Account, AccountPolicy, account_of};
 use yard_agent_base::cache::Kind;
+use yard_agent_base::secret_files::Values;
 use yard_agent_base::shim_dir::STAGED_IMAGE;
 use yard_agent_images::root::StagedImage;
 use yard_agent_images::{Blame, Failure, Helper, Login, PeerSource, Pull, Requester};
@@ -15,7 +16,7 @@ use yard_common::id::FeatureLevel;
 use yard_common::image::{Digest, Reference};
 use yard_core::agent::AssignmentId;
 use yard_core::feature;
-use yard_core::launch::{ImageLogin, ImageSpec, LaunchSpec, Pull as Policy};
+use yard_core::launch::{ImageLogin, ImageSpec, LaunchSpec, Pull as PullPolicy};
 use yard_proto::internal::{PinImageRequest, TreeSource};
 
 /// How many times a node waits at a coordinator for another node to resolve the tag, before it
@@ -41,48 +42,55 @@ impl Stage for Image {
             let Some(image) = &staged.launch.image else { return Ok(()) };
             let account = account(staged).await?;
             // Show the full reference, so that the user sees the default registry and tag.
-            let full = image.reference.parse::<Reference>().map(|reference| reference.to_string());
-            let name = full.unwrap_or_else(|_| image.reference.to_string());
-            let level = staged.orders.assignment.level;
-            let mut is_authorized = image.digest.or(image.earlier).is_some();
-            let pulled = pull_image(staged, image, &account, &mut is_authorized).await;
-            pulled.map_err(|failure| to_prepare_failure(&name, &failure, is_authorized, level))
+            let full_reference =
+                image.reference.parse::<Reference>().map(|reference| reference.to_string());
+            let display_name = full_reference.unwrap_or_else(|_| image.reference.to_string());
+            let feature_level = staged.orders.assignment.level;
+            let mut had_access = image.digest.or(image.earlier).is_some();
+            let pull_result = pull_image(staged, image, &account, &mut had_access).await;
+            pull_result.map_err(|failure| {
+                to_prepare_failure(&display_name, &failure, had_access, feature_level)
+            })
         })
     }
 }
 
-/// Converts a pull failure into a prepare failure. A job that had access to its image waits for
-/// renewed credentials: it may have run for days, while the passwords of cloud registries expire
-/// within hours.
+/// Converts a pull failure into a start failure. If a job's credentials are rejected although it
+/// had access to its image, it waits for renewed credentials: it may have run for days, while the
+/// passwords of cloud registries expire within hours.
 fn to_prepare_failure(
-    image: &str,
+    image_name: &str,
     failure: &Failure,
-    is_authorized: bool,
-    level: FeatureLevel,
+    had_access: bool,
+    feature_level: FeatureLevel,
 ) -> PreflightFailure {
-    let why = format!("image {image}: {}", failure.why);
-    if failure.blame != Blame::Credentials || !is_authorized {
-        return PreflightFailure { step: failure.step(), why };
+    let reason = format!("image {image_name}: {}", failure.why);
+    if failure.blame != Blame::Credentials || !had_access {
+        return PreflightFailure { step: failure.step(), why: reason };
     }
-    let why = format!(
-        "{why}; the job had access before, so its credentials may have expired: renew them with \
+    let reason = format!(
+        "{reason}; the job had access before, so its credentials may have expired: renew them with \
          `yard secret set` or `yard image login`, and the next attempt uses them; if other nodes \
          have a credential helper, this node needs it too"
     );
-    // Below this feature level, an older agent may have to read this attempt's record.
-    let is_step_supported = level >= feature::OPERATIONS;
+    // Before `OPERATIONS`, agents cannot decode `ImageCredentials` in the attempt's record.
+    let is_step_supported = feature_level >= feature::OPERATIONS;
     let step = if is_step_supported { PrepareStep::ImageCredentials } else { PrepareStep::Image };
-    PreflightFailure { step, why }
+    PreflightFailure { step, why: reason }
 }
 
 async fn account(staged: &StagedAssignment) -> Result<Account, PreflightFailure> {
     let settings = &staged.orders.settings;
     let login = staged.orders.assignment.login.clone();
-    let node = settings.node.clone();
+    let node_name = settings.node.clone();
     let root_logins = settings.root_logins.clone();
     let dropped_groups = settings.dropped_groups.clone();
-    let policy =
-        AccountPolicy { node, as_agent: settings.jobs_as_agent, root_logins, dropped_groups };
+    let policy = AccountPolicy {
+        node: node_name,
+        as_agent: settings.jobs_as_agent,
+        root_logins,
+        dropped_groups,
+    };
     // The account lookup can block.
     match tokio::task::spawn_blocking(move || account_of(login.as_deref(), &policy)).await {
         Ok(account) => {
@@ -92,13 +100,13 @@ async fn account(staged: &StagedAssignment) -> Result<Account, PreflightFailure>
     }
 }
 
-/// Pulls the image, and records it for the shim. `is_authorized` is set once the job is known to
-/// have had access to the image.
+/// Pulls the image, and records it for the shim. Sets `had_access` once the job is known to have
+/// had access to the image.
 async fn pull_image(
     staged: &StagedAssignment,
     image: &ImageSpec,
     account: &Account,
-    is_authorized: &mut bool,
+    had_access: &mut bool,
 ) -> Result<(), Failure> {
     let reference = image.reference.parse::<Reference>();
     let reference = reference.map_err(|error| Failure::of_job(error.to_string()))?;
@@ -107,18 +115,22 @@ async fn pull_image(
     let settings = &staged.context.images.settings;
     // A job's own credentials take precedence over the node's credential helper.
     let uses_shared_credentials = matches!(image.login, None | Some(ImageLogin::Cluster));
-    let (host, helper, name) = match &reference {
+    let (host, helper, grantee_name) = match &reference {
         Reference::File(_) => (None, None, format!("account {}", account.uid)),
         Reference::Registry(remote) => {
             let helper = settings
                 .helper(remote, Some(&assignment.workspace))
                 .filter(|_| uses_shared_credentials);
-            let own_name = || login_name(image.login.as_ref(), assignment, account);
-            (Some(remote.host.clone()), helper, helper.map_or_else(own_name, Helper::login_name))
+            let job_grantee_name = || login_name(image.login.as_ref(), assignment, account);
+            (
+                Some(remote.host.clone()),
+                helper,
+                helper.map_or_else(job_grantee_name, Helper::login_name),
+            )
         }
     };
     let host = host.as_deref();
-    let login = move || -> StageFuture<'_, _> {
+    let fetch_credentials = move || -> StageFuture<'_, _> {
         match helper {
             Some(helper) => Box::pin(async move { helper.login().await.map(Some) }),
             None => Box::pin(login(staged, image, account, host.unwrap_or_default())),
@@ -131,32 +143,43 @@ async fn pull_image(
         Reference::Registry(_) => None,
     };
     let workspace = uses_shared_credentials.then(|| format!("workspace {}", assignment.workspace));
-    let login = Box::new(login);
-    let requester = Requester { name, workspace, login, identity, volume, pull: image.pull, peer };
-    let claims = staged.shim_path.join(Kind::Images.name());
+    let login = Box::new(fetch_credentials);
+    let requester = Requester {
+        name: grantee_name,
+        workspace,
+        login,
+        identity,
+        volume,
+        pull: image.pull,
+        peer,
+    };
+    let claims_file = staged.shim_path.join(Kind::Images.name());
     let mut pull =
-        Pull::new(&staged.context.images, reference, requester).for_assignment(id, claims);
-    let digest = digest(staged, image, &mut pull, host.is_none()).await?;
-    *is_authorized = true;
-    if host.is_some() && kept_digest(image) == Some(digest) {
+        Pull::new(&staged.context.images, reference, requester).for_assignment(id, claims_file);
+    let is_file = host.is_none();
+    let digest = digest(staged, image, &mut pull, is_file).await?;
+    *had_access = true;
+    if !is_file && kept_digest(image) == Some(digest) {
         pull.keep_earlier(digest).await;
     }
-    let image = pull.fetch(digest).await?;
+    let pulled_image = pull.fetch(digest).await?;
     let cdi_dirs = settings.cdi_dirs.clone();
     let has_gpus = !assignment.gpus.is_empty();
     let devices = settings.devices(has_gpus);
-    let staged_image = StagedImage { image, note: pull.note.take(), cdi_dirs, devices };
+    let staged_image =
+        StagedImage { image: pulled_image, note: pull.note.take(), cdi_dirs, devices };
     let bytes = minicbor::to_vec(staged_image).expect("writing to memory does not fail");
     Ok(std::fs::write(staged.shim_path.join(STAGED_IMAGE), bytes)?)
 }
 
-/// The digest of the previous attempt, unless the job wants its tag resolved for each one.
+/// The digest of the previous attempt, unless the job's pull policy resolves the tag for each
+/// attempt.
 fn kept_digest(image: &ImageSpec) -> Option<Digest> {
-    image.earlier.filter(|_| image.pull != Policy::Always)
+    image.earlier.filter(|_| image.pull != PullPolicy::Always)
 }
 
-/// The digest that all nodes of the attempt run. One node resolves a registry tag for all; an image
-/// file is read by each.
+/// Determines the digest that all nodes of the attempt run. One node resolves a registry tag for
+/// all of them, while each node reads an image file itself.
 async fn digest(
     staged: &StagedAssignment,
     image: &ImageSpec,
@@ -164,40 +187,42 @@ async fn digest(
     is_file: bool,
 ) -> Result<Digest, Failure> {
     let assignment = &staged.orders.assignment;
-    let is_first = assignment.node_rank == 0 && assignment.task_count == 1;
-    let known = match image.digest {
-        None if !is_first && !is_file => pin(staged, None).await?,
-        known => known,
+    let should_resolve_without_waiting = assignment.node_rank == 0 && assignment.task_count == 1;
+    let known_digest = match image.digest {
+        None if !should_resolve_without_waiting && !is_file => pin(staged, None).await?,
+        known_digest => known_digest,
     };
-    if let Some(digest) = known.filter(|_| !is_file) {
-        image.digest.into_iter().for_each(|earlier| pull.pin_digest(earlier));
+    if let Some(digest) = known_digest.filter(|_| !is_file) {
+        if let Some(spec_digest) = image.digest {
+            pull.pin_digest(spec_digest);
+        }
         return Ok(digest);
     }
-    let resolved = match kept_digest(image) {
-        Some(earlier) => pull.resume(earlier).await?,
+    let resolved_digest = match kept_digest(image) {
+        Some(previous_digest) => pull.resume(previous_digest).await?,
         None => pull.resolve().await?,
     };
-    let pinned = match known {
-        None => pin(staged, Some(resolved)).await?.unwrap_or(resolved),
-        Some(known) => known,
+    let pinned_digest = match known_digest {
+        None => pin(staged, Some(resolved_digest)).await?.unwrap_or(resolved_digest),
+        Some(known_digest) => known_digest,
     };
-    if is_file && pinned != resolved {
+    if is_file && pinned_digest != resolved_digest {
         return Err(Failure::of_job(format!(
             "the image on {} differs from the one that the job started with; give a new \
              image a new name",
             staged.context.name
         )));
     }
-    Ok(pinned)
+    Ok(pinned_digest)
 }
 
-/// Proposes `resolved` as the attempt's digest, or only queries if it is `None`. Returns the pinned
-/// digest, if there is one yet.
+/// Proposes `resolved_digest` as the attempt's digest, or only queries if it is `None`. Returns the
+/// pinned digest, if there is one yet.
 async fn pin(
     staged: &StagedAssignment,
-    resolved: Option<Digest>,
+    resolved_digest: Option<Digest>,
 ) -> Result<Option<Digest>, Failure> {
-    let digest = resolved.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
+    let digest = resolved_digest.map(|digest| digest.0.to_vec().into()).unwrap_or_default();
     let request = PinImageRequest { allocation_id: staged.orders.id.allocation.0, digest };
     let call = |mut client: link::Client| {
         let request = request.clone();
@@ -214,16 +239,19 @@ async fn pin(
     Ok(None)
 }
 
-/// The name of the credentials in the node's records. It is stable across password changes.
+/// The name under which the node's image records grant access to these credentials. It is stable
+/// across password changes.
 fn login_name(login: Option<&ImageLogin>, assignment: &Assignment, account: &Account) -> String {
+    let [anonymous_name, cluster_name] = Pull::SHARED_LOGIN_NAMES;
     match login {
-        None => Pull::SHARED_LOGIN_NAMES[0].into(),
-        Some(ImageLogin::Cluster) => Pull::SHARED_LOGIN_NAMES[1].into(),
+        None => anonymous_name.into(),
+        Some(ImageLogin::Cluster) => cluster_name.into(),
         Some(ImageLogin::Secret(name)) => format!("secret {}/{name}", assignment.workspace),
         Some(ImageLogin::DockerConfig) => format!("account {}", account.uid),
     }
 }
 
+/// Fetches the registry credentials that the job names; `None` for anonymous access.
 async fn login(
     staged: &StagedAssignment,
     image: &ImageSpec,
@@ -236,10 +264,10 @@ async fn login(
             return node_images::cluster_login(&staged.context.cluster, host).await;
         }
         Some(ImageLogin::Secret(name)) => {
-            let job_secrets = secrets::fetch_all(staged, PrepareStep::Image).await;
-            let job_secrets =
-                job_secrets.map_err(|failure| Failure::of_credentials(failure.why))?;
-            let secret_value = job_secrets.0.into_iter().find(|secret| *secret.name == **name);
+            let fetch_result = secrets::fetch_all(staged, PrepareStep::Image).await;
+            let Values(job_secrets) =
+                fetch_result.map_err(|failure| Failure::of_credentials(failure.why))?;
+            let secret_value = job_secrets.into_iter().find(|secret| *secret.name == **name);
             (
                 format!("the secret {name}"),
                 secret_value.map(|secret| secret.data).unwrap_or_default(),
@@ -247,20 +275,22 @@ async fn login(
         }
         Some(ImageLogin::DockerConfig) => {
             let path = format!("{}/.docker/config.json", account.home);
-            let read = staged.context.images.read_as(account.identity.as_ref(), path.clone());
-            let as_credentials = |failure: Failure| {
+            let read_config =
+                staged.context.images.read_as(account.identity.as_ref(), path.clone());
+            let blame_credentials = |failure: Failure| {
                 if failure.blame.is_refusal() {
                     Failure::of_credentials(failure.why)
                 } else {
                     failure
                 }
             };
-            (path, read.await.map_err(as_credentials)?)
+            (path, read_config.await.map_err(blame_credentials)?)
         }
     };
-    let refused =
-        |why| Failure::of_credentials(format!("{origin} {why}; put USER:PASSWORD into a secret"));
-    Login::read(&bytes, host).map(Some).map_err(refused)
+    let invalid_credentials = |reason| {
+        Failure::of_credentials(format!("{origin} {reason}; put USER:PASSWORD into a secret"))
+    };
+    Login::read(&bytes, host).map(Some).map_err(invalid_credentials)
 }
 
 /// The node from which this one downloads layers. A gang's nodes form a binary tree ordered by node

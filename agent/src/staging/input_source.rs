@@ -1,5 +1,6 @@
-//! Another job's output as the source of a download. Any coordinator serves it, from the
-//! producer's nodes or from its copies; a call that fails is repeated at the next coordinator.
+//! Another job's output as the source of a download. Any coordinator serves it, from the nodes of
+//! the producing job or from the coordinators' copies. A failed call is retried at the next
+//! coordinator.
 
 use super::Context;
 use crate::cluster::link;
@@ -18,20 +19,22 @@ use yard_runtime::download::{Kind, Page, Remote, RemoteError};
 const RETRY_FOR: Duration = Duration::from_secs(60);
 /// How long one response, or one piece of a file, may take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause before a call is repeated.
+/// The delay before a call is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The connection to one coordinator at a time.
+/// A connection to one coordinator, which fails over to the next.
 pub(super) struct Coordinators<'a> {
     context: &'a Context,
     index: Cell<usize>,
     client: RefCell<Option<link::Client>>,
 }
 
-/// The output of one task of the producer.
+/// The output of one task of the producing job.
 pub(super) struct TaskOutput<'a> {
     pub(super) coordinators: &'a Coordinators<'a>,
+    /// Identifies the input and the task in requests.
     pub(super) place: InputPlace,
+    /// The names of the nodes that ran the task.
     pub(super) nodes: Vec<String>,
 }
 
@@ -45,13 +48,14 @@ pub(super) struct CallError {
 impl<'a> Coordinators<'a> {
     pub(super) fn new(context: &'a Context) -> Coordinators<'a> {
         // Nodes that start together spread over the coordinators.
-        let index = Cell::new(usize::from(rand::random::<u16>()));
-        Coordinators { context, index, client: RefCell::new(None) }
+        let coordinator_index = Cell::new(usize::from(rand::random::<u16>()));
+        Coordinators { context, index: coordinator_index, client: RefCell::new(None) }
     }
 
-    pub(super) async fn sources(&self, place: &InputPlace) -> Result<InputSources, CallError> {
+    /// The tasks or nodes that have an input.
+    pub(super) async fn sources(&self, location: &InputPlace) -> Result<InputSources, CallError> {
         let deadline = Instant::now() + RETRY_FOR;
-        self.call(deadline, async |mut client| client.describe_input(place.clone()).await).await
+        self.call(deadline, async |mut client| client.describe_input(location.clone()).await).await
     }
 
     async fn call<T>(
@@ -68,7 +72,8 @@ impl<'a> Coordinators<'a> {
         }
     }
 
-    /// Moves on to the next coordinator, unless a retry is pointless or too late.
+    /// Drops the connection and waits, so that the retry goes to the next coordinator. Fails if the
+    /// error is permanent or the deadline has passed.
     async fn before_retry(&self, status: &Status, deadline: Instant) -> Result<(), CallError> {
         let code = status.code();
         let message = status.message().to_string();
@@ -80,14 +85,16 @@ impl<'a> Coordinators<'a> {
         Ok(())
     }
 
+    /// The current connection, or else a new one to the next coordinator.
     fn client(&self) -> Result<link::Client, Status> {
         if let Some(client) = self.client.borrow().clone() {
             return Ok(client);
         }
-        let members = self.context.cluster.rosters.watch().borrow().members.clone();
+        let coordinators = self.context.cluster.rosters.watch().borrow().members.clone();
         self.index.set(self.index.get() + 1);
-        let member = members.get(self.index.get() % members.len().max(1));
-        let (id, address) = member.ok_or_else(|| Status::unavailable("no coordinator is known"))?;
+        let coordinator = coordinators.get(self.index.get() % coordinators.len().max(1));
+        let (id, address) =
+            coordinator.ok_or_else(|| Status::unavailable("no coordinator is known"))?;
         let relay = self.context.cluster.relay_for(address);
         let client =
             link::client_for_member(relay.as_deref(), *id, address, &self.context.cluster.tls);
@@ -97,8 +104,8 @@ impl<'a> Coordinators<'a> {
 }
 
 async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let timed_out = |_| Status::deadline_exceeded("the coordinator does not respond");
-    timeout(RESPONSE_TIMEOUT, call).await.map_err(timed_out)?
+    let timeout_status = |_| Status::deadline_exceeded("the coordinator does not respond");
+    timeout(RESPONSE_TIMEOUT, call).await.map_err(timeout_status)?
 }
 
 /// Whether every coordinator would give the same answer, now and later.
@@ -108,11 +115,15 @@ fn is_final(code: Code) -> bool {
 }
 
 impl TaskOutput<'_> {
-    fn place(&self, node: usize, path: &str) -> Option<InputPlace> {
-        Some(InputPlace { node: self.nodes[node].clone(), path: path.into(), ..self.place.clone() })
+    fn place(&self, node_index: usize, path: &str) -> Option<InputPlace> {
+        Some(InputPlace {
+            node: self.nodes[node_index].clone(),
+            path: path.into(),
+            ..self.place.clone()
+        })
     }
 
-    /// The next piece of a file. A stream that breaks is opened again at the same offset.
+    /// Reads the next piece of a file. A broken stream is reopened at the same offset.
     async fn next_piece(&self, file: &mut FileStream) -> Result<Option<Bytes>, CallError> {
         let deadline = Instant::now() + RETRY_FOR;
         loop {
@@ -136,6 +147,7 @@ impl TaskOutput<'_> {
     }
 }
 
+/// A file that is being read. The request holds the offset of the next piece.
 struct FileStream {
     request: ReadInputRequest,
     pieces: Option<Streaming<v1::ReadFileResponse>>,
@@ -150,30 +162,31 @@ impl Remote for TaskOutput<'_> {
 
     async fn list(
         &self,
-        node: usize,
+        node_index: usize,
         path: &str,
-        after: &str,
+        after_name: &str,
         entries_max: u32,
     ) -> Result<Page, CallError> {
-        let place = self.place(node, path);
-        let request = ListInputRequest { place, after_name: after.into(), entries_max };
+        let location = self.place(node_index, path);
+        let request =
+            ListInputRequest { place: location, after_name: after_name.into(), entries_max };
         let list = async |mut client: link::Client| client.list_input(request.clone()).await;
         let response = self.coordinators.call(Instant::now() + RETRY_FOR, list).await?;
-        let more = response.page.is_some_and(|page| !page.next_key.is_empty());
-        Ok(Page { entries: response.entries.into_iter().map(named_kind).collect(), more })
+        let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
+        Ok(Page { entries: response.entries.into_iter().map(named_kind).collect(), more: has_more })
     }
 
     fn read(
         &self,
-        node: usize,
+        node_index: usize,
         path: &str,
         offset: u64,
     ) -> LocalBoxStream<'_, Result<Bytes, CallError>> {
-        let request = ReadInputRequest { place: self.place(node, path), offset };
-        let next = move |mut file: FileStream| async move {
+        let request = ReadInputRequest { place: self.place(node_index, path), offset };
+        let read_piece = move |mut file: FileStream| async move {
             Ok::<_, CallError>(self.next_piece(&mut file).await?.map(|data| (data, file)))
         };
-        stream::try_unfold(FileStream { request, pieces: None }, next).boxed_local()
+        stream::try_unfold(FileStream { request, pieces: None }, read_piece).boxed_local()
     }
 }
 

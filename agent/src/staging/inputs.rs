@@ -1,8 +1,9 @@
 //! The stage that downloads inputs that are outputs of other jobs. They are stored in the shim's
 //! directory before the shim starts, and removed with it.
 //!
-//! **Invariants.** Only the agent can enter the directory while it is written; the job's user gets
-//! it in `yard_agent_shim::prepare`. The ranks start with a complete input, or not at all.
+//! **Invariants.** Only the agent can enter the directory during the download;
+//! `yard_agent_shim::prepare` later gives it to the job's user. The ranks start with a complete
+//! input, or not at all.
 
 use super::input_source::{CallError, Coordinators, TaskOutput};
 use super::{Context, Stage, StageFuture, StagedAssignment};
@@ -26,7 +27,8 @@ use yard_runtime::download::{
 };
 use yard_runtime::shutdown::CancellationToken;
 
-/// Missing files that a failure names, and notes that are logged for one input.
+/// The limit on the missing files that a failure names, and on the notes that are logged for one
+/// input.
 const LINES_MAX: usize = 10;
 
 pub(super) struct Inputs;
@@ -45,20 +47,20 @@ impl Stage for Inputs {
         staged: &'a StagedAssignment,
     ) -> StageFuture<'a, Result<(), PreflightFailure>> {
         let context = staged.context.clone();
-        let shim_path = staged.shim_path.clone();
+        let shim_dir = staged.shim_path.clone();
         let job = staged.orders.assignment.job;
         let inputs = staged.launch.inputs.clone();
         Box::pin(async move {
             let runtime = tokio::runtime::Handle::current();
             let cancel = CancellationToken::new();
-            let _guard = cancel.clone().drop_guard();
+            let _cancel_on_drop = cancel.clone().drop_guard();
             // Use a blocking thread, because the files are written with blocking calls.
-            let work = move || {
+            let download_all = move || {
                 runtime.block_on(
-                    cancel.run_until_cancelled(download_inputs(&context, job, &inputs, &shim_path)),
+                    cancel.run_until_cancelled(download_inputs(&context, job, &inputs, &shim_dir)),
                 )
             };
-            let result = tokio::task::spawn_blocking(work).await.ok().flatten();
+            let result = tokio::task::spawn_blocking(download_all).await.ok().flatten();
             result.unwrap_or_else(|| Err(transient("the download was interrupted".into())))
         })
     }
@@ -68,54 +70,56 @@ async fn download_inputs(
     context: &Context,
     job: JobId,
     inputs: &[InputSpec],
-    shim_path: &Path,
+    shim_dir: &Path,
 ) -> Result<(), PreflightFailure> {
     let storage_error =
         |error: io::Error| transient(format!("cannot store the job's inputs: {error}"));
-    make_private(&shim_path.join(JOB_INPUTS)).map_err(storage_error)?;
-    let coordinators = Coordinators::new(context);
+    make_private(&shim_dir.join(JOB_INPUTS)).map_err(storage_error)?;
+    let client = Coordinators::new(context);
     let mut notes = Vec::new();
     for input in inputs {
         let Some(producer) = input.job else { continue };
         let label = format!("inputs.{}: {} of job {producer}", input.id, input.path);
-        let place = InputPlace { job_id: job.0, input: input.id.to_string(), ..Default::default() };
-        let destination = job_input_path(shim_path, input);
+        let location =
+            InputPlace { job_id: job.0, input: input.id.to_string(), ..Default::default() };
+        let destination = job_input_path(shim_dir, input);
         destination.parent().map_or(Ok(()), make_readable).map_err(storage_error)?;
-        let source = Source { coordinators: &coordinators, path: output_and_path(&input.path).1 };
-        match source.all_tasks(place, &destination).await {
+        let (_, path_in_output) = output_and_path(&input.path);
+        let source = Source { coordinators: &client, path: path_in_output };
+        match source.all_tasks(location, &destination).await {
             Ok(report) => {
                 notes.push(format!("{label}: downloaded {} files", report.files));
                 notes.extend(
                     report.notes.iter().take(LINES_MAX).map(|note| format!("{label}: {note}")),
                 );
             }
-            Err(Problem::Absent(why)) if input.optional => {
+            Err(Problem::Absent(reason)) if input.optional => {
                 // For an array job, some tasks may already have been downloaded.
                 let _ = fs::remove_dir_all(&destination);
-                notes.push(format!("{label} is optional, and skipped: {why}"));
+                notes.push(format!("{label} is optional, and skipped: {reason}"));
             }
-            Err(Problem::Absent(why) | Problem::Incomplete(why)) => {
-                let why = format!("{label} cannot be used: {why}");
-                return Err(PreflightFailure { step: PrepareStep::Setup, why });
+            Err(Problem::Absent(reason) | Problem::Incomplete(reason)) => {
+                let reason = format!("{label} cannot be used: {reason}");
+                return Err(PreflightFailure { step: PrepareStep::Setup, why: reason });
             }
-            Err(Problem::Transient(why)) => {
-                return Err(transient(format!("{label} cannot be downloaded: {why}")));
+            Err(Problem::Transient(reason)) => {
+                return Err(transient(format!("{label} cannot be downloaded: {reason}")));
             }
         }
     }
-    fs::write(shim_path.join(JOB_INPUT_NOTES), notes.join("\n")).map_err(storage_error)
+    fs::write(shim_dir.join(JOB_INPUT_NOTES), notes.join("\n")).map_err(storage_error)
 }
 
-/// A failure that another attempt, perhaps on another node, may not have.
-fn transient(why: String) -> PreflightFailure {
-    PreflightFailure { step: PrepareStep::Mount, why }
+/// A failure that a retry, perhaps on another node, may avoid.
+fn transient(reason: String) -> PreflightFailure {
+    PreflightFailure { step: PrepareStep::Mount, why: reason }
 }
 
-/// Why an input was not delivered.
+/// Why an input was not downloaded.
 enum Problem {
-    /// It does not exist, or is empty.
+    /// The input does not exist, or is empty.
     Absent(String),
-    /// All or part of it is lost, or access is denied.
+    /// All or part of the input is lost, or access is denied.
     Incomplete(String),
     /// The cluster or this node failed.
     Transient(String),
@@ -125,10 +129,10 @@ impl From<DownloadError<CallError>> for Problem {
     fn from(error: DownloadError<CallError>) -> Problem {
         match error {
             DownloadError::Remote(error) => error.into(),
-            DownloadError::NotFound(why)
-            | DownloadError::NotAllowed(why)
-            | DownloadError::TooMany(why) => Problem::Incomplete(why),
-            DownloadError::NoSpace(why) => Problem::Transient(why),
+            DownloadError::NotFound(reason)
+            | DownloadError::NotAllowed(reason)
+            | DownloadError::TooMany(reason) => Problem::Incomplete(reason),
+            DownloadError::NoSpace(reason) => Problem::Transient(reason),
             DownloadError::Local(path, error) => {
                 Problem::Transient(format!("cannot write {}: {error}", path.display()))
             }
@@ -139,13 +143,13 @@ impl From<DownloadError<CallError>> for Problem {
 impl From<CallError> for Problem {
     fn from(error: CallError) -> Problem {
         match error.cause().to_string() {
-            why if error.is_unreachable() => Problem::Transient(why),
-            why => Problem::Incomplete(why),
+            reason if error.is_unreachable() => Problem::Transient(reason),
+            reason => Problem::Incomplete(reason),
         }
     }
 }
 
-/// A path below an output of the producer.
+/// A path below an output of the producing job.
 struct Source<'a> {
     coordinators: &'a Coordinators<'a>,
     path: &'a str,
@@ -154,60 +158,66 @@ struct Source<'a> {
 impl Source<'_> {
     /// Downloads the output of a single task to `destination`, or those of an array to
     /// `destination/INDEX`.
-    async fn all_tasks(&self, place: InputPlace, destination: &Path) -> Result<Report, Problem> {
-        let sources = self.coordinators.sources(&place).await?;
+    async fn all_tasks(&self, location: InputPlace, destination: &Path) -> Result<Report, Problem> {
+        let sources = self.coordinators.sources(&location).await?;
         let mut total = Report::default();
         if sources.tasks.is_empty() {
-            total = self.task(place.clone(), sources.nodes, destination, false).await?;
+            let should_create_directory = false;
+            total = self
+                .task(location.clone(), sources.nodes, destination, should_create_directory)
+                .await?;
         } else {
             make_readable(destination).map_err(|error| Problem::Transient(error.to_string()))?;
         }
         for task in sources.tasks {
-            let place = InputPlace { task: Some(task), ..place.clone() };
+            let location = InputPlace { task: Some(task), ..location.clone() };
             let task_download = async {
-                let nodes = self.coordinators.sources(&place).await?.nodes;
-                self.task(place.clone(), nodes, &destination.join(task.to_string()), true).await
+                let nodes = self.coordinators.sources(&location).await?.nodes;
+                let task_dir = destination.join(task.to_string());
+                let should_create_directory = true;
+                self.task(location.clone(), nodes, &task_dir, should_create_directory).await
             };
-            let with_task = |why: String| format!("task {task}: {why}");
+            let prefix_with_task = |reason: String| format!("task {task}: {reason}");
             let report = task_download.await.map_err(|problem| match problem {
-                Problem::Absent(why) => Problem::Absent(with_task(why)),
-                Problem::Incomplete(why) => Problem::Incomplete(with_task(why)),
-                Problem::Transient(why) => Problem::Transient(with_task(why)),
+                Problem::Absent(reason) => Problem::Absent(prefix_with_task(reason)),
+                Problem::Incomplete(reason) => Problem::Incomplete(prefix_with_task(reason)),
+                Problem::Transient(reason) => Problem::Transient(prefix_with_task(reason)),
             })?;
             total.files += report.files;
-            total.notes.extend(report.notes.into_iter().take(LINES_MAX).map(with_task));
+            total.notes.extend(report.notes.into_iter().take(LINES_MAX).map(prefix_with_task));
         }
         Ok(total)
     }
 
-    /// Downloads one task's output. With `is_directory`, a single file is stored inside
-    /// `destination`.
+    /// Downloads one task's output. If that is a single file, it is stored as `destination`, or
+    /// inside it with `should_create_directory`.
     async fn task(
         &self,
-        place: InputPlace,
+        location: InputPlace,
         nodes: Vec<String>,
         destination: &Path,
-        is_directory: bool,
+        should_create_directory: bool,
     ) -> Result<Report, Problem> {
         if nodes.is_empty() {
             return Err(Problem::Absent("it never ran on a node".into()));
         }
-        let output = TaskOutput { coordinators: self.coordinators, place, nodes };
-        // Every node has a directory for the output, so one that is not found has been lost.
+        let output = TaskOutput { coordinators: self.coordinators, place: location, nodes };
+        // Every node creates the output's root directory, so a missing root means that the output
+        // is lost.
         let root = locate(&output, "").await?;
         let entry = match locate(&output, self.path).await {
-            Err(DownloadError::NotFound(why)) if root.missing.is_empty() => {
-                return Err(Problem::Absent(why));
+            Err(DownloadError::NotFound(reason)) if root.missing.is_empty() => {
+                return Err(Problem::Absent(reason));
             }
             entry => entry?,
         };
-        let free = destination
+        let free_bytes = destination
             .parent()
             .map(|parent| disk::free_above_reserve(parent, DISK_RESERVE_PERCENT));
-        let options = Options { for_job: true, bytes_max: free };
+        let options = Options { for_job: true, bytes_max: free_bytes };
         if entry.kind != Kind::Directory {
             let mut destination = destination.to_path_buf();
-            if is_directory {
+            if should_create_directory {
                 make_readable(&destination)
                     .map_err(|error| Problem::Transient(error.to_string()))?;
                 destination.push(Path::new(self.path).file_name().unwrap_or_default());
@@ -219,9 +229,9 @@ impl Source<'_> {
         match report.missing.len() {
             0 if report.files == 0 => Err(Problem::Absent("it is empty".into())),
             0 => Ok(report),
-            count => {
-                let missing = report.missing[..count.min(LINES_MAX)].join("; ");
-                let suffix = if count > LINES_MAX { "; and more" } else { "" };
+            missing_count => {
+                let missing = report.missing[..missing_count.min(LINES_MAX)].join("; ");
+                let suffix = if missing_count > LINES_MAX { "; and more" } else { "" };
                 Err(Problem::Incomplete(format!("it is incomplete; missing: {missing}{suffix}")))
             }
         }
@@ -238,6 +248,7 @@ fn make_private(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Creates a directory that all users can read, unless it exists.
 fn make_readable(path: &Path) -> io::Result<()> {
     match fs::create_dir(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),

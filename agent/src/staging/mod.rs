@@ -1,7 +1,7 @@
 //! Stages: the transfers that fetch an assignment's data before its shim starts, and save its data
 //! after its last rank exits.
 //!
-//! Stages run in the agent, because they call coordinators, may block for long, and outlive the
+//! Stages run in the agent, because they call coordinators, may take a long time, and outlive the
 //! shim. Work that is quick, or runs as the job's user, is instead a step of
 //! `yard_agent_shim::prepare`, which uses the data that the stage has fetched.
 //!
@@ -35,10 +35,10 @@ use yard_agent_images::Images;
 use yard_agent_shim::launch::{Assignment, Orders};
 use yard_core::launch::LaunchSpec;
 
-/// The stages in fetch order; they save and release in reverse. Volumes need secrets, and later
-/// stages may read from volumes. The image comes next, since other nodes wait for its layers.
-/// Outputs are collected first and copied last, since copying may wait for a coordinator until the
-/// deadline.
+/// The stages in fetch order; they save and release in reverse order. Secrets are fetched before
+/// volumes, which need them. The later stages may read from volumes, and the image is the first of
+/// these, since other nodes wait for its layers. On saving, outputs are collected first and copied
+/// last, since copying may wait for a coordinator until the deadline.
 pub(crate) static STAGES: &[&dyn Stage] = &[
     &outputs::Outputs,
     &secrets::Secrets,
@@ -61,12 +61,11 @@ pub fn needs_staging(assignment: &Assignment) -> bool {
     launch.is_some_and(|launch| stages_of(launch).next().is_some())
 }
 
-/// The future of a stage.
+/// The boxed future that a method of [`Stage`] returns.
 pub(crate) type StageFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The parts of the agent that stages use.
 pub(crate) struct Context {
-    /// The node's name.
     pub(crate) name: String,
     pub(crate) paths: Paths,
     /// The `yard` executable.
@@ -76,7 +75,7 @@ pub(crate) struct Context {
     pub(crate) code_cache: Arc<CodeCache>,
     /// `None` if this node creates no accounts.
     pub(crate) accounts: Option<Arc<Accounts>>,
-    /// The groups that jobs do not get.
+    /// The supplementary groups that are removed from the processes of jobs.
     pub(crate) dropped_groups: Vec<String>,
     pub(crate) images: Arc<Images>,
     pub(crate) volumes: Arc<Volumes>,
@@ -110,7 +109,7 @@ pub(crate) trait Stage: Send + Sync {
     }
 
     /// Saves the data that the ranks wrote. All processes have exited, and the assignment is not
-    /// reported as reaped until this returns. Returns a message for each loss.
+    /// reported as reaped until this returns. Returns messages that describe any lost data.
     fn save<'a>(&'a self, _: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async { Vec::new() })
     }

@@ -37,23 +37,24 @@ impl Stage for Mounts {
         staged: &'a StagedAssignment,
     ) -> StageFuture<'a, Result<(), PreflightFailure>> {
         Box::pin(async move {
-            let root = staged.context.paths.root();
-            // Mount points have no symlinks, but the configured directory may.
-            let real_root = root.canonicalize().unwrap_or_else(|_| root.into());
+            let data_dir = staged.context.paths.root();
+            // Mount points contain no symlinks, but the path of the data directory may, so check
+            // both forms.
+            let real_data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into());
             let hides_agent_files = |spec: &&MountSpec| {
                 let target = Path::new(&*spec.target);
                 let overlaps = |agent_dir: &Path| {
                     agent_dir.starts_with(target) || target.starts_with(agent_dir)
                 };
-                target.is_absolute() && (overlaps(root) || overlaps(&real_root))
+                target.is_absolute() && (overlaps(data_dir) || overlaps(&real_data_dir))
             };
             if let Some(spec) = staged.launch.mounts.iter().find(hides_agent_files) {
-                let why = format!(
+                let reason = format!(
                     "mounts: {}: the path would hide the agent's own files on this node; \
                      mount it elsewhere",
                     spec.target
                 );
-                return Err(PreflightFailure { step: PrepareStep::Setup, why });
+                return Err(PreflightFailure { step: PrepareStep::Setup, why: reason });
             }
             let secrets = if staged.launch.mounts.iter().any(|spec| spec.secret.is_some()) {
                 secrets::fetch_all(staged, PrepareStep::Mount).await?
@@ -61,9 +62,9 @@ impl Stage for Mounts {
                 Values(Vec::new())
             };
             let result = mount_volumes(staged, secrets).await;
-            result.map_err(|Failure { why, is_job_fault }| {
+            result.map_err(|Failure { why: reason, is_job_fault }| {
                 let step = if is_job_fault { PrepareStep::Setup } else { PrepareStep::Mount };
-                PreflightFailure { step, why }
+                PreflightFailure { step, why: reason }
             })
         })
     }
@@ -72,8 +73,8 @@ impl Stage for Mounts {
     /// reported as reaped.
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
-            let mut lost = Vec::new();
-            let log = last_log(staged);
+            let mut all_losses = Vec::new();
+            let job_log = last_log(staged);
             for (bind, directory) in mounted(staged) {
                 let losses = if bind.read_only {
                     Vec::new()
@@ -83,29 +84,29 @@ impl Stage for Mounts {
                 let target_path = display_path(&bind);
                 let losses: Vec<_> =
                     losses.iter().map(|loss| format!("mounts: {target_path}: {loss}")).collect();
-                if let Some(log) = &log {
+                if let Some(job_log) = &job_log {
                     if let Some(note) = limitation(&directory)
-                        && log.tail_contains("Input/output error")
+                        && job_log.tail_contains("Input/output error")
                     {
-                        log.append(&format!("mounts: {target_path}: note: {note}"));
+                        job_log.append(&format!("mounts: {target_path}: note: {note}"));
                     }
-                    losses.iter().for_each(|loss| log.append(loss));
+                    losses.iter().for_each(|loss| job_log.append(loss));
                 }
-                lost.extend(losses);
+                all_losses.extend(losses);
             }
-            lost
+            all_losses
         })
     }
 
     fn save_timed_out(&self, staged: &StagedAssignment) {
-        let Some(log) = last_log(staged) else { return };
+        let Some(job_log) = last_log(staged) else { return };
         for (bind, directory) in mounted(staged).filter(|(bind, _)| !bind.read_only) {
             let target_path = display_path(&bind);
-            log.append(&format!(
+            job_log.append(&format!(
                 "mounts: {target_path}: the flush timed out; recent writes may be lost"
             ));
-            if let Some(files) = lost_files(&directory) {
-                log.append(&format!("mounts: {target_path}: {files}"));
+            if let Some(message) = lost_files(&directory) {
+                job_log.append(&format!("mounts: {target_path}: {message}"));
             }
         }
     }
@@ -114,35 +115,38 @@ impl Stage for Mounts {
         Box::pin(async move {
             // Without the record of binds, nothing was mounted.
             let Some(binds) = read_binds(&staged.shim_path) else { return };
-            let user = tag(staged.orders.id);
+            let assignment_tag = tag(staged.orders.id);
             for bind in binds.mounts.iter().rev() {
                 if let Source::Volume(directory) = &bind.source {
-                    let is_silent = staged.context.volumes.is_unresponsive(directory);
-                    release(&staged.context.program, directory, &user, is_silent).await;
+                    let is_unresponsive = staged.context.volumes.is_unresponsive(directory);
+                    release(&staged.context.program, directory, &assignment_tag, is_unresponsive)
+                        .await;
                 }
             }
         })
     }
 }
 
-/// Flushes a volume. Returns the reasons why its server may lack writes of the job.
+/// Flushes a volume. Returns the reasons why some of the job's writes may not have reached the
+/// server.
 async fn flush_volume(staged: &StagedAssignment, directory: &str) -> Vec<String> {
-    let flushed = flush(&staged.context.program, directory).await;
+    let flush_result = flush(&staged.context.program, directory).await;
     let mut errors = client_errors(directory, &tag(staged.orders.id));
-    errors.retain(|error| !error.is_retried() || flushed.is_err());
+    errors.retain(|error| !error.is_retried() || flush_result.is_err());
     let mut losses: Vec<String> = errors.iter().map(describe_error).collect();
-    let Err(why) = flushed else { return losses };
-    losses.push(format!("{why}; the most recent writes may be lost"));
+    let Err(reason) = flush_result else { return losses };
+    losses.push(format!("{reason}; the most recent writes may be lost"));
     losses.extend(lost_files(directory));
     losses
 }
 
 /// A message that names the files of a volume that were not uploaded, if there are any.
 fn lost_files(directory: &str) -> Option<String> {
-    let pending = pending_files(directory);
-    let names = pending.iter().take(LOST_FILES_SHOWN).map(|name| name.escape_debug().to_string());
+    let pending_names = pending_files(directory);
+    let names =
+        pending_names.iter().take(LOST_FILES_SHOWN).map(|name| name.escape_debug().to_string());
     let names = names.collect::<Vec<String>>().join(", ");
-    let count = pending.len();
+    let count = pending_names.len();
     let suffix = if count > LOST_FILES_SHOWN { ", ..." } else { "" };
     (count > 0).then(|| format!("files that were not uploaded ({count}): {names}{suffix}"))
 }
@@ -159,7 +163,7 @@ fn mounted(staged: &StagedAssignment) -> impl Iterator<Item = (Bind, String)> + 
     })
 }
 
-/// The path of a mount as the job wrote it.
+/// The path of a mount as it appears in the job file.
 fn display_path(bind: &Bind) -> &str {
     let relative = bind.target.strip_prefix(ROOT).and_then(|rest| rest.strip_prefix('/'));
     relative.unwrap_or(&bind.target)
@@ -167,53 +171,62 @@ fn display_path(bind: &Bind) -> &str {
 
 /// The log of an assignment's last task.
 fn last_log(staged: &StagedAssignment) -> Option<JobLog> {
-    let last = staged.orders.chain.tasks().count().checked_sub(1)?;
-    JobLog::of(&staged.context.paths, &staged.orders, last)
+    let last_position = staged.orders.chain.tasks().count().checked_sub(1)?;
+    JobLog::of(&staged.context.paths, &staged.orders, last_position)
 }
 
 async fn mount_volumes(staged: &StagedAssignment, secrets: Values) -> Result<(), Failure> {
     let login = staged.orders.assignment.login.clone();
     let dropped_groups = staged.orders.settings.dropped_groups.clone();
     // The account lookup can block.
-    let account = move || login.map_or(Ok(None), |login| identity_of(&login, &dropped_groups));
-    let account = tokio::task::spawn_blocking(account).await.map_err(|error| error.to_string())?;
-    let identity = account.map_err(|error| error.to_string())?;
-    let agent_ids = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
-    let owner = identity.as_ref().map_or(agent_ids, |identity| (identity.uid, identity.gid));
-    let groups = identity.map_or_else(|| vec![agent_ids.1], |identity| identity.groups);
+    let look_up_identity =
+        move || login.map_or(Ok(None), |login| identity_of(&login, &dropped_groups));
+    let lookup_result =
+        tokio::task::spawn_blocking(look_up_identity).await.map_err(|error| error.to_string())?;
+    let identity = lookup_result.map_err(|error| error.to_string())?;
+    let agent_uid = nix::unistd::geteuid().as_raw();
+    let agent_gid = nix::unistd::getegid().as_raw();
+    let owner =
+        identity.as_ref().map_or((agent_uid, agent_gid), |identity| (identity.uid, identity.gid));
+    let groups = identity.map_or_else(|| vec![agent_gid], |identity| identity.groups);
     let scratch = staged.context.paths.scratch(staged.orders.assignment.job, staged.orders.id);
     // Mounts that the job did not request come from its pool.
-    let job = JobSpec::from_json(&staged.orders.assignment.spec).ok();
-    let requested = job.iter().flat_map(|job| &job.mounts);
-    let requested: Vec<&str> = requested.map(|mount| mount.path.as_str()).collect();
-    let mut volumes = Vec::new();
+    let job_spec = JobSpec::from_json(&staged.orders.assignment.spec).ok();
+    let requested_mounts = job_spec.iter().flat_map(|job_spec| &job_spec.mounts);
+    let requested_paths: Vec<&str> = requested_mounts.map(|mount| mount.path.as_str()).collect();
+    let mut mount_requests = Vec::new();
     let mut binds =
         Binds { owner, groups, scratch: scratch.to_string_lossy().into(), mounts: Vec::new() };
     for spec in &staged.launch.mounts {
-        let failed = |why| format!("mounts: {}: {why}", spec.target);
-        let (source, order) = source_of(staged, spec, owner, &secrets).map_err(failed)?;
+        let with_target = |reason| format!("mounts: {}: {reason}", spec.target);
+        let (source, request) = source_of(staged, spec, owner, &secrets).map_err(with_target)?;
         if let Source::Local(directory) = &source {
             let context = &staged.context;
-            context.file_server.check(directory, context.paths.root()).await.map_err(failed)?;
+            context
+                .file_server
+                .check(directory, context.paths.root())
+                .await
+                .map_err(with_target)?;
         }
-        volumes.extend(order.map(|order| (&spec.target, order)));
-        binds.mounts.push(bind(spec, source, requested.contains(&&*spec.target)));
+        mount_requests.extend(request.map(|request| (&spec.target, request)));
+        let is_required = requested_paths.contains(&&*spec.target);
+        binds.mounts.push(bind(spec, source, is_required));
     }
     // Record the binds before mounting, so that `release` can find every mount.
     let bytes = minicbor::to_vec(&binds).expect("writing to memory does not fail");
-    let written = std::fs::write(staged.shim_path.join(BINDS), bytes);
-    written.map_err(|error| format!("cannot record the job's mounts: {error}"))?;
-    for (target, order) in volumes {
-        let mounted = staged.context.volumes.mount(&staged.context.program, &order).await;
-        mounted.map_err(|failure| {
-            let why = format!("mounts: {target}: {}", failure.why);
-            Failure { why, ..failure }
+    let write_result = std::fs::write(staged.shim_path.join(BINDS), bytes);
+    write_result.map_err(|error| format!("cannot record the job's mounts: {error}"))?;
+    for (target, request) in mount_requests {
+        let mount_result = staged.context.volumes.mount(&staged.context.program, &request).await;
+        mount_result.map_err(|failure| {
+            let reason = format!("mounts: {target}: {}", failure.why);
+            Failure { why: reason, ..failure }
         })?;
     }
     Ok(())
 }
 
-/// The bind source of a volume, and the order that mounts it on the node, if it needs one.
+/// The bind source of a mount, and the request that mounts its volume on the node, if it needs one.
 fn source_of(
     staged: &StagedAssignment,
     spec: &MountSpec,
@@ -244,16 +257,21 @@ fn source_of(
     let cgroups = cgroups.v2().into_iter().chain(cgroups.v1());
     let cgroups = cgroups.map(|path| path.to_string_lossy().into_owned()).collect();
     let spec = spec.clone();
-    let request = MountRequest { spec, owner, credentials, cgroups, cache, program, proxy: None };
-    let task = Operation::Mount(Box::new(request));
-    let order = HelperRequest { directory: directory.clone(), user: tag(staged.orders.id), task };
-    Ok((Source::Volume(directory), Some(order)))
+    let mount_request =
+        MountRequest { spec, owner, credentials, cgroups, cache, program, proxy: None };
+    let operation = Operation::Mount(Box::new(mount_request));
+    let request = HelperRequest {
+        directory: directory.clone(),
+        user: tag(staged.orders.id),
+        task: operation,
+    };
+    Ok((Source::Volume(directory), Some(request)))
 }
 
 /// The credentials in a volume's secret, if it has one.
-fn credentials(spec: &MountSpec, secrets: &Values) -> Result<Option<String>, String> {
+fn credentials(spec: &MountSpec, Values(secrets): &Values) -> Result<Option<String>, String> {
     let Some(name) = &spec.secret else { return Ok(None) };
-    let value = secrets.0.iter().find(|secret| *secret.name == **name);
+    let value = secrets.iter().find(|secret| *secret.name == **name);
     let text = value.and_then(|secret| String::from_utf8(secret.data.clone()).ok());
     text.map(Some).ok_or_else(|| format!("its secret {name} is missing or not valid UTF-8"))
 }
@@ -264,24 +282,25 @@ fn bind(spec: &MountSpec, source: Source, is_required: bool) -> Bind {
     } else {
         format!("{ROOT}/{}", spec.target)
     };
-    let sub = spec.sub.as_deref().map(str::to_string);
-    Bind { source, sub, target, read_only: spec.read_only, is_required }
+    let subdirectory = spec.sub.as_deref().map(str::to_string);
+    Bind { source, sub: subdirectory, target, read_only: spec.read_only, is_required }
 }
 
-/// The volume that holds `path`, as the job sees it; `None` if no mount covers it, or a tmpfs does.
+/// The volume that holds `path`, which is a path in the job's mount namespace; `None` if no mount
+/// covers it, or a tmpfs does.
 pub(super) fn volume_of(staged: &StagedAssignment, path: &str) -> Option<OnVolume> {
     let mut binds = read_binds(&staged.shim_path)?.mounts.into_iter();
-    let Bind { source, sub, target, .. } =
+    let Bind { source, sub: subdirectory, target, .. } =
         binds.rfind(|bind| Path::new(path).starts_with(&bind.target))?;
-    let sub = sub.as_deref().unwrap_or(".");
-    let (mount, path) = match source {
-        Source::Volume(directory) => (Some(format!("{directory}/at")), sub.into()),
-        Source::Local(directory) => (None, format!("{directory}/{sub}")),
+    let subdirectory = subdirectory.as_deref().unwrap_or(".");
+    let (mount_point, path) = match source {
+        Source::Volume(directory) => (Some(format!("{directory}/at")), subdirectory.into()),
+        Source::Local(directory) => (None, format!("{directory}/{subdirectory}")),
         Source::Memory(_) => return None,
     };
-    Some(OnVolume { target, mount, path })
+    Some(OnVolume { target, mount: mount_point, path })
 }
 
-fn read_binds(shim_path: &Path) -> Option<Binds> {
-    minicbor::decode(&std::fs::read(shim_path.join(BINDS)).ok()?).ok()
+fn read_binds(shim_dir: &Path) -> Option<Binds> {
+    minicbor::decode(&std::fs::read(shim_dir.join(BINDS)).ok()?).ok()
 }

@@ -1,8 +1,8 @@
-//! Copies outputs to two coordinators, in case their node is lost. An output that is too large
-//! stays on the node only.
+//! The stage that copies outputs to two coordinators, in case their node is lost. An output that is
+//! too large stays on the node only.
 //!
-//! While no coordinator is reachable, the attempt's end is delayed, up to the save deadline. Copies
-//! that are still missing then are left to the [`super::copy_queue`].
+//! While no coordinator is reachable, the attempt does not finish, up to the save deadline. The
+//! [`super::copy_queue`] retries the copies that are still missing then.
 
 use super::collect::{new_record, truncate_note};
 use super::copy_queue::Key;
@@ -35,10 +35,14 @@ use yard_proto::internal::put_output_request::What;
 use yard_proto::internal::{AssignmentRef, OutputHead, PutOutputRequest};
 use yard_runtime::backoff::Backoff;
 
-/// How long it may take to read one output, and to send it to one coordinator.
+/// The timeout for archiving one output, and separately for sending it to one coordinator.
 const TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// How long a restarted coordinator may need to catch up and learn of an attempt.
+/// How long a restarted coordinator may need to apply the log up to an attempt.
 const CATCH_UP: Duration = Duration::from_secs(5);
+
+/// The first delay between two rounds of copies.
+const FIRST_RETRY_DELAY_MS: u64 = 100;
+const RETRY_DELAY_MS_MAX: u64 = 2_000;
 
 pub(super) struct Outputs;
 
@@ -69,14 +73,14 @@ impl Stage for Outputs {
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
             let Some(key) = Key::of(staged) else { return Vec::new() };
-            let stored = Record::read(&key.directory(&staged.context.paths));
-            let mut record = stored.unwrap_or_else(|| new_record(staged));
-            let mut backoff = Backoff::new(100, 2_000);
-            let mut last_unreachable = Instant::now();
+            let stored_record = Record::read(&key.directory(&staged.context.paths));
+            let mut record = stored_record.unwrap_or_else(|| new_record(staged));
+            let mut backoff = Backoff::new(FIRST_RETRY_DELAY_MS, RETRY_DELAY_MS_MAX);
+            let mut last_unreachable_at = Instant::now();
             loop {
                 match copy_missing(&staged.context, key, &mut record).await {
-                    Outcome::Unreachable => last_unreachable = Instant::now(),
-                    Outcome::Unknown if last_unreachable.elapsed() < CATCH_UP => {}
+                    Outcome::Unreachable => last_unreachable_at = Instant::now(),
+                    Outcome::Unknown if last_unreachable_at.elapsed() < CATCH_UP => {}
                     Outcome::Done | Outcome::Later | Outcome::Unknown => return Vec::new(),
                 }
                 sleep(backoff.next(rand::random())).await;
@@ -94,24 +98,24 @@ pub(super) async fn copy_missing(context: &Context, key: Key, record: &mut Recor
         record.outputs[position] = output;
     }
     let paths = context.paths.clone();
-    let new = record.clone();
-    let store = move || {
-        let stored = Record::update(&key.directory(&paths), |stored| {
-            let Some(mut stored) = stored else { return new };
-            for (old, new) in stored.outputs.iter_mut().zip(new.outputs) {
-                old.holders = new.holders;
-                old.copy_problem = new.copy_problem;
+    let updated_record = record.clone();
+    let store_results = move || {
+        let update_result = Record::update(&key.directory(&paths), |stored_record| {
+            let Some(mut stored_record) = stored_record else { return updated_record };
+            for (stored, updated) in stored_record.outputs.iter_mut().zip(updated_record.outputs) {
+                stored.holders = updated.holders;
+                stored.copy_problem = updated.copy_problem;
             }
-            stored
+            stored_record
         });
         match outcome {
             Outcome::Done => key.dequeue(&paths),
-            // The disk may have been full when it was first queued.
+            // Enqueue the attempt again: the first try may have failed on a full disk.
             Outcome::Later | Outcome::Unknown | Outcome::Unreachable => key.enqueue(&paths)?,
         }
-        stored
+        update_result
     };
-    if let Ok(Err(error)) = spawn_blocking(store).await {
+    if let Ok(Err(error)) = spawn_blocking(store_results).await {
         tracing::warn!(job = %key.job, %error, "cannot record the copies of a job's outputs");
     }
     outcome
@@ -119,22 +123,22 @@ pub(super) async fn copy_missing(context: &Context, key: Key, record: &mut Recor
 
 /// Sends one output to coordinators that lack it, until enough of them have it.
 async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOutput) -> Outcome {
-    let members = context.cluster.rosters.watch().borrow().members.clone();
-    let copies_wanted = members.len().clamp(1, LOG_REPLICAS);
-    output.holders.retain(|holder| members.iter().any(|(id, _)| id == holder));
+    let coordinators = context.cluster.rosters.watch().borrow().members.clone();
+    let required_copies = coordinators.len().clamp(1, LOG_REPLICAS);
+    output.holders.retain(|id_with_copy| coordinators.iter().any(|(id, _)| id == id_with_copy));
     let directory = context.paths.outputs(key.job, key.task, key.attempt).join(&output.name);
-    if output.holders.len() >= copies_wanted || !should_copy(&directory).await {
+    if output.holders.len() >= required_copies || !should_copy(&directory).await {
         return Outcome::Done;
     }
-    let packed = timeout(TIMEOUT, pack(context, record.login.as_deref(), &directory)).await;
-    let archive = match packed.unwrap_or_else(|_| Err("reading it took too long".into())) {
+    let archive_result = timeout(TIMEOUT, pack(context, record.login.as_deref(), &directory)).await;
+    let archive = match archive_result.unwrap_or_else(|_| Err("reading it took too long".into())) {
         Ok(archive) => Arc::new(archive),
         Err(cause) => {
             output.copy_problem = truncate_note(&cause);
             return Outcome::Later;
         }
     };
-    let head = OutputHead {
+    let header = OutputHead {
         assignment: Some(AssignmentRef {
             allocation_id: record.assignment.allocation.0,
             group: u32::from(record.assignment.group),
@@ -145,23 +149,28 @@ async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOut
         name: output.name.clone(),
         evacuated: None,
     };
-    // Keep the best outcome: one coordinator's refusal ends the wait for unreachable ones.
+    // Keep the best outcome: once one coordinator has refused, there is no need to wait for
+    // unreachable ones.
     let mut outcome = Outcome::Unreachable;
-    for member in log_replica_members(key.job, members.iter().map(|(id, _)| *id)) {
-        let lacks_copy = |(id, _): &&(MemberId, _)| *id == member && !output.holders.contains(id);
-        let Some((_, address)) = members.iter().find(lacks_copy) else { continue };
-        let sent = timeout(TIMEOUT, send(context, (member, address), head.clone(), &archive)).await;
-        match sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))) {
-            Ok(()) => output.holders.push(member),
+    for coordinator in log_replica_members(key.job, coordinators.iter().map(|(id, _)| *id)) {
+        let lacks_copy =
+            |(id, _): &&(MemberId, _)| *id == coordinator && !output.holders.contains(id);
+        let Some((_, address)) = coordinators.iter().find(lacks_copy) else { continue };
+        let send_result =
+            timeout(TIMEOUT, send(context, (coordinator, address), header.clone(), &archive)).await;
+        match send_result
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")))
+        {
+            Ok(()) => output.holders.push(coordinator),
             Err(status) => {
-                let (failure, problem) = classify_failure(&status);
-                if failure <= outcome {
-                    outcome = failure;
+                let (failure_outcome, problem) = classify_failure(&status);
+                if failure_outcome <= outcome {
+                    outcome = failure_outcome;
                     output.copy_problem = truncate_note(&problem);
                 }
             }
         }
-        if output.holders.len() >= copies_wanted {
+        if output.holders.len() >= required_copies {
             output.copy_problem.clear();
             return Outcome::Done;
         }
@@ -173,40 +182,45 @@ async fn copy(context: &Context, key: Key, record: &Record, output: &mut KeptOut
 async fn should_copy(directory: &Path) -> bool {
     let directory = directory.to_path_buf();
     let size = spawn_blocking(move || size_of(&directory)).await;
+    // If the size is unknown, try to copy the output.
     let DirectorySize { bytes, files } = size.unwrap_or(DirectorySize { bytes: 0, files: 1 });
     bytes <= CODE_BYTES_MAX && (1..=CODE_FILES_MAX).contains(&(files as usize))
 }
 
 /// The outcome of a failed upload, and its description for users.
 fn classify_failure(status: &Status) -> (Outcome, String) {
-    let text = link::describe_status(status);
+    let description = link::describe_status(status);
     match status.code() {
         Code::ResourceExhausted => {
-            let text = "the coordinators have no space for a copy; free some with yard rm JOB";
-            (Outcome::Later, text.into())
+            let description =
+                "the coordinators have no space for a copy; free some with yard rm JOB";
+            (Outcome::Later, description.into())
         }
-        Code::NotFound => (Outcome::Unknown, format!("the copy was refused: {text}")),
+        Code::NotFound => (Outcome::Unknown, format!("the copy was refused: {description}")),
         Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded => {
-            (Outcome::Unreachable, format!("cannot reach a coordinator: {text}"))
+            (Outcome::Unreachable, format!("cannot reach a coordinator: {description}"))
         }
-        _ => (Outcome::Later, format!("the copy failed: {text}")),
+        _ => (Outcome::Later, format!("the copy failed: {description}")),
     }
 }
 
 /// Writes the archive of an output to an unlinked file. The output is read as the job's user.
 async fn pack(context: &Context, login: Option<&str>, directory: &Path) -> Result<File, String> {
-    let failed = |error: std::io::Error| format!("cannot write its archive: {error}");
+    let describe_error = |error: std::io::Error| format!("cannot write its archive: {error}");
     let path = context.paths.trash().join(format!("output-{:016x}", rand::random::<u64>()));
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let file = rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR);
-    let file = File::from(file.map_err(|errno| failed(errno.into()))?);
+    let file = File::from(file.map_err(|errno| describe_error(errno.into()))?);
     let _ = std::fs::remove_file(&path);
     let mut command = Command::new(&context.program);
     let account = helper_argument(login.unwrap_or_default(), &context.dropped_groups);
     command.arg("pack").arg(account).arg(directory).current_dir("/").env_clear();
-    command.stdin(Stdio::null()).stdout(file.try_clone().map_err(failed)?).stderr(Stdio::piped());
-    let child = command.kill_on_drop(true).spawn().map_err(failed)?;
-    let output = child.wait_with_output().await.map_err(failed)?;
+    command
+        .stdin(Stdio::null())
+        .stdout(file.try_clone().map_err(describe_error)?)
+        .stderr(Stdio::piped());
+    let child = command.kill_on_drop(true).spawn().map_err(describe_error)?;
+    let output = child.wait_with_output().await.map_err(describe_error)?;
     if output.status.success() {
         Ok(file)
     } else {
@@ -214,33 +228,35 @@ async fn pack(context: &Context, login: Option<&str>, directory: &Path) -> Resul
     }
 }
 
+/// Uploads the archive of an output to one coordinator.
 async fn send(
     context: &Context,
-    (member, address): (MemberId, &str),
-    head: OutputHead,
+    (coordinator, address): (MemberId, &str),
+    header: OutputHead,
     archive: &Arc<File>,
 ) -> Result<(), Status> {
     let relay = context.cluster.relay_for(address);
-    let client = link::client_for_member(relay.as_deref(), member, address, &context.cluster.tls);
+    let client =
+        link::client_for_member(relay.as_deref(), coordinator, address, &context.cluster.tls);
     let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
     let archive = Arc::clone(archive);
-    let (out, queue) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
-    let read = spawn_blocking(move || {
-        let mut next = Some(What::Head(head));
+    let (request_tx, request_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
+    let reader_task = spawn_blocking(move || {
+        let mut next_message = Some(What::Head(header));
         let mut offset = 0;
-        while let Some(what) = next {
-            // If the coordinator stops reading, its answer gives the reason.
-            if out.blocking_send(PutOutputRequest { what: Some(what) }).is_err() {
+        while let Some(message) = next_message {
+            // If the coordinator stops reading, its response gives the reason.
+            if request_tx.blocking_send(PutOutputRequest { what: Some(message) }).is_err() {
                 return;
             }
             let mut data = vec![0; LOG_READ_BYTES_MAX];
-            let read = archive.read_at(&mut data, offset).unwrap_or(0);
-            data.truncate(read);
+            let read_bytes = archive.read_at(&mut data, offset).unwrap_or(0);
+            data.truncate(read_bytes);
             offset += data.len() as u64;
-            next = (!data.is_empty()).then(|| What::Data(data.into()));
+            next_message = (!data.is_empty()).then(|| What::Data(data.into()));
         }
     });
-    let sent = client.put_output(ReceiverStream::new(queue)).await;
-    drop(read);
-    sent.map(drop)
+    let upload_result = client.put_output(ReceiverStream::new(request_rx)).await;
+    drop(reader_task);
+    upload_result.map(drop)
 }

@@ -1,4 +1,4 @@
-//! Runs the stages that the driver orders: assignments concurrently, and the stages of each in
+//! Runs the stages that the driver requests: assignments concurrently, and the stages of each in
 //! sequence.
 
 use super::{Context, StagedAssignment, stages_of};
@@ -26,7 +26,7 @@ const SLOW_STAGE: Duration = Duration::from_millis(500);
 /// Runs until `stop` is cancelled. The next agent repeats any unfinished work.
 pub(crate) async fn run(
     context: Arc<Context>,
-    mut orders: mpsc::Receiver<StageOrder>,
+    mut request_rx: mpsc::Receiver<StageOrder>,
     stop: CancellationToken,
 ) {
     let paths = context.paths.clone();
@@ -39,17 +39,20 @@ pub(crate) async fn run(
     };
     runner.tasks.spawn(super::copy_queue::run(runner.context.clone()));
     runner.tasks.spawn(async move {
-        let sweep_paths = paths.clone();
-        let sweep =
-            move || secret_files::sweep(sweep_paths.root(), |id| sweep_paths.shim(id).exists());
+        let secret_sweep_paths = paths.clone();
+        let sweep_secrets = move || {
+            secret_files::sweep(secret_sweep_paths.root(), |id| {
+                secret_sweep_paths.shim(id).exists()
+            })
+        };
         // Both sweeps remove leftovers of assignments that this agent does not know.
-        let _ = tokio::task::spawn_blocking(sweep).await;
+        let _ = tokio::task::spawn_blocking(sweep_secrets).await;
         mounts::sweep(&paths, &program).await;
     });
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            Some(order) = orders.recv() => runner.start_order(order),
+            Some(request) = request_rx.recv() => runner.start_order(request),
             Some(result) = runner.tasks.join_next() => {
                 if let Err(error) = result && let Ok(panic) = error.try_into_panic() {
                     std::panic::resume_unwind(panic);
@@ -63,16 +66,16 @@ pub(crate) async fn run(
 struct Runner {
     context: Arc<Context>,
     tasks: JoinSet<()>,
-    /// For each fetch, a token that cancels it, and a channel that closes when its task has exited.
+    /// For each fetch, a token that cancels it, and a channel that closes when its Tokio task has
+    /// exited.
     fetching: BTreeMap<AssignmentId, (CancellationToken, oneshot::Receiver<()>)>,
-    /// The deadline of each save.
     saving: BTreeMap<AssignmentId, watch::Sender<Instant>>,
 }
 
 impl Runner {
-    fn start_order(&mut self, order: StageOrder) {
+    fn start_order(&mut self, request: StageOrder) {
         let context = self.context.clone();
-        match order {
+        match request {
             StageOrder::Fetch(id) => {
                 let cancel = CancellationToken::new();
                 let (done_tx, done_rx) = oneshot::channel();
@@ -88,26 +91,26 @@ impl Runner {
                     }
                 });
             }
-            StageOrder::Save { id, within_ms } => {
-                let deadline = Instant::now() + Duration::from_millis(within_ms);
+            StageOrder::Save { id, within_ms: timeout_ms } => {
+                let deadline = Instant::now() + Duration::from_millis(timeout_ms);
                 if let Some(deadline_tx) = self.saving.get(&id) {
                     deadline_tx.send_modify(|current| *current = deadline.min(*current));
                     return;
                 }
-                let (deadline_tx, deadline) = watch::channel(deadline);
+                let (deadline_tx, deadline_rx) = watch::channel(deadline);
                 self.saving.insert(id, deadline_tx);
                 self.tasks.spawn(async move {
-                    let lost = save(&context, id, deadline).await;
-                    let _ = context.driver.saved(id, lost).await;
+                    let losses = save(&context, id, deadline_rx).await;
+                    let _ = context.driver.saved(id, losses).await;
                 });
             }
             StageOrder::Release(id) => {
                 self.saving.remove(&id);
-                let fetching = self.fetching.remove(&id);
+                let active_fetch = self.fetching.remove(&id);
                 self.tasks.spawn(async move {
-                    if let Some((cancel, done_rx)) = fetching {
+                    if let Some((cancel, done_rx)) = active_fetch {
                         cancel.cancel();
-                        // Nothing is ever sent: the channel closes when the task exits.
+                        // Nothing is ever sent: the channel closes when the Tokio task exits.
                         let _ = done_rx.await;
                     }
                     release(&context, id).await;
@@ -122,57 +125,57 @@ async fn fetch(context: &Arc<Context>, id: AssignmentId) -> Result<(), Preflight
     let staged = load_assignment(context, id)?;
     // Create the account first, because stages make it the owner of files.
     if let (Some(accounts), Some(login)) = (&context.accounts, &staged.orders.assignment.login) {
-        let failure = |why| PreflightFailure { step: PrepareStep::Account, why };
-        accounts.ensure(login).await.map_err(failure)?;
+        let account_failure = |reason| PreflightFailure { step: PrepareStep::Account, why: reason };
+        accounts.ensure(login).await.map_err(account_failure)?;
     }
     for stage in stages_of(&staged.launch) {
-        let since_ms = sys::wall_ms();
-        let mut pending = stage.fetch(&staged);
-        match timeout(SLOW_STAGE, &mut pending).await {
+        let started_wall_ms = sys::wall_ms();
+        let mut stage_fetch = stage.fetch(&staged);
+        match timeout(SLOW_STAGE, &mut stage_fetch).await {
             Ok(outcome) => outcome?,
             Err(_) => {
-                let _ = context.driver.stage_slow(id, stage.name(), since_ms).await;
-                pending.await?;
+                let _ = context.driver.stage_slow(id, stage.name(), started_wall_ms).await;
+                stage_fetch.await?;
             }
         }
     }
     Ok(())
 }
 
-/// Runs the save stages. Returns a message for each loss.
+/// Runs the stages' saves. Returns messages that describe any lost data.
 async fn save(
     context: &Arc<Context>,
     id: AssignmentId,
-    mut deadline: watch::Receiver<Instant>,
+    mut deadline_rx: watch::Receiver<Instant>,
 ) -> Vec<String> {
-    // Without readable orders, nothing was fetched and nothing ran.
+    // If the shim's input is unreadable, nothing was fetched and nothing ran.
     let Ok(staged) = load_assignment(context, id) else { return Vec::new() };
-    let mut lost = Vec::new();
+    let mut all_losses = Vec::new();
     for stage in stages_of(&staged.launch).rev() {
         tokio::select! {
-            losses = stage.save(&staged) => lost.extend(losses),
-            () = wait_for_deadline(&mut deadline) => {
+            losses = stage.save(&staged) => all_losses.extend(losses),
+            () = wait_for_deadline(&mut deadline_rx) => {
                 stage.save_timed_out(&staged);
-                lost.push(format!("{}: timed out before everything was saved", stage.name()));
+                all_losses.push(format!("{}: timed out before everything was saved", stage.name()));
             }
         }
     }
-    lost
+    all_losses
 }
 
 /// Waits for a deadline that may be moved earlier.
-async fn wait_for_deadline(deadline: &mut watch::Receiver<Instant>) {
+async fn wait_for_deadline(deadline_rx: &mut watch::Receiver<Instant>) {
     loop {
-        let current = *deadline.borrow_and_update();
+        let deadline = *deadline_rx.borrow_and_update();
         tokio::select! {
-            () = sleep_until(current) => return,
-            Ok(()) = deadline.changed() => {}
+            () = sleep_until(deadline) => return,
+            Ok(()) = deadline_rx.changed() => {}
         }
     }
 }
 
 async fn release(context: &Arc<Context>, id: AssignmentId) {
-    // Without readable orders, nothing was fetched.
+    // If the shim's input is unreadable, nothing was fetched.
     let Ok(staged) = load_assignment(context, id) else { return };
     for stage in stages_of(&staged.launch).rev() {
         stage.release(&staged).await;
@@ -183,15 +186,20 @@ fn load_assignment(
     context: &Arc<Context>,
     id: AssignmentId,
 ) -> Result<StagedAssignment, PreflightFailure> {
-    let shim_path = context.paths.shim(id);
-    let loaded =
-        read_orders(&shim_path).and_then(|orders| Ok((orders.assignment.launch_spec()?, orders)));
-    let (launch, orders) =
+    let shim_dir = context.paths.shim(id);
+    let loaded = read_orders(&shim_dir)
+        .and_then(|shim_input| Ok((shim_input.assignment.launch_spec()?, shim_input)));
+    let (launch, shim_input) =
         loaded.map_err(|error| PreflightFailure { step: error.step(), why: error.to_string() })?;
-    Ok(StagedAssignment { orders, launch, shim_path, context: context.clone() })
+    Ok(StagedAssignment {
+        orders: shim_input,
+        launch,
+        shim_path: shim_dir,
+        context: context.clone(),
+    })
 }
 
-fn read_orders(shim_path: &Path) -> Result<Orders, PrepareError> {
-    let bytes = std::fs::read(shim_path.join(DETAIL));
+fn read_orders(shim_dir: &Path) -> Result<Orders, PrepareError> {
+    let bytes = std::fs::read(shim_dir.join(DETAIL));
     Orders::from_bytes(&bytes.map_err(|error| PrepareError::Details(error.to_string()))?)
 }

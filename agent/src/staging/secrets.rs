@@ -31,11 +31,12 @@ impl Stage for Secrets {
     }
 
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
-        let root = staged.context.paths.root().to_path_buf();
+        let data_dir = staged.context.paths.root().to_path_buf();
         let id = staged.orders.id;
         Box::pin(async move {
-            // A job may have left a tree of any size there.
-            let removal = tokio::task::spawn_blocking(move || secret_files::remove(&root, id));
+            // Use a blocking thread: a job may have left any number of files in the secret
+            // directory.
+            let removal = tokio::task::spawn_blocking(move || secret_files::remove(&data_dir, id));
             if let Err(error) = removal.await {
                 tracing::warn!(%error, "the removal of a job's secrets was interrupted");
             }
@@ -44,14 +45,18 @@ impl Stage for Secrets {
 }
 
 async fn store_secrets(staged: &StagedAssignment) -> Result<(), PreflightFailure> {
-    let failed = |why: String| PreflightFailure { step: PrepareStep::Secret, why };
-    let place = SecretDirectory::of(staged.context.paths.root(), staged.orders.id);
-    let place = place.ok_or_else(|| failed(NO_TMPFS_MESSAGE.into()))?;
-    let mut values = fetch_all(staged, PrepareStep::Secret).await?;
+    let secret_failure =
+        |reason: String| PreflightFailure { step: PrepareStep::Secret, why: reason };
+    let directory = SecretDirectory::of(staged.context.paths.root(), staged.orders.id);
+    let directory = directory.ok_or_else(|| secret_failure(NO_TMPFS_MESSAGE.into()))?;
+    let Values(mut secrets) = fetch_all(staged, PrepareStep::Secret).await?;
     // The job must not see the credentials of its volumes or its image.
-    let wanted = &staged.launch.secrets;
-    values.0.retain(|value| wanted.iter().any(|secret| *secret.name == *value.name));
-    place.write(&values).map_err(|error| failed(format!("cannot store the job's secrets: {error}")))
+    let requested_secrets = &staged.launch.secrets;
+    secrets
+        .retain(|secret| requested_secrets.iter().any(|requested| *requested.name == *secret.name));
+    directory
+        .write(&Values(secrets))
+        .map_err(|error| secret_failure(format!("cannot store the job's secrets: {error}")))
 }
 
 /// Fetches the secrets of the job, its volumes and its image. A failure is attributed to `step`,
@@ -67,15 +72,16 @@ pub(super) async fn fetch_all(
     let call = |mut client: link::Client| async move { client.secrets(request).await };
     let response =
         link::call_any_with_status(&staged.context.cluster, call).await.map_err(|status| {
-            // Below this feature level, an older agent may have to read this attempt's record.
+            // Before `OPERATIONS`, agents cannot decode `SecretKey` in the attempt's record, so
+            // keep `step`.
             let is_step_supported = staged.orders.assignment.level >= feature::OPERATIONS;
             let is_key_lost = is_step_supported && status.code() == tonic::Code::DataLoss;
             let step = if is_key_lost { PrepareStep::SecretKey } else { step };
             PreflightFailure { step, why: status.message().into() }
         })?;
-    let values = response.secrets.into_iter().map(|secret| Value {
+    let secrets = response.secrets.into_iter().map(|secret| Value {
         name: secret.name,
         data: secret.value.unwrap_or_default().data.into(),
     });
-    Ok(Values(values.collect()))
+    Ok(Values(secrets.collect()))
 }
