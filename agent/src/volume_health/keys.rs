@@ -1,4 +1,4 @@
-//! Fetches the current secrets of mounted volumes, and passes changed ones to their clients.
+//! Fetches the current secrets of mounted volumes, and passes changed ones to their mount clients.
 
 use crate::cluster::{Cluster, link};
 use std::collections::BTreeMap;
@@ -9,15 +9,15 @@ use yard_agent_volumes::mounts::{Rotation, rotate};
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::{NamedSecret, SecretsRequest};
 
-/// The timeout of a secret request. Without a response, each mount keeps its key.
+/// The timeout of a secret request. Without a response, each mount keeps its current key.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A mount with a secret.
 pub(super) struct KeyedMount {
     pub(super) directory: String,
-    /// The name of its secret.
     pub(super) secret: Box<str>,
-    /// An assignment that uses it. Coordinators give a node only the secrets of its assignments.
+    /// An assignment that uses the mount. Coordinators give a node only the secrets of its
+    /// assignments.
     pub(super) user: AssignmentId,
 }
 
@@ -28,28 +28,30 @@ pub(super) async fn refresh(
     program: &Path,
     mounts: Vec<KeyedMount>,
 ) -> Vec<(String, Rotation)> {
-    let mut fetched: BTreeMap<AssignmentId, Option<Vec<NamedSecret>>> = BTreeMap::new();
+    let mut secrets_by_assignment: BTreeMap<AssignmentId, Option<Vec<NamedSecret>>> =
+        BTreeMap::new();
     let mut outcomes = Vec::new();
-    for KeyedMount { directory, secret, user } in mounts {
-        let secrets = match fetched.remove(&user) {
+    for KeyedMount { directory, secret: secret_name, user: assignment } in mounts {
+        let secrets = match secrets_by_assignment.remove(&assignment) {
             Some(cached) => cached,
-            None => match timeout(FETCH_TIMEOUT, fetch(cluster, user)).await {
+            None => match timeout(FETCH_TIMEOUT, fetch(cluster, assignment)).await {
                 Ok(secrets) => secrets,
                 Err(_) => break,
             },
         };
         if let Some(secrets) = &secrets {
-            let entry = secrets.iter().find(|entry| *entry.name == *secret);
+            let entry = secrets.iter().find(|entry| *entry.name == *secret_name);
             let value = entry.and_then(|entry| entry.value.as_ref()).map(|value| &value.data[..]);
             let outcome = rotate(program, &directory, value).await;
             outcomes.push((directory, outcome));
         }
-        fetched.insert(user, secrets);
+        secrets_by_assignment.insert(assignment, secrets);
     }
     outcomes
 }
 
-/// The secrets of an assignment's volumes; none if it has finished meanwhile.
+/// Fetches the secrets of an assignment's volumes; `None` if the call fails, as it does once the
+/// assignment has finished.
 async fn fetch(cluster: &Cluster, id: AssignmentId) -> Option<Vec<NamedSecret>> {
     let allocation_id = id.allocation.0;
     let group = id.group.into();

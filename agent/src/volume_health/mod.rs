@@ -1,8 +1,8 @@
 //! Monitors whether the servers of mounted volumes respond.
 //!
 //! `watcher` probes each volume, `server` derives a server's state from the results, and `report`
-//! turns that into facts, conditions and capabilities of the node. `keys` passes rotated secrets to
-//! the mounts, and `notices` reports faults and key changes in the logs of jobs.
+//! turns that into the node's details, conditions and capabilities. `keys` passes rotated secrets
+//! to the mounts, and `notices` reports faults and key changes in the logs of jobs.
 
 mod keys;
 mod notices;

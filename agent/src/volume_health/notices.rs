@@ -23,30 +23,32 @@ const OLD_KEY: &str = "still uses its previous key";
 /// Messages by topic. A job's log gets one message per topic, until its cause clears and recurs.
 type Messages = BTreeMap<&'static str, String>;
 
-/// The state of a mount's key, and the topics that each job has received.
+/// The state of a mount's key, and the messages that each assignment has received.
 #[derive(Debug, Default)]
 pub(super) struct Notices {
-    /// Why the mount keeps its previous key.
+    /// Why the mount could not switch to the new value of its secret.
     kept_key: Option<String>,
-    /// The effect of the last rotation, and the assignments that have not received it yet.
+    /// The effect of the last key rotation, and the assignments that have not been notified of it
+    /// yet.
     switched: Option<(&'static str, Vec<AssignmentId>)>,
+    /// The topics that each assignment has been notified of, and whose causes persist.
     written: BTreeMap<AssignmentId, Vec<&'static str>>,
 }
 
 impl Notices {
-    /// Records the outcome of a key refresh for the current `users` of the mount. Returns whether
-    /// [`Notices::problem`] has changed.
-    pub(super) fn record(&mut self, rotation: Rotation, users: Vec<AssignmentId>) -> bool {
-        let before = self.problem();
+    /// Records the outcome of a key refresh for the `assignments` that use the mount. Returns
+    /// whether its key problem has changed.
+    pub(super) fn record(&mut self, rotation: Rotation, assignments: Vec<AssignmentId>) -> bool {
+        let previous_problem = self.problem();
         self.kept_key = match rotation {
             Rotation::Unchanged => None,
             Rotation::Switched(effect) => {
-                self.switched = Some((effect, users));
+                self.switched = Some((effect, assignments));
                 None
             }
-            Rotation::Kept(why) => Some(why),
+            Rotation::Kept(reason) => Some(reason),
         };
-        self.problem() != before
+        self.problem() != previous_problem
     }
 
     /// The problem that the node reports for the key.
@@ -54,41 +56,44 @@ impl Notices {
         self.kept_key.as_ref().map(|_| OLD_KEY)
     }
 
-    /// The messages that an assignment has not received yet. `fault` is the problem of a mount
-    /// that fails, and `errors` are those that its client has logged.
+    /// Returns the messages that an assignment has not received yet, and marks them as received.
+    /// `fault` is the problem of a failing mount, and `errors` are those that its client has
+    /// logged.
     pub(super) fn take(
         &mut self,
         id: AssignmentId,
         fault: Option<&str>,
         errors: &[ClientError],
     ) -> Vec<String> {
-        let mut current: Messages =
+        let mut current_messages: Messages =
             errors.iter().map(|error| (error.cause, describe_error(error))).collect();
         if let Some(fault) = fault {
-            current.insert("fault", format!("the volume {fault}; reads and writes may fail"));
+            current_messages
+                .insert("fault", format!("the volume {fault}; reads and writes may fail"));
         }
-        if let Some(why) = &self.kept_key {
+        if let Some(reason) = &self.kept_key {
             let message = format!(
-                "the volume's secret has changed, but the mount {OLD_KEY}: {why}. Writes are lost \
-                 if that key is revoked; a new attempt uses the current secret: yard requeue"
+                "the volume's secret has changed, but the mount {OLD_KEY}: {reason}. Writes are \
+                 lost if that key is revoked; a new attempt uses the current secret: yard requeue"
             );
-            current.insert("key", message);
+            current_messages.insert("key", message);
         }
-        let written = self.written.insert(id, current.keys().copied().collect());
-        current.retain(|topic, _| !written.iter().flatten().any(|known| known == topic));
-        let mut messages: Vec<String> = current.into_values().collect();
-        if let Some((effect, waiting)) = &mut self.switched
-            && waiting.contains(&id)
+        let notified_topics = self.written.insert(id, current_messages.keys().copied().collect());
+        current_messages
+            .retain(|topic, _| !notified_topics.iter().flatten().any(|notified| notified == topic));
+        let mut messages: Vec<String> = current_messages.into_values().collect();
+        if let Some((effect, unnotified)) = &mut self.switched
+            && unnotified.contains(&id)
         {
-            waiting.retain(|other| *other != id);
+            unnotified.retain(|other_id| *other_id != id);
             messages.push(format!("the volume's secret has changed; {effect}"));
         }
         messages
     }
 
     /// Forgets the assignments that no longer use the mount.
-    pub(super) fn retain(&mut self, is_user: impl Fn(AssignmentId) -> bool) {
-        self.written.retain(|id, _| is_user(*id));
+    pub(super) fn retain(&mut self, uses_mount: impl Fn(AssignmentId) -> bool) {
+        self.written.retain(|id, _| uses_mount(*id));
     }
 }
 
@@ -100,9 +105,9 @@ pub(crate) fn describe_error(error: &ClientError) -> String {
 /// Appends a message to the logs of the task that an assignment started last.
 pub(super) fn write(paths: &Paths, assignment: &AssignmentStatus, target: &str, message: &str) {
     let bytes = std::fs::read(paths.shim(assignment.id).join(DETAIL)).unwrap_or_default();
-    let Ok(orders) = Orders::from_bytes(&bytes) else { return };
+    let Ok(shim_input) = Orders::from_bytes(&bytes) else { return };
     let position = usize::try_from(assignment.started.saturating_sub(1)).unwrap_or(0);
-    if let Some(log) = JobLog::of(paths, &orders, position) {
+    if let Some(log) = JobLog::of(paths, &shim_input, position) {
         log.append(&format!("mounts: {target}: {message}"));
     }
 }
@@ -115,17 +120,17 @@ pub(crate) struct JobLog {
 
 impl JobLog {
     /// The log of the task at a position in the chain of an assignment.
-    pub(crate) fn of(paths: &Paths, orders: &Orders, position: usize) -> Option<JobLog> {
-        let job = orders.assignment.job;
-        let (task, attempt) = orders.chain.tasks().nth(position)?;
-        let rank = Writer::Rank(orders.assignment.first_rank());
+    pub(crate) fn of(paths: &Paths, shim_input: &Orders, position: usize) -> Option<JobLog> {
+        let job = shim_input.assignment.job;
+        let (task, attempt) = shim_input.chain.tasks().nth(position)?;
+        let rank = Writer::Rank(shim_input.assignment.first_rank());
         Some(JobLog {
             job,
             path: AttemptLogs::new(paths, job, task, attempt).path(rank, Kind::Err),
         })
     }
 
-    /// Appends a line from Trainyard.
+    /// Appends a line with the prefix `yard:`, and writes it to the agent's log too.
     pub(crate) fn append(&self, notice: &str) {
         tracing::warn!(job = %self.job, notice, "volume notice for a job");
         let line = format!("yard: {notice}\n");
@@ -140,10 +145,11 @@ impl JobLog {
         let Ok(file) = yard_agent_sys::open_as_root_or_owner(&self.path, &options) else {
             return false;
         };
-        let length = file.metadata().map_or(0, |metadata| metadata.len());
+        let log_bytes = file.metadata().map_or(0, |metadata| metadata.len());
         let mut tail = [0; TAIL_BYTES];
-        let read = file.read_at(&mut tail, length.saturating_sub(TAIL_BYTES as u64)).unwrap_or(0);
-        String::from_utf8_lossy(&tail[..read]).contains(text)
+        let read_bytes =
+            file.read_at(&mut tail, log_bytes.saturating_sub(TAIL_BYTES as u64)).unwrap_or(0);
+        String::from_utf8_lossy(&tail[..read_bytes]).contains(text)
     }
 }
 
@@ -170,6 +176,7 @@ mod tests {
         assert_eq!(notices.take(FIRST, None, &[]), ["the volume's secret has changed; done"]);
         assert_eq!(notices.take(LATER, None, &[]), [""; 0]);
         let faults = [Some("fails"), Some("fails"), None, Some("fails")];
-        assert_eq!(faults.map(|fault| notices.take(FIRST, fault, &[]).len()), [1, 0, 0, 1]);
+        let message_counts = faults.map(|fault| notices.take(FIRST, fault, &[]).len());
+        assert_eq!(message_counts, [1, 0, 0, 1]);
     }
 }

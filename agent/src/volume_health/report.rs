@@ -1,5 +1,5 @@
-//! Reports the node's volumes: as facts for display, as health conditions, and as capabilities that
-//! the node lacks while a server is unresponsive.
+//! Reports the node's volumes: as details for display, as health conditions, and as capabilities
+//! that the node lacks while a server is unresponsive.
 
 use super::server::Server;
 use crate::limits::{
@@ -13,7 +13,7 @@ use yard_core::command::capability::CUSTOM;
 use yard_core::launch::MountSpec;
 use yard_proto::v1;
 
-/// The estimated size of a reported use, excluding its path.
+/// The estimated size of a `MountUse` in a report, excluding its path.
 const USE_BYTES: usize = 32;
 
 /// The last known status of a volume.
@@ -21,27 +21,29 @@ const USE_BYTES: usize = 32;
 pub(crate) struct VolumeStatus {
     pub(crate) facts: v1::MountFacts,
     pub(super) directory: String,
-    /// The name of the capability that says that the volume's server responds.
+    /// The name of the capability that the node lacks while the volume's server blocks jobs.
     pub(super) capability: Option<Box<str>>,
     pub(super) is_unresponsive: bool,
-    /// Whether the server has been unresponsive for so long that jobs that need it go elsewhere.
+    /// Whether the server has been unresponsive for so long that jobs that need it must be placed
+    /// on other nodes.
     pub(super) blocks_jobs: bool,
 }
 
 /// The assignments that use a volume, each with the path at which its job sees the volume.
 pub(super) type Uses = Vec<(AssignmentId, String)>;
 
-/// Builds a volume's facts. `since_wall_ms` is when its problem started or cleared.
+/// Builds the details that users see for a volume. `since_wall_ms` is when its problem started or
+/// cleared.
 pub(super) fn facts(
     spec: &MountSpec,
     uses: &Uses,
     server: &Server,
     since_wall_ms: u64,
-    node: &str,
-    job_of: impl Fn(AssignmentId) -> u64,
+    node_name: &str,
+    job_id_of: impl Fn(AssignmentId) -> u64,
 ) -> v1::MountFacts {
-    let mount_use = |(id, path): &(AssignmentId, String)| v1::MountUse {
-        job_id: job_of(*id),
+    let to_mount_use = |(id, path): &(AssignmentId, String)| v1::MountUse {
+        job_id: job_id_of(*id),
         allocation_id: id.allocation.0,
         group: id.group.into(),
         path: path.clone(),
@@ -49,30 +51,30 @@ pub(super) fn facts(
     v1::MountFacts {
         kind: spec.kind.to_string(),
         source: spec.source.to_string(),
-        uses: uses.iter().map(mount_use).collect(),
+        uses: uses.iter().map(to_mount_use).collect(),
         bytes: server.capacity().bytes,
         free_bytes: server.capacity().free,
         problem: server.problem().unwrap_or_default().into(),
         since_wall_ms,
-        node: node.into(),
+        node: node_name.into(),
     }
 }
 
-/// Cuts the report to its size limits, and drops healthy volumes and their uses first.
+/// Truncates the report to its size limits. Healthy volumes and their uses are dropped first.
 pub(super) fn truncate_report(volumes: &mut Vec<VolumeStatus>) {
     volumes.sort_by_key(|volume| volume.facts.problem.is_empty());
     volumes.truncate(MOUNTS_REPORTED_MAX);
-    let mut bytes_left = MOUNT_USES_BYTES_MAX;
+    let mut remaining_bytes = MOUNT_USES_BYTES_MAX;
     for volume in volumes {
         volume.facts.uses.retain(|mount_use| {
-            let rest = bytes_left.checked_sub(USE_BYTES + mount_use.path.len());
-            bytes_left = rest.unwrap_or(bytes_left);
-            rest.is_some()
+            let remaining_after_use = remaining_bytes.checked_sub(USE_BYTES + mount_use.path.len());
+            remaining_bytes = remaining_after_use.unwrap_or(remaining_bytes);
+            remaining_after_use.is_some()
         });
     }
 }
 
-/// Explains to the jobs that need a volume why it is unavailable.
+/// Why a volume is unavailable, as shown to the owners of jobs that need it.
 fn unavailable_reason(volume: &VolumeStatus) -> String {
     let v1::MountFacts { kind, source, problem, .. } = &volume.facts;
     // The source of a custom volume is opaque, and may contain a secret.
@@ -86,8 +88,8 @@ fn unavailable_reason(volume: &VolumeStatus) -> String {
 /// they omit the volume's source.
 pub(crate) fn conditions(volumes: &[VolumeStatus]) -> impl Iterator<Item = v1::HealthCondition> {
     let kind = ConditionKind::Volume;
-    let failed = volumes.iter().filter(|volume| !volume.facts.problem.is_empty());
-    failed.map(move |volume| v1::HealthCondition {
+    let unhealthy_volumes = volumes.iter().filter(|volume| !volume.facts.problem.is_empty());
+    unhealthy_volumes.map(move |volume| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
         bars: v1::Bars::from(kind.bars()).into(),
         since_wall_ms: volume.facts.since_wall_ms,
@@ -102,19 +104,21 @@ pub(crate) fn with_unavailable_volumes(
     volumes: &[VolumeStatus],
 ) -> Option<Box<[Capability]>> {
     let mut capabilities = capabilities?.into_vec();
-    let lacks = volumes.iter().filter(|volume| volume.blocks_jobs).filter_map(|volume| {
+    let to_missing_capability = |volume: &VolumeStatus| {
         let name = volume.capability.clone()?;
-        let lacks = Some(unavailable_reason(volume).into());
-        Some(Capability { name, found: "".into(), lacks })
-    });
-    let mut lacks: Vec<Capability> = lacks.collect();
-    lacks.sort_by(|a, b| a.name.cmp(&b.name));
-    // A volume is mounted once per user account.
-    lacks.dedup_by(|a, b| a.name == b.name);
+        let reason = unavailable_reason(volume).into();
+        Some(Capability { name, found: "".into(), lacks: Some(reason) })
+    };
+    let blocking_volumes = volumes.iter().filter(|volume| volume.blocks_jobs);
+    let mut missing_capabilities: Vec<Capability> =
+        blocking_volumes.filter_map(to_missing_capability).collect();
+    missing_capabilities.sort_by(|a, b| a.name.cmp(&b.name));
+    // A volume may be mounted once per user account, but has only one capability.
+    missing_capabilities.dedup_by(|a, b| a.name == b.name);
     // Coordinators reject the whole report if it exceeds the limit.
-    lacks
-        .truncate(VOLUMES_UNREACHABLE_MAX.min(CAPABILITIES_MAX.saturating_sub(capabilities.len())));
-    capabilities.append(&mut lacks);
+    let free_slots = CAPABILITIES_MAX.saturating_sub(capabilities.len());
+    missing_capabilities.truncate(VOLUMES_UNREACHABLE_MAX.min(free_slots));
+    capabilities.append(&mut missing_capabilities);
     capabilities.sort_by(|a, b| a.name.cmp(&b.name));
     Some(capabilities.into())
 }
@@ -126,24 +130,28 @@ mod tests {
     use yard_common::id::AllocationId;
     use yard_core::command::check_capabilities;
 
-    /// The status of a volume with `uses` jobs.
-    fn volume_status(source: &str, uses: usize, is_unresponsive: bool) -> VolumeStatus {
+    fn healthy_volume(source: &str, use_count: usize) -> VolumeStatus {
         let mount_use = v1::MountUse { path: "/data".into(), ..v1::MountUse::default() };
-        let facts = v1::MountFacts {
+        let details = v1::MountFacts {
             kind: "nfs".into(),
             source: source.into(),
-            uses: vec![mount_use; uses],
-            problem: if is_unresponsive { UNRESPONSIVE.into() } else { String::new() },
+            uses: vec![mount_use; use_count],
             ..v1::MountFacts::default()
         };
         let capability = Some(format!("volume.{source}").into());
         VolumeStatus {
-            facts,
+            facts: details,
             directory: source.into(),
             capability,
-            is_unresponsive,
-            blocks_jobs: is_unresponsive,
+            is_unresponsive: false,
+            blocks_jobs: false,
         }
+    }
+
+    fn unresponsive_volume(source: &str, use_count: usize) -> VolumeStatus {
+        let mut volume = healthy_volume(source, use_count);
+        volume.facts.problem = UNRESPONSIVE.into();
+        VolumeStatus { is_unresponsive: true, blocks_jobs: true, ..volume }
     }
 
     fn agent_capabilities(count: usize) -> Option<Box<[Capability]>> {
@@ -170,15 +178,20 @@ mod tests {
             public: false,
         };
         let uses = vec![(id, "/data".to_string())];
-        let facts = facts(&spec, &uses, &Server::new(), 3, "n1", |_| 8);
-        assert_eq!((&*facts.source, &*facts.problem, facts.since_wall_ms), ("nas:/a", "", 3));
-        assert_eq!((facts.uses[0].job_id, facts.uses[0].allocation_id), (8, 57));
+        let since_wall_ms = 3;
+        let job_id = 8;
+        let details = facts(&spec, &uses, &Server::new(), since_wall_ms, "n1", |_| job_id);
+        assert_eq!(
+            (&*details.source, &*details.problem, details.since_wall_ms),
+            ("nas:/a", "", since_wall_ms)
+        );
+        assert_eq!((details.uses[0].job_id, details.uses[0].allocation_id), (job_id, 57));
     }
 
     #[test]
     fn an_unresponsive_volume_raises_a_condition_and_removes_a_capability() {
-        let healthy = volume_status("nas:/a", 1, false);
-        let unresponsive = volume_status("nas:/b", 1, true);
+        let healthy = healthy_volume("nas:/a", 1);
+        let unresponsive = unresponsive_volume("nas:/b", 1);
         assert_eq!(conditions(std::slice::from_ref(&healthy)).count(), 0);
         assert_eq!(
             with_unavailable_volumes(agent_capabilities(1), &[healthy]),
@@ -187,26 +200,28 @@ mod tests {
         let conditions: Vec<_> = conditions(std::slice::from_ref(&unresponsive)).collect();
         assert_eq!(conditions[0].why, "a volume of kind nfs does not answer");
         // The mounts of two accounts count as one volume.
-        let reported =
+        let capabilities =
             with_unavailable_volumes(agent_capabilities(1), &[unresponsive.clone(), unresponsive])
                 .unwrap();
-        assert_eq!(reported.len(), 2);
-        assert_eq!(&*reported[1].name, "volume.nas:/b");
-        assert_eq!(reported[1].lacks.as_deref(), Some("nas:/b does not answer"));
+        assert_eq!(capabilities.len(), 2);
+        assert_eq!(&*capabilities[1].name, "volume.nas:/b");
+        assert_eq!(capabilities[1].lacks.as_deref(), Some("nas:/b does not answer"));
     }
 
     #[test]
     fn many_hung_volumes_do_not_exceed_the_capability_limit() {
         let unresponsive: Vec<_> =
-            (0..20).map(|index| volume_status(&format!("nas:/{index:02}"), 1, true)).collect();
-        let reported = with_unavailable_volumes(agent_capabilities(60), &unresponsive).unwrap();
-        assert_eq!((reported.len(), check_capabilities(&reported)), (CAPABILITIES_MAX, Ok(())));
+            (0..20).map(|index| unresponsive_volume(&format!("nas:/{index:02}"), 1)).collect();
+        let capabilities = with_unavailable_volumes(agent_capabilities(60), &unresponsive).unwrap();
+        assert_eq!(
+            (capabilities.len(), check_capabilities(&capabilities)),
+            (CAPABILITIES_MAX, Ok(()))
+        );
     }
 
     #[test]
     fn truncation_keeps_the_uses_of_unresponsive_volumes() {
-        let mut volumes =
-            vec![volume_status("nas:/a", 5_000, false), volume_status("nas:/b", 200, true)];
+        let mut volumes = vec![healthy_volume("nas:/a", 5_000), unresponsive_volume("nas:/b", 200)];
         truncate_report(&mut volumes);
         assert_eq!(volumes[0].facts.uses.len(), 200);
         let remaining_uses = MOUNT_USES_BYTES_MAX / (USE_BYTES + "/data".len()) - 200;

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use yard_agent_volumes::mounts::{Capacity, UNRESPONSIVE};
 
 /// How long a server must stay unresponsive, after the probe timeout, before it blocks jobs. The
-/// period doubles each time that the server recovers from blocking, so that an occasionally slow
-/// server does not keep taking nodes away from jobs.
+/// period doubles each time that a server recovers after it has blocked jobs, so that an
+/// occasionally slow server does not keep making nodes unavailable.
 const GRACE_PERIOD: Duration = Duration::from_secs(20);
 const GRACE_PERIOD_MAX: Duration = Duration::from_secs(120);
 
@@ -21,7 +21,7 @@ const GRACE_PERIOD_MAX: Duration = Duration::from_secs(120);
 pub(super) enum ProbeOutcome {
     /// The server responded with its capacity.
     Responsive(Capacity),
-    /// The volume is not mounted, which says nothing about its server.
+    /// The volume is not mounted, so the state of its server is unknown.
     NotMounted,
     /// The server did not respond.
     NoResponse,
@@ -33,12 +33,13 @@ pub(super) enum ProbeOutcome {
 #[derive(Debug)]
 enum State {
     Healthy,
-    /// Holds the time since which it has not responded.
+    /// The server has not responded since this time.
     Unresponsive(Instant),
+    /// The volume is unusable, for the given reason.
     Broken(String),
 }
 
-/// The server of a volume, as far as the node knows it.
+/// The node's view of a volume's server.
 #[derive(Debug)]
 pub(super) struct Server {
     state: State,
@@ -63,7 +64,7 @@ impl Server {
                 State::Healthy
             }
             ProbeOutcome::NoResponse => State::Unresponsive(now),
-            ProbeOutcome::Problem(why) if is_used => State::Broken(why),
+            ProbeOutcome::Problem(reason) if is_used => State::Broken(reason),
             ProbeOutcome::Problem(_) | ProbeOutcome::NotMounted => return false,
         };
         if discriminant(&state) == discriminant(&self.state) {
@@ -98,7 +99,7 @@ impl Server {
         match &self.state {
             State::Healthy => None,
             State::Unresponsive(_) => Some(UNRESPONSIVE),
-            State::Broken(why) => Some(why),
+            State::Broken(reason) => Some(reason),
         }
     }
 
@@ -113,32 +114,37 @@ mod tests {
     use super::*;
 
     const CAPACITY: Capacity = Capacity { bytes: 9, free: 4 };
+    /// The values of `is_used`.
+    const USED: bool = true;
+    const UNUSED: bool = false;
 
-    fn broken(why: &str) -> ProbeOutcome {
-        ProbeOutcome::Problem(why.into())
+    fn broken(reason: &str) -> ProbeOutcome {
+        ProbeOutcome::Problem(reason.into())
     }
 
     #[test]
     fn a_problem_is_reported_once_and_only_unresponsiveness_blocks_jobs() {
         let mut server = Server::new();
         let start = Instant::now();
-        let at = |seconds| start + Duration::from_secs(seconds);
-        assert!(!server.record(ProbeOutcome::Responsive(CAPACITY), true, at(0)));
-        assert!(server.record(broken("has lost its client"), true, at(1)));
-        assert!(!server.record(broken("fails: Input/output error"), true, at(2)));
+        let at_second = |seconds| start + Duration::from_secs(seconds);
+        assert!(!server.record(ProbeOutcome::Responsive(CAPACITY), USED, at_second(0)));
+        assert!(server.record(broken("has lost its client"), USED, at_second(1)));
+        assert!(!server.record(broken("fails: Input/output error"), USED, at_second(2)));
         assert_eq!((server.problem(), server.capacity()), (Some("has lost its client"), CAPACITY));
         // The next job mounts the volume again.
-        assert!(!server.blocks_jobs(at(1_000)));
-        assert!(server.record(ProbeOutcome::NoResponse, true, at(3)));
-        assert!(!server.record(ProbeOutcome::NoResponse, true, at(20)));
+        assert!(!server.blocks_jobs(at_second(1_000)));
+        assert!(server.record(ProbeOutcome::NoResponse, USED, at_second(3)));
+        assert!(!server.record(ProbeOutcome::NoResponse, USED, at_second(20)));
         assert!(
-            server.is_unresponsive() && !server.blocks_jobs(at(22)) && server.blocks_jobs(at(23))
+            server.is_unresponsive()
+                && !server.blocks_jobs(at_second(22))
+                && server.blocks_jobs(at_second(23))
         );
-        assert_eq!(server.unresponsive_for(at(23)), Some(Duration::from_secs(20)));
-        assert!(server.record(broken("refuses its credentials"), true, at(30)));
-        assert!(!server.is_unresponsive() && !server.blocks_jobs(at(1_000)));
-        assert_eq!(server.unresponsive_for(at(1_000)), None);
-        assert!(server.record(ProbeOutcome::Responsive(CAPACITY), true, at(31)));
+        assert_eq!(server.unresponsive_for(at_second(23)), Some(Duration::from_secs(20)));
+        assert!(server.record(broken("refuses its credentials"), USED, at_second(30)));
+        assert!(!server.is_unresponsive() && !server.blocks_jobs(at_second(1_000)));
+        assert_eq!(server.unresponsive_for(at_second(1_000)), None);
+        assert!(server.record(ProbeOutcome::Responsive(CAPACITY), USED, at_second(31)));
         assert_eq!(server.problem(), None);
     }
 
@@ -146,13 +152,13 @@ mod tests {
     fn probe_errors_during_an_unmount_are_ignored() {
         let mut server = Server::new();
         let now = Instant::now();
-        assert!(!server.record(ProbeOutcome::NotMounted, true, now));
-        assert!(!server.record(broken("has lost its client"), false, now));
+        assert!(!server.record(ProbeOutcome::NotMounted, USED, now));
+        assert!(!server.record(broken("has lost its client"), UNUSED, now));
         assert_eq!(server.problem(), None);
         // The volume's last job was killed, and the connection was aborted to release it.
-        assert!(server.record(ProbeOutcome::NoResponse, true, now));
-        assert!(!server.record(ProbeOutcome::NotMounted, false, now));
-        assert!(!server.record(broken("has lost its client"), false, now));
+        assert!(server.record(ProbeOutcome::NoResponse, USED, now));
+        assert!(!server.record(ProbeOutcome::NotMounted, UNUSED, now));
+        assert!(!server.record(broken("has lost its client"), UNUSED, now));
         assert!(server.blocks_jobs(now + GRACE_PERIOD));
     }
 
@@ -161,18 +167,18 @@ mod tests {
         let mut server = Server::new();
         let mut now = Instant::now();
         for grace_period in [20, 40, 80, 120, 120].map(Duration::from_secs) {
-            assert!(server.record(ProbeOutcome::NoResponse, true, now));
+            assert!(server.record(ProbeOutcome::NoResponse, USED, now));
             assert!(!server.blocks_jobs(now + grace_period - Duration::from_secs(1)));
             now += grace_period;
             assert!(server.blocks_jobs(now));
-            assert!(server.record(ProbeOutcome::Responsive(CAPACITY), true, now));
+            assert!(server.record(ProbeOutcome::Responsive(CAPACITY), USED, now));
         }
         // The period does not grow if the server recovers within it.
         let mut server = Server::new();
         for _ in 0..3 {
-            assert!(server.record(ProbeOutcome::NoResponse, true, now));
+            assert!(server.record(ProbeOutcome::NoResponse, USED, now));
             now += GRACE_PERIOD / 2;
-            assert!(server.record(ProbeOutcome::Responsive(CAPACITY), true, now));
+            assert!(server.record(ProbeOutcome::Responsive(CAPACITY), USED, now));
         }
         assert_eq!(server.grace_period, GRACE_PERIOD);
     }

@@ -2,11 +2,11 @@
 //!
 //! Each probe is a separate process, and a volume has at most one at a time. A hung probe is
 //! awaited, since its result is the first sign that the server responds again. `server` interprets
-//! the results, and `report` reports them.
+//! the results, and `report` formats them for the coordinators.
 //!
 //! A volume is unmounted when its last job finishes. If its server was unresponsive then, the
-//! watcher keeps mounting it briefly, so that jobs return to the node only once the server
-//! responds.
+//! watcher probes it by mounting and releasing it, so that jobs return to the node only once the
+//! server responds.
 
 use super::keys::{self, KeyedMount};
 use super::notices::{self, Notices};
@@ -43,7 +43,8 @@ const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const UNUSED_RETRY_PERIOD: Duration = Duration::from_secs(3_600);
 /// The interval between scans of the volumes directory.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// With many volumes, intervals grow to this duration times their number.
+/// The minimum interval between probes or key refreshes is this duration times the number of
+/// volumes.
 const INTERVAL_PER_VOLUME: Duration = Duration::from_millis(200);
 /// The limit on concurrent probes that do not hang, and separately on hung probes per server.
 const CONCURRENT_PROBES_MAX: usize = 8;
@@ -53,20 +54,21 @@ const PROBE_KILL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an NFS server must be unresponsive before a killed job's mount is aborted. A server
 /// that fails over returns sooner, and still receives the last writes.
 const NFS_ABORT_DELAY: Duration = Duration::from_secs(300);
-/// The name under which the watcher uses a volume. It collides with no assignment's tag.
+/// The tag with which the watcher registers its use of a volume. It collides with no assignment's
+/// tag.
 const WATCHER_USER: &str = "watcher";
 
 /// The last mount request for a volume. It contains credentials, so it is never written to disk.
 struct LastMount {
     order: HelperRequest,
     since: Instant,
-    /// Whether the first mount has succeeded or timed out.
+    /// Whether a mount of this volume has succeeded or timed out.
     is_done: bool,
     /// Whether the mount timed out, and the watcher has not processed that yet.
     timed_out: bool,
 }
 
-/// The volume state that the watcher shares with the tasks that mount volumes.
+/// The volume state that the watcher shares with the Tokio tasks that mount volumes.
 pub(crate) struct Volumes {
     /// Keyed by the volume's directory.
     last_mounts: Mutex<BTreeMap<String, LastMount>>,
@@ -82,9 +84,9 @@ impl fmt::Debug for Volumes {
 }
 
 impl Volumes {
-    pub(crate) fn new(seen: watch::Sender<Vec<VolumeStatus>>, proxy: Proxy) -> Volumes {
+    pub(crate) fn new(status_tx: watch::Sender<Vec<VolumeStatus>>, proxy: Proxy) -> Volumes {
         let proxy = proxy.or_environment(|name| std::env::var(name).ok());
-        Volumes { last_mounts: Mutex::default(), seen, proxy }
+        Volumes { last_mounts: Mutex::default(), seen: status_tx, proxy }
     }
 
     fn last_mounts(&self) -> MutexGuard<'_, BTreeMap<String, LastMount>> {
@@ -95,31 +97,39 @@ impl Volumes {
     /// Mounts a volume for an assignment, unless it is already mounted.
     ///
     /// # Errors
-    /// The mount client's error, and how to fix it.
-    pub(crate) async fn mount(&self, program: &Path, order: &HelperRequest) -> Result<(), Failure> {
-        let mut order = order.clone();
-        if let Operation::Mount(request) = &mut order.task {
-            request.proxy = Some(self.proxy.clone());
+    /// If the mount fails or times out. The error includes the mount client's message, and a fix.
+    pub(crate) async fn mount(
+        &self,
+        program: &Path,
+        request: &HelperRequest,
+    ) -> Result<(), Failure> {
+        let mut request = request.clone();
+        if let Operation::Mount(mount_request) = &mut request.task {
+            mount_request.proxy = Some(self.proxy.clone());
         }
-        let since = Instant::now();
+        let requested_at = Instant::now();
         {
             let mut last_mounts = self.last_mounts();
-            let before = last_mounts.get(&order.directory);
-            let (is_done, timed_out) = before
-                .map_or((false, false), |last_mount| (last_mount.is_done, last_mount.timed_out));
-            let last_mount = LastMount { order: order.clone(), since, is_done, timed_out };
-            last_mounts.insert(order.directory.clone(), last_mount);
+            let previous = last_mounts.get(&request.directory);
+            let last_mount = LastMount {
+                order: request.clone(),
+                since: requested_at,
+                is_done: previous.is_some_and(|previous| previous.is_done),
+                timed_out: previous.is_some_and(|previous| previous.timed_out),
+            };
+            last_mounts.insert(request.directory.clone(), last_mount);
         }
-        let mounted = mount(program, &order).await;
-        if !matches!(mounted, Some(Err(_)))
-            && let Some(last_mount) = self.last_mounts().get_mut(&order.directory)
+        // The result is `None` after a timeout.
+        let mount_result = mount(program, &request).await;
+        if !matches!(mount_result, Some(Err(_)))
+            && let Some(last_mount) = self.last_mounts().get_mut(&request.directory)
         {
             last_mount.is_done = true;
-            last_mount.timed_out = mounted.is_none();
+            last_mount.timed_out = mount_result.is_none();
         }
         let timeout_error =
             || Err(format!("no answer within {} s", MOUNT_TIMEOUT.as_secs()).into());
-        mounted.unwrap_or_else(timeout_error)
+        mount_result.unwrap_or_else(timeout_error)
     }
 
     /// Whether the server of a volume is unresponsive.
@@ -136,7 +146,7 @@ struct Volume {
     spec: MountSpec,
     uses: Uses,
     server: Server,
-    /// When the server's state last changed.
+    /// When the volume's problem last started or cleared.
     since_wall_ms: u64,
     /// When the next probe is due; during a probe, when that probe times out.
     due: Instant,
@@ -148,7 +158,6 @@ struct Volume {
 
 /// The parts of the agent that the watcher uses.
 pub(crate) struct Context {
-    /// The node's name.
     pub(crate) name: String,
     pub(crate) paths: Paths,
     /// The `yard` executable.
@@ -158,16 +167,15 @@ pub(crate) struct Context {
     pub(crate) cluster: Arc<Cluster>,
 }
 
-/// The task that probes volumes, refreshes their keys, and publishes their status.
+/// The Tokio task that probes volumes, refreshes their keys, and publishes their status.
 pub(crate) struct Watcher {
     context: Context,
     volumes: BTreeMap<String, Volume>,
     probes: JoinSet<(String, ProbeOutcome)>,
-    /// The mounts that were aborted to unblock a killed assignment.
+    /// The mounts that were aborted, each with the killed assignment that was stuck on it.
     aborted: BTreeSet<(String, AssignmentId)>,
-    /// The running aborts.
     abort_tasks: JoinSet<()>,
-    /// The running key refresh, if there is one, and when the next one is due.
+    /// The running key refresh, if there is one.
     refresh: JoinSet<Vec<(String, Rotation)>>,
     refresh_due: Instant,
 }
@@ -186,16 +194,16 @@ impl Watcher {
     }
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut scans = interval(SCAN_INTERVAL);
-        scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut scan_timer = interval(SCAN_INTERVAL);
+        scan_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = scans.tick() => self.scan(),
-                Some(Ok(finished)) = self.probes.join_next(), if !self.probes.is_empty() => {
-                    let (directory, outcome) = finished;
-                    let count = u32::try_from(self.volumes.len()).unwrap_or(u32::MAX);
-                    let interval_min = INTERVAL_PER_VOLUME.saturating_mul(count);
+                _ = scan_timer.tick() => self.scan(),
+                Some(Ok(probe_result)) = self.probes.join_next(), if !self.probes.is_empty() => {
+                    let (directory, outcome) = probe_result;
+                    let volume_count = u32::try_from(self.volumes.len()).unwrap_or(u32::MAX);
+                    let interval_min = INTERVAL_PER_VOLUME.saturating_mul(volume_count);
                     let is_first_mount = self.is_first_mount(&directory);
                     if let Some(volume) = self.volumes.get_mut(&directory) {
                         volume.uses = uses_of(Path::new(&directory));
@@ -212,7 +220,7 @@ impl Watcher {
             if self.volumes.is_empty() && self.context.volumes.seen.borrow().is_empty() {
                 continue;
             }
-            // If the driver has stopped, the task that awaits it reports that.
+            // If the driver has stopped, the agent's supervisor reports that.
             let Ok((_, assignments)) = self.context.driver.statuses().await else { continue };
             self.abort_mounts_of_killed_jobs(&assignments);
             self.notify_jobs(&assignments);
@@ -220,8 +228,8 @@ impl Watcher {
         }
     }
 
-    /// Whether a volume's first mount is still in progress. The mounting task reports its own
-    /// timeout.
+    /// Whether a volume's first mount is still in progress. Probes are ignored during it, because
+    /// [`Volumes::mount`] reports its own timeout.
     fn is_first_mount(&self, directory: &str) -> bool {
         self.context
             .volumes
@@ -232,7 +240,7 @@ impl Watcher {
 
     /// Updates the set of watched volumes from the volumes directory.
     fn scan(&mut self) {
-        let mut on_disk = read_volumes(&self.context.paths.volumes());
+        let mut volumes_on_disk = read_volumes(&self.context.paths.volumes());
         let mut last_mounts = self.context.volumes.last_mounts();
         for (directory, last_mount) in
             last_mounts.iter_mut().filter(|(_, last_mount)| last_mount.timed_out)
@@ -244,25 +252,27 @@ impl Watcher {
             volume.record(ProbeOutcome::NoResponse, last_mount.since);
         }
         self.volumes.retain(|directory, volume| {
-            let entry = on_disk.remove(directory);
+            let entry = volumes_on_disk.remove(directory);
             volume.uses = entry.map_or_else(Vec::new, |(_, uses)| uses);
             if !volume.uses.is_empty() {
                 volume.unused_since = None;
                 return true;
             }
             let unused_since = volume.unused_since.get_or_insert_with(Instant::now);
-            let keep = volume.is_probing && volume.server.problem().is_none()
-                || volume.server.is_unresponsive()
-                    && last_mounts.contains_key(directory)
-                    && unused_since.elapsed() < UNUSED_RETRY_PERIOD;
-            if !keep {
+            let is_awaiting_probe = volume.is_probing && volume.server.problem().is_none();
+            let is_awaiting_recovery = volume.server.is_unresponsive()
+                && last_mounts.contains_key(directory)
+                && unused_since.elapsed() < UNUSED_RETRY_PERIOD;
+            let should_keep = is_awaiting_probe || is_awaiting_recovery;
+            if !should_keep {
                 last_mounts.remove(directory);
             }
-            keep
+            should_keep
         });
-        let added = on_disk.into_iter().filter(|(_, (_, uses))| !uses.is_empty());
-        self.volumes
-            .extend(added.map(|(directory, (spec, uses))| (directory, Volume::new(spec, uses))));
+        let new_volumes = volumes_on_disk.into_iter().filter(|(_, (_, uses))| !uses.is_empty());
+        self.volumes.extend(
+            new_volumes.map(|(directory, (spec, uses))| (directory, Volume::new(spec, uses))),
+        );
         let volumes = &self.volumes;
         // Keep recent requests, whose volumes may not have been scanned yet, and drop the others.
         let is_recent = |last_mount: &LastMount| last_mount.since.elapsed() < 2 * MOUNT_TIMEOUT;
@@ -276,10 +286,10 @@ impl Watcher {
     fn start_due_probes(&mut self) {
         let now = Instant::now();
         let mut active_probes = 0;
-        let mut hung_probes = BTreeMap::<Option<Box<str>>, usize>::new();
+        let mut hung_probes_by_server = BTreeMap::<Option<Box<str>>, usize>::new();
         for volume in self.volumes.values().filter(|volume| volume.is_probing) {
             if volume.server.is_unresponsive() {
-                *hung_probes.entry(volume.spec.answers.clone()).or_default() += 1;
+                *hung_probes_by_server.entry(volume.spec.answers.clone()).or_default() += 1;
             } else {
                 active_probes += 1;
             }
@@ -288,13 +298,14 @@ impl Watcher {
         for (directory, volume) in self.volumes.iter_mut().filter(|(_, volume)| volume.due <= now) {
             let last_mount = last_mounts.get(directory);
             if volume.is_probing {
-                volume.on_probe_timeout(last_mount.is_some_and(|last_mount| !last_mount.is_done));
+                let is_first_mount = last_mount.is_some_and(|last_mount| !last_mount.is_done);
+                volume.on_probe_timeout(is_first_mount);
                 continue;
             }
-            let too_many_hung = hung_probes
+            let has_too_many_hung_probes = hung_probes_by_server
                 .get(&volume.spec.answers)
                 .is_some_and(|count| *count >= CONCURRENT_PROBES_MAX);
-            if active_probes >= CONCURRENT_PROBES_MAX || too_many_hung {
+            if active_probes >= CONCURRENT_PROBES_MAX || has_too_many_hung_probes {
                 continue;
             }
             active_probes += 1;
@@ -302,14 +313,14 @@ impl Watcher {
             volume.due = now + PROBE_TIMEOUT;
             let program = self.context.program.clone();
             let directory = directory.clone();
-            let order = last_mount.map(|last_mount| last_mount.order.clone());
-            match order.filter(|_| volume.uses.is_empty()) {
+            let request = last_mount.map(|last_mount| last_mount.order.clone());
+            match request.filter(|_| volume.uses.is_empty()) {
                 None => self.probes.spawn(async move {
                     let outcome = probe(&program, &directory).await;
                     (directory, outcome)
                 }),
-                Some(order) => self.probes.spawn(async move {
-                    let outcome = probe_by_mounting(&program, order).await;
+                Some(request) => self.probes.spawn(async move {
+                    let outcome = probe_by_mounting(&program, request).await;
                     (directory, outcome)
                 }),
             };
@@ -322,12 +333,12 @@ impl Watcher {
         if now < self.refresh_due || !self.refresh.is_empty() {
             return;
         }
-        let keyed = self.volumes.iter().filter_map(|(directory, volume)| {
-            let secret = volume.spec.secret.clone()?;
-            let user = volume.uses.first()?.0;
-            Some(KeyedMount { directory: directory.clone(), secret, user })
+        let with_secret = self.volumes.iter().filter_map(|(directory, volume)| {
+            let secret_name = volume.spec.secret.clone()?;
+            let &(assignment, _) = volume.uses.first()?;
+            Some(KeyedMount { directory: directory.clone(), secret: secret_name, user: assignment })
         });
-        let mounts: Vec<KeyedMount> = keyed.collect();
+        let mounts: Vec<KeyedMount> = with_secret.collect();
         let interval_min =
             INTERVAL_PER_VOLUME.saturating_mul(u32::try_from(mounts.len()).unwrap_or(u32::MAX));
         self.refresh_due = now + KEY_REFRESH_INTERVAL.max(interval_min);
@@ -341,8 +352,8 @@ impl Watcher {
     fn record_keys(&mut self, outcomes: Vec<(String, Rotation)>) {
         for (directory, rotation) in outcomes {
             let Some(volume) = self.volumes.get_mut(&directory) else { continue };
-            let users = volume.uses.iter().map(|(id, _)| *id).collect();
-            if volume.notices.record(rotation, users) && volume.server.problem().is_none() {
+            let assignments = volume.uses.iter().map(|(id, _)| *id).collect();
+            if volume.notices.record(rotation, assignments) && volume.server.problem().is_none() {
                 volume.since_wall_ms = wall_ms();
             }
         }
@@ -352,11 +363,13 @@ impl Watcher {
     fn notify_jobs(&mut self, assignments: &[AssignmentStatus]) {
         for (directory, volume) in &mut self.volumes {
             let Volume { spec, uses, server, notices, .. } = volume;
-            notices.retain(|id| uses.iter().any(|(user, _)| *user == id));
-            // Calls to a server that does not respond block, and may still succeed.
+            notices.retain(|id| uses.iter().any(|(using_id, _)| *using_id == id));
+            // An unresponsive server is not reported as a fault: calls to it block, and may still
+            // succeed.
             let fault = server.problem().filter(|_| !server.is_unresponsive());
             for (id, target) in uses.iter() {
-                // A job that has exited may still be waiting for its uploads.
+                // Include assignments whose ranks have exited: they may still be waiting for their
+                // uploads.
                 let assignment = assignments
                     .iter()
                     .find(|assignment| assignment.id == *id && assignment.started > 0);
@@ -372,13 +385,16 @@ impl Watcher {
 
     /// Aborts the mounts on which killed jobs are stuck. A process that waits for a server may
     /// ignore SIGKILL: always with FUSE, and with NFS while its last writes are in flight. A mount
-    /// that other jobs use is left alone, since the server may return and receive their writes.
+    /// that other jobs use is not aborted, since the server may recover and receive their writes.
     fn abort_mounts_of_killed_jobs(&mut self, assignments: &[AssignmentStatus]) {
         let now = Instant::now();
         for (directory, volume) in &self.volumes {
-            // A client may retry a throttled read for a minute, and aborting a read loses nothing.
-            let read_only = volume.spec.read_only.then_some(Duration::ZERO);
-            let Some(unresponsive_for) = volume.server.unresponsive_for(now).or(read_only) else {
+            // Treat a read-only volume as unresponsive in any case: its client may retry a
+            // throttled read for a minute, and aborting a read loses nothing.
+            let read_only_fallback = volume.spec.read_only.then_some(Duration::ZERO);
+            let Some(unresponsive_duration) =
+                volume.server.unresponsive_for(now).or(read_only_fallback)
+            else {
                 continue;
             };
             for (id, _) in &volume.uses {
@@ -387,37 +403,39 @@ impl Watcher {
                     .any(|assignment| assignment.id == *id && is_stuck_stopping(assignment));
                 if !is_stuck
                     || self.aborted.contains(&(directory.clone(), *id))
-                    || !can_abort_mount(directory, unresponsive_for)
+                    || !can_abort_mount(directory, unresponsive_duration)
                 {
                     continue;
                 }
                 self.aborted.insert((directory.clone(), *id));
                 let program = self.context.program.clone();
                 let directory = directory.clone();
-                let user = tag(*id);
-                self.abort_tasks
-                    .spawn(async move { release(&program, &directory, &user, true).await });
+                let assignment_tag = tag(*id);
+                let is_unresponsive = true;
+                self.abort_tasks.spawn(async move {
+                    release(&program, &directory, &assignment_tag, is_unresponsive).await
+                });
             }
         }
     }
 
     /// Publishes the status of all volumes, if it has changed.
     fn publish(&self, assignments: &[AssignmentStatus]) {
-        let job_of = |id: AssignmentId| {
+        let job_id_of = |id: AssignmentId| {
             assignments
                 .iter()
                 .find(|assignment| assignment.id == id)
                 .map_or(0, |assignment| assignment.job.0)
         };
-        let status = |(directory, volume): (&String, &Volume)| {
-            volume.status(directory, &self.context.name, job_of)
+        let to_status = |(directory, volume): (&String, &Volume)| {
+            volume.status(directory, &self.context.name, job_id_of)
         };
-        let mut statuses: Vec<VolumeStatus> = self.volumes.iter().map(status).collect();
+        let mut statuses: Vec<VolumeStatus> = self.volumes.iter().map(to_status).collect();
         truncate_report(&mut statuses);
         self.context.volumes.seen.send_if_modified(|published| {
-            let changed = *published != statuses;
+            let has_changed = *published != statuses;
             *published = statuses;
-            changed
+            has_changed
         });
     }
 }
@@ -463,11 +481,13 @@ impl Volume {
             return;
         }
         self.record(ProbeOutcome::NoResponse, now);
+        // The probe is killed before this time, and its result then schedules the next one.
         self.due = now + 2 * PROBE_KILL_TIMEOUT;
     }
 
     fn record(&mut self, outcome: ProbeOutcome, now: Instant) {
-        if self.server.record(outcome, !self.uses.is_empty(), now) {
+        let is_used = !self.uses.is_empty();
+        if self.server.record(outcome, is_used, now) {
             self.since_wall_ms = wall_ms();
         }
     }
@@ -475,16 +495,16 @@ impl Volume {
     fn status(
         &self,
         directory: &str,
-        node: &str,
-        job_of: impl Fn(AssignmentId) -> u64,
+        node_name: &str,
+        job_id_of: impl Fn(AssignmentId) -> u64,
     ) -> VolumeStatus {
-        let mut facts =
-            facts(&self.spec, &self.uses, &self.server, self.since_wall_ms, node, job_of);
-        if let Some(problem) = self.notices.problem().filter(|_| facts.problem.is_empty()) {
-            facts.problem = problem.into();
+        let mut details =
+            facts(&self.spec, &self.uses, &self.server, self.since_wall_ms, node_name, job_id_of);
+        if let Some(problem) = self.notices.problem().filter(|_| details.problem.is_empty()) {
+            details.problem = problem.into();
         }
         VolumeStatus {
-            facts,
+            facts: details,
             directory: directory.into(),
             capability: self.spec.answers.clone(),
             is_unresponsive: self.server.is_unresponsive(),
@@ -493,43 +513,46 @@ impl Volume {
     }
 }
 
-/// Whether an assignment is stopping, and its killed processes do not exit. A process that one task
-/// of a chain left behind says nothing about the next task.
+/// Whether an assignment is stopping, and its killed processes do not exit. Stuck processes alone
+/// are not enough: an earlier task of a chain may have left them, while the current task still
+/// needs the volume.
 fn is_stuck_stopping(assignment: &AssignmentStatus) -> bool {
     assignment.is_stopping && assignment.stuck.is_some()
 }
 
 /// Whether a killed job's mount may be aborted after the server was unresponsive for this long.
-fn can_abort_mount(directory: &str, unresponsive_for: Duration) -> bool {
+fn can_abort_mount(directory: &str, unresponsive_duration: Duration) -> bool {
     let mount_point = Path::new(directory).join("at");
     let Some(entry) = table::find(&mount_point).ok().flatten() else { return false };
     // If in doubt, assume that another mount shares the connection.
     let is_shared = table::is_shared(&entry, &mount_point).unwrap_or(true);
-    may_abort(&entry.kind, unresponsive_for, is_shared)
+    may_abort(&entry.kind, unresponsive_duration, is_shared)
 }
 
-/// Decides by file system type. For other types, an abort would not wake the waiting processes.
-fn may_abort(kind: &str, unresponsive_for: Duration, is_shared: bool) -> bool {
-    // Each FUSE mount has its own connection.
-    kind.starts_with("fuse")
-        || kind.starts_with("nfs") && unresponsive_for >= NFS_ABORT_DELAY && !is_shared
+/// Whether a mount of this file system type may be aborted. Only FUSE and NFS qualify: with other
+/// types, an abort would not wake the waiting processes.
+fn may_abort(fs_type: &str, unresponsive_duration: Duration, is_shared: bool) -> bool {
+    // Each FUSE mount has its own connection, so `is_shared` matters only for NFS.
+    fs_type.starts_with("fuse")
+        || fs_type.starts_with("nfs") && unresponsive_duration >= NFS_ABORT_DELAY && !is_shared
 }
 
-/// Reads the agent's volumes and their users from disk, without accessing any mount.
-fn read_volumes(base: &Path) -> BTreeMap<String, (MountSpec, Uses)> {
+/// Reads the agent's volumes and their uses from disk, without accessing any mount.
+fn read_volumes(volumes_dir: &Path) -> BTreeMap<String, (MountSpec, Uses)> {
     let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
-    let read = |directory: &Path| {
+    let read_volume = |directory: &Path| {
         let spec = minicbor::decode(&fs::read(directory.join(SPEC_FILE)).ok()?).ok()?;
         Some((spec, uses_of(directory)))
     };
-    let volumes = entries(base).filter_map(|entry| {
+    let volumes = entries(volumes_dir).filter_map(|entry| {
         let directory = entry.path();
-        Some((directory.to_string_lossy().into_owned(), read(&directory)?))
+        Some((directory.to_string_lossy().into_owned(), read_volume(&directory)?))
     });
     volumes.collect()
 }
 
-/// The current users of a volume. A user's record is removed before the volume is unmounted.
+/// Reads the current uses of a volume. The record of a use is removed before the volume is
+/// unmounted.
 fn uses_of(directory: &Path) -> Uses {
     let entries = fs::read_dir(directory.join("uses")).into_iter().flatten().flatten();
     let uses = entries.filter_map(|entry| {
@@ -541,21 +564,24 @@ fn uses_of(directory: &Path) -> Uses {
 
 /// Probes a volume's server, and waits until the probe process exits.
 async fn probe(program: &Path, directory: &str) -> ProbeOutcome {
-    let order =
+    let request =
         HelperRequest { directory: directory.into(), user: String::new(), task: Operation::Probe };
-    match run_helper_with(program, &order, PROBE_KILL_TIMEOUT, true).await {
+    let should_await_exit = true;
+    match run_helper_with(program, &request, PROBE_KILL_TIMEOUT, should_await_exit).await {
         Some(Ok(Some(capacity))) => ProbeOutcome::Responsive(capacity),
         Some(Ok(None)) => ProbeOutcome::NotMounted,
-        Some(Err(Failure { why, .. })) if why != UNRESPONSIVE => ProbeOutcome::Problem(why),
+        Some(Err(Failure { why: reason, .. })) if reason != UNRESPONSIVE => {
+            ProbeOutcome::Problem(reason)
+        }
         Some(Err(_)) | None => ProbeOutcome::NoResponse,
     }
 }
 
 /// Probes an unused volume by mounting it, and then releases it.
-async fn probe_by_mounting(program: &Path, order: HelperRequest) -> ProbeOutcome {
-    let order = HelperRequest { user: WATCHER_USER.into(), ..order };
-    let outcome = match mount(program, &order).await {
-        Some(Ok(())) => match probe(program, &order.directory).await {
+async fn probe_by_mounting(program: &Path, request: HelperRequest) -> ProbeOutcome {
+    let request = HelperRequest { user: WATCHER_USER.into(), ..request };
+    let outcome = match mount(program, &request).await {
+        Some(Ok(())) => match probe(program, &request.directory).await {
             ProbeOutcome::Problem(_) => ProbeOutcome::Responsive(Capacity::default()),
             outcome => outcome,
         },
@@ -563,7 +589,8 @@ async fn probe_by_mounting(program: &Path, order: HelperRequest) -> ProbeOutcome
         Some(Err(failure)) if failure.is_job_fault => ProbeOutcome::Responsive(Capacity::default()),
         Some(Err(_)) | None => ProbeOutcome::NoResponse,
     };
-    release(program, &order.directory, WATCHER_USER, outcome == ProbeOutcome::NoResponse).await;
+    let is_unresponsive = outcome == ProbeOutcome::NoResponse;
+    release(program, &request.directory, WATCHER_USER, is_unresponsive).await;
     outcome
 }
 
@@ -593,32 +620,35 @@ mod tests {
     #[test]
     fn a_volume_is_healthy_during_its_first_mount() {
         let mut volume = volume();
-        volume.on_probe_result(ProbeOutcome::NotMounted, true, INTERVAL_PER_VOLUME);
-        volume.on_probe_timeout(true);
-        volume.on_probe_result(
-            ProbeOutcome::Problem("has lost its client".into()),
-            true,
-            INTERVAL_PER_VOLUME,
-        );
-        volume.on_probe_result(ProbeOutcome::NotMounted, false, INTERVAL_PER_VOLUME);
+        let is_first_mount = true;
+        volume.on_probe_result(ProbeOutcome::NotMounted, is_first_mount, INTERVAL_PER_VOLUME);
+        volume.on_probe_timeout(is_first_mount);
+        let problem = ProbeOutcome::Problem("has lost its client".into());
+        volume.on_probe_result(problem, is_first_mount, INTERVAL_PER_VOLUME);
+        let is_first_mount = false;
+        volume.on_probe_result(ProbeOutcome::NotMounted, is_first_mount, INTERVAL_PER_VOLUME);
         assert_eq!(volume.server.problem(), None);
-        volume.on_probe_timeout(false);
+        volume.on_probe_timeout(is_first_mount);
         assert_eq!(volume.server.problem(), Some(UNRESPONSIVE));
     }
 
     #[test]
     fn an_nfs_mount_is_aborted_only_after_a_delay() {
-        let soon = Duration::from_secs(299);
-        let late = Duration::from_secs(300);
-        assert!(may_abort("fuse.sshfs", Duration::ZERO, true));
-        assert!(may_abort("nfs", late, false) && may_abort("nfs4", late, false));
-        assert!(!may_abort("nfs4", soon, false) && !may_abort("nfs4", late, true));
-        assert!(!may_abort("cifs", late, false));
+        const SHARED: bool = true;
+        const EXCLUSIVE: bool = false;
+        let before_delay = Duration::from_secs(299);
+        let after_delay = Duration::from_secs(300);
+        assert!(may_abort("fuse.sshfs", Duration::ZERO, SHARED));
+        assert!(may_abort("nfs", after_delay, EXCLUSIVE));
+        assert!(may_abort("nfs4", after_delay, EXCLUSIVE));
+        assert!(!may_abort("nfs4", before_delay, EXCLUSIVE));
+        assert!(!may_abort("nfs4", after_delay, SHARED));
+        assert!(!may_abort("cifs", after_delay, EXCLUSIVE));
     }
 
     #[test]
     fn only_a_stopping_assignment_loses_its_volume() {
-        let assignment = |is_stopping, stuck: Option<&str>| AssignmentStatus {
+        let assignment = |is_stopping, stuck_processes: Option<&str>| AssignmentStatus {
             id: ID,
             job: JobId(8),
             state: AssignmentState::Running,
@@ -627,11 +657,13 @@ mod tests {
             connected: true,
             is_stopping,
             is_stalled: false,
-            stuck: stuck.map(String::from),
+            stuck: stuck_processes.map(String::from),
             preparing: None,
         };
-        assert!(is_stuck_stopping(&assignment(true, Some("cat"))));
-        assert!(!is_stuck_stopping(&assignment(true, None)));
-        assert!(!is_stuck_stopping(&assignment(false, Some("left by the task before"))));
+        let stopping = |stuck_processes| assignment(true, stuck_processes);
+        let running = |stuck_processes| assignment(false, stuck_processes);
+        assert!(is_stuck_stopping(&stopping(Some("cat"))));
+        assert!(!is_stuck_stopping(&stopping(None)));
+        assert!(!is_stuck_stopping(&running(Some("left by the task before"))));
     }
 }
