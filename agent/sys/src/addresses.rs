@@ -1,43 +1,47 @@
 //! An address blocklist for a v2 cgroup: BPF programs that the kernel runs when a process connects,
 //! or sends without a connection. They stay attached for the lifetime of the cgroup.
 
-use crate::bpf::{self, Instruction, Kind, answer, load_word, skip_unless};
+use crate::bpf::{
+    self, Instruction, Kind, R2, VERDICT_LEN, Verdict, answer, load_word, skip_unless,
+};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::BorrowedFd;
 
-/// DNS is always allowed, because some clouds serve it from the same address as their instance
-/// credentials.
+/// DNS is always allowed, because some clouds serve it from the address of their metadata service.
 const DNS_PORT: u16 = 53;
 
 /// The byte offsets of the destination's fields in `struct bpf_sock_addr`.
-const V4_OFFSET: i16 = 4;
-const V6_OFFSET: i16 = 8;
+pub(crate) const V4_OFFSET: i16 = 4;
+pub(crate) const V6_OFFSET: i16 = 8;
 const PORT_OFFSET: i16 = 24;
 
 /// Splits an address into 32-bit words, keeping the network byte order.
 fn words(bytes: &[u8]) -> Vec<u32> {
-    let word = |chunk: &[u8]| u32::from_ne_bytes([chunk[0], chunk[1], chunk[2], chunk[3]]);
-    bytes.chunks_exact(4).map(word).collect()
+    let to_word = |chunk: &[u8]| u32::from_ne_bytes([chunk[0], chunk[1], chunk[2], chunk[3]]);
+    bytes.chunks_exact(4).map(to_word).collect()
 }
 
 /// A program that denies these addresses, each given as its words, and compares them with the field
 /// at `offset`. It allows all other addresses, and the DNS port.
 fn program(offset: i16, addresses: &[Vec<u32>]) -> Vec<Instruction> {
-    let port = u32::from(DNS_PORT.to_be());
-    let mut code = vec![load_word(2, PORT_OFFSET), skip_unless(2, port, 2)];
-    code.extend(answer(true));
+    /// Each word is compared with a load and a conditional skip.
+    const COMPARISON_LEN: i16 = 2;
+    let dns_port = u32::from(DNS_PORT.to_be());
+    let mut code = vec![load_word(R2, PORT_OFFSET), skip_unless(R2, dns_port, VERDICT_LEN)];
+    code.extend(answer(Verdict::Allow));
     for address in addresses {
-        // If a word differs, jump past this address's denial.
-        let count = address.len() as i16;
+        let word_count = address.len() as i16;
         for (index, word) in address.iter().enumerate() {
             let index = index as i16;
-            code.push(load_word(2, offset + 4 * index));
-            code.push(skip_unless(2, *word, 2 * (count - index - 1) + 2));
+            // If the word differs, skip this address's remaining comparisons and its denial.
+            let skip_count = COMPARISON_LEN * (word_count - index - 1) + VERDICT_LEN;
+            code.push(load_word(R2, offset + 4 * index));
+            code.push(skip_unless(R2, *word, skip_count));
         }
-        code.extend(answer(false));
+        code.extend(answer(Verdict::Deny));
     }
-    code.extend(answer(true));
+    code.extend(answer(Verdict::Allow));
     code
 }
 
@@ -54,19 +58,24 @@ fn programs(addresses: &[IpAddr]) -> [(Kind, Vec<Instruction>); 4] {
             IpAddr::V6(address) => *address,
         }
     };
-    let v4 = program(V4_OFFSET, &addresses.iter().filter_map(v4_words).collect::<Vec<_>>());
-    let v6: Vec<_> = addresses.iter().map(|address| words(&to_v6(address).octets())).collect();
-    let v6 = program(V6_OFFSET, &v6);
-    let connects = [Kind::Connect4, Kind::Connect6];
-    let sends = [Kind::Send4, Kind::Send6];
-    [(connects[0], v4.clone()), (connects[1], v6.clone()), (sends[0], v4), (sends[1], v6)]
+    let v4_addresses: Vec<_> = addresses.iter().filter_map(v4_words).collect();
+    let v4_program = program(V4_OFFSET, &v4_addresses);
+    let v6_addresses: Vec<_> =
+        addresses.iter().map(|address| words(&to_v6(address).octets())).collect();
+    let v6_program = program(V6_OFFSET, &v6_addresses);
+    [
+        (Kind::Connect4, v4_program.clone()),
+        (Kind::Connect6, v6_program.clone()),
+        (Kind::Send4, v4_program),
+        (Kind::Send6, v6_program),
+    ]
 }
 
 /// Blocks these addresses for a v2 cgroup and its descendants. Replaces any earlier blocklist.
-pub fn block_addresses(group: BorrowedFd<'_>, addresses: &[IpAddr]) -> io::Result<()> {
-    for (kind, code) in programs(addresses) {
-        let program = (!addresses.is_empty()).then(|| bpf::load(kind, &code)).transpose()?;
-        bpf::replace(group, program.as_ref(), kind)?;
+pub fn block_addresses(cgroup: BorrowedFd<'_>, addresses: &[IpAddr]) -> io::Result<()> {
+    for (hook, code) in programs(addresses) {
+        let program = (!addresses.is_empty()).then(|| bpf::load(hook, &code)).transpose()?;
+        bpf::replace(cgroup, program.as_ref(), hook)?;
     }
     Ok(())
 }
@@ -75,33 +84,35 @@ pub fn block_addresses(group: BorrowedFd<'_>, addresses: &[IpAddr]) -> io::Resul
 mod tests {
     use super::*;
 
-    /// Whether an address may be reached at a port.
-    fn reaches(refused: &[IpAddr], address: &str, port: u16) -> bool {
+    /// Whether the interpreted programs allow an address and port.
+    fn reaches(blocklist: &[IpAddr], address: &str, port: u16) -> bool {
         let address: IpAddr = address.parse().unwrap();
-        let mut context = [0u32; 7];
-        context[6] = u32::from(port.to_be());
-        let kinds = match address {
+        let word_index = |offset: i16| offset as usize / 4;
+        let mut sock_addr = [0u32; 7];
+        sock_addr[word_index(PORT_OFFSET)] = u32::from(port.to_be());
+        let (offset, address_words, hooks) = match address {
             IpAddr::V4(address) => {
-                context[1] = words(&address.octets())[0];
-                [Kind::Connect4, Kind::Send4]
+                (V4_OFFSET, words(&address.octets()), [Kind::Connect4, Kind::Send4])
             }
             IpAddr::V6(address) => {
-                context[2..6].copy_from_slice(&words(&address.octets()));
-                [Kind::Connect6, Kind::Send6]
+                (V6_OFFSET, words(&address.octets()), [Kind::Connect6, Kind::Send6])
             }
         };
-        let programs = programs(refused);
-        let program_for =
-            |kind| programs.iter().find(|(hook, _)| *hook == kind).map(|(_, code)| code);
-        let [connects, sends] = kinds.map(|kind| bpf::run(program_for(kind).unwrap(), &context));
-        assert_eq!(connects, sends);
-        connects
+        sock_addr[word_index(offset)..][..address_words.len()].copy_from_slice(&address_words);
+        let all_programs = programs(blocklist);
+        let [may_connect, may_send] = hooks.map(|hook| {
+            let (_, code) =
+                all_programs.iter().find(|(other_hook, _)| *other_hook == hook).unwrap();
+            bpf::run(code, &sock_addr)
+        });
+        assert_eq!(may_connect, may_send);
+        may_connect
     }
 
     #[test]
     fn blocked_addresses_are_denied_in_every_form_and_others_are_allowed() {
-        let refused = ["169.254.169.254", "168.63.129.16", "fd00:ec2::254"];
-        let refused = refused.map(|address| address.parse().unwrap());
+        let blocklist = ["169.254.169.254", "168.63.129.16", "fd00:ec2::254"];
+        let blocklist = blocklist.map(|address| address.parse().unwrap());
         let cases = [
             ("169.254.169.254", false),
             ("168.63.129.16", false),
@@ -115,8 +126,8 @@ mod tests {
             ("10.0.0.4", true),
         ];
         for (address, is_allowed) in cases {
-            assert_eq!(reaches(&refused, address, 80), is_allowed, "{address}");
-            assert!(reaches(&refused, address, DNS_PORT), "{address}");
+            assert_eq!(reaches(&blocklist, address, 80), is_allowed, "{address}");
+            assert!(reaches(&blocklist, address, DNS_PORT), "{address}");
             assert!(reaches(&[], address, 80), "{address}");
         }
     }

@@ -9,22 +9,43 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 /// An instruction as its eight bytes.
 pub(crate) type Instruction = [u8; 8];
 
+// Opcodes.
 const LOAD_WORD: u8 = 0x61;
 /// Compares 32 bits, since the 64-bit comparison would sign-extend the value.
 const SKIP_UNLESS_EQUAL: u8 = 0x56;
 const SET: u8 = 0xb7;
 const EXIT: u8 = 0x95;
 
-/// `registers`: the source in the high four bits, and the destination in the low ones.
-pub(crate) fn instruction(code: u8, registers: u8, offset: i16, value: u32) -> Instruction {
-    let offset = offset.to_ne_bytes();
-    let value = value.to_ne_bytes();
-    [code, registers, offset[0], offset[1], value[0], value[1], value[2], value[3]]
+/// The register that holds the result of a call, and the program's verdict.
+pub(crate) const R0: u8 = 0;
+/// The register that initially points to the program's context. Registers 1 to 5 also hold the
+/// arguments of a call.
+pub(crate) const R1: u8 = 1;
+pub(crate) const R2: u8 = 2;
+pub(crate) const R3: u8 = 3;
+pub(crate) const R4: u8 = 4;
+
+/// The number of instructions that exit with a verdict.
+pub(crate) const VERDICT_LEN: i16 = 2;
+
+/// The result of a program.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Verdict {
+    Deny = 0,
+    Allow = 1,
 }
 
-/// Loads into `register` the 32 bits at byte `offset` of the structure that register 1 points to.
+/// Encodes an instruction. `registers` has the source in its high four bits, and the destination in
+/// its low ones.
+pub(crate) fn instruction(opcode: u8, registers: u8, offset: i16, value: u32) -> Instruction {
+    let offset = offset.to_ne_bytes();
+    let value = value.to_ne_bytes();
+    [opcode, registers, offset[0], offset[1], value[0], value[1], value[2], value[3]]
+}
+
+/// Loads into `register` the 32 bits at byte `offset` of the structure that `R1` points to.
 pub(crate) fn load_word(register: u8, offset: i16) -> Instruction {
-    instruction(LOAD_WORD, register | 1 << 4, offset, 0)
+    instruction(LOAD_WORD, register | R1 << 4, offset, 0)
 }
 
 /// Skips `count` instructions, unless the register holds this value.
@@ -32,13 +53,13 @@ pub(crate) fn skip_unless(register: u8, value: u32, count: i16) -> Instruction {
     instruction(SKIP_UNLESS_EQUAL, register, count, value)
 }
 
-/// Exits the program with a verdict: allow or deny.
-pub(crate) fn answer(allow: bool) -> [Instruction; 2] {
-    [instruction(SET, 0, 0, u32::from(allow)), instruction(EXIT, 0, 0, 0)]
+/// Exits the program with a verdict.
+pub(crate) fn answer(verdict: Verdict) -> [Instruction; VERDICT_LEN as usize] {
+    [instruction(SET, R0, 0, verdict as u32), instruction(EXIT, 0, 0, 0)]
 }
 
-/// The operation that a program allows or denies. All programs of a cgroup and its ancestors must
-/// allow an operation.
+/// The operation to which a program is attached, and which it allows or denies. All programs of a
+/// cgroup and its ancestors must allow an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Opening a device.
@@ -56,18 +77,27 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// The kernel's program type and attach type.
-    fn kernel_types(self) -> (u32, u32) {
+    /// The kernel's `bpf_prog_type`.
+    fn program_type(self) -> u32 {
         const CGROUP_SKB: u32 = 8;
         const CGROUP_DEVICE: u32 = 15;
         const CGROUP_SOCK_ADDR: u32 = 18;
         match self {
-            Kind::Device => (CGROUP_DEVICE, 6),
-            Kind::Connect4 => (CGROUP_SOCK_ADDR, 10),
-            Kind::Connect6 => (CGROUP_SOCK_ADDR, 11),
-            Kind::Send4 => (CGROUP_SOCK_ADDR, 14),
-            Kind::Send6 => (CGROUP_SOCK_ADDR, 15),
-            Kind::Egress => (CGROUP_SKB, 1),
+            Kind::Device => CGROUP_DEVICE,
+            Kind::Connect4 | Kind::Connect6 | Kind::Send4 | Kind::Send6 => CGROUP_SOCK_ADDR,
+            Kind::Egress => CGROUP_SKB,
+        }
+    }
+
+    /// The kernel's `bpf_attach_type`.
+    fn attach_type(self) -> u32 {
+        match self {
+            Kind::Device => 6,
+            Kind::Connect4 => 10,
+            Kind::Connect6 => 11,
+            Kind::Send4 => 14,
+            Kind::Send6 => 15,
+            Kind::Egress => 1,
         }
     }
 }
@@ -96,6 +126,8 @@ struct AttachArgs {
     flags: u32,
 }
 
+/// Calls `bpf(2)`.
+///
 /// # Safety
 /// `argument`, and any memory that it points to, must be valid for `command`.
 // SAFETY: callers must meet the requirements above.
@@ -109,12 +141,11 @@ unsafe fn bpf<T>(command: libc::c_int, argument: &mut T) -> io::Result<RawFd> {
 }
 
 /// Loads a program into the kernel.
-pub(crate) fn load(kind: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
+pub(crate) fn load(hook: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
     const PROG_LOAD: libc::c_int = 5;
     const LICENSE: &CStr = c"Apache-2.0";
-    let (program_type, attach_type) = kind.kernel_types();
     let mut argument = LoadArgs {
-        kind: program_type,
+        kind: hook.program_type(),
         instructions: code.len() as u32,
         code: code.as_ptr() as u64,
         license: LICENSE.as_ptr() as u64,
@@ -123,49 +154,53 @@ pub(crate) fn load(kind: Kind, code: &[Instruction]) -> io::Result<OwnedFd> {
         flags: 0,
         name: [0; 16],
         interface: 0,
-        attach_type,
+        attach_type: hook.attach_type(),
     };
-    // SAFETY: code and licence outlive the call.
+    // SAFETY: the code and the license outlive the call.
     let fd = unsafe { bpf(PROG_LOAD, &mut argument)? };
     // SAFETY: the descriptor is new, and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// Attaches a program to a cgroup, which also applies it to the cgroup's descendants.
-pub(crate) fn attach(group: BorrowedFd<'_>, program: &OwnedFd, kind: Kind) -> io::Result<()> {
+pub(crate) fn attach(cgroup: BorrowedFd<'_>, program: &OwnedFd, hook: Kind) -> io::Result<()> {
     const PROG_ATTACH: libc::c_int = 8;
     const ALLOW_MULTI: u32 = 2;
     let mut argument = AttachArgs {
-        target: group.as_raw_fd() as u32,
+        target: cgroup.as_raw_fd() as u32,
         program: program.as_raw_fd() as u32,
-        kind: kind.kernel_types().1,
+        kind: hook.attach_type(),
         flags: ALLOW_MULTI,
     };
     // SAFETY: the argument contains no pointers.
     unsafe { bpf(PROG_ATTACH, &mut argument) }.map(drop)
 }
 
-/// Replaces all programs of a kind that are attached to the cgroup itself.
-pub(crate) fn replace(group: BorrowedFd<'_>, new: Option<&OwnedFd>, kind: Kind) -> io::Result<()> {
+/// Replaces all programs that are attached to a hook of the cgroup itself.
+pub(crate) fn replace(
+    cgroup: BorrowedFd<'_>,
+    new_program: Option<&OwnedFd>,
+    hook: Kind,
+) -> io::Result<()> {
     const PROG_DETACH: libc::c_int = 9;
-    let old = attached(group, kind)?;
-    // Agents before 0.8.0 attached exclusively, so their program must be detached first.
-    let retry = new.filter(|new| attach(group, new, kind).is_err());
-    for program in old {
-        let target = group.as_raw_fd() as u32;
-        let program = program.as_raw_fd() as u32;
-        // SAFETY: the argument contains no pointers.
-        unsafe {
-            bpf(
-                PROG_DETACH,
-                &mut AttachArgs { target, program, kind: kind.kernel_types().1, flags: 0 },
-            )?
+    let old_programs = attached(cgroup, hook)?;
+    // Attaching fails next to an exclusive program, which agents before 0.8.0 used. It is then
+    // retried after the old programs are detached.
+    let unattached_program = new_program.filter(|program| attach(cgroup, program, hook).is_err());
+    for program in old_programs {
+        let mut argument = AttachArgs {
+            target: cgroup.as_raw_fd() as u32,
+            program: program.as_raw_fd() as u32,
+            kind: hook.attach_type(),
+            flags: 0,
         };
+        // SAFETY: the argument contains no pointers.
+        unsafe { bpf(PROG_DETACH, &mut argument)? };
     }
-    retry.map_or(Ok(()), |new| attach(group, new, kind))
+    unattached_program.map_or(Ok(()), |program| attach(cgroup, program, hook))
 }
 
-fn attached(group: BorrowedFd<'_>, kind: Kind) -> io::Result<Vec<OwnedFd>> {
+fn attached(cgroup: BorrowedFd<'_>, hook: Kind) -> io::Result<Vec<OwnedFd>> {
     const PROG_GET_FD_BY_ID: libc::c_int = 13;
     const PROG_QUERY: libc::c_int = 16;
     /// The kernel's limit.
@@ -183,22 +218,23 @@ fn attached(group: BorrowedFd<'_>, kind: Kind) -> io::Result<Vec<OwnedFd>> {
     }
     let mut ids = [0_u32; PROGRAMS_MAX];
     let mut query = Query {
-        target: group.as_raw_fd() as u32,
-        kind: kind.kernel_types().1,
+        target: cgroup.as_raw_fd() as u32,
+        kind: hook.attach_type(),
         ids: ids.as_mut_ptr() as u64,
         count: PROGRAMS_MAX as u32,
         ..Query::default()
     };
-    // SAFETY: `ids` outlives the call, and has room for `count` entries.
+    // SAFETY: `ids` outlives the call, and has space for `count` entries.
     unsafe { bpf(PROG_QUERY, &mut query)? };
-    let open = |mut id| {
+    let open_program = |mut id| {
         // SAFETY: the argument contains no pointers, and the result is a new descriptor.
         unsafe { bpf(PROG_GET_FD_BY_ID, &mut id).map(|fd| OwnedFd::from_raw_fd(fd)) }
     };
-    ids.into_iter().take(query.count as usize).map(open).collect()
+    ids.into_iter().take(query.count as usize).map(open_program).collect()
 }
 
-/// A longest-prefix map from IPv6 networks to 32-bit booleans.
+/// Creates a longest-prefix map from IPv6 networks, each an address and a prefix length, to 32-bit
+/// booleans.
 pub(crate) fn prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd> {
     const MAP_CREATE: libc::c_int = 0;
     const MAP_UPDATE_ELEM: libc::c_int = 2;
@@ -211,13 +247,15 @@ pub(crate) fn prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd
         key: u64,
         value: u64,
     }
+    // A key is a prefix length of 4 bytes and an address of 16.
     let key_bytes = 20;
     let value_bytes = 4;
-    let mut create = [LPM_TRIE, key_bytes, value_bytes, entries.len() as u32 + 1, NO_PREALLOC];
+    let entries_max = entries.len() as u32 + 1;
+    let mut create_args = [LPM_TRIE, key_bytes, value_bytes, entries_max, NO_PREALLOC];
     // SAFETY: the argument contains no pointers, and the result is a new descriptor.
-    let map = unsafe { OwnedFd::from_raw_fd(bpf(MAP_CREATE, &mut create)?) };
-    for &(address, prefix, value) in entries {
-        let key = [&u32::from(prefix).to_ne_bytes()[..], &address.octets()].concat();
+    let map = unsafe { OwnedFd::from_raw_fd(bpf(MAP_CREATE, &mut create_args)?) };
+    for &(address, prefix_len, value) in entries {
+        let key = [&u32::from(prefix_len).to_ne_bytes()[..], &address.octets()].concat();
         let value = u32::from(value);
         let mut update = Update {
             map: map.as_raw_fd() as u32,
@@ -231,24 +269,24 @@ pub(crate) fn prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd
     Ok(map)
 }
 
-/// Interprets a program, for the few instructions that tests need. `words` is the structure that
-/// register 1 points to.
+/// Interprets a program, for the few instructions that tests need. `context` is the structure that
+/// `R1` points to. Returns whether the program allows the operation.
 #[cfg(test)]
-pub(crate) fn run(code: &[Instruction], words: &[u32]) -> bool {
+pub(crate) fn run(code: &[Instruction], context: &[u32]) -> bool {
     let mut registers = [0u32; 6];
-    let mut counter = 0;
+    let mut program_counter = 0;
     loop {
-        let [opcode, register, offset_0, offset_1, value @ ..] = code[counter];
+        let [opcode, register, offset_0, offset_1, value @ ..] = code[program_counter];
         let register = usize::from(register & 0xf);
         let offset = i16::from_ne_bytes([offset_0, offset_1]);
         let value = u32::from_ne_bytes(value);
-        counter += 1;
+        program_counter += 1;
         match opcode {
-            LOAD_WORD => registers[register] = words[offset as usize / 4],
-            SKIP_UNLESS_EQUAL if registers[register] != value => counter += offset as usize,
+            LOAD_WORD => registers[register] = context[offset as usize / 4],
+            SKIP_UNLESS_EQUAL if registers[register] != value => program_counter += offset as usize,
             SKIP_UNLESS_EQUAL => {}
             SET => registers[register] = value,
-            EXIT => return registers[0] == 1,
+            EXIT => return registers[usize::from(R0)] == Verdict::Allow as u32,
             opcode => panic!("{opcode:x}"),
         }
     }

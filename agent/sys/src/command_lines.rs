@@ -15,50 +15,52 @@ use std::io::Read;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::ptr;
 
-/// Bytes that are read of each command line. A pipe delivers a write of this size in one piece.
+/// How many bytes of each command line are read. A pipe delivers a write of this size atomically.
 const LINE_BYTES: usize = 4_096;
 /// How long all reads together may take, in milliseconds.
 const TIMEOUT_MS: u64 = 1_000;
 
-/// The arguments of each process, in order. The list ends early if a read blocks, and a process
-/// that has exited has no arguments.
+/// Returns the arguments of each process, in the order of `pids`. The list is shorter than `pids`
+/// if a read blocks, and a process that has exited has no arguments.
 pub fn command_lines(pids: &[i32]) -> Vec<Vec<String>> {
-    let path = |pid: &i32| CString::new(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let paths: Vec<CString> = pids.iter().map(path).collect();
-    let Ok((read, write)) = pipe2(OFlag::O_CLOEXEC) else { return Vec::new() };
+    let cmdline_path = |pid: &i32| CString::new(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let paths: Vec<CString> = pids.iter().map(cmdline_path).collect();
+    let Ok((read_end, write_end)) = pipe2(OFlag::O_CLOEXEC) else { return Vec::new() };
     // SAFETY: the child neither allocates nor locks, and never returns.
-    let child = unsafe { libc::fork() };
-    if child == 0 {
-        copy_and_exit(&paths, write.as_raw_fd());
+    let child_pid = unsafe { libc::fork() };
+    if child_pid == 0 {
+        copy_and_exit(&paths, write_end.as_raw_fd());
     }
-    drop(write);
-    let mut pipe = File::from(read);
+    drop(write_end);
+    let mut pipe = File::from(read_end);
     let mut lines = Vec::new();
     let mut record = [0; LINE_BYTES];
-    let deadline_ms = boot_ms() + TIMEOUT_MS;
+    let deadline_at_ms = boot_ms() + TIMEOUT_MS;
     while lines.len() < pids.len() {
-        let left = PollTimeout::try_from(deadline_ms.saturating_sub(boot_ms()));
+        let poll_timeout = PollTimeout::try_from(deadline_at_ms.saturating_sub(boot_ms()));
         let mut fds = [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)];
-        let is_ready = poll(&mut fds, left.unwrap_or(PollTimeout::ZERO)) == Ok(1);
+        let is_ready = poll(&mut fds, poll_timeout.unwrap_or(PollTimeout::ZERO)) == Ok(1);
         if !is_ready || pipe.read_exact(&mut record).is_err() {
             break;
         }
-        let words = record.split(|byte| *byte == 0).filter(|word| !word.is_empty());
-        lines.push(words.map(|word| String::from_utf8_lossy(word).into_owned()).collect());
+        let arguments = record.split(|byte| *byte == 0).filter(|argument| !argument.is_empty());
+        lines.push(
+            arguments.map(|argument| String::from_utf8_lossy(argument).into_owned()).collect(),
+        );
     }
-    if child > 0 {
+    if child_pid > 0 {
         // A child that blocked is reaped later, with the other children of the shim.
         let flags = if lines.len() == pids.len() { 0 } else { libc::WNOHANG };
         // SAFETY: plain system calls on our own child, which has not been reaped.
         unsafe {
-            libc::kill(child, libc::SIGKILL);
-            libc::waitpid(child, ptr::null_mut(), flags);
+            libc::kill(child_pid, libc::SIGKILL);
+            libc::waitpid(child_pid, ptr::null_mut(), flags);
         }
     }
     lines
 }
 
-/// Writes one record, padded with zeros, for each file.
+/// Runs in the child: writes one record, padded with zeros, for each file.
 fn copy_and_exit(paths: &[CString], pipe: RawFd) -> ! {
     for path in paths {
         let mut record = [0u8; LINE_BYTES];

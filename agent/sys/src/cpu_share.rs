@@ -5,7 +5,7 @@ use nix::libc;
 /// One of several equal shares of the allowed CPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuShare {
-    /// The index of this share.
+    /// The index of this share, from 0.
     pub part: u32,
     /// The number of shares.
     pub parts: u32,
@@ -25,35 +25,35 @@ pub(crate) fn cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
     set
 }
 
-/// Selects the CPUs of share `part`. `None` if there are fewer CPUs than shares and no groups; the
-/// process then keeps all CPUs. Does not allocate, since it runs in a child that shares the
-/// parent's memory.
+/// Selects the CPUs of share `share_index`. `None` if there are fewer CPUs than shares and no
+/// groups; the process then keeps all CPUs. Does not allocate, since it runs in a child that uses
+/// the parent's memory.
 pub(crate) fn choose(
     allowed: &libc::cpu_set_t,
-    (part, parts): (usize, usize),
+    (share_index, share_count): (usize, usize),
     groups: &[libc::cpu_set_t],
 ) -> Option<libc::cpu_set_t> {
     // SAFETY: every CPU number that is passed is below `CPU_SETSIZE`.
     let contains = |set: &libc::cpu_set_t, cpu: usize| unsafe { libc::CPU_ISSET(cpu, set) };
-    let cpus = || (0..libc::CPU_SETSIZE as usize).filter(|cpu| contains(allowed, *cpu));
-    let count = cpus().count();
-    if parts == 0 || count < parts && groups.is_empty() {
+    let allowed_cpus = || (0..libc::CPU_SETSIZE as usize).filter(|cpu| contains(allowed, *cpu));
+    let cpu_count = allowed_cpus().count();
+    if share_count == 0 || cpu_count < share_count && groups.is_empty() {
         return None;
     }
-    let first = count * part / parts;
-    let end = count * (part + 1) / parts;
-    let first_cpu = cpus().nth(first)?;
+    let first_index = cpu_count * share_index / share_count;
+    let end_index = cpu_count * (share_index + 1) / share_count;
+    let first_cpu = allowed_cpus().nth(first_index)?;
     let group = groups.iter().find(|group| contains(group, first_cpu));
     // SAFETY: all zeros is an empty set.
-    let mut chosen: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    for (index, cpu) in cpus().enumerate() {
-        let is_in_share = (first..end.max(first + 1)).contains(&index);
+    let mut selected: libc::cpu_set_t = unsafe { std::mem::zeroed() };
+    for (index, cpu) in allowed_cpus().enumerate() {
+        let is_in_share = (first_index..end_index.max(first_index + 1)).contains(&index);
         if is_in_share || group.is_some_and(|group| contains(group, cpu)) {
             // SAFETY: the CPU number is below the capacity of the set.
-            unsafe { libc::CPU_SET(cpu, &mut chosen) };
+            unsafe { libc::CPU_SET(cpu, &mut selected) };
         }
     }
-    Some(chosen)
+    Some(selected)
 }
 
 #[cfg(test)]
@@ -63,20 +63,28 @@ mod tests {
     #[test]
     fn shares_are_equal_and_extend_to_their_numa_node() {
         let allowed = [1, 2, 3, 4, 5, 6, 7, 8];
-        let nodes = [cpu_set(&[0, 1, 2, 3, 4]), cpu_set(&[5, 6, 7, 8, 9])];
-        let chosen = |part, parts, groups: &[libc::cpu_set_t]| {
-            choose(&cpu_set(&allowed), (part, parts), groups)
+        let numa_nodes = [cpu_set(&[0, 1, 2, 3, 4]), cpu_set(&[5, 6, 7, 8, 9])];
+        let select = |share_index, share_count, groups: &[libc::cpu_set_t]| {
+            choose(&cpu_set(&allowed), (share_index, share_count), groups)
         };
-        for (part, parts, share, node_cpus) in [
+        for (share_index, share_count, share_cpus, numa_node_cpus) in [
             (0, 2, &allowed[..4], &allowed[..4]),
             (1, 2, &allowed[4..], &allowed[4..]),
             (3, 4, &allowed[6..], &allowed[4..]),
             (2, 3, &allowed[5..], &allowed[4..]),
         ] {
-            assert_eq!(chosen(part, parts, &[]), Some(cpu_set(share)), "{part} of {parts}");
-            assert_eq!(chosen(part, parts, &nodes), Some(cpu_set(node_cpus)), "{part} of {parts}");
+            assert_eq!(
+                select(share_index, share_count, &[]),
+                Some(cpu_set(share_cpus)),
+                "{share_index} of {share_count}"
+            );
+            assert_eq!(
+                select(share_index, share_count, &numa_nodes),
+                Some(cpu_set(numa_node_cpus)),
+                "{share_index} of {share_count}"
+            );
         }
-        assert_eq!(chosen(15, 16, &[]), None);
-        assert_eq!(chosen(15, 16, &nodes), Some(cpu_set(&allowed[4..])));
+        assert_eq!(select(15, 16, &[]), None);
+        assert_eq!(select(15, 16, &numa_nodes), Some(cpu_set(&allowed[4..])));
     }
 }

@@ -1,7 +1,9 @@
 //! The device filter of a v2 cgroup: a BPF program that the kernel runs whenever a device is
 //! opened. It stays attached for the lifetime of the cgroup.
 
-use crate::bpf::{self, Instruction, Kind, answer, load_word, skip_unless};
+use crate::bpf::{
+    self, Instruction, Kind, R2, R3, VERDICT_LEN, Verdict, answer, load_word, skip_unless,
+};
 use std::io;
 use std::os::fd::BorrowedFd;
 
@@ -11,24 +13,27 @@ use std::os::fd::BorrowedFd;
 pub struct DeviceRule {
     /// The major number.
     pub major: u32,
-    /// Minors that may be opened.
+    /// The minor numbers that may be opened.
     pub allowed: Vec<u32>,
     /// All minor numbers that exist on the node.
     pub present: Vec<u32>,
 }
 
-/// Register 1 points to the request: access type, major and minor number, 32 bits each. The verdict
-/// is returned in register 0, where 1 allows the access.
+/// The filter for a rule. Its context is a `struct bpf_cgroup_dev_ctx`.
 fn program(rule: &DeviceRule) -> Vec<Instruction> {
-    let skip_to_allow = 1 + 3 * rule.allowed.len() as i16 + 2;
-    let mut code = vec![load_word(2, 4), skip_unless(2, rule.major, skip_to_allow)];
-    code.push(load_word(3, 8));
+    const MAJOR_OFFSET: i16 = 4;
+    const MINOR_OFFSET: i16 = 8;
+    // Another major number skips the load of the minor number, its comparisons, and the denial.
+    let comparisons_len = (1 + VERDICT_LEN) * rule.allowed.len() as i16;
+    let skip_to_allow = 1 + comparisons_len + VERDICT_LEN;
+    let mut code = vec![load_word(R2, MAJOR_OFFSET), skip_unless(R2, rule.major, skip_to_allow)];
+    code.push(load_word(R3, MINOR_OFFSET));
     for minor in &rule.allowed {
-        code.push(skip_unless(3, *minor, 2));
-        code.extend(answer(true));
+        code.push(skip_unless(R3, *minor, VERDICT_LEN));
+        code.extend(answer(Verdict::Allow));
     }
-    code.extend(answer(false));
-    code.extend(answer(true));
+    code.extend(answer(Verdict::Deny));
+    code.extend(answer(Verdict::Allow));
     code
 }
 
@@ -39,9 +44,9 @@ pub fn can_filter_devices() -> bool {
 }
 
 /// Applies a rule to a v2 cgroup, in addition to its existing filters.
-pub fn filter_devices(group: BorrowedFd<'_>, rule: &DeviceRule) -> io::Result<()> {
+pub fn filter_devices(cgroup: BorrowedFd<'_>, rule: &DeviceRule) -> io::Result<()> {
     let program = bpf::load(Kind::Device, &program(rule))?;
-    bpf::attach(group, &program, Kind::Device)
+    bpf::attach(cgroup, &program, Kind::Device)
 }
 
 #[cfg(test)]
@@ -50,16 +55,20 @@ mod tests {
     use crate::bpf::run;
 
     fn allows(code: &[Instruction], major: u32, minor: u32) -> bool {
-        run(code, &[0, major, minor])
+        let access_type = 0;
+        run(code, &[access_type, major, minor])
     }
 
     #[test]
     fn only_the_granted_minors_of_a_major_are_allowed() {
-        for allowed in [vec![], vec![3], vec![0, 3, 255]] {
-            let code =
-                program(&DeviceRule { major: 195, allowed: allowed.clone(), present: vec![] });
+        for allowed_minors in [vec![], vec![3], vec![0, 3, 255]] {
+            let code = program(&DeviceRule {
+                major: 195,
+                allowed: allowed_minors.clone(),
+                present: vec![],
+            });
             for minor in [0, 1, 3, 255] {
-                assert_eq!(allows(&code, 195, minor), allowed.contains(&minor), "{minor}");
+                assert_eq!(allows(&code, 195, minor), allowed_minors.contains(&minor), "{minor}");
                 assert!(allows(&code, 1, minor) && allows(&code, 196, minor), "{minor}");
             }
         }

@@ -1,14 +1,20 @@
 //! Restricts the destinations of all sockets that the processes of a cgroup create.
 //!
 //! One BPF program drops packets of any protocol. TCP would retransmit them for minutes, so two
-//! more make `connect` fail immediately. All look the address up in one longest-prefix map.
+//! more programs make `connect` fail immediately. All three look up the address in one
+//! longest-prefix map.
 
-use crate::bpf::{self, Instruction, Kind, answer, instruction, load_word, skip_unless};
+use crate::addresses::{V4_OFFSET, V6_OFFSET};
+use crate::bpf::{
+    self, Instruction, Kind, R0, R1, R2, R3, R4, VERDICT_LEN, Verdict, answer, instruction,
+    load_word, skip_unless,
+};
 use nix::libc;
 use std::io;
 use std::net::Ipv6Addr;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
+// Opcodes.
 const STORE_VALUE: u8 = 0x62;
 const STORE_REGISTER: u8 = 0x63;
 const MOVE_VALUE: u8 = 0xb7;
@@ -20,10 +26,13 @@ const CALL: u8 = 0x85;
 /// The register that points to the end of the stack.
 const FRAME: u8 = 10;
 
-/// The map's key is on the stack: a prefix length, and then an IPv6 address, which ends the stack.
+/// The offset of the map's key from the frame pointer. The key is a prefix length of 4 bytes and an
+/// IPv6 address, which ends at the frame pointer.
 const KEY_OFFSET: i16 = -20;
+const V4_ADDRESS_BYTES: i16 = 4;
+const V6_ADDRESS_BYTES: i16 = 16;
 
-/// Initializes the key as the IPv4-mapped address 0.0.0.0.
+/// Initializes the key as the IPv4-mapped address 0.0.0.0, with a prefix length of 128.
 fn new_key() -> Vec<Instruction> {
     let words = [128, 0, 0, 0xffff_u32.to_be(), 0];
     (KEY_OFFSET..)
@@ -33,6 +42,7 @@ fn new_key() -> Vec<Instruction> {
         .collect()
 }
 
+/// Points a register to `offset` bytes from the frame pointer.
 fn point_to_stack(register: u8, offset: i16) -> [Instruction; 2] {
     [
         instruction(MOVE_REGISTER, register | FRAME << 4, 0, 0),
@@ -44,38 +54,43 @@ fn point_to_stack(register: u8, offset: i16) -> [Instruction; 2] {
 fn verdict(map: &OwnedFd) -> Vec<Instruction> {
     const MAP_LOOKUP_ELEM: u32 = 1;
     const PSEUDO_MAP_FD: u8 = 1;
+    // A wide load takes two instructions. The second holds the value's high half.
     let mut code =
-        vec![instruction(LOAD_WIDE, 1 | PSEUDO_MAP_FD << 4, 0, map.as_raw_fd() as u32), [0; 8]];
-    code.extend(point_to_stack(2, KEY_OFFSET));
+        vec![instruction(LOAD_WIDE, R1 | PSEUDO_MAP_FD << 4, 0, map.as_raw_fd() as u32), [0; 8]];
+    code.extend(point_to_stack(R2, KEY_OFFSET));
     code.extend([
         instruction(CALL, 0, 0, MAP_LOOKUP_ELEM),
-        instruction(SKIP_IF_EQUAL, 0, 5, 0),
-        instruction(MOVE_REGISTER, 1, 0, 0),
-        load_word(2, 0),
-        skip_unless(2, 1, 2),
+        // If no entry matches, skip the next three instructions and the approval.
+        instruction(SKIP_IF_EQUAL, R0, 3 + VERDICT_LEN, 0),
+        // Copy the pointer to the entry from `R0`, and read the entry.
+        instruction(MOVE_REGISTER, R1, 0, 0),
+        load_word(R2, 0),
+        skip_unless(R2, u32::from(true), VERDICT_LEN),
     ]);
-    code.extend([answer(true), answer(false)].concat());
+    code.extend([answer(Verdict::Allow), answer(Verdict::Deny)].concat());
     code
 }
 
-/// Runs `body` if the word at an offset of the program's argument has a value.
+/// Runs `body` if the word at `offset` of the program's context equals `value`.
 fn when(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruction> {
-    [&[load_word(2, offset), skip_unless(2, value, body.len() as i16)], body].concat()
+    [&[load_word(R2, offset), skip_unless(R2, value, body.len() as i16)], body].concat()
 }
 
-/// The program for `struct bpf_sock_addr`, whose address has `len` bytes at `offset`.
-fn connect_program(map: &OwnedFd, offset: i16, len: i16) -> Vec<Instruction> {
-    const TYPE_OFFSET: i16 = 32;
+/// The program for `struct bpf_sock_addr`, whose address has `address_bytes` at `address_offset`.
+fn connect_program(map: &OwnedFd, address_offset: i16, address_bytes: i16) -> Vec<Instruction> {
+    const SOCKET_TYPE_OFFSET: i16 = 32;
     let mut body = new_key();
-    for word in (0..len).step_by(4) {
+    for word_offset in (0..address_bytes).step_by(4) {
         body.extend([
-            load_word(2, offset + word),
-            instruction(STORE_REGISTER, FRAME | 2 << 4, word - len, 0),
+            load_word(R2, address_offset + word_offset),
+            instruction(STORE_REGISTER, FRAME | R2 << 4, word_offset - address_bytes, 0),
         ]);
     }
     body.extend(verdict(map));
-    // Programs connect a UDP socket to a public address only to learn their own address.
-    [when(TYPE_OFFSET, libc::SOCK_STREAM as u32, &body), answer(true).into()].concat()
+    // Check only TCP: applications connect a UDP socket to a public address just to find their own
+    // address.
+    [when(SOCKET_TYPE_OFFSET, libc::SOCK_STREAM as u32, &body), answer(Verdict::Allow).into()]
+        .concat()
 }
 
 /// The program for `struct __sk_buff`, whose data begins with the IP header.
@@ -83,39 +98,50 @@ fn packet_program(map: &OwnedFd) -> Vec<Instruction> {
     const PROTOCOL_OFFSET: i16 = 16;
     const SKB_LOAD_BYTES: u32 = 26;
     let mut code = new_key();
-    for (protocol, offset, len) in [(libc::ETH_P_IP, 16, 4), (libc::ETH_P_IPV6, 24, 16)] {
-        let mut body =
-            vec![instruction(MOVE_VALUE, 2, 0, offset), instruction(MOVE_VALUE, 4, 0, len)];
-        body.extend(point_to_stack(3, -(len as i16)));
-        body.extend([instruction(CALL, 0, 0, SKB_LOAD_BYTES), instruction(SKIP_IF_EQUAL, 0, 2, 0)]);
-        body.extend(answer(false));
+    for (protocol, destination_offset, address_bytes) in
+        [(libc::ETH_P_IP, 16, 4), (libc::ETH_P_IPV6, 24, 16)]
+    {
+        // Copy the destination address into the key, and drop the packet if that fails.
+        let mut body = vec![
+            instruction(MOVE_VALUE, R2, 0, destination_offset),
+            instruction(MOVE_VALUE, R4, 0, address_bytes),
+        ];
+        body.extend(point_to_stack(R3, -(address_bytes as i16)));
+        body.extend([
+            instruction(CALL, 0, 0, SKB_LOAD_BYTES),
+            instruction(SKIP_IF_EQUAL, R0, VERDICT_LEN, 0),
+        ]);
+        body.extend(answer(Verdict::Deny));
         body.extend(verdict(map));
         code.extend(when(PROTOCOL_OFFSET, (protocol as u16).to_be().into(), &body));
     }
-    code.extend(answer(false));
+    code.extend(answer(Verdict::Deny));
     code
 }
 
 /// A filter that the kernel has accepted.
 #[derive(Debug)]
-pub struct EgressFilter([(Kind, OwnedFd); 3]);
+pub struct EgressFilter {
+    programs: [(Kind, OwnedFd); 3],
+}
 
 impl EgressFilter {
-    /// Each rule is a network, the length of its prefix, and whether it is allowed. IPv4 networks
-    /// are IPv4-mapped. An address that matches no rule is denied.
+    /// Loads a filter. Each rule is a network, the length of its prefix, and whether it is allowed.
+    /// IPv4 networks are IPv4-mapped. An address that matches no rule is denied.
     pub fn new(rules: &[(Ipv6Addr, u8, bool)]) -> io::Result<EgressFilter> {
         let map = bpf::prefix_map(rules)?;
         let load =
-            |kind, code: Vec<Instruction>| bpf::load(kind, &code).map(|program| (kind, program));
-        Ok(EgressFilter([
+            |hook, code: Vec<Instruction>| bpf::load(hook, &code).map(|program| (hook, program));
+        let programs = [
             load(Kind::Egress, packet_program(&map))?,
-            load(Kind::Connect4, connect_program(&map, 4, 4))?,
-            load(Kind::Connect6, connect_program(&map, 8, 16))?,
-        ]))
+            load(Kind::Connect4, connect_program(&map, V4_OFFSET, V4_ADDRESS_BYTES))?,
+            load(Kind::Connect6, connect_program(&map, V6_OFFSET, V6_ADDRESS_BYTES))?,
+        ];
+        Ok(EgressFilter { programs })
     }
 
     /// Attaches the filter to a v2 cgroup, for the lifetime of that cgroup.
-    pub fn attach(&self, group: BorrowedFd<'_>) -> io::Result<()> {
-        self.0.iter().try_for_each(|(kind, program)| bpf::attach(group, program, *kind))
+    pub fn attach(&self, cgroup: BorrowedFd<'_>) -> io::Result<()> {
+        self.programs.iter().try_for_each(|(hook, program)| bpf::attach(cgroup, program, *hook))
     }
 }

@@ -18,8 +18,9 @@ impl FsIdentityGuard {
     pub fn switch_to((uid, gid): (u32, u32)) -> Option<FsIdentityGuard> {
         geteuid().is_root().then(|| {
             // Change the group first, since the new user may not be allowed to.
-            let gid = setfsgid(Gid::from_raw(gid));
-            FsIdentityGuard { uid: setfsuid(Uid::from_raw(uid)), gid }
+            let previous_gid = setfsgid(Gid::from_raw(gid));
+            let previous_uid = setfsuid(Uid::from_raw(uid));
+            FsIdentityGuard { uid: previous_uid, gid: previous_gid }
         })
     }
 }
@@ -38,9 +39,9 @@ pub fn open_as_root_or_owner(path: &Path, options: &OpenOptions) -> io::Result<F
     match options.open(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && geteuid().is_root() => {
             let metadata = std::fs::symlink_metadata(path).map_err(|_| error)?;
-            let _disguise = FsIdentityGuard::switch_to((metadata.uid(), metadata.gid()));
+            let _identity_guard = FsIdentityGuard::switch_to((metadata.uid(), metadata.gid()));
             options.open(path)
         }
-        opened => opened,
+        result => result,
     }
 }

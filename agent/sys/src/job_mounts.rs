@@ -11,25 +11,28 @@ use std::io;
 
 /// The mount namespace that the shim passed to this process.
 #[derive(Debug)]
-pub struct JobMounts(File);
+pub struct JobMounts {
+    namespace: File,
+}
 
 impl JobMounts {
-    /// Takes the descriptor over, so that programs started from here do not inherit it.
+    /// Takes ownership of the descriptor [`EXTRA_FD`], so that this process's children do not
+    /// inherit it.
     pub fn take() -> io::Result<JobMounts> {
         let namespace = File::open(format!("/proc/self/fd/{EXTRA_FD}"))?;
         nix::unistd::close(EXTRA_FD)?;
-        Ok(JobMounts(namespace))
+        Ok(JobMounts { namespace })
     }
 
     /// Runs `work` in a thread that is in the namespace. The rest of the process stays outside.
     pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-        let enter = || {
+        let enter_and_work = || {
             // A thread that shares its root directory with others cannot change its namespace.
             unshare(CloneFlags::CLONE_FS)?;
-            setns(&self.0, CloneFlags::CLONE_NEWNS)?;
+            setns(&self.namespace, CloneFlags::CLONE_NEWNS)?;
             Ok(work())
         };
-        let joined = std::thread::scope(|scope| scope.spawn(enter).join());
-        joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let thread_result = std::thread::scope(|scope| scope.spawn(enter_and_work).join());
+        thread_result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }

@@ -51,10 +51,10 @@ pub fn boot_ms() -> u64 {
     time.tv_sec as u64 * 1_000 + time.tv_nsec as u64 / 1_000_000
 }
 
-/// The machine's clock, in milliseconds since 1970.
+/// The wall clock, in milliseconds since 1970.
 pub fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// How a process terminated.
@@ -77,20 +77,20 @@ pub enum WaitResult {
     NoChild,
 }
 
-/// Polls one child, or any child if `pid` is `None`, without blocking. With `reap`, the child is
-/// reaped, so its status is returned only once.
-pub fn wait(pid: Option<i32>, reap: bool) -> io::Result<WaitResult> {
+/// Polls one child, or any child if `pid` is `None`, without blocking. With `should_reap`, the
+/// child is reaped, so its status is returned only once.
+pub fn wait(pid: Option<i32>, should_reap: bool) -> io::Result<WaitResult> {
     // SAFETY: all zeros is a valid `siginfo_t`. The kernel leaves it zeroed if no child has
     // terminated.
     let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
-    let (kind, id) = match pid {
+    let (id_type, id) = match pid {
         Some(pid) => (libc::P_PID, pid as libc::id_t),
         None => (libc::P_ALL, 0),
     };
-    let no_reap = if reap { 0 } else { libc::WNOWAIT };
-    let flags = libc::WEXITED | libc::WNOHANG | no_reap;
+    let no_reap_flag = if should_reap { 0 } else { libc::WNOWAIT };
+    let flags = libc::WEXITED | libc::WNOHANG | no_reap_flag;
     // SAFETY: the pointer is to a local `siginfo_t`.
-    let result = unsafe { libc::waitid(kind, id, &mut info, flags) };
+    let result = unsafe { libc::waitid(id_type, id, &mut info, flags) };
     if result != 0 {
         let error = io::Error::last_os_error();
         return match error.raw_os_error() {
@@ -115,9 +115,11 @@ pub fn wait(pid: Option<i32>, reap: bool) -> io::Result<WaitResult> {
 /// If a system call fails. The process's identity is then unknown, and it must exit.
 pub fn become_user(identity: &Identity) -> io::Result<()> {
     let Identity { uid, gid, groups } = identity;
+    let is_privileged = false;
     // SAFETY: the process has one thread, and the list outlives the call.
-    let switched = unsafe { start::child::become_user(Some((*uid, *gid, groups)), false) };
-    if switched { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let has_switched =
+        unsafe { start::child::become_user(Some((*uid, *gid, groups)), is_privileged) };
+    if has_switched { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Makes this process ignore a signal. Programs launched with [`start()`] get the default action.
@@ -147,19 +149,20 @@ pub fn set_terminal_size(terminal: BorrowedFd<'_>, size: &libc::winsize) -> io::
 
 /// Takes ownership of the inherited standard input, and replaces descriptor 0 with `/dev/null`.
 pub fn take_stdin() -> io::Result<OwnedFd> {
+    let first_free_fd = libc::STDERR_FILENO + 1;
     // SAFETY: the call takes no pointers.
-    let taken = unsafe { libc::fcntl(libc::STDIN_FILENO, libc::F_DUPFD_CLOEXEC, 3) };
-    if taken < 0 {
+    let stdin_fd = unsafe { libc::fcntl(libc::STDIN_FILENO, libc::F_DUPFD_CLOEXEC, first_free_fd) };
+    if stdin_fd < 0 {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: the descriptor is new, and has no other owner.
-    let taken = unsafe { OwnedFd::from_raw_fd(taken) };
-    let null = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
+    let stdin_fd = unsafe { OwnedFd::from_raw_fd(stdin_fd) };
+    let dev_null = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
     // SAFETY: the call takes no pointers, and no Rust value owns the standard descriptors.
-    if unsafe { libc::dup2(null.as_raw_fd(), libc::STDIN_FILENO) } < 0 {
+    if unsafe { libc::dup2(dev_null.as_raw_fd(), libc::STDIN_FILENO) } < 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(taken)
+    Ok(stdin_fd)
 }
 
 /// Reads from a socket into `buffer`. Returns the number of bytes, and the descriptors that were
@@ -170,11 +173,11 @@ pub fn receive_files(
 ) -> io::Result<(usize, Vec<OwnedFd>)> {
     use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
     let mut control_buffer = nix::cmsg_space!([RawFd; 4]);
-    let mut parts = [io::IoSliceMut::new(buffer)];
+    let mut io_slices = [io::IoSliceMut::new(buffer)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
     let received = loop {
         let received =
-            recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut control_buffer), flags);
+            recvmsg::<()>(stream.as_raw_fd(), &mut io_slices, Some(&mut control_buffer), flags);
         match received {
             Err(nix::errno::Errno::EINTR) => {}
             received => break received?,

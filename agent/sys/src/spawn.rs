@@ -8,7 +8,7 @@ use std::os::fd::RawFd;
 /// The child's stack size, in units of 16 bytes: far more than it needs before `exec`.
 const STACK_UNITS: usize = 64 * 1024 / 16;
 
-/// See clone(2); the constant of `libc` has too few bits.
+/// See clone(2). The constant in the `libc` crate has a type that is too narrow for this value.
 const CLONE_INTO_CGROUP: u64 = 1 << 33;
 
 /// The stack of a child, with the required 16-byte alignment.
@@ -29,25 +29,25 @@ impl Stack {
     }
 }
 
-/// What the child runs.
+/// The function that the child runs.
 type Child<T> = extern "C" fn(&T) -> !;
 
-/// Starts a child, in the v2 cgroup `group` if one is given. Returns once the child has called
-/// `exec` or exited.
+/// Starts a child, in the v2 cgroup with the directory `cgroup` if one is given. Returns once the
+/// child has called `exec` or exited.
 ///
 /// # Safety
 /// This process must be single-threaded. The child must be async-signal-safe, use little stack, and
 /// finish with `exec` or `_exit`.
 // SAFETY: callers must meet the requirements above.
 pub(crate) unsafe fn spawn<T>(
-    group: Option<RawFd>,
+    cgroup: Option<RawFd>,
     stack: &mut Stack,
     child: Child<T>,
     argument: &T,
 ) -> Result<libc::pid_t, Errno> {
-    match group {
+    match cgroup {
         // SAFETY: guaranteed by the caller of this function.
-        Some(group) => unsafe { in_cgroup(group, stack, child, argument) },
+        Some(cgroup) => unsafe { in_cgroup(cgroup, stack, child, argument) },
         // SAFETY: guaranteed by the caller of this function.
         None => unsafe { in_current_cgroup(stack, child, argument) },
     }
@@ -79,7 +79,7 @@ unsafe fn in_current_cgroup<T>(
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 // SAFETY: callers must meet the requirements above.
 unsafe fn in_cgroup<T>(
-    group: RawFd,
+    cgroup: RawFd,
     stack: &mut Stack,
     child: Child<T>,
     argument: &T,
@@ -90,7 +90,7 @@ unsafe fn in_cgroup<T>(
     args.exit_signal = libc::SIGCHLD as u64;
     args.stack = stack.begin() as u64;
     args.stack_size = (STACK_UNITS * 16) as u64;
-    args.cgroup = group as u64;
+    args.cgroup = cgroup as u64;
     let result: isize;
     #[cfg(target_arch = "x86_64")]
     // SAFETY: the call takes a local structure of the given size. The parent continues with only

@@ -20,7 +20,7 @@ const SUPPORTED_VERSIONS: std::ops::RangeInclusive<(u32, u32)> = (4, 1)..=(5, u3
 const SEARCHED_BYTES_MAX: u64 = 16 << 20;
 /// How many bytes of the library are read at a time.
 const CHUNK_BYTES: u64 = 64 * 1024;
-/// The part of the version text that is parsed.
+/// How many bytes of the version text are parsed.
 const VERSION_BYTES: usize = 64;
 
 /// A PMIx status code.
@@ -31,7 +31,7 @@ pub(super) const NOT_SUPPORTED: Status = -47;
 /// The operation completed synchronously, so its callback is not called.
 pub(super) const DONE: Status = -157;
 
-/// PMIx data types.
+// PMIx data types.
 pub(super) const FLAG: u16 = 1;
 pub(super) const TEXT: u16 = 3;
 pub(super) const NUMBER: u16 = 14;
@@ -60,24 +60,27 @@ pub(super) struct Attributes {
 pub(super) type OnDone = Option<unsafe extern "C" fn(Status, *mut c_void)>;
 /// The callback that releases a buffer when the library no longer needs it.
 pub(super) type OnRead = Option<extern "C" fn(*mut c_void)>;
-/// The callback that passes data to the library.
+/// The callback through which this server passes data to the library.
 // SAFETY: callers must call it only once, and keep the data valid until it is released.
 pub(super) type OnBytes = Option<BytesCallback>;
 // SAFETY: callers must meet the requirements above.
 type BytesCallback = unsafe extern "C" fn(Status, *const c_char, usize, Context, OnRead, Context);
 /// An opaque pointer that is passed back unchanged.
 type Context = *mut c_void;
-/// The callback that receives the data of a local rank. The library keeps ownership of the data.
+/// The callback through which the library returns the data that a local rank has published. The
+/// library keeps ownership of the data.
 pub(super) type OnFound = extern "C" fn(Status, *const c_char, usize, *mut c_void);
 
-/// `pmix_server_module_t`: the callbacks that the library calls. It does without the absent ones
-/// where possible.
+/// `pmix_server_module_t`: the callbacks that the library calls. Unimplemented ones are null, which
+/// the library tolerates where possible.
 #[repr(C)]
 pub(super) struct Module {
+    /// The old form of `client_connected2`.
     pub(super) connected: Absent,
     pub(super) finalized: extern "C" fn(*const Process, *mut c_void, OnDone, *mut c_void) -> Status,
     pub(super) abort: OnAbort,
     pub(super) fence: OnFence,
+    /// `direct_modex`: a request for the data that a rank of another node has published.
     pub(super) modex: OnModex,
     pub(super) unused_before_job_control: [Absent; 14],
     pub(super) job_control: OnJobControl,
@@ -139,12 +142,12 @@ pub enum PmixError {
 
 /// Declares the library's functions, and generates the code that resolves their symbols.
 macro_rules! functions {
-    ($($(#[$doc:meta])* $name:ident, $symbol:literal, ($($of:ty),*) $(-> $result:ty)?;)*) => {
+    ($($(#[$doc:meta])* $name:ident, $symbol:literal, ($($param:ty),*) $(-> $result:ty)?;)*) => {
         /// The functions of the library, which is never unloaded.
         pub(super) struct Library {
             $($(#[$doc])*
             // SAFETY: callers must follow the library's header.
-            pub(super) $name: unsafe extern "C" fn($($of),*) $(-> $result)?,)*
+            pub(super) $name: unsafe extern "C" fn($($param),*) $(-> $result)?,)*
         }
 
         fn resolve_functions(library: *mut c_void) -> Result<Library, PmixError> {
@@ -156,7 +159,7 @@ let address = symbol(library, $symbol)?;
                         std::mem::transmute::<
                             *mut c_void,
                             // SAFETY: see above.
-                            unsafe extern "C" fn($($of),*) $(-> $result)?,
+                            unsafe extern "C" fn($($param),*) $(-> $result)?,
                         >(address)
                     }
                 },)*
@@ -166,6 +169,7 @@ let address = symbol(library, $symbol)?;
 }
 
 functions! {
+    /// Returns the library's version text.
     version, c"PMIx_Get_version", () -> *const c_char;
     /// Creates an attribute list.
     list, c"PMIx_Info_list_start", () -> *mut c_void;
@@ -173,38 +177,46 @@ functions! {
     add, c"PMIx_Info_list_add", (*mut c_void, *const c_char, *const c_void, u16) -> Status;
     /// Copies a list into an array.
     convert, c"PMIx_Info_list_convert", (*mut c_void, *mut Attributes) -> Status;
+    /// Frees an attribute list.
     release, c"PMIx_Info_list_release", (*mut c_void);
     /// Encodes a list of node names as a node map.
     map_nodes, c"PMIx_generate_regex", (*const c_char, *mut *mut c_char) -> Status;
     /// Encodes the ranks of each node as a process map.
     map_ranks, c"PMIx_generate_ppn", (*const c_char, *mut *mut c_char) -> Status;
+    /// Initializes the server with its callbacks and attributes.
     init, c"PMIx_server_init", (*const Module, *const c_void, usize) -> Status;
-    /// Blocks until completion if no callback is given, as do the next two functions.
+    /// Registers a namespace. Blocks until completion if no callback is given, as do the next two
+    /// functions.
     register, c"PMIx_server_register_nspace",
         (*const c_char, c_int, *const c_void, usize, OnDone, *mut c_void) -> Status;
+    /// Registers a local rank, with its UID and GID.
     register_rank, c"PMIx_server_register_client",
         (*const Process, u32, u32, *mut c_void, OnDone, *mut c_void) -> Status;
+    /// Deregisters a namespace.
     deregister, c"PMIx_server_deregister_nspace", (*const c_char, OnDone, *mut c_void);
     /// Returns the environment variables of a rank, in memory that is never freed.
     variables, c"PMIx_server_setup_fork", (*const Process, *mut *mut *mut c_char) -> Status;
+    /// Requests the data that a local rank has published.
     find, c"PMIx_server_dmodex_request", (*const Process, OnFound, *mut c_void) -> Status;
 }
 
 /// Loads the library from a file, and checks its version.
 pub(super) fn load(path: &Path) -> Result<Library, PmixError> {
-    let name = CString::new(path.as_os_str().as_bytes());
-    let name = name.map_err(|_| PmixError::Load("path contains a NUL byte".into()))?;
+    let c_path = CString::new(path.as_os_str().as_bytes());
+    let c_path = c_path.map_err(|_| PmixError::Load("path contains a NUL byte".into()))?;
     // The plugins that the library loads need its symbols.
     let flags = libc::RTLD_NOW | libc::RTLD_GLOBAL;
     // SAFETY: this process exists to run the library's code; see the parent module.
-    let library = unsafe { libc::dlopen(name.as_ptr(), flags) };
+    let library = unsafe { libc::dlopen(c_path.as_ptr(), flags) };
     if library.is_null() {
         return Err(PmixError::Load(format!("cannot be loaded: {}", last_error())));
     }
     let library = resolve_functions(library)?;
     // SAFETY: the result is a static C string, such as `OpenPMIx 4.2.2 (PMIx Standard: ...)`.
     let version = unsafe { CStr::from_ptr((library.version)()) }.to_string_lossy().into_owned();
-    if parse_version(&version).is_some_and(|number| SUPPORTED_VERSIONS.contains(&number)) {
+    if parse_version(&version)
+        .is_some_and(|version_number| SUPPORTED_VERSIONS.contains(&version_number))
+    {
         Ok(library)
     } else {
         Err(PmixError::Version(version))
@@ -213,11 +225,11 @@ pub(super) fn load(path: &Path) -> Result<Library, PmixError> {
 
 /// Whether a file is a PMIx library of a supported version, according to its version text. The job
 /// chooses the file, so it may have any size or be a FIFO.
-pub fn is_known_pmix(file: &Path) -> bool {
+pub fn is_known_pmix(path: &Path) -> bool {
     let file =
-        OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(file);
+        OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path);
     let file = file.ok().filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()));
-    file.and_then(find_version).is_some_and(|number| SUPPORTED_VERSIONS.contains(&number))
+    file.and_then(find_version).is_some_and(|version| SUPPORTED_VERSIONS.contains(&version))
 }
 
 /// The version after the first `OpenPMIx ` near the start of a library.
@@ -225,19 +237,19 @@ fn find_version(library: impl Read) -> Option<(u32, u32)> {
     let mut library = library.take(SEARCHED_BYTES_MAX);
     let mut chunk = Vec::new();
     loop {
-        let is_last = library.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).ok()? == 0;
-        // A text that starts in the last bytes may continue in the next chunk.
-        let end = if is_last { chunk.len() } else { chunk.len().saturating_sub(VERSION_BYTES) };
-        let mut rest = &chunk[..end];
-        while rest.skip_until(b'O').ok()? > 0 {
-            let text = &chunk[end - rest.len() - 1..];
+        let is_eof = library.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).ok()? == 0;
+        // A version text that starts in the last bytes may continue in the next chunk.
+        let end = if is_eof { chunk.len() } else { chunk.len().saturating_sub(VERSION_BYTES) };
+        let mut unsearched = &chunk[..end];
+        while unsearched.skip_until(b'O').ok()? > 0 {
+            let text = &chunk[end - unsearched.len() - 1..];
             if text.starts_with(b"OpenPMIx ") {
                 return parse_version(&String::from_utf8_lossy(
                     &text[..text.len().min(VERSION_BYTES)],
                 ));
             }
         }
-        if is_last {
+        if is_eof {
             return None;
         }
         chunk.drain(..end);
@@ -265,7 +277,9 @@ fn last_error() -> String {
 
 /// The major and minor number in a version string.
 fn parse_version(version: &str) -> Option<(u32, u32)> {
-    let word = version.split(' ').find(|word| word.starts_with(|c: char| c.is_ascii_digit()))?;
+    let word = version
+        .split(' ')
+        .find(|word| word.starts_with(|character: char| character.is_ascii_digit()))?;
     let mut parts = word.split('.').map(|part| part.parse().ok());
     Some((parts.next()??, parts.next()??))
 }
@@ -276,7 +290,7 @@ mod tests {
 
     #[test]
     fn untested_versions_are_rejected() {
-        for (text, is_known) in [
+        for (text, is_supported) in [
             ("OpenPMIx 4.2.2rc2 (PMIx Standard: 4.2, Stable ABI: 0.0)", true),
             ("OpenPMIx 5.0.11rc1 (PMIx Standard: 5.1)", true),
             ("OpenPMIx 4.0.0", false),
@@ -286,7 +300,7 @@ mod tests {
         ] {
             assert_eq!(
                 parse_version(text).is_some_and(|version| SUPPORTED_VERSIONS.contains(&version)),
-                is_known,
+                is_supported,
                 "{text}"
             );
         }
@@ -294,21 +308,22 @@ mod tests {
 
     #[test]
     fn only_the_start_of_a_library_is_searched_for_its_version() {
-        let version_after = |zeros: u64| {
-            find_version(std::io::repeat(0).take(zeros).chain(&b"OpenPMIx 5.10.1\0"[..]))
+        let version_after_padding = |padding_bytes: u64| {
+            find_version(std::io::repeat(0).take(padding_bytes).chain(&b"OpenPMIx 5.10.1\0"[..]))
         };
-        for zeros in (CHUNK_BYTES - 80..=CHUNK_BYTES).chain([0, SEARCHED_BYTES_MAX - 16]) {
-            assert_eq!(version_after(zeros), Some((5, 10)), "{zeros}");
+        for padding_bytes in (CHUNK_BYTES - 80..=CHUNK_BYTES).chain([0, SEARCHED_BYTES_MAX - 16]) {
+            assert_eq!(version_after_padding(padding_bytes), Some((5, 10)), "{padding_bytes}");
         }
-        assert_eq!(version_after(SEARCHED_BYTES_MAX), None);
+        assert_eq!(version_after_padding(SEARCHED_BYTES_MAX), None);
         assert!(!is_known_pmix(Path::new("/dev/zero")));
     }
 
     #[test]
     fn load_errors_name_the_missing_file_or_symbol() {
-        let missing = load(Path::new("/nowhere/libpmix.so.2")).err().unwrap().to_string();
-        assert!(missing.contains("/nowhere/libpmix.so.2"), "{missing}");
-        let other = load(Path::new("libc.so.6")).err().unwrap().to_string();
-        assert_eq!(other, "the PMIx library has no symbol PMIx_Get_version");
+        let missing_file_error =
+            load(Path::new("/nowhere/libpmix.so.2")).err().unwrap().to_string();
+        assert!(missing_file_error.contains("/nowhere/libpmix.so.2"), "{missing_file_error}");
+        let missing_symbol_error = load(Path::new("libc.so.6")).err().unwrap().to_string();
+        assert_eq!(missing_symbol_error, "the PMIx library has no symbol PMIx_Get_version");
     }
 }

@@ -28,9 +28,10 @@ pub enum Event {
     Finalized(u32),
     /// This rank has aborted the job with this code.
     Aborted(u32, i32),
-    /// All ranks of this node have entered a fence, with this data for the other nodes.
+    /// All ranks of this node have entered a PMIx fence (a barrier), with this data for the other
+    /// nodes.
     Fence(Vec<u8>, Reply),
-    /// A local rank requests the data that this rank of another node has published.
+    /// A local rank requests the data that the given rank, on another node, has published.
     DataRequested(u32, Reply),
     /// The result of [`Server::request_data`], with the request's id.
     DataReady(u64, Option<Vec<u8>>),
@@ -63,10 +64,10 @@ impl Reply {
         let bytes = Box::new(bytes);
         let data = bytes.as_ptr().cast();
         let len = bytes.len();
-        let owner = Box::into_raw(bytes).cast();
+        let release_context = Box::into_raw(bytes).cast();
         // SAFETY: the library is waiting for this call. The data stays valid until the library
         // calls `drop_bytes`.
-        unsafe { callback(status, data, len, self.context, Some(drop_bytes), owner) }
+        unsafe { callback(status, data, len, self.context, Some(drop_bytes), release_context) }
     }
 }
 
@@ -81,8 +82,8 @@ struct Host {
 static HOST: OnceLock<Host> = OnceLock::new();
 
 fn emit(event: Event) {
-    if let Some(host) = HOST.get() {
-        (host.on_event)(event);
+    if let Some(sink) = HOST.get() {
+        (sink.on_event)(event);
     }
 }
 
@@ -100,19 +101,19 @@ impl Server {
     /// If the library cannot be loaded or initialized. Its resources are freed only when the
     /// process exits.
     pub fn start(
-        path: &Path,
-        space: &Namespace,
+        library_path: &Path,
+        namespace: &Namespace,
         on_event: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<Server, PmixError> {
-        let library = library::load(path)?;
-        let world_size = space.nodes.iter().map(|(_, ranks)| *ranks as usize).sum();
+        let library = library::load(library_path)?;
+        let world_size = namespace.nodes.iter().map(|(_, rank_count)| *rank_count as usize).sum();
         HOST.get_or_init(|| Host { world_size, on_event: Box::new(on_event) });
-        let directory = text(&space.server_directory());
-        let (host, _) = &space.nodes[space.node_index as usize];
+        let directory = text(&namespace.server_directory());
+        let (node_name, _) = &namespace.nodes[namespace.node_index as usize];
         let settings = library.attributes(&[
             (c"pmix.srvr.tmpdir", Value::Text(&directory)),
             (c"pmix.sys.tmpdir", Value::Text(&directory)),
-            (c"pmix.hname", Value::Text(&text(host))),
+            (c"pmix.hname", Value::Text(&text(node_name))),
             // Share the hardware topology, which each rank would otherwise discover for itself.
             (c"pmix.srvr.share", Value::Flag(true)),
         ])?;
@@ -120,27 +121,33 @@ impl Server {
         check("PMIx_server_init", unsafe {
             (library.init)(&MODULE, settings.first, settings.len)
         })?;
-        let server = Server { library, space: text(&space.name) };
-        server.register(space)?;
+        let server = Server { library, space: text(&namespace.name) };
+        server.register(namespace)?;
         Ok(server)
     }
 
     /// Registers the job's nodes and this node's ranks with the library.
-    fn register(&self, space: &Namespace) -> Result<(), PmixError> {
-        let Library { map_nodes, map_ranks, register, register_rank, .. } = self.library;
-        let names: Vec<&str> = space.nodes.iter().map(|(name, _)| name.as_str()).collect();
-        let names = text(&names.join(","));
-        let ranks = text(&ranks_of_nodes(space));
+    fn register(&self, namespace: &Namespace) -> Result<(), PmixError> {
+        let Library {
+            map_nodes: encode_node_map,
+            map_ranks: encode_rank_map,
+            register: register_namespace,
+            register_rank,
+            ..
+        } = self.library;
+        let node_names: Vec<&str> = namespace.nodes.iter().map(|(name, _)| name.as_str()).collect();
+        let node_list = text(&node_names.join(","));
+        let rank_list = text(&ranks_of_nodes(namespace));
         let mut node_map = ptr::null_mut();
         let mut rank_map = ptr::null_mut();
-        // SAFETY: the inputs are valid C strings, and the library allocates the maps.
-        let (nodes, ranks) = unsafe {
-            (map_nodes(names.as_ptr(), &mut node_map), map_ranks(ranks.as_ptr(), &mut rank_map))
-        };
-        check("PMIx_generate_regex", nodes)?;
-        check("PMIx_generate_ppn", ranks)?;
-        let world_size = space.nodes.iter().map(|(_, ranks)| *ranks).sum();
-        let directory = text(&space.ranks_directory());
+        // SAFETY: the input is a valid C string, and the library allocates the map.
+        let node_map_status = unsafe { encode_node_map(node_list.as_ptr(), &mut node_map) };
+        // SAFETY: as above.
+        let rank_map_status = unsafe { encode_rank_map(rank_list.as_ptr(), &mut rank_map) };
+        check("PMIx_generate_regex", node_map_status)?;
+        check("PMIx_generate_ppn", rank_map_status)?;
+        let world_size = namespace.nodes.iter().map(|(_, rank_count)| *rank_count).sum();
+        let directory = text(&namespace.ranks_directory());
         let job_info = self.library.attributes(&[
             (c"pmix.jobid", Value::Text(&self.space)),
             (c"pmix.nmap", Value::Map(node_map)),
@@ -148,25 +155,25 @@ impl Server {
             (c"pmix.job.size", Value::Number(world_size)),
             (c"pmix.univ.size", Value::Number(world_size)),
             (c"pmix.max.size", Value::Number(world_size)),
-            (c"pmix.num.nodes", Value::Number(space.nodes.len() as u32)),
+            (c"pmix.num.nodes", Value::Number(namespace.nodes.len() as u32)),
             (c"pmix.tmpdir", Value::Text(&directory)),
             (c"pmix.nsdir", Value::Text(&directory)),
         ])?;
-        let local_ranks = space.ranks();
+        let local_ranks = namespace.ranks();
         // SAFETY: without a callback, the library reads the name and attributes before it returns.
         check("PMIx_server_register_nspace", unsafe {
             let name = self.space.as_ptr();
             let count = local_ranks.len() as i32;
-            register(name, count, job_info.first, job_info.len, None, ptr::null_mut())
+            register_namespace(name, count, job_info.first, job_info.len, None, ptr::null_mut())
         })?;
         for rank in local_ranks {
             let uid = getuid().as_raw();
             let gid = getgid().as_raw();
             // SAFETY: as above.
             check("PMIx_server_register_client", unsafe {
-                let rank = self.rank(rank);
+                let process_id = self.rank(rank);
                 let null = ptr::null_mut();
-                register_rank(&rank, uid, gid, null, None, null)
+                register_rank(&process_id, uid, gid, null, None, null)
             })?;
         }
         Ok(())
@@ -176,8 +183,8 @@ impl Server {
     fn rank(&self, rank: u32) -> Process {
         let mut namespace = [0; 256];
         // The last byte remains the NUL terminator.
-        for (to, from) in namespace[..255].iter_mut().zip(self.space.to_bytes()) {
-            *to = *from as c_char;
+        for (c_byte, byte) in namespace[..255].iter_mut().zip(self.space.to_bytes()) {
+            *c_byte = *byte as c_char;
         }
         Process { namespace, rank }
     }
@@ -194,10 +201,11 @@ impl Server {
         })?;
         let mut variables = Vec::new();
         // SAFETY: the list ends with a null pointer, and each string with a NUL.
-        while let Some(text) = unsafe { cursor.as_ref() }.filter(|text| !text.is_null()) {
+        while let Some(entry) = unsafe { cursor.as_ref() }.filter(|entry| !entry.is_null()) {
             // SAFETY: see above.
-            let text = unsafe { CStr::from_ptr(*text) }.to_string_lossy().into_owned();
-            variables.extend(text.split_once('=').map(|(name, value)| (name.into(), value.into())));
+            let entry = unsafe { CStr::from_ptr(*entry) }.to_string_lossy().into_owned();
+            variables
+                .extend(entry.split_once('=').map(|(name, value)| (name.into(), value.into())));
             // SAFETY: the current element is not the terminator, so another one follows.
             cursor = unsafe { cursor.add(1) };
         }
@@ -250,31 +258,32 @@ impl Library {
         unsafe {
             let list = (self.list)();
             for (name, value) in attributes {
-                let (kind, value): (u16, *const c_void) = match value {
+                let (data_type, value): (u16, *const c_void) = match value {
                     Value::Flag(flag) => (FLAG, ptr::from_ref(flag).cast()),
                     Value::Number(number) => (NUMBER, ptr::from_ref(number).cast()),
                     Value::Text(text) => (TEXT, text.as_ptr().cast()),
                     Value::Map(map) => (MAP, map.cast()),
                 };
-                check("PMIx_Info_list_add", (self.add)(list, name.as_ptr(), value, kind))?;
+                check("PMIx_Info_list_add", (self.add)(list, name.as_ptr(), value, data_type))?;
             }
-            let converted = (self.convert)(list, &mut array);
+            let convert_status = (self.convert)(list, &mut array);
             (self.release)(list);
-            check("PMIx_Info_list_convert", converted)?;
+            check("PMIx_Info_list_convert", convert_status)?;
         }
         Ok(array)
     }
 }
 
-/// Ranks of each node, as `0,1;2,3`.
-fn ranks_of_nodes(space: &Namespace) -> String {
-    let mut first = 0;
-    let format_ranks = |(_, ranks): &(String, u32)| {
-        let ranks = (first..first + ranks).map(|rank| rank.to_string()).collect::<Vec<_>>();
-        first += ranks.len() as u32;
+/// Lists the ranks of each node, as in `0,1;2,3`.
+fn ranks_of_nodes(namespace: &Namespace) -> String {
+    let mut first_rank: u32 = 0;
+    let format_ranks = |(_, rank_count): &(String, u32)| {
+        let ranks: Vec<_> =
+            (first_rank..first_rank + rank_count).map(|rank| rank.to_string()).collect();
+        first_rank += rank_count;
         ranks.join(",")
     };
-    space.nodes.iter().map(format_ranks).collect::<Vec<_>>().join(";")
+    namespace.nodes.iter().map(format_ranks).collect::<Vec<_>>().join(";")
 }
 
 fn check(function: &'static str, status: Status) -> Result<(), PmixError> {
@@ -290,6 +299,8 @@ fn text(text: &str) -> CString {
     CString::new(before_nul).unwrap_or_default()
 }
 
+/// Copies a buffer of the library.
+///
 /// # Safety
 /// `data` must be null or point to `len` readable bytes.
 // SAFETY: callers must meet the requirements above.
@@ -321,10 +332,10 @@ fn rank(process: *const Process) -> u32 {
 }
 
 /// Completes a request, so that the calling rank continues.
-fn finish(done: OnDone, context: *mut c_void) -> Status {
-    let Some(done) = done else { return DONE };
+fn finish(on_done: OnDone, context: *mut c_void) -> Status {
+    let Some(on_done) = on_done else { return DONE };
     // SAFETY: the callback is called once, with the context that came with it.
-    unsafe { done(SUCCESS, context) };
+    unsafe { on_done(SUCCESS, context) };
     SUCCESS
 }
 
@@ -343,14 +354,14 @@ extern "C" fn connected(
 extern "C" fn finalized(
     process: *const Process,
     _: *mut c_void,
-    done: OnDone,
+    on_done: OnDone,
     context: *mut c_void,
 ) -> Status {
     // A call without a callback means that the rank disconnected without finalizing.
-    if done.is_some() {
+    if on_done.is_some() {
         emit(Event::Finalized(rank(process)));
     }
-    finish(done, context)
+    finish(on_done, context)
 }
 
 extern "C" fn abort(
@@ -360,16 +371,16 @@ extern "C" fn abort(
     _: *const c_char,
     _: *const Process,
     _: usize,
-    done: OnDone,
+    on_done: OnDone,
     context: *mut c_void,
 ) -> Status {
     emit(Event::Aborted(rank(process), code));
-    finish(done, context)
+    finish(on_done, context)
 }
 
 extern "C" fn fence(
     processes: *const Process,
-    count: usize,
+    process_count: usize,
     _: *const c_void,
     _: usize,
     data: *const c_char,
@@ -377,10 +388,10 @@ extern "C" fn fence(
     callback: OnBytes,
     context: *mut c_void,
 ) -> Status {
-    // MPI's fences include all ranks. A fence over a subset of several nodes would need separate
-    // rounds.
-    let includes_all_ranks = count == 1 && rank(processes) == EVERY_RANK;
-    if !includes_all_ranks && HOST.get().is_none_or(|host| host.world_size != count) {
+    // Only fences over all ranks are supported, which is all that MPI uses. A fence over some of
+    // the ranks would need its own exchange between their nodes.
+    let is_wildcard = process_count == 1 && rank(processes) == EVERY_RANK;
+    if !is_wildcard && HOST.get().is_none_or(|sink| sink.world_size != process_count) {
         return NOT_SUPPORTED;
     }
     // SAFETY: the library keeps `len` bytes valid at `data` until this function returns.
@@ -389,6 +400,7 @@ extern "C" fn fence(
     SUCCESS
 }
 
+/// Called when a local rank needs the data that a rank of another node has published.
 extern "C" fn modex(
     process: *const Process,
     _: *const c_void,
@@ -420,8 +432,9 @@ mod tests {
     #[test]
     fn ranks_are_listed_by_node() {
         let nodes = vec![("a".into(), 2), ("b".into(), 1), ("c".into(), 3)];
-        let space = Namespace { name: "x".into(), nodes, node_index: 1, directory: "/tmp".into() };
-        assert_eq!(ranks_of_nodes(&space), "0,1;2;3,4,5");
-        assert_eq!(space.ranks(), 2..3);
+        let namespace =
+            Namespace { name: "x".into(), nodes, node_index: 1, directory: "/tmp".into() };
+        assert_eq!(ranks_of_nodes(&namespace), "0,1;2;3,4,5");
+        assert_eq!(namespace.ranks(), 2..3);
     }
 }

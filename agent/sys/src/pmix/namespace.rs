@@ -1,4 +1,4 @@
-//! The ranks and nodes that a PMIx server announces.
+//! The nodes and ranks that a PMIx server registers with the library.
 
 use minicbor::{Decode, Encode};
 
@@ -23,9 +23,9 @@ pub struct Namespace {
 impl Namespace {
     /// The ranks of this node.
     pub fn ranks(&self) -> std::ops::Range<u32> {
-        let count = |(_, ranks): &(String, u32)| *ranks;
-        let before = self.nodes.iter().take(self.node_index as usize).map(count).sum();
-        before..before + self.nodes.get(self.node_index as usize).map_or(0, count)
+        let rank_count_of = |(_, rank_count): &(String, u32)| *rank_count;
+        let first_rank = self.nodes.iter().take(self.node_index as usize).map(rank_count_of).sum();
+        first_rank..first_rank + self.nodes.get(self.node_index as usize).map_or(0, rank_count_of)
     }
 
     /// Where the server keeps its files.
@@ -40,11 +40,14 @@ impl Namespace {
 
     /// The index of the node that runs a rank.
     pub fn node_of(&self, rank: u32) -> Option<u32> {
-        let mut end = 0;
-        let ends = self.nodes.iter().map(|(_, ranks)| {
-            end += ranks;
-            end
+        let mut end_rank = 0;
+        let end_ranks = self.nodes.iter().map(|(_, rank_count)| {
+            end_rank += rank_count;
+            end_rank
         });
-        (0..).zip(ends).find(|(_, end)| rank < *end).map(|(node, _)| node)
+        (0..)
+            .zip(end_ranks)
+            .find(|(_, end_rank)| rank < *end_rank)
+            .map(|(node_index, _)| node_index)
     }
 }

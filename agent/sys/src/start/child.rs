@@ -4,7 +4,7 @@
 //! its suspended parent. The child changes only its own state and the `failure` field that the
 //! parent reads.
 
-use super::{EXTRA_FD, Layout, ProcessLimit, SessionKind, StartStep};
+use super::{EXTRA_FD, Layout, ProcessLimit, SIGSET_BYTES, SessionKind, StartStep};
 use crate::boot_ms;
 use crate::cpu_share::choose;
 use nix::libc;
@@ -19,10 +19,10 @@ pub(super) struct Failure {
 }
 
 /// The child's entry point.
-pub(super) extern "C" fn child(layout: &Layout) -> ! {
+pub(super) extern "C" fn child(args: &Layout) -> ! {
     // SAFETY: `start` runs this function only in the child.
-    let (step, errno) = unsafe { run(layout) };
-    layout.failure.set(Some(Failure { step, errno }));
+    let (step, errno) = unsafe { run(args) };
+    args.failure.set(Some(Failure { step, errno }));
     // SAFETY: `_exit` never returns and runs no exit handlers.
     unsafe { libc::_exit(127) }
 }
@@ -38,79 +38,80 @@ fn errno() -> i32 {
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn run(layout: &Layout) -> (StartStep, i32) {
-    // SAFETY: plain system calls on numbers and on pointers that the layout keeps valid.
+unsafe fn run(args: &Layout) -> (StartStep, i32) {
+    // SAFETY: plain system calls on numbers and on pointers that `args` keeps valid.
     unsafe {
-        match layout.session_kind {
+        match args.session_kind {
             SessionKind::Group => libc::setpgid(0, 0),
             SessionKind::Session | SessionKind::Terminal => libc::setsid(),
         };
         // Kill the ranks if the shim dies, since nothing would supervise them.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
-        reset_signals(layout.ignored);
-        if let Some(procs) = layout.procs
-            && libc::write(procs, c"0".as_ptr().cast(), 1) != 1
+        reset_signals(args.ignored);
+        if let Some(cgroup_procs_fd) = args.procs
+            && libc::write(cgroup_procs_fd, c"0".as_ptr().cast(), 1) != 1
         {
             return (StartStep::Cgroup, errno());
         }
-        // Do this before entering the mounts, since root must open no path in an image.
+        // Do this before entering the mount namespace: it opens a path as root, which must not
+        // resolve in a job's image.
         reset_priority();
-        if !enter_mounts(layout) {
+        if !enter_mounts(args) {
             return (StartStep::Mounts, errno());
         }
-        for (target, fd) in layout.stdio.iter().enumerate() {
+        for (target, fd) in args.stdio.iter().enumerate() {
             if libc::dup2(*fd, target as RawFd) < 0 {
                 return (StartStep::Setup, errno());
             }
         }
-        if layout.session_kind == SessionKind::Terminal
+        if args.session_kind == SessionKind::Terminal
             && libc::ioctl(libc::STDIN_FILENO, libc::TIOCSCTTY, 0) != 0
         {
             return (StartStep::Setup, errno());
         }
-        for limit in &layout.limits {
+        for limit in &args.limits {
             set_limit(limit);
         }
-        libc::umask(layout.umask);
-        if !become_owner(layout) {
+        libc::umask(args.umask);
+        if !become_owner(args) {
             return (StartStep::Identity, errno());
         }
         // Set the parent-death signal again, since a change of identity clears it.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
-        if libc::getppid() != layout.parent {
+        if libc::getppid() != args.parent {
             return (StartStep::Setup, libc::ESRCH);
         }
-        if libc::chdir(layout.directory) != 0 {
+        if libc::chdir(args.directory) != 0 {
             return (StartStep::Directory, errno());
         }
-        // Do not leak descriptors that a library opened without close-on-exec. Kernels before 5.11
-        // lack the flag, and close only those that already have it.
+        // Mark all other descriptors close-on-exec, in case a library opened one without it.
+        // Kernels before 5.11 lack this flag, so such a descriptor leaks there.
         libc::syscall(
             libc::SYS_close_range,
-            3,
+            libc::STDERR_FILENO + 1,
             libc::c_uint::MAX,
             libc::CLOSE_RANGE_CLOEXEC as libc::c_int,
         );
-        if !inherit_descriptor(layout.keeps) {
+        if !inherit_descriptor(args.keeps) {
             return (StartStep::Setup, errno());
         }
-        if let Some((part, parts)) = layout.cpus {
-            bind_cpus(part as usize, parts as usize, &layout.cpu_groups);
+        if let Some((share_index, share_count)) = args.cpus {
+            bind_cpus(share_index as usize, share_count as usize, &args.cpu_groups);
         }
-        // Check here rather than before the fork, since the machine may have been paused in
-        // between.
-        if boot_ms() >= layout.not_after_ms {
+        // Check the deadline here rather than before the fork, since the node may have been paused
+        // in between.
+        if boot_ms() >= args.not_after_ms {
             return (StartStep::Deadline, libc::ETIME);
         }
-        let mut failure = libc::ENOENT;
-        for path in layout.paths.iter().filter(|path| !path.is_null()) {
-            libc::execve(*path, layout.words.as_ptr(), layout.variables.as_ptr());
+        let mut exec_errno = libc::ENOENT;
+        for path in args.paths.iter().filter(|path| !path.is_null()) {
+            libc::execve(*path, args.words.as_ptr(), args.variables.as_ptr());
             match errno() {
                 libc::ENOENT | libc::ENOTDIR => {}
-                other => failure = other,
+                other_errno => exec_errno = other_errno,
             }
         }
-        (StartStep::Exec, failure)
+        (StartStep::Exec, exec_errno)
     }
 }
 
@@ -119,36 +120,40 @@ unsafe fn run(layout: &Layout) -> (StartStep, i32) {
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn enter_mounts(layout: &Layout) -> bool {
+unsafe fn enter_mounts(args: &Layout) -> bool {
     // An unprivileged agent created the mount namespace inside a user namespace, which must be
     // entered first.
-    let users = layout.users.filter(|_| layout.identity.is_none());
+    let user_namespace = args.users.filter(|_| args.identity.is_none());
     // SAFETY: the system calls take no pointers.
     unsafe {
-        users.is_none_or(|users| libc::setns(users, libc::CLONE_NEWUSER) == 0)
-            && layout.mounts.is_none_or(|mounts| libc::setns(mounts, libc::CLONE_NEWNS) == 0)
+        user_namespace
+            .is_none_or(|user_namespace| libc::setns(user_namespace, libc::CLONE_NEWUSER) == 0)
+            && args
+                .mounts
+                .is_none_or(|mount_namespace| libc::setns(mount_namespace, libc::CLONE_NEWNS) == 0)
     }
 }
 
-/// Switches to the layout's identity and user namespace. Returns whether every step succeeded.
+/// Switches to the identity and user namespace in `args`. Returns whether every step succeeded.
 ///
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn become_owner(layout: &Layout) -> bool {
-    let identity = layout.identity.as_ref().map(|(uid, gid, groups)| (*uid, *gid, &groups[..]));
-    // SAFETY: the only pointer is to the group list, which the layout keeps valid.
+unsafe fn become_owner(args: &Layout) -> bool {
+    let identity = args.identity.as_ref().map(|(uid, gid, groups)| (*uid, *gid, &groups[..]));
+    // SAFETY: the only pointer is to the group list, which `args` keeps valid.
     unsafe {
-        let (Some(users), Some((_, _, groups))) = (layout.users, identity) else {
-            return become_user(identity, layout.is_privileged);
+        let (Some(user_namespace), Some((_, _, groups))) = (args.users, identity) else {
+            return become_user(identity, args.is_privileged);
         };
-        // The user is root in the namespace. The supplementary groups are not mapped there, so set
-        // them first.
+        // The user becomes root in the namespace, but keeps no capabilities.
+        let is_privileged = false;
+        // The supplementary groups are not mapped in the namespace, so set them first.
         libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) == 0
-            && libc::setns(users, libc::CLONE_NEWUSER) == 0
+            && libc::setns(user_namespace, libc::CLONE_NEWUSER) == 0
             && libc::syscall(libc::SYS_setresgid, 0, 0, 0) == 0
             && libc::syscall(libc::SYS_setresuid, 0, 0, 0) == 0
-            && become_user(None, false)
+            && become_user(None, is_privileged)
     }
 }
 
@@ -162,10 +167,10 @@ unsafe fn reset_priority() {
     // SAFETY: the pointers are to string literals and to a local structure.
     unsafe {
         // The shim is protected from the OOM killer, but its ranks must not be.
-        let score = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY);
-        if score >= 0 {
-            libc::write(score, c"0".as_ptr().cast(), 1);
-            libc::close(score);
+        let oom_score_fd = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY);
+        if oom_score_fd >= 0 {
+            libc::write(oom_score_fd, c"0".as_ptr().cast(), 1);
+            libc::close(oom_score_fd);
         }
         // Both calls may fail if the agent has a low priority and may not raise it.
         let parameters: libc::sched_param = std::mem::zeroed();
@@ -197,10 +202,11 @@ pub(crate) unsafe fn become_user(
         }
         if let Some((uid, gid, groups)) = identity {
             // Use raw system calls, since the libc wrappers would signal the parent's threads.
-            let switched = libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) == 0
+            let has_switched = libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr())
+                == 0
                 && libc::syscall(libc::SYS_setresgid, gid, gid, gid) == 0
                 && libc::syscall(libc::SYS_setresuid, uid, uid, uid) == 0;
-            if !switched || !verify_identity(uid, gid, groups.len()) {
+            if !has_switched || !verify_identity(uid, gid, groups.len()) {
                 return false;
             }
         }
@@ -213,22 +219,22 @@ pub(crate) unsafe fn become_user(
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn verify_identity(uid: u32, gid: u32, groups: usize) -> bool {
+unsafe fn verify_identity(uid: u32, gid: u32, group_count: usize) -> bool {
     // SAFETY: the pointers are to local integers; no groups are written for a size of 0.
     unsafe {
         let mut user_ids = [0; 3];
         let mut group_ids = [0; 3];
         let [real, effective, saved] = &mut user_ids;
-        let ids_read = libc::getresuid(real, effective, saved) == 0;
+        let could_read_ids = libc::getresuid(real, effective, saved) == 0;
         let [real, effective, saved] = &mut group_ids;
-        let ids_read = ids_read && libc::getresgid(real, effective, saved) == 0;
-        let ids_match = ids_read
+        let could_read_ids = could_read_ids && libc::getresgid(real, effective, saved) == 0;
+        let do_ids_match = could_read_ids
             && user_ids == [uid; 3]
             && group_ids == [gid; 3]
-            && libc::getgroups(0, ptr::null_mut()) == groups as libc::c_int;
+            && libc::getgroups(0, ptr::null_mut()) == group_count as libc::c_int;
         // This check comes last, since its expected failure sets `errno`.
         let is_irreversible = uid == 0 || libc::syscall(libc::SYS_setresuid, 0, 0, 0) != 0;
-        ids_match && is_irreversible
+        do_ids_match && is_irreversible
     }
 }
 
@@ -240,17 +246,17 @@ unsafe fn verify_identity(uid: u32, gid: u32, groups: usize) -> bool {
 unsafe fn drop_privileges() -> bool {
     /// `_LINUX_CAPABILITY_VERSION_3`, and PID 0 for this process.
     const HEADER: [u32; 2] = [0x2008_0522, 0];
-    let no_capabilities = [[0u32; 3]; 2];
-    let mut remaining = [[u32::MAX; 3]; 2];
+    let empty_sets = [[0u32; 3]; 2];
+    let mut actual_sets = [[u32::MAX; 3]; 2];
     let mut header = HEADER;
     // SAFETY: the pointers are to local arrays with the layout of the kernel's structures: version
     // and PID; effective, permitted and inheritable sets, in two halves.
     unsafe {
         libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0);
-        libc::syscall(libc::SYS_capset, header.as_mut_ptr(), no_capabilities.as_ptr()) == 0
+        libc::syscall(libc::SYS_capset, header.as_mut_ptr(), empty_sets.as_ptr()) == 0
             && libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
-            && libc::syscall(libc::SYS_capget, header.as_mut_ptr(), remaining.as_mut_ptr()) == 0
-            && remaining == no_capabilities
+            && libc::syscall(libc::SYS_capget, header.as_mut_ptr(), actual_sets.as_mut_ptr()) == 0
+            && actual_sets == empty_sets
     }
 }
 
@@ -260,19 +266,19 @@ unsafe fn drop_privileges() -> bool {
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn reset_signals(ignored: &[libc::c_int]) {
+unsafe fn reset_signals(ignored_signals: &[libc::c_int]) {
     // SAFETY: the pointers are to local values, and no handler is installed.
     unsafe {
         // An all-zero `sigaction` is the default action.
-        let default = [0u64; 4];
-        for signal in ignored {
-            let new = default.as_ptr();
-            let old = ptr::null_mut::<u64>();
-            libc::syscall(libc::SYS_rt_sigaction, *signal, new, old, 8usize);
+        let default_action = [0u64; 4];
+        for signal in ignored_signals {
+            let new_action = default_action.as_ptr();
+            let old_action = ptr::null_mut::<u64>();
+            libc::syscall(libc::SYS_rt_sigaction, *signal, new_action, old_action, SIGSET_BYTES);
         }
-        let mut set: libc::sigset_t = std::mem::zeroed();
-        libc::sigemptyset(&mut set);
-        libc::sigprocmask(libc::SIG_SETMASK, &set, ptr::null_mut());
+        let mut empty_mask: libc::sigset_t = std::mem::zeroed();
+        libc::sigemptyset(&mut empty_mask);
+        libc::sigprocmask(libc::SIG_SETMASK, &empty_mask, ptr::null_mut());
     }
 }
 
@@ -281,13 +287,13 @@ unsafe fn reset_signals(ignored: &[libc::c_int]) {
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn inherit_descriptor(file: Option<RawFd>) -> bool {
+unsafe fn inherit_descriptor(fd: Option<RawFd>) -> bool {
     // SAFETY: the system calls take no pointers.
     unsafe {
-        match file {
+        match fd {
             // `dup2` onto the same number would not clear close-on-exec.
             Some(EXTRA_FD) => libc::fcntl(EXTRA_FD, libc::F_SETFD, 0) == 0,
-            Some(file) => libc::dup2(file, EXTRA_FD) == EXTRA_FD,
+            Some(fd) => libc::dup2(fd, EXTRA_FD) == EXTRA_FD,
             None => true,
         }
     }
@@ -298,15 +304,15 @@ unsafe fn inherit_descriptor(file: Option<RawFd>) -> bool {
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn bind_cpus(part: usize, parts: usize, groups: &[libc::cpu_set_t]) {
+unsafe fn bind_cpus(share_index: usize, share_count: usize, groups: &[libc::cpu_set_t]) {
     // SAFETY: all zeros is an empty set, and the pointers are to local sets.
     unsafe {
         let mut allowed: libc::cpu_set_t = std::mem::zeroed();
         let size = size_of::<libc::cpu_set_t>();
         if libc::sched_getaffinity(0, size, &mut allowed) == 0
-            && let Some(chosen) = choose(&allowed, (part, parts), groups)
+            && let Some(selected) = choose(&allowed, (share_index, share_count), groups)
         {
-            libc::sched_setaffinity(0, size, &chosen);
+            libc::sched_setaffinity(0, size, &selected);
         }
     }
 }
@@ -318,11 +324,11 @@ unsafe fn bind_cpus(part: usize, parts: usize, groups: &[libc::cpu_set_t]) {
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
 unsafe fn set_limit(limit: &ProcessLimit) {
-    let wanted = libc::rlimit { rlim_cur: limit.value, rlim_max: limit.value };
+    let requested = libc::rlimit { rlim_cur: limit.value, rlim_max: limit.value };
     let mut current = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the pointers are to local structures.
     unsafe {
-        if libc::setrlimit(limit.resource, &wanted) != 0
+        if libc::setrlimit(limit.resource, &requested) != 0
             && libc::getrlimit(limit.resource, &mut current) == 0
         {
             current.rlim_cur = limit.value.min(current.rlim_max);

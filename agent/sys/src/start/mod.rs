@@ -23,7 +23,7 @@ use std::sync::OnceLock;
 pub struct ProcessLimit {
     /// `RLIMIT_*`.
     pub resource: libc::__rlimit_resource_t,
-    /// The wanted value of both limits; `RLIM_INFINITY` for none.
+    /// The requested value of both limits; `RLIM_INFINITY` for no limit.
     pub value: u64,
 }
 
@@ -49,15 +49,20 @@ pub enum SessionKind {
     Terminal,
 }
 
-/// The descriptor number at which a program inherits one extra file. It avoids the usual ones:
-/// scripts use up to 9, shells count up from 10 and down from 63, and `flock` examples use 99 and
-/// 200.
+/// The descriptor number at which a program inherits one extra file. It avoids the numbers in
+/// common use: scripts use up to 9, shells count up from 10 and down from 63, and `flock` examples
+/// use 99 and 200.
 pub const EXTRA_FD: RawFd = 43;
+
+/// The size of the kernel's signal set, which `rt_sigaction` takes as an argument.
+const SIGSET_BYTES: usize = 8;
+/// The highest signal number.
+const SIGNAL_MAX: libc::c_int = 64;
 
 /// A process to start.
 #[derive(Debug)]
 pub struct Program<'a> {
-    /// Paths to try, in order.
+    /// The paths at which to try the executable, in order.
     pub paths: &'a [CString],
     /// The arguments, starting with the program's name.
     pub arguments: &'a [CString],
@@ -88,8 +93,7 @@ pub struct Program<'a> {
     pub identity: Option<&'a Identity>,
     /// Whether the process keeps root's capabilities. Otherwise it has none, and cannot gain any.
     pub is_privileged: bool,
-    /// The deadline on the boot clock, in milliseconds, from which the program is no longer
-    /// executed.
+    /// The time on the boot clock, in milliseconds, from which the program must not be executed.
     pub not_after_ms: u64,
 }
 
@@ -98,7 +102,7 @@ pub struct Program<'a> {
 pub enum StartStep {
     /// Creating the process.
     Fork,
-    /// Setting up the descriptors or the terminal, or the shim has died.
+    /// Setting up the descriptors or the terminal. This step also fails if the shim has died.
     Setup,
     /// Entering the cgroup.
     Cgroup,
@@ -108,7 +112,7 @@ pub enum StartStep {
     Identity,
     /// Entering the working directory.
     Directory,
-    /// The deadline `not_after_ms` had passed.
+    /// The deadline `deadline_at_ms` had passed.
     Deadline,
     /// Running the program.
     Exec,
@@ -123,7 +127,7 @@ pub struct StartError {
     pub errno: i32,
 }
 
-/// Everything that the child touches, as raw pointers and numbers.
+/// A [`Program`] converted to raw pointers and numbers, so that the child need not allocate.
 pub(crate) struct Layout {
     pub(crate) paths: Vec<*const libc::c_char>,
     pub(crate) words: Vec<*const libc::c_char>,
@@ -131,6 +135,7 @@ pub(crate) struct Layout {
     pub(crate) directory: *const libc::c_char,
     pub(crate) stdio: [RawFd; 3],
     pub(crate) keeps: Option<RawFd>,
+    /// The index of the process's [`CpuShare`], and the number of shares.
     pub(crate) cpus: Option<(u32, u32)>,
     /// See [`CpuShare`].
     pub(crate) cpu_groups: Vec<libc::cpu_set_t>,
@@ -142,6 +147,7 @@ pub(crate) struct Layout {
     pub(crate) users: Option<RawFd>,
     pub(crate) limits: Vec<ProcessLimit>,
     pub(crate) umask: libc::mode_t,
+    /// The UID, the GID and the supplementary groups.
     pub(crate) identity: Option<(u32, u32, Vec<libc::gid_t>)>,
     pub(crate) is_privileged: bool,
     pub(crate) not_after_ms: u64,
@@ -158,14 +164,14 @@ pub(crate) struct Layout {
 /// # Errors
 /// If a step fails. The child has then been reaped.
 pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
-    let c_array = |strings: &[CString]| {
+    let to_c_array = |strings: &[CString]| {
         let pointers = strings.iter().map(|text| text.as_ptr());
         pointers.chain(std::iter::once(ptr::null())).collect::<Vec<_>>()
     };
-    let mut layout = Layout {
-        paths: c_array(program.paths),
-        words: c_array(program.arguments),
-        variables: c_array(program.variables),
+    let mut args = Layout {
+        paths: to_c_array(program.paths),
+        words: to_c_array(program.arguments),
+        variables: to_c_array(program.variables),
         directory: program.directory.as_ptr(),
         stdio: program.stdio.map(|fd| fd.as_raw_fd()),
         keeps: program.extra_fd.map(|fd| fd.as_raw_fd()),
@@ -193,24 +199,24 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     };
     let mut stack = Stack::new();
     // SAFETY: this process is single-threaded, and is suspended while the child uses its memory.
-    // Everything that the layout points to outlives the call.
-    let run = |layout: &Layout, stack: &mut Stack, directory| unsafe {
-        spawn::spawn(directory, stack, child, layout)
+    // Everything that `args` points to outlives the call.
+    let spawn_child = |args: &Layout, stack: &mut Stack, cgroup_dir| unsafe {
+        spawn::spawn(cgroup_dir, stack, child, args)
     };
-    let directory = program.cgroup.and_then(|cgroup_handle| cgroup_handle.directory.as_ref());
-    let started = match directory {
-        Some(fd) => run(&layout, &mut stack, Some(fd.as_raw_fd())),
+    let cgroup_dir = program.cgroup.and_then(|cgroup| cgroup.directory.as_ref());
+    let spawn_result = match cgroup_dir {
+        Some(fd) => spawn_child(&args, &mut stack, Some(fd.as_raw_fd())),
         None => Err(Errno::ENOSYS),
     };
     // `CLONE_INTO_CGROUP` needs Linux 5.7, and some sandboxes block it. The child then enters the
     // cgroup itself.
-    let started = started.or_else(|_| {
-        layout.procs = program.cgroup.map(|cgroup_handle| cgroup_handle.procs.as_raw_fd());
-        run(&layout, &mut stack, None)
+    let spawn_result = spawn_result.or_else(|_| {
+        args.procs = program.cgroup.map(|cgroup| cgroup.procs.as_raw_fd());
+        spawn_child(&args, &mut stack, None)
     });
-    let failed = |errno: Errno| StartError { step: StartStep::Fork, errno: errno as i32 };
-    let pid = started.map_err(failed)?;
-    match layout.failure.get() {
+    let fork_error = |errno: Errno| StartError { step: StartStep::Fork, errno: errno as i32 };
+    let pid = spawn_result.map_err(fork_error)?;
+    match args.failure.get() {
         // If the child was killed before `exec`, its wait status shows that later.
         None => Ok(pid),
         Some(Failure { step, errno }) => {
@@ -229,15 +235,22 @@ fn ignored() -> &'static [libc::c_int] {
         let is_ignored = |signal: &libc::c_int| {
             // Use the raw system call, since libc rejects the two signals that it uses internally.
             // The handler is the first field, and no architecture has a longer structure.
-            let new = ptr::null::<u64>();
-            let mut old = [0u64; 4];
+            let new_action = ptr::null::<u64>();
+            let mut old_action = [0u64; 4];
             // SAFETY: no action is set, and the pointer is to a large enough local buffer.
             let result = unsafe {
-                libc::syscall(libc::SYS_rt_sigaction, *signal, new, old.as_mut_ptr(), 8usize)
+                libc::syscall(
+                    libc::SYS_rt_sigaction,
+                    *signal,
+                    new_action,
+                    old_action.as_mut_ptr(),
+                    SIGSET_BYTES,
+                )
             };
-            result == 0 && old[0] == libc::SIG_IGN as u64
+            let [handler, ..] = old_action;
+            result == 0 && handler == libc::SIG_IGN as u64
         };
-        (1..=64).filter(is_ignored).collect()
+        (1..=SIGNAL_MAX).filter(is_ignored).collect()
     })
 }
 
