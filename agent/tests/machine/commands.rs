@@ -10,8 +10,8 @@ use yard_core::agent::DesiredPhase;
 async fn stdout_of(yaml: &str) -> String {
     let mut node = Node::start().await;
     let cause = node.run_to_exit(1, yaml).await;
-    let errors = node.output(0, Writer::Rank(0), Kind::Err);
-    assert_eq!(cause, ExitCause::Exited(0), "{errors}");
+    let stderr = node.output(0, Writer::Rank(0), Kind::Err);
+    assert_eq!(cause, ExitCause::Exited(0), "{stderr}");
     node.output(0, Writer::Rank(0), Kind::Out)
 }
 
@@ -33,6 +33,7 @@ async fn a_parameter_value_is_never_executed() {
     assert_eq!(stdout_of(&format!("{sweep}{prepare}command: cat $YARD_JOB_TEMP/p")).await, value);
 }
 
+/// A script whose `multiprocessing` workers re-import it, and import a module from the workdir.
 const SPAWNS: &str = r#"shell: [/usr/bin/env, python3, -c]
 command: |
   #!/usr/bin/env python3
@@ -68,43 +69,44 @@ async fn a_job_named_prepare_does_not_collide_with_its_prepare_script() {
 async fn only_the_job_user_can_read_a_script() {
     let yaml = "name: train\ncommand: |\n  #!/bin/bash\n  [ \"${BASH_SOURCE[0]}\" = \"$0\" ] && \
                 echo \"$0\"\n  stat -c '%a %u' \"$0\"\n  id -u\n";
-    let out = stdout_of(yaml).await;
-    let lines: Vec<&str> = out.lines().collect();
-    let [path, mode_and_owner, uid] = lines[..] else { panic!("{out}") };
+    let stdout = stdout_of(yaml).await;
+    let lines: Vec<&str> = stdout.lines().collect();
+    let [path, mode_and_owner, uid] = lines[..] else { panic!("{stdout}") };
     assert!(path.ends_with("/scripts/train.sh"), "{path}");
     assert_eq!(mode_and_owner, format!("500 {uid}"));
-    assert!(!std::path::Path::new(path).exists(), "it is deleted with the attempt");
+    assert!(!std::path::Path::new(path).exists(), "the script is deleted with the attempt");
 }
 
 #[tokio::test]
 async fn a_script_may_exceed_the_size_limit_of_an_argument() {
     let filler = "  # what was tried before\n".repeat(7_000);
-    for first in ["#!/bin/bash", ":"] {
-        let yaml = format!("command: |\n  {first}\n{filler}  echo \"end $1\"\nargs: [x]");
+    for first_line in ["#!/bin/bash", ":"] {
+        let yaml = format!("command: |\n  {first_line}\n{filler}  echo \"end $1\"\nargs: [x]");
         assert_eq!(stdout_of(&yaml).await, "end x\n");
     }
 }
 
-/// A script that waits for a long-running child, which saves its state on SIGTERM.
+/// A job whose script waits for a long-running child, which saves its state on SIGTERM.
 const SAVES: &str = "command: |\n  #!/bin/bash\n  cd /\n  /usr/bin/python3 -u -c '\n  \
                      import signal\n  signals = [signal.SIGTERM]\n  \
                      signal.pthread_sigmask(signal.SIG_BLOCK, signals)\n  print(\"on\")\n  \
                      signal.sigwait(signals)\n  print(\"saved\")\n  \
                      '\n  echo never\n";
 
-/// The script's shell stays the main process, and the signal terminates it immediately.
+/// The script's shell is the main process, and SIGTERM kills it immediately. Its child must still
+/// have time to save.
 #[tokio::test]
 async fn the_child_of_a_script_gets_the_grace_period() {
     let mut node = Node::start().await;
     node.run(1, SAVES).await;
-    node.wait_until(|received| received.started(id(1)) == 1).await;
-    let root = node.root.path().to_path_buf();
-    let out = || output(&root, 0, Writer::Rank(0), Kind::Out);
-    eventually("it runs", || out() == "on\n");
+    node.wait_until(|reports| reports.started(id(1)) == 1).await;
+    let data_dir = node.root.path().to_path_buf();
+    let read_stdout = || output(&data_dir, 0, Writer::Rank(0), Kind::Out);
+    eventually("the child runs", || read_stdout() == "on\n");
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: LONG_MS };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
-    assert_eq!(out(), "on\nsaved\n");
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    assert_eq!(read_stdout(), "on\nsaved\n");
 }
 
 #[tokio::test]

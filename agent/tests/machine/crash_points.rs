@@ -1,5 +1,5 @@
-//! Kills agents and shims between any two system calls of a start and an exit. A tracer kills them
-//! right before the call, so that every step is separated from the previous one.
+//! Kills agents and shims between any two system calls of a job's start and exit. `strace` kills
+//! them right before a call, so that each test case stops after exactly one more step.
 
 use crate::machine::harness::{
     Agent, LONG_MS, ReportLog, Root, assignment, desired_entry, desired_set, eventually, id,
@@ -20,36 +20,43 @@ const EXIT_CASES: [(&str, ExitCause); 6] = [
     ("head -c 200m /dev/zero | tail; kill -KILL $$", ExitCause::OutOfMemory),
 ];
 
-/// An strace that kills threads right before their nth use of a system call.
-struct Tracer(Child);
+/// The number of standby shims that an agent starts on a host with several CPUs.
+const STANDBY_SHIM_COUNT: usize = 4;
+
+/// An `strace` process that kills threads right before their nth use of a system call.
+struct Tracer {
+    strace: Child,
+}
 
 impl Tracer {
-    fn attach(threads: &[i32], call: &str, nth: u32) -> Tracer {
+    fn attach(thread_ids: &[i32], syscall: &str, nth: u32) -> Tracer {
         let mut strace = Command::new("strace");
-        strace.args(["-qq", "-o", "/dev/null", "-e", &format!("trace={call}"), "-e"]);
-        strace.arg(format!("inject={call}:signal=SIGKILL:when={nth}"));
-        strace.args(threads.iter().flat_map(|thread| ["-p".to_string(), thread.to_string()]));
+        strace.args(["-qq", "-o", "/dev/null", "-e", &format!("trace={syscall}"), "-e"]);
+        strace.arg(format!("inject={syscall}:signal=SIGKILL:when={nth}"));
+        strace.args(
+            thread_ids.iter().flat_map(|thread_id| ["-p".to_string(), thread_id.to_string()]),
+        );
         let mut child = strace.stderr(Stdio::null()).spawn().expect("strace is installed");
         eventually("the tracer is attached", || {
-            assert!(child.try_wait().unwrap().is_none(), "it cannot trace");
-            threads.iter().all(|thread| {
-                let status = std::fs::read_to_string(format!("/proc/{thread}/status"));
+            assert!(child.try_wait().unwrap().is_none(), "strace cannot attach");
+            thread_ids.iter().all(|thread_id| {
+                let status = std::fs::read_to_string(format!("/proc/{thread_id}/status"));
                 // A thread that has exited needs no tracer.
-                status.is_ok_and(|text| !text.contains("TracerPid:\t0\n")) || !is_alive(*thread)
+                status.is_ok_and(|text| !text.contains("TracerPid:\t0\n")) || !is_alive(*thread_id)
             })
         });
-        Tracer(child)
+        Tracer { strace: child }
     }
 }
 
 impl Drop for Tracer {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.strace.kill();
+        let _ = self.strace.wait();
     }
 }
 
-/// The threads of a process that have this name.
+/// The ids of a process's threads that have this name.
 fn threads(pid: u32, name: &str) -> Vec<i32> {
     let entries = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let tids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
@@ -60,12 +67,14 @@ fn threads(pid: u32, name: &str) -> Vec<i32> {
     .collect()
 }
 
+/// The pids of the shims that an agent's driver thread has started.
 fn children(pid: u32) -> Vec<i32> {
     let children_of =
         |tid: i32| std::fs::read_to_string(format!("/proc/{pid}/task/{tid}/children"));
-    let lists = threads(pid, "yard-driver").into_iter().filter_map(|tid| children_of(tid).ok());
-    let lists: Vec<String> = lists.collect();
-    lists
+    let child_lists =
+        threads(pid, "yard-driver").into_iter().filter_map(|tid| children_of(tid).ok());
+    let child_lists: Vec<String> = child_lists.collect();
+    child_lists
         .iter()
         .flat_map(|list| list.split_whitespace())
         .filter_map(|child| child.parse().ok())
@@ -76,66 +85,71 @@ fn children(pid: u32) -> Vec<i32> {
 /// many times the command ran.
 fn run(
     command: &str,
-    targets: impl Fn(&Agent) -> Vec<i32>,
-    call: &str,
+    traced_threads: impl Fn(&Agent) -> Vec<i32>,
+    syscall: &str,
     nth: u32,
 ) -> (ExitCause, usize) {
-    let root = Root::new();
-    need_cgroups(root.path(), &["memory"]);
-    let log = root.path().join("ran");
-    let mut detail = assignment(&format!("command: 'echo $$ >>{}; {command}'", log.display()));
-    detail.amounts.memory_bytes = 32 << 20;
+    let data_dir = Root::new();
+    need_cgroups(data_dir.path(), &["memory"]);
+    let run_log = data_dir.path().join("ran");
+    let mut job_assignment =
+        assignment(&format!("command: 'echo $$ >>{}; {command}'", run_log.display()));
+    job_assignment.amounts.memory_bytes = 32 << 20;
     let desired = desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]);
-    let details = [(id(1), detail)];
-    let mut received = ReportLog::default();
-    let mut agent = Agent::start(root.path());
+    let details = [(id(1), job_assignment)];
+    let mut reports = ReportLog::default();
+    let mut agent = Agent::start(data_dir.path());
     eventually("the agent has started", || {
         let standby_shims = children(agent.pid());
         // Standby shims have entered their cgroups by the time they wait for the agent.
-        !threads(agent.pid(), "yard-driver").is_empty() && standby_shims.len() >= 4
+        !threads(agent.pid(), "yard-driver").is_empty() && standby_shims.len() >= STANDBY_SHIM_COUNT
     });
     {
-        let _tracer = Tracer::attach(&targets(&agent), call, nth);
+        let _tracer = Tracer::attach(&traced_threads(&agent), syscall, nth);
         agent.lease(LONG_MS);
         agent.send_desired(&desired, &details);
-        if !agent.wait_until_or_death(&mut received, |received| received.is_reaped(id(1))) {
+        if !agent.wait_until_or_death(&mut reports, |reports| reports.is_reaped(id(1))) {
             agent.kill();
-            agent = Agent::start(root.path());
+            agent = Agent::start(data_dir.path());
             agent.lease(LONG_MS);
             agent.send_desired(&desired, &details);
-            agent.wait_until(&mut received, |received| received.is_reaped(id(1)));
+            agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
         }
     }
     agent.kill();
-    let ran = std::fs::read_to_string(&log).unwrap_or_default();
-    for pid in ran.lines() {
-        assert!(!is_alive(pid.parse().unwrap()), "{call} {nth}: {pid} was left behind");
+    let logged_pids = std::fs::read_to_string(&run_log).unwrap_or_default();
+    for pid in logged_pids.lines() {
+        assert!(!is_alive(pid.parse().unwrap()), "{syscall} {nth}: {pid} was left behind");
     }
-    let causes = received.causes(id(1));
-    assert_eq!(causes.len(), 1, "{call} {nth}: {causes:?}");
-    (causes[0], ran.lines().count())
+    let causes = reports.causes(id(1));
+    assert_eq!(causes.len(), 1, "{syscall} {nth}: {causes:?}");
+    (causes[0], logged_pids.lines().count())
 }
 
 /// Expands `(system call, count)` into one `(system call, nth)` per occurrence.
-fn kill_points(kinds: &[(&'static str, u32)]) -> Vec<(&'static str, u32)> {
-    kinds.iter().flat_map(|(call, last)| (1..=*last).map(|nth| (*call, nth))).collect()
+fn kill_points(syscall_counts: &[(&'static str, u32)]) -> Vec<(&'static str, u32)> {
+    syscall_counts
+        .iter()
+        .flat_map(|(syscall, count)| (1..=*count).map(|nth| (*syscall, nth)))
+        .collect()
 }
 
 #[test]
 fn agents_may_die_between_any_two_steps_as_root() {
-    let kinds = [("fdatasync", 3), ("mkdir", 1), ("rename", 2), ("sendmsg", 1), ("write", 6)];
-    for ((call, nth), (command, expected)) in
-        kill_points(&kinds).into_iter().zip(EXIT_CASES.iter().cycle())
+    let syscall_counts =
+        [("fdatasync", 3), ("mkdir", 1), ("rename", 2), ("sendmsg", 1), ("write", 6)];
+    for ((syscall, nth), (command, expected_cause)) in
+        kill_points(&syscall_counts).into_iter().zip(EXIT_CASES.iter().cycle())
     {
-        let driver = |agent: &Agent| threads(agent.pid(), "yard-driver");
-        let (cause, ran) = run(command, driver, call, nth);
-        assert_eq!((cause, ran), (*expected, 1), "before {call} {nth}: {command}");
+        let driver_threads = |agent: &Agent| threads(agent.pid(), "yard-driver");
+        let (cause, run_count) = run(command, driver_threads, syscall, nth);
+        assert_eq!((cause, run_count), (*expected_cause, 1), "before {syscall} {nth}: {command}");
     }
 }
 
 #[test]
 fn shims_may_die_between_any_two_steps_as_root() {
-    let kinds = [
+    let syscall_counts = [
         ("read", 2),
         ("socket", 1),
         ("openat", 8),
@@ -144,12 +158,15 @@ fn shims_may_die_between_any_two_steps_as_root() {
         ("waitid", 4),
         ("fdatasync", 1),
     ];
-    for ((call, nth), (command, expected)) in
-        kill_points(&kinds).into_iter().zip(EXIT_CASES.iter().cycle())
+    for ((syscall, nth), (command, expected_cause)) in
+        kill_points(&syscall_counts).into_iter().zip(EXIT_CASES.iter().cycle())
     {
-        let (cause, ran) = run(command, |agent| children(agent.pid()), call, nth);
-        let lost = cause == ExitCause::Lost(LostReason::Shim);
-        assert!(lost || (cause, ran) == (*expected, 1), "before {call} {nth}: {cause}, {command}");
-        assert!(ran <= 1, "before {call} {nth}: it ran {ran} times");
+        let (cause, run_count) = run(command, |agent| children(agent.pid()), syscall, nth);
+        let is_lost = cause == ExitCause::Lost(LostReason::Shim);
+        assert!(
+            is_lost || (cause, run_count) == (*expected_cause, 1),
+            "before {syscall} {nth}: {cause}, {command}"
+        );
+        assert!(run_count <= 1, "before {syscall} {nth}: the job ran {run_count} times");
     }
 }

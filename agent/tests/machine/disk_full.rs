@@ -13,7 +13,7 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, JobId, TaskRange};
 use yard_core::agent::{AssignmentId, Chain, ChainLink, DesiredAssignment, DesiredPhase};
 
-/// The resource that the disk has run out of.
+/// The resource of the disk that is used up.
 #[derive(Clone, Copy, Debug)]
 enum Exhausted {
     Bytes,
@@ -21,25 +21,26 @@ enum Exhausted {
 }
 
 /// Uses up the resource with files in a new directory.
-fn fill(directory: &Path, exhausted: Exhausted) {
+fn fill(directory: &Path, resource: Exhausted) {
     std::fs::create_dir(directory).unwrap();
-    if let Exhausted::Files = exhausted {
-        let mut names = (0..).map(|nth: u32| directory.join(nth.to_string()));
-        while names.next().is_some_and(|name| File::create(name).is_ok()) {}
+    if let Exhausted::Files = resource {
+        let mut paths = (0..).map(|index: u32| directory.join(index.to_string()));
+        while paths.next().is_some_and(|path| File::create(path).is_ok()) {}
         return;
     }
     let mut file = File::create(directory.join("zeros")).unwrap();
-    for len in [1 << 20, 4_096, 1] {
-        while file.write_all(&vec![0; len]).is_ok() {}
+    for chunk_bytes in [1 << 20, 4_096, 1] {
+        while file.write_all(&vec![0; chunk_bytes]).is_ok() {}
     }
 }
 
-/// A job that waits for its gate file, and then exits with its allocation number.
-fn job(allocation: u64, gates: &Path) -> (AssignmentId, yard_agent_shim::launch::Assignment) {
-    let gate = gates.join(allocation.to_string());
-    let gate = gate.display();
+/// The details of a job that waits until its gate file exists, and then exits with its allocation
+/// number.
+fn job(allocation: u64, gate_dir: &Path) -> (AssignmentId, yard_agent_shim::launch::Assignment) {
+    let gate_file = gate_dir.join(allocation.to_string());
+    let gate_file = gate_file.display();
     let yaml = format!(
-        "command: 'while [ ! -e {gate} ]; do sleep 0.1; done; exit {allocation}'\n\
+        "command: 'while [ ! -e {gate_file} ]; do sleep 0.1; done; exit {allocation}'\n\
          array: 0-3\nstop: {{grace: 10s}}"
     );
     let mut assignment = assignment(&yaml);
@@ -54,72 +55,69 @@ fn run(allocation: u64, chain: Chain) -> DesiredAssignment {
     }
 }
 
-fn open_gate(gates: &Path, allocation: u64) {
-    File::create(gates.join(allocation.to_string())).unwrap();
+/// Creates the gate file of a job, so that the job exits.
+fn open_gate(gate_dir: &Path, allocation: u64) {
+    File::create(gate_dir.join(allocation.to_string())).unwrap();
 }
 
-fn check_full_disk(exhausted: Exhausted) {
+fn check_full_disk(resource: Exhausted) {
     let mount_point = tempfile::tempdir().unwrap();
-    let gates = tempfile::tempdir().unwrap();
-    let gates = gates.path();
+    let gate_dir = tempfile::tempdir().unwrap();
+    let gate_dir = gate_dir.path();
     let _disk = Disk::with(mount_point.path(), "tmpfs", "size=32m,nr_inodes=1000,mode=755");
-    let root = Root::below(mount_point.path());
-    let mut received = ReportLog::default();
-    let mut agent = Agent::start(root.path());
+    let data_dir = Root::below(mount_point.path());
+    let mut reports = ReportLog::default();
+    let mut agent = Agent::start(data_dir.path());
     agent.lease(LONG_MS);
     let three_tasks =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 3 }, attempt: AttemptNumber(1) }]);
-    let mut jobs = vec![
+    let mut entries = vec![
         run(1, single_task()),
         run(2, single_task()),
         run(3, single_task()),
         run(4, three_tasks),
     ];
     agent.send_desired(
-        &desired_set(1, jobs.clone()),
-        &[1, 2, 3, 4].map(|allocation| job(allocation, gates)),
+        &desired_set(1, entries.clone()),
+        &[1, 2, 3, 4].map(|allocation| job(allocation, gate_dir)),
     );
-    agent.wait_until(&mut received, |received| {
-        (1..=4).all(|allocation| received.started(id(allocation)) == 1)
+    agent.wait_until(&mut reports, |reports| {
+        (1..=4).all(|allocation| reports.started(id(allocation)) == 1)
     });
 
     let filler = mount_point.path().join("filler");
-    fill(&filler, exhausted);
+    fill(&filler, resource);
     // Job 1 exits while no agent runs, and the next agent reports it.
     agent.kill();
-    open_gate(gates, 1);
-    let mut agent = Agent::start(root.path());
+    open_gate(gate_dir, 1);
+    let mut agent = Agent::start(data_dir.path());
     agent.lease(LONG_MS);
-    agent.wait_until(&mut received, |received| received.is_reaped(id(1)));
-    assert_eq!(received.causes(id(1)), [ExitCause::Exited(1)], "{exhausted:?}");
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+    assert_eq!(reports.causes(id(1)), [ExitCause::Exited(1)], "{resource:?}");
     // One desired set cancels job 2 and adds job 5.
-    jobs[1].phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 10_000 };
-    jobs.push(run(5, single_task()));
-    agent.send_desired(&desired_set(2, jobs.clone()), &[job(5, gates)]);
-    agent.wait_until(&mut received, |received| {
-        received.is_reaped(id(2)) && received.is_reaped(id(5))
-    });
-    assert_eq!(received.causes(id(2)), [ExitCause::Cancelled], "{exhausted:?}");
-    let disk = ExitCause::PrepareFailed(PrepareStep::Disk);
-    assert_eq!(received.causes(id(5)), [disk], "{exhausted:?}");
+    entries[1].phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 10_000 };
+    entries.push(run(5, single_task()));
+    agent.send_desired(&desired_set(2, entries.clone()), &[job(5, gate_dir)]);
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(2)) && reports.is_reaped(id(5)));
+    assert_eq!(reports.causes(id(2)), [ExitCause::Cancelled], "{resource:?}");
+    let disk_failure = ExitCause::PrepareFailed(PrepareStep::Disk);
+    assert_eq!(reports.causes(id(5)), [disk_failure], "{resource:?}");
     // The running task of a chain finishes. Later tasks either run, or fail because of the disk.
-    open_gate(gates, 4);
-    agent.wait_until(&mut received, |received| received.is_reaped(id(4)));
-    let causes = received.causes(id(4));
-    let is_fine = |cause: &ExitCause| [ExitCause::Exited(4), disk].contains(cause);
-    assert!(causes[0] == ExitCause::Exited(4) && causes.iter().all(is_fine), "{causes:?}");
-    assert_eq!(causes.len(), 3, "{exhausted:?}");
+    open_gate(gate_dir, 4);
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(4)));
+    let causes = reports.causes(id(4));
+    let is_expected = |cause: &ExitCause| [ExitCause::Exited(4), disk_failure].contains(cause);
+    assert!(causes[0] == ExitCause::Exited(4) && causes.iter().all(is_expected), "{causes:?}");
+    assert_eq!(causes.len(), 3, "{resource:?}");
 
     std::fs::remove_dir_all(&filler).unwrap();
-    jobs.push(run(6, single_task()));
-    agent.send_desired(&desired_set(3, jobs), &[job(6, gates)]);
-    open_gate(gates, 6);
-    open_gate(gates, 3);
-    agent.wait_until(&mut received, |received| {
-        received.is_reaped(id(3)) && received.is_reaped(id(6))
-    });
-    assert_eq!(received.causes(id(3)), [ExitCause::Exited(3)], "{exhausted:?}");
-    assert_eq!(received.causes(id(6)), [ExitCause::Exited(6)], "{exhausted:?}");
+    entries.push(run(6, single_task()));
+    agent.send_desired(&desired_set(3, entries), &[job(6, gate_dir)]);
+    open_gate(gate_dir, 6);
+    open_gate(gate_dir, 3);
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(3)) && reports.is_reaped(id(6)));
+    assert_eq!(reports.causes(id(3)), [ExitCause::Exited(3)], "{resource:?}");
+    assert_eq!(reports.causes(id(6)), [ExitCause::Exited(6)], "{resource:?}");
     agent.shutdown();
 }
 
@@ -138,31 +136,31 @@ fn running_jobs_survive_a_disk_without_free_inodes_as_root() {
 /// Some file systems need free space even to overwrite a file.
 #[test]
 fn an_agent_survives_a_failed_write_of_its_lease_file() {
-    let root = Root::new();
-    std::os::unix::fs::symlink("/dev/full", root.path().join("lease")).unwrap();
-    let mut agent = Agent::start(root.path());
+    let data_dir = Root::new();
+    std::os::unix::fs::symlink("/dev/full", data_dir.path().join("lease")).unwrap();
+    let mut agent = Agent::start(data_dir.path());
     agent.lease(LONG_MS);
-    let mut job = run(1, single_task());
+    let mut entry = run(1, single_task());
     agent.send_desired(
-        &desired_set(1, vec![job.clone()]),
+        &desired_set(1, vec![entry.clone()]),
         &[(id(1), assignment("command: 'true'"))],
     );
     agent.lease(LONG_MS);
-    job.phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
-    agent.send_desired(&desired_set(2, vec![job]), &[]);
-    let mut received = ReportLog::default();
-    agent.wait_until(&mut received, |received| received.is_reaped(id(1)));
-    assert_eq!(received.started(id(1)), 0, "nothing starts without a lease");
+    entry.phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
+    agent.send_desired(&desired_set(2, vec![entry]), &[]);
+    let mut reports = ReportLog::default();
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+    assert_eq!(reports.started(id(1)), 0, "nothing starts without a lease");
     agent.shutdown();
 }
 
-/// A small disk has few inodes, and arrays have many tasks.
+/// A small disk has few inodes, and arrays have many tasks, so each task must use few files.
 #[tokio::test]
 async fn a_tiny_task_leaves_only_one_log_file() {
     let mut node = Node::start().await;
     assert_eq!(node.run_to_exit(1, "command: 'true'").await, ExitCause::Exited(0));
-    let files = std::fs::read_dir(node.root.path().join("logs/812/0.1")).unwrap().flatten();
-    let files: Vec<_> = files.map(|entry| entry.file_name()).collect();
+    let entries = std::fs::read_dir(node.root.path().join("logs/812/0.1")).unwrap().flatten();
+    let files: Vec<_> = entries.map(|entry| entry.file_name()).collect();
     assert_eq!(files, ["0.out"]);
     node.handle.shutdown().await.unwrap();
 }

@@ -1,9 +1,10 @@
-//! The environment of a job's processes, by launcher, compared with `environment.txt`. That file
-//! lists a plain rank in full, and only the differences for the others. `-NAME` means unset.
+//! Compares the environment of a job's processes, for each launcher, with `environment.txt`. That
+//! file lists the environment of a `plain` rank in full, and for the other processes only the
+//! differences from it. `-NAME` means unset.
 //!
 //! `UPDATE=1` rewrites the file, so that you can review the diff.
 
-use crate::machine::harness::{Node, Root, assignment, desired_entry, id, single_task, variables};
+use crate::machine::harness::{Node, Root, assignment, id, variables};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -11,7 +12,6 @@ use yard_agent::driver::Options;
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_base::logs::{Kind, Writer};
 use yard_agent_shim::launch::TaskParams;
-use yard_core::agent::DesiredPhase;
 
 /// Variables that differ between machines.
 const MACHINE_SPECIFIC: [&str; 5] = ["HOME", "LOGNAME", "SHELL", "USER", "OMPI_MCA_mtl"];
@@ -21,42 +21,39 @@ const FAKE_LAUNCHER: &str = "#!/bin/sh\n\
     for word; do at=$((at + 1)); printf 'word %02d=%s\\n' $at \"$word\"; done\n\
     tr '\\0' '\\n' </proc/$$/environ\n";
 
-/// The environments of a job's command and of its `prepare`.
-async fn environments(launch: &str, writer: Writer) -> [BTreeMap<String, String>; 2] {
+/// Runs a job with a launcher. Returns the environments of its command, whose log is that of
+/// `writer`, and of its `prepare`.
+async fn environments(launcher: &str, writer: Writer) -> [BTreeMap<String, String>; 2] {
     // A custom launcher starts further ranks itself.
-    let ranks = if launch == "custom" { 1 } else { 2 };
-    let tools = tempfile::tempdir().unwrap();
-    let program = tools.path().join("mpirun");
+    let rank_count = if launcher == "custom" { 1 } else { 2 };
+    let tools_dir = tempfile::tempdir().unwrap();
+    let program = tools_dir.path().join("mpirun");
     std::fs::write(&program, FAKE_LAUNCHER).unwrap();
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
-    let path = format!("{}:{}", tools.path().display(), Options::JOB_PATH);
-    let mut node = Node::with(Root::new(), "n1", |options| options.job_path = path).await;
-    let mut detail = assignment(&format!(
-        "command: [env]\nprepare: [env]\nlaunch: {launch}\nranks_per_node: {ranks}\n\
+    let search_path = format!("{}:{}", tools_dir.path().display(), Options::JOB_PATH);
+    let mut node = Node::with(Root::new(), "n1", |options| options.job_path = search_path).await;
+    let mut job_assignment = assignment(&format!(
+        "command: [env]\nprepare: [env]\nlaunch: {launcher}\nranks_per_node: {rank_count}\n\
          env: {{OWN: '${{HOME}}'}}\ncheckpoint: {{dir: /share/checkpoints}}\n\
          resources: {{gpus: {{count: 2, visible: rank}}}}"
     ));
     let gpu = |index: u32| GrantedGpu { uuid: format!("GPU-{index}"), index };
-    detail.gpus = (0..2).map(gpu).collect();
-    detail.params = vec![TaskParams { task: 0, params: vec![("lr".into(), "0.1".into())] }];
-    node.send_desired(
-        vec![desired_entry(1, single_task(), DesiredPhase::Run)],
-        vec![(id(1), detail)],
-    )
-    .await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
-    let placeholders = [(tools.path(), "<TOOLS>"), (node.root.path(), "<ROOT>")];
+    job_assignment.gpus = (0..2).map(gpu).collect();
+    job_assignment.params = vec![TaskParams { task: 0, params: vec![("lr".into(), "0.1".into())] }];
+    node.start_assignment(1, job_assignment).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
+    let placeholders = [(tools_dir.path(), "<TOOLS>"), (node.root.path(), "<ROOT>")];
     [writer, Writer::Prepare]
         .map(|writer| normalize(&node.output(0, writer, Kind::Out), &placeholders))
 }
 
 /// Parses the variables, and removes or masks everything that varies between runs.
-fn normalize(output: &str, placeholders: &[(&Path, &str)]) -> BTreeMap<String, String> {
-    let mut output = output.to_string();
-    for (path, name) in placeholders {
-        output = output.replace(&path.display().to_string(), name);
+fn normalize(stdout: &str, placeholders: &[(&Path, &str)]) -> BTreeMap<String, String> {
+    let mut stdout = stdout.to_string();
+    for (path, placeholder) in placeholders {
+        stdout = stdout.replace(&path.display().to_string(), placeholder);
     }
-    let mut env = variables(&output);
+    let mut env = variables(&stdout);
     env.retain(|name, _| !MACHINE_SPECIFIC.contains(&name.as_str()));
     // The port differs if another program holds the usual one.
     if let Some(port) = env.get("MASTER_PORT").cloned() {
@@ -69,24 +66,24 @@ fn normalize(output: &str, placeholders: &[(&Path, &str)]) -> BTreeMap<String, S
 async fn job_environments_match_the_recorded_file() {
     let mut actual = String::new();
     let mut baseline = BTreeMap::new();
-    for (launch, writer) in [
+    for (launcher, writer) in [
         ("plain", Writer::Rank(1)),
         ("torch", Writer::Rank(1)),
         ("mpi", Writer::Launcher),
         ("custom", Writer::Rank(0)),
     ] {
         for (process, env) in
-            ["command", "prepare"].into_iter().zip(environments(launch, writer).await)
+            ["command", "prepare"].into_iter().zip(environments(launcher, writer).await)
         {
-            assert!(!env.is_empty(), "{launch}, {process}: it printed nothing");
-            actual += &format!("{launch}, {process}\n");
+            assert!(!env.is_empty(), "{launcher}, {process}: the log is empty");
+            actual += &format!("{launcher}, {process}\n");
             for (name, value) in
                 env.iter().filter(|(name, value)| baseline.get(*name) != Some(*value))
             {
                 actual += &format!("  {name}={value}\n");
             }
-            let unset = baseline.keys().filter(|name| !env.contains_key(*name));
-            unset.for_each(|name| actual += &format!("  -{name}\n"));
+            let unset_names = baseline.keys().filter(|name| !env.contains_key(*name));
+            unset_names.for_each(|name| actual += &format!("  -{name}\n"));
             if baseline.is_empty() {
                 baseline = env;
             }

@@ -1,6 +1,8 @@
 //! Every way in which ranks exit is reported exactly.
 
-use crate::machine::harness::{Node, assignment, desired_entry, id, need_cgroups, single_task};
+use crate::machine::harness::{
+    JOB_ID, Node, assignment, desired_entry, id, is_alive, need_cgroups,
+};
 use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
@@ -29,10 +31,10 @@ async fn every_way_to_exit_is_reported_as_it_was() {
 async fn a_missing_or_non_executable_program_fails_to_start() {
     let mut node = Node::start().await;
     let cause = node.run_to_exit(1, "command: [no-such-program]").await;
-    assert_eq!(cause, ExitCause::StartFailed(2));
+    assert_eq!(cause, ExitCause::StartFailed(nix::libc::ENOENT));
     let cause = node.run_to_exit(2, "command: [/etc/passwd]").await;
-    assert_eq!(cause, ExitCause::StartFailed(13));
-    // Both were the first attempt of one task.
+    assert_eq!(cause, ExitCause::StartFailed(nix::libc::EACCES));
+    // Both jobs ran as the first attempt of the same task, so they share a log.
     assert_eq!(
         node.output(0, Writer::Rank(0), Kind::Err),
         "yard: no-such-program did not start: not found\nyard: /etc/passwd did not start: not \
@@ -48,46 +50,44 @@ async fn each_task_of_a_chain_has_its_own_index_attempt_and_exit_code() {
         ChainLink { tasks: TaskRange { first: 0, len: 15 }, attempt: AttemptNumber(1) },
         ChainLink { tasks: TaskRange { first: 40, len: 5 }, attempt: AttemptNumber(3) },
     ]);
-    let detail = assignment(
+    let job_assignment = assignment(
         "command: echo $YARD_TASK_INDEX $YARD_ATTEMPT; exit $((YARD_TASK_INDEX % 3))\n\
          array: 0-99",
     );
     node.send_desired(
         vec![desired_entry(1, chain.clone(), DesiredPhase::Run)],
-        vec![(id(1), detail)],
+        vec![(id(1), job_assignment)],
     )
     .await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     let expected: Vec<ExitCause> =
         chain.tasks().map(|(task, _)| ExitCause::Exited(task as i32 % 3)).collect();
     assert_eq!(node.received.causes(id(1)), expected);
     assert_eq!(node.received.started(id(1)), 20);
     assert_eq!(node.output(7, Writer::Rank(0), Kind::Out), "7 1\n");
-    let logs = yard_agent_base::paths::Paths::new(node.root.path()).attempt_logs(
-        yard_common::id::JobId(812),
-        43,
-        AttemptNumber(3),
-    );
-    assert_eq!(std::fs::read_to_string(logs.join("0.out")).unwrap(), "43 3\n");
+    let paths = yard_agent_base::paths::Paths::new(node.root.path());
+    let log_dir = paths.attempt_logs(JOB_ID, 43, AttemptNumber(3));
+    assert_eq!(std::fs::read_to_string(log_dir.join("0.out")).unwrap(), "43 3\n");
 }
 
 #[tokio::test]
 async fn the_tail_of_a_chain_is_recalled() {
     let mut node = Node::start().await;
     let directory = tempfile::tempdir().unwrap();
-    let gate = directory.path().join("gate");
+    let gate_file = directory.path().join("gate");
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 4 }, attempt: AttemptNumber(1) }]);
     let yaml =
-        format!("command: while [ ! -e {} ]; do sleep 0.1; done\narray: 0-3", gate.display());
+        // Each task waits until the gate file exists.
+        format!("command: while [ ! -e {} ]; do sleep 0.1; done\narray: 0-3", gate_file.display());
     let mut entry = desired_entry(1, chain, DesiredPhase::Run);
     node.send_desired(vec![entry.clone()], vec![(id(1), assignment(&yaml))]).await;
-    node.wait_until(|received| received.started(id(1)) == 1).await;
+    node.wait_until(|reports| reports.started(id(1)) == 1).await;
     entry.keep = 2;
     node.send_desired(vec![entry], Vec::new()).await;
-    node.wait_until(|received| received.recalled(id(1)) == 2).await;
-    std::fs::write(&gate, "").unwrap();
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.recalled(id(1)) == 2).await;
+    std::fs::write(&gate_file, "").unwrap();
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0); 2]);
 }
 
@@ -96,7 +96,8 @@ async fn the_first_failing_rank_is_blamed_and_the_others_are_killed() {
     let mut node = Node::start().await;
     let yaml = "ranks_per_node: 3\ncommand: if [ $YARD_RANK = 1 ]; then exit 7; fi; sleep 1000";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(7));
-    assert_eq!(node.received.exits(id(1)), [(ExitCause::Exited(7), None, Some(1))]);
+    let blamed_rank = Some(1);
+    assert_eq!(node.received.exits(id(1)), [(ExitCause::Exited(7), None, blamed_rank)]);
 }
 
 #[tokio::test]
@@ -105,7 +106,7 @@ async fn orphans_are_killed_when_their_rank_exits() {
     let yaml = "command: (setsid sleep 1000 & echo $!; setsid sh -c 'sleep 1000 & sleep 1000' &)";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
     let pid = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
-    assert!(!crate::machine::harness::is_alive(pid), "process {pid} was left behind");
+    assert!(!is_alive(pid), "process {pid} was left behind");
 }
 
 /// A script that pipes its output through a child exits while that child still holds the last
@@ -125,8 +126,8 @@ async fn killed_orphans_are_named_in_the_log() {
     let mut node = Node::start().await;
     let yaml = "command: 'nohup sleep 1000 & (trap \"\" TERM; tail -f /dev/null) &'";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    let warning = node.output(0, Writer::Rank(0), Kind::Err);
-    let warning = warning.lines().last().unwrap_or_default();
+    let stderr = node.output(0, Writer::Rank(0), Kind::Err);
+    let warning = stderr.lines().last().unwrap_or_default();
     assert!(warning.contains("the command exited: sleep, tail. A job lasts"), "{warning}");
     assert!(warning.ends_with("or end the script with `wait`"), "{warning}");
 }
@@ -136,10 +137,14 @@ async fn orphans_of_a_task_do_not_affect_the_next_task() {
     let mut node = Node::start().await;
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 4 }, attempt: AttemptNumber(1) }]);
-    let detail = assignment("command: setsid sleep 1000 & exit $YARD_TASK_INDEX\narray: 0-3");
-    node.send_desired(vec![desired_entry(1, chain, DesiredPhase::Run)], vec![(id(1), detail)])
-        .await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    let job_assignment =
+        assignment("command: setsid sleep 1000 & exit $YARD_TASK_INDEX\narray: 0-3");
+    node.send_desired(
+        vec![desired_entry(1, chain, DesiredPhase::Run)],
+        vec![(id(1), job_assignment)],
+    )
+    .await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     let expected: Vec<ExitCause> = (0..4).map(ExitCause::Exited).collect();
     assert_eq!(node.received.causes(id(1)), expected);
 }
@@ -147,19 +152,15 @@ async fn orphans_of_a_task_do_not_affect_the_next_task() {
 #[tokio::test]
 async fn a_missing_working_directory_says_what_to_do() {
     let mut node = Node::start().await;
-    let mut detail = assignment("command: 'true'");
-    detail.submit_dir = Some("/no/such/directory".into());
-    node.send_desired(
-        vec![desired_entry(1, single_task(), DesiredPhase::Run)],
-        vec![(id(1), detail)],
-    )
-    .await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    let mut job_assignment = assignment("command: 'true'");
+    job_assignment.submit_dir = Some("/no/such/directory".into());
+    node.start_assignment(1, job_assignment).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Workdir);
     assert_eq!(node.received.causes(id(1)), [cause]);
-    let text = node.output(0, Writer::Prepare, Kind::Err);
+    let stderr = node.output(0, Writer::Prepare, Kind::Err);
     assert!(
-        text.starts_with("the working directory /no/such/directory does not exist on node n1;")
+        stderr.starts_with("the working directory /no/such/directory does not exist on node n1;")
     );
 }
 
@@ -167,25 +168,17 @@ async fn a_missing_working_directory_says_what_to_do() {
 async fn an_oom_kill_is_distinguished_from_sigkill_as_root() {
     let mut node = Node::start().await;
     need_cgroups(node.root.path(), &["memory"]);
-    let mut detail = assignment("command: 'head -c 200m /dev/zero | tail; kill -KILL $$'");
-    detail.amounts.memory_bytes = 32 << 20;
-    node.send_desired(
-        vec![desired_entry(1, single_task(), DesiredPhase::Run)],
-        vec![(id(1), detail)],
-    )
-    .await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    let mut job_assignment = assignment("command: 'head -c 200m /dev/zero | tail; kill -KILL $$'");
+    job_assignment.amounts.memory_bytes = 32 << 20;
+    node.start_assignment(1, job_assignment).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     assert_eq!(node.received.causes(id(1)), [ExitCause::OutOfMemory]);
     assert_eq!(node.run_to_exit(2, "command: kill -KILL $$").await, ExitCause::Signaled(9));
     // As with PyTorch's data loaders: the worker is killed, and its parent exits with an error.
-    let mut detail = assignment("command: 'head -c 200m /dev/zero | tail || exit 1'");
-    detail.amounts.memory_bytes = 32 << 20;
-    node.send_desired(
-        vec![desired_entry(3, single_task(), DesiredPhase::Run)],
-        vec![(id(3), detail)],
-    )
-    .await;
-    node.wait_until(|received| received.is_reaped(id(3))).await;
+    let mut job_assignment = assignment("command: 'head -c 200m /dev/zero | tail || exit 1'");
+    job_assignment.amounts.memory_bytes = 32 << 20;
+    node.start_assignment(3, job_assignment).await;
+    node.wait_until(|reports| reports.is_reaped(id(3))).await;
     assert_eq!(node.received.causes(id(3)), [ExitCause::OutOfMemory]);
 }
 
@@ -194,19 +187,15 @@ async fn node_memory_exhaustion_is_not_blamed_on_the_job_as_root() {
     let mut node = Node::start().await;
     let cgroups = need_cgroups(node.root.path(), &["memory"]);
     // A limit on the parent cgroup simulates a full node. The job is far below its own limit.
-    let v1 = cgroups.v1.iter().find(|(name, _)| name == "memory");
-    let limit = match v1 {
+    let v1_memory = cgroups.v1.iter().find(|(name, _)| name == "memory");
+    let limit_file = match v1_memory {
         Some((_, path)) => path.join("memory.limit_in_bytes"),
         None => cgroups.v2.as_ref().unwrap().join("memory.max"),
     };
-    std::fs::write(&limit, (48 << 20).to_string()).unwrap();
-    let mut detail = assignment("command: head -c 200m /dev/zero | tail; kill -KILL $$");
-    detail.amounts.memory_bytes = 1 << 30;
-    node.send_desired(
-        vec![desired_entry(1, single_task(), DesiredPhase::Run)],
-        vec![(id(1), detail)],
-    )
-    .await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    std::fs::write(&limit_file, (48 << 20).to_string()).unwrap();
+    let mut job_assignment = assignment("command: head -c 200m /dev/zero | tail; kill -KILL $$");
+    job_assignment.amounts.memory_bytes = 1 << 30;
+    node.start_assignment(1, job_assignment).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     assert_eq!(node.received.causes(id(1)), [ExitCause::NodeOutOfMemory]);
 }

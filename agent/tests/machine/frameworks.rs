@@ -16,32 +16,29 @@ const PROGRAM: &str = "#!/bin/sh\n\
     for word; do printf '%s ' \"${word##*/}\"; done; echo\n\
     if [ \"$1\" = --hostfile ]; then cat \"$2\"; fi\n";
 
-/// Runs a job on the second node and returns its logs. `TOOLS` stands for the directory of the
-/// fakes.
+/// Runs a job as the second node of a gang, and returns its stdout and stderr. `TOOLS` in the job
+/// file stands for the directory of the fake programs.
 async fn logs_of(yaml: &str) -> String {
-    let tools = tempfile::tempdir().unwrap();
-    let directory = tools.path().display().to_string();
+    let tools_dir = tempfile::tempdir().unwrap();
+    let tools_path = tools_dir.path().display().to_string();
     for name in ["accelerate", "deepspeed"] {
-        let path = tools.path().join(name);
+        let path = tools_dir.path().join(name);
         std::fs::write(&path, PROGRAM).unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
     }
-    std::fs::write(tools.path().join("activate"), format!("PATH={directory}:$PATH")).unwrap();
-    let path = format!("{directory}:{}", Options::JOB_PATH);
-    let mut node = Node::with(Root::new(), "n1", |options| options.job_path = path).await;
-    let mut detail = assignment(&yaml.replace("TOOLS", &directory));
-    let here = detail.nodes[0].clone();
-    let first = GangNode { name: "n0".into(), address: "10.0.0.1".into(), ranks: 1, ..here };
-    detail.nodes.insert(0, first);
-    detail.node_rank = 1;
+    std::fs::write(tools_dir.path().join("activate"), format!("PATH={tools_path}:$PATH")).unwrap();
+    let search_path = format!("{tools_path}:{}", Options::JOB_PATH);
+    let mut node = Node::with(Root::new(), "n1", |options| options.job_path = search_path).await;
+    let mut job_assignment = assignment(&yaml.replace("TOOLS", &tools_path));
+    let this_node = job_assignment.nodes[0].clone();
+    let first_node =
+        GangNode { name: "n0".into(), address: "10.0.0.1".into(), ranks: 1, ..this_node };
+    job_assignment.nodes.insert(0, first_node);
+    job_assignment.node_rank = 1;
     let gpu = |index: u32| GrantedGpu { uuid: format!("GPU-{index}"), index };
-    detail.gpus = (0..2).map(gpu).collect();
-    node.send_desired(
-        vec![desired_entry(1, single_task(), DesiredPhase::Run)],
-        vec![(id(1), detail)],
-    )
-    .await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    job_assignment.gpus = (0..2).map(gpu).collect();
+    node.start_assignment(1, job_assignment).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     let writer = Writer::Rank(1);
     node.output(0, writer, Kind::Out) + &node.output(0, writer, Kind::Err)
 }
@@ -93,20 +90,24 @@ async fn jax_gets_its_coordinator_variables() {
 
 #[tokio::test]
 async fn the_shared_directory_is_removed_with_the_job() {
-    let share = tempfile::tempdir().unwrap();
-    let directory = share.path().display().to_string();
+    let shared_dir = tempfile::tempdir().unwrap();
+    let shared_path = shared_dir.path().display().to_string();
     let yaml = "command: cd $YARD_SHARED_TEMP && touch a && ls $AZ_BATCHAI_SHARED_JOB_TEMP";
-    let detail = assignment(yaml);
+    let job_assignment = assignment(yaml);
     let nodes = [launch::GangNode { group: 0, address: "127.0.0.1", ranks: 1 }];
-    let gang =
-        launch::Gang { shared: Some(&directory), ..launch::Gang::new(&nodes, 0, detail.amounts) };
+    let gang = launch::Gang {
+        shared: Some(&shared_path),
+        ..launch::Gang::new(&nodes, 0, job_assignment.amounts)
+    };
     let spec = JobSpec::from_yaml(yaml).unwrap();
     let launch = launch::compile(&spec, &gang, &launch::Sources::NONE).unwrap();
-    let detail = Assignment { launch: Some(launch), spec: String::new(), ..detail };
+    let job_assignment = Assignment { launch: Some(launch), spec: String::new(), ..job_assignment };
     let mut node = Node::with(Root::new(), "n1", |_| ()).await;
     let entries = vec![desired_entry(1, single_task(), DesiredPhase::Run)];
-    node.send_desired_uncompiled(entries, vec![(id(1), detail)]).await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.send_desired_uncompiled(entries, vec![(id(1), job_assignment)]).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), "a\n");
-    eventually("nothing is left of it", || !share.path().join("yard-0").exists());
+    eventually("the job's shared directory is removed", || {
+        !shared_dir.path().join("yard-0").exists()
+    });
 }

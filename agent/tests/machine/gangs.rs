@@ -1,7 +1,7 @@
 //! Gangs of several nodes, all on this machine.
 
 use crate::machine::harness::{
-    Node, Root, assignment, desired_entry, eventually, id, single_task, variables,
+    Node, Root, assignment, desired_entry, eventually, id, is_alive, single_task, variables,
 };
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -17,7 +17,7 @@ pub(crate) async fn nodes(count: u32) -> (tempfile::TempDir, Vec<Node>) {
     nodes_with(count, |_, _| ()).await
 }
 
-/// Nodes with an `mpirun` that has no PMIx library, so that it must start the ranks itself.
+/// Starts nodes with an `mpirun` that has no PMIx library, so that it must start the ranks itself.
 async fn nodes_with_mpirun(count: u32) -> (tempfile::TempDir, Vec<Node>) {
     need_mpi();
     nodes_with(count, |shared_dir, options| {
@@ -32,18 +32,20 @@ async fn nodes_with_mpirun(count: u32) -> (tempfile::TempDir, Vec<Node>) {
     .await
 }
 
+/// Starts nodes, after `configure` has adjusted the options of each. It also receives the shared
+/// directory.
 async fn nodes_with(
     count: u32,
     configure: impl Fn(&Path, &mut Options),
 ) -> (tempfile::TempDir, Vec<Node>) {
     let shared_dir = tempfile::tempdir().unwrap();
     let mut nodes = Vec::new();
-    for number in 0..count {
-        let gang = shared_dir.path().join("gang");
-        let root = Root::new();
+    for node_rank in 0..count {
+        let gang_dir = shared_dir.path().join("gang");
+        let data_dir = Root::new();
         nodes.push(
-            Node::with(root, &format!("yard-node-{number}"), |options| {
-                options.gang_dir = Some(gang);
+            Node::with(data_dir, &format!("yard-node-{node_rank}"), |options| {
+                options.gang_dir = Some(gang_dir);
                 configure(shared_dir.path(), options);
             })
             .await,
@@ -53,32 +55,40 @@ async fn nodes_with(
 }
 
 /// The assignment of one node of a gang.
-fn gang_assignment(yaml: &str, rank: u32, nodes: u32, ranks: u32) -> Assignment {
-    let node = |number: u32| GangNode {
+fn gang_assignment(yaml: &str, node_rank: u32, node_count: u32, ranks_per_node: u32) -> Assignment {
+    let gang_node = |index: u32| GangNode {
         group: 0,
-        name: format!("yard-node-{number}"),
+        name: format!("yard-node-{index}"),
         address: "127.0.0.1".into(),
-        ranks,
+        ranks: ranks_per_node,
         node: None,
         port: 0,
         agent_address: String::new(),
     };
-    Assignment { node_rank: rank, nodes: (0..nodes).map(node).collect(), ..assignment(yaml) }
+    Assignment { node_rank, nodes: (0..node_count).map(gang_node).collect(), ..assignment(yaml) }
+}
+
+/// The assignment of the first node in a gang of two, with one rank on each.
+fn first_of_two_nodes(yaml: &str) -> Assignment {
+    let node_rank = 0;
+    let node_count = 2;
+    let ranks_per_node = 1;
+    gang_assignment(yaml, node_rank, node_count, ranks_per_node)
 }
 
 /// Prepares a gang on all nodes, and starts it once all are ready.
-pub(crate) async fn start(nodes: &mut [Node], yaml: &str, ranks: u32) {
-    let count = nodes.len() as u32;
-    for (rank, node) in (0..).zip(nodes.iter_mut()) {
-        let detail = gang_assignment(yaml, rank, count, ranks);
+pub(crate) async fn start(nodes: &mut [Node], yaml: &str, ranks_per_node: u32) {
+    let node_count = nodes.len() as u32;
+    for (node_rank, node) in (0..).zip(nodes.iter_mut()) {
+        let job_assignment = gang_assignment(yaml, node_rank, node_count, ranks_per_node);
         node.send_desired(
             vec![desired_entry(1, single_task(), DesiredPhase::Prepare)],
-            vec![(id(1), detail)],
+            vec![(id(1), job_assignment)],
         )
         .await;
     }
     for node in nodes.iter_mut() {
-        node.wait_until(|received| received.is_ready(id(1))).await;
+        node.wait_until(|reports| reports.is_ready(id(1))).await;
     }
     for node in nodes.iter_mut() {
         node.send_desired(vec![desired_entry(1, single_task(), DesiredPhase::Start)], Vec::new())
@@ -92,26 +102,26 @@ async fn ranks_of_torch_find_each_other() {
     let yaml = "nodes: 2\nranks_per_node: 2\nlaunch: torch\ncommand: env; cat $YARD_HOSTFILE";
     start(&mut nodes, yaml, 2).await;
     let mut ports = Vec::new();
-    for (rank, node) in (0..).zip(&mut nodes) {
-        node.wait_until(|received| received.is_reaped(id(1))).await;
+    for (node_rank, node) in (0..).zip(&mut nodes) {
+        node.wait_until(|reports| reports.is_reaped(id(1))).await;
         assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)]);
-        for local in 0..2 {
-            let number = rank * 2 + local;
-            let text = node.output(0, Writer::Rank(number), Kind::Out);
-            assert!(text.ends_with("\nyard-node-0 slots=2\nyard-node-1 slots=2\n"), "{text}");
-            let env = variables(&text);
+        for local_rank in 0..2 {
+            let rank = node_rank * 2 + local_rank;
+            let stdout = node.output(0, Writer::Rank(rank), Kind::Out);
+            assert!(stdout.ends_with("\nyard-node-0 slots=2\nyard-node-1 slots=2\n"), "{stdout}");
+            let env = variables(&stdout);
             let expected = [
-                ("RANK", number.to_string()),
-                ("LOCAL_RANK", local.to_string()),
+                ("RANK", rank.to_string()),
+                ("LOCAL_RANK", local_rank.to_string()),
                 ("WORLD_SIZE", "4".into()),
                 ("LOCAL_WORLD_SIZE", "2".into()),
-                ("NODE_RANK", rank.to_string()),
+                ("NODE_RANK", node_rank.to_string()),
                 ("MASTER_ADDR", "127.0.0.1".into()),
                 ("YARD_NUM_NODES", "2".into()),
                 ("YARD_HOSTS", "127.0.0.1,127.0.0.1".into()),
             ];
             for (name, value) in expected {
-                assert_eq!(env.get(name), Some(&value), "{name} of rank {number}");
+                assert_eq!(env.get(name), Some(&value), "{name} of rank {rank}");
             }
             ports.push(env["MASTER_PORT"].clone());
         }
@@ -120,32 +130,33 @@ async fn ranks_of_torch_find_each_other() {
     assert_eq!(ports.len(), 1, "{ports:?}");
 }
 
+/// A rendezvous port is this number plus the allocation's id.
+const RENDEZVOUS_PORT_BASE: u16 = 20_000;
 /// An allocation whose rendezvous port, 27777, no other test uses.
 const BLOCKED_ALLOCATION: u64 = 7_777;
 
 #[tokio::test]
 async fn a_port_in_use_is_not_blamed_on_the_job() {
-    let taken = std::net::TcpListener::bind(("127.0.0.1", 27_777)).unwrap();
+    let port_blocker = std::net::TcpListener::bind(("127.0.0.1", 27_777)).unwrap();
     let mut node = Node::start().await;
-    // A single-node gang takes any other port.
+    // A single-node gang switches to another port.
     let yaml = "launch: torch\ncommand: echo $MASTER_PORT";
     assert_eq!(node.run_to_exit(BLOCKED_ALLOCATION, yaml).await, ExitCause::Exited(0));
     let port: u16 = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
     assert!(port > 27_777, "{port}");
     // The nodes of a larger gang derive the port independently, so they cannot switch.
     let (_shared_dir, mut nodes) = nodes(2).await;
-    let detail = gang_assignment("nodes: 2\nlaunch: torch\ncommand: 'true'", 0, 2, 1);
+    let yaml = "nodes: 2\nlaunch: torch\ncommand: 'true'";
+    let job_assignment = first_of_two_nodes(yaml);
     let entry = desired_entry(BLOCKED_ALLOCATION, single_task(), DesiredPhase::Run);
-    nodes[0].send_desired(vec![entry], vec![(id(BLOCKED_ALLOCATION), detail)]).await;
-    nodes[0].wait_until(|received| received.is_reaped(id(BLOCKED_ALLOCATION))).await;
+    nodes[0].send_desired(vec![entry], vec![(id(BLOCKED_ALLOCATION), job_assignment)]).await;
+    nodes[0].wait_until(|reports| reports.is_reaped(id(BLOCKED_ALLOCATION))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-    assert_eq!(
-        (nodes[0].received.causes(id(BLOCKED_ALLOCATION)), cause.fault()),
-        (vec![cause], Fault::Infra)
-    );
-    let errors = nodes[0].output(0, Writer::Prepare, Kind::Err);
-    assert!(errors.starts_with("rendezvous port 27777 is in use"), "{errors}");
-    drop(taken);
+    assert_eq!(nodes[0].received.causes(id(BLOCKED_ALLOCATION)), [cause]);
+    assert_eq!(cause.fault(), Fault::Infra);
+    let stderr = nodes[0].output(0, Writer::Prepare, Kind::Err);
+    assert!(stderr.starts_with("rendezvous port 27777 is in use"), "{stderr}");
+    drop(port_blocker);
 }
 
 #[tokio::test]
@@ -153,22 +164,23 @@ async fn a_port_that_is_taken_after_the_start_is_no_fault_of_the_job() {
     let mut node = Node::start().await;
     let directory = tempfile::tempdir().unwrap();
     // A Python program fails with an exit code, and a C++ program aborts.
-    for (number, end) in [(1, "exit 1"), (2, "kill -ABRT $$")] {
-        let gate = directory.path().join(number.to_string());
+    for (case_number, exit_command) in [(1, "exit 1"), (2, "kill -ABRT $$")] {
+        // The job waits until this file exists.
+        let gate_file = directory.path().join(case_number.to_string());
         let yaml = format!(
-            "launch: torch\ncommand: 'while [ ! -e {} ]; do sleep 0.1; done; {end}'",
-            gate.display()
+            "launch: torch\ncommand: 'while [ ! -e {} ]; do sleep 0.1; done; {exit_command}'",
+            gate_file.display()
         );
-        let allocation = BLOCKED_ALLOCATION + number;
+        let allocation = BLOCKED_ALLOCATION + case_number;
         node.run(allocation, &yaml).await;
-        node.wait_until(|received| received.started(id(allocation)) == 1).await;
-        let port = 20_000 + u16::try_from(allocation).unwrap();
-        let taken = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
-        std::fs::write(&gate, "").unwrap();
-        node.wait_until(|received| received.is_reaped(id(allocation))).await;
+        node.wait_until(|reports| reports.started(id(allocation)) == 1).await;
+        let port = RENDEZVOUS_PORT_BASE + u16::try_from(allocation).unwrap();
+        let port_blocker = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
+        std::fs::write(&gate_file, "").unwrap();
+        node.wait_until(|reports| reports.is_reaped(id(allocation))).await;
         let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-        assert_eq!(node.received.causes(id(allocation)), [cause], "{end}");
-        drop(taken);
+        assert_eq!(node.received.causes(id(allocation)), [cause], "{exit_command}");
+        drop(port_blocker);
     }
     // If the port is free, the failing rank is to blame.
     assert_eq!(
@@ -181,14 +193,14 @@ async fn a_port_that_is_taken_after_the_start_is_no_fault_of_the_job() {
 async fn custom_runs_once_and_other_nodes_wait_for_their_stop() {
     let (_shared_dir, mut nodes) = nodes(2).await;
     start(&mut nodes, "nodes: 2\nlaunch: custom\ncommand: echo $YARD_NODE_RANK", 1).await;
-    nodes[0].wait_until(|received| received.is_reaped(id(1))).await;
+    nodes[0].wait_until(|reports| reports.is_reaped(id(1))).await;
     assert_eq!(nodes[0].output(0, Writer::Rank(0), Kind::Out), "0\n");
-    nodes[1].wait_until(|received| received.started(id(1)) == 1).await;
+    nodes[1].wait_until(|reports| reports.started(id(1)) == 1).await;
     assert_eq!(nodes[1].received.causes(id(1)), []);
     let cause = ExitCause::Exited(0);
     let stop = DesiredPhase::Stop { cause, grace_ms: 1_000 };
     nodes[1].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    nodes[1].wait_until(|received| received.is_reaped(id(1))).await;
+    nodes[1].wait_until(|reports| reports.is_reaped(id(1))).await;
     assert_eq!(nodes[1].received.causes(id(1)), [ExitCause::Exited(0)]);
 }
 
@@ -200,11 +212,11 @@ async fn a_custom_job_runs_mpirun_on_all_nodes_repeatedly() {
                 for run in 1 2; do\n    \
                 mpirun -np 2 sh -c \"echo $run on \\$YARD_NODE_NAME\"\n  done";
     start(&mut nodes, yaml, 1).await;
-    nodes[0].wait_until(|received| received.is_reaped(id(1))).await;
-    let errors = nodes[0].output(0, Writer::Rank(0), Kind::Err);
-    assert_eq!(nodes[0].received.causes(id(1)), [ExitCause::Exited(0)], "{errors}");
-    let text = nodes[0].output(0, Writer::Rank(0), Kind::Out);
-    let mut lines: Vec<&str> = text.lines().collect();
+    nodes[0].wait_until(|reports| reports.is_reaped(id(1))).await;
+    let stderr = nodes[0].output(0, Writer::Rank(0), Kind::Err);
+    assert_eq!(nodes[0].received.causes(id(1)), [ExitCause::Exited(0)], "{stderr}");
+    let stdout = nodes[0].output(0, Writer::Rank(0), Kind::Out);
+    let mut lines: Vec<&str> = stdout.lines().collect();
     lines.sort_unstable();
     let expected = ["1 on yard-node-0", "1 on yard-node-1", "2 on yard-node-0", "2 on yard-node-1"];
     assert_eq!(lines, expected);
@@ -223,19 +235,20 @@ async fn mpi_reaches_the_other_nodes_through_their_shims() {
     let yaml = "nodes: 2\nranks_per_node: 2\nlaunch: mpi\n\
                 command: 'echo rank $YARD_RANK of $OMPI_COMM_WORLD_SIZE on $YARD_NODE_NAME'";
     start(&mut nodes, yaml, 2).await;
-    for (rank, node) in (0..).zip(&mut nodes) {
-        node.wait_until(|received| received.is_reaped(id(1))).await;
-        let launcher = || node.output(0, Writer::Launcher, Kind::Err);
-        assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)], "{}", launcher());
-        for local in 0..2 {
-            let number = rank * 2 + local;
-            let text = node.output(0, Writer::Rank(number), Kind::Out);
-            assert_eq!(text, format!("rank {number} of 4 on yard-node-{rank}\n"));
+    for (node_rank, node) in (0..).zip(&mut nodes) {
+        node.wait_until(|reports| reports.is_reaped(id(1))).await;
+        let launcher_stderr = || node.output(0, Writer::Launcher, Kind::Err);
+        assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)], "{}", launcher_stderr());
+        for local_rank in 0..2 {
+            let rank = node_rank * 2 + local_rank;
+            let stdout = node.output(0, Writer::Rank(rank), Kind::Out);
+            assert_eq!(stdout, format!("rank {rank} of 4 on yard-node-{node_rank}\n"));
         }
     }
 }
 
-/// Mimics a finalizing rank of an old MPICH, which the others wait for before the barrier.
+/// Mimics an old MPICH, in which one rank enters the final barrier while the other ranks wait for
+/// it.
 #[tokio::test]
 async fn a_rank_is_released_from_a_barrier_though_nothing_else_wakes_its_shim() {
     let (shared_dir, mut nodes) = nodes(2).await;
@@ -249,7 +262,7 @@ async fn a_rank_is_released_from_a_barrier_though_nothing_else_wakes_its_shim() 
     );
     start(&mut nodes, &yaml, 2).await;
     for node in &mut nodes {
-        node.wait_until(|received| received.is_reaped(id(1))).await;
+        node.wait_until(|reports| reports.is_reaped(id(1))).await;
         assert_eq!(node.received.causes(id(1)), [ExitCause::Exited(0)]);
     }
     assert_eq!(nodes[0].output(0, Writer::Rank(0), Kind::Out), "cmd=barrier_out rc=0\n");
@@ -258,37 +271,38 @@ async fn a_rank_is_released_from_a_barrier_though_nothing_else_wakes_its_shim() 
 #[tokio::test]
 async fn mpi_without_agent_links_fails_as_a_user_fault() {
     let mut node = Node::start().await;
-    let detail = gang_assignment("nodes: 2\nlaunch: mpi\ncommand: 'true'", 0, 2, 1);
+    let job_assignment = first_of_two_nodes("nodes: 2\nlaunch: mpi\ncommand: 'true'");
     node.send_desired(
         vec![desired_entry(1, single_task(), DesiredPhase::Prepare)],
-        vec![(id(1), detail)],
+        vec![(id(1), job_assignment)],
     )
     .await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Setup);
     assert_eq!(node.received.causes(id(1)), [cause]);
-    // A retry would fail again, so this must not use the twenty retries for node faults.
+    // A retry would fail again, so this must not count as a node fault, which is retried many
+    // times.
     assert_eq!(cause.fault(), Fault::User);
 }
 
 #[tokio::test]
 async fn the_exit_code_of_a_failing_mpi_rank_becomes_the_cause_of_the_gang() {
     let (shared_dir, mut nodes) = nodes_with_mpirun(2).await;
-    let gate = shared_dir.path().join("gate");
+    let gate_file = shared_dir.path().join("gate");
     let yaml = format!(
         "nodes: 2\nranks_per_node: 1\nlaunch: mpi\n\
          command: 'echo $$; if [ $YARD_RANK = 0 ]; then touch {gate}; sleep 1000; fi; \
          while [ ! -e {gate} ]; do sleep 0.1; done; exit 7'",
-        gate = gate.display()
+        gate = gate_file.display()
     );
     start(&mut nodes, &yaml, 1).await;
-    nodes[1].wait_until(|received| received.is_reaped(id(1))).await;
-    let (cause, _, rank) = nodes[1].received.exits(id(1))[0];
-    assert_eq!((cause, rank), (ExitCause::Exited(7), Some(0)), "the first of that node");
+    nodes[1].wait_until(|reports| reports.is_reaped(id(1))).await;
+    let (cause, _, blamed_local_rank) = nodes[1].received.exits(id(1))[0];
+    assert_eq!((cause, blamed_local_rank), (ExitCause::Exited(7), Some(0)));
     // Stop the other node, as the coordinator would.
     let stop = DesiredPhase::Stop { cause, grace_ms: 1_000 };
     nodes[0].send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    nodes[0].wait_until(|received| received.is_reaped(id(1))).await;
+    nodes[0].wait_until(|reports| reports.is_reaped(id(1))).await;
     let pid = nodes[0].output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
-    eventually("rank 0 is gone", || !crate::machine::harness::is_alive(pid));
+    eventually("rank 0 is gone", || !is_alive(pid));
 }

@@ -26,8 +26,16 @@ use yard_common::cause::LostReason;
 use yard_common::id::JobId;
 use yard_core::agent::{DesiredAssignment, DesiredPhase};
 
-/// A FUSE file system that answers only the `INIT` request. A process whose request the server has
-/// read cannot be killed, even with SIGKILL.
+/// How a process hangs that accesses a [`HungFileSystem`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hang {
+    /// The server never reads the request, so a signal can still kill the process.
+    Killable,
+    /// The server reads the request, so not even SIGKILL can kill the process.
+    Unkillable,
+}
+
+/// A FUSE file system that answers only the `INIT` request.
 struct HungFileSystem {
     mount_point: TempDir,
     should_stop: Arc<AtomicBool>,
@@ -37,22 +45,29 @@ struct HungFileSystem {
 }
 
 impl HungFileSystem {
-    fn mount(reads_requests: bool) -> HungFileSystem {
+    fn mount(hang: Hang) -> HungFileSystem {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let mut options = File::options();
         options.read(true).write(true).custom_flags(nix::libc::O_NONBLOCK);
         let device = options.open("/dev/fuse").expect("this test needs FUSE: modprobe fuse");
         let mount_point = tempfile::tempdir().unwrap();
-        let data = format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_raw_fd());
+        let mount_options =
+            format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_raw_fd());
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        mount(Some("silence"), mount_point.path(), Some("fuse"), flags, Some(data.as_str()))
-            .unwrap();
+        mount(
+            Some("silence"),
+            mount_point.path(),
+            Some("fuse"),
+            flags,
+            Some(mount_options.as_str()),
+        )
+        .unwrap();
         let should_stop = Arc::new(AtomicBool::new(false));
         let has_request = Arc::new(AtomicBool::new(false));
         let server = {
             let should_stop = should_stop.clone();
             let has_request = has_request.clone();
-            std::thread::spawn(move || serve(device, reads_requests, &should_stop, &has_request))
+            std::thread::spawn(move || serve(device, hang, &should_stop, &has_request))
         };
         HungFileSystem { mount_point, should_stop, has_request, server: Some(server) }
     }
@@ -78,77 +93,77 @@ impl Drop for HungFileSystem {
 }
 
 /// Runs the FUSE server. Returning closes the device.
-fn serve(
-    mut device: File,
-    reads_requests: bool,
-    should_stop: &AtomicBool,
-    has_request: &AtomicBool,
-) {
+fn serve(mut device: File, hang: Hang, should_stop: &AtomicBool, has_request: &AtomicBool) {
     const INIT: u32 = 26;
     let mut request = vec![0; 256 * 1024];
-    let mut awaited = PollFlags::POLLIN;
+    let mut poll_events = PollFlags::POLLIN;
     while !should_stop.load(Ordering::Relaxed) {
-        let mut fds = [PollFd::new(device.as_fd(), awaited)];
+        let mut fds = [PollFd::new(device.as_fd(), poll_events)];
         if poll(&mut fds, PollTimeout::from(20u8)) != Ok(1) {
             continue;
         }
-        let Ok(len) = device.read(&mut request) else { continue };
-        if len < 16 || request[4..8] != INIT.to_ne_bytes() {
+        let Ok(request_bytes) = device.read(&mut request) else { continue };
+        // A request starts with its length (4 bytes), its opcode (4) and its id (8).
+        if request_bytes < 16 || request[4..8] != INIT.to_ne_bytes() {
             has_request.store(true, Ordering::Relaxed);
             continue;
         }
-        // The header: length, no error, request id. Then version 7.31, no features, small sizes.
-        let mut answer = Vec::new();
-        answer.extend(80u32.to_ne_bytes());
-        answer.extend(0u32.to_ne_bytes());
-        answer.extend(&request[8..16]);
+        // The reply's header: length, no error, request id. Then protocol version 7.31, no optional
+        // features, and small buffer sizes.
+        let mut reply = Vec::new();
+        reply.extend(80u32.to_ne_bytes());
+        reply.extend(0u32.to_ne_bytes());
+        reply.extend(&request[8..16]);
         for word in [7u32, 31, 65_536, 0, 12 | 9 << 16, 65_536, 1, 1] {
-            answer.extend(word.to_ne_bytes());
+            reply.extend(word.to_ne_bytes());
         }
-        answer.resize(80, 0);
-        device.write_all(&answer).unwrap();
-        if !reads_requests {
-            awaited = PollFlags::empty();
+        reply.resize(80, 0);
+        device.write_all(&reply).unwrap();
+        if hang == Hang::Killable {
+            poll_events = PollFlags::empty();
         }
     }
 }
 
 #[tokio::test]
 async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
-    let mut hung_fs = HungFileSystem::mount(true);
+    let mut hung_fs = HungFileSystem::mount(Hang::Unkillable);
     let mut node = Node::start().await;
     let yaml = format!("command: [cat, {}/x]", hung_fs.path().display());
     node.run(1, &yaml).await;
-    node.wait_until(|received| received.started(id(1)) == 1).await;
+    node.wait_until(|reports| reports.started(id(1)) == 1).await;
     // Until the server has read its request, the process can still be killed.
-    eventually("it hangs", || hung_fs.has_request.load(Ordering::Relaxed));
+    eventually("the process hangs", || hung_fs.has_request.load(Ordering::Relaxed));
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 100 };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    let poll_stuck = async {
+    let wait_for_stuck = async {
         loop {
-            let (_, shares) = node.handle.statuses().await.unwrap();
-            match shares.iter().find_map(|share| share.stuck.clone()) {
-                Some(stuck) => break stuck,
+            let (_, statuses) = node.handle.statuses().await.unwrap();
+            match statuses.iter().find_map(|status| status.stuck.clone()) {
+                Some(stuck_processes) => break stuck_processes,
                 None => tokio::time::sleep(std::time::Duration::from_millis(2)).await,
             }
         }
     };
-    let stuck = tokio::time::timeout(TIMEOUT, poll_stuck)
+    let stuck_processes = tokio::time::timeout(TIMEOUT, wait_for_stuck)
         .await
         .expect("the node reports the stuck process");
-    assert!(stuck.starts_with("cat (") && stuck.contains("in state D"), "{stuck}");
+    assert!(
+        stuck_processes.starts_with("cat (") && stuck_processes.contains("in state D"),
+        "{stuck_processes}"
+    );
     // Other jobs still run.
-    let mut other = assignment("command: 'true'");
-    other.job = JobId(2);
-    let both = vec![
+    let mut other_job = assignment("command: 'true'");
+    other_job.job = JobId(2);
+    let entries = vec![
         desired_entry(1, single_task(), stop),
         desired_entry(2, single_task(), DesiredPhase::Run),
     ];
-    node.send_desired(both, vec![(id(2), other)]).await;
-    node.wait_until(|received| received.is_reaped(id(2))).await;
-    assert!(!node.received.is_reaped(id(1)), "it keeps its resources until it exits");
+    node.send_desired(entries, vec![(id(2), other_job)]).await;
+    node.wait_until(|reports| reports.is_reaped(id(2))).await;
+    assert!(!node.received.is_reaped(id(1)), "the stuck job keeps its resources until it exits");
     hung_fs.disconnect();
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     assert_eq!(node.received.causes(id(1)), [ExitCause::Cancelled]);
     node.handle.shutdown().await.unwrap();
 }
@@ -158,86 +173,87 @@ async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
 async fn ranks_of_a_frozen_shim_are_still_killed() {
     const ALLOCATIONS: [u64; 3] = [1, 2, 3];
     let mut node = Node::start().await;
-    let entries = |phases: [DesiredPhase; 3]| -> Vec<DesiredAssignment> {
+    let entries_with = |phases: [DesiredPhase; 3]| -> Vec<DesiredAssignment> {
         ALLOCATIONS
             .into_iter()
             .zip(phases)
-            .map(|(number, phase)| desired_entry(number, single_task(), phase))
+            .map(|(allocation, phase)| desired_entry(allocation, single_task(), phase))
             .collect()
     };
-    let detail = |number| {
-        let mut detail = assignment("command: exec sleep 1000");
-        detail.job = JobId(number);
-        (id(number), detail)
+    let details_of = |allocation| {
+        let mut job_assignment = assignment("command: exec sleep 1000");
+        job_assignment.job = JobId(allocation);
+        (id(allocation), job_assignment)
     };
-    let run = DesiredPhase::Run;
-    node.send_desired(entries([run; 3]), ALLOCATIONS.map(detail).into()).await;
-    node.wait_until(|received| ALLOCATIONS.iter().all(|number| received.started(id(*number)) == 1))
-        .await;
-    let mut ranks = Vec::new();
-    for number in ALLOCATIONS {
-        let shim = shim_of(node.root.path(), number);
-        kill(Pid::from_raw(shim), Signal::SIGSTOP).unwrap();
-        let record = shim_directory(node.root.path(), number).join("record");
-        ranks.extend(History::read(&record).unwrap().processes.iter().map(|main| main.pid));
+    let run_phase = DesiredPhase::Run;
+    node.send_desired(entries_with([run_phase; 3]), ALLOCATIONS.map(details_of).into()).await;
+    node.wait_until(|reports| {
+        ALLOCATIONS.iter().all(|allocation| reports.started(id(*allocation)) == 1)
+    })
+    .await;
+    let mut rank_pids = Vec::new();
+    for allocation in ALLOCATIONS {
+        let shim_pid = shim_of(node.root.path(), allocation);
+        kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
+        let record = shim_directory(node.root.path(), allocation).join("record");
+        rank_pids
+            .extend(History::read(&record).unwrap().processes.iter().map(|process| process.pid));
     }
-    assert!(ranks.len() == 3 && ranks.iter().all(|rank| is_alive(*rank)));
+    assert!(rank_pids.len() == 3 && rank_pids.iter().all(|pid| is_alive(*pid)));
     let stop = |cause| DesiredPhase::Stop { cause, grace_ms: 0 };
-    let phases = [stop(ExitCause::Cancelled), stop(ExitCause::TimedOut), run];
-    node.send_desired(entries(phases), Vec::new()).await;
-    let mut lost = lease(2 * LONG_MS);
-    lost.fenced_ms = yard_agent_sys::boot_ms();
-    node.handle.lease(lost).await.unwrap();
-    node.wait_until(|received| ALLOCATIONS.iter().all(|number| received.is_reaped(id(*number))))
-        .await;
-    assert!(!ranks.iter().any(|rank| is_alive(*rank)));
-    let lost = ExitCause::Lost(LostReason::LeaseExpired);
-    let causes = ALLOCATIONS.map(|number| node.received.causes(id(number)));
-    assert_eq!(causes, [[ExitCause::Cancelled], [ExitCause::TimedOut], [lost]]);
+    let phases = [stop(ExitCause::Cancelled), stop(ExitCause::TimedOut), run_phase];
+    node.send_desired(entries_with(phases), Vec::new()).await;
+    let mut expired_lease = lease(2 * LONG_MS);
+    expired_lease.fenced_ms = yard_agent_sys::boot_ms();
+    node.handle.lease(expired_lease).await.unwrap();
+    node.wait_until(|reports| {
+        ALLOCATIONS.iter().all(|allocation| reports.is_reaped(id(*allocation)))
+    })
+    .await;
+    assert!(!rank_pids.iter().any(|pid| is_alive(*pid)));
+    let lease_expired = ExitCause::Lost(LostReason::LeaseExpired);
+    let causes = ALLOCATIONS.map(|allocation| node.received.causes(id(allocation)));
+    assert_eq!(causes, [[ExitCause::Cancelled], [ExitCause::TimedOut], [lease_expired]]);
     node.handle.shutdown().await.unwrap();
 }
 
 /// An agent that did not start the shim knows it only by its socket.
 #[test]
 fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
-    let root = Root::new();
-    let mut received = ReportLog::default();
-    let mut agent = Agent::start(root.path());
+    let data_dir = Root::new();
+    let mut reports = ReportLog::default();
+    let mut agent = Agent::start(data_dir.path());
     agent.lease(LONG_MS);
-    let detail = assignment("command: exec sleep 1000");
+    let job_assignment = assignment("command: exec sleep 1000");
     agent.send_desired(
         &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
-        &[(id(1), detail)],
+        &[(id(1), job_assignment)],
     );
-    agent.wait_until(&mut received, |received| received.started(id(1)) == 1);
-    let shim = shim_of(root.path(), 1);
-    let record = shim_directory(root.path(), 1).join("record");
-    let rank = History::read(&record).unwrap().processes[0].pid;
-    kill(Pid::from_raw(shim), Signal::SIGSTOP).unwrap();
+    agent.wait_until(&mut reports, |reports| reports.started(id(1)) == 1);
+    let shim_pid = shim_of(data_dir.path(), 1);
+    let record = shim_directory(data_dir.path(), 1).join("record");
+    let rank_pid = History::read(&record).unwrap().processes[0].pid;
+    kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
     agent.kill();
-    let mut agent = Agent::start(root.path());
+    let mut agent = Agent::start(data_dir.path());
     agent.lease(LONG_MS);
     agent.send_desired(&desired_set(2, Vec::new()), &[]);
-    agent.wait_until(&mut received, |received| received.is_reaped(id(1)));
-    assert!(!is_alive(rank) && !is_alive(shim));
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+    assert!(!is_alive(rank_pid) && !is_alive(shim_pid));
     agent.kill();
 }
 
 /// The shim hangs when it checks the job's working directory.
 #[tokio::test]
 async fn a_shim_that_hangs_ends_when_its_job_is_cancelled_as_root() {
-    let hung_fs = HungFileSystem::mount(false);
+    let hung_fs = HungFileSystem::mount(Hang::Killable);
     let mut node = Node::start().await;
-    let mut detail = assignment("command: 'true'");
-    detail.submit_dir = Some(hung_fs.path().display().to_string());
-    node.send_desired(
-        vec![desired_entry(1, single_task(), DesiredPhase::Run)],
-        vec![(id(1), detail)],
-    )
-    .await;
+    let mut job_assignment = assignment("command: 'true'");
+    job_assignment.submit_dir = Some(hung_fs.path().display().to_string());
+    node.start_assignment(1, job_assignment).await;
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     node.handle.shutdown().await.unwrap();
 }
 
@@ -245,22 +261,17 @@ async fn a_shim_that_hangs_ends_when_its_job_is_cancelled_as_root() {
 #[tokio::test]
 async fn a_rank_killed_while_its_shim_was_frozen_has_the_cause_of_the_stop() {
     let mut node = Node::start().await;
-    let detail = assignment("command: exec sleep 1000");
-    node.send_desired(
-        vec![desired_entry(1, single_task(), DesiredPhase::Run)],
-        vec![(id(1), detail)],
-    )
-    .await;
-    node.wait_until(|received| received.started(id(1)) == 1).await;
-    let shim = shim_of(node.root.path(), 1);
+    node.run(1, "command: exec sleep 1000").await;
+    node.wait_until(|reports| reports.started(id(1)) == 1).await;
+    let shim_pid = shim_of(node.root.path(), 1);
     let record = shim_directory(node.root.path(), 1).join("record");
-    let rank = History::read(&record).unwrap().processes[0].pid;
-    kill(Pid::from_raw(shim), Signal::SIGSTOP).unwrap();
+    let rank_pid = History::read(&record).unwrap().processes[0].pid;
+    kill(Pid::from_raw(shim_pid), Signal::SIGSTOP).unwrap();
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 0 };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    eventually("the agent ends the rank", || !is_alive(rank));
-    kill(Pid::from_raw(shim), Signal::SIGCONT).unwrap();
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    eventually("the agent kills the rank", || !is_alive(rank_pid));
+    kill(Pid::from_raw(shim_pid), Signal::SIGCONT).unwrap();
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     assert_eq!(node.received.causes(id(1)), [ExitCause::Preempted]);
     node.handle.shutdown().await.unwrap();
 }
@@ -268,38 +279,38 @@ async fn a_rank_killed_while_its_shim_was_frozen_has_the_cause_of_the_stop() {
 /// A job that started before the agent's cgroup setting changed is in none of its new cgroups.
 #[test]
 fn jobs_outside_the_current_cgroups_are_cleaned_up_as_root() {
-    let root = Root::new();
-    need_cgroups(root.path(), &[]);
-    check_cleanup_after_cgroup_change(&root, "none");
-    let root = Root::new();
-    let before = format!("{}-before", group_name(root.path()));
-    check_cleanup_after_cgroup_change(&root, &before);
-    eventually("its groups are removed", || {
-        let groups = CgroupSupport::detect(&before);
-        groups.remove();
-        groups.v2.iter().chain(groups.v1.iter().map(|(_, path)| path)).all(|path| !path.exists())
+    let data_dir = Root::new();
+    need_cgroups(data_dir.path(), &[]);
+    check_cleanup_after_cgroup_change(&data_dir, "none");
+    let data_dir = Root::new();
+    let old_cgroup = format!("{}-before", group_name(data_dir.path()));
+    check_cleanup_after_cgroup_change(&data_dir, &old_cgroup);
+    eventually("the old cgroups are removed", || {
+        let cgroups = CgroupSupport::detect(&old_cgroup);
+        cgroups.remove();
+        cgroups.v2.iter().chain(cgroups.v1.iter().map(|(_, path)| path)).all(|path| !path.exists())
     });
 }
 
-/// Starts a job under the cgroup `before`, and checks that an agent with another cgroup kills it.
-fn check_cleanup_after_cgroup_change(root: &Root, before: &str) {
-    let mut received = ReportLog::default();
-    let mut agent = Agent::with_cgroup(root.path(), before);
+/// Starts a job under `old_cgroup`, and checks that an agent with another cgroup kills it.
+fn check_cleanup_after_cgroup_change(data_dir: &Root, old_cgroup: &str) {
+    let mut reports = ReportLog::default();
+    let mut agent = Agent::with_cgroup(data_dir.path(), old_cgroup);
     agent.lease(LONG_MS);
-    let mut detail = assignment("command: sleep 1000 & echo $!; wait");
-    detail.job = JobId(1);
-    let run = || vec![desired_entry(1, single_task(), DesiredPhase::Run)];
-    agent.send_desired(&desired_set(1, run()), &[(id(1), detail)]);
-    agent.wait_until(&mut received, |received| received.started(id(1)) == 1);
-    let out = root.path().join("logs/1/0.1/0.out");
-    let child = || std::fs::read_to_string(&out).ok()?.trim().parse::<i32>().ok();
-    eventually("the rank prints its child's pid", || child().is_some());
+    let mut job_assignment = assignment("command: sleep 1000 & echo $!; wait");
+    job_assignment.job = JobId(1);
+    let run_entries = || vec![desired_entry(1, single_task(), DesiredPhase::Run)];
+    agent.send_desired(&desired_set(1, run_entries()), &[(id(1), job_assignment)]);
+    agent.wait_until(&mut reports, |reports| reports.started(id(1)) == 1);
+    let stdout_path = data_dir.path().join("logs/1/0.1/0.out");
+    let child_pid = || std::fs::read_to_string(&stdout_path).ok()?.trim().parse::<i32>().ok();
+    eventually("the rank prints its child's pid", || child_pid().is_some());
     agent.kill();
-    let mut agent = Agent::start(root.path());
+    let mut agent = Agent::start(data_dir.path());
     agent.lease(LONG_MS);
-    agent.send_desired(&desired_set(2, run()), &[]);
-    kill(Pid::from_raw(shim_of(root.path(), 1)), Signal::SIGKILL).unwrap();
-    agent.wait_until(&mut received, |received| received.is_reaped(id(1)));
-    assert!(!is_alive(child().unwrap()));
+    agent.send_desired(&desired_set(2, run_entries()), &[]);
+    kill(Pid::from_raw(shim_of(data_dir.path(), 1)), Signal::SIGKILL).unwrap();
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+    assert!(!is_alive(child_pid().unwrap()));
     agent.kill();
 }

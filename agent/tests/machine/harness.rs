@@ -23,34 +23,36 @@ use yard_core::agent::{
 };
 use yard_core::launch;
 
-/// The test executable, which acts as the shim and as a killable agent.
+/// The test executable, which runs as the shim and as a killable agent.
 pub(crate) const HOST: &str = env!("CARGO_BIN_EXE_yard-agent-host");
 /// The timeout of every wait. It only detects hangs.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
-/// A lease duration that outlasts every test.
+/// A lease or grace period that outlasts every test.
 pub(crate) const LONG_MS: u64 = 3_600_000;
+/// The job that assignments belong to by default.
+pub(crate) const JOB_ID: JobId = JobId(812);
 
-/// An assignment of group 0.
+/// The id of an allocation's assignment in node group 0.
 pub(crate) fn id(allocation: u64) -> AssignmentId {
     AssignmentId { allocation: AllocationId(allocation), group: 0 }
 }
 
-/// A job's details, on one node.
+/// The assignment of a single-node job with this job file.
 pub(crate) fn assignment(yaml: &str) -> Assignment {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
-    let ranks = spec.ranks_per_node.fixed().map_or(1, |ranks| ranks.get());
+    let rank_count = spec.ranks_per_node.fixed().map_or(1, |rank_count| rank_count.get());
     let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
-    let tasks = spec.sweep.iter().flat_map(|sweep| {
+    let params_by_task = spec.sweep.iter().flat_map(|sweep| {
         (0..spec.task_count().unwrap_or(1)).map(move |task| (task, sweep.task(task)))
     });
-    let params = tasks
+    let params = params_by_task
         .map(|(task, params)| TaskParams {
             task,
             params: params.into_iter().map(|(name, value)| (name.to_string(), value)).collect(),
         })
         .collect();
     Assignment {
-        job: JobId(812),
+        job: JOB_ID,
         job_name: spec.name().into(),
         workspace: "default".into(),
         experiment: None,
@@ -65,7 +67,7 @@ pub(crate) fn assignment(yaml: &str) -> Assignment {
             group: 0,
             name: "n1".into(),
             address: "127.0.0.1".into(),
-            ranks,
+            ranks: rank_count,
             node: None,
             port: 0,
             agent_address: String::new(),
@@ -96,8 +98,8 @@ fn compiled(assignment: Assignment) -> Assignment {
             ranks: node.ranks,
         })
         .collect();
-    let here = assignment.node_rank as usize;
-    let gang = launch::Gang::new(&nodes, here, assignment.amounts);
+    let node_rank = assignment.node_rank as usize;
+    let gang = launch::Gang::new(&nodes, node_rank, assignment.amounts);
     let spec = JobSpec::from_json(&assignment.spec).unwrap_or_else(|problems| panic!("{problems}"));
     let launch = Some(launch::compile(&spec, &gang, &launch::Sources::NONE).unwrap());
     Assignment { launch, spec: String::new(), ..assignment }
@@ -111,7 +113,7 @@ pub(crate) fn desired_entry(
 ) -> DesiredAssignment {
     DesiredAssignment {
         id: id(allocation),
-        job: JobId(812),
+        job: JOB_ID,
         keep: chain.len(),
         chain,
         phase,
@@ -134,24 +136,24 @@ pub(crate) fn desired_set(generation: u64, assignments: Vec<DesiredAssignment>) 
     Desired { fence, lease: LeaseId(1), assignments, check: 0 }
 }
 
-/// A lease whose deadlines are all `ahead_ms` from now.
-pub(crate) fn lease(ahead_ms: u64) -> Lease {
-    let at_ms = yard_agent_sys::boot_ms() + ahead_ms;
+/// A lease whose deadlines are all `duration_ms` from now.
+pub(crate) fn lease(duration_ms: u64) -> Lease {
+    let expires_at_ms = yard_agent_sys::boot_ms() + duration_ms;
     Lease {
         id: LeaseId(1),
-        strict_ms: at_ms,
-        fenced_ms: at_ms,
-        tolerant_ms: at_ms,
+        strict_ms: expires_at_ms,
+        fenced_ms: expires_at_ms,
+        tolerant_ms: expires_at_ms,
         maintenance_ms: 0,
         grace_ms: 0,
     }
 }
 
-/// Options of a driver in a directory.
-pub(crate) fn options(root: &Path, node: &str, cgroups: CgroupSupport) -> Options {
+/// The options of a driver with this data directory.
+pub(crate) fn options(data_dir: &Path, node_name: &str, cgroups: CgroupSupport) -> Options {
     Options {
-        root: root.into(),
-        node: node.into(),
+        root: data_dir.into(),
+        node: node_name.into(),
         program: HOST.into(),
         job_path: Options::JOB_PATH.into(),
         volume_programs: Vec::new(),
@@ -173,14 +175,14 @@ pub(crate) fn options(root: &Path, node: &str, cgroups: CgroupSupport) -> Option
 }
 
 /// This machine's cgroup support, under a cgroup name that is unique to the test.
-pub(crate) fn cgroups(root: &Path) -> CgroupSupport {
-    CgroupSupport::detect(&group_name(root))
+pub(crate) fn cgroups(data_dir: &Path) -> CgroupSupport {
+    CgroupSupport::detect(&group_name(data_dir))
 }
 
-/// Like [`cgroups`], but fails unless these controllers are available in either version.
-pub(crate) fn need_cgroups(root: &Path, controllers: &[&str]) -> CgroupSupport {
+/// Like [`cgroups`], but fails unless these controllers are available, in cgroup v1 or v2.
+pub(crate) fn need_cgroups(data_dir: &Path, controllers: &[&str]) -> CgroupSupport {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let support = cgroups(root);
+    let support = cgroups(data_dir);
     assert_ne!(support, CgroupSupport::none(), "this test needs a writable /sys/fs/cgroup");
     for controller in controllers {
         let mut available = support.v1.iter().map(|(name, _)| name).chain(&support.controllers);
@@ -190,8 +192,9 @@ pub(crate) fn need_cgroups(root: &Path, controllers: &[&str]) -> CgroupSupport {
     support
 }
 
-pub(crate) fn group_name(root: &Path) -> String {
-    let name = root.file_name().unwrap().to_string_lossy();
+/// The name of a test's parent cgroup, derived from its data directory.
+pub(crate) fn group_name(data_dir: &Path) -> String {
+    let name = data_dir.file_name().unwrap().to_string_lossy();
     format!("yard-test-{}", name.trim_start_matches('.'))
 }
 
@@ -227,31 +230,34 @@ impl Drop for Root {
     fn drop(&mut self) {
         crate::leftovers::kill_below(self.path());
         let support = cgroups(self.path());
-        let groups = support.v2.iter().chain(support.v1.iter().map(|(_, path)| path));
-        for group in groups {
-            let inner = std::fs::read_dir(group).into_iter().flatten().flatten();
-            for inner in inner.filter(|entry| entry.path().is_dir()) {
-                // A cgroup empties shortly after its processes exit. Standby shims exit on their
-                // own, and their new parent reaps them.
-                let deadline = std::time::Instant::now() + Duration::from_secs(10);
-                while std::fs::remove_dir(inner.path()).is_err()
-                    && std::time::Instant::now() < deadline
-                {
-                    let _ = std::fs::write(inner.path().join("cgroup.kill"), "1");
-                    let remaining = std::fs::read_to_string(inner.path().join("cgroup.procs"));
-                    for pid in remaining.iter().flat_map(|pids| pids.lines()) {
-                        let pid = nix::unistd::Pid::from_raw(pid.parse().unwrap_or(0));
-                        if pid.as_raw() > 1 {
-                            let _ = nix::sys::signal::kill(pid, nix::sys::signal::SIGKILL);
-                        }
-                    }
-                    std::thread::sleep(Duration::from_millis(2));
-                }
+        let parent_cgroups = support.v2.iter().chain(support.v1.iter().map(|(_, path)| path));
+        for parent_cgroup in parent_cgroups {
+            let entries = std::fs::read_dir(parent_cgroup).into_iter().flatten().flatten();
+            for child_cgroup in entries.map(|entry| entry.path()).filter(|path| path.is_dir()) {
+                kill_and_remove_cgroup(&child_cgroup);
             }
-            let _ = std::fs::remove_dir(group);
+            let _ = std::fs::remove_dir(parent_cgroup);
         }
         // A job's directory tree may be too deep for `TempDir` to remove.
         let _ = yard_agent_base::tree::remove_data_directory(self.path());
+    }
+}
+
+/// Kills a cgroup's processes until the cgroup can be removed, for at most 10 seconds. A cgroup
+/// empties shortly after its processes exit. Standby shims exit on their own, and their new parent
+/// reaps them.
+fn kill_and_remove_cgroup(cgroup: &Path) {
+    let deadline = std::time::Instant::now() + Duration::from_secs(10);
+    while std::fs::remove_dir(cgroup).is_err() && std::time::Instant::now() < deadline {
+        let _ = std::fs::write(cgroup.join("cgroup.kill"), "1");
+        let remaining_pids = std::fs::read_to_string(cgroup.join("cgroup.procs"));
+        for pid in remaining_pids.iter().flat_map(|pids| pids.lines()) {
+            let pid = nix::unistd::Pid::from_raw(pid.parse().unwrap_or(0));
+            if pid.as_raw() > 1 {
+                let _ = nix::sys::signal::kill(pid, nix::sys::signal::SIGKILL);
+            }
+        }
+        std::thread::sleep(Duration::from_millis(2));
     }
 }
 
@@ -261,6 +267,7 @@ pub(crate) struct Node {
     pub(crate) handle: Handle,
     pub(crate) received: ReportLog,
     reports: tokio::sync::mpsc::Receiver<Report>,
+    /// The generation of the last desired set.
     generation: u64,
 }
 
@@ -276,16 +283,17 @@ impl ReportLog {
         &self,
         assignment: AssignmentId,
     ) -> Vec<(ExitCause, Option<ExitCause>, Option<u32>)> {
-        let matching = self.reports.iter().filter(|report| report.assignment == assignment);
-        let exits = matching.filter_map(|report| match &report.what {
+        let assignment_reports =
+            self.reports.iter().filter(|report| report.assignment == assignment);
+        let exits = assignment_reports.filter_map(|report| match &report.what {
             ReportKind::Exited(exits) => Some(exits),
             _ => None,
         });
-        let per_task = |exit: &Exit| {
+        let outcome_per_task = |exit: &Exit| {
             let outcome = (exit.cause, exit.status, exit.rank);
             vec![outcome; exit.link.tasks.len as usize]
         };
-        exits.flatten().flat_map(per_task).collect()
+        exits.flatten().flat_map(outcome_per_task).collect()
     }
 
     /// The exit cause of each task, in order.
@@ -295,8 +303,9 @@ impl ReportLog {
 
     /// The number of tasks that were reported as started.
     pub(crate) fn started(&self, assignment: AssignmentId) -> u32 {
-        let matching = self.reports.iter().filter(|report| report.assignment == assignment);
-        matching
+        let assignment_reports =
+            self.reports.iter().filter(|report| report.assignment == assignment);
+        assignment_reports
             .map(|report| match &report.what {
                 ReportKind::Started(chain) => chain.len(),
                 _ => 0,
@@ -306,8 +315,9 @@ impl ReportLog {
 
     /// The number of tasks that were reported as recalled.
     pub(crate) fn recalled(&self, assignment: AssignmentId) -> u32 {
-        let matching = self.reports.iter().filter(|report| report.assignment == assignment);
-        matching
+        let assignment_reports =
+            self.reports.iter().filter(|report| report.assignment == assignment);
+        assignment_reports
             .map(|report| match &report.what {
                 ReportKind::Recalled(tail) => tail.len(),
                 _ => 0,
@@ -336,26 +346,39 @@ impl ReportLog {
 }
 
 impl Node {
-    /// A node with a long lease.
+    /// Starts a node with default options and a long lease.
     pub(crate) async fn start() -> Node {
         Node::with(Root::new(), "n1", |_| {}).await
     }
 
-    pub(crate) async fn with(root: Root, name: &str, change: impl FnOnce(&mut Options)) -> Node {
-        let mut options = options(root.path(), name, cgroups(root.path()));
-        change(&mut options);
-        let handle = Driver::start(options).await.unwrap();
-        let reports = handle.connected(Sequence(0)).await.unwrap();
-        handle.lease(lease(LONG_MS)).await.unwrap();
-        Node { root, handle, reports, received: ReportLog::default(), generation: 0 }
+    /// Starts a node with a long lease, after `configure` has adjusted its options.
+    pub(crate) async fn with(
+        data_dir: Root,
+        name: &str,
+        configure: impl FnOnce(&mut Options),
+    ) -> Node {
+        let mut options = options(data_dir.path(), name, cgroups(data_dir.path()));
+        configure(&mut options);
+        let driver = Driver::start(options).await.unwrap();
+        let report_rx = driver.connected(Sequence(0)).await.unwrap();
+        driver.lease(lease(LONG_MS)).await.unwrap();
+        Node {
+            root: data_dir,
+            handle: driver,
+            reports: report_rx,
+            received: ReportLog::default(),
+            generation: 0,
+        }
     }
 
+    /// Sends the next desired set, with the details of its new assignments.
     pub(crate) async fn send_desired(
         &mut self,
         assignments: Vec<DesiredAssignment>,
         details: Vec<(AssignmentId, Assignment)>,
     ) {
-        let details = details.into_iter().map(|(id, detail)| (id, compiled(detail))).collect();
+        let details =
+            details.into_iter().map(|(id, assignment)| (id, compiled(assignment))).collect();
         self.send_desired_uncompiled(assignments, details).await;
     }
 
@@ -369,17 +392,23 @@ impl Node {
         self.handle.desired(desired_set(self.generation, assignments), details).await.unwrap();
     }
 
-    /// Starts a single-node job.
+    /// Starts a single-node job, as the only assignment of the desired set.
     pub(crate) async fn run(&mut self, allocation: u64, yaml: &str) {
+        self.start_assignment(allocation, assignment(yaml)).await;
+    }
+
+    /// Starts one task of an assignment, as the only assignment of the desired set.
+    pub(crate) async fn start_assignment(&mut self, allocation: u64, assignment: Assignment) {
         let entry = desired_entry(allocation, single_task(), DesiredPhase::Run);
-        self.send_desired(vec![entry], vec![(id(allocation), assignment(yaml))]).await;
+        self.send_desired(vec![entry], vec![(id(allocation), assignment)]).await;
     }
 
     /// Receives and acknowledges reports until the condition holds.
     pub(crate) async fn wait_until(&mut self, condition: impl Fn(&ReportLog) -> bool) {
         while !condition(&self.received) {
-            let next = tokio::time::timeout(TIMEOUT, self.reports.recv()).await;
-            let report = next.unwrap_or_else(|_| panic!("received only {:#?}", self.received));
+            let next_report = tokio::time::timeout(TIMEOUT, self.reports.recv()).await;
+            let report =
+                next_report.unwrap_or_else(|_| panic!("received only {:#?}", self.received));
             let report = report.expect("the driver is running");
             self.handle.acknowledged(report.sequence).await.unwrap();
             self.received.record(report);
@@ -398,16 +427,16 @@ impl Node {
     }
 }
 
-/// The start of a log of a task's first attempt.
-pub(crate) fn output(root: &Path, task: u32, writer: Writer, kind: Kind) -> String {
-    let logs = AttemptLogs::new(&Paths::new(root), JobId(812), task, AttemptNumber(1));
+/// Reads the first 64 KiB of a log of a task's first attempt.
+pub(crate) fn output(data_dir: &Path, task: u32, writer: Writer, kind: Kind) -> String {
+    let logs = AttemptLogs::new(&Paths::new(data_dir), JOB_ID, task, AttemptNumber(1));
     let reader = match logs.open(writer, kind) {
         // The stderr file is created with its first byte.
         Err(LogError::Missing) if kind == Kind::Err => return String::new(),
         reader => reader.unwrap(),
     };
-    let read = reader.read(0, 65_536).unwrap();
-    let Piece::Bytes(bytes) = read else { panic!("{read:?}") };
+    let piece = reader.read(0, 65_536).unwrap();
+    let Piece::Bytes(bytes) = piece else { panic!("{piece:?}") };
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
@@ -427,7 +456,7 @@ pub(crate) fn is_alive(pid: i32) -> bool {
     state.is_some_and(|state| !matches!(state, 'Z' | 'X'))
 }
 
-/// The lines of `NAME=value` as a map.
+/// Parses lines of `NAME=value` into a map.
 pub(crate) fn variables(text: &str) -> BTreeMap<String, String> {
     let lines = text.lines().filter_map(|line| line.split_once('='));
     lines.map(|(name, value)| (name.to_string(), value.to_string())).collect()
@@ -437,32 +466,33 @@ pub(crate) fn variables(text: &str) -> BTreeMap<String, String> {
 pub(crate) struct Agent {
     child: Child,
     input: ChildStdin,
+    /// The lines of the agent's stdout, each an encoded report.
     lines: mpsc::Receiver<String>,
 }
 
 impl Agent {
-    pub(crate) fn start(root: &Path) -> Agent {
-        Agent::with_cgroup(root, &group_name(root))
+    pub(crate) fn start(data_dir: &Path) -> Agent {
+        Agent::with_cgroup(data_dir, &group_name(data_dir))
     }
 
-    pub(crate) fn with_cgroup(root: &Path, cgroup: &str) -> Agent {
-        Agent::run(Command::new(HOST).arg("agent").arg(root).arg(cgroup))
+    pub(crate) fn with_cgroup(data_dir: &Path, cgroup: &str) -> Agent {
+        Agent::run(Command::new(HOST).arg("agent").arg(data_dir).arg(cgroup))
     }
 
     /// Starts an agent with a command that execs it.
     pub(crate) fn run(command: &mut Command) -> Agent {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let input = child.stdin.take().unwrap();
-        let output = BufReader::new(child.stdout.take().unwrap());
-        let (sender, lines) = mpsc::channel();
+        let stdin = child.stdin.take().unwrap();
+        let stdout = BufReader::new(child.stdout.take().unwrap());
+        let (line_tx, line_rx) = mpsc::channel();
         std::thread::spawn(move || {
-            for line in output.lines().map_while(Result::ok) {
-                if sender.send(line).is_err() {
+            for line in stdout.lines().map_while(Result::ok) {
+                if line_tx.send(line).is_err() {
                     return;
                 }
             }
         });
-        Agent { child, input, lines }
+        Agent { child, input: stdin, lines: line_rx }
     }
 
     fn send_line(&mut self, line: &str) {
@@ -470,13 +500,13 @@ impl Agent {
         let _ = writeln!(self.input, "{line}");
     }
 
-    pub(crate) fn lease(&mut self, ahead_ms: u64) {
-        self.send_line(&format!("lease {ahead_ms} {ahead_ms}"));
+    pub(crate) fn lease(&mut self, duration_ms: u64) {
+        self.send_line(&format!("lease {duration_ms} {duration_ms}"));
     }
 
     /// Grants a lease with a separate deadline for `fenced` ranks.
-    pub(crate) fn lease_fenced(&mut self, ahead_ms: u64, fenced_ms: u64) {
-        self.send_line(&format!("lease {ahead_ms} {fenced_ms}"));
+    pub(crate) fn lease_fenced(&mut self, duration_ms: u64, fenced_duration_ms: u64) {
+        self.send_line(&format!("lease {duration_ms} {fenced_duration_ms}"));
     }
 
     pub(crate) fn acknowledge(&mut self, up_to: Sequence) {
@@ -488,14 +518,14 @@ impl Agent {
         desired: &Desired,
         details: &[(AssignmentId, Assignment)],
     ) {
-        let hex =
+        let to_hex =
             |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        let desired = hex(minicbor::to_vec(desired).unwrap());
-        let details = hex(minicbor::to_vec(details).unwrap());
+        let desired = to_hex(minicbor::to_vec(desired).unwrap());
+        let details = to_hex(minicbor::to_vec(details).unwrap());
         self.send_line(&format!("desired {desired} {details}"));
     }
 
-    /// The next report.
+    /// Waits for the next report.
     pub(crate) fn report(&mut self) -> Report {
         decode(&self.lines.recv_timeout(TIMEOUT).expect("the agent reports"))
     }
@@ -503,30 +533,30 @@ impl Agent {
     /// Receives and acknowledges reports until the condition holds.
     pub(crate) fn wait_until(
         &mut self,
-        received: &mut ReportLog,
+        report_log: &mut ReportLog,
         condition: impl Fn(&ReportLog) -> bool,
     ) {
-        while !condition(received) {
+        while !condition(report_log) {
             let report = self.report();
             self.acknowledge(report.sequence);
-            received.record(report);
+            report_log.record(report);
         }
     }
 
     /// Like [`Agent::wait_until`], but returns false if the agent dies first.
     pub(crate) fn wait_until_or_death(
         &mut self,
-        received: &mut ReportLog,
+        report_log: &mut ReportLog,
         condition: impl Fn(&ReportLog) -> bool,
     ) -> bool {
-        while !condition(received) {
+        while !condition(report_log) {
             let report = match self.lines.recv_timeout(TIMEOUT) {
                 Ok(line) => decode(&line),
                 Err(mpsc::RecvTimeoutError::Disconnected) => return false,
-                Err(mpsc::RecvTimeoutError::Timeout) => panic!("received only {received:#?}"),
+                Err(mpsc::RecvTimeoutError::Timeout) => panic!("received only {report_log:#?}"),
             };
             self.acknowledge(report.sequence);
-            received.record(report);
+            report_log.record(report);
         }
         true
     }
@@ -538,8 +568,8 @@ impl Agent {
 
     /// Stops the agent gracefully, by closing its standard input.
     pub(crate) fn shutdown(self) {
-        let Agent { mut child, input, .. } = self;
-        drop(input);
+        let Agent { mut child, input: stdin, .. } = self;
+        drop(stdin);
         assert!(child.wait().unwrap().success());
     }
 
@@ -550,6 +580,7 @@ impl Agent {
     }
 }
 
+/// Decodes a report from hexadecimal CBOR.
 fn decode(line: &str) -> Report {
     let byte_at = |offset: usize| u8::from_str_radix(&line[offset..offset + 2], 16).unwrap();
     let bytes: Vec<u8> = (0..line.len()).step_by(2).map(byte_at).collect();
@@ -557,6 +588,6 @@ fn decode(line: &str) -> Report {
 }
 
 /// The directory of the shim of an assignment.
-pub(crate) fn shim_directory(root: &Path, allocation: u64) -> PathBuf {
-    Paths::new(root).shim(id(allocation))
+pub(crate) fn shim_directory(data_dir: &Path, allocation: u64) -> PathBuf {
+    Paths::new(data_dir).shim(id(allocation))
 }
