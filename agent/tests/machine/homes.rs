@@ -14,43 +14,49 @@ use yard_core::agent::{Chain, DesiredPhase};
 #[tokio::test]
 async fn a_job_runs_in_a_home_that_root_cannot_access_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let directory = tempfile::tempdir().unwrap();
-    fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
-    let home = directory.path().join("ann");
+    let temp_dir = tempfile::tempdir().unwrap();
+    fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o755)).unwrap();
+    let home = temp_dir.path().join("ann");
     fs::create_dir_all(home.join("work")).unwrap();
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     for path in [home.join("work"), home.clone()] {
         chown(&path, Some(nobody.uid.as_raw()), Some(nobody.gid.as_raw())).unwrap();
         fs::set_permissions(path, Permissions::from_mode(0o700)).unwrap();
     }
-    let program = directory.path().join("yard");
+    // The shim runs through this wrapper, so it lacks those capabilities.
+    let restricted_program = temp_dir.path().join("yard");
     let drop_capabilities = "setpriv --bounding-set=-dac_override,-dac_read_search";
-    fs::write(&program, format!("#!/bin/sh\nexec {drop_capabilities} {HOST} \"$@\"\n")).unwrap();
-    fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
-    let mut node = Node::with(Root::new(), "n1", |options| options.program = program).await;
-    // Each task runs twice: the second time, the user already owns its log files.
-    for (allocation, task, name, cause) in [
+    fs::write(&restricted_program, format!("#!/bin/sh\nexec {drop_capabilities} {HOST} \"$@\"\n"))
+        .unwrap();
+    fs::set_permissions(&restricted_program, Permissions::from_mode(0o755)).unwrap();
+    let mut node =
+        Node::with(Root::new(), "n1", |options| options.program = restricted_program).await;
+    // Task 0 runs repeatedly: after the first time, the user already owns its log files.
+    for (allocation, task, submit_dir_name, expected_cause) in [
         (1, 0, "work", ExitCause::Exited(0)),
         (2, 0, "work", ExitCause::Exited(0)),
         (3, 0, "gone", ExitCause::PrepareFailed(PrepareStep::Workdir)),
         (4, 1, "gone", ExitCause::PrepareFailed(PrepareStep::Workdir)),
     ] {
         let chain = Chain::one(task, AttemptNumber(1));
-        let mut detail = assignment("command: pwd");
-        detail.login = Some("nobody".into());
-        detail.submit_dir = Some(home.join(name).display().to_string());
+        let mut job_assignment = assignment("command: pwd");
+        job_assignment.login = Some("nobody".into());
+        job_assignment.submit_dir = Some(home.join(submit_dir_name).display().to_string());
         node.send_desired(
             vec![desired_entry(allocation, chain, DesiredPhase::Run)],
-            vec![(id(allocation), detail)],
+            vec![(id(allocation), job_assignment)],
         )
         .await;
-        node.wait_until(|received| received.is_reaped(id(allocation))).await;
-        assert_eq!(node.received.causes(id(allocation)), [cause], "{name}");
+        node.wait_until(|reports| reports.is_reaped(id(allocation))).await;
+        assert_eq!(node.received.causes(id(allocation)), [expected_cause], "{submit_dir_name}");
     }
-    let work = format!("{}\n", home.join("work").display());
-    assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), work.repeat(2));
+    let expected_pwd = format!("{}\n", home.join("work").display());
+    assert_eq!(node.output(0, Writer::Rank(0), Kind::Out), expected_pwd.repeat(2));
     for task in [0, 1] {
-        let text = node.output(task, Writer::Prepare, Kind::Err);
-        assert!(text.contains("/ann/gone does not exist on node n1; set workdir"), "{text}");
+        let prepare_log = node.output(task, Writer::Prepare, Kind::Err);
+        assert!(
+            prepare_log.contains("/ann/gone does not exist on node n1; set workdir"),
+            "{prepare_log}"
+        );
     }
 }

@@ -9,12 +9,13 @@ use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
-/// Starts an agent with open files, ignored signals, an unusual umask and a raised priority.
+/// A shell script that starts an agent with open files, ignored signals, an unusual umask and a
+/// raised priority.
 const UNUSUAL_AGENT_SETUP: &str = "\
     exec 7</etc/passwd 8</dev/null; trap '' INT HUP USR1; umask 077; \
     ulimit -c 4096; cd /usr; SECRET=x; export SECRET; exec nice -n -5 \"$@\"";
 
-/// Prints every attribute that a process inherits.
+/// A shell script that prints every attribute that a process inherits.
 const PRINT_INHERITED_STATE: &str = "\
     at=/proc/self/fd; for f in $at/*; do n=${f##*/}; [ -e $at/$n ] && echo fd $n; \
     done; cat /proc/self/status; echo oom $(cat /proc/self/oom_score_adj); \
@@ -25,38 +26,41 @@ const PRINT_INHERITED_STATE: &str = "\
 #[test]
 fn a_rank_inherits_nothing_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let root = Root::open_to_all();
-    let group = group_name(root.path());
+    let data_dir = Root::open_to_all();
+    let cgroup_name = group_name(data_dir.path());
     let mut command = Command::new("/bin/sh");
-    command.args(["-c", UNUSUAL_AGENT_SETUP, "sh", HOST, "agent"]).arg(root.path()).arg(group);
+    command
+        .args(["-c", UNUSUAL_AGENT_SETUP, "sh", HOST, "agent"])
+        .arg(data_dir.path())
+        .arg(cgroup_name);
     let mut agent = Agent::run(&mut command);
-    let mut detail =
+    let mut job_assignment =
         assignment(&format!("command: \"{}\"", PRINT_INHERITED_STATE.replace('"', "\\\"")));
-    detail.login = Some("nobody".into());
+    job_assignment.login = Some("nobody".into());
     agent.lease(LONG_MS);
     agent.send_desired(
         &desired_set(1, vec![desired_entry(1, single_task(), DesiredPhase::Run)]),
-        &[(id(1), detail)],
+        &[(id(1), job_assignment)],
     );
-    let mut received = ReportLog::default();
-    agent.wait_until(&mut received, |received| received.is_reaped(id(1)));
-    let out = output(root.path(), 0, Writer::Rank(0), Kind::Out);
-    let err = output(root.path(), 0, Writer::Rank(0), Kind::Err);
-    assert_eq!(received.causes(id(1)), [ExitCause::Exited(0)], "{out}{err}");
-    let value = |name: &str| {
-        let line = out.lines().find_map(|line| line.strip_prefix(name));
-        line.unwrap_or_else(|| panic!("no {name} in {out}")).trim().replace('\t', " ")
+    let mut reports = ReportLog::default();
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(id(1)));
+    let stdout = output(data_dir.path(), 0, Writer::Rank(0), Kind::Out);
+    let stderr = output(data_dir.path(), 0, Writer::Rank(0), Kind::Err);
+    assert_eq!(reports.causes(id(1)), [ExitCause::Exited(0)], "{stdout}{stderr}");
+    let printed_value = |name: &str| {
+        let line = stdout.lines().find_map(|line| line.strip_prefix(name));
+        line.unwrap_or_else(|| panic!("no {name} in {stdout}")).trim().replace('\t', " ")
     };
-    let fds: Vec<&str> = out.lines().filter_map(|line| line.strip_prefix("fd ")).collect();
-    assert_eq!(fds, ["0", "1", "2"], "{out}");
-    let none = "0000000000000000";
+    let fds: Vec<&str> = stdout.lines().filter_map(|line| line.strip_prefix("fd ")).collect();
+    assert_eq!(fds, ["0", "1", "2"], "{stdout}");
+    let empty_mask = "0000000000000000";
     for (name, expected) in [
-        ("SigBlk:", none),
-        ("SigIgn:", none),
-        ("CapInh:", none),
-        ("CapPrm:", none),
-        ("CapEff:", none),
-        ("CapAmb:", none),
+        ("SigBlk:", empty_mask),
+        ("SigIgn:", empty_mask),
+        ("CapInh:", empty_mask),
+        ("CapPrm:", empty_mask),
+        ("CapEff:", empty_mask),
+        ("CapAmb:", empty_mask),
         ("NoNewPrivs:", "1"),
         ("oom", "0"),
         ("nice", "0"),
@@ -65,62 +69,72 @@ fn a_rank_inherits_nothing_as_root() {
         ("secret", ""),
         ("sched", "0"),
     ] {
-        assert_eq!(value(name), expected, "{name}");
+        assert_eq!(printed_value(name), expected, "{name}");
     }
-    assert!(value("pwd").starts_with(&root.path().display().to_string()), "{}", value("pwd"));
+    assert!(
+        printed_value("pwd").starts_with(&data_dir.path().display().to_string()),
+        "{}",
+        printed_value("pwd")
+    );
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
     let uid = nobody.uid;
     let gid = nobody.gid;
-    assert_eq!(value("Uid:"), format!("{uid} {uid} {uid} {uid}"));
-    assert_eq!(value("Gid:"), format!("{gid} {gid} {gid} {gid}"));
-    assert_eq!(value("Groups:"), gid.to_string());
-    assert_eq!(value("CapBnd:"), none);
+    assert_eq!(printed_value("Uid:"), format!("{uid} {uid} {uid} {uid}"));
+    assert_eq!(printed_value("Gid:"), format!("{gid} {gid} {gid} {gid}"));
+    assert_eq!(printed_value("Groups:"), gid.to_string());
+    assert_eq!(printed_value("CapBnd:"), empty_mask);
     agent.kill();
 }
 
 /// Jobs must not have access to the agent's keyring.
 #[tokio::test]
 async fn a_rank_has_a_keyring_of_its_own() {
-    let keyctl = nix::libc::SYS_keyctl;
-    let script = format!("import ctypes; print(ctypes.CDLL(None).syscall({keyctl}, 0, -3, 0))");
-    let ours = Command::new("python3").args(["-c", &script]).output().unwrap();
-    let ours = String::from_utf8(ours.stdout).unwrap();
+    let keyctl_syscall = nix::libc::SYS_keyctl;
+    // This prints the id of the session keyring: 0 is `KEYCTL_GET_KEYRING_ID`, and -3 is
+    // `KEY_SPEC_SESSION_KEYRING`.
+    let script =
+        format!("import ctypes; print(ctypes.CDLL(None).syscall({keyctl_syscall}, 0, -3, 0))");
+    let script_output = Command::new("python3").args(["-c", &script]).output().unwrap();
+    let agent_keyring = String::from_utf8(script_output.stdout).unwrap();
     let mut node = Node::start().await;
     let yaml = format!("command: [python3, -c, '{script}']");
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
-    let theirs = node.output(0, Writer::Rank(0), Kind::Out);
-    assert_ne!(ours.trim(), "-1", "this test needs keyctl: allow it in the seccomp profile");
-    assert_ne!(ours, theirs);
+    let rank_keyring = node.output(0, Writer::Rank(0), Kind::Out);
+    assert_ne!(
+        agent_keyring.trim(),
+        "-1",
+        "this test needs keyctl: allow it in the seccomp profile"
+    );
+    assert_ne!(agent_keyring, rank_keyring);
 }
 
 /// An attempt's temporary files are deleted with it, and invisible to other attempts.
 #[tokio::test]
 async fn temporary_files_are_the_attempts_own_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    // If the executable were below /tmp, as in some checkouts, the job would keep the node's /tmp.
-    let root = Root::open_to_all();
-    let program = root.path().join("program");
+    // Copy the executable out of the checkout: if it were below /tmp, the job would use the node's
+    // /tmp instead of a private one.
+    let data_dir = Root::open_to_all();
+    let program = data_dir.path().join("program");
     std::fs::copy(HOST, &program).unwrap();
-    let mut node = Node::with(root, "n1", |options| options.program = program).await;
-    let name = format!("yard-private-{}", std::process::id());
+    let mut node = Node::with(data_dir, "n1", |options| options.program = program).await;
+    let file_name = format!("yard-private-{}", std::process::id());
     let yaml = format!(
-        "command: 'cd /; ls -A /tmp /dev/shm | grep -c {name}; touch /tmp/{name} /dev/shm/{name} \
-         /var/tmp/{name} && ls $TMPDIR; echo $TMPDIR; stat -c %a /tmp /dev/shm'"
+        "command: 'cd /; ls -A /tmp /dev/shm | grep -c {file_name}; touch /tmp/{file_name} \
+         /dev/shm/{file_name} /var/tmp/{file_name} && ls $TMPDIR; echo $TMPDIR; \
+         stat -c %a /tmp /dev/shm'"
     );
     for allocation in [1, 2] {
-        let mut detail = assignment(&yaml);
-        detail.login = Some("nobody".into());
-        node.send_desired(
-            vec![desired_entry(allocation, single_task(), DesiredPhase::Run)],
-            vec![(id(allocation), detail)],
-        )
-        .await;
-        node.wait_until(|received| received.is_reaped(id(allocation))).await;
-        let out = node.output(0, Writer::Rank(0), Kind::Out);
-        let expected = format!("0\n{name}\n/tmp\n1777\n1777\n");
-        assert_eq!(out, expected.repeat(allocation as usize));
+        let mut job_assignment = assignment(&yaml);
+        job_assignment.login = Some("nobody".into());
+        node.start_assignment(allocation, job_assignment).await;
+        node.wait_until(|reports| reports.is_reaped(id(allocation))).await;
+        let stdout = node.output(0, Writer::Rank(0), Kind::Out);
+        let expected = format!("0\n{file_name}\n/tmp\n1777\n1777\n");
+        // Both allocations run the same task, so they append to the same log.
+        assert_eq!(stdout, expected.repeat(allocation as usize));
         for directory in ["/tmp", "/var/tmp", "/dev/shm"] {
-            assert!(!std::path::Path::new(directory).join(&name).exists(), "{directory}");
+            assert!(!std::path::Path::new(directory).join(&file_name).exists(), "{directory}");
         }
     }
     node.handle.shutdown().await.unwrap();
@@ -130,39 +144,36 @@ async fn temporary_files_are_the_attempts_own_as_root() {
 #[tokio::test]
 async fn only_the_job_enters_its_mount_namespace_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let root = Root::open_to_all();
-    let program = root.path().join("program");
+    let data_dir = Root::open_to_all();
+    let program = data_dir.path().join("program");
     std::fs::copy(HOST, &program).unwrap();
-    let mut node = Node::with(root, "n1", |options| options.program = program).await;
+    let mut node = Node::with(data_dir, "n1", |options| options.program = program).await;
     // The shim finds the environment that `prepare` creates in the attempt's private /tmp.
     let yaml = "prepare: 'mkdir -p /tmp/venv/bin; ln -s /bin/true /tmp/venv/bin/python'\n\
                 env: {VIRTUAL_ENV: /tmp/venv}\n\
                 command: 'echo $PATH | cut -d: -f1; echo $$ $PPID; exec sleep 1000'";
-    let mut detail = assignment(yaml);
-    detail.login = Some("nobody".into());
-    node.send_desired(
-        vec![desired_entry(1, single_task(), DesiredPhase::Run)],
-        vec![(id(1), detail)],
-    )
-    .await;
-    node.wait_until(|received| received.started(id(1)) == 1).await;
-    let mut out = String::new();
-    eventually("it runs", || {
-        out = node.output(0, Writer::Rank(0), Kind::Out);
-        out.lines().count() == 2
+    let mut job_assignment = assignment(yaml);
+    job_assignment.login = Some("nobody".into());
+    node.start_assignment(1, job_assignment).await;
+    node.wait_until(|reports| reports.started(id(1)) == 1).await;
+    let mut stdout = String::new();
+    eventually("the rank has printed both lines", || {
+        stdout = node.output(0, Writer::Rank(0), Kind::Out);
+        stdout.lines().count() == 2
     });
-    let (path, pids) = out.trim_end().split_once('\n').unwrap();
-    assert_eq!(path, "/tmp/venv/bin");
+    let (first_path_entry, pids) = stdout.trim_end().split_once('\n').unwrap();
+    assert_eq!(first_path_entry, "/tmp/venv/bin");
     let mount_namespace = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/mnt")).unwrap();
-    let (rank, shim) = pids.split_once(' ').unwrap();
-    assert_eq!(mount_namespace(shim), mount_namespace("self"));
-    assert_ne!(mount_namespace(rank), mount_namespace("self"));
+    let (rank_pid, shim_pid) = pids.split_once(' ').unwrap();
+    assert_eq!(mount_namespace(shim_pid), mount_namespace("self"));
+    assert_ne!(mount_namespace(rank_pid), mount_namespace("self"));
     node.send_desired(Vec::new(), Vec::new()).await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     node.handle.shutdown().await.unwrap();
 }
 
-/// The first rank creates a new System V shared memory segment, and the second attaches to it.
+/// A Python script in which the first rank creates a new System V shared memory segment, and the
+/// second rank waits until it finds that segment.
 const SEGMENT: &str = "
 import ctypes, os, sys, time
 get = ctypes.CDLL(None).shmget
@@ -180,19 +191,20 @@ async fn shared_memory_is_the_attempts_own_as_root() {
     // Let other users traverse the directory.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);
     std::fs::set_permissions(node.root.path(), mode).unwrap();
-    let key = std::process::id().to_string();
-    let yaml =
-        format!("ranks_per_node: 2\ncommand: [python3, -c, {:?}]", SEGMENT.replace("KEY", &key));
+    let segment_key = std::process::id().to_string();
+    let yaml = format!(
+        "ranks_per_node: 2\ncommand: [python3, -c, {:?}]",
+        SEGMENT.replace("KEY", &segment_key)
+    );
     for allocation in [1, 2] {
-        let mut detail = assignment(&yaml);
-        detail.login = Some("nobody".into());
-        let entry = desired_entry(allocation, single_task(), DesiredPhase::Run);
-        node.send_desired(vec![entry], vec![(id(allocation), detail)]).await;
-        node.wait_until(|received| received.is_reaped(id(allocation))).await;
+        let mut job_assignment = assignment(&yaml);
+        job_assignment.login = Some("nobody".into());
+        node.start_assignment(allocation, job_assignment).await;
+        node.wait_until(|reports| reports.is_reaped(id(allocation))).await;
         assert_eq!(node.received.causes(id(allocation)), [ExitCause::Exited(0)], "{allocation}");
     }
     let segments = std::fs::read_to_string("/proc/sysvipc/shm").unwrap();
-    let has_key = |line: &str| line.split_whitespace().next() == Some(key.as_str());
+    let has_key = |line: &str| line.split_whitespace().next() == Some(segment_key.as_str());
     assert!(!segments.lines().any(has_key), "{segments}");
     node.handle.shutdown().await.unwrap();
 }
@@ -204,6 +216,6 @@ async fn jobs_run_as_root_only_if_the_node_allows_it_as_root() {
     let cause = node.run_to_exit(1, "command: id").await;
     let step = yard_common::cause::PrepareStep::Account;
     assert_eq!(cause, ExitCause::PrepareFailed(step));
-    let text = node.output(0, Writer::Prepare, Kind::Err);
-    assert!(text.starts_with("cannot run jobs as root on node n1"), "{text}");
+    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    assert!(prepare_log.starts_with("cannot run jobs as root on node n1"), "{prepare_log}");
 }

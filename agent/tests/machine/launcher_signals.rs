@@ -8,7 +8,8 @@ use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
 /// Behaves like `torchrun` without a grace period: USR1 terminates it, and on TERM it kills its
-/// workers. After they have exited it waits for other nodes, if `BARRIER` is set.
+/// workers. If `BARRIER` is set, it hangs after its workers have exited, as if it waited for other
+/// nodes.
 const LAUNCHER: &str = r#"
 import os, signal, subprocess, sys
 workers = [subprocess.Popen([sys.executable] + sys.argv[1:]) for _ in range(2)]
@@ -19,13 +20,14 @@ if "BARRIER" in os.environ:
 sys.exit(code)
 "#;
 
-/// Starts `LAUNCHER` and exits on any signal, as the runner of DeepSpeed does.
+/// Starts the fake `torchrun`, and exits on any signal, as DeepSpeed's runner does.
 const RUNNER: &str = r#"
 import subprocess, sys
 sys.exit(subprocess.call([sys.executable, "torchrun"] + sys.argv[1:]))
 "#;
 
-/// Installs its handler only after the request, and forks a data loader that inherits it.
+/// A training script that installs its USR1 handler only after the checkpoint request, and forks a
+/// data loader that inherits the handler.
 const CHECKPOINTS: &str = r#"
 import os, signal, time
 while not os.path.exists(os.environ["YARD_CHECKPOINT_REQUEST"]):
@@ -44,7 +46,8 @@ os.kill(loader, signal.SIGKILL)
 os.wait()
 "#;
 
-/// Takes a while to save on TERM. Like a real script, it fails if its stdout has been closed.
+/// A training script that takes a while to save on TERM. Like a real script, it fails if its stdout
+/// has been closed.
 const STOPS: &str = r#"
 import os, signal, sys, time
 def save(*_):
@@ -56,38 +59,38 @@ os.write(1, b"on\n")
 time.sleep(1000)
 "#;
 
-/// A running job whose working directory contains these scripts.
+/// A running job whose working directory contains the scripts above.
 struct Job {
     node: Node,
     _scripts: TempDir,
 }
 
 impl Job {
-    async fn start(command: &str, fields: &str) -> Job {
-        // Jobs have a `/tmp` of their own.
-        let scripts = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    /// Starts `command`. `extra_yaml` has further fields of the job file.
+    async fn start(command: &str, extra_yaml: &str) -> Job {
+        // The scripts cannot be in `/tmp`, since each job has a private one.
+        let scripts_dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let files = [
             ("torchrun", LAUNCHER),
             ("deepspeed", RUNNER),
             ("checkpoints.py", CHECKPOINTS),
             ("stops.py", STOPS),
         ];
-        files
-            .iter()
-            .for_each(|(name, text)| std::fs::write(scripts.path().join(name), text).unwrap());
-        let yaml =
-            format!("workdir: {}\ncommand: |\n  {command}\n{fields}", scripts.path().display());
+        for (name, text) in files {
+            std::fs::write(scripts_dir.path().join(name), text).unwrap();
+        }
+        let yaml = format!(
+            "workdir: {}\ncommand: |\n  {command}\n{extra_yaml}",
+            scripts_dir.path().display()
+        );
         let mut node = Node::start().await;
-        let mut detail = crate::machine::harness::assignment(&yaml);
-        // With a notice of the same length, a checkpoint is requested at the start.
-        detail.time_limit_ms = Some(600_000);
-        node.send_desired(
-            vec![desired_entry(1, single_task(), DesiredPhase::Run)],
-            vec![(id(1), detail)],
-        )
-        .await;
-        node.wait_until(|received| received.started(id(1)) == 1).await;
-        Job { node, _scripts: scripts }
+        let mut job_assignment = crate::machine::harness::assignment(&yaml);
+        // The time limit equals `checkpoint.notice`, so a checkpoint is requested as soon as the
+        // job starts.
+        job_assignment.time_limit_ms = Some(600_000);
+        node.start_assignment(1, job_assignment).await;
+        node.wait_until(|reports| reports.started(id(1)) == 1).await;
+        Job { node, _scripts: scripts_dir }
     }
 
     fn output(&self, kind: Kind) -> String {
@@ -95,7 +98,7 @@ impl Job {
     }
 
     async fn wait_for_exit(&mut self) -> ExitCause {
-        self.node.wait_until(|received| received.is_reaped(id(1))).await;
+        self.node.wait_until(|reports| reports.is_reaped(id(1))).await;
         self.node.received.causes(id(1))[0]
     }
 }
@@ -112,19 +115,19 @@ async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program(
         ("timeout 100 python3 deepspeed checkpoints.py; echo after", "saved\nsaved\nafter\n"),
         ("trap 'echo trap' EXIT USR1; python3 checkpoints.py", "saved\ntrap\ntrap\n"),
     ];
-    let run = async |(command, expected): (&str, &str)| {
+    let run_case = async |(command, expected_stdout): (&str, &str)| {
         let mut job = Job::start(command, CHECKPOINT).await;
         assert_eq!(job.wait_for_exit().await, ExitCause::Exited(0), "{command}");
-        assert_eq!(job.output(Kind::Out), expected, "{command}");
+        assert_eq!(job.output(Kind::Out), expected_stdout, "{command}");
         assert!(!job.output(Kind::Err).contains("terminated"), "{command}");
     };
-    futures_util::future::join_all(cases.map(run)).await;
+    futures_util::future::join_all(cases.map(run_case)).await;
 }
 
 #[tokio::test]
 async fn a_checkpoint_signal_without_a_handler_is_reported_and_kills_nothing() {
-    let waits = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; sleep 0.3; true";
-    let mut job = Job::start(waits, CHECKPOINT).await;
+    let command = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; sleep 0.3; true";
+    let mut job = Job::start(command, CHECKPOINT).await;
     assert_eq!(job.wait_for_exit().await, ExitCause::Exited(0));
     let warning = "no process of the job handles checkpoint.signal (USR1)";
     assert!(job.output(Kind::Err).contains(&format!("yard: {warning}")));
@@ -133,9 +136,10 @@ async fn a_checkpoint_signal_without_a_handler_is_reported_and_kills_nothing() {
 #[tokio::test]
 async fn a_trap_that_forwards_a_fatal_checkpoint_signal_is_reported() {
     let mut job = Job::start("sleep 1000 & trap 'kill -USR1 $!' USR1; wait $!", CHECKPOINT).await;
-    assert_eq!(job.wait_for_exit().await, ExitCause::Exited(128 + 10));
-    let errors = job.output(Kind::Err);
-    assert!(errors.contains("yard: the checkpoint request terminated the job"), "{errors}");
+    // A shell reports a child that a signal killed as 128 plus the signal's number.
+    assert_eq!(job.wait_for_exit().await, ExitCause::Exited(128 + nix::libc::SIGUSR1));
+    let stderr = job.output(Kind::Err);
+    assert!(stderr.contains("yard: the checkpoint request terminated the job"), "{stderr}");
 }
 
 #[tokio::test]
@@ -149,18 +153,18 @@ async fn workers_get_the_stop_signal_and_the_time_to_save() {
         ("python3 torchrun stops.py", "stop: { to: all }", 2),
         ("python3 deepspeed stops.py; echo never", "", 2),
     ];
-    let run = async |(command, fields, workers): (&str, &str, usize)| {
-        let mut job = Job::start(command, fields).await;
-        let started = "on\n".repeat(workers);
-        eventually("the handlers are installed", || job.output(Kind::Out) == started);
+    let run_case = async |(command, extra_yaml, worker_count): (&str, &str, usize)| {
+        let mut job = Job::start(command, extra_yaml).await;
+        let startup_output = "on\n".repeat(worker_count);
+        eventually("the handlers are installed", || job.output(Kind::Out) == startup_output);
         let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: LONG_MS };
         job.node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
         assert_eq!(job.wait_for_exit().await, ExitCause::Cancelled, "{command}");
         assert_eq!(
             job.output(Kind::Out),
-            started + &"saved\n".repeat(workers),
-            "{command} {fields}"
+            startup_output + &"saved\n".repeat(worker_count),
+            "{command} {extra_yaml}"
         );
     };
-    futures_util::future::join_all(cases.map(run)).await;
+    futures_util::future::join_all(cases.map(run_case)).await;
 }

@@ -1,21 +1,23 @@
 //! Resource limits of a job, and its isolation from other jobs.
 
 use crate::machine::harness::{
-    Node, Root, assignment, desired_entry, eventually, id, need_cgroups, single_task,
+    JOB_ID, Node, Root, assignment, desired_entry, eventually, id, need_cgroups, single_task,
 };
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles, GrantedGpu};
 use yard_agent_base::logs::{Kind, Writer};
 use yard_agent_shim::launch::Assignment;
 use yard_common::ExitCause;
+use yard_common::id::JobId;
 use yard_core::agent::{DesiredAssignment, DesiredPhase};
 
-/// Reads a controller file of assignment 1's cgroup. `v2` and `v1` are its names in each version.
-fn read(support: &CgroupSupport, controller: &str, v2: &str, v1: &str) -> String {
+/// Reads a controller file in the cgroup of allocation 1, which is named `1-0`. `v2_file` and
+/// `v1_file` are the file's names in the two cgroup versions.
+fn read(support: &CgroupSupport, controller: &str, v2_file: &str, v1_file: &str) -> String {
     let v1_root = support.v1.iter().find(|(name, _)| name == controller);
     let path = match v1_root {
-        Some((_, root_path)) => root_path.join("1-0").join(v1),
-        None => support.v2.clone().unwrap().join("1-0").join(v2),
+        Some((_, root_path)) => root_path.join("1-0").join(v1_file),
+        None => support.v2.clone().unwrap().join("1-0").join(v2_file),
     };
     std::fs::read_to_string(path).unwrap().trim().to_string()
 }
@@ -24,11 +26,11 @@ fn run(allocation: u64) -> DesiredAssignment {
     desired_entry(allocation, single_task(), DesiredPhase::Run)
 }
 
-fn job(yaml: &str, job: u64, cpu_milli: u64) -> Assignment {
-    let mut detail = assignment(yaml);
-    detail.job = yard_common::id::JobId(job);
-    detail.amounts.cpu_milli = cpu_milli;
-    detail
+fn job(yaml: &str, job_id: u64, cpu_milli: u64) -> Assignment {
+    let mut job_assignment = assignment(yaml);
+    job_assignment.job = JobId(job_id);
+    job_assignment.amounts.cpu_milli = cpu_milli;
+    job_assignment
 }
 
 #[tokio::test]
@@ -38,58 +40,67 @@ async fn whole_cpus_are_exclusive_as_root() {
     let cpu_count = std::thread::available_parallelism().unwrap().get();
     assert!(cpu_count >= 2, "this test needs two CPUs");
     let yaml = "command: grep Cpus_allowed_list /proc/self/status; exec sleep 1000";
-    let details = (1..=2).map(|number| (id(number), job(yaml, number, 1_000))).collect();
+    let details =
+        (1..=2).map(|allocation| (id(allocation), job(yaml, allocation, 1_000))).collect();
     node.send_desired(vec![run(1), run(2)], details).await;
-    node.wait_until(|received| received.started(id(1)) + received.started(id(2)) == 2).await;
-    let root = node.root.path().to_path_buf();
-    let cpu = |job: u64| -> Option<u32> {
-        let out = std::fs::read_to_string(root.join(format!("logs/{job}/0.1/0.out"))).ok()?;
-        out.split_whitespace().nth(1)?.parse().ok()
+    node.wait_until(|reports| reports.started(id(1)) + reports.started(id(2)) == 2).await;
+    let data_dir = node.root.path().to_path_buf();
+    // The only CPU of a job; `None` until the job has printed it.
+    let printed_cpu = |job_id: u64| -> Option<u32> {
+        let stdout =
+            std::fs::read_to_string(data_dir.join(format!("logs/{job_id}/0.1/0.out"))).ok()?;
+        stdout.split_whitespace().nth(1)?.parse().ok()
     };
-    eventually("both have printed their CPUs", || cpu(1).is_some() && cpu(2).is_some());
-    assert_ne!(cpu(1), cpu(2));
+    eventually("both jobs have printed their CPUs", || {
+        printed_cpu(1).is_some() && printed_cpu(2).is_some()
+    });
+    assert_ne!(printed_cpu(1), printed_cpu(2));
     node.send_desired(Vec::new(), Vec::new()).await;
-    node.wait_until(|received| received.is_reaped(id(1)) && received.is_reaped(id(2))).await;
-    // The CPUs are free again.
-    let shared =
+    node.wait_until(|reports| reports.is_reaped(id(1)) && reports.is_reaped(id(2))).await;
+    // The CPUs are free again, so a job that requests all of them is not limited to one.
+    let all_cpus_job =
         job("command: grep Cpus_allowed_list /proc/self/status", 3, cpu_count as u64 * 1_000);
-    node.send_desired(vec![run(3)], vec![(id(3), shared)]).await;
-    node.wait_until(|received| received.is_reaped(id(3))).await;
-    let out = std::fs::read_to_string(root.join("logs/3/0.1/0.out")).unwrap();
-    assert!(!out.trim().ends_with(&format!("\t{}", cpu(1).unwrap_or(0))), "{out}");
+    node.send_desired(vec![run(3)], vec![(id(3), all_cpus_job)]).await;
+    node.wait_until(|reports| reports.is_reaped(id(3))).await;
+    let stdout = std::fs::read_to_string(data_dir.join("logs/3/0.1/0.out")).unwrap();
+    assert!(!stdout.trim().ends_with(&format!("\t{}", printed_cpu(1).unwrap_or(0))), "{stdout}");
 }
 
 #[tokio::test]
 async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
     let mut node = Node::start().await;
     let support = need_cgroups(node.root.path(), &["cpu"]);
-    node.send_desired(vec![run(1)], vec![(id(1), job("command: sleep 1000", 812, 500))]).await;
-    node.wait_until(|received| received.started(id(1)) == 1).await;
-    let time = read(&support, "cpu", "cpu.max", "cpu.cfs_quota_us");
-    assert!(time.starts_with("50000"), "{time}");
+    let JobId(job_id) = JOB_ID;
+    let cpu_milli = 500;
+    let job_assignment = job("command: sleep 1000", job_id, cpu_milli);
+    node.send_desired(vec![run(1)], vec![(id(1), job_assignment)]).await;
+    node.wait_until(|reports| reports.started(id(1)) == 1).await;
+    let quota_us = read(&support, "cpu", "cpu.max", "cpu.cfs_quota_us");
+    assert!(quota_us.starts_with("50000"), "{quota_us}");
     node.send_desired(Vec::new(), Vec::new()).await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
 }
 
 #[tokio::test]
 async fn memory_does_not_go_to_swap_as_root() {
     let mut node = Node::start().await;
     let support = need_cgroups(node.root.path(), &["memory"]);
-    let mut detail = assignment("command: sleep 1000");
-    detail.amounts.memory_bytes = 64 << 20;
-    node.send_desired(vec![run(1)], vec![(id(1), detail)]).await;
-    node.wait_until(|received| received.started(id(1)) == 1).await;
-    let bytes = read(&support, "memory", "memory.max", "memory.limit_in_bytes");
-    assert_eq!(bytes, (64 << 20).to_string());
-    let v1 = support.v1.iter().find(|(name, _)| name == "memory");
-    let counted =
-        v1.is_none_or(|(_, root_path)| root_path.join("memory.memsw.limit_in_bytes").exists());
-    assert!(counted, "this test needs swap accounting: boot with swapaccount=1");
-    let swap = read(&support, "memory", "memory.swap.max", "memory.memsw.limit_in_bytes");
-    let expected = if v1.is_some() { bytes } else { "0".into() };
-    assert_eq!(swap, expected);
+    let mut job_assignment = assignment("command: sleep 1000");
+    job_assignment.amounts.memory_bytes = 64 << 20;
+    node.send_desired(vec![run(1)], vec![(id(1), job_assignment)]).await;
+    node.wait_until(|reports| reports.started(id(1)) == 1).await;
+    let memory_limit = read(&support, "memory", "memory.max", "memory.limit_in_bytes");
+    assert_eq!(memory_limit, (64 << 20).to_string());
+    let v1_root = support.v1.iter().find(|(name, _)| name == "memory");
+    let has_swap_accounting =
+        v1_root.is_none_or(|(_, root_path)| root_path.join("memory.memsw.limit_in_bytes").exists());
+    assert!(has_swap_accounting, "this test needs swap accounting: boot with swapaccount=1");
+    let swap_limit = read(&support, "memory", "memory.swap.max", "memory.memsw.limit_in_bytes");
+    // The limit of cgroup v1 covers memory plus swap; that of v2 covers only swap.
+    let expected_swap_limit = if v1_root.is_some() { memory_limit } else { "0".into() };
+    assert_eq!(swap_limit, expected_swap_limit);
     node.send_desired(Vec::new(), Vec::new()).await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
 }
 
 #[tokio::test]
@@ -99,53 +110,55 @@ async fn a_fork_bomb_ends_with_its_job_as_root() {
     let yaml = "command: 'b() { b | b & }; echo on; b 2>/dev/null; while :; do sleep 1; done'\n\
                 limits: { pids: 64 }";
     node.send_desired(vec![run(1)], vec![(id(1), assignment(yaml))]).await;
-    node.wait_until(|received| received.started(id(1)) == 1).await;
+    node.wait_until(|reports| reports.started(id(1)) == 1).await;
     let process_count =
         || read(&support, "pids", "pids.current", "pids.current").parse::<u32>().unwrap();
-    eventually("it forks", || process_count() > 40);
+    eventually("the job has forked many processes", || process_count() > 40);
     assert!(process_count() <= 65);
     // Another job still starts.
     node.send_desired(vec![run(1), run(2)], vec![(id(2), job("command: 'true'", 2, 0))]).await;
-    node.wait_until(|received| received.is_reaped(id(2))).await;
+    node.wait_until(|reports| reports.is_reaped(id(2))).await;
     assert_eq!(node.received.causes(id(2)), [ExitCause::Exited(0)]);
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 100 };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     assert_eq!(support.find("1-0").members(), Vec::<i32>::new());
 }
 
 /// Two devices that every machine has, /dev/zero and /dev/full, act as two GPUs.
 #[tokio::test]
 async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
-    let drivers = tempfile::tempdir().unwrap();
+    let driver_dir = tempfile::tempdir().unwrap();
     for (uuid, minor) in [("GPU-zero", 5), ("GPU-full", 7)] {
-        std::fs::create_dir(drivers.path().join(uuid)).unwrap();
-        let text = format!("GPU UUID: \t {uuid}\nDevice Minor: \t {minor}\n");
-        std::fs::write(drivers.path().join(uuid).join("information"), text).unwrap();
+        std::fs::create_dir(driver_dir.path().join(uuid)).unwrap();
+        let information = format!("GPU UUID: \t {uuid}\nDevice Minor: \t {minor}\n");
+        std::fs::write(driver_dir.path().join(uuid).join("information"), information).unwrap();
     }
-    let directory = drivers.path().to_string_lossy().into_owned();
-    // Of the memory devices, null, random and urandom stay accessible to all jobs.
-    let nodes = GpuDeviceFiles { directory, major: 1, control_minors: vec![3, 8, 9] };
-    let mut node = Node::with(Root::new(), "n1", |options| options.gpu_nodes = nodes).await;
+    let directory = driver_dir.path().to_string_lossy().into_owned();
+    // Major 1 is the kernel's memory devices. Of these, null (3), random (8) and urandom (9) act as
+    // the driver's control devices, which all jobs may open.
+    let device_files = GpuDeviceFiles { directory, major: 1, control_minors: vec![3, 8, 9] };
+    let mut node = Node::with(Root::new(), "n1", |options| options.gpu_nodes = device_files).await;
     let is_isolated = !need_cgroups(node.root.path(), &[]).describe().contains("GPUs not isolated");
     assert!(is_isolated, "this test needs the cgroup controller devices, or cgroup BPF programs");
     let yaml = "command: 'for d in zero full; do head -c 1 /dev/$d >/dev/null && echo $d; done; \
                 head -c 1 /dev/urandom >/dev/null && echo done'";
-    for (allocation, granted, seen) in [
+    for (allocation, granted_uuids, expected_stdout) in [
         (1, vec!["GPU-zero"], "zero\ndone\n"),
         (2, vec!["GPU-full"], "full\ndone\n"),
         (3, vec!["GPU-full", "GPU-zero"], "zero\nfull\ndone\n"),
         (4, vec![], "done\n"),
     ] {
-        let mut detail = job(yaml, allocation, 0);
-        let gpus = granted.into_iter().zip(0..);
-        detail.gpus = gpus.map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index }).collect();
-        node.send_desired(vec![run(allocation)], vec![(id(allocation), detail)]).await;
-        node.wait_until(|received| received.is_reaped(id(allocation))).await;
-        let logs = node.root.path().join(format!("logs/{allocation}/0.1"));
-        let out = std::fs::read_to_string(logs.join("0.out")).unwrap();
-        let err = std::fs::read_to_string(logs.join("0.err")).unwrap_or_default();
-        assert_eq!(out, seen, "{err}");
+        let mut job_assignment = job(yaml, allocation, 0);
+        let gpus = granted_uuids.into_iter().zip(0..);
+        job_assignment.gpus =
+            gpus.map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index }).collect();
+        node.send_desired(vec![run(allocation)], vec![(id(allocation), job_assignment)]).await;
+        node.wait_until(|reports| reports.is_reaped(id(allocation))).await;
+        let log_dir = node.root.path().join(format!("logs/{allocation}/0.1"));
+        let stdout = std::fs::read_to_string(log_dir.join("0.out")).unwrap();
+        let stderr = std::fs::read_to_string(log_dir.join("0.err")).unwrap_or_default();
+        assert_eq!(stdout, expected_stdout, "{stderr}");
     }
     node.handle.shutdown().await.unwrap();
 }
@@ -153,37 +166,40 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
 /// Loopback addresses act as cloud metadata services. The job connects only to this test's sockets.
 #[tokio::test]
 async fn a_job_cannot_reach_blocked_addresses_as_root() {
-    let root = Root::new();
-    let mut support = need_cgroups(root.path(), &[]);
-    let [allowed, refused] =
-        ["127.0.0.78:0", "127.0.0.77:0"].map(|address| TcpListener::bind(address).unwrap());
-    let datagrams = UdpSocket::bind("127.0.0.77:0").unwrap();
-    let _dns = UdpSocket::bind("127.0.0.77:53").expect("this test needs UDP port 53 to be free");
-    let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
-    let command = format!(
+    let data_dir = Root::new();
+    let mut support = need_cgroups(data_dir.path(), &[]);
+    let allowed_listener = TcpListener::bind("127.0.0.78:0").unwrap();
+    let blocked_listener = TcpListener::bind("127.0.0.77:0").unwrap();
+    let blocked_udp_socket = UdpSocket::bind("127.0.0.77:0").unwrap();
+    let _dns_socket =
+        UdpSocket::bind("127.0.0.77:53").expect("this test needs UDP port 53 to be free");
+    let port_of = |listener: &TcpListener| listener.local_addr().unwrap().port();
+    let yaml = format!(
         "command: 'reach() {{ exec 3<>/dev/$1/$2/$3 && echo $1 $2 && exec 3>&-; }}; \
          reach tcp 127.0.0.78 {open}; reach tcp 127.0.0.77 {closed}; \
          reach tcp ::ffff:127.0.0.77 {closed}; reach udp 127.0.0.77 {datagrams}; \
          reach udp 127.0.0.77 53; echo done'",
-        open = port(&allowed),
-        closed = port(&refused),
-        datagrams = datagrams.local_addr().unwrap().port(),
+        open = port_of(&allowed_listener),
+        closed = port_of(&blocked_listener),
+        datagrams = blocked_udp_socket.local_addr().unwrap().port(),
     );
-    support.block_addresses(&[refused.local_addr().unwrap().ip()]);
-    // As after a restart of the agent with other settings, and back.
-    let kept = support.clone();
+    support.block_addresses(&[blocked_listener.local_addr().unwrap().ip()]);
+    // Changing the blocked addresses and changing them back, as across agent restarts, restores the
+    // same state.
+    let initial_support = support.clone();
     support.block_addresses(&[]);
-    support.block_addresses(&[refused.local_addr().unwrap().ip()]);
-    assert_eq!(kept, support);
+    support.block_addresses(&[blocked_listener.local_addr().unwrap().ip()]);
+    assert_eq!(initial_support, support);
     assert!(support.blocks_addresses, "this test needs cgroup v2 with BPF programs");
-    let mut node = Node::with(root, "n1", |options| options.cgroups = support).await;
-    assert_eq!(node.run_to_exit(1, &command).await, ExitCause::Exited(0));
-    let out = node.output(0, Writer::Rank(0), Kind::Out);
-    let err = node.output(0, Writer::Rank(0), Kind::Err);
-    assert_eq!(out, "tcp 127.0.0.78\nudp 127.0.0.77\ndone\n", "{err}");
-    assert!(err.contains("Operation not permitted"), "{err}");
+    let mut node = Node::with(data_dir, "n1", |options| options.cgroups = support).await;
+    assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
+    let stdout = node.output(0, Writer::Rank(0), Kind::Out);
+    let stderr = node.output(0, Writer::Rank(0), Kind::Err);
+    // On the blocked address, only DNS (UDP port 53) is reachable.
+    assert_eq!(stdout, "tcp 127.0.0.78\nudp 127.0.0.77\ndone\n", "{stderr}");
+    assert!(stderr.contains("Operation not permitted"), "{stderr}");
     // The filter applies only to jobs.
-    drop(TcpStream::connect(refused.local_addr().unwrap()).unwrap());
+    drop(TcpStream::connect(blocked_listener.local_addr().unwrap()).unwrap());
 }
 
 #[tokio::test]
@@ -191,8 +207,14 @@ async fn a_limit_that_the_node_does_not_allow_is_reported() {
     let mut node = Node::start().await;
     let yaml = "command: ulimit -n\nlimits: { nofile: 4000000000 }";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
-    let text = node.output(0, Writer::Prepare, Kind::Err);
-    assert!(text.starts_with("limits.nofile: 4000000000 was requested, but this node"), "{text}");
-    let got: u64 = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
-    assert!(text.contains(&format!("allows {got}")), "{text}, and it got {got}");
+    let prepare_log = node.output(0, Writer::Prepare, Kind::Err);
+    assert!(
+        prepare_log.starts_with("limits.nofile: 4000000000 was requested, but this node"),
+        "{prepare_log}"
+    );
+    let actual_limit: u64 = node.output(0, Writer::Rank(0), Kind::Out).trim().parse().unwrap();
+    assert!(
+        prepare_log.contains(&format!("allows {actual_limit}")),
+        "{prepare_log}, and the rank's limit is {actual_limit}"
+    );
 }

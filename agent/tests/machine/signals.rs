@@ -5,14 +5,15 @@ use yard_agent_base::logs::{Kind, Writer};
 use yard_common::ExitCause;
 use yard_core::agent::DesiredPhase;
 
-/// A shell script, whose worker runs as a child of the shell.
+/// A job whose command is a shell script, with a worker that runs as a child of the shell.
 const SHELL_SCRIPT: &str = r#"command: |
   W='trap "echo worker; exit 3" TERM; echo on; while :; do sleep 0.01; done'
   sh -c "$W"
   echo after
 "#;
 
-/// A program with two workers, which it stops itself before it exits.
+/// A job whose program has two workers, which it stops with SIGUSR1 before it exits. The variable
+/// `ASKED` means that the shim signals the workers too, so the program only waits for them.
 const WORKERS: &str = r#"command: |
   exec /usr/bin/python3 -u -c '
   import os, signal
@@ -37,19 +38,25 @@ const WORKERS: &str = r#"command: |
   '
 "#;
 
-async fn run_and_stop(yaml: &str, running: usize) -> (ExitCause, Vec<String>) {
+/// Runs a job until `worker_count` workers have printed `on`, and then preempts it. Returns the
+/// exit status of its main process, and the sorted lines that the job printed after the stop
+/// signal.
+async fn run_and_stop(yaml: &str, worker_count: usize) -> (ExitCause, Vec<String>) {
     let mut node = Node::start().await;
     node.run(1, yaml).await;
-    node.wait_until(|received| received.started(id(1)) == 1).await;
-    let root = node.root.path().to_path_buf();
-    let out = || output(&root, 0, Writer::Rank(0), Kind::Out);
-    eventually("it runs", || out().lines().filter(|line| *line == "on").count() == running);
+    node.wait_until(|reports| reports.started(id(1)) == 1).await;
+    let data_dir = node.root.path().to_path_buf();
+    let read_stdout = || output(&data_dir, 0, Writer::Rank(0), Kind::Out);
+    eventually("all workers have started", || {
+        read_stdout().lines().filter(|line| *line == "on").count() == worker_count
+    });
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: LONG_MS };
     node.send_desired(vec![desired_entry(1, single_task(), stop)], Vec::new()).await;
-    node.wait_until(|received| received.is_reaped(id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(id(1))).await;
     let (cause, status, _) = node.received.exits(id(1))[0];
     assert_eq!(cause, ExitCause::Preempted);
-    let mut lines: Vec<String> = out().lines().skip(running).map(String::from).collect();
+    let mut lines: Vec<String> =
+        read_stdout().lines().skip(worker_count).map(String::from).collect();
     lines.sort_unstable();
     (status.unwrap(), lines)
 }
