@@ -1,4 +1,5 @@
-//! The rules about money. The cloud, not the state, says which VMs are paid for and run jobs.
+//! The invariants about cost: wasted machine time, budgets, and cost accounting. They use the fake
+//! cloud, not the replicated state, to tell which VMs are billed and which run jobs.
 
 use super::scenario::{CALM_MS, MINUTE, PRICE_MICROS};
 use super::world::World;
@@ -6,19 +7,20 @@ use yard_common::id::PoolId;
 use yard_core::limits::{BREAKER_PAUSES_MAX, BUDGET_REVIEW_MS, DELETION_MS_MAX};
 use yard_core::provision::{BudgetScope, MachinePhase, MachineTime, Order, UNDATED};
 
-/// How late the cluster may notice that a limit has passed: reviews are periodic, and only sample
-/// the machines.
+/// How late the cluster may detect that a pool has exceeded its time without a job. Its reviews are
+/// periodic, and only sample the machines.
 const SLACK_MS: u64 = 30 * MINUTE;
-/// A pool that creates VMs for so long without finishing a task has not stopped.
+/// A pool must stop creating VMs once it has finished no task for this long.
 const STOP_MS: u64 = 24 * 60 * MINUTE;
 
-/// What each pool has spent since it last finished a task.
+/// The machine time that each pool has wasted since it last finished a task.
 #[derive(Default)]
 pub(super) struct Bill {
     /// When the cloud last created a VM.
     pub(super) last_created_ms: u64,
+    /// By pool index. A run has at most two pools.
     accounts: [Account; 2],
-    /// Up to when the accounts are complete.
+    /// The time up to which waste has been added to `pools`.
     until_ms: u64,
 }
 
@@ -26,102 +28,120 @@ pub(super) struct Bill {
 struct Account {
     /// When the pool last finished a task.
     progress_ms: u64,
-    /// The time of its VMs above its minimum, while it ran no job.
+    /// The machine time of the VMs above the pool's minimum size, while the pool ran no job.
     wasted_ms: u64,
-    /// The most such VMs at one time.
+    /// The largest number of such VMs at one time.
     peak: u64,
     has_alarmed: bool,
 }
 
 impl World {
-    /// Charges the time since the last event, and checks the bounds. They hold from the last
-    /// fault on: a cluster without a leader or a provider can neither delete nor raise an alarm.
+    /// Adds the machine time wasted since the last event, and checks its limit. Only time after the
+    /// last fault counts, since a cluster without a leader or a provider can neither delete VMs nor
+    /// raise an alarm.
     pub(super) fn check_bill(&mut self) {
         let elapsed_ms = self.now_ms.saturating_sub(self.bill.until_ms.max(CALM_MS));
         self.bill.until_ms = self.now_ms;
         if elapsed_ms == 0 {
             return;
         }
-        for nth in 0..self.pools.len() {
-            let idle_vms = self.idle_vms(nth);
-            let has_alarm = self.has_alarm(self.pools[nth]);
-            let account = &mut self.bill.accounts[nth];
-            account.wasted_ms += idle_vms * elapsed_ms;
-            account.peak = account.peak.max(idle_vms);
-            account.has_alarmed |= has_alarm;
-            let bound_ms = account.peak * (self.scenario.pools[nth].jobless_ms_max() + SLACK_MS);
-            let rounds = if account.has_alarmed { u64::from(BREAKER_PAUSES_MAX) + 1 } else { 1 };
-            if account.wasted_ms > rounds * bound_ms {
-                let what = format!(
-                    "pool{nth} has spent {} machine-minutes without a job; alarm: {}",
-                    account.wasted_ms / MINUTE,
-                    account.has_alarmed
+        for pool_index in 0..self.pools.len() {
+            let idle_vms = self.idle_vms(pool_index);
+            let has_alarm = self.has_alarm(self.pools[pool_index]);
+            let waste = &mut self.bill.accounts[pool_index];
+            waste.wasted_ms += idle_vms * elapsed_ms;
+            waste.peak = waste.peak.max(idle_vms);
+            waste.has_alarmed |= has_alarm;
+            let waste_per_round_max_ms =
+                waste.peak * (self.scenario.pools[pool_index].jobless_ms_max() + SLACK_MS);
+            // After an alarm, the pool may waste that much again after each pause of its circuit
+            // breaker.
+            let breaker_rounds =
+                if waste.has_alarmed { u64::from(BREAKER_PAUSES_MAX) + 1 } else { 1 };
+            if waste.wasted_ms > breaker_rounds * waste_per_round_max_ms {
+                let message = format!(
+                    "pool{pool_index} has spent {} machine-minutes without a job; alarm: {}",
+                    waste.wasted_ms / MINUTE,
+                    waste.has_alarmed
                 );
-                self.break_rule("waste_bounded", what);
+                self.break_rule("waste_bounded", message);
             }
         }
     }
 
-    /// The cloud has created a VM with this name.
-    pub(super) fn note_created(&mut self, name: &str) {
+    /// Records that the cloud has created a VM, and checks that its pool should not have stopped.
+    pub(super) fn note_created(&mut self, vm_name: &str) {
         self.bill.last_created_ms = self.now_ms;
-        let nth = pool_of(name);
-        if self.now_ms > self.bill.accounts[nth].progress_ms.max(CALM_MS) + STOP_MS {
-            self.break_rule("waste_bounded", format!("pool{nth} still creates VMs: {name}"));
+        let pool_index = pool_of(vm_name);
+        if self.now_ms > self.bill.accounts[pool_index].progress_ms.max(CALM_MS) + STOP_MS {
+            self.break_rule(
+                "waste_bounded",
+                format!("pool{pool_index} still creates VMs: {vm_name}"),
+            );
         }
     }
 
-    /// A task has finished on a VM.
-    pub(super) fn note_progress(&mut self, vm: usize) {
-        let nth = pool_of(&self.cloud.vms[vm].key.name);
-        self.bill.accounts[nth] = Account { progress_ms: self.now_ms, ..Account::default() };
+    /// Records that a task has finished on a VM, which resets its pool's waste.
+    pub(super) fn note_progress(&mut self, vm_index: usize) {
+        let pool_index = pool_of(&self.cloud.vms[vm_index].key.name);
+        self.bill.accounts[pool_index] = Account { progress_ms: self.now_ms, ..Account::default() };
     }
 
-    /// Checks that an accepted order was within all budgets, apart from one review's delay.
+    /// Checks that an accepted order was within all budgets. A budget may be exceeded by the cost
+    /// of one review interval.
     pub(super) fn check_budgets(&mut self, order: &Order) {
         let state = &self.state;
-        let machines = state.machine_index.live.len() as u64 + 16;
-        let slack_micros = machines * PRICE_MICROS * BUDGET_REVIEW_MS / (60 * MINUTE);
-        let spent = state.spent_by_budget(&state.costs_at(state.clock), state.clock.wall_ms);
-        let exceeded = state.spending.budgets.iter().find(|(key, budget)| {
+        // The margin allows for machines that were billed recently, but are no longer live.
+        let machines_with_margin = state.machine_index.live.len() as u64 + 16;
+        let slack_micros = machines_with_margin * PRICE_MICROS * BUDGET_REVIEW_MS / (60 * MINUTE);
+        let spent_by_budget =
+            state.spent_by_budget(&state.costs_at(state.clock), state.clock.wall_ms);
+        let exceeded_budget = state.spending.budgets.iter().find(|(key, budget)| {
             let applies = match key.scope {
                 BudgetScope::Pool(pool) => pool == order.pool,
                 BudgetScope::Workspace(workspace) => Some(workspace) == order.workspace,
             };
-            applies && spent[*key].cost_micros > budget.settings.limit_micros + slack_micros
+            applies
+                && spent_by_budget[*key].cost_micros > budget.settings.limit_micros + slack_micros
         });
-        if let Some((key, _)) = exceeded {
-            self.break_rule("budget_respected", format!("{key:?} has spent {:?}", spent[key]));
+        if let Some((key, _)) = exceeded_budget {
+            self.break_rule(
+                "budget_respected",
+                format!("{key:?} has spent {:?}", spent_by_budget[key]),
+            );
         }
     }
 
     /// Checks that the cost rows add up to the time and cost of all machines.
     pub(super) fn check_costs(&mut self) {
         let state = &self.state;
-        let times = self.pools.iter().map(|pool| state.machine_time(*pool, state.now_ms()));
-        let of_machines = times.fold(MachineTime::default(), MachineTime::plus);
+        let pool_times = self.pools.iter().map(|pool| state.machine_time(*pool, state.now_ms()));
+        let machines_total = pool_times.fold(MachineTime::default(), MachineTime::plus);
         let costs = state.costs_at(state.clock);
-        let rows = costs.since(UNDATED).map(|(_, cost)| cost.time);
-        let of_rows = rows.fold(MachineTime::default(), MachineTime::plus);
-        if of_rows != of_machines {
-            self.break_rule("costs_add_up", format!("{of_rows:?}, but {of_machines:?}"));
+        let row_times = costs.since(UNDATED).map(|(_, cost)| cost.time);
+        let rows_total = row_times.fold(MachineTime::default(), MachineTime::plus);
+        if rows_total != machines_total {
+            self.break_rule("costs_add_up", format!("{rows_total:?}, but {machines_total:?}"));
         }
     }
 
-    /// The VMs of a pool above its minimum that are paid for; 0 if one of them runs a job.
-    /// VMs that the cluster has forgotten, or cannot delete, are left out: it can only report them.
-    fn idle_vms(&mut self, nth: usize) -> u64 {
+    /// Counts a pool's billed VMs above its minimum size, or returns 0 if any of its VMs runs a
+    /// job. VMs that a restore made the cluster forget, or that it fails to delete, do not count,
+    /// since it can only report them. Records a violation if an overdue deletion has raised no
+    /// alarm.
+    fn idle_vms(&mut self, pool_index: usize) -> u64 {
         let mut count: u64 = 0;
-        let mut unreported = None;
+        let mut undeleted_without_alarm = None;
         for vm in self.cloud.vms.iter().filter(|vm| vm.is_on() && vm.cluster == self.cluster) {
             let machine = self.state.machine_named(&vm.key.name).map(|(_, machine)| machine);
-            let Some(machine) = machine.filter(|machine| machine.pool == self.pools[nth]) else {
+            let Some(machine) = machine.filter(|machine| machine.pool == self.pools[pool_index])
+            else {
                 continue;
             };
             if machine.phase == MachinePhase::Deleting {
                 let is_overdue = machine.phase_ms + DELETION_MS_MAX + MINUTE < self.cluster_ms();
                 if is_overdue && !self.has_alarm(machine.pool) {
-                    unreported = Some(machine.name.clone());
+                    undeleted_without_alarm = Some(machine.name.clone());
                 }
             } else if vm.guest.runs_job() {
                 return 0;
@@ -129,25 +149,27 @@ impl World {
                 count += 1;
             }
         }
-        if let Some(name) = unreported {
+        if let Some(name) = undeleted_without_alarm {
             self.break_rule("waste_bounded", format!("{name} is not deleted, without an alarm"));
         }
-        count.saturating_sub(self.scenario.pools[nth].min.into())
+        count.saturating_sub(self.scenario.pools[pool_index].min.into())
     }
 
-    /// Whether the cluster's status names a reason why a pool spends in vain.
-    fn has_alarm(&self, id: PoolId) -> bool {
+    /// Whether the cluster's status reports a reason why a pool wastes machine time.
+    fn has_alarm(&self, pool_id: PoolId) -> bool {
         let state = &self.state;
-        let pool = &state.managed_pools[id];
+        let pool = &state.managed_pools[pool_id];
         let mut shapes = pool.settings.shapes.iter();
         pool.is_failing()
-            || state.waiting_failed_gangs(id).any(|gang| gang.pauses > 0)
-            || state.machines_of(id).any(|(_, machine)| machine.is_undeleted(self.cluster_ms()))
-            || shapes.any(|shape| state.missing_gpus(id, &shape.name).is_some())
+            || state.waiting_failed_gangs(pool_id).any(|gang| gang.pauses > 0)
+            || state
+                .machines_of(pool_id)
+                .any(|(_, machine)| machine.is_undeleted(self.cluster_ms()))
+            || shapes.any(|shape| state.missing_gpus(pool_id, &shape.name).is_some())
     }
 }
 
-/// The number of a VM's pool, from its name.
-fn pool_of(name: &str) -> usize {
-    usize::from(name.starts_with("pool1"))
+/// The index of a VM's pool. A VM's name starts with that of its pool, `pool0` or `pool1`.
+fn pool_of(vm_name: &str) -> usize {
+    usize::from(vm_name.starts_with("pool1"))
 }

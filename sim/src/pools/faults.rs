@@ -1,4 +1,4 @@
-//! Users, operators, and the faults that strike at random times.
+//! The actions of users and operators, and the faults that are injected at random times.
 
 use super::agents::Defect;
 use super::scenario::{self, CALM_MS, MINUTE, PRICE_MICROS, SECOND};
@@ -14,35 +14,38 @@ use yard_core::provision::{
 impl World {
     pub(super) fn submit(&mut self) {
         let pool = self.rng.pick(&self.pools);
-        let plan = scenario::job(&mut self.rng, pool);
-        self.submit_plan(plan);
+        let compiled = scenario::job(&mut self.rng, pool);
+        self.submit_plan(compiled);
     }
 
-    pub(super) fn submit_plan(&mut self, plan: JobPlan) {
+    pub(super) fn submit_plan(&mut self, compiled: JobPlan) {
         let workspace = WorkspaceId(0);
         let queue = QueueId(0);
-        let submit = Submit { workspace, queue, experiment: None, plan, spec: "{}".into() };
+        let submission =
+            Submit { workspace, queue, experiment: None, plan: compiled, spec: "{}".into() };
         if self.leader.is_up {
             self.count("jobs");
-            self.must(ADMIN, &Command::Job(JobCommand::Submit(Box::new(submit))));
+            self.must(ADMIN, &Command::Job(JobCommand::Submit(Box::new(submission))));
         }
     }
 
     pub(super) fn inject_fault(&mut self) {
-        let instance = self.rng.pick(&[0, 1]);
+        let instance_index = self.rng.pick(&[0, 1]);
+        // The width of each range is the weight of its fault.
         match self.rng.below(40) {
             0..=13 => self.strike_vm(),
-            14..=16 => self.crash_provider(instance),
+            14..=16 => self.crash_provider(instance_index),
             17..=19 => {
                 self.count("provider_cut");
-                let unnoticed_ms = self.fault_ms(SECOND, 2 * MINUTE);
-                self.cut_provider(instance, unnoticed_ms);
+                let detection_delay_ms = self.fault_ms(SECOND, 2 * MINUTE);
+                self.cut_provider(instance_index, detection_delay_ms);
             }
             20..=22 => self.depose(),
+            // Takes a backup. The next arm restores one.
             23..=26 => self.leader.backups.push(self.state.clone()),
             27 | 28 if !self.leader.backups.is_empty() && self.leader.is_up => {
-                let nth = self.rng.below(self.leader.backups.len() as u64) as usize;
-                self.leader.restoring = Some(self.leader.backups.swap_remove(nth));
+                let backup_index = self.rng.below(self.leader.backups.len() as u64) as usize;
+                self.leader.restoring = Some(self.leader.backups.swap_remove(backup_index));
                 self.count("restore");
                 self.depose();
             }
@@ -52,8 +55,8 @@ impl World {
             31 | 32 => {
                 let offerings: Vec<_> = self.scenario.pools[0].offerings().collect();
                 let offering = offerings[self.rng.below(offerings.len() as u64) as usize].clone();
-                let until_ms = self.now_ms + self.fault_ms(5 * MINUTE, 40 * MINUTE);
-                self.cloud.exhausted.insert(offering, until_ms);
+                let ends_at_ms = self.now_ms + self.fault_ms(5 * MINUTE, 40 * MINUTE);
+                self.cloud.exhausted.insert(offering, ends_at_ms);
             }
             33 | 34 => self.full_until_ms = self.now_ms + self.fault_ms(5 * MINUTE, 40 * MINUTE),
             35 => {
@@ -68,7 +71,7 @@ impl World {
         }
     }
 
-    /// `yard budget set`, with a limit that most schedules reach.
+    /// Simulates `yard budget set`, with a limit that most runs reach.
     pub(super) fn set_budget(&mut self) {
         let scopes = [BudgetScope::Pool(self.pools[0]), BudgetScope::Workspace(WorkspaceId(0))];
         let key = BudgetKey { scope: self.rng.pick(&scopes), period: BudgetPeriod::Day };
@@ -81,77 +84,92 @@ impl World {
         self.must(ADMIN, &Command::Provision(ProvisionCommand::SetBudget(key, Some(settings))));
     }
 
-    /// Gives a pool its original settings back, if they were changed. After the last fault, this
-    /// also removes the budget.
-    pub(super) fn reconfigure(&mut self, nth: usize) {
-        let budget = self.state.spending.budgets.first().map(|(key, one)| (*key, one.level));
+    /// Restores a pool's original settings, if they were changed. After the last fault, this also
+    /// removes the budget.
+    pub(super) fn reconfigure(&mut self, pool_index: usize) {
+        let budget = self.state.spending.budgets.first().map(|(key, budget)| (*key, budget.level));
         if let Some((key, level)) = budget.filter(|_| self.now_ms > CALM_MS + MINUTE) {
             if level == BudgetLevel::Exhausted {
                 self.count("budget_exhausted");
             }
             self.must(ADMIN, &Command::Provision(ProvisionCommand::SetBudget(key, None)));
         }
-        let settings = self.scenario.pools[nth].clone();
-        if self.state.managed_pools.get(&self.pools[nth]).is_some_and(|it| it.settings != settings)
+        let settings = self.scenario.pools[pool_index].clone();
+        if self
+            .state
+            .managed_pools
+            .get(&self.pools[pool_index])
+            .is_some_and(|pool| pool.settings != settings)
         {
-            self.configure(nth, settings, None);
+            self.configure(pool_index, settings, None);
         }
     }
 
+    /// Injects a fault into a random running VM of the cluster.
     fn strike_vm(&mut self) {
-        let all = self.cloud.vms.iter().enumerate();
-        let running = all.filter(|(_, vm)| vm.cluster == self.cluster && vm.is_on());
-        let running: Vec<usize> = running.map(|(at, _)| at).collect();
-        if running.is_empty() {
+        let indexed_vms = self.cloud.vms.iter().enumerate();
+        let running_vms = indexed_vms.filter(|(_, vm)| vm.cluster == self.cluster && vm.is_on());
+        let running_indexes: Vec<usize> = running_vms.map(|(index, _)| index).collect();
+        if running_indexes.is_empty() {
             return;
         }
-        let vm = self.rng.pick(&running);
+        let vm_index = self.rng.pick(&running_indexes);
         self.wake_agents(SECOND);
-        if self.cloud.vms[vm].is_spot && self.rng.chance(700) {
-            let notice_ms = self.rng.pick(&[0, 0, 30 * SECOND, 2 * MINUTE]);
-            self.count(if notice_ms > 0 {
+        if self.cloud.vms[vm_index].is_spot && self.rng.chance(700) {
+            let notice_period_ms = self.rng.pick(&[0, 0, 30 * SECOND, 2 * MINUTE]);
+            self.count(if notice_period_ms > 0 {
                 "reclaim_with_notice"
             } else {
                 "reclaim_without_notice"
             });
-            if notice_ms > 0 {
-                self.cloud.vms[vm].guest.reclaim_ms.get_or_insert(self.now_ms + notice_ms);
+            if notice_period_ms > 0 {
+                self.cloud.vms[vm_index]
+                    .guest
+                    .reclaim_ms
+                    .get_or_insert(self.now_ms + notice_period_ms);
             }
-            return self.after(notice_ms, Event::Reclaim(vm));
+            return self.after(notice_period_ms, Event::Reclaim(vm_index));
         }
-        self.note_harm(vm);
+        self.note_harm(vm_index);
         if self.strikes("stopped_from_outside", 150) {
-            self.set_vm_state(vm, VmState::Stopped { reclaimed: false });
+            self.set_vm_state(vm_index, VmState::Stopped { reclaimed: false });
         } else if self.strikes("deleted_from_outside", 150) {
-            self.start_deletion(vm);
+            self.start_deletion(vm_index);
         } else {
             self.count("node_failure");
             let defect = self.rng.pick(&[Defect::Hangs, Defect::Unhealthy]);
-            self.cloud.vms[vm].guest.set_defect(defect, self.rng.chance(400));
+            let survives_reboot = self.rng.chance(400);
+            self.cloud.vms[vm_index].guest.set_defect(defect, survives_reboot);
         }
     }
 
-    /// `yard pool scale`, which is undone later.
+    /// Simulates `yard pool scale`, and schedules the return to the original settings.
     fn resize(&mut self) {
-        let nth = self.rng.below(self.pools.len() as u64) as usize;
+        let pool_index = self.rng.below(self.pools.len() as u64) as usize;
         let size = self.rng.below(6) as u32;
-        let running = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
-        let running = self.rng.pick(&running);
-        self.ledger.may_cancel |= running == RunningJobs::Terminate;
-        let old = self.scenario.pools[nth].clone();
+        let policies = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
+        let running_jobs = self.rng.pick(&policies);
+        self.ledger.may_cancel |= running_jobs == RunningJobs::Terminate;
+        let original = self.scenario.pools[pool_index].clone();
         self.count("resize");
-        self.configure(nth, Provisioning { min: size, max: size, running, ..old }, None);
+        self.configure(
+            pool_index,
+            Provisioning { min: size, max: size, running: running_jobs, ..original },
+            None,
+        );
         let delay_ms = self.fault_ms(MINUTE, 30 * MINUTE);
-        self.after(delay_ms, Event::Reconfigure(nth));
+        self.after(delay_ms, Event::Reconfigure(pool_index));
     }
 
+    /// Commits new settings for a pool, unless there is no leader. `remeasure` discards the
+    /// measured resources of the pool's shapes.
     pub(super) fn configure(
         &mut self,
-        nth: usize,
+        pool_index: usize,
         settings: Provisioning,
         remeasure: Option<bool>,
     ) {
-        let pool = format!("pool{nth}");
+        let pool = format!("pool{pool_index}");
         let settings = Box::new(settings);
         let configure =
             ProvisionCommand::Configure { pool, create: None, settings, initial: 0, remeasure };
@@ -160,21 +178,25 @@ impl World {
         }
     }
 
-    /// `yard machine rm`, which is refused for some machines.
+    /// Simulates `yard machine rm`. The state machine refuses it for some machines.
     fn remove_machine(&mut self) {
         let pool = self.rng.pick(&self.pools);
-        let Some((machine, record)) = self.state.machines_of(pool).next() else { return };
+        let Some((machine_id, machine)) = self.state.machines_of(pool).next() else { return };
         let reason = Reason::Operator;
-        let command = match record.node {
-            Some(_) => ProvisionCommand::Drain { machine, reason, running: RunningJobs::Requeue },
-            None => ProvisionCommand::Delete { machine, reason, force: false },
+        let command = match machine.node {
+            Some(_) => ProvisionCommand::Drain {
+                machine: machine_id,
+                reason,
+                running: RunningJobs::Requeue,
+            },
+            None => ProvisionCommand::Delete { machine: machine_id, reason, force: false },
         };
         let _ = self.apply(ADMIN, &Command::Provision(command));
     }
 
     fn cancel_job(&mut self) {
-        let unfinished = self.state.jobs.iter().filter(|(_, job)| job.ended.is_none());
-        let Some((job, _)) = unfinished.last() else { return };
+        let unfinished_jobs = self.state.jobs.iter().filter(|(_, job)| job.ended.is_none());
+        let Some((job, _)) = unfinished_jobs.last() else { return };
         self.ledger.may_cancel = true;
         let cancel = JobCommand::Cancel { job, tasks: None, reason: String::new() };
         let _ = self.apply(ADMIN, &Command::Job(cancel));

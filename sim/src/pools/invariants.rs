@@ -1,4 +1,5 @@
-//! What must hold in every schedule. The cloud, not the state, says what exists and runs.
+//! The invariants of managed pools. They use the fake cloud, not the replicated state, to tell
+//! which VMs exist and run.
 
 use super::cloud::Vm;
 use super::scenario::MINUTE;
@@ -11,79 +12,83 @@ use yard_common::state::{JobState, NodeState};
 use yard_core::provision::{Machine, MachinePhase, Observation, ProvisionCommand, Reason};
 use yard_core::state::State;
 
-/// The rules.
+/// The names of the invariants.
 pub const RULES: &[&str] = &[
-    // In the end, each VM belongs to a machine. One that a restore forgot is reported instead.
+    // At the end, each VM belongs to a machine, or a restore lost its machine and it is reported.
     "no_vm_leaked",
-    // No two VMs have one name, and a repeated create call has the same arguments.
+    // No two VMs have the same name, and a repeated create call has the same arguments.
     "vm_unique",
     // Only a VM whose deletion was committed is deleted, and no VM of another cluster.
     "only_own_deleted",
     // No order takes a pool above its maximum, and a pool above it is shrunk.
     "max_respected",
-    // A machine is recorded as stopped or deleted only when its VM is off.
+    // A machine is recorded as stopped or deleted only when its VM no longer runs.
     "dead_is_off",
-    // A running VM with an only copy is deleted only if a reboot did not make it reachable.
+    // A running VM with the only copy of outputs is deleted only if it is unreachable even after a
+    // reboot.
     "results_kept",
-    // A partition of less than an hour costs no machine.
+    // No machine is deleted because of a network partition of less than an hour.
     "partition_survived",
-    // A job that only met reclaims has used no retry.
+    // A job whose VMs had no fault other than reclaims has used no retry.
     "reclaim_is_free",
-    // In the end, each job has succeeded, unless it was cancelled.
+    // At the end, each job has succeeded, unless it was cancelled.
     "every_job_finishes",
-    // In the end, each pool has its minimum of healthy machines.
+    // At the end, each pool has its minimum size, and all its machines are healthy.
     "pool_settles",
-    // Whatever the cloud does, the machine-hours that a pool spends without running a job are
-    // bounded, and after that bound an alarm names the cause.
+    // However the cloud behaves, the machine time that a pool spends without running a job has a
+    // limit, and above that limit an alarm reports the cause.
     "waste_bounded",
     // No machine is ordered for a pool or a workspace whose budget is exhausted.
     "budget_respected",
     // The cost rows add up to the time and cost of all machines.
     "costs_add_up",
-    // No decision becomes due before `next_ms`.
+    // The autoscaler has nothing to do before the wake-up time that it returned.
     "wakes_on_time",
     // Apply accepts each decision that was made on the current state.
     "commands_accepted",
 ];
 
-/// What the rules remember.
+/// The facts about a run that the invariants need, and that a restore does not undo.
 #[derive(Default)]
 pub(super) struct Ledger {
-    /// Whether a user or an operator has cancelled jobs.
+    /// Whether a user or an operator did something that can cancel jobs.
     pub(super) may_cancel: bool,
-    /// The first create call of each VM.
+    /// The first create call of each VM, by name.
     creates: BTreeMap<Box<str>, CreateVm>,
     /// The machines whose deletion was committed, even if a restore undid that.
     condemned: BTreeSet<Box<str>>,
-    /// The machines that a restore forgot.
+    /// The machines that a restore removed from the state.
     forgotten: BTreeSet<Box<str>>,
-    /// The VMs that met a fault other than a reclaim, by position.
+    /// The indexes of the VMs that had a fault other than a reclaim.
     harmed_vms: BTreeSet<usize>,
-    /// The jobs that ran on such a VM.
+    /// The jobs that may have used retries: they ran on such a VM, during a partition, or across a
+    /// restore.
     harmed_jobs: BTreeSet<JobId>,
 }
 
 impl World {
-    /// A VM meets a fault that may cost its jobs a retry.
-    pub(super) fn note_harm(&mut self, vm: usize) {
-        self.ledger.harmed_vms.insert(vm);
+    /// Records that a VM had a fault for which its jobs may use a retry.
+    pub(super) fn note_harm(&mut self, vm_index: usize) {
+        self.ledger.harmed_vms.insert(vm_index);
         self.note_harmed_jobs();
     }
 
-    /// The state is about to be replaced. The results of the lost history no longer count.
+    /// Records that `backup` is about to replace the state. Outputs that VMs hold from before the
+    /// restore no longer need to be preserved.
     pub(super) fn note_restore(&mut self, backup: &State) {
         let names = self.state.machines.iter().map(|(_, machine)| &machine.name);
-        let forgotten = names.filter(|name| backup.machine_named(name).is_none());
-        self.ledger.forgotten.extend(forgotten.cloned());
+        let lost_names = names.filter(|name| backup.machine_named(name).is_none());
+        self.ledger.forgotten.extend(lost_names.cloned());
         self.ledger.harmed_jobs.extend(backup.jobs.iter().map(|(id, _)| id));
         self.cloud.vms.iter_mut().for_each(|vm| vm.guest.has_only_copy = false);
     }
 
-    /// Checks a call that a provider starts.
+    /// Checks an API call that a provider instance is about to send.
     pub(super) fn check_call(&mut self, call: &Call) {
         if let Action::Create(create) = &call.action {
-            let first = self.ledger.creates.entry(create.vm.name.clone());
-            if *first.or_insert_with(|| (**create).clone()) != **create {
+            let entry = self.ledger.creates.entry(create.vm.name.clone());
+            let first_call = entry.or_insert_with(|| (**create).clone());
+            if *first_call != **create {
                 self.break_rule("vm_unique", format!("{} has changed", call.action));
             }
         } else if let Action::Delete(vm) | Action::Reboot(vm) = &call.action {
@@ -107,7 +112,7 @@ impl World {
         }
     }
 
-    /// Checks decisions against the state that they were made on.
+    /// Checks the autoscaler's decisions against the state from which they were computed.
     pub(super) fn check_decisions(&mut self, decisions: &Decisions) {
         self.note_harmed_jobs();
         for command in &decisions.commands {
@@ -119,56 +124,67 @@ impl World {
             return;
         }
         for pool in self.pools.clone() {
-            let staying = self.state.machines_of(pool).filter(|(_, machine)| {
+            let remaining_machines = self.state.machines_of(pool).filter(|(_, machine)| {
                 machine.phase <= MachinePhase::Joined && machine.unsaved.is_none()
             });
-            self.check_max(pool, staying.count());
+            self.check_max(pool, remaining_machines.count());
         }
         let now_ms = self.cluster_ms();
-        let wakes = decisions.next_ms.into_iter().chain(self.state.timers.next_ms());
-        let wake_ms = wakes.min().unwrap_or(now_ms + 600 * MINUTE);
-        if wake_ms <= now_ms {
-            self.break_rule("wakes_on_time", format!("at {now_ms}, next_ms is {wake_ms}"));
+        let wake_times = decisions.next_ms.into_iter().chain(self.state.timers.next_ms());
+        let wake_at_ms = wake_times.min().unwrap_or(now_ms + 600 * MINUTE);
+        if wake_at_ms <= now_ms {
+            self.break_rule("wakes_on_time", format!("at {now_ms}, next_ms is {wake_at_ms}"));
         } else if self.rng.chance(200) {
-            let early = decide(&self.state, wake_ms - 1);
-            if !early.commands.is_empty() || !early.requests.is_empty() {
-                self.break_rule("wakes_on_time", format!("before {wake_ms}: {early:?}"));
+            let early_decisions = decide(&self.state, wake_at_ms - 1);
+            if !early_decisions.commands.is_empty() || !early_decisions.requests.is_empty() {
+                self.break_rule(
+                    "wakes_on_time",
+                    format!("before {wake_at_ms}: {early_decisions:?}"),
+                );
             }
         }
     }
 
-    /// Checks a command that was just accepted.
-    pub(super) fn check_command(&mut self, before: &State, command: &ProvisionCommand) {
+    /// Checks a command that was just accepted, and records its coverage points.
+    pub(super) fn check_command(&mut self, previous_state: &State, command: &ProvisionCommand) {
         match command {
             ProvisionCommand::Order(order) => {
                 if order.gang.is_some() {
                     self.count("gang_order");
                 }
                 self.check_budgets(order);
-                let live = self.state.machines_of(order.pool);
-                let billed = live.filter(|(_, machine)| self.is_billed(machine));
-                self.check_max(order.pool, billed.count());
+                let pool_machines = self.state.machines_of(order.pool);
+                let counted_machines = pool_machines.filter(|(_, machine)| self.is_billed(machine));
+                self.check_max(order.pool, counted_machines.count());
             }
             ProvisionCommand::Reboot(..) => self.count("reboot"),
             ProvisionCommand::Keep(_) => self.count("drain_cancelled"),
             ProvisionCommand::Observe(observations) => {
-                observations.iter().for_each(|it| self.check_observation(before, it));
+                observations
+                    .iter()
+                    .for_each(|observation| self.check_observation(previous_state, observation));
             }
             _ => (),
         }
-        let mut removed = Vec::new();
+        let mut removal_points = Vec::new();
         for (id, machine) in self.state.machines.iter() {
-            let was_live =
-                before.machines.get(id).is_some_and(|it| it.phase < MachinePhase::Deleting);
-            if was_live && machine.phase >= MachinePhase::Deleting {
+            let was_undeleted = previous_state
+                .machines
+                .get(id)
+                .is_some_and(|previous| previous.phase < MachinePhase::Deleting);
+            if was_undeleted && machine.phase >= MachinePhase::Deleting {
                 self.ledger.condemned.insert(machine.name.clone());
-                removed.extend(machine.reason.as_ref().map(removal_name));
+                removal_points.extend(machine.reason.as_ref().map(removal_name));
             }
         }
-        removed.into_iter().for_each(|point| self.count(point));
-        let paused_ms =
-            |state: &State, id| state.managed_pools.get(id).map(|it| it.paused_until_ms);
-        if self.pools.iter().any(|id| paused_ms(&self.state, id) > paused_ms(before, id)) {
+        removal_points.into_iter().for_each(|point| self.count(point));
+        let pause_ends_at_ms =
+            |state: &State, id| state.managed_pools.get(id).map(|pool| pool.paused_until_ms);
+        if self
+            .pools
+            .iter()
+            .any(|id| pause_ends_at_ms(&self.state, id) > pause_ends_at_ms(previous_state, id))
+        {
             self.count("breaker_open");
         }
         if self.rng.chance(100) {
@@ -176,32 +192,41 @@ impl World {
         }
     }
 
-    /// The first rule about the end that does not hold yet.
+    /// The first end-of-run invariant that does not hold yet, with a message.
     pub(super) fn unsettled(&self) -> Option<(&'static str, String)> {
         if let Some((id, job)) = self.state.jobs.iter().find(|(_, job)| job.ended.is_none()) {
             return Some(("every_job_finishes", format!("job {id} is {:?}", job.state)));
         }
         for (id, pool) in self.state.managed_pools.iter() {
-            let works = |machine: &Machine| {
+            let is_healthy = |machine: &Machine| {
                 let node = machine.node.map(|node| &self.state.nodes[node]);
                 node.is_some_and(|node| node.takes_work(self.cluster_ms()))
                     && self.vms_named(&machine.name).any(Vm::is_on)
             };
-            let all: Vec<_> = self.state.machines_of(*id).map(|(_, machine)| machine).collect();
+            let machines: Vec<_> =
+                self.state.machines_of(*id).map(|(_, machine)| machine).collect();
             let min = pool.settings.min;
-            if all.len() != min as usize || !all.iter().all(|machine| works(machine)) {
-                let all: Vec<_> = all.iter().map(|it| (&it.name, it.phase, works(it))).collect();
-                return Some(("pool_settles", format!("the minimum is {min}: {all:?}")));
+            if machines.len() != min as usize || !machines.iter().all(|machine| is_healthy(machine))
+            {
+                let summary: Vec<_> = machines
+                    .iter()
+                    .map(|machine| (&machine.name, machine.phase, is_healthy(machine)))
+                    .collect();
+                return Some(("pool_settles", format!("the minimum is {min}: {summary:?}")));
             }
         }
-        let own = self.cloud.vms.iter().filter(|vm| vm.cluster == self.cluster && vm.exists());
-        let is_live = |name| self.state.machine_named(name).is_some_and(|(_, it)| it.is_live());
-        let stray: BTreeSet<_> = own.map(|vm| &vm.key.name).filter(|name| !is_live(name)).collect();
-        let reported = &self.state.services.get(&self.service)?.unknown_machines;
-        let is_settled = stray.iter().copied().eq(reported)
-            && stray.iter().all(|name| self.ledger.forgotten.contains(*name));
-        let what = || format!("VMs without a machine: {stray:?}; reported: {reported:?}");
-        (!is_settled).then(|| ("no_vm_leaked", what()))
+        let cluster_vms =
+            self.cloud.vms.iter().filter(|vm| vm.cluster == self.cluster && vm.exists());
+        let has_live_machine =
+            |name| self.state.machine_named(name).is_some_and(|(_, machine)| machine.is_live());
+        let stray_names: BTreeSet<_> =
+            cluster_vms.map(|vm| &vm.key.name).filter(|name| !has_live_machine(name)).collect();
+        let reported_names = &self.state.services.get(&self.service)?.unknown_machines;
+        let is_settled = stray_names.iter().copied().eq(reported_names)
+            && stray_names.iter().all(|name| self.ledger.forgotten.contains(*name));
+        let message =
+            || format!("VMs without a machine: {stray_names:?}; reported: {reported_names:?}");
+        (!is_settled).then(|| ("no_vm_leaked", message()))
     }
 
     /// Checks the settled cluster.
@@ -218,9 +243,12 @@ impl World {
                 self.break_rule("every_job_finishes", format!("job {id} is {:?}", job.state));
             }
             let tries = job.tasks.iter().map(|(_, status)| status.tries);
-            let used: u16 = tries.map(|tries| tries.infra + tries.user).sum();
-            if used > 0 && !self.ledger.harmed_jobs.contains(&id) {
-                self.break_rule("reclaim_is_free", format!("job {id} has used {used} retries"));
+            let retries_used: u16 = tries.map(|tries| tries.infra + tries.user).sum();
+            if retries_used > 0 && !self.ledger.harmed_jobs.contains(&id) {
+                self.break_rule(
+                    "reclaim_is_free",
+                    format!("job {id} has used {retries_used} retries"),
+                );
             }
         }
         for (_, service) in state.services.iter() {
@@ -233,32 +261,33 @@ impl World {
         self.cloud.vms.iter().filter(move |vm| *vm.key.name == *name)
     }
 
-    /// Records the jobs that hold a harmed or partitioned VM now.
+    /// Records the jobs that currently have an allocation on a faulted or partitioned VM.
     pub(super) fn note_harmed_jobs(&mut self) {
         let is_partitioned = self.now_ms < self.partition_until_ms;
-        for (at, vm) in self.cloud.vms.iter().enumerate() {
+        for (vm_index, vm) in self.cloud.vms.iter().enumerate() {
             let node = vm.guest.node.and_then(|node| self.state.nodes.get(node));
-            if let Some(node) =
-                node.filter(|_| is_partitioned || self.ledger.harmed_vms.contains(&at))
-            {
+            let is_faulted = is_partitioned || self.ledger.harmed_vms.contains(&vm_index);
+            if let Some(node) = node.filter(|_| is_faulted) {
                 let jobs = node.allocations.iter().map(|(id, ())| self.state.allocations[*id].job);
                 self.ledger.harmed_jobs.extend(jobs);
             }
         }
     }
 
-    /// Whether a machine's VM runs or is about to, and the cloud has not announced its end.
+    /// Whether a machine counts toward its pool's maximum: its VM runs or is about to, and has no
+    /// reclaim notice.
     fn is_billed(&self, machine: &Machine) -> bool {
-        let runs = |vm: &Vm| vm.is_on() && vm.guest.node.is_some() && vm.guest.reclaim_ms.is_none();
-        let is_node = |vm: &&Vm| vm.guest.node == machine.node;
+        let runs_without_notice =
+            |vm: &Vm| vm.is_on() && vm.guest.node.is_some() && vm.guest.reclaim_ms.is_none();
+        let hosts_its_node = |vm: &&Vm| vm.guest.node == machine.node;
         machine.phase <= MachinePhase::Booting
-            || self.vms_named(&machine.name).filter(is_node).any(runs)
+            || self.vms_named(&machine.name).filter(hosts_its_node).any(runs_without_notice)
     }
 
-    fn check_max(&mut self, pool: PoolId, machines: usize) {
+    fn check_max(&mut self, pool: PoolId, machine_count: usize) {
         let max = self.state.managed_pools.get(&pool).map_or(0, |pool| pool.settings.max);
-        if machines > max as usize {
-            self.break_rule("max_respected", format!("{machines} machines, at most {max}"));
+        if machine_count > max as usize {
+            self.break_rule("max_respected", format!("{machine_count} machines, at most {max}"));
         }
     }
 
@@ -267,34 +296,35 @@ impl World {
         let Some(machine) = self.state.machines.get(&id).cloned() else { return };
         let Some(node) = machine.node else { return };
         let vm = self.vms_named(&machine.name).find(|vm| vm.guest.node == Some(node) && vm.is_on());
-        let Some(guest) = vm.map(|vm| &vm.guest).filter(|it| it.reclaim_ms.is_none()) else {
+        let Some(guest) = vm.map(|vm| &vm.guest).filter(|guest| guest.reclaim_ms.is_none()) else {
             return;
         };
         let is_unreachable = self.state.nodes[node].state != NodeState::Up;
-        let is_lost = guest.has_only_copy && !(is_unreachable && machine.reboots > 0);
-        let staying = self.state.machines_of(machine.pool).filter(|(_, it)| {
-            it.phase < MachinePhase::Deleting
-                && it.node.is_some_and(|node| self.state.nodes[node].state != NodeState::Up)
+        let is_unreachable_after_reboot = is_unreachable && machine.reboots > 0;
+        let loses_outputs = guest.has_only_copy && !is_unreachable_after_reboot;
+        let unreachable_machines = self.state.machines_of(machine.pool).filter(|(_, other)| {
+            other.phase < MachinePhase::Deleting
+                && other.node.is_some_and(|node| self.state.nodes[node].state != NodeState::Up)
         });
-        let unreachable = staying.count();
-        let is_cut_off = self.now_ms < self.partition_until_ms
+        let unreachable_count = unreachable_machines.count();
+        let is_fleet_partitioned = self.now_ms < self.partition_until_ms
             && machine.phase == MachinePhase::Joined
             && machine.ready_ms.is_some()
             && is_unreachable
-            && unreachable == self.state.nodes.len()
+            && unreachable_count == self.state.nodes.len()
             && self.state.nodes.len() >= 2;
-        if is_lost {
+        if loses_outputs {
             self.break_rule("results_kept", format!("{} holds an only copy", machine.name));
-        } else if is_cut_off {
+        } else if is_fleet_partitioned {
             self.break_rule("partition_survived", format!("{} is deleted", machine.name));
         }
     }
 
-    fn check_observation(&mut self, before: &State, observation: &Observation) {
+    fn check_observation(&mut self, previous_state: &State, observation: &Observation) {
         if let Observation::Created(name) = observation {
-            let was_requested = before
+            let was_requested = previous_state
                 .machine_named(name)
-                .is_some_and(|(_, it)| it.phase == MachinePhase::Requested);
+                .is_some_and(|(_, machine)| machine.phase == MachinePhase::Requested);
             let vms = self.cloud.vms.iter_mut().filter(|vm| vm.key.name == *name);
             vms.for_each(|vm| vm.is_acknowledged |= was_requested);
         }
@@ -302,16 +332,18 @@ impl World {
         else {
             return;
         };
-        let (Some((_, old)), Some((_, new))) =
-            (before.machine_named(name), self.state.machine_named(name))
+        let (Some((_, previous)), Some((_, current))) =
+            (previous_state.machine_named(name), self.state.machine_named(name))
         else {
             return;
         };
-        let is_its_vm = |vm: &&Vm| match old.node {
+        let belongs_to_machine = |vm: &&Vm| match previous.node {
             Some(node) => vm.guest.node == Some(node),
             None => vm.is_acknowledged,
         };
-        if old.phase != new.phase && self.vms_named(name).filter(is_its_vm).any(Vm::is_on) {
+        if previous.phase != current.phase
+            && self.vms_named(name).filter(belongs_to_machine).any(Vm::is_on)
+        {
             self.break_rule("dead_is_off", format!("{observation:?}, but the VM runs"));
         }
     }
@@ -323,6 +355,7 @@ impl World {
     }
 }
 
+/// The coverage point for a machine's removal.
 fn removal_name(reason: &Reason) -> &'static str {
     match reason {
         Reason::Idle => "removed_idle",

@@ -1,15 +1,15 @@
-//! A light simulation of managed pools: `yard-sim pools`.
+//! A lightweight simulation of managed pools: `yard-sim pools`.
 //!
 //! It runs the real state machine, scheduler, autoscaler and reconciler against a fake cloud. Raft,
 //! leases and the agent's automaton are reduced to their effects, since the main simulation covers
-//! them. A schedule is an hour of jobs and faults, after which the cluster has to settle.
+//! them. Each seed is one run: an hour of jobs and faults, after which the cluster must settle.
 //!
-//! - `scenario`: what a seed chooses, and the workload
-//! - `world`: the event loop and the log
-//! - `leader`, `providers`, `agents`, `cloud`: the parties
-//! - `faults`: the faults that strike at random times
-//! - `trouble`: behaviors of the cloud that last until an operator steps in
-//! - `invariants`, `bill`: what must hold
+//! - `scenario`: the random parameters of a run, and its jobs
+//! - `world`: the event loop, and the application of commands
+//! - `leader`, `providers`, `agents`, `cloud`: the simulated components
+//! - `faults`: temporary faults, injected at random times
+//! - `persistent_faults`: faults of the cloud that last until an operator fixes them
+//! - `invariants`, `bill`: the invariants, with those about cost in `bill`
 
 mod agents;
 mod bill;
@@ -32,7 +32,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use world::World;
 
-/// What has to occur in any `COVERAGE_SEEDS` schedules.
+/// The coverage points: faults and events that must each occur within any `COVERAGE_SEEDS_MIN`
+/// runs.
 pub const COVERAGE: &[&str] = &[
     "azure",
     "ec2",
@@ -92,28 +93,28 @@ pub const COVERAGE: &[&str] = &[
     "gang_stopped",
     "budget_exhausted",
 ];
-/// Runs of fewer schedules need not reach everything.
+/// With fewer seeds than this, coverage is not checked.
 const COVERAGE_SEEDS: u64 = 1_000;
 
-/// The result of one schedule, or the sum of several.
+/// The result of one run, or the sum of several.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The number of schedules.
+    /// The number of runs.
     pub seeds: u64,
-    /// How often each fault and event occurred.
+    /// How often each coverage point was reached, and a few totals such as `commands`.
     pub counts: BTreeMap<&'static str, u64>,
-    /// Broken rules, by seed.
+    /// The violated invariants, each with its seed.
     pub violations: Vec<(u64, Violation)>,
-    /// What happened, if that was asked for.
+    /// The event trace; empty unless tracing was requested.
     pub trace: String,
 }
 
 impl Outcome {
-    /// The faults and events that should have occurred in so many schedules, and did not.
+    /// The coverage points that no run reached. Empty if there were too few runs to require them.
     #[must_use]
     pub fn missing_coverage(&self, points: &[&'static str]) -> Vec<&'static str> {
-        let required = points.iter().copied().filter(|_| self.seeds >= COVERAGE_SEEDS);
-        required.filter(|point| !self.counts.contains_key(point)).collect()
+        let required_points = points.iter().copied().filter(|_| self.seeds >= COVERAGE_SEEDS);
+        required_points.filter(|point| !self.counts.contains_key(point)).collect()
     }
 
     fn add(&mut self, other: Outcome) {
@@ -125,10 +126,10 @@ impl Outcome {
     }
 }
 
-/// Runs one schedule.
+/// Runs the simulation for one seed.
 #[must_use]
-pub fn run_seed(seed: u64, trace: bool) -> Outcome {
-    let mut world = World::new(seed, trace);
+pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
+    let mut world = World::new(seed, should_trace);
     if catch_unwind(AssertUnwindSafe(|| world.run())).is_err() {
         world.break_rule("no_panic", take_panic());
     }
@@ -136,32 +137,33 @@ pub fn run_seed(seed: u64, trace: bool) -> Outcome {
     Outcome { seeds: 1, counts: world.counts, violations, trace: world.trace.unwrap_or_default() }
 }
 
-/// Runs `count` schedules from the seed `from` on, and stops early after `enough` violations.
+/// Runs `seed_count` consecutive seeds in parallel, and stops early after `violations_max`
+/// violations.
 #[must_use]
 pub fn run_seeds(
     run_seed: fn(u64, bool) -> Outcome,
-    from: u64,
-    count: u64,
-    threads: usize,
-    enough: usize,
+    first_seed: u64,
+    seed_count: u64,
+    thread_count: usize,
+    violations_max: usize,
 ) -> Outcome {
-    let next = AtomicU64::new(0);
+    let next_offset = AtomicU64::new(0);
     let total = Mutex::new(Outcome::default());
-    let work = || loop {
-        let nth = next.fetch_add(1, Ordering::Relaxed);
-        if nth >= count {
+    let worker = || loop {
+        let offset = next_offset.fetch_add(1, Ordering::Relaxed);
+        if offset >= seed_count {
             return;
         }
-        let outcome = run_seed(from + nth, false);
+        let outcome = run_seed(first_seed + offset, false);
         let mut total = total.lock().expect("a schedule catches its panics");
         total.add(outcome);
-        if total.violations.len() >= enough {
+        if total.violations.len() >= violations_max {
             return;
         }
     };
     std::thread::scope(|scope| {
-        for _ in 0..threads.max(1) {
-            scope.spawn(work);
+        for _ in 0..thread_count.max(1) {
+            scope.spawn(worker);
         }
     });
     let mut total = total.into_inner().expect("a schedule catches its panics");

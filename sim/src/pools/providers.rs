@@ -1,4 +1,5 @@
-//! Two instances of the provider service, and the networks between them, the leader and the cloud.
+//! Two instances of the provider service, and their unreliable connections to the leader and to the
+//! cloud.
 
 use super::cloud::{Flavor, error};
 use super::scenario::{MINUTE, SECOND};
@@ -9,44 +10,47 @@ use yard_core::provision::{
     ErrorKind, Instance, Observation, ProviderError, ProviderWork, ProvisionCommand, work_for,
 };
 
-/// One instance.
+/// One instance of the provider service.
 pub(super) struct Provider {
     reconciler: Reconciler,
-    /// Counts its crashes. Replies to an earlier process are lost.
+    /// Increases with each crash, so that replies to an earlier process are dropped.
     process: u32,
     is_running: bool,
-    /// Counts its connections.
+    /// Increases with each connection, so that messages of an earlier one are dropped.
     connection: u32,
     /// Whether the instance considers itself connected.
     is_connected: bool,
-    /// Whether the leader does too.
+    /// Whether the leader considers the instance connected, and so sends it work.
     is_active: bool,
     sent: Option<ProviderWork>,
-    /// When the last message in each direction arrives: a stream keeps their order.
+    /// When the last message in each direction arrives. Later messages do not overtake it, since a
+    /// stream preserves order.
     work_ms: u64,
     observations_ms: u64,
     wake_ms: Option<u64>,
 }
 
-/// What happens to an instance.
+/// An event of one provider instance.
 pub(super) enum ProviderEvent {
     Start,
     Wake,
-    /// It notices that the connection with this number is broken.
+    /// The instance detects that the connection with this number is broken.
     Disconnect(u32),
     /// Work arrives on the connection with this number.
     Work(u32, ProviderWork),
-    /// Its observations arrive at the leader of this term.
+    /// The instance's observations arrive at the leader of this term.
     Observe(u64, Vec<Observation>),
-    /// A call arrives at the cloud, from this process; none: the caller has given up.
+    /// A call arrives at the cloud, with the number of the process that gets the reply. `None` if
+    /// the reply is lost or comes after the caller's timeout.
     Request(Option<u32>, Call),
-    /// A result arrives for this process.
+    /// A call's result arrives for the process with this number.
     Reply(u32, CallId, Result<Reply, ProviderError>),
 }
 
 impl Provider {
-    pub(super) fn new(flavor: Flavor) -> Provider {
-        let settings = Settings { visibility_ms: flavor.visibility_ms(), list_interval_ms: MINUTE };
+    pub(super) fn new(cloud_kind: Flavor) -> Provider {
+        let settings =
+            Settings { visibility_ms: cloud_kind.visibility_ms(), list_interval_ms: MINUTE };
         Provider {
             reconciler: Reconciler::new(settings),
             process: 0,
@@ -63,15 +67,17 @@ impl Provider {
 }
 
 impl World {
-    pub(super) fn provider_event(&mut self, instance: usize, event: ProviderEvent) {
-        let provider = &mut self.providers[instance];
+    pub(super) fn provider_event(&mut self, instance_index: usize, event: ProviderEvent) {
+        let provider = &mut self.providers[instance_index];
         let now_ms = self.now_ms;
         match event {
             ProviderEvent::Start => {
                 provider.is_running = true;
                 return self.connect_providers();
             }
-            ProviderEvent::Disconnect(connection) if connection == provider.connection => {
+            ProviderEvent::Disconnect(connection_number)
+                if connection_number == provider.connection =>
+            {
                 provider.is_connected = false;
                 provider.reconciler.disconnect();
                 return self.connect_providers();
@@ -83,91 +89,110 @@ impl World {
                 }
                 return;
             }
-            ProviderEvent::Request(process, call) => return self.serve(instance, process, &call),
+            ProviderEvent::Request(process_number, call) => {
+                return self.serve(instance_index, process_number, &call);
+            }
             ProviderEvent::Wake if provider.wake_ms == Some(now_ms) => provider.wake_ms = None,
-            ProviderEvent::Work(connection, work)
-                if connection == provider.connection && provider.is_connected =>
+            ProviderEvent::Work(connection_number, work)
+                if connection_number == provider.connection && provider.is_connected =>
             {
                 provider.reconciler.set_work(work, now_ms);
             }
-            ProviderEvent::Reply(process, id, result) if process == provider.process => {
-                provider.reconciler.finish(id, result, now_ms);
+            ProviderEvent::Reply(process_number, call_id, result)
+                if process_number == provider.process =>
+            {
+                provider.reconciler.finish(call_id, result, now_ms);
             }
             _ => return,
         }
-        self.step_provider(instance);
+        self.step_provider(instance_index);
     }
 
-    /// Connects the instances that may be active, and records one of them in the state.
+    /// Connects the first running instance if none is active, or every running instance in a split
+    /// brain. Records the first active instance in the state.
     pub(super) fn connect_providers(&mut self) {
         if !self.leader.is_up {
             return;
         }
-        for instance in 0..self.providers.len() {
-            let is_taken = self.providers.iter().any(|provider| provider.is_active);
-            let provider = &mut self.providers[instance];
+        for instance_index in 0..self.providers.len() {
+            let has_active_instance = self.providers.iter().any(|provider| provider.is_active);
+            let provider = &mut self.providers[instance_index];
             if provider.is_running
                 && !provider.is_connected
-                && (!is_taken || self.scenario.is_split_brain)
+                && (!has_active_instance || self.scenario.is_split_brain)
             {
-                (provider.is_connected, provider.is_active, provider.sent) = (true, true, None);
+                provider.is_connected = true;
+                provider.is_active = true;
+                provider.sent = None;
                 provider.connection += 1;
             }
         }
-        let active = self.providers.iter().position(|provider| provider.is_active);
-        let active = active.map(|instance| Instance {
-            host: format!("host{instance}").into(),
+        let active_index = self.providers.iter().position(|provider| provider.is_active);
+        let active_instance = active_index.map(|instance_index| Instance {
+            host: format!("host{instance_index}").into(),
             version: "1".into(),
             driver: "fake".into(),
             account: "account".into(),
         });
-        if self.state.services.get(&self.service).is_some_and(|service| service.active != active) {
-            let command = ProvisionCommand::SetInstance(self.service, active);
+        if self
+            .state
+            .services
+            .get(&self.service)
+            .is_some_and(|service| service.active != active_instance)
+        {
+            let command = ProvisionCommand::SetInstance(self.service, active_instance);
             self.must(Actor::Leader, &Command::Provision(command));
         }
         self.send_work();
     }
 
-    /// Breaks a connection. Until the instance notices that, it continues with its old work.
-    pub(super) fn cut_provider(&mut self, instance: usize, unnoticed_ms: u64) {
-        let provider = &mut self.providers[instance];
-        if std::mem::take(&mut provider.is_active) {
+    /// Breaks an instance's connection to the leader. Until the instance detects that, it continues
+    /// with its old work.
+    pub(super) fn cut_provider(&mut self, instance_index: usize, detection_delay_ms: u64) {
+        let provider = &mut self.providers[instance_index];
+        let was_active = std::mem::take(&mut provider.is_active);
+        if was_active {
             let event = ProviderEvent::Disconnect(provider.connection);
-            self.after(unnoticed_ms, Event::Provider(instance, event));
+            self.after(detection_delay_ms, Event::Provider(instance_index, event));
             self.connect_providers();
         }
     }
 
-    /// An instance loses its memory. Its calls still take effect.
-    pub(super) fn crash_provider(&mut self, instance: usize) {
-        let old = &self.providers[instance];
-        if old.is_running {
-            let process = old.process + 1;
-            let connection = old.connection + 1;
-            let new = Provider::new(self.scenario.flavor);
-            self.providers[instance] = Provider { process, connection, is_running: false, ..new };
+    /// Crashes an instance, and schedules its restart. Its calls in flight still take effect.
+    pub(super) fn crash_provider(&mut self, instance_index: usize) {
+        let crashed = &self.providers[instance_index];
+        if crashed.is_running {
+            let process_number = crashed.process + 1;
+            let connection_number = crashed.connection + 1;
+            let fresh = Provider::new(self.scenario.flavor);
+            self.providers[instance_index] = Provider {
+                process: process_number,
+                connection: connection_number,
+                is_running: false,
+                ..fresh
+            };
             self.count("provider_crash");
-            let down_ms = self.fault_ms(SECOND, 30 * MINUTE);
-            self.after(down_ms, Event::Provider(instance, ProviderEvent::Start));
+            let downtime_ms = self.fault_ms(SECOND, 30 * MINUTE);
+            self.after(downtime_ms, Event::Provider(instance_index, ProviderEvent::Start));
             self.connect_providers();
         }
     }
 
     /// Sends the work to the active instances if it has changed.
     pub(super) fn send_work(&mut self) {
-        for instance in 0..self.providers.len() {
-            if !self.providers[instance].is_active {
+        for instance_index in 0..self.providers.len() {
+            if !self.providers[instance_index].is_active {
                 continue;
             }
             let work = work_for(&self.state, self.service, |machine| machine.name.clone());
-            if self.providers[instance].sent.as_ref() != Some(&work) {
-                let at_ms = self.now_ms + self.stream_delay_ms();
-                let provider = &mut self.providers[instance];
-                (provider.sent, provider.work_ms) =
-                    (Some(work.clone()), provider.work_ms.max(at_ms));
+            if self.providers[instance_index].sent.as_ref() != Some(&work) {
+                let arrives_at_ms = self.now_ms + self.stream_delay_ms();
+                let provider = &mut self.providers[instance_index];
+                provider.sent = Some(work.clone());
+                provider.work_ms = provider.work_ms.max(arrives_at_ms);
                 let event = ProviderEvent::Work(provider.connection, work);
                 let delay_ms = provider.work_ms - self.now_ms;
-                self.after(delay_ms, Event::Provider(instance, event));
+                self.after(delay_ms, Event::Provider(instance_index, event));
             }
         }
     }
@@ -177,67 +202,79 @@ impl World {
         self.rng.magnitude(1, if is_slow { 8 * SECOND } else { 20 })
     }
 
-    fn step_provider(&mut self, instance: usize) {
-        let provider = &mut self.providers[instance];
+    fn step_provider(&mut self, instance_index: usize) {
+        let provider = &mut self.providers[instance_index];
         let step = provider.reconciler.step(self.now_ms);
         let is_active = provider.is_active;
-        if let Some(at_ms) = step.wake_ms
-            && provider.wake_ms.is_none_or(|wake_ms| at_ms < wake_ms)
+        if let Some(wake_at_ms) = step.wake_ms
+            && provider.wake_ms.is_none_or(|scheduled_at_ms| wake_at_ms < scheduled_at_ms)
         {
-            provider.wake_ms = Some(at_ms);
-            self.after(at_ms - self.now_ms, Event::Provider(instance, ProviderEvent::Wake));
+            provider.wake_ms = Some(wake_at_ms);
+            self.after(
+                wake_at_ms - self.now_ms,
+                Event::Provider(instance_index, ProviderEvent::Wake),
+            );
         }
         if is_active
             && !step.observations.is_empty()
             && !self.strikes("lost_observation", self.scenario.call_faults)
         {
-            let at_ms = self.now_ms + self.stream_delay_ms();
-            let provider = &mut self.providers[instance];
-            provider.observations_ms = provider.observations_ms.max(at_ms);
+            let arrives_at_ms = self.now_ms + self.stream_delay_ms();
+            let provider = &mut self.providers[instance_index];
+            provider.observations_ms = provider.observations_ms.max(arrives_at_ms);
             let delay_ms = provider.observations_ms - self.now_ms;
             let event = ProviderEvent::Observe(self.leader.term, step.observations);
-            self.after(delay_ms, Event::Provider(instance, event));
+            self.after(delay_ms, Event::Provider(instance_index, event));
         }
-        let changes = step.calls.iter().any(|call| {
+        let has_mutating_call = step.calls.iter().any(|call| {
             matches!(call.action, Action::Create(_) | Action::Delete(_) | Action::Reboot(_))
         });
         for call in step.calls {
             self.check_call(&call);
-            self.send_call(instance, call);
+            self.send_call(instance_index, call);
         }
-        if changes && self.strikes("crash_between_call_and_reply", self.scenario.call_faults / 4) {
-            self.crash_provider(instance);
+        if has_mutating_call
+            && self.strikes("crash_between_call_and_reply", self.scenario.call_faults / 4)
+        {
+            self.crash_provider(instance_index);
         }
     }
 
-    fn send_call(&mut self, instance: usize, call: Call) {
-        let process = self.providers[instance].process;
-        let faults = self.scenario.call_faults;
-        let id = call.id;
+    /// Sends a call to the cloud. If the call is delayed, or it or its reply is lost, the instance
+    /// gets a timeout instead of the result.
+    fn send_call(&mut self, instance_index: usize, call: Call) {
+        let process_number = self.providers[instance_index].process;
+        let fault_permille = self.scenario.call_faults;
+        let call_id = call.id;
         let delay_ms = self.rng.magnitude(10, 2 * SECOND);
-        let request =
-            |process, call| Event::Provider(instance, ProviderEvent::Request(process, call));
-        if matches!(call.action, Action::Create(_)) && self.strikes("delayed_create", faults) {
+        let request_event = |process_number, call| {
+            Event::Provider(instance_index, ProviderEvent::Request(process_number, call))
+        };
+        if matches!(call.action, Action::Create(_))
+            && self.strikes("delayed_create", fault_permille)
+        {
             let delay_ms = self.rng.between(10 * SECOND, 10 * MINUTE);
-            self.after(delay_ms, request(None, call));
-        } else if self.strikes("lost_reply", faults) {
-            self.after(delay_ms, request(None, call));
-        } else if !self.strikes("lost_request", faults) {
-            return self.after(delay_ms, request(Some(process), call));
+            self.after(delay_ms, request_event(None, call));
+        } else if self.strikes("lost_reply", fault_permille) {
+            self.after(delay_ms, request_event(None, call));
+        } else if !self.strikes("lost_request", fault_permille) {
+            return self.after(delay_ms, request_event(Some(process_number), call));
         }
-        let timeout = ProviderEvent::Reply(process, id, Err(error(ErrorKind::Transient)));
+        let timeout =
+            ProviderEvent::Reply(process_number, call_id, Err(error(ErrorKind::Transient)));
         let timeout_ms = delay_ms + self.rng.magnitude(1, 30 * SECOND);
-        self.after(timeout_ms, Event::Provider(instance, timeout));
+        self.after(timeout_ms, Event::Provider(instance_index, timeout));
     }
 
-    fn serve(&mut self, instance: usize, process: Option<u32>, call: &Call) {
+    /// Executes a call at the cloud, and schedules its reply if `process_number` is set.
+    fn serve(&mut self, instance_index: usize, process_number: Option<u32>, call: &Call) {
         let result = self.call_cloud(call);
         *self.counts.entry("calls").or_default() += 1;
-        self.log(format_args!("instance {instance}: {} -> {result:?}", call.action));
-        if let Some(process) = process {
+        self.log(format_args!("instance {instance_index}: {} -> {result:?}", call.action));
+        if let Some(process_number) = process_number {
             let delay_ms = self.rng.magnitude(10, 2 * SECOND);
-            let reply = ProviderEvent::Reply(process, call.id, result);
-            self.after(delay_ms, Event::Provider(instance, reply));
+            let reply = ProviderEvent::Reply(process_number, call.id, result);
+            self.after(delay_ms, Event::Provider(instance_index, reply));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a seed chooses: the cloud, the pools, the intensity of faults, and the jobs.
+//! The random parameters of a run: the kind of cloud, the pools, the fault rates, and the jobs.
 
 use super::cloud::Flavor;
 use super::trouble::Trouble;
@@ -14,27 +14,27 @@ use yard_core::retry::RetryPolicy;
 
 pub(super) const SECOND: u64 = 1_000;
 pub(super) const MINUTE: u64 = 60 * SECOND;
-/// When the last fault ends, and the last job is submitted.
+/// By this time, all temporary faults have ended and all random jobs have been submitted.
 pub(super) const CALM_MS: u64 = 60 * MINUTE;
-/// The nodes of the largest gang. Every pool may have so many.
+/// The node count of the largest gang. Every pool's maximum size is at least this.
 const GANG_NODES_MAX: u64 = 4;
-/// What each VM has.
+/// The resources of each VM.
 pub(super) const AMOUNTS: Amounts =
     Amounts { cpu_milli: 4_000, memory_bytes: 16 << 30, disk_bytes: 100 << 30 };
 
-/// The hourly price of each VM, in millionths.
+/// The hourly price of each VM, in millionths of the currency unit.
 pub(super) const PRICE_MICROS: u64 = 3_600_000;
 
-/// The fixed choices of a schedule.
+/// The parameters that are drawn at the start of a run.
 pub(super) struct Scenario {
     pub(super) flavor: Flavor,
     /// Whether the leader sends work to both provider instances.
     pub(super) is_split_brain: bool,
-    /// How often a call or message is faulty, in thousandths, for each kind of fault.
+    /// The base probability of each kind of fault in a call or message.
     pub(super) call_faults: u64,
-    /// How often a new VM is defective, in thousandths.
+    /// The probability that a new VM is defective.
     pub(super) defects: u64,
-    /// The most VMs of one shape that the account may have.
+    /// The cloud account's quota while the faults last.
     pub(super) quota: usize,
     pub(super) pools: Vec<Provisioning>,
     pub(super) trouble: Option<Trouble>,
@@ -64,8 +64,8 @@ fn pool(rng: &mut Rng) -> Provisioning {
         price_micros: Some(PRICE_MICROS),
         fallback_price_micros: Some(PRICE_MICROS),
     };
-    let pool = Provisioning {
-        // Replaced when the service exists.
+    let settings = Provisioning {
+        // A placeholder: `World::set_up` sets the id once it has added the service.
         provider: PrincipalId(0),
         shapes: ["first", "second"].iter().take(rng.pick(&[1, 2])).map(shape).collect(),
         zones: ["a", "b"].into_iter().take(rng.pick(&[0, 1, 2, 2])).map(Box::from).collect(),
@@ -80,17 +80,18 @@ fn pool(rng: &mut Rng) -> Provisioning {
         fallback: None,
         keep_ms_max: None,
     };
-    let falls_back = pool.capacity == Capacity::Spot && pool.max.is_multiple_of(2);
-    Provisioning { fallback: falls_back.then_some(Capacity::Dedicated), ..pool }
+    let has_fallback = settings.capacity == Capacity::Spot && settings.max.is_multiple_of(2);
+    Provisioning { fallback: has_fallback.then_some(Capacity::Dedicated), ..settings }
 }
 
-/// A single task, an array or a gang. No number of faults uses up its retries.
+/// A single task, an array or a gang, with more retries than the faults of a run can use up.
 pub(super) fn job(rng: &mut Rng, pool: PoolId) -> JobPlan {
-    let nodes = if rng.chance(400) { rng.between(2, GANG_NODES_MAX) as u32 } else { 1 };
+    let node_count = if rng.chance(400) { rng.between(2, GANG_NODES_MAX) as u32 } else { 1 };
     let tasks = TaskRange { first: 0, len: rng.between(2, 6) as u32 };
     let array = Array { tasks, running_max: None, failures_max: None, shown: Vec::new() };
-    let groups = vec![group("main", nodes, rng.pick(&[2, 4, 4]))];
-    let class = rng.pick(&[IsolationClass::Fenced, IsolationClass::Strict]);
+    let cpus_per_node = rng.pick(&[2, 4, 4]);
+    let groups = vec![group("main", node_count, cpus_per_node)];
+    let isolation_class = rng.pick(&[IsolationClass::Fenced, IsolationClass::Strict]);
     JobPlan {
         name: "job".into(),
         shape: Shape { pool: Some(pool), exclusive: false, groups, place: NodeSelector::default() },
@@ -103,9 +104,9 @@ pub(super) fn job(rng: &mut Rng, pool: PoolId) -> JobPlan {
         retry: RetryPolicy { infra: 1_000, ..RetryPolicy::default() },
         grace_ms: 5 * SECOND,
         prepare_ms: 60 * MINUTE,
-        isolation: Isolation { class, lease_ms: None },
+        isolation: Isolation { class: isolation_class, lease_ms: None },
         decides: Decides::EveryRank,
-        array: (nodes == 1 && rng.chance(400)).then_some(array),
+        array: (node_count == 1 && rng.chance(400)).then_some(array),
         any_of: Vec::new(),
         chosen: None,
         stall_kill_ms: None,

@@ -1,7 +1,7 @@
-//! Troubles: behaviors of a cloud that last until an operator steps in, unlike faults.
+//! Persistent faults: misbehavior of the cloud that lasts until an operator fixes it.
 //!
-//! Each makes a careless pool order VMs in an endless loop. The operator waits until the pool has
-//! been quiet for a while, fixes the cause, and resets the pool.
+//! Each would make a naive autoscaler order VMs in an endless loop. The operator waits until no VM
+//! has been created for a while, fixes the cause, and resets the pools.
 
 use super::agents::Defect;
 use super::cloud::Vm;
@@ -10,17 +10,19 @@ use super::world::{Event, World};
 use yard_common::gpu::GpuCount;
 use yard_core::provision::{GangFailures, ManagedPool, VmState};
 
-/// The operator steps in once no VM was created for this long. It is longer than any pause.
+/// The operator fixes the fault once no VM has been created for this long. It is longer than any
+/// timed pause of a pool's circuit breaker.
 const QUIET_MS: u64 = 120 * MINUTE;
-/// The cloud's quota under [`Trouble::SmallQuota`]: one VM less than the largest gang needs.
+/// The cloud's quota under [`PersistentFault::SmallQuota`]: one VM less than the largest gang
+/// needs.
 const SMALL_QUOTA: usize = 3;
 
-/// What is wrong with a cloud.
+/// A fault of the cloud that does not end without an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
     /// Every fourth VM runs and never joins.
     SomeHang,
-    /// A VM hangs if three others work, so the largest gang is never complete.
+    /// A new VM hangs if three others are healthy, so the largest gang is never complete.
     LastHangs,
     /// Spot VMs are reclaimed within minutes of their creation.
     EarlyReclaims,
@@ -30,7 +32,7 @@ pub(super) enum Trouble {
     EarlyStops,
     /// The account's quota is too small for the largest gang.
     SmallQuota,
-    /// The image lacks the GPU driver.
+    /// The VM image lacks the GPU driver.
     NoGpus,
     /// Delete calls succeed and have no effect.
     NoDeletion,
@@ -48,6 +50,7 @@ impl Trouble {
         Trouble::NoDeletion,
     ];
 
+    /// The fault's coverage point.
     pub(super) fn name(self) -> &'static str {
         match self {
             Trouble::SomeHang => "trouble_some_hang",
@@ -63,59 +66,65 @@ impl Trouble {
 }
 
 impl World {
-    /// Whether the cloud has this trouble now.
-    pub(super) fn has_trouble(&self, trouble: Trouble) -> bool {
-        self.trouble == Some(trouble)
+    /// Whether this fault is active: the scenario has it, and the operator has not fixed it yet.
+    pub(super) fn has_trouble(&self, fault: Trouble) -> bool {
+        self.trouble == Some(fault)
     }
 
-    /// Whether a trouble refuses a further VM of a shape of which so many exist.
-    pub(super) fn exceeds_small_quota(&self, existing: usize) -> bool {
-        self.has_trouble(Trouble::SmallQuota) && existing >= SMALL_QUOTA
+    /// Whether the `SmallQuota` fault refuses another VM of a shape that has `vm_count` VMs.
+    pub(super) fn exceeds_small_quota(&self, vm_count: usize) -> bool {
+        self.has_trouble(Trouble::SmallQuota) && vm_count >= SMALL_QUOTA
     }
 
-    /// Lets the trouble act on a new VM that boots within `boot_ms`.
-    pub(super) fn trouble_new_vm(&mut self, vm: usize, boot_ms: u64) {
-        self.cloud.vms[vm].guest.has_gpus =
+    /// Applies the persistent fault to a new VM that boots in `boot_duration_ms`.
+    pub(super) fn trouble_new_vm(&mut self, vm_index: usize, boot_duration_ms: u64) {
+        // Only the scenario with the missing driver has GPUs, and VMs detect them after the fix.
+        self.cloud.vms[vm_index].guest.has_gpus =
             self.scenario.trouble == Some(Trouble::NoGpus) && self.trouble.is_none();
-        let works = |other: &&Vm| {
+        let is_healthy = |other: &&Vm| {
             other.cluster == self.cluster && other.is_on() && other.guest.defect.is_none()
         };
         let hangs = match self.trouble {
-            Some(Trouble::SomeHang) => vm.is_multiple_of(4),
-            Some(Trouble::LastHangs) => self.cloud.vms.iter().filter(works).count() > 3,
-            Some(Trouble::EarlyReclaims) if self.cloud.vms[vm].is_spot => {
+            Some(Trouble::SomeHang) => vm_index.is_multiple_of(4),
+            // The count includes the new VM.
+            Some(Trouble::LastHangs) => self.cloud.vms.iter().filter(is_healthy).count() > 3,
+            Some(Trouble::EarlyReclaims) if self.cloud.vms[vm_index].is_spot => {
                 let lifetime_ms = self.rng.magnitude(3 * SECOND, 4 * MINUTE);
-                return self.after(lifetime_ms, Event::Reclaim(vm));
+                return self.after(lifetime_ms, Event::Reclaim(vm_index));
             }
-            Some(Trouble::EarlyStops) => return self.after(boot_ms + 4 * SECOND, Event::Stop(vm)),
+            Some(Trouble::EarlyStops) => {
+                return self.after(boot_duration_ms + 4 * SECOND, Event::Stop(vm_index));
+            }
             Some(_) | None => false,
         };
         if hangs {
-            self.cloud.vms[vm].guest.set_defect(Defect::Hangs, true);
+            let survives_reboot = true;
+            self.cloud.vms[vm_index].guest.set_defect(Defect::Hangs, survives_reboot);
         }
     }
 
-    /// The cloud stops a VM without saying why.
-    pub(super) fn stop_vm(&mut self, vm: usize) {
-        self.note_harm(vm);
-        self.set_vm_state(vm, VmState::Stopped { reclaimed: false });
+    /// Stops a VM without a reason or a notice from the cloud.
+    pub(super) fn stop_vm(&mut self, vm_index: usize) {
+        self.note_harm(vm_index);
+        self.set_vm_state(vm_index, VmState::Stopped { reclaimed: false });
     }
 
-    /// Submits a job that runs into the trouble, after the last fault.
+    /// Submits a job that the persistent fault affects. Called after the last temporary fault.
     pub(super) fn submit_troubled_job(&mut self) {
-        let mut plan = scenario::job(&mut self.rng, self.pools[0]);
-        plan.array = None;
-        let group = &mut plan.shape.groups[0];
+        let mut compiled = scenario::job(&mut self.rng, self.pools[0]);
+        compiled.array = None;
+        let group = &mut compiled.shape.groups[0];
         let needs_gpus = self.has_trouble(Trouble::NoGpus);
         group.nodes_min = if needs_gpus { 1 } else { self.rng.pick(&[1, 4, 4]) };
         group.nodes_max = group.nodes_min;
         if needs_gpus {
             group.gpus.count = GpuCount::Whole(1);
         }
-        self.submit_plan(plan);
+        self.submit_plan(compiled);
     }
 
-    /// The operator fixes the trouble and resets the pools, unless they still create VMs.
+    /// Fixes the persistent fault and resets the pools, as an operator would. While VMs are still
+    /// being created, postpones that instead.
     pub(super) fn fix_trouble(&mut self) {
         if self.now_ms < self.bill.last_created_ms + QUIET_MS {
             return self.after(15 * MINUTE, Event::FixTrouble);
@@ -129,8 +138,9 @@ impl World {
             self.count("gang_stopped");
         }
         self.trouble = None;
-        for nth in 0..self.pools.len() {
-            self.configure(nth, self.scenario.pools[nth].clone(), Some(true));
+        for pool_index in 0..self.pools.len() {
+            let remeasure = Some(true);
+            self.configure(pool_index, self.scenario.pools[pool_index].clone(), remeasure);
         }
         self.begin_settling(0);
     }
