@@ -18,7 +18,7 @@ use yard_core::provision::{
 };
 use yard_scheduler::{Budget, Cache, Policy, plan};
 
-/// The GPUs of a machine.
+/// The number of GPUs in each machine.
 pub(super) const GPUS: u16 = 8;
 const POOL: &str = "gpu";
 
@@ -28,32 +28,39 @@ enum Event {
     Boot(MachineId),
 }
 
-/// The state, and what the provider, the agents and the leader keep next to it.
+/// The replicated state, with minimal models of the provider, the agents and the leader.
 pub(super) struct Cluster {
+    /// The state and the clock, in a cluster whose commands commit immediately.
     pub(super) core: InstantCluster,
-    /// The waiting times of the attempts that have started.
+    /// For each started attempt, the time from its job's submission to its start.
     pub(super) waits_ms: Vec<u64>,
     pub(super) peak: u32,
-    /// Machines that were deleted without having run a job.
+    /// The number of machines that were deleted without having run a job.
     pub(super) unused: u64,
     boot_ms: u64,
     provider: PrincipalId,
     pool: PoolId,
     template: JobPlan,
     durations_ms: BTreeMap<JobId, u64>,
+    /// Pending events, by time.
     events: BTreeSet<(u64, Event)>,
     cache: Cache,
 }
 
 impl Cluster {
-    pub(super) fn new(boot_ms: u64, idle_ms: u64, min: u32, max: u32) -> Cluster {
+    pub(super) fn new(
+        boot_duration_ms: u64,
+        idle_timeout_ms: u64,
+        size_min: u32,
+        size_max: u32,
+    ) -> Cluster {
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
         let mut cluster = Cluster {
             core: InstantCluster::new(),
             waits_ms: Vec::new(),
             peak: 0,
             unused: 0,
-            boot_ms,
+            boot_ms: boot_duration_ms,
             provider: PrincipalId(0),
             pool: PoolId(0),
             template: compile(&spec, &Context::NONE),
@@ -72,11 +79,11 @@ impl Cluster {
             }],
             zones: Vec::new(),
             capacity: Capacity::Dedicated,
-            min,
-            max,
+            min: size_min,
+            max: size_max,
             running: RunningJobs::Wait,
-            idle_ms,
-            boot_timeout_ms: (2 * boot_ms).max(60_000),
+            idle_ms: idle_timeout_ms,
+            boot_timeout_ms: (2 * boot_duration_ms).max(60_000),
             vm_image: None,
             create_accounts: false,
             keep_ms_max: None,
@@ -85,44 +92,45 @@ impl Cluster {
         cluster.pool = cluster.core.state.pools.next_id();
         let create = Some(Box::default());
         let settings = Box::new(settings);
-        let create = ProvisionCommand::Configure {
+        let configure = ProvisionCommand::Configure {
             pool: POOL.into(),
             create,
             settings,
             initial: 0,
             remeasure: None,
         };
-        cluster.core.apply(ADMIN, &Command::Provision(create));
+        cluster.core.apply(ADMIN, &Command::Provision(configure));
         cluster
     }
 
-    /// Submits a job with so many tasks. Each runs for the job's duration.
-    pub(super) fn submit(&mut self, job: &TraceJob, tasks: u32, time_limit_ms: Option<u64>) {
-        let mut plan = JobPlan { time_limit_ms, ..self.template.clone() };
-        let group = &mut plan.shape.groups[0];
-        (group.nodes_min, group.nodes_max) = (job.nodes, job.nodes);
+    /// Submits a job with `task_count` tasks, each of which runs for the job's duration.
+    pub(super) fn submit(&mut self, job: &TraceJob, task_count: u32, time_limit_ms: Option<u64>) {
+        let mut compiled = JobPlan { time_limit_ms, ..self.template.clone() };
+        let group = &mut compiled.shape.groups[0];
+        group.nodes_min = job.nodes;
+        group.nodes_max = job.nodes;
         if job.gpus > 0 {
             group.gpus = GpuRequest { count: GpuCount::Whole(job.gpus), ..GpuRequest::NONE };
         }
-        plan.array = (tasks > 1).then(|| Array {
-            tasks: TaskRange { first: 0, len: tasks },
+        compiled.array = (task_count > 1).then(|| Array {
+            tasks: TaskRange { first: 0, len: task_count },
             running_max: None,
             failures_max: None,
             shown: Vec::new(),
         });
-        let id = self.core.submit((WorkspaceId(0), PrincipalId(0)), QueueId(0), plan);
-        self.durations_ms.insert(id, job.duration_ms);
+        let job_id = self.core.submit((WorkspaceId(0), PrincipalId(0)), QueueId(0), compiled);
+        self.durations_ms.insert(job_id, job.duration_ms);
     }
 
-    /// Handles everything up to a time, or until nothing more happens.
-    pub(super) fn run_until(&mut self, until_ms: u64) {
+    /// Handles all events and autoscaler deadlines up to and including `end_at_ms`.
+    pub(super) fn run_until(&mut self, end_at_ms: u64) {
         loop {
-            let wake_ms = self.settle();
-            let event_ms = self.events.first().map(|(at_ms, _)| *at_ms);
-            let next_ms = wake_ms.into_iter().chain(event_ms).min();
-            let Some(next_ms) = next_ms.filter(|at_ms| *at_ms <= until_ms) else { return };
-            self.core.now_ms = next_ms;
-            while self.events.first().is_some_and(|(at_ms, _)| *at_ms <= next_ms) {
+            let wake_at_ms = self.settle();
+            let next_event_at_ms = self.events.first().map(|(at_ms, _)| *at_ms);
+            let next_at_ms = wake_at_ms.into_iter().chain(next_event_at_ms).min();
+            let Some(next_at_ms) = next_at_ms.filter(|at_ms| *at_ms <= end_at_ms) else { return };
+            self.core.now_ms = next_at_ms;
+            while self.events.first().is_some_and(|(at_ms, _)| *at_ms <= next_at_ms) {
                 match self.events.pop_first() {
                     Some((_, Event::Exit(allocation))) => self.core.exit(allocation),
                     Some((_, Event::Boot(machine))) => self.boot(machine),
@@ -138,18 +146,21 @@ impl Cluster {
     }
 
     fn connect_provider(&mut self) {
-        let add =
+        let add_service =
             ProvisionCommand::AddService { name: "cloud".into(), kind: ServiceKind::Provider };
-        if let Reply::Made(Object::Service(id)) = self.core.apply(ADMIN, &Command::Provision(add)) {
+        if let Reply::Made(Object::Service(id)) =
+            self.core.apply(ADMIN, &Command::Provision(add_service))
+        {
             self.provider = id;
         }
         let [host, version, driver, account] = ["host", "1", "replay", "account"].map(Box::from);
         let instance = Some(Instance { host, version, driver, account });
-        let connect = ProvisionCommand::SetInstance(self.provider, instance);
-        self.core.apply(Actor::Leader, &Command::Provision(connect));
+        let set_instance = ProvisionCommand::SetInstance(self.provider, instance);
+        self.core.apply(Actor::Leader, &Command::Provision(set_instance));
     }
 
-    /// Plans and decides until neither has more to do. Returns when the autoscaler is due again.
+    /// Runs the scheduler and the autoscaler until neither has more to do. Returns when the
+    /// autoscaler must run again.
     fn settle(&mut self) -> Option<u64> {
         let policy = Policy { chain_max: 1, ..Policy::default() };
         loop {
@@ -176,7 +187,7 @@ impl Cluster {
         }
     }
 
-    /// Applies a decision. A drained machine has nothing to copy, and a deletion takes no time.
+    /// Applies a command of the autoscaler. Evacuations and deletions finish immediately.
     fn carry_out(&mut self, command: ProvisionCommand) {
         self.core.apply(Actor::Leader, &Command::Provision(command.clone()));
         if let ProvisionCommand::Drain { machine, .. } = command {
@@ -195,16 +206,24 @@ impl Cluster {
     }
 
     fn order(&mut self, Request { pool, offering, count, gang, workspace }: Request) {
-        let after = MachineId(self.core.state.machine_last);
-        let ids = after.0 + 1..=after.0 + u64::from(count);
-        let new = |id: u64| NewMachine {
+        let last_machine_id = MachineId(self.core.state.machine_last);
+        let ids = last_machine_id.0 + 1..=last_machine_id.0 + u64::from(count);
+        let new_machine = |id: u64| NewMachine {
             name: machine_name(POOL, id),
             token: TokenId::from_u128(id.into()),
             secret_sha256: SECRET,
         };
         let bootstrap = Bootstrap::default();
-        let machines = ids.clone().map(new).collect();
-        let order = Box::new(Order { pool, offering, gang, bootstrap, machines, after, workspace });
+        let machines = ids.clone().map(new_machine).collect();
+        let order = Box::new(Order {
+            pool,
+            offering,
+            gang,
+            bootstrap,
+            machines,
+            after: last_machine_id,
+            workspace,
+        });
         self.core.apply(Actor::Leader, &Command::Provision(ProvisionCommand::Order(order)));
         for id in ids {
             self.observe(Observation::Created(machine_name(POOL, id)));
@@ -223,8 +242,9 @@ impl Cluster {
         let token = machine.token;
         let name = machine.name.to_string();
         let node = self.core.state.nodes.next_id();
-        let first = Inventory { capabilities: None, ..inventory.clone() };
-        let join = NodeCommand::Join { token, secret_sha256: SECRET, name, inventory: first };
+        let join_inventory = Inventory { capabilities: None, ..inventory.clone() };
+        let join =
+            NodeCommand::Join { token, secret_sha256: SECRET, name, inventory: join_inventory };
         self.core.apply(Actor::Bearer, &Command::Node(join));
         self.core.apply(Actor::Node(node), &Command::Node(NodeCommand::Update { node, inventory }));
     }
@@ -236,7 +256,7 @@ impl Cluster {
     }
 }
 
-/// The shape of all machines.
+/// The resources of every machine.
 fn resources() -> Resources {
     Resources {
         amounts: Amounts { cpu_milli: 96_000, memory_bytes: 1 << 40, disk_bytes: 1 << 40 },

@@ -5,7 +5,7 @@
 //!
 //! - `trace`: reads the trace
 //! - `cluster`: the cluster, with its simulated provider and agents
-//! - `timing`: the time of one decision on large states
+//! - `timing`: a benchmark of one autoscaler decision on large states
 
 mod cluster;
 mod timing;
@@ -17,30 +17,31 @@ pub use trace::{TraceJob, read_trace};
 use cluster::Cluster;
 use yard_core::limits::MACHINES_MAX;
 
-/// The pool that a trace is replayed on.
+/// The settings of the pool on which a trace is replayed.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// From the order of a machine until it accepts jobs, in milliseconds.
+    /// The time from a machine's order until it accepts jobs.
     pub boot_ms: u64,
-    /// The pool's idle time, in milliseconds.
+    /// How long a machine may be idle before it is removed.
     pub idle_ms: u64,
-    /// The size of a fixed pool, which is ready before the trace begins; none: it autoscales from
-    /// zero without a limit.
+    /// The size of a fixed pool, which is ready before the trace begins. With `None`, the pool
+    /// autoscales from zero up to the cluster's limit on machines.
     pub fixed: Option<u32>,
 }
 
-/// The result of one replay. Times are in milliseconds from the start of the trace.
+/// The result of one replay. It excludes the time that a fixed pool takes to boot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// Machine time until the last job has finished and the pool has shrunk to its minimum.
+    /// The total machine time, until the last job has finished and the pool has shrunk to its
+    /// minimum.
     pub machine_ms: u64,
-    /// The part of it before the last submission.
+    /// The machine time up to the last submission.
     pub machine_ms_while_submitting: u64,
-    /// The most machines at a time.
+    /// The largest number of machines at one time.
     pub peak: u32,
-    /// The machines that were ordered.
+    /// The number of machines that were ordered.
     pub ordered: u64,
-    /// Those of them that never ran a job.
+    /// The number of machines that were deleted without having run a job.
     pub unused: u64,
     /// Each job's time from its submission to its start, sorted.
     pub waits_ms: Vec<u64>,
@@ -56,12 +57,13 @@ impl Outcome {
     /// A percentile of the waiting times, in milliseconds.
     #[must_use]
     pub fn wait_ms(&self, percent: usize) -> u64 {
-        let at = (self.waits_ms.len() * percent / 100).min(self.waits_ms.len().saturating_sub(1));
-        self.waits_ms.get(at).copied().unwrap_or(0)
+        let index =
+            (self.waits_ms.len() * percent / 100).min(self.waits_ms.len().saturating_sub(1));
+        self.waits_ms.get(index).copied().unwrap_or(0)
     }
 }
 
-/// Replays jobs, which are sorted by their submission.
+/// Replays `jobs`, which must be sorted by submission time.
 ///
 /// # Panics
 /// If the state refuses a command, or a job never starts.
@@ -70,19 +72,20 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
     let (min, max) = settings.fixed.map_or((0, MACHINES_MAX as u32), |size| (size, size));
     let mut cluster = Cluster::new(settings.boot_ms, settings.idle_ms, min, max);
     cluster.run_until(u64::MAX);
-    let start_ms = cluster.core.now_ms;
-    let before_ms = cluster.machine_ms();
+    let trace_starts_at_ms = cluster.core.now_ms;
+    let initial_machine_time_ms = cluster.machine_ms();
     for job in jobs {
-        cluster.run_until(start_ms + job.submit_ms);
-        cluster.core.now_ms = start_ms + job.submit_ms;
-        cluster.submit(job, 1, None);
+        cluster.run_until(trace_starts_at_ms + job.submit_ms);
+        cluster.core.now_ms = trace_starts_at_ms + job.submit_ms;
+        let task_count = 1;
+        cluster.submit(job, task_count, None);
     }
-    let machine_ms_while_submitting = cluster.machine_ms() - before_ms;
+    let machine_ms_while_submitting = cluster.machine_ms() - initial_machine_time_ms;
     cluster.run_until(u64::MAX);
     assert_eq!(cluster.waits_ms.len(), jobs.len(), "every job of a trace starts");
     cluster.waits_ms.sort_unstable();
     Outcome {
-        machine_ms: cluster.machine_ms() - before_ms,
+        machine_ms: cluster.machine_ms() - initial_machine_time_ms,
         machine_ms_while_submitting,
         peak: cluster.peak,
         ordered: cluster.core.state.machine_last,
@@ -104,11 +107,13 @@ mod tests {
                    0,0,3600,1,4\n1,600,600,1,4\n2,36000,3600,2,16\n";
         let jobs = read_trace(csv).unwrap();
         let settings = Settings { boot_ms: 3 * MINUTE, idle_ms: 10 * MINUTE, fixed: None };
-        let scaled = replay(&jobs, settings);
-        assert_eq!(scaled.waits_ms, [0, 3 * MINUTE, 3 * MINUTE]);
-        assert_eq!((scaled.peak, scaled.ordered, scaled.unused), (2, 3, 0));
-        assert_eq!(scaled.machine_ms, 3 * (3 + 60 + 10) * MINUTE);
-        let fixed = replay(&jobs, Settings { fixed: Some(scaled.peak), ..settings });
+        let autoscaled = replay(&jobs, settings);
+        assert_eq!(autoscaled.waits_ms, [0, 3 * MINUTE, 3 * MINUTE]);
+        assert_eq!((autoscaled.peak, autoscaled.ordered, autoscaled.unused), (2, 3, 0));
+        // Each of the three machines boots for 3 minutes, works for 60, and is idle for 10.
+        assert_eq!(autoscaled.machine_ms, 3 * (3 + 60 + 10) * MINUTE);
+        let fixed = replay(&jobs, Settings { fixed: Some(autoscaled.peak), ..settings });
+        // Both machines are billed until the last job finishes, after 660 minutes.
         assert_eq!((fixed.wait_ms(100), fixed.machine_ms), (0, 2 * 660 * MINUTE));
     }
 

@@ -9,54 +9,61 @@ const COLUMNS: [&str; 4] = ["submit_s", "duration_s", "nodes_or_tasks", "gpus_to
 /// One job of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceJob {
-    /// When it is submitted, in milliseconds from the start of the trace.
+    /// When the job is submitted, counted from the start of the trace.
     pub submit_ms: u64,
-    /// How long it runs, in milliseconds.
+    /// How long the job runs.
     pub duration_ms: u64,
-    /// Its nodes.
+    /// The size of its gang.
     pub nodes: u32,
-    /// The GPUs of each.
+    /// The trace's GPU total divided by the nodes, rounded up.
     pub gpus: u16,
 }
 
 /// Reads a trace with a header line, and sorts its jobs by submission.
 ///
 /// # Errors
-/// The first column that is missing, or the first line that is invalid.
+/// If a column is missing or a line is invalid. The message names the first one.
 pub fn read_trace(csv: &str) -> Result<Vec<TraceJob>, String> {
     let mut lines = csv.lines();
     let header: Vec<&str> = lines.next().unwrap_or_default().split(',').collect();
-    let mut positions = [0; COLUMNS.len()];
-    for (position, name) in positions.iter_mut().zip(COLUMNS) {
-        let found = header.iter().position(|column| *column == name);
-        *position = found.ok_or_else(|| format!("the header line has no column {name}"))?;
+    let mut column_indexes = [0; COLUMNS.len()];
+    for (column_index, name) in column_indexes.iter_mut().zip(COLUMNS) {
+        let header_index = header.iter().position(|column| *column == name);
+        *column_index =
+            header_index.ok_or_else(|| format!("the header line has no column {name}"))?;
     }
-    let row =
-        |(number, line)| read_row(line, positions).map_err(|why| format!("line {number}: {why}"));
-    let mut jobs = (2..).zip(lines).map(row).collect::<Result<Vec<_>, _>>()?;
+    let read_numbered_row = |(line_number, line)| {
+        read_row(line, column_indexes).map_err(|error| format!("line {line_number}: {error}"))
+    };
+    // The header is line 1.
+    let mut jobs = (2..).zip(lines).map(read_numbered_row).collect::<Result<Vec<_>, _>>()?;
     jobs.sort_by_key(|job| job.submit_ms);
     Ok(jobs)
 }
 
-fn read_row(line: &str, positions: [usize; COLUMNS.len()]) -> Result<TraceJob, String> {
+fn read_row(line: &str, column_indexes: [usize; COLUMNS.len()]) -> Result<TraceJob, String> {
     let cells: Vec<&str> = line.split(',').collect();
-    let number = |column: usize| {
-        let cell = cells.get(positions[column]).copied().unwrap_or_default();
+    let parse_column = |column: usize| {
+        let cell = cells.get(column_indexes[column]).copied().unwrap_or_default();
         cell.parse::<u32>()
             .map_err(|_| format!("{} is {cell:?}, not a whole number", COLUMNS[column]))
     };
-    let submit_s = number(0)?;
-    let duration_s = number(1)?;
-    let nodes = number(2)?;
-    let gpus = number(3)?;
-    if !(1..=ORDER_MACHINES_MAX).contains(&(nodes as usize)) {
-        return Err(format!("nodes_or_tasks is {nodes}, not between 1 and {ORDER_MACHINES_MAX}"));
+    let submit_s = parse_column(0)?;
+    let duration_s = parse_column(1)?;
+    let node_count = parse_column(2)?;
+    let gpus_total = parse_column(3)?;
+    if !(1..=ORDER_MACHINES_MAX).contains(&(node_count as usize)) {
+        return Err(format!(
+            "nodes_or_tasks is {node_count}, not between 1 and {ORDER_MACHINES_MAX}"
+        ));
     }
-    let per_node = u16::try_from(gpus.div_ceil(nodes)).ok().filter(|gpus| *gpus <= GPUS);
+    let gpus_per_node =
+        u16::try_from(gpus_total.div_ceil(node_count)).ok().filter(|gpus| *gpus <= GPUS);
     Ok(TraceJob {
         submit_ms: u64::from(submit_s) * 1_000,
         duration_ms: u64::from(duration_s) * 1_000,
-        nodes,
-        gpus: per_node.ok_or_else(|| format!("gpus_total is {gpus}, more than {GPUS} per node"))?,
+        nodes: node_count,
+        gpus: gpus_per_node
+            .ok_or_else(|| format!("gpus_total is {gpus_total}, more than {GPUS} per node"))?,
     })
 }

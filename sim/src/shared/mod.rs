@@ -1,8 +1,9 @@
-//! Schedules of a shared cluster: random policies, teams, reservations, drains and failovers over
-//! the real state machine and scheduler. The main simulator covers Raft, agents and the network.
+//! A simulation of a cluster that several teams share: `yard-sim shared`. Each seed is one run of
+//! the real state machine and scheduler, with random policies, jobs, reservations, drains and
+//! failovers. The main simulation covers Raft, agents and the network.
 //!
-//! Nodes are alike and only GPUs are scarce, so that the invariants can compute the right answer by
-//! counting: `oracle` has those counts, `order` and `preemption` the rules.
+//! All nodes are identical and only GPUs are scarce, so the invariants can compute the right answer
+//! by counting GPUs. `oracle` does the counting; `order` and `preemption` check the invariants.
 
 mod oracle;
 mod order;
@@ -14,7 +15,7 @@ use crate::pools::Outcome;
 use crate::runner::take_panic;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The invariants.
+/// The names of the invariants.
 pub const RULES: &[&str] = &[
     "priority_respected",
     "fair_share_respected",
@@ -27,23 +28,23 @@ pub const RULES: &[&str] = &[
     "reservation_exclusive",
 ];
 
-/// What has to occur in a long run.
+/// The coverage points: events that must each occur when many seeds are run.
 pub const COVERAGE: &[&str] =
     &["preemption", "promotion", "alternative", "reservation", "repair", "failover"];
 
-/// Fails with a rule unless a condition holds.
+/// Returns a violation of the invariant `rule` unless `condition` is true.
 fn require(
-    holds: bool,
+    condition: bool,
     rule: &'static str,
-    what: impl FnOnce() -> String,
+    message: impl FnOnce() -> String,
 ) -> Result<(), Violation> {
-    if holds { Ok(()) } else { Err(Violation { rule, what: what() }) }
+    if condition { Ok(()) } else { Err(Violation { rule, what: message() }) }
 }
 
-/// Runs one schedule.
+/// Runs the simulation for one seed.
 #[must_use]
-pub fn run_seed(seed: u64, trace: bool) -> Outcome {
-    let mut world = world::World::new(seed, trace);
+pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
+    let mut world = world::World::new(seed, should_trace);
     let result = catch_unwind(AssertUnwindSafe(|| world.run()));
     let result = result.unwrap_or_else(|_| Err(Violation { rule: "no_panic", what: take_panic() }));
     let violations = result.err().map(|violation| (seed, violation)).into_iter().collect();

@@ -1,22 +1,22 @@
-//! What the rules know of a round, by counting GPUs.
+//! The facts about a scheduling round that the invariants need. They are computed by counting GPUs,
+//! independently of the scheduler. A GPU part is the unit in which fractions of a GPU are counted.
 
 use yard_common::gpu::GPU_PARTS;
 use yard_common::id::{AllocationId, JobId, NodeId, WorkspaceId};
 use yard_core::state::{Allocation, Job, State};
 use yard_scheduler::Planned;
 
-/// The GPUs of a node.
 pub(super) const GPUS: u64 = 4;
 pub(super) const GPU: u64 = GPU_PARTS as u64;
 
-/// A state and its plan.
+/// One scheduling round: the state, and the scheduler's output for it.
 pub(super) struct Round<'a> {
     pub(super) state: &'a State,
     pub(super) now_ms: u64,
     pub(super) planned: &'a Planned,
 }
 
-/// The GPU parts of one task.
+/// The GPU parts that one task of a job needs, over all its nodes.
 pub(super) fn size(job: &Job) -> u64 {
     job.plan.shape.groups[0].gpus.parts() * u64::from(job.plan.shape.nodes_min())
 }
@@ -26,48 +26,57 @@ impl Round<'_> {
         self.state.pending.iter().map(|(key, ())| (key.job, &self.state.jobs[key.job]))
     }
 
+    /// Whether the round's plan places a task of the job.
     pub(super) fn starts(&self, id: JobId) -> bool {
         self.planned.plan.placements.iter().any(|placement| placement.job == id)
     }
 
-    /// Whether only the order and the free GPUs decide.
+    /// Whether only the job order and the free GPUs determine the plan: there are no repairs,
+    /// preemptions, reservations, quotas or drains.
     pub(super) fn is_plain(&self) -> bool {
         let state = self.state;
-        state.repairs.len() + state.sharing.preemptions.len() + state.sharing.reservations.len()
-            == 0
+        let special_cases = state.repairs.len()
+            + state.sharing.preemptions.len()
+            + state.sharing.reservations.len();
+        special_cases == 0
             && state.holdings.limits().next().is_none()
             && state.nodes.iter().all(|(_, node)| node.drain.is_none())
     }
 
-    /// Whether a node has room for a job once some attempts are gone.
+    /// Whether a node has enough free GPUs for its part of a job, once the allocations that
+    /// `is_released` selects are released.
     pub(super) fn has_room(
         &self,
         job: &Job,
         node: NodeId,
-        is_gone: impl Fn(AllocationId, &Allocation) -> bool,
+        is_released: impl Fn(AllocationId, &Allocation) -> bool,
     ) -> bool {
-        let all = self.state.nodes[node]
+        let allocations = self.state.nodes[node]
             .allocations
             .iter()
             .map(|(id, ())| (*id, &self.state.allocations[*id]));
-        let staying = all.filter(|(id, attempt)| !is_gone(*id, attempt));
-        let used: u64 = staying.map(|(_, attempt)| attempt.shares[0].gpus.total_parts()).sum();
-        used + job.plan.shape.groups[0].gpus.parts() <= GPUS * GPU
+        let remaining = allocations.filter(|(id, allocation)| !is_released(*id, allocation));
+        let used_parts: u64 =
+            remaining.map(|(_, allocation)| allocation.shares[0].gpus.total_parts()).sum();
+        used_parts + job.plan.shape.groups[0].gpus.parts() <= GPUS * GPU
     }
 
-    /// The same for the whole gang.
+    /// Whether enough nodes have the free GPUs for a job's whole gang, once the allocations that
+    /// `is_released` selects are released.
     pub(super) fn fits(
         &self,
         job: &Job,
-        is_gone: impl Fn(AllocationId, &Allocation) -> bool,
+        is_released: impl Fn(AllocationId, &Allocation) -> bool,
     ) -> bool {
-        let nodes = self.state.nodes.iter().filter(|(node, _)| self.has_room(job, *node, &is_gone));
-        nodes.count() >= job.plan.shape.nodes_min() as usize
+        let usable_nodes =
+            self.state.nodes.iter().filter(|(node, _)| self.has_room(job, *node, &is_released));
+        usable_nodes.count() >= job.plan.shape.nodes_min() as usize
     }
 
-    /// The GPU parts that a workspace runs.
+    /// The GPU parts that are allocated to a workspace's jobs.
     pub(super) fn running(&self, workspace: WorkspaceId) -> u64 {
-        let jobs = self.state.allocations.iter().map(|(_, attempt)| &self.state.jobs[attempt.job]);
+        let jobs =
+            self.state.allocations.iter().map(|(_, allocation)| &self.state.jobs[allocation.job]);
         jobs.filter(|job| job.workspace == workspace).map(size).sum()
     }
 

@@ -1,4 +1,5 @@
-//! The job that the documented order puts first starts as soon as it fits, and nothing delays it.
+//! Invariants of the job order: the job that the documented order puts first starts as soon as it
+//! fits, and no other job delays it.
 
 use super::oracle::{Round, size};
 use super::require;
@@ -9,40 +10,51 @@ use yard_common::id::JobId;
 use yard_core::sharing::AccountKey;
 use yard_core::state::{Allocation, Job, State};
 
-/// The documented time after which a hold extends to one more node.
+/// The documented interval at which a waiting job's hold extends to one more node.
 const EXTENSION_MS: u64 = 30_000;
-/// Usage that differs by fewer GPU parts may be ordered either way.
+/// Accounts whose usage differs by less than this may be ordered either way, because of rounding.
 const ROUNDING: f64 = 2.0;
 
 #[derive(Default)]
 pub(super) struct OrderRules {
-    /// The moving average of each account, in GPU parts.
+    /// The exponential moving average of each account's usage, in GPU parts.
     averages: BTreeMap<AccountKey, f64>,
+    /// When a job of each user's account was last promoted for its age.
     promoted_ms: BTreeMap<AccountKey, u64>,
-    /// The first job, and when time limits said that it would start.
+    /// The first job of the last round, and the time by which it must start, given the time limits
+    /// of the running jobs.
     deadline: Option<(JobId, u64)>,
 }
 
+/// The fair-share accounts of a job: its workspace's, and its owner's within that workspace.
 fn accounts(job: &Job) -> [AccountKey; 2] {
-    [(job.workspace, None), (job.workspace, Some(job.owner))]
+    [(job.workspace, None), user_account(job)]
 }
 
-/// What each running share costs its accounts, in GPU parts; 16 CPUs count as one GPU.
+fn user_account(job: &Job) -> AccountKey {
+    (job.workspace, Some(job.owner))
+}
+
+/// The usage that each allocation adds to each of its accounts, in GPU parts. 16 CPUs count as one
+/// GPU.
 fn running(state: &State) -> impl Iterator<Item = (AccountKey, f64)> {
-    state.allocations.iter().flat_map(|(_, attempt)| {
-        let job = &state.jobs[attempt.job];
-        let cpu_milli: u64 = attempt.shares.iter().map(|share| share.amounts.cpu_milli).sum();
+    state.allocations.iter().flat_map(|(_, allocation)| {
+        let job = &state.jobs[allocation.job];
+        let cpu_milli: u64 =
+            allocation.shares.iter().map(|assignment| assignment.amounts.cpu_milli).sum();
         let parts = size(job) as f64 + (cpu_milli * super::oracle::GPU) as f64 / 16_000.0;
         accounts(job).map(|account| (account, parts))
     })
 }
 
 impl OrderRules {
-    pub(super) fn pass_time(&mut self, state: &State, ms: u64) {
-        let kept = 0.5f64.powf(ms as f64 / state.sharing.settings.half_life_ms as f64);
-        self.averages.values_mut().for_each(|average| *average *= kept);
+    /// Updates the moving averages for an interval in which `state` did not change.
+    pub(super) fn pass_time(&mut self, state: &State, elapsed_ms: u64) {
+        let decay_factor =
+            0.5f64.powf(elapsed_ms as f64 / state.sharing.settings.half_life_ms as f64);
+        self.averages.values_mut().for_each(|average| *average *= decay_factor);
         for (account, parts) in running(state) {
-            *self.averages.entry(account).or_default() += parts * (1.0 - kept);
+            *self.averages.entry(account).or_default() += parts * (1.0 - decay_factor);
         }
     }
 
@@ -51,104 +63,128 @@ impl OrderRules {
     }
 
     pub(super) fn check(&mut self, round: &Round<'_>) -> Result<(), Violation> {
-        let deadline = self.deadline.take();
+        let previous_deadline = self.deadline.take();
         if let Some((id, rule)) = self.first(round).filter(|(id, _)| !round.starts(*id)) {
-            let deadline_ms = deadline.filter(|(job, _)| *job == id).map(|(_, at_ms)| at_ms);
-            self.deadline = check_waiting(round, id, rule, deadline_ms)?.map(|at_ms| (id, at_ms));
+            let same_job_deadline = previous_deadline.filter(|(job_id, _)| *job_id == id);
+            let deadline_at_ms = same_job_deadline.map(|(_, at_ms)| at_ms);
+            self.deadline =
+                check_waiting(round, id, rule, deadline_at_ms)?.map(|at_ms| (id, at_ms));
         }
-        for id in round.planned.plan.decisions.iter().flat_map(|all| &all.promoted) {
+        for id in round.planned.plan.decisions.iter().flat_map(|decisions| &decisions.promoted) {
             let job = &round.state.jobs[*id];
             require(self.is_overdue(round, job), "priority_respected", || {
                 format!("job {id} was promoted early")
             })?;
-            self.promoted_ms.insert(accounts(job)[1], round.now_ms);
+            self.promoted_ms.insert(user_account(job), round.now_ms);
         }
         Ok(())
     }
 
+    /// Whether a job has waited long enough to be promoted, counted from its submission or its
+    /// user's last promotion, whichever is later.
     fn is_overdue(&self, round: &Round<'_>, job: &Job) -> bool {
-        let last_ms = self.promoted_ms.get(&accounts(job)[1]).copied().unwrap_or(0);
-        let period_ms = round.state.queues[job.queue].set.policy().promotes_after_ms();
-        period_ms.is_some_and(|ms| job.submitted.cluster_ms.max(last_ms) + ms <= round.now_ms)
+        let last_promoted_at_ms = self.promoted_ms.get(&user_account(job)).copied().unwrap_or(0);
+        let aging_ms = round.state.queues[job.queue].set.policy().promotes_after_ms();
+        aging_ms.is_some_and(|aging_ms| {
+            job.submitted.cluster_ms.max(last_promoted_at_ms) + aging_ms <= round.now_ms
+        })
     }
 
-    /// The first job and the rule that makes it so; none if that is too close to call.
+    /// The job that should start first, and the invariant that requires that. `None` if the round
+    /// has other constraints, or the fair-share order is too close to call.
     fn first(&self, round: &Round<'_>) -> Option<(JobId, &'static str)> {
         let state = round.is_plain().then_some(round.state)?;
         let queue = round
             .waiting()
             .map(|(_, job)| &state.queues[job.queue].set)
-            .max_by_key(|it| it.priority)?;
+            .max_by_key(|queue_config| queue_config.priority)?;
         let mut jobs: Vec<_> =
             round.waiting().filter(|(_, job)| state.queues[job.queue].set == *queue).collect();
         jobs.sort_by_key(|(id, _)| *id);
         if let Some((id, _)) = jobs.iter().find(|(_, job)| self.is_overdue(round, job)) {
             return Some((*id, "no_starvation"));
         }
-        let rank = |job: &Job| {
-            (
-                round.running(job.workspace) >= round.guarantee(job.workspace),
-                Reverse(job.plan.priority),
-            )
+        let sort_key = |job: &Job| {
+            let has_its_guarantee = round.running(job.workspace) >= round.guarantee(job.workspace);
+            (has_its_guarantee, Reverse(job.plan.priority))
         };
-        let best = jobs.iter().map(|(_, job)| rank(job)).min()?;
-        jobs.retain(|(_, job)| rank(job) == best);
+        let best_key = jobs.iter().map(|(_, job)| sort_key(job)).min()?;
+        jobs.retain(|(_, job)| sort_key(job) == best_key);
         if !queue.policy().fair_share {
-            return Some((jobs[0].0, "priority_respected"));
+            let (oldest_id, _) = jobs[0];
+            return Some((oldest_id, "priority_respected"));
         }
         let mut usage = self.averages.clone();
         running(state).for_each(|(account, parts)| *usage.entry(account).or_default() += parts);
+        // Fair share compares workspaces first, and then the users within one.
         for level in 0..2 {
-            let usage = |job: &Job| {
+            let weighted_usage = |job: &Job| {
                 let weight = state.sharing.entitlement(job.workspace).weight;
                 usage.get(&accounts(job)[level]).unwrap_or(&0.0) / f64::from(weight)
             };
-            let least = jobs.iter().map(|(_, job)| usage(job)).min_by(f64::total_cmp)?;
-            jobs.retain(|(_, job)| usage(job) < least + ROUNDING);
-            jobs.iter()
-                .all(|(_, job)| accounts(job)[level] == accounts(jobs[0].1)[level])
-                .then_some(())?;
+            let lowest_usage =
+                jobs.iter().map(|(_, job)| weighted_usage(job)).min_by(f64::total_cmp)?;
+            jobs.retain(|(_, job)| weighted_usage(job) < lowest_usage + ROUNDING);
+            let (_, oldest_job) = jobs[0];
+            let is_tied =
+                jobs.iter().any(|(_, job)| accounts(job)[level] != accounts(oldest_job)[level]);
+            if is_tied {
+                return None;
+            }
         }
-        Some((jobs[0].0, "fair_share_respected"))
+        let (oldest_id, _) = jobs[0];
+        Some((oldest_id, "fair_share_respected"))
     }
 }
 
-/// Checks the first job while it waits, and returns when it must have started.
+/// Checks that the first job has a reason to wait, and that its start has not moved past the
+/// deadline from the previous round. Returns its new deadline, if time limits determine one.
 fn check_waiting(
     round: &Round<'_>,
     id: JobId,
     rule: &'static str,
-    deadline_ms: Option<u64>,
+    deadline_at_ms: Option<u64>,
 ) -> Result<Option<u64>, Violation> {
     let state = round.state;
     let job = &round.state.jobs[id];
     require(!round.fits(job, |_, _| false), rule, || {
         format!("job {id} is first and fits, but waits")
     })?;
-    let is_stopping = state.allocations.iter().any(|(_, attempt)| attempt.cause.is_some());
-    if is_stopping || !job.plan.any_of.is_empty() || !round.planned.plan.preemptions().is_empty() {
+    let is_any_attempt_stopping =
+        state.allocations.iter().any(|(_, allocation)| allocation.cause.is_some());
+    if is_any_attempt_stopping
+        || !job.plan.any_of.is_empty()
+        || !round.planned.plan.preemptions().is_empty()
+    {
         return Ok(None);
     }
-    let end_ms = |attempt: &Allocation| {
-        let plan = &state.jobs[attempt.job].plan;
-        Some(attempt.granted_ms + plan.time_limit_ms? + plan.grace_ms)
+    let released_at_ms = |allocation: &Allocation| {
+        let compiled = &state.jobs[allocation.job].plan;
+        Some(allocation.granted_ms + compiled.time_limit_ms? + compiled.grace_ms)
     };
-    let ends = state.allocations.iter().filter_map(|(_, attempt)| end_ms(attempt));
-    let start_ms = ends
-        .filter(|at_ms| round.fits(job, |_, it| end_ms(it).is_some_and(|ms| ms <= *at_ms)))
-        .min();
-    let is_kept = start_ms.unwrap_or(u64::MAX) <= deadline_ms.unwrap_or(u64::MAX);
-    require(is_kept, "start_not_delayed", || {
-        format!("job {id} moved from {deadline_ms:?} to {start_ms:?}")
+    let release_times =
+        state.allocations.iter().filter_map(|(_, allocation)| released_at_ms(allocation));
+    let fits_at = |at_ms: &u64| {
+        round.fits(job, |_, allocation| {
+            released_at_ms(allocation).is_some_and(|release_ms| release_ms <= *at_ms)
+        })
+    };
+    let starts_at_ms = release_times.filter(fits_at).min();
+    let meets_deadline = starts_at_ms.unwrap_or(u64::MAX) <= deadline_at_ms.unwrap_or(u64::MAX);
+    require(meets_deadline, "start_not_delayed", || {
+        format!("job {id} moved from {deadline_at_ms:?} to {starts_at_ms:?}")
     })?;
     let waited_ms = round.now_ms - job.submitted.cluster_ms;
-    if start_ms.is_none() && waited_ms >= EXTENSION_MS * state.nodes.len() as u64 {
-        let mut shares =
+    // Without time limits, the job's hold has by now extended to every node. So no other job may
+    // start on a node that lacks the free GPUs for it.
+    if starts_at_ms.is_none() && waited_ms >= EXTENSION_MS * state.nodes.len() as u64 {
+        let mut assignments =
             round.planned.plan.placements.iter().flat_map(|placement| &placement.shares);
-        let refilled = shares.find(|share| !round.has_room(job, share.node, |_, _| false));
-        require(refilled.is_none(), "no_starvation", || {
-            format!("job {id} waits for {refilled:?}")
+        let placed_on_needed_node =
+            assignments.find(|assignment| !round.has_room(job, assignment.node, |_, _| false));
+        require(placed_on_needed_node.is_none(), "no_starvation", || {
+            format!("job {id} waits for {placed_on_needed_node:?}")
         })?;
     }
-    Ok(start_ms)
+    Ok(starts_at_ms)
 }

@@ -1,4 +1,5 @@
-//! Preemption takes only what it may and needs, guarantees are kept, and reserved nodes are free.
+//! Invariants of preemption: only eligible and necessary victims are preempted, guarantees are
+//! kept, and reserved nodes run no other workspace's jobs.
 
 use super::oracle::{Round, size};
 use super::require;
@@ -10,7 +11,7 @@ use yard_scheduler::HoldKind;
 
 #[derive(Default)]
 pub(super) struct PreemptionRules {
-    /// Preemptions whose job has not started since.
+    /// The preemptions whose preempting job has not started yet.
     underway: Vec<Preemption>,
 }
 
@@ -18,37 +19,43 @@ impl PreemptionRules {
     pub(super) fn check(&mut self, round: &Round<'_>) -> Result<(), Violation> {
         let state = round.state;
         let plan = &round.planned.plan;
-        // A reservation may take the nodes in the meantime, and a repair the quota.
-        let is_certain =
+        // A preempting job is not sure to get the freed resources if a reservation can take the
+        // nodes in the meantime, or a repair can take its quota.
+        let is_start_certain =
             state.sharing.reservations.is_empty() && state.holdings.limits().next().is_none();
-        self.underway.retain(|it| {
-            is_certain && !round.starts(it.job) && round.waiting().any(|(id, _)| id == it.job)
+        self.underway.retain(|preemption| {
+            is_start_certain
+                && !round.starts(preemption.job)
+                && round.waiting().any(|(id, _)| id == preemption.job)
         });
-        for placed in plan.placements.iter().flat_map(|placement| &placement.shares) {
+        for assignment in plan.placements.iter().flat_map(|placement| &placement.shares) {
             let overlaps = |held: &ShareChoice| {
-                let mut devices = held.gpus.devices.positions();
-                held.node == placed.node
-                    && devices.any(|at| placed.gpus.devices.positions().any(|it| it == at))
+                let is_assigned =
+                    |held_gpu| assignment.gpus.devices.positions().any(|gpu| gpu == held_gpu);
+                held.node == assignment.node && held.gpus.devices.positions().any(is_assigned)
             };
-            let robbed = self.underway.iter().find(|it| it.shares.iter().any(overlaps));
-            require(robbed.is_none(), "freed_resources_held", || {
-                format!("{placed:?} takes from {robbed:?}")
+            let robbed_preemption =
+                self.underway.iter().find(|preemption| preemption.shares.iter().any(overlaps));
+            require(robbed_preemption.is_none(), "freed_resources_held", || {
+                format!("{assignment:?} takes from {robbed_preemption:?}")
             })?;
         }
-        self.underway.extend(plan.preemptions().iter().filter(|_| is_certain).cloned());
+        self.underway.extend(plan.preemptions().iter().filter(|_| is_start_certain).cloned());
         plan.preemptions().iter().try_for_each(|preemption| check_victims(round, preemption))?;
         check_first_hold(round)?;
         check_reservations(round)
     }
 }
 
-fn is_exposed(round: &Round<'_>, attempt: &Allocation) -> bool {
-    let job = &round.state.jobs[attempt.job];
+/// Whether an attempt may be preempted now: it is preemptible, and has had its minimum run time.
+fn is_exposed(round: &Round<'_>, allocation: &Allocation) -> bool {
+    let job = &round.state.jobs[allocation.job];
     let queue = &round.state.queues[job.queue].set;
     job.plan.preemptible.unwrap_or(queue.preemptible)
-        && attempt.granted_ms + queue.policy().min_run_ms <= round.now_ms
+        && allocation.granted_ms + queue.policy().min_run_ms <= round.now_ms
 }
 
+/// Whether the job's workspace stays within its guarantee if the job starts.
 fn is_guaranteed(round: &Round<'_>, job: &Job) -> bool {
     round.running(job.workspace) + size(job) <= round.guarantee(job.workspace)
 }
@@ -56,57 +63,70 @@ fn is_guaranteed(round: &Round<'_>, job: &Job) -> bool {
 fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Violation> {
     let state = round.state;
     let job = &round.state.jobs[preemption.job];
-    let rank = |job: &Job| (state.queues[job.queue].set.priority, job.plan.priority);
+    let precedence = |job: &Job| (state.queues[job.queue].set.priority, job.plan.priority);
     let victims = || preemption.victims.iter().map(|id| &state.allocations[*id]);
-    for attempt in victims() {
-        let victim = &state.jobs[attempt.job];
-        let what = || format!("job {}: {preemption:?}", attempt.job);
-        let is_enabled = state.queues[job.queue].set.policy().preempts;
-        require(is_enabled && is_exposed(round, attempt), "preemption_allowed", what)?;
-        let is_foreign = victim.workspace != job.workspace;
+    for allocation in victims() {
+        let victim = &state.jobs[allocation.job];
+        let message = || format!("job {}: {preemption:?}", allocation.job);
+        let is_preemption_enabled = state.queues[job.queue].set.policy().preempts;
         require(
-            rank(job) > rank(victim) || is_foreign && is_guaranteed(round, job),
+            is_preemption_enabled && is_exposed(round, allocation),
+            "preemption_allowed",
+            message,
+        )?;
+        let is_other_workspace = victim.workspace != job.workspace;
+        require(
+            precedence(job) > precedence(victim) || is_other_workspace && is_guaranteed(round, job),
             "priority_respected",
-            what,
+            message,
         )?;
         // Only the last victim of a workspace may take it below its guarantee.
-        let jobs = victims().map(|attempt| &state.jobs[attempt.job]);
-        let sizes: Vec<u64> =
-            jobs.filter(|it| it.workspace == victim.workspace).map(size).collect();
-        let earlier = sizes.iter().sum::<u64>() - sizes.iter().min().unwrap_or(&0);
-        let borrows = round.running(victim.workspace) - earlier > round.guarantee(victim.workspace);
-        require(!is_foreign || borrows, "guarantee_kept", what)?;
+        let victim_jobs = victims().map(|allocation| &state.jobs[allocation.job]);
+        let victim_sizes: Vec<u64> =
+            victim_jobs.filter(|other| other.workspace == victim.workspace).map(size).collect();
+        let parts_before_last_victim =
+            victim_sizes.iter().sum::<u64>() - victim_sizes.iter().min().unwrap_or(&0);
+        let is_above_guarantee = round.running(victim.workspace) - parts_before_last_victim
+            > round.guarantee(victim.workspace);
+        require(!is_other_workspace || is_above_guarantee, "guarantee_kept", message)?;
     }
     Ok(())
 }
 
-/// The first decision of a round depends on the state alone, so it can be checked exactly.
+/// Checks the round's first hold: a job within its guarantee preempts if it can, and no victim is
+/// unnecessary. Only the first decision depends on the state alone, so only it can be checked
+/// exactly.
 fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
-    let first = round.planned.claims.holds.first().filter(|hold| hold.placements_before == 0);
-    let Some(hold) = first.filter(|_| round.is_plain()) else { return Ok(()) };
+    let first_hold = round.planned.claims.holds.first().filter(|hold| hold.placements_before == 0);
+    let Some(hold) = first_hold.filter(|_| round.is_plain()) else { return Ok(()) };
     let state = round.state;
     let job = &round.state.jobs[hold.job];
     if hold.kind == HoldKind::Waiting && state.queues[job.queue].set.policy().preempts {
-        let is_borrower =
-            |attempt: &Allocation| round.guarantee(state.jobs[attempt.job].workspace) == 0;
-        let could_reclaim = is_guaranteed(round, job)
-            && round
-                .fits(job, |_, it| it.cause.is_none() && is_exposed(round, it) && is_borrower(it));
+        let has_no_guarantee =
+            |allocation: &Allocation| round.guarantee(state.jobs[allocation.job].workspace) == 0;
+        let is_reclaimable = |_, allocation: &Allocation| {
+            allocation.cause.is_none()
+                && is_exposed(round, allocation)
+                && has_no_guarantee(allocation)
+        };
+        let could_reclaim = is_guaranteed(round, job) && round.fits(job, is_reclaimable);
         return require(!could_reclaim, "guarantee_kept", || {
             format!("job {} reclaims nothing", hold.job)
         });
     }
-    let is_it = |it: &&Preemption| {
-        let held = hold.shares.iter().map(|share| (share.node, share.gpus));
-        it.job == hold.job && held.eq(it.shares.iter().map(|share| (share.node, share.gpus)))
+    let is_for_hold = |preemption: &&Preemption| {
+        let node_and_gpus = |assignment: &ShareChoice| (assignment.node, assignment.gpus);
+        let held = hold.shares.iter().map(|assignment| (assignment.node, assignment.gpus));
+        preemption.job == hold.job && held.eq(preemption.shares.iter().map(node_and_gpus))
     };
-    let victims =
-        round.planned.plan.preemptions().first().filter(is_it).map_or(&[][..], |it| &it.victims);
-    victims.iter().try_for_each(|spared| {
-        let fits =
-            round.fits(job, |id, it| it.cause.is_some() || id != *spared && victims.contains(&id));
-        require(!fits, "victims_needed", || {
-            format!("job {} does not need allocation {spared}", hold.job)
+    let preemption = round.planned.plan.preemptions().first().filter(is_for_hold);
+    let victims = preemption.map_or(&[][..], |preemption| &preemption.victims);
+    victims.iter().try_for_each(|spared_victim| {
+        let fits_without_it = round.fits(job, |id, allocation| {
+            allocation.cause.is_some() || id != *spared_victim && victims.contains(&id)
+        });
+        require(!fits_without_it, "victims_needed", || {
+            format!("job {} does not need allocation {spared_victim}", hold.job)
         })
     })
 }
@@ -114,9 +134,10 @@ fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
 fn check_reservations(round: &Round<'_>) -> Result<(), Violation> {
     let state = round.state;
     for (name, reservation) in state.sharing.reservations.iter() {
-        let running = state.allocations.iter().filter(|(_, attempt)| attempt.cause.is_none());
-        let mut nodes = running.flat_map(|(_, it)| it.nodes().map(|node| (it.job, node)));
-        let intruder = nodes.find(|(job, node)| {
+        let running = state.allocations.iter().filter(|(_, allocation)| allocation.cause.is_none());
+        let mut job_nodes = running
+            .flat_map(|(_, allocation)| allocation.nodes().map(|node| (allocation.job, node)));
+        let intruder = job_nodes.find(|(job, node)| {
             reservation.window.from_ms <= round.now_ms
                 && reservation.nodes.contains(node)
                 && state.jobs[*job].workspace != reservation.window.workspace

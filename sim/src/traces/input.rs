@@ -1,4 +1,4 @@
-//! From rows to nodes and jobs.
+//! Converts the rows of CSV files into nodes and jobs.
 
 use super::table::{self, Row};
 use super::{Estimates, Options};
@@ -13,19 +13,21 @@ pub(super) const GPU: u64 = GPU_PARTS as u64;
 
 #[derive(Clone)]
 pub(super) struct Job {
+    /// Counted from the start of the trace.
     pub(super) submit_ms: u64,
-    /// None: it never ran in the original cluster.
+    /// `None` if the job never ran in the original cluster.
     pub(super) duration_ms: Option<u64>,
     pub(super) limit_ms: Option<u64>,
     pub(super) user: String,
     pub(super) group: Group,
-    /// The totals over its nodes, as the trace has them.
+    /// The totals over all its nodes, as the trace gives them: before rounding.
     pub(super) gpu_parts: u64,
     pub(super) cpu_milli: u64,
 }
 
+/// The cluster's nodes: read from the node file, or else identical ones as the options describe.
 pub(super) fn nodes(options: &Options) -> Result<Vec<Resources>, String> {
-    let node = |cpu_milli, memory_bytes, gpus, model: &str| Resources {
+    let new_node = |cpu_milli, memory_bytes, gpus, model: &str| Resources {
         amounts: Amounts { cpu_milli, memory_bytes, disk_bytes: 0 },
         gpus,
         gpu_model: if model.is_empty() { "gpu".into() } else { model.to_lowercase().into() },
@@ -39,7 +41,7 @@ pub(super) fn nodes(options: &Options) -> Result<Vec<Resources>, String> {
                 .ok()
                 .filter(|gpus| *gpus <= 64)
                 .ok_or(format!("gpus is {gpus}; at most 64 are allowed"))?;
-            Ok(node(
+            Ok(new_node(
                 row.required("cpus", 1_000)?,
                 row.required("mem_mib", MIB)?,
                 gpus,
@@ -47,15 +49,19 @@ pub(super) fn nodes(options: &Options) -> Result<Vec<Resources>, String> {
             ))
         });
     }
-    let count = options.nodes.ok_or("describe the cluster with --nodes or --node-file")?;
+    let node_count = options.nodes.ok_or("describe the cluster with --nodes or --node-file")?;
     let cpus = options.cpus_per_node.unwrap_or(u32::from(12 * options.gpus_per_node).max(1));
-    Ok(vec![node(u64::from(cpus) * 1_000, 1 << 40, options.gpus_per_node, ""); count as usize])
+    Ok(vec![
+        new_node(u64::from(cpus) * 1_000, 1 << 40, options.gpus_per_node, "");
+        node_count as usize
+    ])
 }
 
-/// A job on the fewest nodes that hold it, with equal shares that are rounded up.
+/// Parses a job. It gets the fewest nodes that can hold it, and its resources are divided equally
+/// among them, rounded up.
 pub(super) fn job(
     row: &Row<'_>,
-    cluster: &[Resources],
+    cluster_nodes: &[Resources],
     estimates: Estimates,
 ) -> Result<Job, String> {
     let gpu_parts = row.number("gpus_total", GPU_PARTS.into())?.unwrap_or(0);
@@ -63,14 +69,18 @@ pub(super) fn job(
         None if gpu_parts == 0 => return Err("it has neither cpus nor gpus_total".into()),
         cpu_milli => cpu_milli.unwrap_or(0),
     };
-    let largest = |of: fn(&Resources) -> u64| cluster.iter().map(of).max().unwrap_or(0).max(1);
-    let by_gpus = gpu_parts.div_ceil(largest(|node| node.gpus.into()) * GPU);
-    let by_cpus = cpu_milli.div_ceil(largest(|node| node.amounts.cpu_milli));
-    let nodes = by_gpus.max(by_cpus).max(1);
-    if nodes > GANG_NODES_MAX.into() {
-        return Err(format!("the job needs {nodes} nodes; at most {GANG_NODES_MAX} are allowed"));
+    let node_max = |amount_of: fn(&Resources) -> u64| {
+        cluster_nodes.iter().map(amount_of).max().unwrap_or(0).max(1)
+    };
+    let nodes_for_gpus = gpu_parts.div_ceil(node_max(|node| node.gpus.into()) * GPU);
+    let nodes_for_cpus = cpu_milli.div_ceil(node_max(|node| node.amounts.cpu_milli));
+    let node_count = nodes_for_gpus.max(nodes_for_cpus).max(1);
+    if node_count > GANG_NODES_MAX.into() {
+        return Err(format!(
+            "the job needs {node_count} nodes; at most {GANG_NODES_MAX} are allowed"
+        ));
     }
-    let count = match gpu_parts.div_ceil(nodes) {
+    let count = match gpu_parts.div_ceil(node_count) {
         0 => GpuCount::None,
         parts @ ..GPU => GpuCount::Part(parts as u16),
         parts => GpuCount::Whole(parts.div_ceil(GPU) as u16),
@@ -78,22 +88,33 @@ pub(super) fn job(
     let memory_bytes = row.number("mem_mib", MIB)?.unwrap_or(0);
     let group = Group {
         name: "main".into(),
-        nodes_min: nodes as u32,
-        nodes_max: nodes as u32,
+        nodes_min: node_count as u32,
+        nodes_max: node_count as u32,
         ranks_per_node: 1,
-        cpus: RequestedAmount::Exactly(cpu_milli.div_ceil(nodes).max(10)),
-        memory: RequestedAmount::Exactly(memory_bytes.div_ceil(nodes).max(MIB.into())),
+        cpus: RequestedAmount::Exactly(cpu_milli.div_ceil(node_count).max(10)),
+        memory: RequestedAmount::Exactly(memory_bytes.div_ceil(node_count).max(MIB.into())),
         disk: Bytes(0),
         gpus: GpuRequest { count, ..GpuRequest::NONE },
     };
     let duration_ms = row.number("duration_s", 1_000)?;
-    let limit_ms = match estimates {
+    let time_limit_ms = match estimates {
         Estimates::Perfect => duration_ms,
-        Estimates::User => row.number("limit_s", 1_000)?.map(|ms| ms.max(duration_ms.unwrap_or(0))),
+        Estimates::User => {
+            row.number("limit_s", 1_000)?.map(|limit_ms| limit_ms.max(duration_ms.unwrap_or(0)))
+        }
     };
-    // One millisecond more for all, so that a job that uses its whole limit does not time out.
-    let limit_ms = limit_ms.map(|ms| ms + 1).filter(|ms| *ms <= DURATION_MS_MAX);
-    let submit_ms = row.required("submit_s", 1_000)?;
+    // The extra millisecond keeps a job that runs for exactly its limit from timing out.
+    let time_limit_ms =
+        time_limit_ms.map(|limit_ms| limit_ms + 1).filter(|limit_ms| *limit_ms <= DURATION_MS_MAX);
+    let submit_at_ms = row.required("submit_s", 1_000)?;
     let user = row.text("user").into();
-    Ok(Job { submit_ms, duration_ms, limit_ms, user, group, gpu_parts, cpu_milli })
+    Ok(Job {
+        submit_ms: submit_at_ms,
+        duration_ms,
+        limit_ms: time_limit_ms,
+        user,
+        group,
+        gpu_parts,
+        cpu_milli,
+    })
 }

@@ -78,7 +78,7 @@ enum Victims {
     Newest,
 }
 
-/// A result: name, value and unit.
+/// One measured result: its name, value and unit.
 pub type Metric = (&'static str, f64, &'static str);
 
 /// Replays a trace.
@@ -97,14 +97,17 @@ mod tests {
     use super::*;
     use clap::{Command, FromArgMatches as _};
 
+    /// Replays `csv` with these command-line arguments, and returns the value of one metric.
     fn metric(arguments: &str, csv: &str, name: &str) -> Result<f64, String> {
-        let line = format!("replay --trace unused {arguments}");
+        let command_line = format!("replay --trace unused {arguments}");
         let matches =
-            Options::augment_args(Command::new("replay")).get_matches_from(line.split(' '));
+            Options::augment_args(Command::new("replay")).get_matches_from(command_line.split(' '));
         let options = Options::from_arg_matches(&matches).unwrap();
         let nodes = input::nodes(&options)?;
         let jobs = table::parse(csv, |row| input::job(row, &nodes, options.estimates))?;
-        Ok(run::run(&options, &nodes, jobs)?.iter().find(|metric| metric.0 == name).unwrap().1)
+        let metrics = run::run(&options, &nodes, jobs)?;
+        let (_, value, _) = metrics.iter().find(|(metric_name, ..)| *metric_name == name).unwrap();
+        Ok(*value)
     }
 
     #[test]
@@ -112,22 +115,30 @@ mod tests {
         // The second job needs all four CPUs at 100 s. One of the last two can run before it.
         let csv =
             "\u{feff}submit_s,duration_s,\"cpus\"\r\n0,100,2\r\n0,100,4\r\n0,80,2\r\n0,40,2\r\n";
-        for cluster in ["--nodes 4", "--nodes 1 --cpus-per-node 4"] {
-            let run = |policy: &str, name| {
-                metric(&format!("{cluster} --estimates perfect --policy {policy}"), csv, name)
+        for cluster_flags in ["--nodes 4", "--nodes 1 --cpus-per-node 4"] {
+            let metric_under = |policy: &str, name| {
+                metric(&format!("{cluster_flags} --estimates perfect --policy {policy}"), csv, name)
                     .unwrap()
             };
-            assert_eq!(["fifo", "easy"].map(|policy| run(policy, "wait_mean")), [125.0, 75.0]);
-            assert_eq!(["easy", "easy-sjbf"].map(|policy| run(policy, "makespan")), [240.0, 280.0]);
+            assert_eq!(
+                ["fifo", "easy"].map(|policy| metric_under(policy, "wait_mean")),
+                [125.0, 75.0]
+            );
+            assert_eq!(
+                ["easy", "easy-sjbf"].map(|policy| metric_under(policy, "makespan")),
+                [240.0, 280.0]
+            );
         }
     }
 
     #[test]
     fn bad_rows_are_named_and_jobs_that_never_fit_are_counted() {
-        let run = |rows| {
+        let jobs_not_run = |rows| {
             metric("--nodes 2", &format!("submit_s,duration_s,cpus\n{rows}"), "jobs_not_run")
         };
-        assert!(run("0,1,1\n0,x,1").unwrap_err().starts_with("line 3: duration_s is \"x\""));
-        assert_eq!(run("0,1,1\n0,1,3\n0,,1"), Ok(2.0));
+        assert!(
+            jobs_not_run("0,1,1\n0,x,1").unwrap_err().starts_with("line 3: duration_s is \"x\"")
+        );
+        assert_eq!(jobs_not_run("0,1,1\n0,1,3\n0,,1"), Ok(2.0));
     }
 }

@@ -17,14 +17,15 @@ use yard_core::sharing::{Backfill, Entitlement, QueuePolicy, SharingCommand};
 use yard_scheduler::{Budget, Cache, Policy, VictimChoice, plan};
 
 const CHECKPOINT_MS: u64 = 30 * 60_000;
-/// The size from which a job counts for `large_wait_p99`.
+/// A job with at least this many GPU parts counts for the metric `large_wait_p99`.
 const LARGE_GPU_PARTS: u64 = 32 * GPU;
 
-/// A job that was submitted.
+/// A submitted job and its progress.
 struct Record {
     job: Job,
-    /// Its work after its last checkpoint.
+    /// The run time that the job still needs, counted from its last checkpoint.
     left_ms: u64,
+    /// When the job finished, counted from the start of the trace.
     end_ms: Option<u64>,
 }
 
@@ -37,13 +38,14 @@ struct Replay {
     policy: Policy,
     template: JobPlan,
     tenants: BTreeMap<String, Tenant>,
-    /// By job id.
+    /// Indexed by job id.
     records: Vec<Record>,
     /// When each attempt next checkpoints or exits.
     events: BTreeSet<(u64, AllocationId)>,
     wake_ms: Option<u64>,
+    /// The real time that each scheduling round took.
     plan_ms: Vec<f64>,
-    /// The GPU-hours that each preemption lost.
+    /// The work that each preempted attempt lost.
     losses: Vec<f64>,
 }
 
@@ -61,7 +63,7 @@ pub(super) fn run(
         ));
     }
     let mut replay = Replay::new(options, nodes, &users);
-    let all = jobs.len();
+    let trace_job_count = jobs.len();
     let mut metrics = match options.arrive_pct {
         Some(_) if replay.gpu_parts == 0 || jobs.iter().all(|job| job.gpu_parts == 0) => {
             return Err("--arrive-pct needs GPUs in the cluster and in the trace".into());
@@ -71,7 +73,7 @@ pub(super) fn run(
             jobs.retain(|job| job.duration_ms.is_some());
             jobs.sort_by_key(|job| job.submit_ms);
             replay.play(jobs);
-            replay.metrics(all).ok_or("no job of the trace fits the cluster")?
+            replay.metrics(trace_job_count).ok_or("no job of the trace fits the cluster")?
         }
     };
     metrics.push(("plan_ms_p99", percentile(&mut replay.plan_ms, 99), "ms"));
@@ -81,7 +83,7 @@ pub(super) fn run(
 impl Replay {
     fn new(options: &Options, nodes: &[Resources], users: &BTreeSet<&String>) -> Replay {
         let mut cluster = InstantCluster::new();
-        let preempts = options.preempt.is_some();
+        let is_preemption_enabled = options.preempt.is_some();
         nodes.iter().for_each(|node| cluster.join(node));
         let policy = Some(QueuePolicy {
             backfill: match options.policy {
@@ -91,26 +93,32 @@ impl Replay {
             },
             backfill_depth: options.backfill_depth,
             fair_share: options.policy == PolicyName::Fair,
-            preempts,
+            preempts: is_preemption_enabled,
             ..QueuePolicy::DEFAULT
         });
-        let queue = QueueChange { policy, preemptible: preempts, ..QueueChange::default() };
+        let queue =
+            QueueChange { policy, preemptible: is_preemption_enabled, ..QueueChange::default() };
         cluster.apply(ADMIN, &Command::Holder(Holder::SetQueue(QueueId(0), queue)));
         let gpu_parts: u64 = nodes.iter().map(|node| u64::from(node.gpus) * GPU).sum();
         let cpu_milli: u64 = nodes.iter().map(|node| node.amounts.cpu_milli).sum();
         let tenants: BTreeMap<_, _> =
             users.iter().map(|user| ((*user).clone(), cluster.add_tenant())).collect();
-        for (workspace, _) in tenants.values().filter(|_| preempts) {
-            let [gpu_parts, cpu_milli] = [gpu_parts, cpu_milli].map(|all| all / users.len() as u64);
-            let equal = Entitlement { weight: 1, gpu_parts, cpu_milli };
-            cluster.apply(ADMIN, &Command::Sharing(SharingCommand::Entitle(*workspace, equal)));
+        for (workspace, _) in tenants.values().filter(|_| is_preemption_enabled) {
+            let [gpu_parts, cpu_milli] =
+                [gpu_parts, cpu_milli].map(|total| total / users.len() as u64);
+            let equal_entitlement = Entitlement { weight: 1, gpu_parts, cpu_milli };
+            cluster.apply(
+                ADMIN,
+                &Command::Sharing(SharingCommand::Entitle(*workspace, equal_entitlement)),
+            );
         }
         let victims = match options.preempt {
             Some(Victims::Newest) => VictimChoice::Newest,
             Some(Victims::LeastLostWork) | None => VictimChoice::LeastLostWork,
         };
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
-        let checkpoint = preempts.then_some(CheckpointPolicy { notice_ms: 0, max_grace_ms: 0 });
+        let checkpoint =
+            is_preemption_enabled.then_some(CheckpointPolicy { notice_ms: 0, max_grace_ms: 0 });
         Replay {
             start_ms: cluster.now_ms,
             cluster,
@@ -129,46 +137,48 @@ impl Replay {
     }
 
     fn submit(&mut self, job: Job) {
-        let mut plan = JobPlan { time_limit_ms: job.limit_ms, ..self.template.clone() };
-        plan.shape.groups = vec![job.group.clone()];
-        self.cluster.submit(self.tenants[&job.user], QueueId(0), plan);
+        let mut compiled = JobPlan { time_limit_ms: job.limit_ms, ..self.template.clone() };
+        compiled.shape.groups = vec![job.group.clone()];
+        self.cluster.submit(self.tenants[&job.user], QueueId(0), compiled);
         self.records.push(Record { left_ms: job.duration_ms.unwrap_or(0), job, end_ms: None });
     }
 
+    /// Submits each job at its time in the trace, and runs until no event remains.
     fn play(&mut self, jobs: Vec<Job>) {
-        let all = jobs.len();
-        let shows_progress = std::io::stderr().is_terminal();
-        let start_ms = self.start_ms;
+        let job_count = jobs.len();
+        let should_show_progress = std::io::stderr().is_terminal();
+        let started_at_ms = self.start_ms;
         let mut jobs = jobs.into_iter().peekable();
         loop {
-            let submit_ms = jobs.peek().map(|job| start_ms + job.submit_ms);
-            let times = [submit_ms, self.events.first().map(|(at_ms, _)| *at_ms), self.wake_ms];
-            let Some(now_ms) = times.into_iter().flatten().min() else { return };
+            let next_submit_at_ms = jobs.peek().map(|job| started_at_ms + job.submit_ms);
+            let event_times =
+                [next_submit_at_ms, self.events.first().map(|(at_ms, _)| *at_ms), self.wake_ms];
+            let Some(now_ms) = event_times.into_iter().flatten().min() else { return };
             self.cluster.now_ms = now_ms;
-            let mut is_due = [submit_ms, self.wake_ms].contains(&Some(now_ms));
+            let mut should_schedule = [next_submit_at_ms, self.wake_ms].contains(&Some(now_ms));
             while let Some(&(_, id)) = self.events.first().filter(|(at_ms, _)| *at_ms == now_ms) {
                 self.events.pop_first();
-                is_due |= self.advance(id);
+                should_schedule |= self.advance(id);
             }
-            while let Some(job) = jobs.next_if(|job| start_ms + job.submit_ms == now_ms) {
+            while let Some(job) = jobs.next_if(|job| started_at_ms + job.submit_ms == now_ms) {
                 self.submit(job);
-                if shows_progress && self.records.len().is_multiple_of(500) {
-                    eprint!("{} of {all} jobs\r", self.records.len());
+                if should_show_progress && self.records.len().is_multiple_of(500) {
+                    eprint!("{} of {job_count} jobs\r", self.records.len());
                 }
             }
-            if is_due {
+            if should_schedule {
                 self.schedule();
             }
         }
     }
 
-    /// An attempt checkpoints or exits. Returns whether it exited.
+    /// Lets an attempt checkpoint, or exit if its work is done. Returns whether it exited.
     fn advance(&mut self, id: AllocationId) -> bool {
         let Some(allocation) = self.cluster.state.allocations.get(id) else { return false };
-        let record = &mut self.records[allocation.job.0 as usize];
-        record.left_ms -= self.cluster.now_ms - allocation.unsaved_since_ms();
-        if record.left_ms == 0 {
-            record.end_ms = Some(self.cluster.now_ms - self.start_ms);
+        let progress = &mut self.records[allocation.job.0 as usize];
+        progress.left_ms -= self.cluster.now_ms - allocation.unsaved_since_ms();
+        if progress.left_ms == 0 {
+            progress.end_ms = Some(self.cluster.now_ms - self.start_ms);
             self.cluster.exit(id);
             return true;
         }
@@ -177,20 +187,23 @@ impl Replay {
         false
     }
 
+    /// Schedules an attempt's next checkpoint, or its exit if that comes first.
     fn work(&mut self, id: AllocationId) {
-        let left_ms = self.records[self.cluster.state.allocations[id].job.0 as usize].left_ms;
-        let for_ms = self.template.checkpoint.map_or(left_ms, |_| left_ms.min(CHECKPOINT_MS));
-        self.events.insert((self.cluster.now_ms + for_ms, id));
+        let remaining_ms = self.records[self.cluster.state.allocations[id].job.0 as usize].left_ms;
+        let delay_ms =
+            self.template.checkpoint.map_or(remaining_ms, |_| remaining_ms.min(CHECKPOINT_MS));
+        self.events.insert((self.cluster.now_ms + delay_ms, id));
     }
 
+    /// Runs scheduling rounds until one has an empty plan. Preempted attempts exit immediately.
     fn schedule(&mut self) {
         self.wake_ms = None;
         while !self.cluster.state.pending.is_empty() {
             let now_ms = self.cluster.now_ms;
-            let begin = Instant::now();
+            let round_started_at = Instant::now();
             let planned =
                 plan(&mut self.cache, &self.cluster.state, now_ms, &self.policy, Budget::UNLIMITED);
-            self.plan_ms.push(begin.elapsed().as_secs_f64() * 1e3);
+            self.plan_ms.push(round_started_at.elapsed().as_secs_f64() * 1e3);
             self.wake_ms = planned.wake_ms;
             if planned.plan.is_empty() {
                 return;
@@ -200,70 +213,89 @@ impl Replay {
             for id in preemptions.into_iter().flat_map(|preemption| preemption.victims) {
                 let victim = &self.cluster.state.allocations[id];
                 assert!(victim.cause.is_some(), "apply refused to preempt allocation {id}");
-                let lost = (now_ms - victim.unsaved_since_ms()) * victim.holding().gpu_parts;
-                self.losses.push(lost as f64 / (GPU * 3_600_000) as f64);
+                let lost_gpu_part_ms =
+                    (now_ms - victim.unsaved_since_ms()) * victim.holding().gpu_parts;
+                self.losses.push(lost_gpu_part_ms as f64 / (GPU * 3_600_000) as f64);
                 self.cluster.exit(id);
             }
         }
     }
 
-    /// Every job arrives once, and then random ones again. A job that does not fit is dropped.
-    fn pack(&mut self, mut jobs: Vec<Job>, percent: u64, seed: u64) -> Vec<Metric> {
+    /// Measures packing. Jobs arrive and never finish, until they have requested `arrive_percent`
+    /// of the GPUs: first each job once in random order, and then random repeats. A job that does
+    /// not fit is dropped.
+    fn pack(&mut self, mut jobs: Vec<Job>, arrive_percent: u64, seed: u64) -> Vec<Metric> {
         let mut rng = Rng::new(seed, 0);
         jobs.sort_by_cached_key(|_| rng.bits());
-        let again = std::iter::repeat_with(|| &jobs[rng.below(jobs.len() as u64) as usize]);
-        let mut requested = 0;
-        let mut allocated = 0;
-        let mut dropped = 0.0;
-        for job in jobs.iter().chain(again) {
-            requested += job.gpu_parts;
-            if requested * 100 > self.gpu_parts * percent {
+        let repeats = std::iter::repeat_with(|| &jobs[rng.below(jobs.len() as u64) as usize]);
+        let mut requested_parts = 0;
+        let mut allocated_parts = 0;
+        let mut dropped_count = 0.0;
+        for job in jobs.iter().chain(repeats) {
+            requested_parts += job.gpu_parts;
+            if requested_parts * 100 > self.gpu_parts * arrive_percent {
                 break;
             }
             self.submit(Job { limit_ms: None, ..job.clone() });
             self.schedule();
-            if let Some(waiting) = self.cluster.state.pending.first().map(|(key, ())| key.job) {
-                self.cluster.cancel(waiting);
-                dropped += 1.0;
+            if let Some(pending_job) = self.cluster.state.pending.first().map(|(key, ())| key.job) {
+                self.cluster.cancel(pending_job);
+                dropped_count += 1.0;
             } else {
-                allocated += job.gpu_parts;
+                allocated_parts += job.gpu_parts;
             }
         }
-        let percent = 100.0 * allocated as f64 / self.gpu_parts as f64;
-        vec![("jobs_not_run", dropped, "jobs"), ("gpu_alloc_pct", percent, "%")]
+        let allocated_percent = 100.0 * allocated_parts as f64 / self.gpu_parts as f64;
+        vec![("jobs_not_run", dropped_count, "jobs"), ("gpu_alloc_pct", allocated_percent, "%")]
     }
 
-    fn metrics(&self, all: usize) -> Option<Vec<Metric>> {
-        let done = || self.records.iter().filter(|record| record.end_ms.is_some());
-        let first_ms = done().map(|record| record.job.submit_ms).min()?;
-        let makespan = (done().filter_map(|record| record.end_ms).max()? - first_ms) as f64 / 1e3;
-        let run = |it: &Record| it.job.duration_ms.unwrap_or(0) as f64 / 1e3;
-        let jct = |it: &Record| (it.end_ms.unwrap_or(0) - it.job.submit_ms) as f64 / 1e3;
-        let wait = |it: &Record| jct(it) - run(it);
-        let mean =
-            |of: &dyn Fn(&Record) -> f64| done().map(of).sum::<f64>() / done().count() as f64;
-        let used = |of: fn(&Job) -> u64, capacity: u64| {
-            let work: f64 = done().map(|it| run(it) * of(&it.job) as f64).sum();
-            work / (capacity as f64 * makespan).max(1.0)
+    /// The metrics of a finished replay; `None` if no job ran. JCT is the job completion time, from
+    /// submission to exit. `bsld` is the bounded slowdown: JCT over a run time of at least 10 s.
+    fn metrics(&self, trace_job_count: usize) -> Option<Vec<Metric>> {
+        let finished_jobs = || self.records.iter().filter(|progress| progress.end_ms.is_some());
+        let first_submit_at_ms = finished_jobs().map(|progress| progress.job.submit_ms).min()?;
+        let last_finish_at_ms = finished_jobs().filter_map(|progress| progress.end_ms).max()?;
+        let makespan_s = (last_finish_at_ms - first_submit_at_ms) as f64 / 1e3;
+        let run_time_s = |progress: &Record| progress.job.duration_ms.unwrap_or(0) as f64 / 1e3;
+        let jct_s = |progress: &Record| {
+            (progress.end_ms.unwrap_or(0) - progress.job.submit_ms) as f64 / 1e3
         };
-        let gpus = used(|job| job.gpu_parts, self.gpu_parts);
-        let util = if gpus > 0.0 { gpus } else { used(|job| job.cpu_milli, self.cpu_milli) };
-        let mut jcts: Vec<f64> = done().map(jct).collect();
-        let large = done().filter(|it| it.job.gpu_parts >= LARGE_GPU_PARTS);
+        let wait_s = |progress: &Record| jct_s(progress) - run_time_s(progress);
+        let bounded_slowdown =
+            |progress: &Record| (jct_s(progress) / run_time_s(progress).max(10.0)).max(1.0);
+        let mean = |value_of: &dyn Fn(&Record) -> f64| {
+            finished_jobs().map(value_of).sum::<f64>() / finished_jobs().count() as f64
+        };
+        let utilization_of = |amount_of: fn(&Job) -> u64, capacity: u64| {
+            let work: f64 = finished_jobs()
+                .map(|progress| run_time_s(progress) * amount_of(&progress.job) as f64)
+                .sum();
+            work / (capacity as f64 * makespan_s).max(1.0)
+        };
+        let gpu_utilization = utilization_of(|job| job.gpu_parts, self.gpu_parts);
+        let utilization = if gpu_utilization > 0.0 {
+            gpu_utilization
+        } else {
+            utilization_of(|job| job.cpu_milli, self.cpu_milli)
+        };
+        let mut jcts_s: Vec<f64> = finished_jobs().map(jct_s).collect();
+        let large_jobs =
+            finished_jobs().filter(|progress| progress.job.gpu_parts >= LARGE_GPU_PARTS);
+        let mut large_waits_s: Vec<f64> = large_jobs.map(wait_s).collect();
         Some(vec![
-            ("jobs_not_run", (all - jcts.len()) as f64, "jobs"),
-            ("jct_mean", mean(&jct), "s"),
-            ("jct_p50", percentile(&mut jcts, 50), "s"),
-            ("jct_p95", percentile(&mut jcts, 95), "s"),
-            ("jct_p99", percentile(&mut jcts, 99), "s"),
-            ("wait_mean", mean(&wait), "s"),
-            ("large_wait_p99", percentile(&mut large.map(wait).collect::<Vec<_>>(), 99), "s"),
-            ("bsld_mean", mean(&|it| (jct(it) / run(it).max(10.0)).max(1.0)), "ratio"),
-            ("util", util, "ratio"),
-            ("makespan", makespan, "s"),
-            ("gpu_alloc_pct", 100.0 * gpus, "%"),
+            ("jobs_not_run", (trace_job_count - jcts_s.len()) as f64, "jobs"),
+            ("jct_mean", mean(&jct_s), "s"),
+            ("jct_p50", percentile(&mut jcts_s, 50), "s"),
+            ("jct_p95", percentile(&mut jcts_s, 95), "s"),
+            ("jct_p99", percentile(&mut jcts_s, 99), "s"),
+            ("wait_mean", mean(&wait_s), "s"),
+            ("large_wait_p99", percentile(&mut large_waits_s, 99), "s"),
+            ("bsld_mean", mean(&bounded_slowdown), "ratio"),
+            ("util", utilization, "ratio"),
+            ("makespan", makespan_s, "s"),
+            ("gpu_alloc_pct", 100.0 * gpu_utilization, "%"),
             ("preemptions", self.losses.len() as f64, "attempts"),
-            ("preemption_loss", self.losses.iter().fold(0.0, |sum, it| sum + it), "GPU-hours"),
+            ("preemption_loss", self.losses.iter().fold(0.0, |sum, loss| sum + loss), "GPU-hours"),
         ])
     }
 }

@@ -3,7 +3,7 @@
 use std::io::Read as _;
 use std::path::Path;
 
-/// The largest file, after decompression.
+/// The size limit of a file, after decompression.
 const BYTES_MAX: u64 = 1 << 30;
 /// The largest value of a cell. In seconds, that is 31 years.
 const NUMBER_MAX: f64 = 1e9;
@@ -15,13 +15,13 @@ pub(super) struct Row<'a> {
 }
 
 impl Row<'_> {
-    /// A cell; empty if it or its column is missing.
+    /// The text of a cell; empty if the cell or its column is missing.
     pub(super) fn text(&self, column: &str) -> &str {
-        let at = self.header.iter().position(|name| *name == column);
-        at.and_then(|at| self.cells.get(at)).copied().unwrap_or_default()
+        let index = self.header.iter().position(|name| *name == column);
+        index.and_then(|index| self.cells.get(index)).copied().unwrap_or_default()
     }
 
-    /// A cell times `scale`, rounded; none if it is empty.
+    /// The number in a cell, multiplied by `scale` and rounded; `None` if the cell is empty.
     pub(super) fn number(&self, column: &str, scale: u32) -> Result<Option<u64>, String> {
         match (self.text(column), self.text(column).parse::<f64>()) {
             ("", _) => Ok(None),
@@ -34,6 +34,7 @@ impl Row<'_> {
         }
     }
 
+    /// Like `scaled_number`, but an empty cell is an error.
     pub(super) fn required(&self, column: &str, scale: u32) -> Result<u64, String> {
         self.number(column, scale)?.ok_or_else(|| format!("{column} is missing"))
     }
@@ -44,8 +45,9 @@ pub(super) fn read<T>(
     path: &Path,
     convert: impl FnMut(&Row<'_>) -> Result<T, String>,
 ) -> Result<Vec<T>, String> {
-    let rows = text_of(path).map_err(|error| error.to_string()).and_then(|it| parse(&it, convert));
-    rows.map_err(|why| format!("cannot read {}: {why}", path.display()))
+    let rows =
+        text_of(path).map_err(|error| error.to_string()).and_then(|text| parse(&text, convert));
+    rows.map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
 fn text_of(path: &Path) -> std::io::Result<String> {
@@ -68,19 +70,22 @@ pub(super) fn parse<T>(
 ) -> Result<Vec<T>, String> {
     let mut lines = text.trim_start_matches('\u{feff}').lines();
     let header = cells(lines.next().unwrap_or_default());
-    let rows =
-        (2..).zip(lines).filter(|(_, line)| !line.trim().is_empty()).map(|(number, line)| {
-            convert(&Row { header: &header, cells: cells(line) })
-                .map_err(|why| format!("line {number}: {why}"))
-        });
-    Some(rows.collect::<Result<Vec<T>, _>>()?).filter(|all| !all.is_empty()).ok_or("no rows".into())
+    // The header is line 1.
+    let numbered_lines = (2..).zip(lines).filter(|(_, line)| !line.trim().is_empty());
+    let results = numbered_lines.map(|(line_number, line)| {
+        convert(&Row { header: &header, cells: cells(line) })
+            .map_err(|error| format!("line {line_number}: {error}"))
+    });
+    let rows = results.collect::<Result<Vec<T>, _>>()?;
+    if rows.is_empty() { Err("no rows".into()) } else { Ok(rows) }
 }
 
+/// Splits a line at the commas outside quotes.
 fn cells(line: &str) -> Vec<&str> {
     let mut is_quoted = false;
-    let cells = line.split(|letter| {
-        is_quoted ^= letter == '"';
-        letter == ',' && !is_quoted
+    let cells = line.split(|character| {
+        is_quoted ^= character == '"';
+        character == ',' && !is_quoted
     });
     cells.map(|cell| cell.trim().trim_matches('"')).collect()
 }
