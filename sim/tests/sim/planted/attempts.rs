@@ -1,4 +1,4 @@
-//! Attempts: their numbers, their ends, and what runs beside what.
+//! Planted violations about attempts: their numbers, exit causes, retries and overlaps.
 
 use super::*;
 use yard_common::state::TaskState;
@@ -23,13 +23,14 @@ planted! {
     "fenced_overlap_bounded": an_attempt_that_outlives_its_deadline,
 }
 
-pub(super) fn run(machine: usize, allocation: u64, attempt: u32) -> Run {
+/// An execution of job 1's only task, which starts at time 0 and has not ended.
+pub(super) fn run(machine_index: usize, allocation_id: u64, attempt: u32) -> Run {
     Run {
         job: JobId(1),
         task: 0,
         attempt: AttemptNumber(attempt),
-        assignment: AssignmentId { allocation: AllocationId(allocation), group: 0 },
-        machine,
+        assignment: AssignmentId { allocation: AllocationId(allocation_id), group: 0 },
+        machine: machine_index,
         from_us: 0,
         until_us: None,
         ending: None,
@@ -37,17 +38,18 @@ pub(super) fn run(machine: usize, allocation: u64, attempt: u32) -> Run {
     }
 }
 
-/// Shows checkers that a run has begun.
-pub(super) fn start(shown: &mut Shown, run: Run) -> Found {
-    let at = shown.truth.start(run);
-    let found = shown.checks.see(&Seen::Started(&shown.truth.runs[at]), &shown.truth);
-    found.map(|(rule, _)| rule)
+/// Records the start of an execution in the ground truth, and lets the checkers observe it.
+pub(super) fn start(checkers: &mut Shown, execution: Run) -> Found {
+    let execution_index = checkers.truth.start(execution);
+    let violation =
+        checkers.checks.see(&Seen::Started(&checkers.truth.runs[execution_index]), &checkers.truth);
+    violation.map(|(rule, _)| rule)
 }
 
 fn an_attempt_number_that_comes_twice() -> Found {
-    let mut shown = Shown::begun();
+    let mut checkers = Shown::begun();
     let events = vec![granted(1), ended(1, ExitCause::NodeLost), granted(1)];
-    shown.facts(events, &State::default())
+    checkers.facts(events, &State::default())
 }
 
 #[test]
@@ -57,8 +59,9 @@ fn attempt_numbers_that_rise() {
 }
 
 fn a_checkpoint_of_an_attempt_that_was_replaced() -> Found {
-    let late = Event::Checkpoint { job: JobId(1), task: 0, attempt: AttemptNumber(1), step: 9 };
-    let events = vec![granted(1), ended(1, ExitCause::Requeued), granted(2), late];
+    let stale_checkpoint =
+        Event::Checkpoint { job: JobId(1), task: 0, attempt: AttemptNumber(1), step: 9 };
+    let events = vec![granted(1), ended(1, ExitCause::Requeued), granted(2), stale_checkpoint];
     Shown::begun().facts(events, &State::default())
 }
 
@@ -68,9 +71,9 @@ fn a_success_that_nobody_saw() -> Found {
 }
 
 fn a_success_of_ranks_that_followed_a_stopped_peer() -> Found {
-    let mut shown = Shown::begun();
-    shown.truth.cut_short.insert(AllocationId(1));
-    exit_with_0(shown)
+    let mut checkers = Shown::begun();
+    checkers.truth.cut_short.insert(AllocationId(1));
+    exit_with_0(checkers)
 }
 
 #[test]
@@ -78,49 +81,51 @@ fn a_success_that_was_seen_is_one() {
     assert_eq!(exit_with_0(Shown::begun()), None);
 }
 
-/// The deciding rank exits with 0, and the attempt succeeds.
-fn exit_with_0(mut shown: Shown) -> Found {
-    if let Some(known) = shown.truth.jobs.get_mut(&JobId(1)) {
-        known.plan.decides = yard_core::job::Decides::FirstRank;
+/// The first rank, which decides the job's result, exits with 0, and the attempt succeeds.
+fn exit_with_0(mut checkers: Shown) -> Found {
+    if let Some(job_truth) = checkers.truth.jobs.get_mut(&JobId(1)) {
+        job_truth.plan.decides = yard_core::job::Decides::FirstRank;
     }
-    assert_eq!(start(&mut shown, run(0, 1, 1)), None);
-    let ending = Ending { status: ExitCause::Exited(0), stopped: false, rank: None };
-    shown.truth.end(0, run(0, 1, 1).assignment, Some(ending));
+    assert_eq!(start(&mut checkers, run(0, 1, 1)), None);
+    let exit = Ending { status: ExitCause::Exited(0), stopped: false, rank: None };
+    checkers.truth.end(0, run(0, 1, 1).assignment, Some(exit));
     let events = vec![granted(1), ended(1, ExitCause::Exited(0))];
-    shown.facts(events, &State::default())
+    checkers.facts(events, &State::default())
 }
 
 fn a_gang_that_is_blamed_for_a_lost_machine() -> Found {
-    let mut lab = Lab::new();
-    let job = lab.submit(2, |_| {});
-    let mut events = lab.start();
-    let allocation = lab.allocation();
+    let mut cluster = Lab::new();
+    let job = cluster.submit(2, |_| {});
+    let mut events = cluster.start();
+    let allocation = cluster.allocation();
     let tasks = TaskRange::one(0);
     let attempt = AttemptNumber(1);
-    let node = lab.state.allocations[allocation].shares[0].node;
+    let node = cluster.state.allocations[allocation].shares[0].node;
     events.push(Event::ShareLost { allocation, node });
     let cause = ExitCause::Exited(1);
     events.push(Event::AttemptEnded { job, tasks, attempt, cause, allocation });
-    Shown::begun().facts(events, &lab.state)
+    Shown::begun().facts(events, &cluster.state)
 }
 
-/// A task of a job that had so many retries exits with 1. Then its record says that it has others.
-fn after_a_failure(had: u16, has: u16) -> Found {
-    let mut lab = Lab::new();
-    let job = lab.submit(1, |plan| plan.retry.user = had);
-    let mut events = lab.start();
-    let id = lab.allocation();
-    let node = lab.state.allocations[lab.allocation()].shares[0].node;
+/// A task exits with 1 while its job allows `applied_retries` user retries. The checkers then
+/// observe a state in which the job allows `observed_retries`.
+fn after_a_failure(applied_retries: u16, observed_retries: u16) -> Found {
+    let mut cluster = Lab::new();
+    let job = cluster.submit(1, |compiled| compiled.retry.user = applied_retries);
+    let mut events = cluster.start();
+    let allocation_id = cluster.allocation();
+    let node = cluster.state.allocations[cluster.allocation()].shares[0].node;
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
     let exit = Exit { link, cause: ExitCause::Exited(1), status: None, rank: None };
-    let what = ReportKind::Exited(vec![exit]);
-    let assignment = AssignmentId { allocation: id, group: 0 };
-    let reports = vec![Report { sequence: Sequence(1), assignment, what }];
+    let kind = ReportKind::Exited(vec![exit]);
+    let assignment = AssignmentId { allocation: allocation_id, group: 0 };
+    let reports = vec![Report { sequence: Sequence(1), assignment, what: kind }];
     let report = Command::Report(NodeReport { node, reports });
-    events.extend(lab.apply(Actor::Node(node), report).1);
-    let record = lab.state.jobs.get_mut(job).expect("it was submitted");
-    record.plan.make_mut().retry.user = has;
-    Shown::begun().facts(events, &lab.state)
+    let (_, exit_events) = cluster.apply(Actor::Node(node), report);
+    events.extend(exit_events);
+    let job_record = cluster.state.jobs.get_mut(job).expect("it was submitted");
+    job_record.plan.make_mut().retry.user = observed_retries;
+    Shown::begun().facts(events, &cluster.state)
 }
 
 fn a_retry_beyond_the_budget() -> Found {
@@ -136,14 +141,14 @@ fn a_retry_within_the_budget() {
     assert_eq!((after_a_failure(1, 1), after_a_failure(0, 0)), (None, None));
 }
 
-/// A task without retries grows from node 0 onto node 1, fails on these nodes in order, and is
-/// queued again.
+/// A task without retries grows from node 0 onto node 1, fails on `failing_nodes` in that order,
+/// and is queued again.
 fn retried_after_growth(failing_nodes: [u32; 2]) -> Found {
-    let mut lab = Lab::new();
-    let job = lab.submit(1, |plan| plan.retry.user = 0);
-    let mut shown = Shown::begun();
+    let mut cluster = Lab::new();
+    let job = cluster.submit(1, |compiled| compiled.retry.user = 0);
+    let mut checkers = Shown::begun();
     let tasks = TaskRange::one(0);
-    let run_attempt = |number: u32, cause| {
+    let attempt_events = |number: u32, cause| {
         let allocation = AllocationId(number.into());
         let attempt = AttemptNumber(number);
         vec![
@@ -152,20 +157,26 @@ fn retried_after_growth(failing_nodes: [u32; 2]) -> Found {
             Event::Tasks { job, tasks, state: TaskState::Queued, cause: Some(cause) },
         ]
     };
-    for (allocation, machine) in [(1, 0), (2, 0), (2, 1)] {
-        shown.truth.grants.insert((AllocationId(allocation), 0, machine), Default::default());
+    for (allocation, machine_index) in [(1, 0), (2, 0), (2, 1)] {
+        checkers
+            .truth
+            .grants
+            .insert((AllocationId(allocation), 0, machine_index), Default::default());
     }
-    assert_eq!(shown.facts(run_attempt(1, ExitCause::Resized), &lab.state), None);
+    assert_eq!(checkers.facts(attempt_events(1, ExitCause::Resized), &cluster.state), None);
     let cause = ExitCause::Exited(1);
     for node in failing_nodes {
         let link = ChainLink { tasks, attempt: AttemptNumber(2) };
-        let what = ReportKind::Exited(vec![Exit { link, cause, status: None, rank: None }]);
+        let kind = ReportKind::Exited(vec![Exit { link, cause, status: None, rank: None }]);
         let assignment = AssignmentId { allocation: AllocationId(2), group: 0 };
-        let reports = vec![Report { sequence: Sequence(1), assignment, what }];
+        let reports = vec![Report { sequence: Sequence(1), assignment, what: kind }];
         let report = Command::Report(NodeReport { node: NodeId(node), reports });
-        assert_eq!(shown.command((LEADER, report), Ok(Reply::Done), vec![], &lab.state), None);
+        assert_eq!(
+            checkers.command((LEADER, report), Ok(Reply::Done), vec![], &cluster.state),
+            None
+        );
     }
-    shown.facts(run_attempt(2, cause), &lab.state)
+    checkers.facts(attempt_events(2, cause), &cluster.state)
 }
 
 fn a_free_retry_after_growth_for_the_fault_of_an_old_node() -> Found {
@@ -177,16 +188,17 @@ fn a_free_retry_after_growth_for_the_fault_of_a_new_node() {
     assert_eq!(retried_after_growth([1, 0]), None);
 }
 
-/// A machine is hit so often, and a task loses so many attempts there.
-fn hits_and_losses(hits: u64, losses: u32) -> Found {
-    let mut shown = Shown::begun();
-    shown.truth.grants.insert((AllocationId(1), 0, 3), Default::default());
-    for nth in 0..hits {
-        shown.truth.now_us += nth * SECOND;
-        shown.truth.hit(3, yard_sim::machine_faults::Kind::Boot);
+/// A machine reboots `reboot_count` times, and a task on it loses `loss_count` attempts.
+fn hits_and_losses(reboot_count: u64, loss_count: u32) -> Found {
+    let mut checkers = Shown::begun();
+    let machine_index = 3;
+    checkers.truth.grants.insert((AllocationId(1), 0, machine_index), Default::default());
+    for reboot_index in 0..reboot_count {
+        checkers.truth.now_us += reboot_index * SECOND;
+        checkers.truth.hit(machine_index, yard_sim::machine_faults::Kind::Boot);
     }
-    let lost = |attempt| [granted(attempt), ended(attempt, ExitCause::NodeLost)];
-    shown.facts((1..=losses).flat_map(lost).collect(), &State::default())
+    let lost_attempt_events = |attempt| [granted(attempt), ended(attempt, ExitCause::NodeLost)];
+    checkers.facts((1..=loss_count).flat_map(lost_attempt_events).collect(), &State::default())
 }
 
 fn a_loss_that_no_fault_explains() -> Found {
@@ -202,13 +214,13 @@ fn faults_that_cost_one_attempt_each() {
     assert_eq!(hits_and_losses(2, 2), None);
 }
 
-/// The job needs what the agents of some machines cannot do.
-fn a_start_on(machine: usize) -> Found {
-    let mut shown = Shown::of(truth(IsolationClass::Fenced));
-    let job = shown.truth.jobs.get_mut(&JobId(1)).expect("the witness knows it");
+/// Starts a job that needs a capability, which the old agent of machine 2 lacks.
+fn a_start_on(machine_index: usize) -> Found {
+    let mut checkers = Shown::of(truth(IsolationClass::Fenced));
+    let job = checkers.truth.jobs.get_mut(&JobId(1)).expect("the ground truth has job 1");
     job.plan.shape.place.needs = Some(vec![capability::LAUNCH.into()]);
-    shown.truth.older.insert(2);
-    start(&mut shown, run(machine, 1, 1))
+    checkers.truth.older.insert(2);
+    start(&mut checkers, run(machine_index, 1, 1))
 }
 
 fn a_start_where_the_agent_cannot() -> Found {
@@ -221,15 +233,15 @@ fn a_start_where_the_agent_can() {
 }
 
 fn a_start_that_comes_twice() -> Found {
-    let mut shown = Shown::begun();
-    assert_eq!(start(&mut shown, run(0, 1, 1)), None);
-    start(&mut shown, run(0, 1, 1))
+    let mut checkers = Shown::begun();
+    assert_eq!(start(&mut checkers, run(0, 1, 1)), None);
+    start(&mut checkers, run(0, 1, 1))
 }
 
 fn two_attempts_of(class: IsolationClass) -> Found {
-    let mut shown = Shown::of(truth(class));
-    assert_eq!(start(&mut shown, run(0, 1, 1)), None);
-    start(&mut shown, run(1, 2, 2))
+    let mut checkers = Shown::of(truth(class));
+    assert_eq!(start(&mut checkers, run(0, 1, 1)), None);
+    start(&mut checkers, run(1, 2, 2))
 }
 
 fn two_attempts_of_a_strict_job() -> Found {
@@ -241,17 +253,19 @@ fn two_attempts_of_a_fenced_job() {
     assert_eq!(two_attempts_of(IsolationClass::Fenced), None);
 }
 
-/// The older of two attempts ends so long after the newer one began. Its machine first renewed
-/// with several coordinators at `replicated_at` seconds.
-fn an_overlap_of(seconds: u64, replicated_at: u64) -> Found {
-    let mut shown = Shown::of(truth(IsolationClass::Fenced));
-    shown.truth.replicated_since_us.insert(0, replicated_at * SECOND);
-    shown.truth.start(run(0, 1, 1));
-    shown.truth.start(run(1, 2, 2));
-    shown.truth.now_us = seconds * SECOND;
-    let old = shown.truth.end(0, run(0, 1, 1).assignment, None);
-    let found = shown.checks.see(&Seen::Ended(&shown.truth.runs[old]), &shown.truth);
-    found.map(|(rule, _)| rule)
+/// Two attempts of a `fenced` job start at time 0, and the older one ends after `overlap_s`. Its
+/// machine first renews its lease with a majority of several coordinators at `replicated_at_s`.
+/// Before that, its fence time is an hour; afterwards, it is 60 s.
+fn an_overlap_of(overlap_s: u64, replicated_at_s: u64) -> Found {
+    let mut checkers = Shown::of(truth(IsolationClass::Fenced));
+    checkers.truth.replicated_since_us.insert(0, replicated_at_s * SECOND);
+    checkers.truth.start(run(0, 1, 1));
+    checkers.truth.start(run(1, 2, 2));
+    checkers.truth.now_us = overlap_s * SECOND;
+    let older_index = checkers.truth.end(0, run(0, 1, 1).assignment, None);
+    let violation =
+        checkers.checks.see(&Seen::Ended(&checkers.truth.runs[older_index]), &checkers.truth);
+    violation.map(|(rule, _)| rule)
 }
 
 fn an_attempt_that_outlives_its_deadline() -> Found {

@@ -1,4 +1,5 @@
-//! Jobs, from the request to the end: none is lost, none comes twice, none moves against a wish.
+//! Planted violations about jobs: lost or duplicated jobs, ignored cancellations, holds and drains,
+//! and wrong pending reasons.
 
 use super::*;
 use yard_common::state::{JobState, TaskState};
@@ -21,83 +22,85 @@ planted! {
 }
 
 fn a_job_that_is_lost() -> Found {
-    let mut shown = Shown::begun();
+    let mut checkers = Shown::begun();
     let state = State::default();
     let actor = Actor::User(PrincipalId(1));
     let request = RequestId::from_u128(1);
     let answer = Ok(Reply::Job(JobId(5)));
-    let command = tick().1;
-    let seen = Seen::Answered { actor, request, command: &command, answer: &answer, again: None };
-    assert_eq!(shown.see(&seen), None);
-    shown.over(&state)
+    let (_, command) = tick();
+    let observation =
+        Seen::Answered { actor, request, command: &command, answer: &answer, again: None };
+    assert_eq!(checkers.see(&observation), None);
+    checkers.over(&state)
 }
 
 fn a_job_that_nobody_asked_for() -> Found {
-    let mut lab = Lab::new();
-    lab.submit(1, |_| ());
-    assert_eq!(Shown::begun().over(&lab.state), None);
+    let mut cluster = Lab::new();
+    cluster.submit(1, |_| ());
+    assert_eq!(Shown::begun().over(&cluster.state), None);
     let requests = BTreeMap::new();
-    Shown::begun().see(&Seen::Over { state: &lab.state, requests: &requests, members: &[] })
+    Shown::begun().see(&Seen::Over { state: &cluster.state, requests: &requests, members: &[] })
 }
 
 fn a_terminal_state_that_is_left() -> Found {
-    let job = |state| Event::Job { job: JobId(1), state };
-    let events = vec![job(JobState::Failed), job(JobState::Running)];
+    let job_event = |state| Event::Job { job: JobId(1), state };
+    let events = vec![job_event(JobState::Failed), job_event(JobState::Running)];
     Shown::begun().facts(events, &State::default())
 }
 
 fn a_task_that_ends_twice() -> Found {
-    let task = |state| Event::Tasks { job: JobId(1), tasks: TaskRange::one(0), state, cause: None };
-    let events = vec![task(TaskState::Cancelled), task(TaskState::Queued)];
+    let task_event =
+        |state| Event::Tasks { job: JobId(1), tasks: TaskRange::one(0), state, cause: None };
+    let events = vec![task_event(TaskState::Cancelled), task_event(TaskState::Queued)];
     Shown::begun().facts(events, &State::default())
 }
 
 fn a_request_with_two_answers() -> Found {
-    let mut shown = Shown::begun();
+    let mut checkers = Shown::begun();
     let state = State::default();
-    assert_eq!(shown.command(tick(), Ok(Reply::Done), vec![], &state), None);
-    // The same request again.
-    shown.requests -= 1;
-    shown.command(tick(), Ok(Reply::Job(JobId(1))), vec![], &state)
+    assert_eq!(checkers.command(tick(), Ok(Reply::Done), vec![], &state), None);
+    // Reuses the previous request id.
+    checkers.requests -= 1;
+    checkers.command(tick(), Ok(Reply::Job(JobId(1))), vec![], &state)
 }
 
-/// A job whose cancel was shown.
+/// Submits a job, and lets the checkers observe its cancellation, which the state has not applied.
 fn cancelled() -> (Shown, Lab, JobId) {
-    let mut shown = Shown::begun();
-    let mut lab = Lab::new();
-    let job = lab.submit(1, |_| ());
+    let mut checkers = Shown::begun();
+    let mut cluster = Lab::new();
+    let job = cluster.submit(1, |_| ());
     let cancel = JobCommand::Cancel { job, tasks: None, reason: String::new() };
     let cancel = (LEADER, Command::Job(cancel));
-    assert_eq!(shown.command(cancel, Ok(Reply::Done), vec![], &lab.state), None);
-    (shown, lab, job)
+    assert_eq!(checkers.command(cancel, Ok(Reply::Done), vec![], &cluster.state), None);
+    (checkers, cluster, job)
 }
 
 fn a_cancelled_task_that_runs_again() -> Found {
-    let (mut shown, lab, job) = cancelled();
-    shown.facts(vec![granted_to(job, 1)], &lab.state)
+    let (mut checkers, cluster, job) = cancelled();
+    checkers.facts(vec![granted_to(job, 1)], &cluster.state)
 }
 
 fn a_cancelled_task_that_never_ends() -> Found {
-    let (mut shown, lab, _) = cancelled();
-    shown.over(&lab.state)
+    let (mut checkers, cluster, _) = cancelled();
+    checkers.over(&cluster.state)
 }
 
 #[test]
 fn a_cancelled_task_that_ends() {
-    let (mut shown, mut lab, job) = cancelled();
+    let (mut checkers, mut cluster, job) = cancelled();
     let cancel = JobCommand::Cancel { job, tasks: None, reason: String::new() };
-    lab.apply(ADMIN, Command::Job(cancel));
-    assert_eq!(shown.over(&lab.state), None);
+    cluster.apply(ADMIN, Command::Job(cancel));
+    assert_eq!(checkers.over(&cluster.state), None);
 }
 
-/// A job starts after a command was shown that had, or had not, an effect.
+/// The checkers observe a command with the given reply, and then the grant of a two-node job.
 fn starts_after(command: impl Fn(JobId) -> Command, reply: Result<Reply, Rejection>) -> Found {
-    let mut shown = Shown::begun();
-    let mut lab = Lab::new();
-    let job = lab.submit(2, |_| ());
-    let grants = lab.start();
-    assert_eq!(shown.command((LEADER, command(job)), reply, vec![], &lab.state), None);
-    shown.facts(grants, &lab.state)
+    let mut checkers = Shown::begun();
+    let mut cluster = Lab::new();
+    let job = cluster.submit(2, |_| ());
+    let grants = cluster.start();
+    assert_eq!(checkers.command((LEADER, command(job)), reply, vec![], &cluster.state), None);
+    checkers.facts(grants, &cluster.state)
 }
 
 fn hold(job: JobId) -> Command {
@@ -110,14 +113,14 @@ fn a_held_job_that_starts() -> Found {
 
 #[test]
 fn a_job_that_starts_after_its_hold_was_refused() {
-    let refused = Err(Rejection::NotFound(Object::Job(JobId(9))));
-    assert_eq!(starts_after(hold, refused), None);
+    let rejection = Err(Rejection::NotFound(Object::Job(JobId(9))));
+    assert_eq!(starts_after(hold, rejection), None);
 }
 
 fn drain(in_ms: u64) -> impl Fn(JobId) -> Command {
     move |_| {
-        let plan = DrainPlan { in_ms, deadline_ms: None, reason: String::new() };
-        Command::Node(NodeCommand::Drain { node: NodeId(1), plan })
+        let schedule = DrainPlan { in_ms, deadline_ms: None, reason: String::new() };
+        Command::Node(NodeCommand::Drain { node: NodeId(1), plan: schedule })
     }
 }
 
@@ -131,51 +134,53 @@ fn a_grant_on_a_node_that_will_be_drained() {
 }
 
 fn an_explanation_by_which_machines_are_full() -> Found {
-    let mut lab = Lab::new();
-    lab.submit(1, |_| ());
-    assert_eq!(Shown::begun().audit(&lab.state), None);
-    // Sums say so, but nobody holds anything there.
+    let mut cluster = Lab::new();
+    cluster.submit(1, |_| ());
+    assert_eq!(Shown::begun().audit(&cluster.state), None);
+    // The nodes' usage totals claim that they are full, although they have no allocations.
     for id in 0..2 {
-        let node = lab.state.nodes.get_mut(NodeId(id)).expect("it has joined");
+        let node = cluster.state.nodes.get_mut(NodeId(id)).expect("it has joined");
         node.used = node.facts.amounts;
     }
-    Shown::begun().audit(&lab.state)
+    Shown::begun().audit(&cluster.state)
 }
 
 fn an_explanation_that_forgets_a_plan() -> Found {
-    let mut lab = Lab::new();
-    lab.submit(1, |_| ());
+    let mut cluster = Lab::new();
+    cluster.submit(1, |_| ());
     let policy = Policy::default();
-    let look = |plan: Plan| {
+    let observe_plan = |plan: Plan| {
         let planned = yard_scheduler::Planned { plan, complete: true, ..Default::default() };
-        let state = &lab.state;
-        let now_ms = lab.state.now_ms();
+        let state = &cluster.state;
+        let now_ms = cluster.state.now_ms();
         Shown::begun().see(&Seen::Planned { state, planned: &planned, now_ms, policy: &policy })
     };
-    assert_eq!(look(lab.plan()), None);
-    // What is explained as about to start is not planned.
-    look(Plan::default())
+    assert_eq!(observe_plan(cluster.plan()), None);
+    // The explanation says that the job is about to start, but this plan does not place it.
+    observe_plan(Plan::default())
 }
 
 #[test]
 fn explanations_of_what_waits() {
-    let mut lab = Lab::new();
-    // Nine GPUs of eight, a gang that waits behind it, a job too large, and one that is held.
-    for nodes in [2, 2, 2, 2, 1, 2, 3] {
-        lab.submit(nodes, |_| ());
+    let mut cluster = Lab::new();
+    // Four gangs take all eight GPUs. Then come a task and a gang that must wait, a job with more
+    // nodes than the cluster, and a held job.
+    for node_count in [2, 2, 2, 2, 1, 2, 3] {
+        cluster.submit(node_count, |_| ());
     }
-    lab.submit(1, |plan| plan.hold = true);
-    lab.start();
-    let mut shown = Shown::begun();
-    // A look every 40 audits, at two of them.
+    cluster.submit(1, |compiled| compiled.hold = true);
+    cluster.start();
+    let mut checkers = Shown::begun();
+    // The checker examines two tasks at every 40th audit, so this covers all of them.
     for _ in 0..800 {
-        assert_eq!(shown.audit(&lab.state), None);
+        assert_eq!(checkers.audit(&cluster.state), None);
     }
 }
 
-/// The world's answer to what is unfinished, with one member whose state this is.
+/// The result of `World::unfinished` in a world whose only running coordinator has this state.
 fn unfinished(state: &State) -> Option<String> {
-    let mut world = World::new(1, false);
+    let should_trace = false;
+    let mut world = World::new(1, should_trace);
     world.scenario.commands = 0;
     world.members[0].up = true;
     world.members[0].state = state.clone();
@@ -183,15 +188,15 @@ fn unfinished(state: &State) -> Option<String> {
 }
 
 fn a_job_that_is_left_behind() -> Found {
-    let mut lab = Lab::new();
-    assert_eq!(unfinished(&lab.state), None);
-    lab.submit(1, |_| ());
-    unfinished(&lab.state).map(|_| "every_job_ends")
+    let mut cluster = Lab::new();
+    assert_eq!(unfinished(&cluster.state), None);
+    cluster.submit(1, |_| ());
+    unfinished(&cluster.state).map(|_| "every_job_ends")
 }
 
 fn a_trial_that_starts_without_parameters() -> Found {
-    let mut lab = Lab::new();
-    let job = lab.submit(1, |_| ());
-    lab.state.jobs[job].search = Some(Box::default());
-    Shown::begun().facts(vec![granted_to(job, 1)], &lab.state)
+    let mut cluster = Lab::new();
+    let job = cluster.submit(1, |_| ());
+    cluster.state.jobs[job].search = Some(Box::default());
+    Shown::begun().facts(vec![granted_to(job, 1)], &cluster.state)
 }

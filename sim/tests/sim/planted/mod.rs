@@ -1,5 +1,5 @@
-//! A checker that cannot fail is no checker: each is shown something that breaks its rule, and
-//! where that is cheap, something next to it that does not.
+//! Tests of the simulator's invariant checkers. Each checker gets a planted violation, which it
+//! must detect, and where that is cheap also a similar valid history, which it must accept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
@@ -16,16 +16,17 @@ use yard_sim::invariants::{Checks, Seen, Step, all};
 use yard_sim::machine::Machine;
 use yard_sim::workload::Workload;
 
-/// Makes a test of each function that shows a violation, and a list of the rules that they break.
+/// Takes pairs of an invariant and a function that plants a violation of it. Generates a test for
+/// each pair, which asserts that the function's violation is detected.
 macro_rules! planted {
-    ($($rule:literal: $shown:ident),* $(,)?) => {
-        /// The rules that a violation of this file breaks.
+    ($($rule:literal: $plant:ident),* $(,)?) => {
+        /// The invariants for which this file plants a violation.
         pub(super) const RULES: &[&str] = &[$($rule),*];
 
         mod planted {
             $(#[test]
-            fn $shown() {
-                assert_eq!(super::$shown(), Some($rule));
+            fn $plant() {
+                assert_eq!(super::$plant(), Some($rule));
             })*
         }
     };
@@ -36,35 +37,45 @@ mod cluster;
 mod jobs;
 mod resources;
 
-/// The rule that was broken, as a checker names it.
+/// The name of the invariant that a checker reported as violated; `None` if all checks passed.
 type Found = Option<&'static str>;
 
 const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
-/// Late enough for whatever a lab does.
+/// A true time that is later than any cluster time in these tests.
 const LATE_US: u64 = 1 << 40;
 const ADMIN: Actor = Actor::User(PrincipalId(0));
 
 #[test]
 fn every_rule_has_a_planted_violation() {
-    let planted = [attempts::RULES, cluster::RULES, jobs::RULES, resources::RULES].concat();
-    let planted: BTreeSet<&str> = planted.into_iter().collect();
+    let planted_invariants =
+        [attempts::RULES, cluster::RULES, jobs::RULES, resources::RULES].concat();
+    let planted_invariants: BTreeSet<&str> = planted_invariants.into_iter().collect();
     let checks = all();
-    // The world asks this one.
-    let rules: BTreeSet<&str> = checks.names().chain(["every_job_ends"]).collect();
-    assert_eq!(rules, planted, "left: all rules; right: those that a test sees broken");
+    // `every_job_ends` has no checker: the world checks it directly.
+    let all_invariants: BTreeSet<&str> = checks.names().chain(["every_job_ends"]).collect();
+    assert_eq!(
+        all_invariants, planted_invariants,
+        "left: all invariants; right: those with a planted violation"
+    );
 }
 
-/// A job of the witness with this isolation.
+/// A ground truth that knows one job, job 1, with this isolation class.
 fn truth(class: IsolationClass) -> GroundTruth {
     let mut truth = GroundTruth::new(1);
-    let mut plan = Workload::new(1).submit(1, 0, &[]).0.plan;
-    plan.isolation.class = class;
-    let behaviour = Behaviour { run_ms: (1, 1), permille: (0, 0, 0), misspelt: false };
-    truth.jobs.insert(JobId(1), JobTruth { plan, behaviour });
+    let mut compiled = sample_submission().plan;
+    compiled.isolation.class = class;
+    let behavior = Behaviour { run_ms: (1, 1), permille: (0, 0, 0), misspelt: false };
+    truth.jobs.insert(JobId(1), JobTruth { plan: compiled, behaviour: behavior });
     truth
 }
 
-/// Checkers to which things are shown.
+/// An arbitrary valid job submission, the same on each call.
+fn sample_submission() -> Submit {
+    let (submission, _) = Workload::new(1).submit(1, 0, &[]);
+    submission
+}
+
+/// All invariant checkers, with the ground truth against which they check their observations.
 struct Shown {
     checks: Checks,
     truth: GroundTruth,
@@ -72,25 +83,28 @@ struct Shown {
 }
 
 impl Shown {
-    /// Nothing was shown yet.
+    /// Checkers that have observed nothing yet.
     fn of(truth: GroundTruth) -> Shown {
         Shown { checks: all(), truth, requests: 0 }
     }
 
-    /// A leader has started.
+    /// Checkers that have observed the start of [`LEADER`]. Their job 1 is `fenced`.
     fn begun() -> Shown {
-        let mut shown = Shown::of(truth(IsolationClass::Fenced));
-        shown.truth.now_us = LATE_US;
-        let first = (LEADER, Command::Cluster(Cluster::LeaderStarted));
-        assert_eq!(shown.command(first, Ok(Reply::Done), vec![], &State::default()), None);
-        shown
+        let mut checkers = Shown::of(truth(IsolationClass::Fenced));
+        checkers.truth.now_us = LATE_US;
+        let leader_started = (LEADER, Command::Cluster(Cluster::LeaderStarted));
+        assert_eq!(
+            checkers.command(leader_started, Ok(Reply::Done), vec![], &State::default()),
+            None
+        );
+        checkers
     }
 
-    fn see(&mut self, seen: &Seen<'_>) -> Found {
-        self.checks.see(seen, &self.truth).map(|(rule, _)| rule)
+    fn see(&mut self, observation: &Seen<'_>) -> Found {
+        self.checks.see(observation, &self.truth).map(|(rule, _)| rule)
     }
 
-    /// Shows one applied command.
+    /// Observes one applied command, with a new request id.
     fn command(
         &mut self,
         (leader, command): (LeaderId, Command),
@@ -122,23 +136,23 @@ impl Shown {
         self.see(&Seen::Applied(step))
     }
 
-    /// Shows facts.
+    /// Observes a tick that produced these events.
     fn facts(&mut self, events: Vec<Event>, state: &State) -> Found {
         self.command(tick(), Ok(Reply::Done), events, state)
     }
 
-    /// Shows a state once more.
+    /// Observes a periodic audit of the state.
     fn audit(&mut self, state: &State) -> Found {
         self.see(&Seen::Audit { state, machines: &[] })
     }
 
-    /// Shows the end of a run.
+    /// Observes the end of a run in which a client requested each job of the state.
     fn over(&mut self, state: &State) -> Found {
-        let asked = |(_, job): (JobId, &yard_core::state::Job)| {
-            let command = tick().1;
+        let request_of = |(_, job): (JobId, &yard_core::state::Job)| {
+            let (_, command) = tick();
             ((Actor::User(job.owner), job.request), command)
         };
-        let requests: BTreeMap<_, _> = state.jobs.iter().map(asked).collect();
+        let requests: BTreeMap<_, _> = state.jobs.iter().map(request_of).collect();
         self.see(&Seen::Over { state, requests: &requests, members: &[] })
     }
 }
@@ -153,10 +167,12 @@ fn granted_to(job: JobId, attempt: u32) -> Event {
     Event::Granted { allocation, job, tasks, attempt: AttemptNumber(attempt) }
 }
 
+/// The grant of an attempt of job 1.
 fn granted(attempt: u32) -> Event {
     granted_to(JobId(1), attempt)
 }
 
+/// The end of an attempt of job 1.
 fn ended(attempt: u32, cause: ExitCause) -> Event {
     let allocation = AllocationId(1);
     let job = JobId(1);
@@ -164,7 +180,7 @@ fn ended(attempt: u32, cause: ExitCause) -> Event {
     Event::AttemptEnded { job, tasks, attempt: AttemptNumber(attempt), cause, allocation }
 }
 
-/// A real state of two machines with four GPUs each, made by commands.
+/// A real state, built by commands. It starts with two nodes that have four GPUs each.
 struct Lab {
     state: State,
     requests: u128,
@@ -172,32 +188,32 @@ struct Lab {
 
 impl Lab {
     fn new() -> Lab {
-        let mut lab = Lab { state: State::default(), requests: 0 };
-        lab.apply(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
+        let mut test_cluster = Lab { state: State::default(), requests: 0 };
+        test_cluster.apply(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
         let cluster = ClusterId::from_u128(7);
-        let initialise = Cluster::Initialise { cluster, admin: "root-admin".into(), unix: None };
-        lab.apply(Actor::Leader, Command::Cluster(initialise));
-        for at in 0..2 {
-            lab.join(at, vec!["h100"; 4]);
+        let initialize = Cluster::Initialise { cluster, admin: "root-admin".into(), unix: None };
+        test_cluster.apply(Actor::Leader, Command::Cluster(initialize));
+        for index in 0..2 {
+            test_cluster.join(index, vec!["h100"; 4]);
         }
-        lab
+        test_cluster
     }
 
     /// Adds a node with eight CPUs and these GPUs.
-    fn join(&mut self, at: usize, gpus: Vec<&'static str>) {
-        let token = TokenId::from_u128(at as u128 + 1);
+    fn join(&mut self, index: usize, gpu_models: Vec<&'static str>) {
+        let token = TokenId::from_u128(index as u128 + 1);
         let secret_sha256 = [7; 32];
         let scope = Scope::Join(PoolId(0));
-        let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
-        self.apply(ADMIN, Command::Access(add));
-        let machine = Machine::new(at, Clock::new(0, 0), 8, gpus);
+        let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
+        self.apply(ADMIN, Command::Access(add_token));
+        let machine = Machine::new(index, Clock::new(0, 0), 8, gpu_models);
         let inventory = machine.inventory().at_level(self.state.feature_level);
         let name = machine.name.clone();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
         self.apply(Actor::Bearer, Command::Node(join));
     }
 
-    /// Applies a command, which must be accepted: the reply, and what happened.
+    /// Applies a command, which must be accepted. Returns its reply and its events.
     fn apply(&mut self, actor: Actor, command: Command) -> (Reply, Vec<Event>) {
         self.requests += 1;
         let request = matches!(actor, Actor::User(_)).then(|| RequestId::from_u128(self.requests));
@@ -208,38 +224,46 @@ impl Lab {
         let applied = self.state.apply(index, &envelope, &command);
         match applied.reply {
             Ok(reply) => (reply, applied.events),
-            Err(why) => panic!("{command:?} was refused: {why}"),
+            Err(rejection) => panic!("{command:?} was refused: {rejection}"),
         }
     }
 
-    /// A job of so many nodes, one CPU and one GPU on each.
-    fn submit(&mut self, nodes: u32, change: impl FnOnce(&mut JobPlan)) -> JobId {
-        let (mut submit, _) = Workload::new(1).submit(1, 0, &[]);
-        let plan = &mut submit.plan;
-        let mut group = plan.shape.groups.swap_remove(0);
-        (group.nodes_min, group.nodes_max, group.cpus) =
-            (nodes, nodes, RequestedAmount::Exactly(1_000));
+    /// Submits a job with one CPU and one GPU on each of `node_count` nodes, after `customize` has
+    /// modified it.
+    fn submit(&mut self, node_count: u32, customize: impl FnOnce(&mut JobPlan)) -> JobId {
+        let mut submission = sample_submission();
+        let compiled = &mut submission.plan;
+        let mut group = compiled.shape.groups.swap_remove(0);
+        group.nodes_min = node_count;
+        group.nodes_max = node_count;
+        group.cpus = RequestedAmount::Exactly(1_000);
         group.gpus = GpuRequest { count: GpuCount::Whole(1), ..GpuRequest::NONE };
         let place = Default::default();
-        plan.shape = Shape { pool: None, exclusive: false, groups: vec![group], place };
-        (plan.array, plan.hold, plan.after) = (None, false, Default::default());
-        (plan.not_before_wall_ms, plan.time_limit_ms, plan.locality) = (None, None, None);
-        change(plan);
-        (submit.queue, submit.experiment) = (QueueId(0), None);
-        match self.apply(ADMIN, Command::Job(JobCommand::Submit(Box::new(submit)))).0 {
+        compiled.shape = Shape { pool: None, exclusive: false, groups: vec![group], place };
+        compiled.array = None;
+        compiled.hold = false;
+        compiled.after = Default::default();
+        compiled.not_before_wall_ms = None;
+        compiled.time_limit_ms = None;
+        compiled.locality = None;
+        customize(compiled);
+        submission.queue = QueueId(0);
+        submission.experiment = None;
+        let (reply, _) = self.apply(ADMIN, Command::Job(JobCommand::Submit(Box::new(submission))));
+        match reply {
             Reply::Job(job) => job,
             other => panic!("{other:?}"),
         }
     }
 
-    /// What the scheduler makes of it.
+    /// The scheduler's plan for the current state.
     fn plan(&self) -> Plan {
         let now_ms = self.state.now_ms();
         let policy = Policy::default();
         plan(&mut Cache::default(), &self.state, now_ms, &policy, Budget::UNLIMITED).plan
     }
 
-    /// Starts what can start; returns the grants.
+    /// Commits the scheduler's plan, which must place a task. Returns the `Granted` events.
     fn start(&mut self) -> Vec<Event> {
         let (_, events) = self.apply(Actor::Leader, Command::Plan(self.plan()));
         let grants = events.into_iter().filter(|event| matches!(event, Event::Granted { .. }));
@@ -248,8 +272,9 @@ impl Lab {
         grants
     }
 
-    /// The only allocation.
+    /// The id of the first allocation.
     fn allocation(&self) -> AllocationId {
-        self.state.allocations.iter().next().expect("something was granted").0
+        let (id, _) = self.state.allocations.iter().next().expect("an allocation was granted");
+        id
     }
 }
