@@ -1,42 +1,52 @@
-//! The consensus, as openraft keeps its contract in its default mode: elections by votes on
-//! (term, member), so that two leaders can share a term; a log that is durable before it is
-//! acknowledged; commits by a majority; joint changes of the membership.
+//! A model of Raft with the guarantees of openraft's default mode. Votes are ordered by (term,
+//! member), so two leaders can share a term. Log entries are durable before they are acknowledged,
+//! a majority commits them, and the membership changes by joint consensus.
 //!
-//! It is a model, there to put the state machine into every situation that the real one can: an
-//! entry that a lost leader left behind, kept or cut; a deposed leader that goes on; a member that
-//! lost what it had not flushed.
+//! The model exists to put the state machine into every situation that real Raft can produce: a
+//! failed leader's uncommitted entries are later committed or truncated, a deposed leader keeps
+//! running, and a member loses its unflushed writes.
+//!
+//! `member_index`, `follower_index` and the like are indexes into [`World::members`].
 
 use crate::clock::MS;
 use crate::leader::Lead;
 use crate::log::{Disk, Entry, Position, Snapshot};
 use crate::member::{Role, Stop};
-use crate::message::{Done, Event, Message, Party};
+use crate::message::{Done, Event, LeaderWork, Message, Party};
 use crate::world::World;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
-use yard_core::command::{Cluster, Command, Envelope};
+use yard_core::command::{Actor, Cluster, Command, Envelope};
 use yard_core::lease::{LeaseTimes, Membership, MembershipId};
 use yard_core::state::State;
 use yard_lease::LeaseGrantor;
 
-/// Period of heartbeats. Slower than the real one, to save events.
+/// The interval between a leader's heartbeats. It is longer than in production, to save events.
 pub const BEAT_US: u64 = 250 * MS;
-/// Silence after which a follower may campaign.
+/// How long a follower must have received nothing from a leader before it may campaign.
 const ELECTION_US: u64 = 700 * MS;
-/// Entries of one message.
+/// The most entries in one message.
 const APPEND_MAX: u64 = 64;
+/// A new member counts as caught up once it lags the commit index by fewer entries than this.
+const CATCH_UP_LAG_ENTRIES: u64 = 20;
+
+/// The voters, and during joint consensus also the voters that will replace them.
+pub type VoterSets = (BTreeSet<MemberId>, Option<BTreeSet<MemberId>>);
 
 impl World {
-    /// A member starts, from its snapshot and its log.
-    pub fn start_member(&mut self, at: usize) {
+    /// Starts a member from its snapshot and its log, unless it is already running.
+    pub fn start_member(&mut self, member_index: usize) {
         let now_us = self.now_us;
-        let member = &mut self.members[at];
+        let member = &mut self.members[member_index];
         if member.up {
             return;
         }
-        (member.up, member.life) = (true, member.life + 1);
-        (member.role, member.hint, member.heard_us) = (Role::Follower, None, now_us);
+        member.up = true;
+        member.life += 1;
+        member.role = Role::Follower;
+        member.hint = None;
+        member.heard_us = now_us;
         member.agreed = 0;
         member.disk_busy_us = (now_us, now_us);
         member.cache = Default::default();
@@ -69,410 +79,466 @@ impl World {
         if snapshot.is_some() {
             self.reached("member restarted from a snapshot");
         }
-        self.note(|w| format!("member {} starts, {} applied", at, w.members[at].commit));
-        self.schedule_election(at);
+        let applied_index = self.members[member_index].commit;
+        self.note(|_| format!("member {member_index} starts, {applied_index} applied"));
+        self.schedule_election(member_index);
     }
 
-    /// A member stops.
-    pub fn stop_member(&mut self, at: usize, why: Stop) {
-        if !self.members[at].up {
+    /// Stops a member. Unless only its process crashed, it may lose unflushed writes.
+    pub fn stop_member(&mut self, member_index: usize, cause: Stop) {
+        let member = &self.members[member_index];
+        if !member.up {
             return;
         }
-        let uncommitted = self.members[at].disk.last().index > self.members[at].commit;
-        if matches!(self.members[at].role, Role::Leader(_)) && uncommitted {
+        let has_uncommitted_entries = member.disk.last().index > member.commit;
+        let unsynced_count = member.disk.last().index - member.disk.durable.index;
+        if matches!(member.role, Role::Leader(_)) && has_uncommitted_entries {
             self.reached("leader lost with uncommitted entries");
         }
-        let unsynced = self.members[at].disk.last().index - self.members[at].disk.durable.index;
-        let keep = if unsynced > 0 { self.rng.below(unsynced + 1) } else { 0 };
+        let surviving_count =
+            if unsynced_count > 0 { self.rng.below(unsynced_count + 1) } else { 0 };
         let now_us = self.now_us;
-        let member = &mut self.members[at];
-        (member.up, member.role, member.hint) = (false, Role::Follower, None);
+        let member = &mut self.members[member_index];
+        member.up = false;
+        member.role = Role::Follower;
+        member.hint = None;
         member.disk_fails = false;
-        match why {
+        match cause {
             Stop::Crash => {
-                // The page cache outlives the process.
+                // The page cache outlives the process, so no write is lost.
                 member.disk.durable.vote = member.disk.vote;
                 member.disk.durable.index = member.disk.last().index;
                 member.disk.durable.promises = member.disk.promises.len();
             }
-            Stop::Disk | Stop::Power => member.disk.lose_unsynced(keep),
+            Stop::Disk | Stop::Power => member.disk.lose_unsynced(surviving_count),
         }
-        if why == Stop::Power {
+        if cause == Stop::Power {
             member.clock.boot(now_us);
         }
-        if why != Stop::Crash && keep < unsynced {
+        if cause != Stop::Crash && surviving_count < unsynced_count {
             self.reached("unsynced entries lost");
         }
-        self.note(|_| format!("member {at} stops: {why:?}"));
+        self.note(|_| format!("member {member_index} stops: {cause:?}"));
     }
 
-    fn schedule_election(&mut self, at: usize) {
+    fn schedule_election(&mut self, member_index: usize) {
         let wait_us = ELECTION_US + self.rng.below(ELECTION_US);
-        let life = self.members[at].life;
-        self.after(wait_us, Event::Election { member: at, life });
+        let start_count = self.members[member_index].life;
+        self.after(wait_us, Event::Election { member: member_index, life: start_count });
     }
 
-    /// A member looks whether somebody leads.
-    pub fn on_election(&mut self, at: usize) {
-        let member = &self.members[at];
-        let silent = self.now_us >= member.heard_us + ELECTION_US;
-        if silent && !matches!(member.role, Role::Leader(_)) {
-            self.campaign(at);
+    /// Campaigns if the member has received nothing from a leader for the election timeout.
+    pub fn on_election(&mut self, member_index: usize) {
+        let member = &self.members[member_index];
+        let has_timed_out = self.now_us >= member.heard_us + ELECTION_US;
+        if has_timed_out && !matches!(member.role, Role::Leader(_)) {
+            self.campaign(member_index);
         }
-        self.schedule_election(at);
+        self.schedule_election(member_index);
     }
 
-    /// A member wants to lead.
-    pub fn campaign(&mut self, at: usize) {
-        let member = &mut self.members[at];
+    /// Makes a voter a candidate in a new term. It requests votes once its own vote is durable.
+    pub fn campaign(&mut self, member_index: usize) {
+        let member = &mut self.members[member_index];
         if !member.up || !member.disk.membership().is_voter(member.id) {
             return;
         }
         let vote =
             LeaderId { term: member.disk.vote.term.max(member.term_seen) + 1, member: member.id };
         member.disk.vote = vote;
-        self.step_down(at);
-        self.note(|_| format!("member {at} campaigns as {vote}"));
-        self.members[at].role = Role::Candidate(BTreeSet::new());
-        self.sync(at, Done::Vote { vote, reply: None });
+        self.step_down(member_index);
+        self.note(|_| format!("member {member_index} campaigns as {vote}"));
+        self.members[member_index].role = Role::Candidate(BTreeSet::new());
+        self.sync(member_index, Done::Vote { vote, reply: None });
     }
 
-    /// Asks the disk to make what was written durable.
-    pub fn sync(&mut self, at: usize, done: Done) {
-        let cost_us = self.rng.magnitude(200, 6_000) * self.members[at].disk_factor;
-        let member = &mut self.members[at];
-        let (flushing_us, gathering_us) = member.disk_busy_us;
-        if self.now_us >= flushing_us {
-            // Whatever comes until this batch begins shares its flush.
-            let begin_us = gathering_us.max(self.now_us);
-            member.disk_busy_us = (begin_us, begin_us + cost_us);
+    /// Starts a flush of the member's disk. `on_disk_synced` gets `write` when it has finished.
+    pub fn sync(&mut self, member_index: usize, write: Done) {
+        let flush_duration_us =
+            self.rng.magnitude(200, 6_000) * self.members[member_index].disk_factor;
+        let member = &mut self.members[member_index];
+        let (last_batch_starts_at_us, last_batch_ends_at_us) = member.disk_busy_us;
+        if self.now_us >= last_batch_starts_at_us {
+            // The last batch has started, so this write opens a new one. All writes that arrive
+            // before the new batch starts share its flush.
+            let starts_at_us = last_batch_ends_at_us.max(self.now_us);
+            member.disk_busy_us = (starts_at_us, starts_at_us + flush_duration_us);
         }
-        let at_us = member.disk_busy_us.1;
-        let life = member.life;
-        self.event_queue.at(at_us, Event::Synced { member: at, life, done: Box::new(done) });
+        let (_, done_at_us) = member.disk_busy_us;
+        let start_count = member.life;
+        self.event_queue.at(
+            done_at_us,
+            Event::Synced { member: member_index, life: start_count, done: Box::new(write) },
+        );
     }
 
-    /// The disk is done.
-    pub fn on_synced(&mut self, at: usize, done: Done) {
-        if self.members[at].disk_fails {
+    /// Continues the work that waited for a flush, or stops the member if the flush failed.
+    pub fn on_synced(&mut self, member_index: usize, write: Done) {
+        if self.members[member_index].disk_fails {
             self.reached("flush of a member failed");
-            return self.take_member_down(at, Stop::Disk);
+            return self.take_member_down(member_index, Stop::Disk);
         }
-        let member = &mut self.members[at];
-        match done {
+        let member = &mut self.members[member_index];
+        match write {
             Done::Vote { vote, reply } => {
                 member.disk.durable.vote = member.disk.durable.vote.max(vote);
                 if member.disk.vote != vote {
                     return;
                 }
                 if let Some((to, message)) = reply {
-                    self.send(Party::Member(at), to, message);
+                    self.send(Party::Member(member_index), to, message);
                 } else if let Role::Candidate(votes) = &mut member.role {
                     votes.insert(member.id);
-                    let last = member.disk.last();
-                    self.count_votes(at);
-                    let ask = Message::VoteAsk { candidate: vote, last };
-                    self.send_to_members(at, &ask);
+                    let last_position = member.disk.last();
+                    self.count_votes(member_index);
+                    let vote_request = Message::VoteAsk { candidate: vote, last: last_position };
+                    self.send_to_members(member_index, &vote_request);
                 }
             }
-            Done::Log { upto } => {
-                if member.disk.position(upto.index) != Some(upto) {
+            Done::Log { upto: synced_position } => {
+                if member.disk.position(synced_position.index) != Some(synced_position) {
                     return;
                 }
                 let durable = &mut member.disk.durable;
-                durable.index = durable.index.max(upto.index);
+                durable.index = durable.index.max(synced_position.index);
                 match &member.role {
-                    Role::Leader(_) => self.advance_commit(at),
-                    Role::Follower | Role::Candidate(_) => self.acknowledge(at, upto.index),
+                    Role::Leader(_) => self.advance_commit(member_index),
+                    Role::Follower | Role::Candidate(_) => {
+                        self.acknowledge(member_index, synced_position.index)
+                    }
                 }
             }
-            Done::Promise { count, intent } => {
-                member.disk.durable.promises = member.disk.durable.promises.max(count);
+            Done::Promise { count: promise_count, intent } => {
+                member.disk.durable.promises = member.disk.durable.promises.max(promise_count);
                 let _ = member.grantor.confirm(intent);
             }
         }
     }
 
-    /// Tells the leader how far the log is durable.
-    fn acknowledge(&mut self, at: usize, index: u64) {
-        let member = &self.members[at];
-        // What is committed may be applied here before this disk has it.
+    /// Reports to the leader that the log matches and is durable up to `index`, or less.
+    fn acknowledge(&mut self, member_index: usize, index: u64) {
+        let member = &self.members[member_index];
+        // A follower can apply committed entries before its own disk has them, so `index` may be
+        // ahead of the durable log.
         let index = index.min(member.agreed).min(member.disk.durable.index);
         let vote = member.disk.vote;
-        let hint = member.hint;
-        if let Some(leader) = hint.filter(|leader| self.members[*leader].id == vote.member) {
-            let say = Message::AppendSay { leader: vote, ok: true, index, vote };
-            self.send(Party::Member(at), Party::Member(leader), say);
+        let known_leader = member.hint;
+        if let Some(leader_index) =
+            known_leader.filter(|leader_index| self.members[*leader_index].id == vote.member)
+        {
+            let response = Message::AppendSay { leader: vote, ok: true, index, vote };
+            self.send(Party::Member(member_index), Party::Member(leader_index), response);
         }
     }
 
-    /// Sends to all other members that are part of the cluster.
-    pub fn send_to_members(&mut self, at: usize, message: &Message) {
-        for to in 0..self.members.len() {
-            if to != at && self.members[to].enrolled {
-                self.send(Party::Member(at), Party::Member(to), message.clone());
+    /// Sends a message to all other members that currently belong to the cluster.
+    pub fn send_to_members(&mut self, member_index: usize, message: &Message) {
+        for peer_index in 0..self.members.len() {
+            if peer_index != member_index && self.members[peer_index].enrolled {
+                self.send(Party::Member(member_index), Party::Member(peer_index), message.clone());
             }
         }
     }
 
-    /// Somebody asks for this member's vote.
-    pub fn on_vote_ask(&mut self, at: usize, from: Party, candidate: LeaderId, last: Position) {
+    /// Grants or refuses a candidate's request for a vote. A granted vote is sent once it is
+    /// durable.
+    pub fn on_vote_ask(
+        &mut self,
+        member_index: usize,
+        from: Party,
+        candidate: LeaderId,
+        candidate_last: Position,
+    ) {
         let now_us = self.now_us;
-        let member = &mut self.members[at];
-        let mine = member.disk.vote;
-        let led = member.hint.is_some() && now_us < member.heard_us + ELECTION_US;
-        let settled = led && candidate.term > mine.term && !self.scenario.rude_elections;
-        let granted = candidate > mine && last >= member.disk.last() && !settled;
-        if !granted {
-            let own = member.disk.last();
+        let member = &mut self.members[member_index];
+        let current_vote = member.disk.vote;
+        let has_live_leader = member.hint.is_some() && now_us < member.heard_us + ELECTION_US;
+        let sticks_to_leader =
+            has_live_leader && candidate.term > current_vote.term && !self.scenario.rude_elections;
+        let is_granted =
+            candidate > current_vote && candidate_last >= member.disk.last() && !sticks_to_leader;
+        if !is_granted {
+            let own_last = member.disk.last();
             self.note(|_| {
                 format!(
-                    "member {at} does not vote for {candidate}: {last:?}, {own:?}, {mine} {led}"
+                    "member {member_index} does not vote for {candidate}: {candidate_last:?}, \
+                     {own_last:?}, {current_vote} {has_live_leader}"
                 )
             });
-            let say = Message::VoteSay { candidate, granted: false, vote: mine };
-            return self.send(Party::Member(at), from, say);
+            let response = Message::VoteSay { candidate, granted: false, vote: current_vote };
+            return self.send(Party::Member(member_index), from, response);
         }
-        (member.disk.vote, member.agreed) = (candidate, 0);
-        if candidate.term == mine.term {
+        member.disk.vote = candidate;
+        member.agreed = 0;
+        if candidate.term == current_vote.term {
             self.reached("vote moved within a term");
         }
-        self.step_down(at);
-        let say = Message::VoteSay { candidate, granted: true, vote: candidate };
-        self.sync(at, Done::Vote { vote: candidate, reply: Some((from, say)) });
+        self.step_down(member_index);
+        let response = Message::VoteSay { candidate, granted: true, vote: candidate };
+        self.sync(member_index, Done::Vote { vote: candidate, reply: Some((from, response)) });
     }
 
-    /// An answer to this member's campaign.
-    pub fn on_vote_say(&mut self, at: usize, from: usize, candidate: LeaderId, granted: bool) {
-        let voter = self.members[from].id;
-        let member = &mut self.members[at];
-        if member.disk.vote != candidate || !granted {
+    /// Counts a vote if it was granted for the member's current campaign.
+    pub fn on_vote_say(
+        &mut self,
+        member_index: usize,
+        voter_index: usize,
+        candidate: LeaderId,
+        is_granted: bool,
+    ) {
+        let voter_id = self.members[voter_index].id;
+        let member = &mut self.members[member_index];
+        if member.disk.vote != candidate || !is_granted {
             return;
         }
         if let Role::Candidate(votes) = &mut member.role {
-            votes.insert(voter);
-            self.count_votes(at);
+            votes.insert(voter_id);
+            self.count_votes(member_index);
         }
     }
 
-    /// Leads, if a majority voted for it.
-    fn count_votes(&mut self, at: usize) {
-        let member = &self.members[at];
+    /// Makes a candidate the leader if a majority has voted for it.
+    fn count_votes(&mut self, member_index: usize) {
+        let member = &self.members[member_index];
         let Role::Candidate(votes) = &member.role else { return };
         if !member.disk.membership().is_majority(|id| votes.contains(&id)) {
             return;
         }
-        let id = member.disk.vote;
-        let next = member.disk.last().index + 1;
-        let rival = self.members.iter().any(|other| match &other.role {
-            Role::Leader(lead) => other.up && lead.id.term == id.term,
+        let leader_id = member.disk.vote;
+        let next_index = member.disk.last().index + 1;
+        let has_rival = self.members.iter().any(|other| match &other.role {
+            Role::Leader(leadership) => other.up && leadership.id.term == leader_id.term,
             Role::Follower | Role::Candidate(_) => false,
         });
-        if rival {
+        if has_rival {
             self.reached("two leaders in one term");
         }
         self.stats.leaders += 1;
-        self.start_rival_of(at);
-        self.note(|_| format!("member {at} leads as {id}"));
-        let members = self.members.len();
-        let member = &mut self.members[at];
-        member.role = Role::Leader(Box::new(Lead::new(id, next, members)));
-        member.hint = Some(at);
+        self.start_rival_of(member_index);
+        self.note(|_| format!("member {member_index} leads as {leader_id}"));
+        let member_count = self.members.len();
+        let member = &mut self.members[member_index];
+        member.role = Role::Leader(Box::new(Lead::new(leader_id, next_index, member_count)));
+        member.hint = Some(member_index);
         let barrier = Command::Cluster(Cluster::LeaderStarted);
-        let envelope = self.envelope(at, id, yard_core::command::Actor::Leader, None);
-        self.append(at, vec![(envelope, barrier)], None);
-        let life = self.members[at].life;
-        let beat = crate::message::LeaderWork::Beat;
-        self.after(BEAT_US, Event::Lead { member: at, life, leader: id, what: beat });
+        let envelope = self.envelope(member_index, leader_id, Actor::Leader, None);
+        self.append(member_index, vec![(envelope, barrier)], None);
+        let heartbeat = Event::Lead {
+            member: member_index,
+            life: self.members[member_index].life,
+            leader: leader_id,
+            what: LeaderWork::Beat,
+        };
+        self.after(BEAT_US, heartbeat);
     }
 
-    /// A member leads no more. What it had not proposed yet, it may hand on as it is.
-    pub fn step_down(&mut self, at: usize) {
-        let role = std::mem::replace(&mut self.members[at].role, Role::Follower);
-        let Role::Leader(mut lead) = role else { return };
-        self.note(|_| format!("member {at} leads no more"));
-        self.members[at].hint = None;
-        let inbox: Vec<_> = lead.inbox.drain(..).collect();
-        if !inbox.is_empty() && self.rng.chance(500) {
-            let stamped = inbox.into_iter().map(|proposal| {
-                let envelope = self.envelope(at, lead.id, proposal.actor, proposal.request);
+    /// Makes a member a follower. A leader sometimes forwards the commands that it has not proposed
+    /// yet, stamped with its old leader id.
+    pub fn step_down(&mut self, member_index: usize) {
+        let previous_role = std::mem::replace(&mut self.members[member_index].role, Role::Follower);
+        let Role::Leader(mut leadership) = previous_role else { return };
+        self.note(|_| format!("member {member_index} leads no more"));
+        self.members[member_index].hint = None;
+        let proposals: Vec<_> = leadership.inbox.drain(..).collect();
+        if !proposals.is_empty() && self.rng.chance(500) {
+            let stamped_commands = proposals.into_iter().map(|proposal| {
+                let envelope =
+                    self.envelope(member_index, leadership.id, proposal.actor, proposal.request);
                 (envelope, proposal.command)
             });
-            self.members_forward(at, stamped.collect());
+            self.members_forward(member_index, stamped_commands.collect());
         }
     }
 
-    /// Hands commands to whoever may lead, stamped by a leader that is none any more.
-    fn members_forward(&mut self, at: usize, commands: Vec<(Envelope, Command)>) {
-        self.send_to_members(at, &Message::Forward { commands });
+    /// Forwards a deposed leader's commands to all other members, since any of them may lead now.
+    fn members_forward(&mut self, member_index: usize, commands: Vec<(Envelope, Command)>) {
+        self.send_to_members(member_index, &Message::Forward { commands });
     }
 
-    /// A leader appends an entry.
+    /// Appends an entry to a leader's log, starts to replicate it, and returns its index.
     pub fn append(
         &mut self,
-        at: usize,
+        member_index: usize,
         commands: Vec<(Envelope, Command)>,
-        change: Option<(BTreeSet<MemberId>, Option<BTreeSet<MemberId>>)>,
+        new_voters: Option<VoterSets>,
     ) -> u64 {
-        let Role::Leader(lead) = &self.members[at].role else {
+        let Role::Leader(leadership) = &self.members[member_index].role else {
             unreachable!("only leaders append")
         };
-        let lead_id = lead.id;
-        // A deposed leader's stamps do not count: it commits none, and forwards only old ones.
+        let leader_id = leadership.id;
+        // The time invariants ignore a deposed leader's stamps: it commits none of them, and
+        // forwards only old ones.
         let is_deposed = self
             .members
             .iter()
-            .any(|it| matches!(&it.role, Role::Leader(other) if other.id > lead_id));
-        if let Some((envelope, _)) =
-            commands.first().filter(|(by, _)| by.leader == lead_id && !is_deposed)
+            .any(|member| matches!(&member.role, Role::Leader(other) if other.id > leader_id));
+        if let Some((envelope, _)) = commands.first()
+            && envelope.leader == leader_id
+            && !is_deposed
         {
             self.observe_stamp(envelope.stamp.cluster_ms);
         }
-        let member = &mut self.members[at];
+        let member = &mut self.members[member_index];
         let index = member.disk.last().index + 1;
-        let id = MembershipId(LogIndex(index));
-        let members = change.map(|(voters, joint)| Membership { id, voters, joint });
-        let position = Position { leader: lead_id, index };
-        let changes = members.is_some();
-        member.disk.append(Rc::new(Entry { position, commands, members }));
-        if changes {
-            member.grantor.membership_appended(id);
+        let membership_id = MembershipId(LogIndex(index));
+        let membership =
+            new_voters.map(|(voters, joint)| Membership { id: membership_id, voters, joint });
+        let position = Position { leader: leader_id, index };
+        let changes_membership = membership.is_some();
+        member.disk.append(Rc::new(Entry { position, commands, members: membership }));
+        if changes_membership {
+            member.grantor.membership_appended(membership_id);
         }
-        self.sync(at, Done::Log { upto: position });
-        self.replicate_all(at);
+        self.sync(member_index, Done::Log { upto: position });
+        self.replicate_all(member_index);
         index
     }
 
-    /// Brings all followers up to date.
-    pub fn replicate_all(&mut self, at: usize) {
-        for to in 0..self.members.len() {
-            if to != at && self.members[to].enrolled {
-                self.replicate(at, to, false);
+    /// Sends new entries to all followers.
+    pub fn replicate_all(&mut self, member_index: usize) {
+        let is_heartbeat = false;
+        for follower_index in 0..self.members.len() {
+            if follower_index != member_index && self.members[follower_index].enrolled {
+                self.replicate(member_index, follower_index, is_heartbeat);
             }
         }
     }
 
-    /// Sends what a follower lacks; with `beat` at least a heartbeat.
-    pub fn replicate(&mut self, at: usize, to: usize, beat: bool) {
-        let member = &mut self.members[at];
-        let last = member.disk.last().index;
-        let commit = member.commit;
+    /// Sends a follower its next entries, or a snapshot if they were compacted. A heartbeat is sent
+    /// even if there are no new entries.
+    pub fn replicate(&mut self, member_index: usize, follower_index: usize, is_heartbeat: bool) {
+        let member = &mut self.members[member_index];
+        let last_index = member.disk.last().index;
+        let commit_index = member.commit;
         let base = member.disk.base();
-        let Role::Leader(lead) = &mut member.role else { return };
-        let leader = lead.id;
-        let progress = &mut lead.progress[to];
-        if beat && progress.next > progress.matched + 1 && !progress.moved {
-            // What was sent before is lost, as far as anybody can tell.
+        let Role::Leader(leadership) = &mut member.role else { return };
+        let leader = leadership.id;
+        let progress = &mut leadership.progress[follower_index];
+        if is_heartbeat && progress.next > progress.matched + 1 && !progress.moved {
+            // The follower has not responded since the last heartbeat, so the entries in flight are
+            // presumed lost.
             progress.next = progress.matched + 1;
         }
-        progress.moved &= !beat;
+        progress.moved &= !is_heartbeat;
         if progress.next <= base.index {
             let snapshot = member.disk.snapshot.clone().expect("a base comes from a snapshot");
             progress.next = snapshot.last.index + 1;
-            let install = Message::Install { leader, snapshot, commit };
+            let install = Message::Install { leader, snapshot, commit: commit_index };
             self.reached("snapshot sent to a member that was far behind");
-            return self.send(Party::Member(at), Party::Member(to), install);
+            return self.send(Party::Member(member_index), Party::Member(follower_index), install);
         }
-        if progress.next > last && !beat {
+        if progress.next > last_index && !is_heartbeat {
             return;
         }
-        let from = progress.next;
-        let end = last.min(from + APPEND_MAX - 1);
-        progress.next = end + 1;
-        let previous = member.disk.position(from - 1).expect("next is within the log");
-        let entries = (from..=end).filter_map(|index| member.disk.entry(index).cloned()).collect();
-        let append = Message::Append { leader, previous, entries, commit };
-        self.send(Party::Member(at), Party::Member(to), append);
+        let first_index = progress.next;
+        let end_index = last_index.min(first_index + APPEND_MAX - 1);
+        progress.next = end_index + 1;
+        let previous_position =
+            member.disk.position(first_index - 1).expect("next is within the log");
+        let entries = (first_index..=end_index)
+            .filter_map(|index| member.disk.entry(index).cloned())
+            .collect();
+        let append =
+            Message::Append { leader, previous: previous_position, entries, commit: commit_index };
+        self.send(Party::Member(member_index), Party::Member(follower_index), append);
     }
 
-    /// Whether a message of this leader counts; if so it is followed from now on.
-    fn follow(&mut self, at: usize, leader: LeaderId) -> bool {
+    /// Returns whether a message from `leader` is accepted, which it is unless the member has a
+    /// higher vote. If so, the member follows that leader from now on.
+    fn follow(&mut self, member_index: usize, leader: LeaderId) -> bool {
         let now_us = self.now_us;
-        let mine = self.members[at].disk.vote;
-        if leader < mine {
+        let current_vote = self.members[member_index].disk.vote;
+        if leader < current_vote {
             return false;
         }
-        let by = self.members.iter().position(|member| member.id == leader.member);
-        if leader > mine || !matches!(self.members[at].role, Role::Follower) {
-            self.members[at].disk.vote = leader;
-            self.step_down(at);
-            (self.members[at].role, self.members[at].agreed) = (Role::Follower, 0);
-            self.sync(at, Done::Vote { vote: leader, reply: None });
+        let leader_index = self.members.iter().position(|member| member.id == leader.member);
+        if leader > current_vote || !matches!(self.members[member_index].role, Role::Follower) {
+            self.members[member_index].disk.vote = leader;
+            self.step_down(member_index);
+            self.members[member_index].role = Role::Follower;
+            self.members[member_index].agreed = 0;
+            self.sync(member_index, Done::Vote { vote: leader, reply: None });
         }
-        let member = &mut self.members[at];
-        (member.hint, member.heard_us) = (by, now_us);
+        let member = &mut self.members[member_index];
+        member.hint = leader_index;
+        member.heard_us = now_us;
         true
     }
 
-    /// Entries of a leader arrive.
+    /// Handles a leader's `AppendEntries`: replaces conflicting entries, acknowledges the new ones
+    /// once they are durable, and applies the committed ones.
     pub fn on_append(
         &mut self,
-        at: usize,
+        member_index: usize,
         from: Party,
         leader: LeaderId,
-        previous: Position,
+        previous_position: Position,
         entries: &[Rc<Entry>],
-        commit: u64,
+        leader_commit_index: u64,
     ) {
-        let refuse = |vote, index| Message::AppendSay { leader, ok: false, index, vote };
-        if !self.follow(at, leader) {
-            let vote = self.members[at].disk.vote;
-            return self.send(Party::Member(at), from, refuse(vote, 0));
+        let refusal = |vote, index| Message::AppendSay { leader, ok: false, index, vote };
+        if !self.follow(member_index, leader) {
+            let vote = self.members[member_index].disk.vote;
+            return self.send(Party::Member(member_index), from, refusal(vote, 0));
         }
-        let member = &mut self.members[at];
-        let base = member.disk.base().index;
-        if previous.index >= base && member.disk.position(previous.index) != Some(previous) {
-            let index = member.disk.last().index.min(previous.index.saturating_sub(1));
+        let member = &mut self.members[member_index];
+        let base_index = member.disk.base().index;
+        if previous_position.index >= base_index
+            && member.disk.position(previous_position.index) != Some(previous_position)
+        {
+            let index = member.disk.last().index.min(previous_position.index.saturating_sub(1));
             let vote = member.disk.vote;
-            return self.send(Party::Member(at), from, refuse(vote, index));
+            return self.send(Party::Member(member_index), from, refusal(vote, index));
         }
-        let mut upto = previous.index.max(base);
-        let mut cut = false;
-        let mut grown = false;
-        for entry in entries.iter().filter(|entry| entry.position.index > base) {
+        let mut matched_index = previous_position.index.max(base_index);
+        let mut has_truncated = false;
+        let mut has_appended = false;
+        for entry in entries.iter().filter(|entry| entry.position.index > base_index) {
             let index = entry.position.index;
-            upto = index;
+            matched_index = index;
             if member.disk.position(index) == Some(entry.position) {
                 continue;
             }
             if index <= member.disk.last().index {
                 assert!(index > member.commit, "entry {index} is committed and would be cut");
                 member.disk.truncate(index - 1);
-                cut = true;
+                has_truncated = true;
             }
             member.disk.append(Rc::clone(entry));
-            grown = true;
+            has_appended = true;
         }
-        if cut || grown {
-            let latest = member.disk.membership().id;
-            member.grantor.membership_appended(latest);
+        if has_truncated || has_appended {
+            let membership_id = member.disk.membership().id;
+            member.grantor.membership_appended(membership_id);
         }
-        let durable = member.disk.durable.index >= upto;
-        member.agreed = member.agreed.max(upto);
-        member.commit = member.commit.max(commit.min(upto));
-        if cut {
+        let is_durable = member.disk.durable.index >= matched_index;
+        member.agreed = member.agreed.max(matched_index);
+        member.commit = member.commit.max(leader_commit_index.min(matched_index));
+        if has_truncated {
             self.reached("uncommitted entries of a lost leader cut");
         }
-        if durable {
-            self.acknowledge(at, upto);
+        if is_durable {
+            self.acknowledge(member_index, matched_index);
         } else {
-            let position = self.members[at].disk.position(upto).expect("it was just compared");
-            self.sync(at, Done::Log { upto: position });
+            let disk = &self.members[member_index].disk;
+            let position = disk.position(matched_index).expect("it was just compared");
+            self.sync(member_index, Done::Log { upto: position });
         }
-        self.apply_committed(at);
+        self.apply_committed(member_index);
     }
 
-    /// A whole state arrives.
-    pub fn on_install(&mut self, at: usize, leader: LeaderId, snapshot: &Rc<Snapshot>) {
-        if !self.follow(at, leader) {
+    /// Handles a leader's `InstallSnapshot`: replaces the member's state if the snapshot is newer.
+    pub fn on_install(&mut self, member_index: usize, leader: LeaderId, snapshot: &Rc<Snapshot>) {
+        if !self.follow(member_index, leader) {
             return;
         }
         let now_us = self.now_us;
-        let member = &mut self.members[at];
+        let member = &mut self.members[member_index];
         if snapshot.last.index > member.applied.index {
             member.disk.compact(Rc::clone(snapshot));
             let state = State::from_bytes(&snapshot.bytes).expect("a snapshot reads back");
-            (member.state, member.applied) = (state, snapshot.last);
+            member.state = state;
+            member.applied = snapshot.last;
             member.hear_time(member.state.now_ms(), now_us);
             member.agreed = member.agreed.max(snapshot.last.index);
             member.commit = member.commit.max(snapshot.last.index);
@@ -484,114 +550,127 @@ impl World {
                 member.grantor.lease_applied(id, node.lease);
             }
             self.reached("snapshot installed");
-            self.observe_replica(at);
+            self.observe_replica(member_index);
         }
-        let index = self.members[at].applied.index;
-        self.acknowledge(at, index);
+        let index = self.members[member_index].applied.index;
+        self.acknowledge(member_index, index);
     }
 
-    /// A follower says how far it is.
-    pub fn on_append_say(&mut self, at: usize, from: usize, ok: bool, index: u64, vote: LeaderId) {
-        let member = &mut self.members[at];
-        let Role::Leader(lead) = &mut member.role else { return };
-        if vote > lead.id {
+    /// Handles a follower's response. `index` is its last matching entry if `is_accepted`, and
+    /// otherwise the last entry that may match. A higher `vote` deposes the leader.
+    pub fn on_append_say(
+        &mut self,
+        member_index: usize,
+        follower_index: usize,
+        is_accepted: bool,
+        index: u64,
+        vote: LeaderId,
+    ) {
+        let member = &mut self.members[member_index];
+        let Role::Leader(leadership) = &mut member.role else { return };
+        if vote > leadership.id {
             member.disk.vote = member.disk.vote.max(vote);
-            return self.step_down(at);
+            return self.step_down(member_index);
         }
-        let progress = &mut lead.progress[from];
+        let progress = &mut leadership.progress[follower_index];
         progress.moved = true;
-        if ok {
+        if is_accepted {
             progress.matched = progress.matched.max(index);
             progress.next = progress.next.max(index + 1);
-            self.advance_commit(at);
+            self.advance_commit(member_index);
         } else {
             progress.next = (index + 1).max(progress.matched + 1);
         }
-        self.replicate(at, from, false);
+        let is_heartbeat = false;
+        self.replicate(member_index, follower_index, is_heartbeat);
     }
 
-    /// Commits what a majority has on its disks, as far as this leader wrote it itself.
-    fn advance_commit(&mut self, at: usize) {
-        let member = &self.members[at];
-        let Role::Leader(lead) = &member.role else { return };
-        let durable = |id: MemberId| {
-            let other = self.members.iter().position(|other| other.id == id)?;
-            if other == at {
+    /// Commits up to the last entry that is durable on a majority, provided that this leader wrote
+    /// that entry. Counting replicas of an earlier leader's entry is unsafe (Raft, section 5.4.2).
+    fn advance_commit(&mut self, member_index: usize) {
+        let member = &self.members[member_index];
+        let Role::Leader(leadership) = &member.role else { return };
+        let durable_index_of = |id: MemberId| {
+            let voter_index = self.members.iter().position(|voter| voter.id == id)?;
+            if voter_index == member_index {
                 Some(member.disk.durable.index)
             } else {
-                Some(lead.progress[other].matched)
+                Some(leadership.progress[voter_index].matched)
             }
         };
-        let Some(reached) = member.disk.membership().majority_ms(durable) else { return };
-        let own = member.disk.position(reached).is_some_and(|p| p.leader == lead.id);
-        if own && reached > member.commit {
-            self.members[at].commit = reached;
-            self.apply_committed(at);
-            self.after_commit(at);
+        // `majority_ms` returns the highest value that a majority has reached, here a log index.
+        let Some(majority_index) = member.disk.membership().majority_ms(durable_index_of) else {
+            return;
+        };
+        let position = member.disk.position(majority_index);
+        let is_own_entry = position.is_some_and(|position| position.leader == leadership.id);
+        if is_own_entry && majority_index > member.commit {
+            self.members[member_index].commit = majority_index;
+            self.apply_committed(member_index);
+            self.after_commit(member_index);
         }
     }
 
-    /// Carries a change of the membership on.
-    fn after_commit(&mut self, at: usize) {
-        let member = &self.members[at];
-        let Role::Leader(lead) = &member.role else { return };
-        let id = lead.id;
-        let latest = member.disk.membership().clone();
-        if latest.id.0.0 > member.commit || !lead.started {
+    /// Takes the next step of a membership change, once the latest membership is committed.
+    fn after_commit(&mut self, member_index: usize) {
+        let member = &self.members[member_index];
+        let Role::Leader(leadership) = &member.role else { return };
+        let leader_id = leadership.id;
+        let membership = member.disk.membership().clone();
+        let MembershipId(LogIndex(membership_index)) = membership.id;
+        if membership_index > member.commit || !leadership.started {
             return;
         }
-        let next = match &latest.joint {
+        let next_voters = match &membership.joint {
             Some(voters) => Some((voters.clone(), None)),
             None => {
-                if !latest.is_voter(member.id) {
-                    self.step_down(at);
+                if !membership.is_voter(member.id) {
+                    self.step_down(member_index);
                 }
-                self.wanted_change(at, &latest)
+                self.wanted_change(member_index, &membership)
             }
         };
-        if let Some((voters, joint)) = next {
-            let members = Cluster::Members { voters: voters.clone(), joint: joint.clone() };
-            let envelope = self.envelope(at, id, yard_core::command::Actor::Leader, None);
-            let command = Command::Cluster(members);
-            self.append(at, vec![(envelope, command)], Some((voters, joint)));
+        if let Some((voters, joint)) = next_voters {
+            let set_voters = Cluster::Members { voters: voters.clone(), joint: joint.clone() };
+            let envelope = self.envelope(member_index, leader_id, Actor::Leader, None);
+            let command = Command::Cluster(set_voters);
+            self.append(member_index, vec![(envelope, command)], Some((voters, joint)));
         }
     }
 
-    /// The change of the membership that is to be made, once the new member has caught up.
-    fn wanted_change(
-        &mut self,
-        at: usize,
-        latest: &Membership,
-    ) -> Option<(BTreeSet<MemberId>, Option<BTreeSet<MemberId>>)> {
-        let (new, old) = self.replacement?;
-        let new_id = self.members[new].id;
-        let old_id = old.map(|old| self.members[old].id);
-        if latest.is_voter(new_id) && old_id.is_none_or(|old_id| !latest.is_voter(old_id)) {
+    /// Advances the pending addition or replacement of a member. Returns the joint membership to
+    /// propose once the new member has caught up. After the change, stops the replaced member.
+    fn wanted_change(&mut self, member_index: usize, membership: &Membership) -> Option<VoterSets> {
+        let (new_index, old_index) = self.replacement?;
+        let new_id = self.members[new_index].id;
+        let old_id = old_index.map(|old_index| self.members[old_index].id);
+        if membership.is_voter(new_id) && old_id.is_none_or(|old_id| !membership.is_voter(old_id)) {
             self.replacement = None;
-            let Some(old) = old else {
+            let Some(old_index) = old_index else {
                 self.reached("cluster grew");
                 return None;
             };
-            self.stop_member(old, Stop::Crash);
-            self.members[old].enrolled = false;
+            self.stop_member(old_index, Stop::Crash);
+            self.members[old_index].enrolled = false;
             self.reached("member replaced");
             return None;
         }
-        let member = &self.members[at];
-        let Role::Leader(lead) = &member.role else { return None };
-        let caught_up = lead.progress[new].matched + 20 > member.commit;
-        if !caught_up || old == Some(at) {
+        let member = &self.members[member_index];
+        let Role::Leader(leadership) = &member.role else { return None };
+        let is_caught_up =
+            leadership.progress[new_index].matched + CATCH_UP_LAG_ENTRIES > member.commit;
+        if !is_caught_up || old_index == Some(member_index) {
             return None;
         }
-        let mut voters = latest.voters.clone();
-        voters.retain(|id| Some(*id) != old_id);
-        voters.insert(new_id);
-        Some((latest.voters.clone(), Some(voters)))
+        let mut new_voters = membership.voters.clone();
+        new_voters.retain(|id| Some(*id) != old_id);
+        new_voters.insert(new_id);
+        Some((membership.voters.clone(), Some(new_voters)))
     }
 
-    /// A member writes a snapshot and drops the log before it.
-    pub fn take_snapshot(&mut self, at: usize) {
-        let member = &mut self.members[at];
+    /// Writes a snapshot of a member's state, and compacts its log up to that point.
+    pub fn take_snapshot(&mut self, member_index: usize) {
+        let member = &mut self.members[member_index];
         if !member.up || member.applied.index == member.disk.base().index {
             return;
         }
@@ -605,30 +684,31 @@ impl World {
         self.stats.snapshots += 1;
     }
 
-    /// Applies what is committed.
-    pub fn apply_committed(&mut self, at: usize) {
+    /// Applies the entries that are committed, and takes a snapshot whenever one is due.
+    pub fn apply_committed(&mut self, member_index: usize) {
         loop {
-            let member = &self.members[at];
-            let next = member.applied.index + 1;
-            if next > member.commit || self.violation.is_some() {
+            let member = &self.members[member_index];
+            let next_index = member.applied.index + 1;
+            if next_index > member.commit || self.violation.is_some() {
                 return;
             }
-            let entry = member.disk.entry(next).map(Rc::clone).expect("committed entries are kept");
-            self.apply_entry(at, &entry);
-            let member = &self.members[at];
+            let entry =
+                member.disk.entry(next_index).map(Rc::clone).expect("committed entries are kept");
+            self.apply_entry(member_index, &entry);
+            let member = &self.members[member_index];
             if member.applied.index - member.disk.base().index >= self.scenario.snapshot_every {
-                self.take_snapshot(at);
+                self.take_snapshot(member_index);
             }
         }
     }
 
-    /// Whether the log of a member still holds an entry with the cluster's first commands.
+    /// Whether the log still has the command that initializes the cluster.
     #[must_use]
     pub fn log_begins_cluster(disk: &Disk) -> bool {
-        let from = disk.base().index + 1;
-        let entries = (from..=disk.last().index).filter_map(|index| disk.entry(index));
+        let first_index = disk.base().index + 1;
+        let entries = (first_index..=disk.last().index).filter_map(|index| disk.entry(index));
         let mut commands = entries.flat_map(|entry| &entry.commands);
-        commands.any(|(_, c)| matches!(c, Command::Cluster(Cluster::Initialise { .. })))
+        commands.any(|(_, command)| matches!(command, Command::Cluster(Cluster::Initialise { .. })))
     }
 }
 
@@ -637,30 +717,34 @@ mod tests {
     use super::*;
     use crate::log::START;
 
-    /// Were it lost with the power, the leader would send what follows it, and be refused for ever.
+    /// An acknowledged entry must survive a power failure. Otherwise the leader would keep sending
+    /// the entries after it, and the follower would refuse them forever.
     #[test]
     fn a_follower_acknowledges_nothing_that_its_disk_has_not() {
-        let mut world = World::new(1, false);
+        let should_trace = false;
+        let mut world = World::new(1, should_trace);
+        let follower_index = 0;
         let leader = LeaderId { term: 1, member: world.members[1].id };
-        world.start_member(0);
+        world.start_member(follower_index);
         let position = |index| Position { leader, index };
         let entry = |index| Entry { position: position(index), commands: vec![], members: None };
         let entries = [Rc::new(entry(1)), Rc::new(entry(2))];
-        world.on_append(0, Party::Member(1), leader, START, &entries, 2);
-        assert_eq!(world.members[0].applied, position(2));
-        // The leader has not heard of it for so long that it sends a snapshot.
-        let membership = world.members[0].disk.membership().clone();
+        let commit_index = 2;
+        world.on_append(follower_index, Party::Member(1), leader, START, &entries, commit_index);
+        assert_eq!(world.members[follower_index].applied, position(2));
+        // The leader has had no response for so long that it sends a snapshot.
+        let membership = world.members[follower_index].disk.membership().clone();
         let snapshot = Snapshot { last: position(1), membership, bytes: vec![] };
-        world.on_install(0, leader, &Rc::new(snapshot));
+        world.on_install(follower_index, leader, &Rc::new(snapshot));
         let events = std::iter::from_fn(|| world.event_queue.pop());
-        let said = events.filter_map(|(_, event)| match event {
+        let sent_messages = events.filter_map(|(_, event)| match event {
             Event::Arrive { message, .. } => Some(message),
             _ => None,
         });
-        let acknowledged = said.filter_map(|message| match *message {
+        let acknowledged_indexes = sent_messages.filter_map(|message| match *message {
             Message::AppendSay { ok: true, index, .. } => Some(index),
             _ => None,
         });
-        assert_eq!(acknowledged.collect::<Vec<_>>(), [0]);
+        assert_eq!(acknowledged_indexes.collect::<Vec<_>>(), [0]);
     }
 }

@@ -1,28 +1,26 @@
-//! Routes of agents to members: the direct one, and a relay through another member where that is
-//! cut.
+//! The routes from agents to coordinators: direct, or relayed by another coordinator while the
+//! direct link is partitioned.
 
 use crate::clock::{MS, SECOND, Us};
 use crate::message::Party;
 use crate::world::World;
 
-/// Silence of a member after which an agent tries another way to it.
+/// How long an agent waits for a coordinator's response before it tries another route.
 const ANSWER_US: Us = 1_000 * MS;
-/// How often an agent looks whether it reaches a member by itself again.
+/// How long an agent uses a relay before it checks whether the direct route works again.
 const LOOK_US: Us = 10 * SECOND;
 
-/// The way of an agent to one member.
+/// An agent's route to one coordinator.
 #[derive(Clone, Copy, Debug)]
 pub struct Route {
-    /// The member that carries the connection; none: it is a direct one.
+    /// The index of the coordinator that relays the connection; `None` for a direct connection.
     pub through: Option<usize>,
-    /// When it was chosen.
     since_us: Us,
-    /// When the member answered last.
     answered_us: Us,
 }
 
 impl Route {
-    /// A direct one.
+    /// A direct route.
     #[must_use]
     pub fn new(now_us: Us) -> Route {
         Route { through: None, since_us: now_us, answered_us: now_us }
@@ -30,67 +28,75 @@ impl Route {
 }
 
 impl World {
-    /// The member that carries what two parties say to each other.
+    /// The coordinator that relays the messages between a machine and a coordinator, if any.
     #[must_use]
     pub fn carrier(&self, from: Party, to: Party) -> Option<usize> {
-        let (machine, member) = match (from, to) {
-            (Party::Machine(machine), Party::Member(member))
-            | (Party::Member(member), Party::Machine(machine)) => (machine, member),
+        let (machine_index, member_index) = match (from, to) {
+            (Party::Machine(machine_index), Party::Member(member_index))
+            | (Party::Member(member_index), Party::Machine(machine_index)) => {
+                (machine_index, member_index)
+            }
             _ => return None,
         };
-        self.machines[machine].agent.as_ref()?.ways[member].through
+        self.machines[machine_index].agent.as_ref()?.ways[member_index].through
     }
 
-    /// Whether two parties reach each other, in both directions.
+    /// Whether the network connects two parties in both directions.
     #[must_use]
-    pub fn are_linked(&self, one: Party, other: Party) -> bool {
-        !self.net.is_cut(one, other) && !self.net.is_cut(other, one)
+    pub fn are_linked(&self, first: Party, second: Party) -> bool {
+        !self.net.is_cut(first, second) && !self.net.is_cut(second, first)
     }
 
-    /// Whether this member could carry what a machine and another member say.
+    /// Whether a coordinator could relay the messages between a machine and another coordinator.
     #[must_use]
-    pub fn carries(&self, through: usize, machine: usize, member: usize) -> bool {
-        let carrier = Party::Member(through);
-        through != member
-            && self.members[through].up
-            && self.are_linked(Party::Machine(machine), carrier)
-            && self.are_linked(carrier, Party::Member(member))
+    pub fn carries(&self, relay_index: usize, machine_index: usize, member_index: usize) -> bool {
+        let relay = Party::Member(relay_index);
+        relay_index != member_index
+            && self.members[relay_index].up
+            && self.are_linked(Party::Machine(machine_index), relay)
+            && self.are_linked(relay, Party::Member(member_index))
     }
 
-    /// A member answered an agent.
-    pub fn note_answer(&mut self, at: usize, member: usize) {
+    /// Records that a machine's agent has received a response from a coordinator.
+    pub fn note_answer(&mut self, machine_index: usize, member_index: usize) {
         let now_us = self.now_us;
-        if let Some(host) = &mut self.machines[at].agent {
-            host.ways[member].answered_us = now_us;
+        if let Some(host) = &mut self.machines[machine_index].agent {
+            host.ways[member_index].answered_us = now_us;
         }
     }
 
-    /// An agent looks for other ways to members that do not answer, through those that do.
-    pub fn find_ways(&mut self, at: usize) {
+    /// Updates an agent's routes. An unresponsive coordinator gets a relay through one that
+    /// responds directly, and a relayed route becomes direct once its link works again.
+    pub fn find_ways(&mut self, machine_index: usize) {
         let now_us = self.now_us;
-        for member in 0..self.members.len() {
-            let Some(host) = &self.machines[at].agent else { return };
-            let way = host.ways[member];
-            let is_silent = now_us > way.answered_us.max(way.since_us) + ANSWER_US;
-            let is_back = way.through.is_some()
-                && now_us > way.since_us + LOOK_US
-                && self.members[member].up
-                && self.are_linked(Party::Machine(at), Party::Member(member));
-            if !is_silent && !is_back {
+        for member_index in 0..self.members.len() {
+            let Some(host) = &self.machines[machine_index].agent else { return };
+            let route = host.ways[member_index];
+            let is_unresponsive = now_us > route.answered_us.max(route.since_us) + ANSWER_US;
+            let is_direct_link_restored = route.through.is_some()
+                && now_us > route.since_us + LOOK_US
+                && self.members[member_index].up
+                && self.are_linked(Party::Machine(machine_index), Party::Member(member_index));
+            if !is_unresponsive && !is_direct_link_restored {
                 continue;
             }
-            let answers = |(other, way): (usize, &Route)| {
-                let is_direct = way.through.is_none() && other != member;
-                (is_direct && now_us <= way.answered_us + ANSWER_US).then_some(other)
+            let usable_relay = |(relay_index, relay_route): (usize, &Route)| {
+                let is_direct = relay_route.through.is_none() && relay_index != member_index;
+                let is_responsive = now_us <= relay_route.answered_us + ANSWER_US;
+                (is_direct && is_responsive).then_some(relay_index)
             };
-            let others: Vec<usize> = host.ways.iter().enumerate().filter_map(answers).collect();
-            let through =
-                if is_back || others.is_empty() { None } else { Some(self.rng.pick(&others)) };
-            if through.is_some() && self.members[member].leads() {
+            let relays: Vec<usize> =
+                host.ways.iter().enumerate().filter_map(usable_relay).collect();
+            let relay = if is_direct_link_restored || relays.is_empty() {
+                None
+            } else {
+                Some(self.rng.pick(&relays))
+            };
+            if relay.is_some() && self.members[member_index].leads() {
                 self.reached("leader reached through another member");
             }
-            if let Some(host) = &mut self.machines[at].agent {
-                host.ways[member] = Route { through, since_us: now_us, ..way };
+            if let Some(host) = &mut self.machines[machine_index].agent {
+                host.ways[member_index] = Route { through: relay, since_us: now_us, ..route };
             }
         }
     }

@@ -1,14 +1,14 @@
-//! The only source of chance: a seeded generator, the same on every machine.
+//! The simulator's only source of randomness: a seeded generator, identical on every platform.
 
-/// Mixes words into one well-spread value: for draws that must not depend on the order in which
-/// they are made. The finaliser is that of SplitMix64 (Steele, Lea, Flood 2014).
+/// Hashes 64-bit words into one value, for random draws that must not depend on the order in which
+/// they are made. It uses the finalizer of SplitMix64 (Steele, Lea, Flood 2014).
 #[must_use]
 pub fn mix(words: &[u64]) -> u64 {
-    words.iter().fold(0x9e37_79b9_7f4a_7c15, |sum, word| {
-        let mut z = (sum ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+    words.iter().fold(0x9e37_79b9_7f4a_7c15, |hash, word| {
+        let mut mixed = (hash ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
     })
 }
 
@@ -17,7 +17,8 @@ pub fn mix(words: &[u64]) -> u64 {
 pub struct Rng([u64; 4]);
 
 impl Rng {
-    /// The generator of a seed. `stream` keeps draws of different kinds apart.
+    /// The generator for a seed. Different `stream` numbers give independent sequences, so that
+    /// draws for one purpose do not affect those for another.
     #[must_use]
     pub fn new(seed: u64, stream: u64) -> Rng {
         Rng([1, 2, 3, 4].map(|word| mix(&[seed, stream, word])))
@@ -25,42 +26,43 @@ impl Rng {
 
     /// 64 random bits.
     pub fn bits(&mut self) -> u64 {
-        let s = &mut self.0;
-        let result = s[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
-        let t = s[1] << 17;
-        s[2] ^= s[0];
-        s[3] ^= s[1];
-        s[1] ^= s[2];
-        s[0] ^= s[3];
-        s[2] ^= t;
-        s[3] = s[3].rotate_left(45);
+        let state = &mut self.0;
+        let result = state[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
+        let shifted = state[1] << 17;
+        state[2] ^= state[0];
+        state[3] ^= state[1];
+        state[1] ^= state[2];
+        state[0] ^= state[3];
+        state[2] ^= shifted;
+        state[3] = state[3].rotate_left(45);
         result
     }
 
-    /// A number below `end`, which is at least 1. The bias is below 2^-32 for the small numbers
-    /// of a simulation.
+    /// A uniform number below `end`, which must be at least 1. The bias is below 2^-32 for the
+    /// small ranges of a simulation.
     pub fn below(&mut self, end: u64) -> u64 {
         ((u128::from(self.bits()) * u128::from(end)) >> 64) as u64
     }
 
-    /// A number from `first` to `last`, both possible.
-    pub fn between(&mut self, first: u64, last: u64) -> u64 {
-        first + self.below(last - first + 1)
+    /// A uniform number from `min` to `max`, inclusive.
+    pub fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.below(max - min + 1)
     }
 
-    /// A number from `first` to `last` whose logarithm is spread evenly: many small, few large.
-    pub fn magnitude(&mut self, first: u64, last: u64) -> u64 {
-        let steps = last.ilog2() - first.max(1).ilog2() + 1;
-        let low = first.max(1) << self.below(u64::from(steps));
-        self.between(low.min(last), (2 * low).min(last)).clamp(first, last)
+    /// A roughly log-uniform number from `min` to `max`, inclusive: small values are much more
+    /// common than large ones.
+    pub fn magnitude(&mut self, min: u64, max: u64) -> u64 {
+        let octave_count = max.ilog2() - min.max(1).ilog2() + 1;
+        let octave_start = min.max(1) << self.below(u64::from(octave_count));
+        self.between(octave_start.min(max), (2 * octave_start).min(max)).clamp(min, max)
     }
 
-    /// True in so many of a thousand cases.
+    /// Returns true with a probability of `permille` / 1,000.
     pub fn chance(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }
 
-    /// One of the items.
+    /// A random item of a non-empty slice.
     pub fn pick<T: Copy>(&mut self, items: &[T]) -> T {
         items[self.below(items.len() as u64) as usize]
     }
@@ -72,13 +74,13 @@ mod tests {
 
     #[test]
     fn a_seed_is_a_sequence_and_streams_differ() {
-        let draw = |seed, stream| {
+        let first_values = |seed, stream| {
             let mut rng = Rng::new(seed, stream);
             [rng.bits(), rng.bits(), rng.bits()]
         };
-        assert_eq!(draw(7, 0), draw(7, 0));
-        assert_ne!(draw(7, 0), draw(7, 1));
-        assert_ne!(draw(7, 0), draw(8, 0));
+        assert_eq!(first_values(7, 0), first_values(7, 0));
+        assert_ne!(first_values(7, 0), first_values(7, 1));
+        assert_ne!(first_values(7, 0), first_values(8, 0));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Runs seeds, one after the other or on several threads, and adds up what came of them.
+//! Runs the main simulation for one seed or for many in parallel, and sums up the results.
 
 use crate::coverage::Coverage;
 use crate::invariants::Violation;
@@ -13,47 +13,49 @@ thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// What came of one seed.
+/// The result of one seed's run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The seed.
+    /// The run's seed.
     pub seed: u64,
-    /// The rule that was broken.
+    /// The first invariant that was violated, if any.
     pub violation: Option<Violation>,
-    /// Counts.
+    /// The run's counters.
     pub stats: Stats,
-    /// True time that passed in the run, in microseconds.
+    /// The simulated duration of the run.
     pub virtual_us: u64,
-    /// Feared states.
+    /// The coverage points that the run reached.
     pub coverage: Coverage,
-    /// The trace, if one was wanted.
+    /// The event trace, if tracing was requested.
     pub trace: Option<String>,
 }
 
-/// Notes panics of this process instead of printing them: in a run a panic is a finding.
+/// Installs a panic hook that stores the message instead of printing it, so that a run can report
+/// its panic as a violation.
 pub fn catch_panics() {
     std::panic::set_hook(Box::new(|info| {
-        PANIC.with_borrow_mut(|note| *note = Some(info.to_string()));
+        PANIC.with_borrow_mut(|message| *message = Some(info.to_string()));
     }));
 }
 
-/// The message of this thread's last panic.
+/// Takes the message of this thread's last panic.
 pub(crate) fn take_panic() -> String {
     PANIC.with_borrow_mut(Option::take).unwrap_or_else(|| "unknown".into())
 }
 
-/// Runs one seed.
+/// Runs one seed. A panic counts as a violation, and so does a run with too few commands, tasks or
+/// faults to be a useful test.
 #[must_use]
-pub fn run_seed(seed: u64, trace: bool) -> Outcome {
-    let mut world = World::new(seed, trace);
-    let ran = catch_unwind(AssertUnwindSafe(|| world.run()));
-    if ran.is_err() {
+pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
+    let mut world = World::new(seed, should_trace);
+    let result = catch_unwind(AssertUnwindSafe(|| world.run()));
+    if result.is_err() {
         world.break_rule("no_panic", take_panic());
     }
     let Stats { commands, tasks_ended, faults, .. } = world.stats;
     if commands < COMMANDS_MIN || tasks_ended < TASKS_MIN || faults < FAULTS_MIN {
-        let what = format!("{commands} commands, {tasks_ended} tasks, {faults} faults");
-        world.break_rule("run_is_full", what);
+        let message = format!("{commands} commands, {tasks_ended} tasks, {faults} faults");
+        world.break_rule("run_is_full", message);
     }
     Outcome {
         seed,
@@ -65,20 +67,20 @@ pub fn run_seed(seed: u64, trace: bool) -> Outcome {
     }
 }
 
-/// Sums over many seeds.
+/// The summed results of many runs.
 #[derive(Debug, Default)]
 pub struct Totals {
-    /// Seeds that ran.
+    /// The number of runs.
     pub seeds: u64,
-    /// Counts.
+    /// The sums of the runs' counters.
     pub stats: Stats,
-    /// Virtual time in microseconds.
+    /// The total simulated time.
     pub virtual_us: u64,
-    /// The least of a seed: commands, tasks that ended, faults.
+    /// The fewest applied commands, finished tasks and faults in any run without a violation.
     pub least: Option<(u64, u64, u64)>,
-    /// Feared states.
+    /// How many runs reached each coverage point.
     pub coverage: Coverage,
-    /// Broken rules, by seed.
+    /// The violated invariants, each with its seed.
     pub violations: Vec<(u64, Violation)>,
 }
 
@@ -97,10 +99,11 @@ impl Totals {
         self.stats.found_gib += stats.found_gib;
         self.virtual_us += outcome.virtual_us;
         if outcome.violation.is_none() {
-            let least = self.least.get_or_insert((u64::MAX, u64::MAX, u64::MAX));
-            least.0 = least.0.min(stats.commands);
-            least.1 = least.1.min(stats.tasks_ended);
-            least.2 = least.2.min(stats.faults);
+            let (commands_min, tasks_min, faults_min) =
+                self.least.get_or_insert((u64::MAX, u64::MAX, u64::MAX));
+            *commands_min = stats.commands.min(*commands_min);
+            *tasks_min = stats.tasks_ended.min(*tasks_min);
+            *faults_min = stats.faults.min(*faults_min);
         }
         self.coverage.add(&outcome.coverage);
         if let Some(violation) = outcome.violation {
@@ -109,29 +112,30 @@ impl Totals {
     }
 }
 
-/// Runs seeds on so many threads. Stops early once `enough` rules were broken.
+/// Runs seeds in parallel, and stops early after `violations_max` violations. After each run, calls
+/// `on_progress` with the number of finished runs.
 #[must_use]
 pub fn run_seeds(
     seeds: &[u64],
-    threads: usize,
-    enough: usize,
-    each: impl Fn(u64) + Sync,
+    thread_count: usize,
+    violations_max: usize,
+    on_progress: impl Fn(u64) + Sync,
 ) -> Totals {
-    let next = AtomicU64::new(0);
-    let stop = AtomicBool::new(false);
+    let next_seed_index = AtomicU64::new(0);
+    let should_stop = AtomicBool::new(false);
     let totals = Mutex::new(Totals::default());
     std::thread::scope(|scope| {
-        for _ in 0..threads.max(1) {
+        for _ in 0..thread_count.max(1) {
             scope.spawn(|| {
-                while !stop.load(Ordering::Relaxed) {
-                    let at = next.fetch_add(1, Ordering::Relaxed) as usize;
-                    let Some(seed) = seeds.get(at) else { return };
+                while !should_stop.load(Ordering::Relaxed) {
+                    let seed_index = next_seed_index.fetch_add(1, Ordering::Relaxed) as usize;
+                    let Some(seed) = seeds.get(seed_index) else { return };
                     let outcome = run_seed(*seed, false);
                     let mut totals = totals.lock().expect("a run does not panic here");
                     totals.add(outcome);
-                    each(totals.seeds);
-                    if totals.violations.len() >= enough {
-                        stop.store(true, Ordering::Relaxed);
+                    on_progress(totals.seeds);
+                    if totals.violations.len() >= violations_max {
+                        should_stop.store(true, Ordering::Relaxed);
                     }
                 }
             });

@@ -1,55 +1,57 @@
-//! What a seed draws before anything happens: sizes, speeds, and which faults there are.
+//! The random parameters that a seed fixes before its run starts: sizes, timings and fault kinds.
 
 use crate::faults::{KINDS, Kind};
 use crate::rng::Rng;
 
-/// The frame of a run.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    /// The seed.
+    /// The seed from which all other fields are drawn.
     pub seed: u64,
-    /// Voters at the begin.
+    /// The number of voting coordinators at the start.
     pub voters: usize,
-    /// Members that may replace others.
+    /// The number of coordinators that can be added later, to grow the cluster or replace others.
     pub spares: usize,
-    /// Whether the cluster begins with one member and grows, and when it begins to.
+    /// Whether the cluster starts with one coordinator and adds more.
     pub grows: bool,
+    /// When it starts to add them.
     pub grows_from_ms: u64,
-    /// Machines.
+    /// The number of machines that run an agent.
     pub machines: usize,
-    /// Clients, the operator included.
+    /// The number of clients, including the operator.
     pub clients: usize,
-    /// Kinds of faults, some more often than others.
+    /// The fault kinds to draw from. A kind that is listed several times is more likely.
     pub kinds: Vec<Kind>,
-    /// Longest time between two faults.
+    /// The longest time between two faults.
     pub calm_ms: u64,
-    /// Longest outage.
+    /// The longest duration of an outage.
     pub outage_ms: u64,
-    /// Whether members vote for anybody, even under a leader that they hear.
+    /// Whether coordinators grant votes even while they receive heartbeats from a leader.
     pub rude_elections: bool,
-    /// Whether this run is about leases: strict tasks that run for long, on machines that some of
-    /// the members hear and others do not. Rules about overlaps are seldom put to the test else.
+    /// Whether the run stresses leases: long `strict` tasks, on machines that reach only some of
+    /// the coordinators. Other runs rarely exercise the invariants about overlapping attempts.
     pub lease_trouble: bool,
-    /// Entries after which a member takes a snapshot and drops its log.
+    /// The number of applied entries after which a coordinator takes a snapshot and compacts its
+    /// log.
     pub snapshot_every: u64,
-    /// Tasks of a chain at most.
+    /// The most tasks in one chain.
     pub chain_max: u32,
-    /// Commands that a run is to apply: clients ask for new things until what they asked for is
-    /// likely to take it there, and faults go on until it is.
+    /// The number of commands that the run should apply. Clients send new requests until their
+    /// earlier ones are likely to produce that many, and faults continue until they are applied.
     pub commands: u64,
 }
 
-/// Members to which a smaller cluster grows.
+/// The number of coordinators to which a smaller cluster grows.
 pub const VOTERS_LEAST: usize = 3;
 
-/// Applied commands of a seed at least.
+/// Each run must apply at least this many commands.
 pub const COMMANDS_MIN: u64 = 2_000;
-/// Tasks of a seed that end, at least.
+/// Each run must finish at least this many tasks.
 pub const TASKS_MIN: u64 = 50;
-/// Faults of a seed at least.
+/// Each run must inject at least this many faults.
 pub const FAULTS_MIN: u64 = 20;
 
-/// What puts leases to the test.
+/// The fault kinds that stress leases. A repeated kind is more likely.
 const LEASE_KINDS: [Kind; 6] = [
     Kind::MachineCut,
     Kind::MachineCut,
@@ -60,41 +62,42 @@ const LEASE_KINDS: [Kind; 6] = [
 ];
 
 impl Scenario {
-    /// The frame of a seed.
+    /// Draws the scenario of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Scenario {
         let mut rng = Rng::new(seed, 1);
-        let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| rng.chance(450)).collect();
-        while kinds.len() < 3 {
-            kinds.push(rng.pick(&KINDS));
+        let mut fault_kinds: Vec<Kind> = KINDS.into_iter().filter(|_| rng.chance(450)).collect();
+        while fault_kinds.len() < 3 {
+            fault_kinds.push(rng.pick(&KINDS));
         }
-        let lease_trouble = rng.chance(200);
-        if lease_trouble {
-            kinds.retain(|kind| LEASE_KINDS.contains(kind));
-            kinds.extend(LEASE_KINDS);
+        let stresses_leases = rng.chance(200);
+        if stresses_leases {
+            fault_kinds.retain(|kind| LEASE_KINDS.contains(kind));
+            fault_kinds.extend(LEASE_KINDS);
         }
-        let voters = rng.pick(&[3, 3, 3, 5]);
-        let grows_from_ms = rng.between(5_000, 30_000);
-        let mut outage_ms = rng.pick(&[2_000, 12_000, 95_000]);
-        // What nodes were told by the only member is put to the test by long cuts.
-        let grows = !lease_trouble && rng.chance(80);
-        if grows {
-            outage_ms = 95_000;
-            kinds.truncate(4);
-            kinds.extend([Kind::MachineCut; 4]);
+        let voter_count = rng.pick(&[3, 3, 3, 5]);
+        let grow_at_ms = rng.between(5_000, 30_000);
+        let mut outage_max_ms = rng.pick(&[2_000, 12_000, 95_000]);
+        // A growing cluster gets long partitions. They test the lease terms that nodes received
+        // while there was only one coordinator.
+        let should_grow = !stresses_leases && rng.chance(80);
+        if should_grow {
+            outage_max_ms = 95_000;
+            fault_kinds.truncate(4);
+            fault_kinds.extend([Kind::MachineCut; 4]);
         }
         Scenario {
             seed,
-            lease_trouble,
-            voters: if grows { 1 } else { voters },
+            lease_trouble: stresses_leases,
+            voters: if should_grow { 1 } else { voter_count },
             spares: 2,
-            grows,
-            grows_from_ms,
+            grows: should_grow,
+            grows_from_ms: grow_at_ms,
             machines: rng.between(8, 11) as usize,
             clients: 4,
-            kinds,
+            kinds: fault_kinds,
             calm_ms: rng.pick(&[1_200, 2_500, 5_000]),
-            outage_ms: if lease_trouble { 12_000 } else { outage_ms },
+            outage_ms: if stresses_leases { 12_000 } else { outage_max_ms },
             rude_elections: rng.chance(300),
             snapshot_every: rng.pick(&[250, 600, 1_000_000]),
             chain_max: rng.pick(&[1, 4, 16]),

@@ -1,5 +1,5 @@
-//! Shims: they outlive their agents, run the tasks of a chain in turn, write down what they do
-//! before they do it, and kill at the deadline of the lease.
+//! A model of the shims. A shim outlives its agent, runs the tasks of a chain in turn, records each
+//! step on disk before taking it, and kills its ranks at the lease deadline.
 
 use crate::clock::{MS, Us};
 use crate::ground_truth::Run;
@@ -8,66 +8,71 @@ use crate::message::{Event, ShimWork};
 use crate::world::World;
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
-use yard_common::id::JobId;
+use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::agent::{
     AssignmentId, Chain, DesiredAssignment, Ending, Found, Isolation, Lease, ShimEvent,
 };
 
-/// How long a shim leaves it to the coordinator to end a task at its limit.
+/// How long after a task's time limit the shim waits for the coordinator to stop the task, before
+/// it does so itself.
 const COORDINATOR_MS: u64 = 2_000;
+const SIGKILL: i32 = 9;
+const SIGTERM: i32 = 15;
 
-/// One shim with its record on disk.
+/// One shim, together with its record on disk.
 #[derive(Debug)]
 pub struct Shim {
-    /// The job that it serves.
+    /// The job of its assignment.
     pub job: JobId,
-    /// When it was made, by the machine's boot clock.
+    /// When the shim was created, by the machine's boot clock.
     pub made_ms: u64,
-    /// Its tasks.
+    /// The tasks that it runs in turn.
     pub chain: Chain,
-    /// Which deadline it keeps.
+    /// Selects which of the lease's deadlines applies.
     pub isolation: Isolation,
-    /// By how much that is later for its job.
+    /// By how much the job extends that deadline.
     lease_extra_ms: u64,
-    /// Whether the shim itself is gone; its record stays.
+    /// Whether the shim's process has exited. Its record remains.
     pub dead: bool,
-    /// Whether preparing is done.
+    /// Whether the prepare steps have succeeded.
     pub prepared: bool,
-    /// Why preparing failed.
+    /// Why the prepare steps failed, if they did.
     pub failed: Option<ExitCause>,
-    /// Whether it got the start.
+    /// Whether the agent has instructed the shim to start.
     pub start_given: bool,
-    /// Tasks that may start.
+    /// How many of the chain's tasks may start.
     pub len: u32,
-    /// Tasks that started.
+    /// How many of the chain's tasks have started.
     pub started: u32,
-    /// How they ended.
+    /// The recorded exits of those tasks, in order.
     pub endings: Vec<Ending>,
-    /// Whether ranks of the last started task run.
+    /// Whether the ranks of the last started task are running.
     pub running: bool,
-    /// Whether processes of it exist: they may be dead and not yet reaped.
+    /// Whether any process of the assignment exists, even one that has exited but is not reaped
+    /// yet.
     pub has_process: bool,
     /// How long a task may run.
     pub time_limit_ms: Option<u64>,
     /// When the last task started, by the machine's boot clock.
     pub started_ms: u64,
-    /// Whether the task that runs is to end for its time limit.
+    /// Whether the shim is stopping the running task because it exceeded its time limit.
     pub timed_out: bool,
-    /// Whether the stop signal was given.
+    /// Whether the agent has requested the stop signal.
     pub signalled: bool,
-    /// Whether the kill was given.
+    /// Whether a kill was requested, by the agent or at the lease deadline.
     pub kill_given: bool,
-    /// Whether nothing is left, and it said so.
+    /// Whether all processes are reaped, and the shim has reported that.
     pub reaped: bool,
-    /// Rises with each step of its work, so that what was planned before is ignored.
+    /// The shim's generation. It increases whenever ranks start or exit, so that timers that were
+    /// set for earlier ranks are ignored.
     pub nth: u64,
 }
 
 impl Shim {
-    fn new(assignment: &DesiredAssignment, made_ms: u64) -> Shim {
+    fn new(assignment: &DesiredAssignment, created_at_ms: u64) -> Shim {
         Shim {
             job: assignment.job,
-            made_ms,
+            made_ms: created_at_ms,
             chain: assignment.chain.clone(),
             isolation: assignment.isolation,
             lease_extra_ms: assignment.lease_extra_ms.unwrap_or(0),
@@ -90,19 +95,19 @@ impl Shim {
         }
     }
 
-    /// When its processes must be dead.
+    /// The time by which the shim must have killed its ranks under this lease.
     #[must_use]
     pub fn deadline_ms(&self, lease: &Lease) -> u64 {
         lease.deadline_ms(self.isolation, self.lease_extra_ms)
     }
 
-    /// Whether it still watches over the deadline.
+    /// Whether the shim would still kill its ranks at the lease deadline.
     #[must_use]
     pub fn has_guardian(&self) -> bool {
         !self.dead && !self.kill_given && !self.reaped
     }
 
-    /// Whether its next task could start now, if the lease allows it.
+    /// Whether the next task could start now, given a valid lease.
     #[must_use]
     pub fn waits(&self) -> bool {
         self.has_guardian()
@@ -113,7 +118,7 @@ impl Shim {
             && self.started < self.len
     }
 
-    /// What a new agent finds of it.
+    /// The shim as a restarted agent observes it.
     #[must_use]
     pub fn found(&self, id: AssignmentId) -> Found {
         Found {
@@ -129,243 +134,261 @@ impl Shim {
             progress: None,
         }
     }
+
+    /// The task and attempt that started last.
+    fn last_started_task(&self) -> (TaskIndex, AttemptNumber) {
+        let position = self.started - 1;
+        self.chain.tasks().nth(position as usize).expect("positions are of the chain")
+    }
 }
 
 impl World {
-    /// Makes a shim and lets it prepare; again does nothing.
-    pub fn prepare_shim(&mut self, at: usize, assignment: &DesiredAssignment) {
+    /// Creates a shim and starts its prepare steps, unless the assignment already has one.
+    pub fn prepare_shim(&mut self, machine_index: usize, assignment: &DesiredAssignment) {
         let id = assignment.id;
-        if self.machines[at].shims.contains_key(&id) {
+        if self.machines[machine_index].shims.contains_key(&id) {
             return;
         }
-        let machine = &mut self.machines[at];
-        let made_ms = machine.clock.now_ms(self.now_us);
-        machine.shims.insert(id, Shim::new(assignment, made_ms));
-        self.truth.processes.insert((at, id));
-        self.copy_inputs(at, assignment.job);
-        let wait_us = self.rng.magnitude(20, 1_500) * MS;
-        self.later_shim(at, id, wait_us, ShimWork::Prepared);
-        self.watch_deadlines(at);
+        let machine = &mut self.machines[machine_index];
+        let created_at_ms = machine.clock.now_ms(self.now_us);
+        machine.shims.insert(id, Shim::new(assignment, created_at_ms));
+        self.truth.processes.insert((machine_index, id));
+        self.copy_inputs(machine_index, assignment.job);
+        let prepare_duration_us = self.rng.magnitude(20, 1_500) * MS;
+        self.later_shim(machine_index, id, prepare_duration_us, ShimWork::Prepared);
+        self.watch_deadlines(machine_index);
     }
 
-    /// Gives the start; again does nothing.
-    pub fn start_shim(&mut self, at: usize, id: AssignmentId, len: u32) {
-        let Some(shim) = self.machines[at].shims.get_mut(&id) else { return };
+    /// Instructs a shim to start the first `startable_count` tasks of its chain. Repeated calls
+    /// have no effect.
+    pub fn start_shim(&mut self, machine_index: usize, id: AssignmentId, startable_count: u32) {
+        let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else { return };
         if !shim.start_given && !shim.dead {
-            (shim.start_given, shim.len) = (true, len);
-            self.start_next(at, id);
+            shim.start_given = true;
+            shim.len = startable_count;
+            self.start_next(machine_index, id);
         }
     }
 
-    /// Starts the next task of a chain, if the lease allows it.
-    pub fn start_next(&mut self, at: usize, id: AssignmentId) {
+    /// Starts the next task of a chain, if the shim is ready and the machine has a valid lease.
+    pub fn start_next(&mut self, machine_index: usize, id: AssignmentId) {
         let now_us = self.now_us;
-        let machine = &mut self.machines[at];
+        let machine = &mut self.machines[machine_index];
         let now_ms = machine.clock.now_ms(now_us);
-        let held = machine.lease.is_some_and(|lease| now_ms < lease.strict_ms);
-        let Some(shim) = machine.shims.get_mut(&id).filter(|shim| shim.waits() && held) else {
+        let has_valid_lease = machine.lease.is_some_and(|lease| now_ms < lease.strict_ms);
+        let Some(shim) = machine.shims.get_mut(&id).filter(|shim| shim.waits() && has_valid_lease)
+        else {
             return;
         };
         shim.started += 1;
-        (shim.started_ms, shim.timed_out) = (now_ms, false);
-        (shim.running, shim.nth) = (true, shim.nth + 1);
+        shim.started_ms = now_ms;
+        shim.timed_out = false;
+        shim.running = true;
+        shim.nth += 1;
         let job = shim.job;
-        let position = shim.started - 1;
-        let boot = machine.boot;
-        let task = shim.chain.tasks().nth(position as usize).expect("positions are of the chain");
-        let (run_us, _) = self.truth.fate(at, job, id.group, task);
-        self.rank_started(at, id, job, task);
-        self.later_shim(at, id, run_us, ShimWork::Finished);
-        self.watch_time_limit(at, id);
-        self.shim_says(at, boot, id, ShimEvent::Started(position + 1));
+        let started_count = shim.started;
+        let boot_count = machine.boot;
+        let task = shim.last_started_task();
+        let (run_duration_us, _) = self.truth.fate(machine_index, job, id.group, task);
+        self.rank_started(machine_index, id, job, task);
+        self.later_shim(machine_index, id, run_duration_us, ShimWork::Finished);
+        self.watch_time_limit(machine_index, id);
+        self.shim_says(machine_index, boot_count, id, ShimEvent::Started(started_count));
     }
 
-    /// An agent tells its shims how long their tasks may run.
-    pub fn tell_time_limits(&mut self, at: usize) {
-        let machine = &mut self.machines[at];
+    /// Passes changed time limits from a machine's agent to its shims.
+    pub fn tell_time_limits(&mut self, machine_index: usize) {
+        let machine = &mut self.machines[machine_index];
         let Some(host) = &machine.agent else { return };
-        let mut changed = Vec::new();
+        let mut changed_ids = Vec::new();
         for (id, record) in &host.agent.kept().records {
             let limit_ms = record.assignment.time_limit_ms;
             let shim = machine.shims.get_mut(id);
             if let Some(shim) = shim.filter(|shim| shim.time_limit_ms != limit_ms) {
                 shim.time_limit_ms = limit_ms;
-                changed.push(*id);
+                changed_ids.push(*id);
             }
         }
-        for id in changed {
-            self.watch_time_limit(at, id);
+        for id in changed_ids {
+            self.watch_time_limit(machine_index, id);
         }
     }
 
-    /// Looks at the task that runs when it has run for as long as it may, and the coordinator has
-    /// had the time to end it.
-    fn watch_time_limit(&mut self, at: usize, id: AssignmentId) {
-        let machine = &self.machines[at];
+    /// Schedules `enforce_time_limit` for when the running task's time limit and the slack for the
+    /// coordinator have passed.
+    fn watch_time_limit(&mut self, machine_index: usize, id: AssignmentId) {
+        let machine = &self.machines[machine_index];
         let Some(shim) = machine.shims.get(&id).filter(|shim| shim.running) else { return };
         let Some(limit_ms) = shim.time_limit_ms else { return };
-        let due_us = machine.clock.moment(shim.started_ms + limit_ms + COORDINATOR_MS);
-        let wait_us = due_us.saturating_sub(self.now_us);
-        self.later_shim(at, id, wait_us, ShimWork::TimeUp);
+        let due_at_us = machine.clock.moment(shim.started_ms + limit_ms + COORDINATOR_MS);
+        let wait_us = due_at_us.saturating_sub(self.now_us);
+        self.later_shim(machine_index, id, wait_us, ShimWork::TimeUp);
     }
 
-    /// Ends the task that has run for too long, by its machine's own clock.
-    fn look_at_time_limit(&mut self, at: usize, id: AssignmentId) {
-        let machine = &self.machines[at];
+    /// Stops the running task if it has exceeded its time limit, by the machine's own clock.
+    fn look_at_time_limit(&mut self, machine_index: usize, id: AssignmentId) {
+        let machine = &self.machines[machine_index];
         let now_ms = machine.clock.now_ms(self.now_us);
         let Some(shim) = machine.shims.get(&id).filter(|shim| !shim.timed_out) else { return };
         let Some(limit_ms) = shim.time_limit_ms else { return };
         if now_ms < shim.started_ms + limit_ms + COORDINATOR_MS {
-            // The limit was moved; what watches it now was set then.
+            // The limit was extended, and that change scheduled another check.
             return;
         }
         let grace_ms = self.truth.jobs.get(&shim.job).map_or(0, |job| job.plan.grace_ms);
-        let obeys_us = self.rng.magnitude(5, 6_000) * MS;
-        if let Some(shim) = self.machines[at].shims.get_mut(&id) {
+        let exit_delay_us = self.rng.magnitude(5, 6_000) * MS;
+        if let Some(shim) = self.machines[machine_index].shims.get_mut(&id) {
             shim.timed_out = true;
         }
         self.reached("task ended at its limit by its node");
-        // What does not obey is killed when its grace is over.
-        self.later_shim(at, id, obeys_us.min(grace_ms * MS), ShimWork::Obeyed);
+        // Ranks that ignore the stop signal are killed at the end of the grace period.
+        self.later_shim(machine_index, id, exit_delay_us.min(grace_ms * MS), ShimWork::Obeyed);
     }
 
-    /// Cuts a chain.
-    pub fn cut_shim(&mut self, at: usize, id: AssignmentId, len: u32) {
-        let machine = &mut self.machines[at];
-        let boot = machine.boot;
+    /// Lowers the number of tasks that may start, but not below the number that have started.
+    pub fn cut_shim(&mut self, machine_index: usize, id: AssignmentId, requested_count: u32) {
+        let machine = &mut self.machines[machine_index];
+        let boot_count = machine.boot;
         let Some(shim) = machine.shims.get_mut(&id).filter(|shim| !shim.dead) else { return };
-        shim.len = shim.len.min(len.max(shim.started));
-        let len = shim.len;
-        self.shim_says(at, boot, id, ShimEvent::Cut(len));
+        shim.len = shim.len.min(requested_count.max(shim.started));
+        let startable_count = shim.len;
+        self.shim_says(machine_index, boot_count, id, ShimEvent::Cut(startable_count));
     }
 
-    /// Gives the stop signal.
-    pub fn signal_shim(&mut self, at: usize, id: AssignmentId) {
-        let Some(shim) = self.machines[at].shims.get_mut(&id) else { return };
-        let first = !shim.signalled;
+    /// Sends the stop signal to a shim's ranks, and lets no further task start.
+    pub fn signal_shim(&mut self, machine_index: usize, id: AssignmentId) {
+        let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else { return };
+        let is_first_signal = !shim.signalled;
         shim.signalled = true;
-        let running = shim.running && !shim.dead;
-        self.cut_shim(at, id, 0);
-        if first && running {
-            let wait_us = self.rng.magnitude(5, 6_000) * MS;
-            self.later_shim(at, id, wait_us, ShimWork::Obeyed);
-            self.notify_peers(at, id);
+        let is_running = shim.running && !shim.dead;
+        self.cut_shim(machine_index, id, 0);
+        if is_first_signal && is_running {
+            let exit_delay_us = self.rng.magnitude(5, 6_000) * MS;
+            self.later_shim(machine_index, id, exit_delay_us, ShimWork::Obeyed);
+            self.notify_peers(machine_index, id);
         }
     }
 
-    /// In every other job, ranks that the cluster stops ask their peers to save and exit. They are
-    /// faster than the coordinator.
-    fn notify_peers(&mut self, at: usize, id: AssignmentId) {
-        let Some(host) = &self.machines[at].agent else { return };
+    /// Models jobs whose ranks, when the cluster stops them, ask their peers on other machines to
+    /// save and exit. The peers do so before the coordinator can stop them. Only jobs with an even
+    /// id behave this way.
+    fn notify_peers(&mut self, machine_index: usize, id: AssignmentId) {
+        let Some(host) = &self.machines[machine_index].agent else { return };
         let Some(record) = host.agent.kept().records.get(&id) else { return };
-        let is_imposed = record.stop.is_some_and(|stop| {
+        let is_stopped_by_cluster = record.stop.is_some_and(|stop| {
             stop.cause.fault() == Fault::Reclaim
                 || matches!(stop.cause, ExitCause::TimedOut | ExitCause::NodeLost)
         });
-        if !is_imposed || record.assignment.job.0 % 2 == 1 {
+        if !is_stopped_by_cluster || record.assignment.job.0 % 2 == 1 {
             return;
         }
-        let is_peer = |run: &&Run| run.assignment.allocation == id.allocation && run.machine != at;
-        let peers = self.truth.running().filter(is_peer).map(|run| (run.machine, run.assignment));
-        for (machine, peer) in peers.collect::<Vec<_>>() {
-            self.later_shim(machine, peer, 1, ShimWork::Followed);
+        let is_peer = |execution: &&Run| {
+            execution.assignment.allocation == id.allocation && execution.machine != machine_index
+        };
+        let peers = self
+            .truth
+            .running()
+            .filter(is_peer)
+            .map(|execution| (execution.machine, execution.assignment));
+        for (peer_machine_index, peer_id) in peers.collect::<Vec<_>>() {
+            let delay_us = 1;
+            self.later_shim(peer_machine_index, peer_id, delay_us, ShimWork::Followed);
         }
     }
 
-    /// Kills everything of an assignment; also where there is no shim.
-    pub fn kill_shim(&mut self, at: usize, id: AssignmentId) {
-        let boot = self.machines[at].boot;
-        let Some(shim) = self.machines[at].shims.get_mut(&id) else {
-            return self.shim_says(at, boot, id, ShimEvent::Reaped);
+    /// Kills all processes of an assignment. If it has none, reports it as reaped immediately.
+    pub fn kill_shim(&mut self, machine_index: usize, id: AssignmentId) {
+        let boot_count = self.machines[machine_index].boot;
+        let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else {
+            return self.shim_says(machine_index, boot_count, id, ShimEvent::Reaped);
         };
         if shim.reaped {
-            return self.shim_says(at, boot, id, ShimEvent::Reaped);
+            return self.shim_says(machine_index, boot_count, id, ShimEvent::Reaped);
         }
         if !shim.kill_given {
             shim.kill_given = true;
-            let wait_us = self.rng.below(190 * MS);
-            self.later_shim(at, id, wait_us, ShimWork::Killed);
+            let kill_delay_us = self.rng.below(190 * MS);
+            self.later_shim(machine_index, id, kill_delay_us, ShimWork::Killed);
         }
     }
 
-    /// Removes the record of an assignment.
-    pub fn release_shim(&mut self, at: usize, id: AssignmentId) {
-        let left = self.machines[at].shims.remove(&id);
-        let running = left.is_some_and(|shim| shim.running);
-        assert!(!running, "assignment {id} was released on machine {at} while it runs");
+    /// Removes a shim's record. Its ranks must not be running.
+    pub fn release_shim(&mut self, machine_index: usize, id: AssignmentId) {
+        let removed_shim = self.machines[machine_index].shims.remove(&id);
+        let is_running = removed_shim.is_some_and(|shim| shim.running);
+        assert!(
+            !is_running,
+            "assignment {id} was released on machine {machine_index} while it runs"
+        );
     }
 
-    /// A shim dies; its ranks die with it, and nobody writes down how.
-    pub fn crash_shim(&mut self, at: usize, id: AssignmentId) {
-        let machine = &mut self.machines[at];
-        let boot = machine.boot;
+    /// Crashes a shim. Its ranks die with it, and their exit status is not recorded.
+    pub fn crash_shim(&mut self, machine_index: usize, id: AssignmentId) {
+        let machine = &mut self.machines[machine_index];
+        let boot_count = machine.boot;
         let Some(shim) = machine.shims.get_mut(&id).filter(|shim| !shim.dead) else { return };
         shim.dead = true;
-        self.truth.hit(at, Kind::Shim);
-        let started = shim.started;
+        self.truth.hit(machine_index, Kind::Shim);
+        let started_count = shim.started;
         if shim.running {
             self.reached("shim died under its ranks");
         }
-        self.end_ranks(at, id, None);
-        self.shim_says(at, boot, id, ShimEvent::Died { started });
+        self.end_ranks(machine_index, id, None);
+        self.shim_says(machine_index, boot_count, id, ShimEvent::Died { started: started_count });
     }
 
-    /// A shim comes to the next point of its work.
-    pub fn on_shim(&mut self, at: usize, id: AssignmentId, nth: u64, what: ShimWork) {
-        let machine = &mut self.machines[at];
-        let boot = machine.boot;
+    /// Handles a shim's scheduled step. A step that no longer applies is ignored.
+    pub fn on_shim(
+        &mut self,
+        machine_index: usize,
+        id: AssignmentId,
+        shim_generation: u64,
+        work: ShimWork,
+    ) {
+        let machine = &mut self.machines[machine_index];
+        let boot_count = machine.boot;
         let Some(shim) = machine.shims.get_mut(&id) else { return };
-        match what {
+        match work {
             ShimWork::Prepared
                 if shim.has_guardian() && !shim.prepared && shim.failed.is_none() =>
             {
-                if let Some(step) = self.truth.prepare_fails(at, shim.job, id) {
+                if let Some(step) = self.truth.prepare_fails(machine_index, shim.job, id) {
                     let cause = ExitCause::PrepareFailed(step);
                     shim.failed = Some(cause);
-                    self.shim_says(at, boot, id, ShimEvent::Failed(cause));
+                    self.shim_says(machine_index, boot_count, id, ShimEvent::Failed(cause));
                 } else {
                     shim.prepared = true;
-                    self.shim_says(at, boot, id, ShimEvent::Prepared);
-                    self.start_next(at, id);
+                    self.shim_says(machine_index, boot_count, id, ShimEvent::Prepared);
+                    self.start_next(machine_index, id);
                 }
             }
             ShimWork::Finished | ShimWork::Obeyed | ShimWork::Followed
-                if shim.running && !shim.dead && shim.nth == nth =>
+                if shim.running && !shim.dead && shim.nth == shim_generation =>
             {
-                let stopped = shim.signalled;
-                let position = shim.started - 1;
-                let task = shim.chain.tasks().nth(position as usize);
-                let task = task.expect("positions are of the chain");
-                let job = shim.job;
-                let status = match what {
-                    ShimWork::Obeyed if shim.timed_out => ExitCause::TimedOut,
-                    ShimWork::Obeyed => ExitCause::Signaled(15),
-                    ShimWork::Followed => {
-                        self.truth.cut_short.insert(id.allocation);
-                        self.reached("gang followed a stopped peer");
-                        ExitCause::Exited(0)
-                    }
-                    _ => self.truth.fate(at, job, id.group, task).1,
-                };
-                self.finish_ranks(at, id, Ending { status, stopped, rank: None });
-                self.start_next(at, id);
+                self.exit_running_task(machine_index, id, work);
             }
-            ShimWork::TimeUp if shim.running && !shim.dead && shim.nth == nth => {
-                self.look_at_time_limit(at, id);
+            ShimWork::TimeUp if shim.running && !shim.dead && shim.nth == shim_generation => {
+                self.look_at_time_limit(machine_index, id);
             }
             ShimWork::Killed if shim.kill_given && !shim.reaped => {
                 if shim.running && !shim.dead {
-                    let status = ExitCause::Signaled(9);
-                    self.finish_ranks(at, id, Ending { status, stopped: true, rank: None });
+                    let status = ExitCause::Signaled(SIGKILL);
+                    self.finish_ranks(
+                        machine_index,
+                        id,
+                        Ending { status, stopped: true, rank: None },
+                    );
                 }
-                self.end_ranks(at, id, None);
-                let wait_us: Us = self.rng.magnitude(2, 3_000) * MS;
-                self.later_shim(at, id, wait_us, ShimWork::Reaped);
+                self.end_ranks(machine_index, id, None);
+                let reap_delay_us: Us = self.rng.magnitude(2, 3_000) * MS;
+                self.later_shim(machine_index, id, reap_delay_us, ShimWork::Reaped);
             }
             ShimWork::Reaped if !shim.reaped => {
-                (shim.reaped, shim.dead, shim.has_process) = (true, true, false);
-                self.truth.processes.remove(&(at, id));
-                self.shim_says(at, boot, id, ShimEvent::Reaped);
+                shim.reaped = true;
+                shim.dead = true;
+                shim.has_process = false;
+                self.truth.processes.remove(&(machine_index, id));
+                self.shim_says(machine_index, boot_count, id, ShimEvent::Reaped);
             }
             ShimWork::Prepared
             | ShimWork::Finished
@@ -377,47 +400,80 @@ impl World {
         }
     }
 
-    /// The ranks of a task come to an end that the shim writes down.
-    fn finish_ranks(&mut self, at: usize, id: AssignmentId, ending: Ending) {
-        let boot = self.machines[at].boot;
-        self.end_ranks(at, id, Some(ending));
-        let Some(shim) = self.machines[at].shims.get_mut(&id) else { return };
-        shim.endings.push(ending);
-        let first = shim.started - 1;
-        let event = ShimEvent::Ended { first, endings: vec![ending] };
-        self.shim_says(at, boot, id, event);
+    /// Lets the running task exit for the reason that `work` gives, and starts the next one.
+    fn exit_running_task(&mut self, machine_index: usize, id: AssignmentId, work: ShimWork) {
+        let shim = &self.machines[machine_index].shims[&id];
+        let was_stopped = shim.signalled;
+        let task = shim.last_started_task();
+        let job = shim.job;
+        let status = match work {
+            ShimWork::Obeyed if shim.timed_out => ExitCause::TimedOut,
+            ShimWork::Obeyed => ExitCause::Signaled(SIGTERM),
+            ShimWork::Followed => {
+                self.truth.cut_short.insert(id.allocation);
+                self.reached("gang followed a stopped peer");
+                ExitCause::Exited(0)
+            }
+            _ => {
+                let (_, natural_cause) = self.truth.fate(machine_index, job, id.group, task);
+                natural_cause
+            }
+        };
+        self.finish_ranks(machine_index, id, Ending { status, stopped: was_stopped, rank: None });
+        self.start_next(machine_index, id);
     }
 
-    /// The ranks of an assignment run no more.
-    fn end_ranks(&mut self, at: usize, id: AssignmentId, ending: Option<Ending>) {
-        let Some(shim) = self.machines[at].shims.get_mut(&id) else { return };
+    /// Ends the running ranks, records their exit, and reports it to the agent.
+    fn finish_ranks(&mut self, machine_index: usize, id: AssignmentId, exit: Ending) {
+        let boot_count = self.machines[machine_index].boot;
+        self.end_ranks(machine_index, id, Some(exit));
+        let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else { return };
+        shim.endings.push(exit);
+        let position = shim.started - 1;
+        let event = ShimEvent::Ended { first: position, endings: vec![exit] };
+        self.shim_says(machine_index, boot_count, id, event);
+    }
+
+    /// Marks the running ranks as exited, in the shim and in the ground truth. `exit` is `None` if
+    /// the shim could not record their status.
+    fn end_ranks(&mut self, machine_index: usize, id: AssignmentId, exit: Option<Ending>) {
+        let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else { return };
         if !shim.running {
             return;
         }
         shim.running = false;
         shim.nth += 1;
         let job = shim.job;
-        let position = shim.started - 1;
-        let task = shim.chain.tasks().nth(position as usize).expect("positions are of the chain");
-        self.rank_ended(at, id, job, task, ending);
+        let task = shim.last_started_task();
+        self.rank_ended(machine_index, id, job, task, exit);
     }
 
-    /// Every process of an assignment is gone at once.
-    pub fn end_processes(&mut self, at: usize, id: AssignmentId, ending: Option<Ending>) {
-        self.end_ranks(at, id, ending);
-        if let Some(shim) = self.machines[at].shims.get_mut(&id) {
+    /// Ends all processes of an assignment immediately, as a power failure does.
+    pub fn end_processes(&mut self, machine_index: usize, id: AssignmentId, exit: Option<Ending>) {
+        self.end_ranks(machine_index, id, exit);
+        if let Some(shim) = self.machines[machine_index].shims.get_mut(&id) {
             shim.has_process = false;
-            self.truth.processes.remove(&(at, id));
+            self.truth.processes.remove(&(machine_index, id));
         }
     }
 
-    /// What a shim says reaches the agent of the same boot a moment later, in order.
-    fn shim_says(&mut self, at: usize, boot: u64, id: AssignmentId, event: ShimEvent) {
-        let machine = &self.machines[at];
-        if machine.boot != boot || machine.agent.is_none() {
+    /// Sends a shim's event to the agent, if one is running in the same boot. Events arrive in
+    /// order, a millisecond later.
+    fn shim_says(
+        &mut self,
+        machine_index: usize,
+        boot_count: u64,
+        id: AssignmentId,
+        event: ShimEvent,
+    ) {
+        let machine = &self.machines[machine_index];
+        if machine.boot != boot_count || machine.agent.is_none() {
             return;
         }
-        let life = machine.agent_life;
-        self.after(MS, Event::ShimSaid { machine: at, life, id, event });
+        let agent_start_count = machine.agent_life;
+        self.after(
+            MS,
+            Event::ShimSaid { machine: machine_index, life: agent_start_count, id, event },
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! A node never returns to an earlier boot: that would end the attempts of its current one (P9).
-//! Simulated machines number their boots in ascending order.
+//! A node's inventory never returns to an earlier boot, since that would end the attempts of its
+//! current boot (promise P9 in the parent module). Simulated machines number their boots in
+//! ascending order.
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -7,9 +8,12 @@ use std::collections::BTreeMap;
 use yard_common::id::{BootId, NodeId};
 use yard_core::command::{Command, NodeCommand};
 
-/// The boot of each node's last committed inventory.
+/// The checker of this invariant.
 #[derive(Debug, Default)]
-pub struct BootsRise(BTreeMap<NodeId, BootId>);
+pub struct BootsRise {
+    /// The boot id in each node's last committed inventory.
+    last_boots: BTreeMap<NodeId, BootId>,
+}
 
 impl Invariant for BootsRise {
     fn name(&self) -> &'static str {
@@ -25,7 +29,7 @@ impl Invariant for BootsRise {
             return Ok(());
         }
         let boot = inventory.boot;
-        match self.0.insert(*node, boot) {
+        match self.last_boots.insert(*node, boot) {
             Some(previous) if previous.to_u128() > boot.to_u128() => {
                 Err(format!("node {node} returned from boot {previous} to boot {boot}"))
             }
