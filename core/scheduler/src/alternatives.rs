@@ -1,60 +1,72 @@
-//! Chooses among a job's alternative shapes (`any_of`). All running tasks of a job use one shape.
+//! Chooses among a job's alternative task shapes (`any_of`). All running tasks of a job use the
+//! same one.
 
 use crate::placement_request::PlacementRequest;
 use crate::round::Round;
 use yard_common::id::JobId;
 use yard_core::job::Shape;
 
-/// How soon a shape could start, best first.
+/// How soon a task with a given shape could start. The best variant comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Prospect {
     Now,
     NewMachines,
     Preemption,
+    /// At this time, in `cluster_ms`; `u64::MAX` if the time is unknown.
     At(u64),
     Never,
 }
 
 impl Round<'_> {
-    /// Chooses the shape that starts soonest. The first one wins a tie.
-    pub(crate) fn choose_alternative(&mut self, id: JobId) {
-        let plan = &self.view.jobs[id].plan;
-        if !self.view.may_switch_shape(id) || self.progress.contains_key(&id) {
+    /// Chooses the task shape that would start soonest, and records it in the job's progress. The
+    /// job's order of preference breaks ties.
+    pub(crate) fn choose_alternative(&mut self, job_id: JobId) {
+        let compiled = &self.view.jobs[job_id].plan;
+        if !self.view.may_switch_shape(job_id) || self.progress.contains_key(&job_id) {
             return;
         }
-        let mut best = (Prospect::Never, 0);
-        for (position, shape) in (0u8..).zip(plan.alternatives()) {
-            if best.0 > Prospect::Now {
-                best = best.min((self.prospect(id, shape), position));
+        let mut best_prospect = Prospect::Never;
+        let mut best_index = 0;
+        for (shape_index, shape) in (0u8..).zip(compiled.alternatives()) {
+            if best_prospect > Prospect::Now {
+                let prospect = self.prospect(job_id, shape);
+                if prospect < best_prospect {
+                    best_prospect = prospect;
+                    best_index = shape_index;
+                }
             }
         }
-        let switch_to = Some(best.1).filter(|position| *position != plan.chosen.unwrap_or(0));
-        self.progress.entry(id).or_default().alternative = switch_to;
+        let current_index = compiled.chosen.unwrap_or(0);
+        let new_shape_index = (best_index != current_index).then_some(best_index);
+        self.progress.entry(job_id).or_default().alternative = new_shape_index;
     }
 
-    fn prospect(&mut self, id: JobId, shape: &Shape) -> Prospect {
+    fn prospect(&mut self, job_id: JobId, shape: &Shape) -> Prospect {
         let view = self.view;
-        let job = &self.view.jobs[id];
+        let job = &self.view.jobs[job_id];
         let request = PlacementRequest::of(view, job, shape, self.now_ms).with_needs(view, job);
         let mut options = self.options(&request);
         if self.choose(&request, &mut options).is_some() {
             return Prospect::Now;
         }
         let options = options.options;
-        let depth = view.queues[job.queue].set.policy().backfill_depth;
+        let backfill_depth = view.queues[job.queue].set.policy().backfill_depth;
         if options.iter().any(|option| {
             self.could_grow(&request, option) && self.machines_to_come(option.pool) > 0
         }) {
             return Prospect::NewMachines;
         }
-        if self.find_victims(id, &request, &options).is_some() {
+        if self.find_victims(job_id, &request, &options).is_some() {
             return Prospect::Preemption;
         }
-        let starts = options.iter().filter_map(|option| {
-            self.could_start(&request, option).then_some(())?;
-            let slot = (self.depth(option) < depth).then(|| self.earliest(id, &request, option));
-            Some(slot.flatten().map_or(u64::MAX, |slot| slot.moment.at_ms))
+        let start_times_ms = options.iter().filter_map(|option| {
+            if !self.could_start(&request, option) {
+                return None;
+            }
+            let may_get_hold = self.depth(option) < backfill_depth;
+            let fit = if may_get_hold { self.earliest(job_id, &request, option) } else { None };
+            Some(fit.map_or(u64::MAX, |fit| fit.moment.at_ms))
         });
-        starts.min().map_or(Prospect::Never, Prospect::At)
+        start_times_ms.min().map_or(Prospect::Never, Prospect::At)
     }
 }

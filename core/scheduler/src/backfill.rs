@@ -1,9 +1,9 @@
 //! Holds for waiting tasks. They implement EASY backfill (Lifka, 1995): later jobs start only where
 //! they delay no task that has a hold.
 //!
-//! If a task waits for attempts without a time limit, its start is unknown. Its hold then applies
-//! from now. The hold of the first in line extends to more nodes as it waits, if attempts without a
-//! time limit could free those sooner.
+//! If a task waits for attempts without a time limit, its start is unknown, so its hold applies
+//! from now. The first task in line also gets an **extension**: a hold on more nodes the longer the
+//! task waits, if attempts without a time limit could free those nodes sooner.
 
 use crate::hold::{HeldShare, Hold, HoldKind};
 use crate::limits::RESERVATION_ENDS_MAX;
@@ -25,53 +25,62 @@ use yard_core::sharing::Backfill;
 pub(crate) enum HoldOutcome {
     /// Every task has a hold.
     All,
-    /// The backfill depth is reached, or the holds ahead leave too little.
+    /// Some tasks have no complete hold: the backfill depth is reached, or the holds ahead leave
+    /// too few resources.
     Partly,
-    /// A quota will stop the rest once the tasks with holds have started.
+    /// The remaining tasks get no hold, since they would exceed a quota once the tasks with holds
+    /// have started.
     UpToQuota,
-    /// The job would not start even if all others finished.
+    /// The job would not start even if all other jobs finished.
     Useless,
 }
 
 impl Round<'_> {
-    /// Holds resources for `tasks` waiting tasks of a job.
+    /// Holds resources for `task_count` waiting tasks of a job.
     pub(crate) fn hold(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
-        tasks: u32,
+        task_count: u32,
     ) -> HoldOutcome {
-        if tasks == 0 {
+        if task_count == 0 {
             return HoldOutcome::All;
         }
-        let mut viable: Vec<_> =
+        let mut viable_options: Vec<_> =
             options.iter().filter(|option| self.could_start(request, option)).collect();
-        if viable.is_empty() {
-            return match self.hold_until_grown(job, request, options) {
-                HoldOutcome::Useless => self.hold_after_reservations(job, request, options),
-                held => held,
+        if viable_options.is_empty() {
+            return match self.hold_until_grown(job_id, request, options) {
+                HoldOutcome::Useless => self.hold_after_reservations(job_id, request, options),
+                outcome => outcome,
             };
         }
         let policy = self.view.queues[request.payers.queue].set.policy();
-        let viable_count = viable.len();
-        for _ in 0..tasks {
-            viable.retain(|option| {
+        let initial_option_count = viable_options.len();
+        for _ in 0..task_count {
+            viable_options.retain(|option| {
                 self.quota_projected.excess(&request.payers, &option.least).is_none()
             });
-            let slots = viable.iter().filter_map(|option| {
+            let fits = viable_options.iter().filter_map(|option| {
                 let is_within_depth =
                     self.depth(option) < policy.backfill_depth && !mutant!("no_holds");
-                Some((*option, is_within_depth.then(|| self.earliest(job, request, option))??))
+                if !is_within_depth {
+                    return None;
+                }
+                Some((*option, self.earliest(job_id, request, option)?))
             });
-            let best = slots.min_by_key(|(_, slot)| slot.moment);
-            let is_held =
-                best.map(|(option, slot)| self.hold_slot(job, request, option, slot)).is_some();
+            let earliest = fits.min_by_key(|(_, fit)| fit.moment);
+            let is_held = earliest.is_some();
+            if let Some((option, fit)) = earliest {
+                self.hold_slot(job_id, request, option, fit);
+            }
             if policy.backfill == Backfill::Off {
-                viable.iter().for_each(|option| self.hold_everything(job, request, option));
+                viable_options
+                    .iter()
+                    .for_each(|option| self.hold_everything(job_id, request, option));
             }
             if !is_held {
-                return if viable.len() < viable_count {
+                return if viable_options.len() < initial_option_count {
                     HoldOutcome::UpToQuota
                 } else {
                     HoldOutcome::Partly
@@ -83,46 +92,67 @@ impl Round<'_> {
 
     /// How many tasks have holds in the pool and GPU model of an option.
     pub(crate) fn depth(&self, option: &PoolOption<'_>) -> u32 {
-        let mut depths = self.depths.iter();
+        let mut hold_counts = self.depths.iter();
         let entry =
-            depths.find(|((pool, model), _)| (*pool, model) == (option.pool, &option.model));
-        entry.map_or(0, |(_, depth)| *depth)
+            hold_counts.find(|((pool, model), _)| (*pool, model) == (option.pool, &option.model));
+        entry.map_or(0, |(_, count)| *count)
     }
 
-    /// Converts a slot into a hold.
-    pub(crate) fn hold_for(&self, job: JobId, request: &PlacementRequest<'_>, slot: Slot) -> Hold {
-        let start_ms = (slot.moment.at_ms < UNKNOWN_MS).then(|| slot.moment.at_ms.max(self.now_ms));
-        let span_ms = (request.release_ms < UNKNOWN_MS).then(|| request.release_ms - self.now_ms);
-        let until_ms =
-            start_ms.zip(span_ms).map_or(u64::MAX, |(from_ms, ms)| from_ms.saturating_add(ms));
-        Hold { start_ms, until_ms, ..Hold::new(job, HoldKind::Waiting, slot.shares) }
+    /// Builds the hold for a task's earliest fit, without adding it to the ledger.
+    pub(crate) fn hold_for(
+        &self,
+        job_id: JobId,
+        request: &PlacementRequest<'_>,
+        fit: Slot,
+    ) -> Hold {
+        let starts_at_ms =
+            (fit.moment.at_ms < UNKNOWN_MS).then(|| fit.moment.at_ms.max(self.now_ms));
+        let occupancy_ms =
+            (request.release_ms < UNKNOWN_MS).then(|| request.release_ms - self.now_ms);
+        let ends_at_ms =
+            starts_at_ms.zip(occupancy_ms).map_or(u64::MAX, |(starts_at_ms, occupancy_ms)| {
+                starts_at_ms.saturating_add(occupancy_ms)
+            });
+        Hold {
+            start_ms: starts_at_ms,
+            until_ms: ends_at_ms,
+            ..Hold::new(job_id, HoldKind::Waiting, fit.shares)
+        }
     }
 
+    /// Adds a task's hold to the ledger, with an extension if the task is the first in line.
     fn hold_slot(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        slot: Slot,
+        fit: Slot,
     ) {
-        let is_first = slot.moment > Moment::NOW && self.depth(option) == 0;
-        let hold = self.hold_for(job, request, slot);
-        let extension = is_first.then(|| self.extension(&hold, request, option)).flatten();
+        let is_first_in_line = fit.moment > Moment::NOW && self.depth(option) == 0;
+        let hold = self.hold_for(job_id, request, fit);
+        let extension = is_first_in_line.then(|| self.extension(&hold, request, option)).flatten();
         self.ledger.hold(hold);
         if let Some(extension) = extension {
             self.ledger.hold(extension);
         }
-        self.count_hold(job, request, option);
+        self.count_hold(job_id, request, option);
     }
 
-    fn count_hold(&mut self, job: JobId, request: &PlacementRequest<'_>, option: &PoolOption<'_>) {
+    /// Counts a new hold toward the backfill depth and the job's progress, and claims its quota.
+    fn count_hold(
+        &mut self,
+        job_id: JobId,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) {
         *self.depths.entry((option.pool, option.model.clone())).or_default() += 1;
         *self.queue_holds.entry(request.payers.queue).or_default() += 1;
-        self.progress.entry(job).or_default().held += 1;
-        self.claim_quota_share(job, &request.payers, &option.least);
+        self.progress.entry(job_id).or_default().held += 1;
+        self.claim_quota_share(job_id, &request.payers, &option.least);
     }
 
-    /// A hold on additional nodes, since attempts without a time limit may finish soon, or never.
+    /// Builds a hold on additional nodes, since attempts without a time limit may finish soon, or
+    /// never.
     fn extension(
         &self,
         hold: &Hold,
@@ -130,150 +160,178 @@ impl Round<'_> {
         option: &PoolOption<'_>,
     ) -> Option<Hold> {
         let waited_ms = self.now_ms.saturating_sub(self.view.jobs[hold.job].submitted.cluster_ms);
-        let start_ms = hold.start_ms.filter(|at_ms| *at_ms > self.now_ms);
-        let useful_ms = start_ms.map_or(waited_ms, |at_ms| waited_ms.min(at_ms - self.now_ms));
-        let count = (useful_ms / HOLD_EXTENSION_MS).min(HOLD_EXTENSION_NODES_MAX) as usize;
-        if count == 0 || mutant!("hold_never_extends") {
+        let starts_at_ms = hold.start_ms.filter(|at_ms| *at_ms > self.now_ms);
+        // Waiting counts only up to the time until the known start: an extension cannot save more.
+        let counted_wait_ms =
+            starts_at_ms.map_or(waited_ms, |at_ms| waited_ms.min(at_ms - self.now_ms));
+        let node_count =
+            (counted_wait_ms / HOLD_EXTENSION_MS).min(HOLD_EXTENSION_NODES_MAX) as usize;
+        if node_count == 0 || mutant!("hold_never_extends") {
             return None;
         }
-        let held = hold.nodes().collect::<BTreeSet<NodeId>>();
-        let group = request.group_order[0];
-        let is_unheld = |(_, id): &(Moment, NodeId)| !held.contains(id);
-        let nodes: Vec<_> = match start_ms {
-            None => self.by_moment(request, option, group).filter(is_unheld).take(count).collect(),
+        let held_nodes = hold.nodes().collect::<BTreeSet<NodeId>>();
+        let group_index = request.group_order[0];
+        let is_unheld = |(_, node_id): &(Moment, NodeId)| !held_nodes.contains(node_id);
+        let nodes: Vec<_> = match starts_at_ms {
+            None => self
+                .by_moment(request, option, group_index)
+                .filter(is_unheld)
+                .take(node_count)
+                .collect(),
             Some(at_ms) => {
-                let sooner = self.possibly_sooner(request, option, Moment::at(at_ms), count);
-                sooner.into_iter().filter(is_unheld).take(count).collect()
+                let sooner_nodes =
+                    self.possibly_sooner(request, option, Moment::at(at_ms), node_count);
+                sooner_nodes.into_iter().filter(is_unheld).take(node_count).collect()
             }
         };
-        let shares = nodes.into_iter().filter_map(|node| self.share_from(option, group, node));
-        // With a known start, jobs that end before it may still run there.
-        let extension =
-            Hold { start_ms, ..Hold::new(hold.job, HoldKind::Extension, shares.collect()) };
+        let assignments = nodes
+            .into_iter()
+            .filter_map(|candidate| self.share_from(option, group_index, candidate));
+        // If the start is known, jobs that finish before it may still run on these nodes.
+        let extension = Hold {
+            start_ms: starts_at_ms,
+            ..Hold::new(hold.job, HoldKind::Extension, assignments.collect())
+        };
         (!extension.shares.is_empty()).then_some(extension)
     }
 
-    /// The nodes that are free before `start`, then `count` or more on which attempts without a
-    /// time limit are in the way. Empty unless those attempts could let the task start sooner.
+    /// The nodes that are free before `start`, followed by `node_count` or more nodes that are
+    /// occupied by attempts without a time limit. Empty unless the exit of those attempts could let
+    /// the task start before `start`.
     fn possibly_sooner(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         start: Moment,
-        count: usize,
+        node_count: usize,
     ) -> Vec<(Moment, NodeId)> {
-        let group = request.group_order[0];
-        let wanted = request.shape.groups[group].nodes_min as usize;
-        let kinds: Vec<usize> = self.kinds_for(request, option, group).collect();
-        let unknown = self.cache.timelines.unlimited.iter().filter_map(|&id| {
-            self.cache.slots.get(id).filter(|slot| kinds.contains(&slot.kind))?;
+        let group_index = request.group_order[0];
+        let nodes_min = request.shape.groups[group_index].nodes_min as usize;
+        let kind_indexes: Vec<usize> = self.kinds_for(request, option, group_index).collect();
+        let unknown_end_nodes = self.cache.timelines.unlimited.iter().filter_map(|&node_id| {
+            self.cache.slots.get(node_id).filter(|indexed| kind_indexes.contains(&indexed.kind))?;
             self.spend(1);
-            let moment = self.fits_from(request, option, group, id, Moment::NOW)?;
-            (moment.at_ms == UNKNOWN_MS).then_some((moment, id))
+            let moment = self.fits_from(request, option, group_index, node_id, Moment::NOW)?;
+            (moment.at_ms == UNKNOWN_MS).then_some((moment, node_id))
         });
-        let unknown: Vec<_> = unknown.take(count.max(wanted)).collect();
-        if unknown.is_empty() {
-            return unknown;
+        let unknown_end_nodes: Vec<_> = unknown_end_nodes.take(node_count.max(nodes_min)).collect();
+        if unknown_end_nodes.is_empty() {
+            return unknown_end_nodes;
         }
-        let early =
-            self.by_moment(request, option, group).take_while(|(free_at, _)| *free_at < start);
-        let nodes: Vec<_> = early.take(wanted).chain(unknown).collect();
-        if nodes.len() < wanted { Vec::new() } else { nodes }
+        let early_nodes = self
+            .by_moment(request, option, group_index)
+            .take_while(|(free_at, _)| *free_at < start);
+        let nodes: Vec<_> = early_nodes.take(nodes_min).chain(unknown_end_nodes).collect();
+        if nodes.len() < nodes_min { Vec::new() } else { nodes }
     }
 
-    /// The share of a hold with an unknown start, on a node that has room from `moment` on.
+    /// The assignment of a hold with an unknown start, on a node where it fits from `moment` on.
     pub(crate) fn share_from(
         &self,
         option: &PoolOption<'_>,
-        group: usize,
-        (moment, id): (Moment, NodeId),
+        group_index: usize,
+        (moment, node_id): (Moment, NodeId),
     ) -> Option<HeldShare> {
-        self.held_share(option, group, id, &self.ledger.room_from(id, moment), false)
+        let available = self.ledger.room_from(node_id, moment);
+        let has_known_start = false;
+        self.held_share(option, group_index, node_id, &available, has_known_start)
     }
 
-    /// Without backfill, nothing overtakes a job on any node that it could use.
+    /// Holds all of every node that the job could use: without backfill, no later job may overtake
+    /// it there.
     fn hold_everything(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) {
-        let groups = 0..option.demands.len();
-        let nodes = groups.flat_map(|group| self.capable_nodes(request, option, group));
-        let is_fully_held = |id| {
-            self.ledger.is_held(id)
+        let group_indexes = 0..option.demands.len();
+        let nodes =
+            group_indexes.flat_map(|group_index| self.capable_nodes(request, option, group_index));
+        let is_fully_held = |node_id| {
+            self.ledger.is_held(node_id)
                 && self
                     .ledger
-                    .room_until(id, self.now_ms + 1)
-                    .is_some_and(|room| room.amounts.cpu_milli == 0)
+                    .room_until(node_id, self.now_ms + 1)
+                    .is_some_and(|available| available.amounts.cpu_milli == 0)
         };
-        let whole_nodes = nodes.filter(|(id, _)| !is_fully_held(*id)).map(|(id, node)| HeldShare {
-            node: id,
-            group: 0,
-            amounts: node.facts.amounts,
-            gpus: GpuGrant::whole(node.healthy().map(|(position, _)| position).collect()),
-        });
-        let mut shares: Vec<HeldShare> = whole_nodes.collect();
-        shares.sort_unstable_by_key(|share| share.node);
-        self.spend(shares.len() as u64);
-        self.ledger.hold(Hold::new(job, HoldKind::Extension, shares));
+        let whole_nodes =
+            nodes.filter(|(node_id, _)| !is_fully_held(*node_id)).map(|(node_id, node)| {
+                HeldShare {
+                    node: node_id,
+                    group: 0,
+                    amounts: node.facts.amounts,
+                    gpus: GpuGrant::whole(
+                        node.healthy().map(|(device_index, _)| device_index).collect(),
+                    ),
+                }
+            });
+        let mut assignments: Vec<HeldShare> = whole_nodes.collect();
+        assignments.sort_unstable_by_key(|assignment| assignment.node);
+        self.spend(assignments.len() as u64);
+        self.ledger.hold(Hold::new(job_id, HoldKind::Extension, assignments));
     }
 
-    /// A task that needs more nodes than a managed pool has holds the pool's free nodes, and as
-    /// many busy ones as the pool's maximum makes it depend on. Otherwise jobs behind it would take
-    /// them while its machines boot.
+    /// For a task that needs more nodes than a managed pool has now: holds the pool's free nodes,
+    /// and as many busy nodes as new machines cannot replace under the pool's maximum. Otherwise
+    /// later jobs would take these nodes while the task's machines boot.
     fn hold_until_grown(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> HoldOutcome {
-        let wanted = request.shape.nodes_min() as usize;
-        let group = request.group_order[0];
-        let growable = options.iter().filter(|option| {
+        let nodes_min = request.shape.nodes_min() as usize;
+        let group_index = request.group_order[0];
+        let growable_options = options.iter().filter(|option| {
             self.could_grow(request, option)
                 && self.quota_projected.excess(&request.payers, &option.least).is_none()
         });
-        let choices = growable.map(|option| {
-            let busy = wanted.saturating_sub(self.machines_to_come(option.pool));
-            let nodes = self.by_moment(request, option, group).take(wanted).enumerate();
-            let nodes =
-                nodes.take_while(|(nth, (moment, _))| *nth < busy || *moment == Moment::NOW);
-            let shares = nodes.filter_map(|(_, node)| self.share_from(option, group, node));
-            (option, shares.collect::<Vec<_>>())
+        let choices = growable_options.map(|option| {
+            let busy_nodes_needed = nodes_min.saturating_sub(self.machines_to_come(option.pool));
+            let nodes = self.by_moment(request, option, group_index).take(nodes_min).enumerate();
+            let nodes = nodes.take_while(|(index, (moment, _))| {
+                *index < busy_nodes_needed || *moment == Moment::NOW
+            });
+            let assignments =
+                nodes.filter_map(|(_, candidate)| self.share_from(option, group_index, candidate));
+            (option, assignments.collect::<Vec<_>>())
         });
-        let best = choices.min_by_key(|(_, shares)| Reverse(shares.len()));
-        let Some((option, shares)) = best else { return HoldOutcome::Useless };
-        self.ledger.hold(Hold::new(job, HoldKind::Waiting, shares));
-        self.count_hold(job, request, option);
+        let largest_choice = choices.min_by_key(|(_, assignments)| Reverse(assignments.len()));
+        let Some((option, assignments)) = largest_choice else { return HoldOutcome::Useless };
+        self.ledger.hold(Hold::new(job_id, HoldKind::Waiting, assignments));
+        self.count_hold(job_id, request, option);
         HoldOutcome::Partly
     }
 
-    /// Holds the unreserved nodes of a task that also needs reserved ones. A reservation with a
-    /// distant end causes no hold, which would keep out all jobs without a time limit until then.
+    /// Holds the unreserved nodes of a task that also needs nodes which are reserved for others. If
+    /// the reservation ends in the distant future, the task gets no hold, since a hold would keep
+    /// out all jobs without a time limit until then.
     fn hold_after_reservations(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> HoldOutcome {
-        let depth = self.view.queues[request.payers.queue].set.policy().backfill_depth;
+        let backfill_depth = self.view.queues[request.payers.queue].set.policy().backfill_depth;
         for option in options {
-            if self.depth(option) >= depth
+            if self.depth(option) >= backfill_depth
                 || self.quota_projected.excess(&request.payers, &option.least).is_some()
             {
                 continue;
             }
-            let opening = self.after_reservations(job, request, option);
-            let opening = opening.filter(|(end_ms, _)| *end_ms <= self.now_ms + UNLIMITED_JOB_MS);
-            let Some((end_ms, mut slot)) = opening else { continue };
-            slot.shares.retain(|share| {
-                self.view
-                    .reservations_of(share.node)
-                    .all(|reservation| reservation.window.from_ms >= end_ms)
+            let later_fit = self.after_reservations(job_id, request, option);
+            let later_fit = later_fit.filter(|(reserved_until_ms, _)| {
+                *reserved_until_ms <= self.now_ms + UNLIMITED_JOB_MS
             });
-            let hold = self.hold_for(job, request, slot);
-            self.ledger.hold(Hold { start_ms: hold.start_ms.or(Some(end_ms)), ..hold });
+            let Some((reserved_until_ms, mut fit)) = later_fit else { continue };
+            fit.shares.retain(|assignment| {
+                self.view
+                    .reservations_of(assignment.node)
+                    .all(|reservation| reservation.window.from_ms >= reserved_until_ms)
+            });
+            let hold = self.hold_for(job_id, request, fit);
+            self.ledger.hold(Hold { start_ms: hold.start_ms.or(Some(reserved_until_ms)), ..hold });
             *self.depths.entry((option.pool, option.model.clone())).or_default() += 1;
             *self.queue_holds.entry(request.payers.queue).or_default() += 1;
             return HoldOutcome::Partly;
@@ -281,30 +339,32 @@ impl Round<'_> {
         HoldOutcome::Useless
     }
 
-    /// The earliest end of a reservation after which a task has enough nodes, and the task's slot
-    /// then.
+    /// The earliest end of a reservation after which a task has enough nodes, in `cluster_ms`, and
+    /// the task's earliest fit from then on.
     pub(crate) fn after_reservations(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> Option<(u64, Slot)> {
         let view = self.view;
-        let record = &self.view.jobs[job];
+        let job = &self.view.jobs[job_id];
         let reservations = view
             .sharing
             .reservations
             .iter()
             .filter(|(_, reservation)| reservation.request.pool == option.pool);
-        let ends: BTreeSet<u64> = reservations
+        let end_times_ms: BTreeSet<u64> = reservations
             .map(|(_, reservation)| reservation.window.until_ms.max(self.now_ms))
             .collect();
-        ends.into_iter().take(RESERVATION_ENDS_MAX).find_map(|end_ms| {
-            let later = PlacementRequest::of(view, record, request.shape, end_ms);
-            let later = later.with_needs(view, record);
-            let slot =
-                self.could_start(&later, option).then(|| self.earliest(job, &later, option))??;
-            Some((end_ms, Slot { moment: slot.moment.max(Moment::at(end_ms)), ..slot }))
+        end_times_ms.into_iter().take(RESERVATION_ENDS_MAX).find_map(|end_at_ms| {
+            let later_request = PlacementRequest::of(view, job, request.shape, end_at_ms);
+            let later_request = later_request.with_needs(view, job);
+            if !self.could_start(&later_request, option) {
+                return None;
+            }
+            let fit = self.earliest(job_id, &later_request, option)?;
+            Some((end_at_ms, Slot { moment: fit.moment.max(Moment::at(end_at_ms)), ..fit }))
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The scheduler's cache between rounds: nothing but indexes of the view.
+//! The scheduler's cache between rounds. It contains only indexes of the view.
 
 use crate::free_nodes::NodeSlots;
 use crate::job_classes::JobClasses;
@@ -19,7 +19,7 @@ pub struct Cache {
     pub(crate) job_classes: JobClasses,
     pub(crate) timelines: Timelines,
     pub(crate) topology: Topology,
-    /// Empty unless a queue preempts.
+    /// The attempts that can be preempted. Empty unless some queue may preempt.
     pub(crate) victims: VictimIndex,
     /// Nodes that the cloud may reclaim soon, and that still accept jobs.
     pub(crate) at_risk: BTreeSet<NodeId>,
@@ -31,69 +31,78 @@ pub struct Cache {
 impl Cache {
     /// Updates the indexes to match `view`.
     pub(crate) fn refresh(&mut self, view: &State, now_ms: u64) {
-        let mut changed = std::mem::take(&mut self.time_dependent_nodes);
-        match self.indexed.take().filter(|old| has_same_settings(old, view)) {
-            Some(old) => self.update(&old, view, &mut changed),
+        let mut changed_nodes = std::mem::take(&mut self.time_dependent_nodes);
+        match self.indexed.take().filter(|old_view| has_same_settings(old_view, view)) {
+            Some(old_view) => self.update(&old_view, view, &mut changed_nodes),
             None => {
                 *self = Cache { job_classes: JobClasses::of(view), ..Cache::default() };
                 if preempts(view) {
-                    view.allocations.iter().for_each(|(id, _)| self.victims.insert(view, id));
+                    view.allocations
+                        .iter()
+                        .for_each(|(allocation_id, _)| self.victims.insert(view, allocation_id));
                 }
-                changed = view.nodes.iter().map(|(id, _)| id).collect();
+                changed_nodes = view.nodes.iter().map(|(node_id, _)| node_id).collect();
             }
         }
-        changed.sort_unstable();
-        changed.dedup();
-        for id in changed {
-            let before = self.slots.get(id).copied();
-            self.slots.update(view, id, now_ms);
-            let after = self.slots.get(id).copied();
-            self.timelines.update(view, id, after);
-            self.topology.update(view, id, before, after);
-            let node = view.nodes.get(id);
+        changed_nodes.sort_unstable();
+        changed_nodes.dedup();
+        for node_id in changed_nodes {
+            let old_entry = self.slots.get(node_id).copied();
+            self.slots.update(view, node_id, now_ms);
+            let new_entry = self.slots.get(node_id).copied();
+            self.timelines.update(view, node_id, new_entry);
+            self.topology.update(view, node_id, old_entry, new_entry);
+            let node = view.nodes.get(node_id);
             if node.is_some_and(|node| node.is_at_risk() && node.drain_ms().is_none()) {
-                self.at_risk.insert(id);
+                self.at_risk.insert(node_id);
             } else {
-                self.at_risk.remove(&id);
+                self.at_risk.remove(&node_id);
             }
             if node.is_some_and(|node| node.drain_ms().is_some() || node.maintenance_until_ms > 0) {
-                self.time_dependent_nodes.push(id);
+                self.time_dependent_nodes.push(node_id);
             }
         }
         self.indexed = Some(Box::new(view.clone()));
     }
 
-    /// Updates the indexes of jobs and attempts, and collects the nodes to update.
-    fn update(&mut self, old: &State, view: &State, nodes: &mut Vec<NodeId>) {
-        view.nodes.records().changed_since(old.nodes.records(), |id| nodes.push(id));
-        let mut attempts: Vec<AllocationId> = Vec::new();
-        view.allocations.changed_since(&old.allocations, |id| attempts.push(id));
-        view.jobs.changed_since(&old.jobs, |id| {
-            let before = old.jobs.get(id);
-            let after = view.jobs.get(id);
-            self.job_classes.update(id, before, after);
-            if let Some((before, after)) = before.zip(after)
-                && before.revision != after.revision
+    /// Updates the indexes of jobs and attempts, and adds the nodes that need an update to
+    /// `changed_nodes`.
+    fn update(&mut self, old_view: &State, view: &State, changed_nodes: &mut Vec<NodeId>) {
+        view.nodes
+            .records()
+            .changed_since(old_view.nodes.records(), |node_id| changed_nodes.push(node_id));
+        let mut changed_allocations: Vec<AllocationId> = Vec::new();
+        view.allocations.changed_since(&old_view.allocations, |id| changed_allocations.push(id));
+        view.jobs.changed_since(&old_view.jobs, |job_id| {
+            let old_job = old_view.jobs.get(job_id);
+            let new_job = view.jobs.get(job_id);
+            self.job_classes.update(job_id, old_job, new_job);
+            if let Some((old_job, new_job)) = old_job.zip(new_job)
+                && old_job.revision != new_job.revision
             {
-                attempts
-                    .extend(after.tasks.iter().filter_map(|(_, status)| status.phase.allocation()));
+                changed_allocations.extend(
+                    new_job.tasks.iter().filter_map(|(_, status)| status.phase.allocation()),
+                );
             }
         });
-        let preempts = preempts(view);
-        for id in attempts {
-            let end = |state: &State| {
-                let allocation = state.allocations.get(id)?;
-                Some((
-                    expected_end_ms(&state.jobs[allocation.job], allocation),
-                    allocation.cause.is_some(),
-                ))
+        let is_preemption_enabled = preempts(view);
+        for allocation_id in changed_allocations {
+            let expected_end = |state: &State| {
+                let allocation = state.allocations.get(allocation_id)?;
+                let ends_at_ms = expected_end_ms(&state.jobs[allocation.job], allocation);
+                let is_stopping = allocation.cause.is_some();
+                Some((ends_at_ms, is_stopping))
             };
-            if let Some(allocation) = view.allocations.get(id).filter(|_| end(old) != end(view)) {
-                nodes.extend(allocation.nodes());
+            if let Some(allocation) = view
+                .allocations
+                .get(allocation_id)
+                .filter(|_| expected_end(old_view) != expected_end(view))
+            {
+                changed_nodes.extend(allocation.nodes());
             }
-            if preempts {
-                self.victims.remove(old, id);
-                self.victims.insert(view, id);
+            if is_preemption_enabled {
+                self.victims.remove(old_view, allocation_id);
+                self.victims.insert(view, allocation_id);
             }
         }
     }
@@ -105,8 +114,9 @@ fn preempts(view: &State) -> bool {
 
 /// Whether the settings that all indexes depend on are unchanged.
 fn has_same_settings(old: &State, new: &State) -> bool {
-    let mut queues = old.queues.iter().filter_map(|(id, queue)| Some((queue, new.queues.get(id)?)));
-    queues.all(|(old, new)| old.set.preemptible == new.set.preemptible)
+    let mut queue_pairs =
+        old.queues.iter().filter_map(|(id, queue)| Some((queue, new.queues.get(id)?)));
+    queue_pairs.all(|(old_queue, new_queue)| old_queue.set.preemptible == new_queue.set.preemptible)
         && preempts(old) == preempts(new)
         && old.sharing.settings.topology == new.sharing.settings.topology
         && old.sharing.reservations.iter().eq(new.sharing.reservations.iter())

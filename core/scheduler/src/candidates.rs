@@ -1,4 +1,5 @@
-//! Iterates over the open nodes of the given kinds, best fit first.
+//! Iterates over the open nodes (those that accept tasks now) of the given [`NodeKind`]s, best fit
+//! first.
 
 use crate::free_nodes::{FreeKey, NodeKind};
 use std::cmp::Reverse;
@@ -27,9 +28,9 @@ struct Head {
 /// The free resources that a node needs to be a candidate.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MinimumFree {
-    /// In ten-thousandths.
+    /// GPUs, in ten-thousandths.
     pub(crate) gpu_parts: u64,
-    /// In thousandths.
+    /// CPUs, in thousandths.
     pub(crate) cpu_milli: u64,
 }
 
@@ -38,8 +39,8 @@ impl MinimumFree {
         MinimumFree { gpu_parts: demand.gpus.parts(), cpu_milli: demand.amounts.cpu_milli }
     }
 
-    pub(crate) fn fits(&self, free: &FreeKey) -> bool {
-        self.gpu_parts <= free.gpu_parts && self.cpu_milli <= free.cpu_milli
+    pub(crate) fn fits(&self, free_key: &FreeKey) -> bool {
+        self.gpu_parts <= free_key.gpu_parts && self.cpu_milli <= free_key.cpu_milli
     }
 }
 
@@ -47,29 +48,38 @@ impl<'s> Candidates<'s> {
     pub(crate) fn new(
         kinds: &'s [NodeKind],
         kind_indexes: impl IntoIterator<Item = usize>,
-        need: MinimumFree,
+        minimum_free: MinimumFree,
     ) -> Candidates<'s> {
-        let mut candidates = Candidates { kinds, need, heads: BinaryHeap::new() };
-        let start =
-            FreeKey { gpu_parts: need.gpu_parts, cpu_milli: need.cpu_milli, node: NodeId(0) };
-        for kind in kind_indexes {
-            candidates.push(kind, start);
+        let mut candidates = Candidates { kinds, need: minimum_free, heads: BinaryHeap::new() };
+        let first_key = FreeKey {
+            gpu_parts: minimum_free.gpu_parts,
+            cpu_milli: minimum_free.cpu_milli,
+            node: NodeId(0),
+        };
+        for kind_index in kind_indexes {
+            candidates.push(kind_index, first_key);
         }
         candidates
     }
 
-    /// Adds the head of a kind: its first node at or after `from` that has enough free CPU.
-    fn push(&mut self, kind: usize, mut from: FreeKey) {
-        let open = &self.kinds[kind].open;
-        while let Some((free, ())) = open.range(from..).next() {
-            if free.cpu_milli >= self.need.cpu_milli {
+    /// Adds the head of a kind: its first node at or after `from` that has enough free CPU. Adds
+    /// nothing if the kind has no such node.
+    fn push(&mut self, kind_index: usize, mut from: FreeKey) {
+        let open_nodes = &self.kinds[kind_index].open;
+        while let Some((free_key, ())) = open_nodes.range(from..).next() {
+            if free_key.cpu_milli >= self.need.cpu_milli {
                 // Jobs without GPUs prefer nodes without GPUs.
-                let wastes_gpus = self.need.gpu_parts == 0 && !self.kinds[kind].gpus.is_empty();
-                self.heads.push(Reverse(Head { wastes_gpus, free: *free, kind }));
+                let wastes_gpus =
+                    self.need.gpu_parts == 0 && !self.kinds[kind_index].gpus.is_empty();
+                self.heads.push(Reverse(Head { wastes_gpus, free: *free_key, kind: kind_index }));
                 return;
             }
-            from = FreeKey { gpu_parts: free.gpu_parts, cpu_milli: self.need.cpu_milli, ..from };
-            from.node = NodeId(0);
+            // Skip the nodes that have the same free GPUs and too little free CPU.
+            from = FreeKey {
+                gpu_parts: free_key.gpu_parts,
+                cpu_milli: self.need.cpu_milli,
+                node: NodeId(0),
+            };
         }
     }
 }
@@ -78,10 +88,10 @@ impl Iterator for Candidates<'_> {
     type Item = NodeId;
 
     fn next(&mut self) -> Option<NodeId> {
-        let Reverse(Head { free, kind, .. }) = self.heads.pop()?;
-        if let Some(next) = free.node.0.checked_add(1) {
-            self.push(kind, FreeKey { node: NodeId(next), ..free });
+        let Reverse(Head { free: free_key, kind: kind_index, .. }) = self.heads.pop()?;
+        if let Some(next_node_number) = free_key.node.0.checked_add(1) {
+            self.push(kind_index, FreeKey { node: NodeId(next_node_number), ..free_key });
         }
-        Some(free.node)
+        Some(free_key.node)
     }
 }

@@ -1,8 +1,8 @@
-//! Pending reasons: why a task waits, according to the planner itself and its predicates.
+//! Pending reasons: why a task waits, according to the scheduler's own code.
 //!
-//! The reason is found by running a round up to the task's turn, and repeating that on copies of
-//! the state that differ in one respect: *would the task start if no node were in doubt? if no
-//! drain were planned? if the cluster were empty?* So an explanation cannot disagree with
+//! The reason is found by a dry run of a round up to the task's turn, which is repeated on copies
+//! of the state that differ in one respect: *would the task start if all nodes were reachable? if
+//! no drain were planned? if the cluster were empty?* So an explanation cannot disagree with
 //! [`plan`](crate::plan).
 
 use crate::repair::Shortage;
@@ -45,12 +45,12 @@ pub struct Explanation {
     pub constraints: Vec<Constraint>,
     /// Changes of which each alone would let the task start immediately.
     pub changes: Vec<Change>,
-    /// Where and when the task is expected to start; none unless it waits only for resources.
+    /// Where and when the task is expected to start; `None` unless it waits only for resources.
     pub start: Option<Start>,
 }
 
 impl Explanation {
-    /// The pending reason; none if the task runs, has finished, or starts in the next round.
+    /// The pending reason; `None` if the task runs, has finished, or starts in the next round.
     #[must_use]
     pub fn reason(&self) -> Option<PendingReason> {
         match self.outlook {
@@ -74,7 +74,7 @@ pub enum Outlook {
 /// A condition that blocks a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Constraint {
-    /// The job is held, with this reason.
+    /// A user or an operator has put the job on hold, with this reason.
     Held(Box<str>),
     /// The job is suspended, with this reason.
     Suspended(Box<str>),
@@ -97,7 +97,8 @@ pub enum Constraint {
     Limit(Excess),
     /// Too few nodes are free; the counts for each group.
     Nodes(Vec<GroupNumbers>),
-    /// The jobs ahead of the task, each with the number of eligible nodes that it waits for.
+    /// The jobs ahead of the task that hold eligible nodes, each with the number of those nodes.
+    /// The number is 0 for a job that has claimed the task's quota instead.
     Claimed(Vec<(JobId, u32)>),
     /// The jobs that use resources of eligible nodes, or get them in the next round, largest first.
     HeldBy(Vec<Holder>),
@@ -136,7 +137,7 @@ pub enum Constraint {
 pub struct Avoided {
     /// The node.
     pub node: NodeId,
-    /// The task's last attempt that failed there; none if another task of the array failed.
+    /// The task's last attempt that failed there; `None` if another task of the array failed.
     pub attempt: Option<AttemptNumber>,
     /// Whether the job waits for other nodes even if this one is free: its tasks fail only here.
     pub is_bad: bool,
@@ -155,20 +156,21 @@ pub struct GroupNumbers {
     pub gpus: GpuCount,
     /// The number of nodes in the cluster.
     pub nodes: u32,
-    /// The nodes that could run a share if they were empty.
+    /// The number of nodes that could run an assignment of the group if they were empty.
     pub ever: u32,
-    /// The nodes that have room now, and are neither held nor reserved for others.
+    /// The number of nodes on which an assignment fits now, and that are neither held nor reserved
+    /// for other jobs.
     pub free: u32,
-    /// The unsuitable nodes, by the first check that they fail.
+    /// The number of unsuitable nodes, by the first check that they fail.
     pub unfit: BTreeMap<Unfit, u32>,
-    /// The largest free CPU, memory and disk amounts, each taken separately, over the nodes that
-    /// could run a share. If there are none, over the nodes that are merely too small, if any.
+    /// The largest free CPU, memory and disk amounts, each taken separately, over the capable
+    /// nodes. If no node is capable, over the nodes that are merely too small, if any.
     pub most_free: Option<Amounts>,
     /// The most whole GPUs of an accepted kind that are free on any such node.
     pub most_free_gpus: u32,
     /// With `within`: the largest number of free nodes in one topology domain.
     pub together: Option<u32>,
-    /// The nodes that have a GPU of any model.
+    /// The number of nodes that have a GPU of any model.
     pub with_gpus: u32,
 }
 
@@ -180,14 +182,14 @@ impl GroupNumbers {
     }
 }
 
-/// A job that holds resources.
+/// A job that uses resources of the nodes that a waiting task could use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holder {
     /// The job.
     pub job: JobId,
-    /// The number of nodes on which the job holds resources.
+    /// The number of those nodes on which the job has resources.
     pub nodes: u32,
-    /// The GPUs that the job holds there, in ten-thousandths.
+    /// The GPUs that the job has there, in ten-thousandths.
     pub gpu_parts: u64,
 }
 
@@ -196,11 +198,11 @@ pub struct Holder {
 pub enum Change {
     /// Requesting only this many nodes.
     Nodes(u32),
-    /// Fewer whole GPUs per node.
+    /// Requesting only this many whole GPUs per node.
     Gpus(u16),
     /// Raising the quota that the task would exceed.
     Limit {
-        /// The limited resource, as in [`Excess`].
+        /// The limited resource, as in [`QuotaExcess`].
         what: &'static str,
         /// The required quota, in that resource's unit.
         bound: u64,
@@ -209,7 +211,7 @@ pub enum Change {
     Release,
     /// Opening the job's queue.
     OpenQueue,
-    /// A shorter time limit, in milliseconds, with which it is backfilled.
+    /// Lowering the time limit to this many milliseconds, so that the task is backfilled.
     TimeLimit(u64),
 }
 
@@ -218,53 +220,64 @@ pub enum Change {
 pub fn explain(
     view: &State,
     now_ms: u64,
-    policy: &Policy,
-    job: JobId,
-    task: TaskIndex,
+    inputs: &Policy,
+    job_id: JobId,
+    task_index: TaskIndex,
 ) -> Option<Explanation> {
-    let record = view.jobs.get(job)?;
-    let phase = record.tasks.get(task)?.phase;
-    let mut constraints = own_constraints(view, record, task, phase);
-    let mut changes = Vec::new();
-    let mut start = None;
-    let task_id = TaskId { job, index: task };
+    let job = view.jobs.get(job_id)?;
+    let phase = job.tasks.get(task_index)?.phase;
+    let mut constraints = own_constraints(view, job, task_index, phase);
+    let mut suggestions = Vec::new();
+    let mut start_estimate = None;
+    let task_id = TaskId { job: job_id, index: task_index };
     let mut outlook = match constraints.first() {
-        Some(first) => Outlook::Waits(first.reason()),
+        Some(first_constraint) => Outlook::Waits(first_constraint.reason()),
         None => Outlook::NotPending,
     };
     if constraints.is_empty() && phase == Phase::Queued {
-        let dry_run = DryRun { view, now_ms, policy, task: task_id };
+        let dry_run = DryRun { view, now_ms, policy: inputs, task: task_id };
         let result = dry_run.run();
         outlook = result.outlook(&dry_run);
-        start = result.start.clone().map(|usual| dry_run.after_min_run(&usual).unwrap_or(usual));
-        let switched = result
+        start_estimate = result
             .start
-            .as_ref()
-            .and_then(|start| what_if::with_alternative(&dry_run, start.alternative));
-        let dry_run = DryRun { view: switched.as_ref().unwrap_or(view), ..dry_run };
+            .clone()
+            .map(|estimate| dry_run.after_min_run(&estimate).unwrap_or(estimate));
+        let switched_view = result.start.as_ref().and_then(|start_estimate| {
+            what_if::with_alternative(&dry_run, start_estimate.alternative)
+        });
+        let dry_run = DryRun { view: switched_view.as_ref().unwrap_or(view), ..dry_run };
         if outlook != Outlook::Starts {
             constraints = dry_run.constraints(&result, outlook);
-            changes = dry_run.changes(&result);
-            machines::add(view, now_ms, job, &mut outlook, &mut constraints);
+            suggestions = dry_run.changes(&result);
+            machines::add(view, now_ms, job_id, &mut outlook, &mut constraints);
         }
     } else if outlook != Outlook::NotPending {
-        changes.extend(DryRun { view, now_ms, policy, task: task_id }.own_change(&constraints));
+        suggestions.extend(
+            DryRun { view, now_ms, policy: inputs, task: task_id }.own_change(&constraints),
+        );
     }
     if !constraints.is_empty() {
-        constraints.extend(incapable::find(view, record));
-        constraints.extend(incapable::lacking(view, record));
-        constraints.extend(avoided(record, task, now_ms));
+        constraints.extend(incapable::find(view, job));
+        constraints.extend(incapable::lacking(view, job));
+        constraints.extend(avoided(job, task_index, now_ms));
     }
-    Some(Explanation { task: task_id, state: phase.state(), outlook, constraints, changes, start })
+    Some(Explanation {
+        task: task_id,
+        state: phase.state(),
+        outlook,
+        constraints,
+        changes: suggestions,
+        start: start_estimate,
+    })
 }
 
 /// The nodes that a task avoids because attempts of its job failed there.
-fn avoided(job: &Job, task: TaskIndex, now_ms: u64) -> Option<Constraint> {
-    let bad_node = job.bad_node(now_ms);
+fn avoided(job: &Job, task_index: TaskIndex, now_ms: u64) -> Option<Constraint> {
+    let failing_node = job.bad_node(now_ms);
     let nodes = job.failures.iter().flat_map(Failures::all).map(|failure| Avoided {
         node: failure.node,
-        attempt: (failure.task == task).then_some(failure.attempt),
-        is_bad: bad_node == Some(failure.node),
+        attempt: (failure.task == task_index).then_some(failure.attempt),
+        is_bad: failing_node == Some(failure.node),
     });
     let nodes: Vec<_> = nodes.collect();
     (!nodes.is_empty()).then_some(Constraint::Avoids(nodes))
@@ -276,26 +289,26 @@ fn own_constraints(view: &State, job: &Job, task: TaskIndex, phase: Phase) -> Ve
     if !phase.state().is_pending() {
         return constraints;
     }
-    let waits = &job.waits;
-    constraints.extend(waits.held.clone().map(Constraint::Held));
-    constraints.extend(waits.suspended.clone().map(Constraint::Suspended));
-    let unfinished_dependencies = unfinished_dependencies(view, job, task);
-    if waits.jobs > 0 || !unfinished_dependencies.is_empty() {
-        constraints.push(Constraint::Dependency(unfinished_dependencies));
+    let blockers = &job.waits;
+    constraints.extend(blockers.held.clone().map(Constraint::Held));
+    constraints.extend(blockers.suspended.clone().map(Constraint::Suspended));
+    let dependency_ids = unfinished_dependencies(view, job, task);
+    if blockers.jobs > 0 || !dependency_ids.is_empty() {
+        constraints.push(Constraint::Dependency(dependency_ids));
     }
-    if waits.until_ms > 0 {
-        constraints.push(Constraint::NotBefore(waits.until_ms));
+    if blockers.until_ms > 0 {
+        constraints.push(Constraint::NotBefore(blockers.until_ms));
     }
-    if let Phase::Backoff(until_ms) = phase {
-        constraints.push(Constraint::Backoff(until_ms));
+    if let Phase::Backoff(retry_at_ms) = phase {
+        constraints.push(Constraint::Backoff(retry_at_ms));
     }
     if !view.queues[job.queue].set.starts {
         constraints.push(Constraint::QueueClosed(job.queue));
     }
     if constraints.is_empty() && job.awaits_search(task) {
         let running = job.tasks.counts().active();
-        let max = job.plan.array.as_ref().and_then(|array| array.running_max);
-        constraints.push(Constraint::Throttle { running, max: max.unwrap_or(running) });
+        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
+        constraints.push(Constraint::Throttle { running, max: running_max.unwrap_or(running) });
     }
     constraints
 }
@@ -353,17 +366,18 @@ struct DryRun<'a> {
     task: TaskId,
 }
 
-/// The outcome of the task's turn.
+/// The outcome of the task's turn in a dry run.
 struct DryRunResult {
     starts: bool,
+    /// Why the turn left tasks waiting, if it did.
     stop: Option<StopReason>,
     /// The number of the job's placements in the round.
     placed: u32,
-    /// The eligible nodes that jobs ahead hold.
+    /// The eligible nodes that jobs ahead hold, each with the first such job.
     claimed: BTreeMap<NodeId, JobId>,
     /// The remaining free resources of the nodes that have a placement or a hold.
     rooms: BTreeMap<NodeId, FreeResources>,
-    /// The shares that the round granted to jobs ahead.
+    /// The assignments that the round placed for jobs ahead.
     granted: Vec<GrantedShare>,
     /// The task's shortage, if it is being repaired.
     shortage: Option<Shortage>,
@@ -372,7 +386,7 @@ struct DryRunResult {
     hold_starts_ms: Vec<u64>,
 }
 
-/// A share that the dry run placed.
+/// An assignment that the dry run placed.
 struct GrantedShare {
     node: NodeId,
     job: JobId,
@@ -380,9 +394,9 @@ struct GrantedShare {
 }
 
 impl DryRun<'_> {
-    /// Releasing the job or opening its queue, if that alone would let the task start.
+    /// Suggests releasing the job or opening its queue, if that alone would let the task start.
     fn own_change(self, constraints: &[Constraint]) -> Option<Change> {
-        let (change, world) = match constraints {
+        let (suggestion, changed_view) = match constraints {
             [Constraint::Held(_) | Constraint::Suspended(_)] => {
                 (Change::Release, self.view.as_if_released(self.task.job))
             }
@@ -391,7 +405,7 @@ impl DryRun<'_> {
             }
             _ => return None,
         };
-        self.starts_in(&world).then_some(change)
+        self.starts_in(&changed_view).then_some(suggestion)
     }
 
     fn starts_in(self, view: &State) -> bool {
@@ -420,7 +434,7 @@ impl DryRunResult {
         })
     }
 
-    /// The pending reason of a task that finds no nodes.
+    /// The pending reason of a task that fits on no nodes now.
     fn node_reason(&self, dry_run: &DryRun<'_>) -> PendingReason {
         let view = dry_run.view;
         if !what_if::ever_starts(dry_run) {
@@ -444,14 +458,17 @@ impl DryRun<'_> {
         let job = self.job();
         let mut constraints = match result.stop {
             Some(StopReason::Throttle) => {
-                let max = job.plan.array.as_ref().and_then(|array| array.running_max);
+                let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
                 let running = job.allocations.saturating_add(result.placed);
                 // Waiting repairs count toward the throttle.
-                let running = running.max(max.unwrap_or(0));
-                vec![Constraint::Throttle { running, max: max.unwrap_or(running) }]
+                let running = running.max(running_max.unwrap_or(0));
+                vec![Constraint::Throttle { running, max: running_max.unwrap_or(running) }]
             }
             Some(StopReason::Limit(excess)) => vec![Constraint::Limit(excess)],
-            Some(StopReason::Kept(job)) => vec![Constraint::Claimed(vec![(job, 0)])],
+            Some(StopReason::Kept(claimant)) => {
+                let held_node_count = 0;
+                vec![Constraint::Claimed(vec![(claimant, held_node_count)])]
+            }
             Some(StopReason::NoRoom | StopReason::Behind | StopReason::NoNodes) | None => {
                 self.node_constraints(result, outlook)
             }
@@ -468,20 +485,26 @@ impl DryRun<'_> {
     }
 
     fn node_constraints(&self, result: &DryRunResult, outlook: Outlook) -> Vec<Constraint> {
-        let nodes = Constraint::Nodes(self.group_numbers(result));
-        let mut by_job: BTreeMap<JobId, u32> = BTreeMap::new();
-        for job in result.claimed.values() {
-            *by_job.entry(*job).or_default() += 1;
+        let too_few_nodes = Constraint::Nodes(self.group_numbers(result));
+        let mut held_counts: BTreeMap<JobId, u32> = BTreeMap::new();
+        for job_id in result.claimed.values() {
+            *held_counts.entry(*job_id).or_default() += 1;
         }
-        let claimed: Vec<_> = by_job.into_iter().collect();
-        let claimed = (!claimed.is_empty()).then_some(Constraint::Claimed(claimed));
-        let holders = self.holders(result);
-        let held = (!holders.is_empty()).then_some(Constraint::HeldBy(holders));
-        let mut constraints: Vec<_> =
-            [self.in_doubt(), claimed, self.reserved(), Some(nodes), self.cordoned(), held]
-                .into_iter()
-                .flatten()
-                .collect();
+        let jobs_ahead: Vec<_> = held_counts.into_iter().collect();
+        let jobs_ahead = (!jobs_ahead.is_empty()).then_some(Constraint::Claimed(jobs_ahead));
+        let occupying_jobs = self.holders(result);
+        let used_by = (!occupying_jobs.is_empty()).then_some(Constraint::HeldBy(occupying_jobs));
+        let mut constraints: Vec<_> = [
+            self.in_doubt(),
+            jobs_ahead,
+            self.reserved(),
+            Some(too_few_nodes),
+            self.cordoned(),
+            used_by,
+        ]
+        .into_iter()
+        .flatten()
+        .collect();
         // The sort is stable, so the other constraints keep their order.
         constraints.sort_by_key(|constraint| Outlook::Waits(constraint.reason()) != outlook);
         constraints

@@ -1,8 +1,8 @@
 //! An index of free resources: nodes are grouped by kind, and sorted by their free amounts.
 //!
-//! A **kind** consists of the properties that decide whether a share could ever run: pool, zone,
-//! GPUs, planned drain and reservations. CPU, memory and disk are not part of it, because nodes of
-//! one model report amounts that differ by a few pages.
+//! A node's **kind** consists of the properties that decide whether an assignment could ever run
+//! there: pool, zone, GPUs, planned drain and reservations. CPU, memory and disk are not part of
+//! it, because nodes of one model report amounts that differ by a few pages.
 
 use crate::node_map::NodeMap;
 use crate::zones::{Zone, zone_of};
@@ -16,103 +16,109 @@ use yard_core::sharing::Window;
 use yard_core::state::{Node, State};
 use yard_core::table::Ordered;
 
-/// A node's free resources. The fullest node sorts first, so the first fit is the best fit.
+/// A sort key made of a node's free resources. The fullest node sorts first, so the first fit is
+/// the best fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FreeKey {
-    /// Parts of healthy GPUs, in ten-thousandths.
+    /// The free parts of healthy GPUs, in ten-thousandths of a GPU.
     pub(crate) gpu_parts: u64,
-    /// Thousandths of a CPU.
+    /// The free CPUs, in thousandths.
     pub(crate) cpu_milli: u64,
     /// The node, which makes keys unique.
     pub(crate) node: NodeId,
 }
 
 impl FreeKey {
-    pub(crate) fn of_room(id: NodeId, room: &FreeResources) -> FreeKey {
-        let gpu_parts = room.parts.iter().copied().map(u64::from).sum();
-        FreeKey { gpu_parts, cpu_milli: room.amounts.cpu_milli, node: id }
+    pub(crate) fn of_room(node_id: NodeId, free: &FreeResources) -> FreeKey {
+        let gpu_parts = free.parts.iter().copied().map(u64::from).sum();
+        FreeKey { gpu_parts, cpu_milli: free.amounts.cpu_milli, node: node_id }
     }
 
     /// The key of a node according to the view.
-    pub(crate) fn of(id: NodeId, node: &Node) -> FreeKey {
-        let parts =
-            (0..node.facts.devices.len()).map(|position| u64::from(node.free_parts(position)));
-        FreeKey { gpu_parts: parts.sum(), cpu_milli: node.free().cpu_milli, node: id }
+    pub(crate) fn of(node_id: NodeId, node: &Node) -> FreeKey {
+        let free_parts = (0..node.facts.devices.len())
+            .map(|device_index| u64::from(node.free_parts(device_index)));
+        FreeKey { gpu_parts: free_parts.sum(), cpu_milli: node.free().cpu_milli, node: node_id }
     }
 }
 
-/// Nodes that are alike in all but amounts and labels.
+/// Nodes that differ only in their CPU, memory and disk amounts and in their labels.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeKind {
     pub(crate) pool: PoolId,
     pub(crate) zone: Zone,
     /// When the nodes' drain begins, in `cluster_ms`.
     pub(crate) drain_ms: Option<u64>,
-    /// The periods in which its nodes are reserved.
+    /// The periods in which the nodes are reserved.
     pub(crate) reserved: Vec<Window>,
     /// The healthy GPUs, without their UUIDs.
     pub(crate) gpus: Vec<GpuDevice>,
-    /// See [`NodeKind::gpu_runs`].
+    /// `gpus`, run-length encoded: each sequence of equal devices, with its length.
     pub(crate) runs: Vec<(GpuDevice, usize)>,
-    /// The schedulable nodes: those in `open`, and those that are unavailable for minutes at most.
+    /// The schedulable nodes: those in `open_nodes`, and those that are unavailable for minutes at
+    /// most.
     pub(crate) members: Ordered<NodeId, ()>,
-    /// The nodes that accept tasks now, by their free resources that are not held.
+    /// The **open** nodes: those that accept tasks now. Sorted by their free resources, less holds.
     pub(crate) open: Ordered<FreeKey, ()>,
 }
 
 impl NodeKind {
     /// Whether the nodes have the requested GPUs. `model` is the gang's GPU model.
     pub(crate) fn has_gpus(&self, demand: &Demand<'_>, model: Option<&str>) -> bool {
-        // An exclusive share gets all GPUs of its node, even if it requests none.
+        // An exclusive assignment gets all GPUs of its node, even if it requests none.
         if demand.exclusive && self.gpus.first().map(|device| device.model.as_str()) != model {
             return false;
         }
-        let wanted = match demand.gpus.count {
+        let requested_count = match demand.gpus.count {
             GpuCount::None => return true,
             GpuCount::Whole(count) | GpuCount::Mig(_, count) => usize::from(count),
             GpuCount::Part(_) => 1,
         };
-        let fits = |(device, _): &(&GpuDevice, usize)| {
+        let is_accepted = |(device, _): &(&GpuDevice, usize)| {
             demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
         };
-        self.gpu_runs().filter(fits).map(|(_, count)| count).sum::<usize>() >= wanted
+        self.gpu_runs().filter(is_accepted).map(|(_, count)| count).sum::<usize>()
+            >= requested_count
     }
 
-    /// The GPUs, run-length encoded: each run of equal devices, with its length.
+    /// Each sequence of equal GPUs, with its length.
     pub(crate) fn gpu_runs(&self) -> impl Iterator<Item = (&GpuDevice, usize)> {
         self.runs.iter().map(|(device, count)| (device, *count))
     }
 
-    /// Whether an attempt that runs until `ends_ms` (none: no limit) finishes before the drain.
-    pub(crate) fn lasts_until(&self, ends_ms: Option<u64>) -> bool {
-        match (self.drain_ms, ends_ms) {
+    /// Whether an attempt that runs until `ends_at_ms` (`None`: no time limit) finishes before the
+    /// drain.
+    pub(crate) fn lasts_until(&self, ends_at_ms: Option<u64>) -> bool {
+        match (self.drain_ms, ends_at_ms) {
             (None, _) => true,
-            (Some(drain_ms), Some(ends_ms)) => ends_ms <= drain_ms,
+            (Some(drain_at_ms), Some(ends_at_ms)) => ends_at_ms <= drain_at_ms,
             (Some(_), None) => false,
         }
     }
 
-    fn describes(&self, node: &Node, zone: &Zone, reserved: &[Window]) -> bool {
+    /// Whether a node with this zone and these reservations is of this kind.
+    fn describes(&self, node: &Node, zone: &Zone, reservation_windows: &[Window]) -> bool {
         self.pool == node.pool
             && self.zone == *zone
             && self.drain_ms == node.drain_ms()
-            && self.reserved == reserved
+            && self.reserved == reservation_windows
             && node.healthy().count() == self.gpus.len()
             && self
                 .gpus
                 .iter()
                 .zip(node.healthy().map(|(_, device)| device))
-                .all(|(a, b)| is_alike(a, b))
+                .all(|(kind_gpu, node_gpu)| is_alike(kind_gpu, node_gpu))
     }
 }
 
-fn is_alike(a: &GpuDevice, b: &GpuDevice) -> bool {
-    (&a.model, a.memory, a.mig) == (&b.model, b.memory, b.mig)
+fn is_alike(first: &GpuDevice, second: &GpuDevice) -> bool {
+    (&first.model, first.memory, first.mig) == (&second.model, second.memory, second.mig)
 }
 
 /// A node's entry in the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeSlot {
+    /// The node's kind, as an index into [`NodeIndex::kinds`].
     pub(crate) kind: usize,
     pub(crate) free: FreeKey,
     /// Free CPU, memory and disk. Copied here, since reading the record of every node is slow.
@@ -128,53 +134,59 @@ pub(crate) struct NodeSlots {
 }
 
 impl NodeSlots {
-    pub(crate) fn get(&self, id: NodeId) -> Option<&NodeSlot> {
-        self.slots.get(id)
+    pub(crate) fn get(&self, node_id: NodeId) -> Option<&NodeSlot> {
+        self.slots.get(node_id)
     }
 
-    /// Updates a node's slot from its record, or removes the slot if the node is not schedulable.
-    pub(crate) fn update(&mut self, view: &State, id: NodeId, now_ms: u64) {
-        let node = view.nodes.get(id);
-        let before = self.slots.get(id).copied();
-        if let Some(slot) = before {
-            let kind = &mut self.kinds[slot.kind];
-            kind.members.remove(&id);
-            kind.open.remove(&slot.free);
+    /// Updates a node's entry from its record, or removes the entry if the node is not schedulable.
+    pub(crate) fn update(&mut self, view: &State, node_id: NodeId, now_ms: u64) {
+        let node = view.nodes.get(node_id);
+        let old_entry = self.slots.get(node_id).copied();
+        if let Some(entry) = old_entry {
+            let kind = &mut self.kinds[entry.kind];
+            kind.members.remove(&node_id);
+            kind.open.remove(&entry.free);
         }
-        let after = node.filter(|node| is_schedulable_soon(node, now_ms)).map(|node| {
-            let reserved = view.reservations_of(id).map(|reservation| reservation.window).collect();
-            let kind = self.kind_of(node, zone_of(view, node), reserved);
-            let free = FreeKey::of(id, node);
-            let slot = NodeSlot { kind, free, left: node.free() };
-            let kind = &mut self.kinds[kind];
-            kind.members.insert(id, ());
+        let new_entry = node.filter(|node| is_schedulable_soon(node, now_ms)).map(|node| {
+            let reservation_windows =
+                view.reservations_of(node_id).map(|reservation| reservation.window).collect();
+            let kind_index = self.kind_of(node, zone_of(view, node), reservation_windows);
+            let free_key = FreeKey::of(node_id, node);
+            let entry = NodeSlot { kind: kind_index, free: free_key, left: node.free() };
+            let kind = &mut self.kinds[kind_index];
+            kind.members.insert(node_id, ());
             if takes_tasks(node, now_ms) {
-                kind.open.insert(free, ());
+                kind.open.insert(free_key, ());
             }
-            slot
+            entry
         });
-        self.slots.set(id, after);
+        self.slots.set(node_id, new_entry);
     }
 
-    fn kind_of(&mut self, node: &Node, zone: Zone, reserved: Vec<Window>) -> usize {
+    /// Returns the index of the node's kind, and creates the kind if it is new.
+    fn kind_of(&mut self, node: &Node, zone: Zone, reservation_windows: Vec<Window>) -> usize {
         let kinds = &mut self.kinds;
-        if let Some(kind) = kinds.iter().position(|kind| kind.describes(node, &zone, &reserved)) {
-            return kind;
+        let is_match = |kind: &NodeKind| kind.describes(node, &zone, &reservation_windows);
+        if let Some(index) = kinds.iter().position(is_match) {
+            return index;
         }
-        let blank = |device: &GpuDevice| GpuDevice { uuid: String::new(), ..device.clone() };
-        let gpus: Vec<_> = node.healthy().map(|(_, device)| blank(device)).collect();
+        let without_uuid = |device: &GpuDevice| GpuDevice { uuid: String::new(), ..device.clone() };
+        let gpus: Vec<_> = node.healthy().map(|(_, device)| without_uuid(device)).collect();
         let kind = NodeKind {
             pool: node.pool,
             zone,
             drain_ms: node.drain_ms(),
-            reserved,
-            runs: gpus.chunk_by(is_alike).map(|run| (run[0].clone(), run.len())).collect(),
+            reserved: reservation_windows,
+            runs: gpus
+                .chunk_by(is_alike)
+                .map(|equal_gpus| (equal_gpus[0].clone(), equal_gpus.len()))
+                .collect(),
             gpus,
             members: Ordered::default(),
             open: Ordered::default(),
         };
-        // A kind without members has no effect. Its index is reused, so that kinds do not
-        // pile up over years of planned drains.
+        // A kind without nodes has no effect. Its index is reused, so that kinds do not pile up
+        // over years of planned drains.
         match kinds.iter().position(|kind| kind.members.is_empty()) {
             Some(index) => {
                 kinds[index] = kind;
@@ -197,10 +209,10 @@ pub(crate) fn takes_tasks(node: &Node, now_ms: u64) -> bool {
 /// `Suspect` node soon recovers or is marked `Lost`, and maintenance expires. Waiting gangs would
 /// starve if they lost their holds over such interruptions.
 pub(crate) fn is_schedulable_soon(node: &Node, now_ms: u64) -> bool {
-    let reachable = match node.state {
+    let may_be_reachable = match node.state {
         NodeState::Up | NodeState::Suspect => true,
         NodeState::Lost | NodeState::Removed => false,
     };
-    let in_service = reachable && !node.cordoned && !node.unwell && !node.setup_due;
-    in_service && node.drain_ms().is_none_or(|at_ms| at_ms > now_ms)
+    let is_in_service = may_be_reachable && !node.cordoned && !node.unwell && !node.setup_due;
+    is_in_service && node.drain_ms().is_none_or(|drain_at_ms| drain_at_ms > now_ms)
 }

@@ -1,44 +1,48 @@
-//! GPU assignment: which GPUs of a node a share gets.
+//! Whether an assignment fits a node, and which of the node's GPUs it gets.
 
 use yard_common::Amounts;
 use yard_common::gpu::{GPU_PARTS, GpuCount, GpuGrant};
 use yard_core::fit::{Demand, FreeResources};
 use yard_core::state::Node;
 
-/// A node with its free resources: `room` if the round has changed them, else those of the view.
+/// A node with the resources that are available on it. Queries change neither.
 #[derive(Clone, Copy)]
 pub(crate) struct NodeOffer<'r> {
     pub(crate) node: &'r Node,
+    /// The available resources; `None`: the free resources of the node's record apply.
     pub(crate) room: Option<&'r FreeResources>,
 }
 
 impl NodeOffer<'_> {
-    pub(crate) fn parts(&self, position: usize) -> u16 {
+    /// The free ten-thousandths of one GPU.
+    pub(crate) fn parts(&self, device_index: usize) -> u16 {
         match self.room {
-            Some(room) => room.parts[position],
-            None => self.node.free_parts(position),
+            Some(available) => available.parts[device_index],
+            None => self.node.free_parts(device_index),
         }
     }
 
-    /// The GPUs that a share gets; none if it does not fit. `model` is the gang's GPU model.
+    /// The GPUs that an assignment would get; `None` if the assignment does not fit. `model` is the
+    /// gang's GPU model.
     pub(crate) fn take(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
-        let (free, idle) = match self.room {
-            Some(room) => (room.amounts, room.idle),
+        let (free_amounts, is_idle) = match self.room {
+            Some(available) => (available.amounts, available.idle),
             None => (self.node.free(), self.node.is_idle()),
         };
-        if !demand.amounts_on(self.node).fits(&free) || demand.exclusive && !idle {
+        if !demand.amounts_on(self.node).fits(&free_amounts) || demand.exclusive && !is_idle {
             return None;
         }
         if demand.exclusive {
             yard_core::fit::ever(demand, model, self.node).ok()?;
             return Some(GpuGrant::whole(
-                self.node.healthy().map(|(position, _)| position).collect(),
+                self.node.healthy().map(|(device_index, _)| device_index).collect(),
             ));
         }
         self.grant(demand, model)
     }
 
-    /// Like [`NodeOffer::take`], but chooses the preferred whole GPUs first.
+    /// Like [`NodeAvailability::choose_gpus`], but chooses whole GPUs that satisfy `is_preferred`
+    /// first.
     pub(crate) fn take_preferring(
         &self,
         demand: &Demand<'_>,
@@ -52,22 +56,23 @@ impl NodeOffer<'_> {
         {
             return Some(grant);
         }
-        let whole =
-            self.fitting(demand, model).filter(|position| self.parts(*position) == GPU_PARTS);
-        let mut whole: Vec<usize> = whole.collect();
-        whole.sort_by_key(|position| !is_preferred(*position));
-        Some(GpuGrant::whole(whole.into_iter().take(grant.devices.len() as usize).collect()))
+        let free_devices = self
+            .fitting(demand, model)
+            .filter(|device_index| self.parts(*device_index) == GPU_PARTS);
+        let mut free_devices: Vec<usize> = free_devices.collect();
+        free_devices.sort_by_key(|device_index| !is_preferred(*device_index));
+        Some(GpuGrant::whole(free_devices.into_iter().take(grant.devices.len() as usize).collect()))
     }
 
-    /// The positions of the healthy GPUs that a share accepts.
+    /// The indexes of the healthy GPUs that an assignment accepts.
     fn fitting(&self, demand: &Demand<'_>, model: Option<&str>) -> impl Iterator<Item = usize> {
-        let fitting = self.node.healthy().filter(move |(_, device)| {
+        let accepted = self.node.healthy().filter(move |(_, device)| {
             demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
         });
-        fitting.map(|(position, _)| position)
+        accepted.map(|(device_index, _)| device_index)
     }
 
-    /// Approximately how many shares fit: GPU parts are summed over all devices.
+    /// Approximately how many assignments fit: GPU parts are summed over all devices.
     pub(crate) fn places(&self, demand: &Demand<'_>, model: Option<&str>) -> u32 {
         if self.take(demand, model).is_none() {
             return 0;
@@ -75,47 +80,53 @@ impl NodeOffer<'_> {
         if demand.exclusive {
             return 1;
         }
-        let free = self.room.map_or_else(|| self.node.free(), |room| room.amounts);
-        let parts: u64 = self
+        let free_amounts =
+            self.room.map_or_else(|| self.node.free(), |available| available.amounts);
+        let free_gpu_parts: u64 = self
             .node
             .healthy()
             .filter(|(_, device)| demand.gpus.accepts(device))
-            .map(|(position, _)| u64::from(self.parts(position)))
+            .map(|(device_index, _)| u64::from(self.parts(device_index)))
             .sum();
-        places_in(&free, parts, demand)
+        places_in(&free_amounts, free_gpu_parts, demand)
     }
 
+    /// Chooses the GPUs of a non-exclusive assignment; `None` if too few are free.
     fn grant(&self, demand: &Demand<'_>, model: Option<&str>) -> Option<GpuGrant> {
-        let mut positions = self.fitting(demand, model);
+        let mut device_indexes = self.fitting(demand, model);
         match demand.gpus.count {
             GpuCount::None => Some(GpuGrant::NONE),
             GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
-                let free = positions.filter(|position| self.parts(*position) == GPU_PARTS);
-                let grant = GpuGrant::whole(free.take(count.into()).collect());
+                let free_devices =
+                    device_indexes.filter(|device_index| self.parts(*device_index) == GPU_PARTS);
+                let grant = GpuGrant::whole(free_devices.take(count.into()).collect());
                 (grant.devices.len() == u32::from(count)).then_some(grant)
             }
-            // Use the fullest device that has room, so that fractions leave whole GPUs free.
-            GpuCount::Part(parts) => {
-                let fullest = positions
+            // Use the fullest GPU that fits, so that fractions leave whole GPUs free.
+            GpuCount::Part(requested_parts) => {
+                let fullest = device_indexes
                     .by_ref()
-                    .map(|position| (self.parts(position), position))
-                    .filter(|(free, _)| *free >= parts)
+                    .map(|device_index| (self.parts(device_index), device_index))
+                    .filter(|(free_parts, _)| *free_parts >= requested_parts)
                     .min();
-                fullest.map(|(_, position)| GpuGrant::part(position, parts))
+                fullest.map(|(_, device_index)| GpuGrant::part(device_index, requested_parts))
             }
         }
     }
 }
 
-/// How many shares fit into the given free CPU, memory, disk and GPU parts.
+/// How many assignments fit into the given free CPU, memory, disk and GPU parts.
 pub(crate) fn places_in(free: &Amounts, gpu_parts: u64, demand: &Demand<'_>) -> u32 {
     let Amounts { cpu_milli, memory_bytes, disk_bytes } = demand.amounts;
-    let pairs = [
+    let free_and_requested = [
         (free.cpu_milli, cpu_milli),
         (free.memory_bytes, memory_bytes),
         (free.disk_bytes, disk_bytes),
         (gpu_parts, demand.gpus.parts()),
     ];
-    let fits = pairs.into_iter().filter_map(|(free, need)| free.checked_div(need)).min();
-    u32::try_from(fits.unwrap_or(u64::MAX)).unwrap_or(u32::MAX)
+    let slot_count = free_and_requested
+        .into_iter()
+        .filter_map(|(free, requested)| free.checked_div(requested))
+        .min();
+    u32::try_from(slot_count.unwrap_or(u64::MAX)).unwrap_or(u32::MAX)
 }

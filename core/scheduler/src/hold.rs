@@ -4,18 +4,18 @@ use yard_common::Amounts;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId, TaskIndex};
 
-/// Resources that later placements may use only if they release them in time.
+/// Resources that a later placement may use only if it releases them before the hold starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hold {
     /// The waiting job.
     pub job: JobId,
     /// Why the resources are held.
     pub kind: HoldKind,
-    /// The resources.
+    /// The held resources on each node.
     pub shares: Vec<HeldShare>,
     /// The task's expected start in `cluster_ms`; none: unknown, so the hold applies from now.
     pub start_ms: Option<u64>,
-    /// The task's expected end; `u64::MAX`: unknown.
+    /// The task's expected end in `cluster_ms`; `u64::MAX`: unknown.
     pub until_ms: u64,
     /// How many placements of the plan were decided before this hold.
     pub placements_before: usize,
@@ -24,15 +24,16 @@ pub struct Hold {
 /// Why resources are held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HoldKind {
-    /// A task will fit there first.
+    /// These are the nodes on which a waiting task will fit first.
     Waiting,
-    /// Further nodes for a task that waits for unknown ends, or whose queue does not backfill.
+    /// Further nodes for a task that waits for attempts without a time limit, or whose queue does
+    /// not backfill.
     Extension,
-    /// The surviving nodes of a repair.
+    /// The surviving nodes of this task, which is being repaired.
     Survivors(TaskIndex),
-    /// The nodes that a repair lacks.
+    /// The nodes that will replace the lost nodes of this task, which is being repaired.
     Replacements(TaskIndex),
-    /// Attempts are being stopped there for the job.
+    /// Attempts on these nodes are being preempted for the job.
     Preemption,
 }
 
@@ -41,7 +42,7 @@ pub enum HoldKind {
 pub struct HeldShare {
     /// The node.
     pub node: NodeId,
-    /// The position of the group in the job's shape.
+    /// The index of the group in the job's task shape.
     pub group: u8,
     /// CPU, memory and disk.
     pub amounts: Amounts,
@@ -51,12 +52,19 @@ pub struct HeldShare {
 
 impl Hold {
     /// A hold from now on, without a known end.
-    pub(crate) fn new(job: JobId, kind: HoldKind, shares: Vec<HeldShare>) -> Hold {
-        Hold { job, kind, shares, start_ms: None, until_ms: u64::MAX, placements_before: 0 }
+    pub(crate) fn new(job: JobId, kind: HoldKind, assignments: Vec<HeldShare>) -> Hold {
+        Hold {
+            job,
+            kind,
+            shares: assignments,
+            start_ms: None,
+            until_ms: u64::MAX,
+            placements_before: 0,
+        }
     }
 
-    /// The nodes of its shares.
+    /// The node of each assignment.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.shares.iter().map(|share| share.node)
+        self.shares.iter().map(|assignment| assignment.node)
     }
 }

@@ -1,10 +1,11 @@
-//! Classes of pending jobs that are alike to the scheduler. Gangs in backoff count as pending.
+//! Classes of pending jobs that the scheduler treats alike. Gangs in backoff count as pending.
 //!
-//! A cause that stops the first job of a class stops all its jobs, so the whole class leaves the
-//! round together. A hundred thousand pending jobs are usually a few hundred classes.
+//! Whatever blocks the first job of a class, its **head**, blocks all its jobs, so the round skips
+//! the whole class. A hundred thousand pending jobs are usually a few hundred classes.
 //!
-//! Classes that differ only in their length form a **family**. Once one of them does not fit, a
-//! round passes over the longer ones without giving each a turn.
+//! Classes that differ only in their duration form a **family**. Once one of them does not fit, a
+//! round skips the longer ones without giving each a turn. Families belong to a **lane**; see
+//! [`LaneKey`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +15,8 @@ use yard_common::state::TaskState;
 use yard_core::sharing::Standing;
 use yard_core::state::{Job, Payers, State, Timer};
 
-/// Jobs that fair share and guarantees treat alike, so that their order is fixed.
+/// Identifies a lane: the jobs that fair share and guarantees treat alike, so that their order
+/// among each other is fixed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LaneKey {
     pub(crate) queue: QueueId,
@@ -28,16 +30,18 @@ pub(crate) struct LaneKey {
 pub(crate) struct ClassKey {
     pub(crate) shape: ShapeId,
     pub(crate) lane: LaneKey,
-    /// Distinguishes jobs that may also run in another shape.
+    /// A hash of the job's alternative task shapes; 0 without any. A job that has run and has
+    /// spares or alternatives gets a value of its own, since its next shape depends on its history.
     pub(crate) variant: u64,
     pub(crate) priority: i32,
     pub(crate) preemptible: Option<bool>,
     pub(crate) length: Length,
 }
 
-/// How long a job may run. Both are `u64::MAX` without a time limit.
+/// How long a job may run. Both fields are `u64::MAX` without a time limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Length {
+    /// How long an attempt may occupy its resources, including its preparation and its stop.
     pub(crate) span_ms: u64,
     time_limit_ms: u64,
 }
@@ -49,24 +53,26 @@ impl Length {
 }
 
 impl ClassKey {
-    pub(crate) fn of(id: JobId, job: &Job) -> ClassKey {
+    pub(crate) fn of(job_id: JobId, job: &Job) -> ClassKey {
         let Standing { queue, workspace, priority, uses_gpus } = job.standing();
-        let plan = &job.plan;
+        let compiled = &job.plan;
         let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
-        let is_unique = (plan.sizing().spares > 0 || !plan.any_of.is_empty()) && has_run();
+        let needs_own_class =
+            (compiled.sizing().spares > 0 || !compiled.any_of.is_empty()) && has_run();
         ClassKey {
             shape: job.shape,
             lane: LaneKey { queue, workspace, owner: job.owner, uses_gpus },
-            variant: if is_unique { !id.0 } else { plan.alternatives_hash() },
+            variant: if needs_own_class { !job_id.0 } else { compiled.alternatives_hash() },
             priority,
-            preemptible: plan.preemptible,
+            preemptible: compiled.preemptible,
             length: Length {
-                span_ms: plan.span_ms().unwrap_or(u64::MAX),
-                time_limit_ms: plan.time_limit_ms.unwrap_or(u64::MAX),
+                span_ms: compiled.span_ms().unwrap_or(u64::MAX),
+                time_limit_ms: compiled.time_limit_ms.unwrap_or(u64::MAX),
             },
         }
     }
 
+    /// The key of the class's family: this key without the duration.
     fn family(&self) -> ClassKey {
         ClassKey { length: Length::default(), ..*self }
     }
@@ -80,12 +86,12 @@ impl ClassKey {
         Standing { queue, workspace, priority: self.priority, uses_gpus }
     }
 
-    pub(crate) fn position(&self, job: JobId) -> Position {
-        (Reverse(self.priority), job)
+    pub(crate) fn position(&self, job_id: JobId) -> Position {
+        (Reverse(self.priority), job_id)
     }
 }
 
-/// The position of a job in its lane.
+/// The position of a job in its lane: highest priority first, and then oldest first.
 pub(crate) type Position = (Reverse<i32>, JobId);
 
 fn is_pending(job: &Job) -> bool {
@@ -93,23 +99,23 @@ fn is_pending(job: &Job) -> bool {
     counts.of(TaskState::Queued) > 0 || counts.of(TaskState::Backoff) > 0 && job.plan.is_gang()
 }
 
-/// Classes that differ only in their length. Never empty.
+/// Classes that differ only in their duration. Never empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Family {
     classes: BTreeMap<Length, BTreeSet<JobId>>,
-    /// The first job of each class.
+    /// The first job of each class, with the duration of that class.
     pub(crate) heads: BTreeMap<JobId, Length>,
 }
 
 impl Family {
-    /// The first job of each class, shortest first.
+    /// The first job of each class with a duration from `from` on, shortest first.
     pub(crate) fn by_length(&self, from: Bound<Length>) -> impl Iterator<Item = (JobId, Length)> {
         let classes = self.classes.range((from, Bound::Unbounded));
-        classes.filter_map(|(length, jobs)| Some((*jobs.first()?, *length)))
+        classes.filter_map(|(duration, jobs)| Some((*jobs.first()?, *duration)))
     }
 }
 
-/// The first class of a family.
+/// The class that has a family's first job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) class: ClassKey,
@@ -117,7 +123,7 @@ pub(crate) struct Head {
     pub(crate) has_more: bool,
 }
 
-/// All classes.
+/// The classes of all pending jobs, by family and by lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JobClasses {
     families: BTreeMap<ClassKey, Family>,
@@ -126,30 +132,31 @@ pub(crate) struct JobClasses {
 }
 
 impl JobClasses {
-    /// The classes of all pending jobs.
+    /// Builds the classes of all pending jobs.
     pub(crate) fn of(view: &State) -> JobClasses {
-        let mut members: BTreeMap<ClassKey, Vec<JobId>> = BTreeMap::new();
-        let in_backoff = view.timers.iter().filter_map(|(_, timer)| {
-            let Timer::Backoff(job, _) = timer else { return None };
-            view.jobs.get(job).is_some_and(is_pending).then_some(job)
+        let mut jobs_by_class: BTreeMap<ClassKey, Vec<JobId>> = BTreeMap::new();
+        let jobs_in_backoff = view.timers.iter().filter_map(|(_, timer)| {
+            let Timer::Backoff(job_id, _) = timer else { return None };
+            view.jobs.get(job_id).is_some_and(is_pending).then_some(job_id)
         });
-        for id in view.pending.iter().map(|(key, ())| key.job).chain(in_backoff) {
-            members.entry(ClassKey::of(id, &view.jobs[id])).or_default().push(id);
+        for job_id in view.pending.iter().map(|(key, ())| key.job).chain(jobs_in_backoff) {
+            jobs_by_class.entry(ClassKey::of(job_id, &view.jobs[job_id])).or_default().push(job_id);
         }
         let mut classes = JobClasses::default();
-        for (key, jobs) in members {
+        for (key, jobs) in jobs_by_class {
             classes.change(key, |class| *class = jobs.into_iter().collect());
         }
         classes
     }
 
-    /// The job that follows another in its class.
-    pub(crate) fn next(&self, key: &ClassKey, job: JobId) -> Option<JobId> {
-        self.family(key)?.classes.get(&key.length)?.range(JobId(job.0 + 1)..).next().copied()
+    /// The job that follows `job_id` in its class.
+    pub(crate) fn next(&self, key: &ClassKey, job_id: JobId) -> Option<JobId> {
+        let class = self.family(key)?.classes.get(&key.length)?;
+        class.range(JobId(job_id.0 + 1)..).next().copied()
     }
 
-    pub(crate) fn is_head(&self, key: &ClassKey, job: JobId) -> bool {
-        self.family(key).is_some_and(|family| family.heads.contains_key(&job))
+    pub(crate) fn is_head(&self, key: &ClassKey, job_id: JobId) -> bool {
+        self.family(key).is_some_and(|family| family.heads.contains_key(&job_id))
     }
 
     pub(crate) fn family(&self, key: &ClassKey) -> Option<&Family> {
@@ -161,23 +168,28 @@ impl JobClasses {
         self.families.values().flat_map(|family| family.heads.keys().copied())
     }
 
-    /// Moves a job that may have changed to its class.
-    pub(crate) fn update(&mut self, id: JobId, before: Option<&Job>, after: Option<&Job>) {
-        let [before, after] = [before, after]
-            .map(|job| job.filter(|job| is_pending(job)).map(|job| ClassKey::of(id, job)));
-        if let Some(key) = before.filter(|_| before != after) {
-            self.change(key, |class| _ = class.remove(&id));
+    /// Moves a job that may have changed to its current class, or removes it if it is not pending.
+    pub(crate) fn update(&mut self, job_id: JobId, old_job: Option<&Job>, new_job: Option<&Job>) {
+        let key_if_pending = |job: &Job| is_pending(job).then(|| ClassKey::of(job_id, job));
+        let old_key = old_job.and_then(key_if_pending);
+        let new_key = new_job.and_then(key_if_pending);
+        if old_key == new_key {
+            return;
         }
-        if let Some(key) = after.filter(|_| before != after) {
-            self.change(key, |class| _ = class.insert(id));
+        if let Some(key) = old_key {
+            self.change(key, |class| _ = class.remove(&job_id));
+        }
+        if let Some(key) = new_key {
+            self.change(key, |class| _ = class.insert(job_id));
         }
     }
 
+    /// Applies `change` to the jobs of a class, and updates the heads of its family and its lane.
     fn change(&mut self, key: ClassKey, change: impl FnOnce(&mut BTreeSet<JobId>)) {
         let Family { classes, heads } = self.families.entry(key.family()).or_default();
         let lane = self.lanes.entry(key.lane).or_default();
-        if let Some((first, _)) = heads.first_key_value() {
-            lane.remove(&key.position(*first));
+        if let Some((first_job, _)) = heads.first_key_value() {
+            lane.remove(&key.position(*first_job));
         }
         let class = classes.entry(key.length).or_default();
         if let Some(head) = class.first() {
@@ -188,9 +200,10 @@ impl JobClasses {
             Some(head) => _ = heads.insert(*head, key.length),
             None => _ = classes.remove(&key.length),
         }
-        if let Some((&first, &length)) = heads.first_key_value() {
-            let head = Head { class: ClassKey { length, ..key }, has_more: heads.len() > 1 };
-            lane.insert(key.position(first), head);
+        if let Some((&first_job, &duration)) = heads.first_key_value() {
+            let head =
+                Head { class: ClassKey { length: duration, ..key }, has_more: heads.len() > 1 };
+            lane.insert(key.position(first_job), head);
         } else {
             self.families.remove(&key.family());
         }

@@ -1,7 +1,7 @@
 //! The ledger: each node's free resources over time, after a round's placements and holds.
 //!
-//! **Invariant.** An attempt is offered only resources that every hold can do without for as long
-//! as the attempt may run.
+//! **Invariant.** A new attempt gets only resources that no hold needs for as long as the attempt
+//! may run.
 
 use crate::cache::Cache;
 use crate::candidates::MinimumFree;
@@ -18,27 +18,28 @@ use yard_core::fit::{Demand, FreeResources};
 use yard_core::mutant;
 use yard_core::state::State;
 
-/// The position of a hold in the ledger, with which it can be rolled back.
+/// The index of a hold in the ledger, with which the hold can be rolled back.
 pub(crate) type HoldId = usize;
 
-/// A node that has a placement or a hold.
+/// The resources of a node that has a placement or a hold.
 pub(crate) struct Entry {
     /// The resources that are free now, including held ones.
     pub(crate) room: FreeResources,
     /// How many more allocations the node accepts.
     pub(crate) slots_left: usize,
-    /// The releases of this round's placements, in order.
+    /// When this round's placements release their resources, earliest first.
     placed: Vec<Release>,
     held: Vec<HeldOnNode>,
-    /// For the start of each hold, in order: the resources available to an attempt that runs past
-    /// it.
+    /// For each time at which a hold starts, earliest first: the resources that are available to an
+    /// attempt which runs past that time.
     beyond: Vec<(u64, FreeResources)>,
     /// The key among the open nodes: the resources available to an attempt without a time limit.
     unheld: FreeKey,
-    /// The key that corresponds to `room`.
+    /// The key that corresponds to `free_resources`.
     free: FreeKey,
 }
 
+/// One assignment of a hold, with the hold's period in `cluster_ms`.
 #[derive(Clone, Copy)]
 struct HeldOnNode {
     id: HoldId,
@@ -47,19 +48,21 @@ struct HeldOnNode {
     share: HeldShare,
 }
 
-/// Availability during one round.
+/// The availability of all nodes over time, during one round.
 pub(crate) struct Ledger<'a> {
     view: &'a State,
     cache: &'a Cache,
     now_ms: u64,
+    /// A copy of the cache's node kinds, whose open nodes follow this round's placements and holds.
     pub(crate) kinds: Vec<NodeKind>,
-    /// A hold that was rolled back has no shares.
+    /// All holds, indexed by [`HoldId`]. A hold that was rolled back has no assignments.
     pub(crate) holds: Vec<Hold>,
-    /// The GPU parts and CPUs that placements took from each topology domain.
+    /// The GPU parts and thousandths of a CPU that placements took, by topology domain index.
     pub(crate) taken: Vec<(u64, u64)>,
     entries: Vec<Entry>,
     positions: NodeMap<usize>,
-    /// Nodes with free resources that are held from a later time, by kind and that time.
+    /// The nodes that have a **gap**: free resources that are held only from a later time, so that
+    /// a short job can be backfilled there. Keyed by kind index and that time.
     gaps: BTreeSet<(usize, u64, FreeKey)>,
     placements: usize,
 }
@@ -80,252 +83,295 @@ impl<'a> Ledger<'a> {
         }
     }
 
-    pub(crate) fn get(&self, id: NodeId) -> Option<&Entry> {
-        self.positions.get(id).map(|index| &self.entries[*index])
+    pub(crate) fn get(&self, node_id: NodeId) -> Option<&Entry> {
+        self.positions.get(node_id).map(|index| &self.entries[*index])
     }
 
     /// The nodes that have a placement or a hold.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, &Entry)> {
-        let used = self.entries.iter().filter(|entry| entry.placed.len() + entry.held.len() > 0);
-        used.map(|entry| (entry.free.node, entry))
+        let used_entries =
+            self.entries.iter().filter(|entry| entry.placed.len() + entry.held.len() > 0);
+        used_entries.map(|entry| (entry.free.node, entry))
     }
 
-    pub(crate) fn is_held(&self, id: NodeId) -> bool {
-        self.get(id).is_some_and(|entry| !entry.held.is_empty())
+    pub(crate) fn is_held(&self, node_id: NodeId) -> bool {
+        self.get(node_id).is_some_and(|entry| !entry.held.is_empty())
     }
 
-    /// Whether nothing more can be placed.
+    /// Whether no node is open and none has a gap, so that nothing more can be placed.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.gaps.is_empty() && self.kinds.iter().all(|kind| kind.open.is_empty())
     }
 
     /// Whether a node accepts another allocation, regardless of its free resources.
-    pub(crate) fn is_open(&self, id: NodeId) -> bool {
-        let Some(slot) = self.cache.slots.get(id) else { return false };
-        match self.get(id) {
+    pub(crate) fn is_open(&self, node_id: NodeId) -> bool {
+        let Some(indexed) = self.cache.slots.get(node_id) else { return false };
+        match self.get(node_id) {
             Some(entry) => entry.slots_left > 0,
-            None => self.kinds[slot.kind].open.contains(&slot.free),
+            None => self.kinds[indexed.kind].open.contains(&indexed.free),
         }
     }
 
-    /// The kind of a schedulable node, and its currently free resources.
-    pub(crate) fn free_on(&self, id: NodeId) -> Option<(usize, FreeKey)> {
-        let slot = self.cache.slots.get(id)?;
-        Some((slot.kind, self.get(id).map_or(slot.free, |entry| entry.free)))
+    /// The kind index of a schedulable node, and the key of its currently free resources.
+    pub(crate) fn free_on(&self, node_id: NodeId) -> Option<(usize, FreeKey)> {
+        let indexed = self.cache.slots.get(node_id)?;
+        Some((indexed.kind, self.get(node_id).map_or(indexed.free, |entry| entry.free)))
     }
 
-    /// The resources available to an attempt that runs from now until `end_ms`; none if the ledger
-    /// has no entry for the node, so that the view applies.
-    pub(crate) fn room_until(&self, id: NodeId, end_ms: u64) -> Option<&FreeResources> {
-        let entry = self.get(id)?;
-        let last = entry.beyond.iter().rfind(|(from_ms, _)| *from_ms < end_ms);
-        Some(last.map_or(&entry.room, |(_, room)| room))
+    /// The resources available to an attempt that runs from now until `ends_at_ms`; `None` if the
+    /// ledger has no entry for the node, so that the view applies.
+    pub(crate) fn room_until(&self, node_id: NodeId, ends_at_ms: u64) -> Option<&FreeResources> {
+        let entry = self.get(node_id)?;
+        let last_overlapped =
+            entry.beyond.iter().rfind(|(hold_starts_at_ms, _)| *hold_starts_at_ms < ends_at_ms);
+        Some(last_overlapped.map_or(&entry.room, |(_, available)| available))
     }
 
-    /// The nodes of a kind that an attempt could leave before a hold starts.
-    pub(crate) fn gaps(&self, kind: usize, end_ms: u64) -> impl Iterator<Item = FreeKey> {
-        let least = FreeKey { gpu_parts: 0, cpu_milli: 0, node: NodeId(0) };
-        self.gaps.range((kind, end_ms, least)..(kind + 1, 0, least)).map(|(.., free)| *free)
+    /// The nodes of a kind whose gap lasts until `ends_at_ms` or longer.
+    pub(crate) fn gaps(&self, kind_index: usize, ends_at_ms: u64) -> impl Iterator<Item = FreeKey> {
+        let min_key = FreeKey { gpu_parts: 0, cpu_milli: 0, node: NodeId(0) };
+        self.gaps
+            .range((kind_index, ends_at_ms, min_key)..(kind_index + 1, 0, min_key))
+            .map(|(.., free_key)| *free_key)
     }
 
-    /// Whether [`Ledger::gaps`] lists a node.
-    pub(crate) fn has_gap(&self, id: NodeId, end_ms: u64) -> bool {
-        self.get(id).and_then(|entry| self.gap_ms(entry)).is_some_and(|ms| ms >= end_ms)
+    /// Whether [`Ledger::nodes_with_gap`] lists a node.
+    pub(crate) fn has_gap(&self, node_id: NodeId, ends_at_ms: u64) -> bool {
+        self.get(node_id)
+            .and_then(|entry| self.gap_ms(entry))
+            .is_some_and(|gap_ends_at_ms| gap_ends_at_ms >= ends_at_ms)
     }
 
+    /// When a node's gap ends, which is the start of its last hold; `None` if it has no gap.
     fn gap_ms(&self, entry: &Entry) -> Option<u64> {
-        let (from_ms, _) = entry.beyond.last()?;
-        let is_gap = *from_ms > self.now_ms && entry.unheld != entry.free && entry.slots_left > 0;
-        is_gap.then_some(*from_ms)
+        let (hold_starts_at_ms, _) = entry.beyond.last()?;
+        let is_gap =
+            *hold_starts_at_ms > self.now_ms && entry.unheld != entry.free && entry.slots_left > 0;
+        is_gap.then_some(*hold_starts_at_ms)
     }
 
-    pub(crate) fn releases(&self, id: NodeId) -> impl Iterator<Item = &Release> {
-        let placed = self.get(id).into_iter().flat_map(|entry| &entry.placed);
-        self.cache.timelines.releases(id).iter().chain(placed)
+    /// The expected releases on a node: those of running attempts, then those of this round's
+    /// placements.
+    pub(crate) fn releases(&self, node_id: NodeId) -> impl Iterator<Item = &Release> {
+        let placed = self.get(node_id).into_iter().flat_map(|entry| &entry.placed);
+        self.cache.timelines.releases(node_id).iter().chain(placed)
     }
 
-    /// When a node's free resources reach `need`, ignoring its holds.
-    pub(crate) fn released_by(&self, id: NodeId, need: MinimumFree) -> Moment {
-        let Some((_, mut free)) = self.free_on(id) else { return Moment::LAST };
-        let mut running = self.cache.timelines.releases(id).iter().peekable();
-        let mut placed = self.get(id).map_or(&[][..], |entry| &entry.placed).iter().peekable();
+    /// When a node's free resources reach `minimum_free`, ignoring its holds.
+    pub(crate) fn released_by(&self, node_id: NodeId, minimum_free: MinimumFree) -> Moment {
+        let Some((_, mut free)) = self.free_on(node_id) else { return Moment::LAST };
+        let mut running_releases = self.cache.timelines.releases(node_id).iter().peekable();
+        let mut placement_releases =
+            self.get(node_id).map_or(&[][..], |entry| &entry.placed).iter().peekable();
         let mut moment = Moment::NOW;
-        while !need.fits(&free) {
-            let is_first = |release: &&Release| {
-                placed.peek().is_none_or(|other| release.moment <= other.moment)
+        while !minimum_free.fits(&free) {
+            let is_earliest = |release: &&Release| {
+                placement_releases
+                    .peek()
+                    .is_none_or(|placed_release| release.moment <= placed_release.moment)
             };
-            let Some(next) = running.next_if(is_first).or_else(|| placed.next()) else { break };
-            free.gpu_parts += next.gpus.total_parts();
-            free.cpu_milli += next.amounts.cpu_milli;
-            moment = next.moment;
+            let Some(next_release) =
+                running_releases.next_if(is_earliest).or_else(|| placement_releases.next())
+            else {
+                break;
+            };
+            free.gpu_parts += next_release.gpus.total_parts();
+            free.cpu_milli += next_release.amounts.cpu_milli;
+            moment = next_release.moment;
         }
         moment
     }
 
-    /// The moments at which [`Ledger::room_from`] grows, in order.
-    pub(crate) fn moments(&self, id: NodeId) -> Vec<Moment> {
-        let held = self.get(id).into_iter().flat_map(|entry| &entry.held);
-        let ends = held.map(|held| Moment::at(held.until_ms)).filter(|end| *end < Moment::LAST);
-        let releases = self.releases(id).map(|release| release.moment);
-        let mut moments: Vec<_> = [Moment::NOW].into_iter().chain(releases).chain(ends).collect();
+    /// The moments at which [`Ledger::available_from`] grows, in order.
+    pub(crate) fn moments(&self, node_id: NodeId) -> Vec<Moment> {
+        let holds = self.get(node_id).into_iter().flat_map(|entry| &entry.held);
+        let hold_ends =
+            holds.map(|hold| Moment::at(hold.until_ms)).filter(|end| *end < Moment::LAST);
+        let releases = self.releases(node_id).map(|release| release.moment);
+        let mut moments: Vec<_> =
+            [Moment::NOW].into_iter().chain(releases).chain(hold_ends).collect();
         moments.sort_unstable();
         moments.dedup();
         moments
     }
 
-    /// The resources that stay free and not held from `moment` on.
-    pub(crate) fn room_from(&self, id: NodeId, moment: Moment) -> FreeResources {
-        self.room_if(id, |release| release.moment <= moment, |held| held.until_ms > moment.at_ms)
+    /// The resources that stay free and are not held from `moment` on.
+    pub(crate) fn room_from(&self, node_id: NodeId, moment: Moment) -> FreeResources {
+        self.room_if(
+            node_id,
+            |release| release.moment <= moment,
+            |held| held.until_ms > moment.at_ms,
+        )
     }
 
-    /// The resources available to an attempt if the allocations that match `is_stopped` stopped
-    /// now.
+    /// The resources that would be available to an attempt that runs until `ends_at_ms`, if the
+    /// allocations that match `is_stopped` and those that are already stopping exited now.
     pub(crate) fn room_without(
         &self,
-        id: NodeId,
-        end_ms: u64,
+        node_id: NodeId,
+        ends_at_ms: u64,
         is_stopped: impl Fn(AllocationId) -> bool,
     ) -> FreeResources {
         let is_released = |release: &Release| release.is_stopping || is_stopped(release.allocation);
-        self.room_if(id, is_released, |held| held.from_ms < end_ms)
+        self.room_if(node_id, is_released, |held| held.from_ms < ends_at_ms)
     }
 
+    /// A node's total resources, less the allocations that are not released and the holds that
+    /// apply.
     fn room_if(
         &self,
-        id: NodeId,
+        node_id: NodeId,
         is_released: impl Fn(&Release) -> bool,
-        applies: impl Fn(&HeldOnNode) -> bool,
+        hold_applies: impl Fn(&HeldOnNode) -> bool,
     ) -> FreeResources {
-        let mut room = FreeResources::when_empty(&self.view.nodes[id]);
-        for running in self.releases(id).filter(|release| !is_released(release)) {
-            room.subtract(&running.amounts, &running.gpus);
+        let mut available = FreeResources::when_empty(&self.view.nodes[node_id]);
+        for running in self.releases(node_id).filter(|release| !is_released(release)) {
+            available.subtract(&running.amounts, &running.gpus);
         }
-        for held in self.get(id).iter().flat_map(|entry| &entry.held).filter(|held| applies(held)) {
-            room.subtract(&held.share.amounts, &held.share.gpus);
+        for held in
+            self.get(node_id).iter().flat_map(|entry| &entry.held).filter(|held| hold_applies(held))
+        {
+            available.subtract(&held.share.amounts, &held.share.gpus);
         }
-        room
+        available
     }
 
-    /// Records a gang that starts now, and counts as `slots` allocations on each of its nodes.
+    /// Records a gang that starts now, and counts as `allocation_count` allocations on each of its
+    /// nodes.
     pub(crate) fn place(
         &mut self,
         demands: &[Demand<'_>],
-        shares: &[ShareChoice],
-        end_ms: u64,
-        slots: usize,
+        assignments: &[ShareChoice],
+        ends_at_ms: u64,
+        allocation_count: usize,
     ) {
         let view = self.view;
         let cache = self.cache;
         let allocation = AllocationId(view.allocations.next_id().0 + self.placements as u64);
-        let moment = Moment::end(end_ms, allocation);
+        let moment = Moment::end(ends_at_ms, allocation);
         self.placements += 1;
-        for &ShareChoice { node: id, group, gpus } in shares {
-            let node = &view.nodes[id];
-            let demand = &demands[usize::from(group)];
+        for &ShareChoice { node: node_id, group: group_index, gpus } in assignments {
+            let node = &view.nodes[node_id];
+            let demand = &demands[usize::from(group_index)];
             let amounts = demand.amounts_on(node);
-            self.change(id, |entry| {
+            self.change(node_id, |entry| {
                 entry.room.take(demand, node, &gpus).expect("the gang was checked");
                 let index = entry.placed.partition_point(|other| other.moment <= moment);
                 // Groups of one gang may share a node.
                 if entry.placed[..index].last().is_none_or(|last| last.allocation != allocation) {
-                    entry.slots_left -= slots;
+                    entry.slots_left -= allocation_count;
                 }
                 entry.placed.insert(
                     index,
                     Release { moment, allocation, is_stopping: false, amounts, gpus },
                 );
             });
-            for domain in cache.topology.domains_of(id).into_iter().flatten() {
-                self.taken[domain].0 += gpus.total_parts();
-                self.taken[domain].1 += amounts.cpu_milli;
+            for domain_index in cache.topology.domains_of(node_id).into_iter().flatten() {
+                let (placed_gpu_parts, placed_cpu_milli) = &mut self.taken[domain_index];
+                *placed_gpu_parts += gpus.total_parts();
+                *placed_cpu_milli += amounts.cpu_milli;
             }
         }
     }
 
-    /// Adds a hold on schedulable nodes.
+    /// Adds a hold, whose nodes must all be schedulable.
     pub(crate) fn hold(&mut self, hold: Hold) -> HoldId {
-        let id = self.holds.len();
-        let until_ms = hold.until_ms;
-        let from_ms = match hold.start_ms {
-            Some(start_ms) if mutant!("backfill_overruns") => start_ms + 600_000,
-            start_ms => start_ms.unwrap_or(self.now_ms),
+        let hold_id = self.holds.len();
+        let ends_at_ms = hold.until_ms;
+        let starts_at_ms = match hold.start_ms {
+            Some(known_start_at_ms) if mutant!("backfill_overruns") => known_start_at_ms + 600_000,
+            known_start_at_ms => known_start_at_ms.unwrap_or(self.now_ms),
         };
-        for &share in &hold.shares {
-            self.change(share.node, |entry| {
-                entry.held.push(HeldOnNode { id, from_ms, until_ms, share });
+        for &assignment in &hold.shares {
+            self.change(assignment.node, |entry| {
+                entry.held.push(HeldOnNode {
+                    id: hold_id,
+                    from_ms: starts_at_ms,
+                    until_ms: ends_at_ms,
+                    share: assignment,
+                });
             });
         }
         self.holds.push(Hold { placements_before: self.placements, ..hold });
-        id
+        hold_id
     }
 
-    /// Removes a hold, and returns its shares.
-    pub(crate) fn roll_back(&mut self, id: HoldId) -> Vec<HeldShare> {
-        let shares = std::mem::take(&mut self.holds[id].shares);
-        for share in &shares {
-            self.change(share.node, |entry| entry.held.retain(|held| held.id != id));
+    /// Removes a hold, and returns its assignments.
+    pub(crate) fn roll_back(&mut self, hold_id: HoldId) -> Vec<HeldShare> {
+        let assignments = std::mem::take(&mut self.holds[hold_id].shares);
+        for assignment in &assignments {
+            self.change(assignment.node, |entry| entry.held.retain(|held| held.id != hold_id));
         }
-        shares
+        assignments
     }
 
     /// Changes the entry of a node, and updates everything that is derived from it.
-    fn change(&mut self, id: NodeId, change: impl FnOnce(&mut Entry)) {
-        let slot = self.cache.slots.get(id).expect("only schedulable nodes are used");
-        let index = self.positions.get(id).copied().unwrap_or_else(|| self.add_entry(slot.free));
-        self.kinds[slot.kind].open.remove(&self.entries[index].unheld);
-        if let Some(gap_ms) = self.gap_ms(&self.entries[index]) {
-            self.gaps.remove(&(slot.kind, gap_ms, self.entries[index].free));
+    fn change(&mut self, node_id: NodeId, change: impl FnOnce(&mut Entry)) {
+        let indexed = self.cache.slots.get(node_id).expect("only schedulable nodes are used");
+        let index =
+            self.positions.get(node_id).copied().unwrap_or_else(|| self.add_entry(indexed.free));
+        self.kinds[indexed.kind].open.remove(&self.entries[index].unheld);
+        if let Some(gap_ends_at_ms) = self.gap_ms(&self.entries[index]) {
+            self.gaps.remove(&(indexed.kind, gap_ends_at_ms, self.entries[index].free));
         }
         change(&mut self.entries[index]);
-        let beyond = self.rooms_beyond(id, &self.entries[index]);
+        let available_past_holds = self.rooms_beyond(node_id, &self.entries[index]);
         let entry = &mut self.entries[index];
-        entry.free = FreeKey::of_room(id, &entry.room);
-        entry.unheld = beyond.last().map_or(entry.free, |(_, room)| FreeKey::of_room(id, room));
-        entry.beyond = beyond;
+        entry.free = FreeKey::of_room(node_id, &entry.room);
+        entry.unheld = available_past_holds
+            .last()
+            .map_or(entry.free, |(_, available)| FreeKey::of_room(node_id, available));
+        entry.beyond = available_past_holds;
         if entry.slots_left > 0 && (entry.held.is_empty() || entry.unheld.cpu_milli > 0) {
-            self.kinds[slot.kind].open.insert(entry.unheld, ());
+            self.kinds[indexed.kind].open.insert(entry.unheld, ());
         }
         let entry = &self.entries[index];
-        self.gaps.extend(self.gap_ms(entry).map(|gap_ms| (slot.kind, gap_ms, entry.free)));
+        self.gaps.extend(
+            self.gap_ms(entry).map(|gap_ends_at_ms| (indexed.kind, gap_ends_at_ms, entry.free)),
+        );
     }
 
-    fn add_entry(&mut self, free: FreeKey) -> usize {
-        let node = &self.view.nodes[free.node];
+    /// Creates the entry of a node from the view, and returns its index.
+    fn add_entry(&mut self, free_key: FreeKey) -> usize {
+        let node = &self.view.nodes[free_key.node];
         let index = self.entries.len();
-        let slots = if takes_tasks(node, self.now_ms) { NODE_ASSIGNMENTS_MAX } else { 0 };
-        self.positions.set(free.node, Some(index));
+        let allocations_max = if takes_tasks(node, self.now_ms) { NODE_ASSIGNMENTS_MAX } else { 0 };
+        self.positions.set(free_key.node, Some(index));
         self.entries.push(Entry {
             room: FreeResources::of(node),
-            slots_left: slots.saturating_sub(node.allocations.len() + node.leftovers.len()),
+            slots_left: allocations_max
+                .saturating_sub(node.allocations.len() + node.leftovers.len()),
             placed: Vec::new(),
             held: Vec::new(),
             beyond: Vec::new(),
-            unheld: free,
-            free,
+            unheld: free_key,
+            free: free_key,
         });
         index
     }
 
-    fn rooms_beyond(&self, id: NodeId, entry: &Entry) -> Vec<(u64, FreeResources)> {
-        let mut starts: Vec<u64> = entry.held.iter().map(|held| held.from_ms).collect();
-        starts.sort_unstable();
-        starts.dedup();
-        let mut rooms: Vec<(u64, FreeResources)> = Vec::with_capacity(starts.len());
-        for at_ms in starts {
-            let mut room = self.room_if(
-                id,
+    /// Computes [`NodeEntry::available_past_holds`].
+    fn rooms_beyond(&self, node_id: NodeId, entry: &Entry) -> Vec<(u64, FreeResources)> {
+        let mut start_times_ms: Vec<u64> = entry.held.iter().map(|held| held.from_ms).collect();
+        start_times_ms.sort_unstable();
+        start_times_ms.dedup();
+        let mut available_past_holds: Vec<(u64, FreeResources)> =
+            Vec::with_capacity(start_times_ms.len());
+        for at_ms in start_times_ms {
+            let mut available = self.room_if(
+                node_id,
                 |release| at_ms > self.now_ms && release.moment.at_ms <= at_ms,
                 |held| (held.from_ms..held.until_ms).contains(&at_ms),
             );
-            let before = rooms.last().map_or(&entry.room, |(_, room)| room);
-            room.amounts = Amounts::min(&room.amounts, &before.amounts);
-            room.parts
-                .iter_mut()
-                .zip(&before.parts)
-                .for_each(|(own, earlier)| *own = (*own).min(*earlier));
-            room.idle = false;
-            rooms.push((at_ms, room));
+            let available_earlier =
+                available_past_holds.last().map_or(&entry.room, |(_, available)| available);
+            available.amounts = Amounts::min(&available.amounts, &available_earlier.amounts);
+            for (parts, earlier_parts) in available.parts.iter_mut().zip(&available_earlier.parts) {
+                *parts = (*parts).min(*earlier_parts);
+            }
+            available.idle = false;
+            available_past_holds.push((at_ms, available));
         }
-        rooms
+        available_past_holds
     }
 }

@@ -1,29 +1,31 @@
 //! The scheduler: which waiting tasks start now, and where.
 //!
-//! [`plan`] is a pure function of a view of the state. It changes nothing: its result takes effect
-//! only when the plan is committed, and apply checks each placement again. A **share** is the part
-//! of a gang that one of its groups has on one node; a node's **room** is its free resources.
+//! [`plan`] is a pure function of a **view**: a read-only copy of the state. Its result takes
+//! effect only when the plan is committed, and apply checks each placement again. A job's **task
+//! shape** lists the groups of its gang, with their node counts and per-node resources. In this
+//! crate, an **assignment** is the part that one group has, or would get, on one node.
 //!
-//! - **A round** (`round`) gives jobs their turns (`turn`) in order of precedence (`order`). The
-//!   node selector (`select`) answers where a task fits: now, earliest, or without some victims.
+//! - **A round** (`round`) gives jobs their turns (`turn`) in order of precedence (`order`). Node
+//!   selection (`select`) finds where a task fits: now, at the earliest time, or after preemptions.
 //! - **The ledger** (`ledger`, `timeline`) records availability over time. A waiting task gets a
 //!   hold there (`hold`, `backfill`), and claims its quota (`quota`).
 //! - **Preemption** (`preemption`) stores its holds in the state, since they outlive the round.
-//! - **Repairs.** A gang that lost nodes comes before all queues, and holds its shares of the
+//! - **Repairs.** A gang that lost nodes comes before all queues, and holds its resources on the
 //!   surviving nodes (`repair`). Running attempts get spares, and grow, from the resources that
-//!   remain at the end of a round (`more_nodes`).
-//! - **Packing.** A gang is placed whole, in the tightest domain (`topology`) and on the fullest
-//!   nodes that fit, in one of its shapes (`alternatives`). Its tasks are chosen last (`assign`).
+//!   remain at the end of a round (`node_additions`).
+//! - **Packing.** A gang is placed whole, in the smallest topology domain (`topology`) and on the
+//!   fullest nodes that fit, in one of its task shapes (`alternatives`). The tasks that it runs are
+//!   chosen last (`task_selection`).
 //! - **Locality.** A node that has cached a job's data is preferred to one that fits better, unless
-//!   that would occupy an idle node (module `savings`).
-//! - **Cost.** Pending jobs that are alike are one class (module `job_classes`), and nodes of one
-//!   kind are sorted by free resources (module `free_nodes`), so that a round's cost grows with its
-//!   placements, not with the backlog. Both indexes live in the [`Cache`], which is derived from
-//!   the view alone: a plan with it equals a plan without it.
+//!   that would occupy an idle node (`locality`).
+//! - **Cost.** Pending jobs that are alike form one class (`job_classes`), and nodes of one kind
+//!   are sorted by free resources (`node_index`), so that a round's cost grows with its placements,
+//!   not with the backlog. Both indexes are in the [`Cache`], which is derived from the view alone:
+//!   a plan with the cache equals a plan without it.
 //! - **Managed pools.** Pools are tried in the queue's capacity order, and a gang stays in one zone
-//!   (module `zones`). A gang that waits for a pool to grow claims the nodes that it has already.
-//!   [`forecast()`] computes which machines the waiting jobs need (module `growth`).
-//! - `limits`: the limits that this crate enforces.
+//!   (`zones`). A gang that waits for a pool to grow holds the nodes that the pool already has.
+//!   [`forecast()`] computes which machines the waiting jobs need (`growth`).
+//! - **Limits** that only this crate enforces are in `limits`.
 //!
 //! [`explain()`] reports why a task waits, and [`lint()`] checks a plan against these rules. Like
 //! `yard-core`, this crate has no clock, randomness, threads or I/O; `core/clippy.toml` applies.
@@ -108,16 +110,19 @@ impl Default for Policy {
 /// Which attempts are preempted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VictimChoice {
-    /// Those that lose the least work since their last checkpoint.
+    /// Attempts that lose the least work since their last checkpoint.
     LeastLostWork,
-    /// Those that started last: the baseline of the benchmarks.
+    /// Attempts that started last. The benchmarks use this as their baseline.
     Newest,
 }
 
-/// The job classes for which earlier rounds decided nothing before exhausting their budget. The
-/// next round skips them, so that every job is eventually reached.
+/// The point from which a round continues after earlier rounds have exhausted their work budget.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cursor(BTreeSet<job_classes::ClassKey>);
+pub struct Cursor {
+    /// The job classes for which those rounds decided nothing. The next round skips them, so that
+    /// every job is eventually reached.
+    skipped_classes: BTreeSet<job_classes::ClassKey>,
+}
 
 /// The work that a round may do, in jobs and nodes examined. It is a count and not a time, so that
 /// a round is deterministic; the caller knows how long a unit takes.
@@ -133,7 +138,7 @@ impl Budget {
 #[must_use]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Planned {
-    /// The plan.
+    /// The decisions to commit.
     pub plan: Plan,
     /// Whether every pending task was considered. If not, the budget or the limit on placements cut
     /// the round short: the plan is valid, and the next round continues from there.
@@ -142,7 +147,7 @@ pub struct Planned {
     pub claims: Claims,
     /// The cursor for the next round.
     pub cursor: Cursor,
-    /// When aging or a minimum run time may change the plan, in `cluster_ms`.
+    /// When aging or a minimum run time may next change the plan, in `cluster_ms`.
     pub wake_ms: Option<u64>,
 }
 
@@ -160,16 +165,16 @@ pub fn plan(
     cache: &mut Cache,
     view: &State,
     now_ms: u64,
-    policy: &Policy,
+    inputs: &Policy,
     budget: Budget,
 ) -> Planned {
     cache.refresh(view, now_ms);
-    let mut round = Round::new(cache, view, now_ms, policy, budget, None);
+    let mut round = Round::new(cache, view, now_ms, inputs, budget, None);
     round.resume_preemptions();
     round.repair_all();
-    let complete = round.run_queues() == turn::TurnEnd::Done;
-    if complete {
+    let is_complete = round.run_queues() == turn::TurnEnd::Done;
+    if is_complete {
         round.add_nodes();
     }
-    round.finish(complete)
+    round.finish(is_complete)
 }

@@ -1,7 +1,7 @@
 //! A linter for plans: the rules that every valid plan obeys, checked the slow and obvious way.
 //!
-//! The linter shares the predicates of [`yard_core::fit`] with the planner, but none of its
-//! indexes, job classes or cache. Tests and the simulator check each plan with it.
+//! The linter shares the checks of [`yard_core::fit`] with the scheduler, but none of its indexes,
+//! job classes or cache. Tests and the simulator check each plan with it.
 
 use crate::chains::chain_max;
 use crate::timeline::{Moment, Release};
@@ -29,16 +29,16 @@ mod waiting;
 /// A rule that a plan breaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The job whose placement, or lack of one, breaks it.
+    /// The job whose placement, or lack of one, breaks the rule.
     pub job: JobId,
-    /// The rule.
+    /// How the plan breaks it.
     pub rule: Rule,
 }
 
 /// The ways in which a plan can be invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// More placements than one plan may hold.
+    /// The plan has this many placements, which exceeds the limit.
     TooMany(usize),
     /// The job is not pending, or its queue is closed.
     NotPending,
@@ -48,29 +48,33 @@ pub enum Rule {
     Task(TaskIndex),
     /// A chain is empty or too long, belongs to a gang, or contains a retried task.
     Chain,
-    /// More tasks of the array run than it allows.
+    /// More tasks of the array would run than it allows. This many ran before the plan.
     Throttle(u32),
     /// A quota is exceeded.
     Limit(Excess),
-    /// A group has too few or too many nodes, or one of them twice.
+    /// The group at this index has too few or too many nodes, or one of them twice. `u8::MAX`: the
+    /// assignments are not sorted by group, or name an unknown group.
     Group(u8),
     /// The gang spans two pools, zones, topology domains or GPU models.
     Apart,
-    /// A node cannot take its share.
+    /// A node cannot take its assignment.
     Unfit(NodeId, Unfit),
-    /// The job takes resources of a node that a job ahead holds.
+    /// The job takes resources on this node that this job ahead holds.
     Overtakes(NodeId, JobId),
-    /// The job holds too few nodes ever to start, or more than it needs.
+    /// The job holds this many assignments: none although it should get a hold, or more than it
+    /// needs.
     Keeps(usize),
-    /// The job uses a quota that blocks a job ahead.
+    /// The job uses a quota that blocks this job ahead.
     TakesLimit(HoldingKey, JobId),
     /// The job holds nodes, but later jobs use the quota that it needs to start there.
     LosesLimit(Excess),
     /// The job waits although it would fit.
     PassedOver,
-    /// The job copies data that is cached on this node, which is not idle and has room for the job.
+    /// The job copies data that is cached on this node, although the node is in use anyway and the
+    /// job fits there.
     Copies(NodeId),
-    /// The job skips this node, which has room and comes first in its queue's capacity order.
+    /// The job skips this node, where it fits and which comes earlier in its queue's capacity
+    /// order.
     CapacityOrder(NodeId),
     /// The job is being repaired, and neither uses nor holds this surviving node.
     Abandons(NodeId),
@@ -80,28 +84,28 @@ pub enum Rule {
 
 /// Returns all violations of a plan; empty for a valid plan.
 #[must_use]
-pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Vec<Violation> {
-    let placements = &planned.plan.placements;
-    let switched = planned
+pub fn lint(view: &State, now_ms: u64, inputs: &Policy, result: &Planned) -> Vec<Violation> {
+    let placements = &result.plan.placements;
+    let switched_view = result
         .plan
         .decisions
         .as_ref()
         .map(|decisions| view.with_alternatives(&decisions.alternatives));
-    let view = switched.as_ref().unwrap_or(view);
-    let mut linter = Linter::new(view, now_ms, policy, planned);
-    if let Some(last) = placements.get(PLAN_PLACEMENTS_MAX) {
-        linter.report(last.job, Rule::TooMany(placements.len()));
+    let view = switched_view.as_ref().unwrap_or(view);
+    let mut linter = Linter::new(view, now_ms, inputs, result);
+    if let Some(first_excess) = placements.get(PLAN_PLACEMENTS_MAX) {
+        linter.report(first_excess.job, Rule::TooMany(placements.len()));
     }
     let order = linter.order();
     linter.turns = order.iter().enumerate().map(|(position, job)| (*job, position)).collect();
     if !linter.has_fixed_order(&order) {
-        linter.check_in_plan_order(planned, &order);
+        linter.check_in_plan_order(result, &order);
         return linter.violations;
     }
-    let repaired =
+    let repair_count =
         placements.iter().take_while(|placement| linter.repair_of(placement).is_some()).count();
-    let (repaired, placements) = placements.split_at(repaired);
-    linter.check_repairs(repaired, planned.complete);
+    let (repair_placements, placements) = placements.split_at(repair_count);
+    linter.check_repairs(repair_placements, result.complete);
     linter.placements = placements;
     linter.activate(|hold| matches!(hold.kind, HoldKind::Replacements(_)));
     let position_of = |job: JobId| order.iter().position(|other| *other == job);
@@ -113,40 +117,42 @@ pub fn lint(view: &State, now_ms: u64, policy: &Policy, planned: &Planned) -> Ve
     for placement in placements.iter().filter(|placement| position_of(placement.job).is_none()) {
         linter.report(placement.job, Rule::NotPending);
     }
-    // A plan that was cut short says nothing about the last job that it placed and those behind.
-    let last = placements.last().and_then(|placement| position_of(placement.job));
-    let considered = if planned.complete { order.len() } else { last.unwrap_or(0) };
-    for (position, id) in order.iter().enumerate() {
-        let job = &view.jobs[*id];
+    // If the round was cut short, the last job that it placed and those behind may wait for that
+    // reason alone, so they are not checked.
+    let last_placed_position = placements.last().and_then(|placement| position_of(placement.job));
+    let considered_count =
+        if result.complete { order.len() } else { last_placed_position.unwrap_or(0) };
+    for (position, job_id) in order.iter().enumerate() {
+        let job = &view.jobs[*job_id];
         // The job's repairs were checked above.
         let is_queued =
             |task: &_| job.tasks.get(*task).is_some_and(|status| status.phase == Phase::Queued);
-        let mut taken: BTreeSet<_> =
-            view.repairs_of(*id).map(|(task, _)| task).filter(is_queued).collect();
-        let mut placed = view.repairs_of(*id).count();
-        for placement in placements.iter().filter(|placement| placement.job == *id) {
-            linter.check_placement(job, placement, placed, &mut taken);
-            placed += 1;
+        let mut taken_tasks: BTreeSet<_> =
+            view.repairs_of(*job_id).map(|(task, _)| task).filter(is_queued).collect();
+        let mut gang_count = view.repairs_of(*job_id).count();
+        for placement in placements.iter().filter(|placement| placement.job == *job_id) {
+            linter.check_placement(job, placement, gang_count, &mut taken_tasks);
+            gang_count += 1;
         }
-        let unplaced = job.tasks.counts().of(TaskState::Queued) as usize - taken.len();
-        if position < considered && unplaced > 0 && !linter.is_throttled(job, placed) {
-            linter.check_waiting(*id, job);
+        let unplaced_count = job.tasks.counts().of(TaskState::Queued) as usize - taken_tasks.len();
+        if position < considered_count
+            && unplaced_count > 0
+            && !linter.is_throttled(job, gang_count)
+        {
+            linter.check_waiting(*job_id, job);
         }
         linter.activate(|hold| {
-            hold.job == *id && matches!(hold.kind, HoldKind::Waiting | HoldKind::Extension)
+            hold.job == *job_id && matches!(hold.kind, HoldKind::Waiting | HoldKind::Extension)
         });
     }
-    planned
-        .plan
-        .more_nodes
-        .iter()
-        .flatten()
-        .for_each(|more_nodes| linter.check_more_nodes(more_nodes));
+    for addition in result.plan.more_nodes.iter().flatten() {
+        linter.check_more_nodes(addition);
+    }
     linter.check_claimants();
     linter.violations
 }
 
-/// The number of a gang job's tasks that are in backoff.
+/// For a multi-node job, the number of its tasks that are in backoff; otherwise 0.
 fn gang_tasks_in_backoff(job: &Job) -> u32 {
     if job.plan.is_gang() { job.tasks.counts().of(TaskState::Backoff) } else { 0 }
 }
@@ -163,6 +169,7 @@ struct Linter<'a> {
     turns: BTreeMap<JobId, usize>,
     /// The nodes that checked placements use.
     rooms: BTreeMap<NodeId, NodeRoom>,
+    /// The quotas, with the usage of the checked placements.
     holdings: Holdings,
     claimants: Vec<Claimant>,
     violations: Vec<Violation>,
@@ -178,21 +185,21 @@ struct NodeRoom {
     placed: Vec<Release>,
 }
 
-/// A waiting job that claims nodes.
+/// A waiting job that holds nodes.
 struct Claimant {
     job: JobId,
-    /// The quota that a task would use, for each domain in which limits let it start.
+    /// The quota that a task would use, for each domain in which quotas let it start.
     quota_needed: Vec<Holding>,
 }
 
 impl<'a> Linter<'a> {
-    fn new(view: &'a State, now_ms: u64, policy: &'a Policy, planned: &'a Planned) -> Linter<'a> {
+    fn new(view: &'a State, now_ms: u64, inputs: &'a Policy, result: &'a Planned) -> Linter<'a> {
         Linter {
             view,
             now_ms,
-            policy,
-            claims: &planned.claims,
-            placements: &planned.plan.placements,
+            policy: inputs,
+            claims: &result.claims,
+            placements: &result.plan.placements,
             turns: BTreeMap::new(),
             rooms: BTreeMap::new(),
             holdings: view.holdings.clone(),
@@ -209,142 +216,160 @@ impl<'a> Linter<'a> {
     /// All jobs of open queues that have tasks to place, in order of precedence.
     fn order(&self) -> Vec<JobId> {
         let jobs = self.view.jobs.iter().filter(|(_, job)| {
-            let tasks = job.tasks.counts().of(TaskState::Queued) + gang_tasks_in_backoff(job);
-            tasks > 0 && self.view.queues[job.queue].set.starts
+            let task_count = job.tasks.counts().of(TaskState::Queued) + gang_tasks_in_backoff(job);
+            task_count > 0 && self.view.queues[job.queue].set.starts
         });
         let mut jobs: Vec<_> = jobs
             .map(|(id, job)| {
-                let queue = self.view.queues[job.queue].set.priority;
-                (Reverse(queue), Reverse(job.plan.priority), id)
+                let queue_priority = self.view.queues[job.queue].set.priority;
+                (Reverse(queue_priority), Reverse(job.plan.priority), id)
             })
             .collect();
         jobs.sort_unstable();
         jobs.into_iter().map(|(_, _, id)| id).collect()
     }
 
-    fn is_throttled(&self, job: &Job, placed: usize) -> bool {
-        let max = job.plan.array.as_ref().and_then(|array| array.running_max);
-        max.is_some_and(|max| job.allocations as usize + placed >= max as usize)
+    /// Whether an array may start no further task after `gang_count` placements in this plan.
+    fn is_throttled(&self, job: &Job, gang_count: usize) -> bool {
+        let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
+        running_max.is_some_and(|running_max| {
+            job.allocations as usize + gang_count >= running_max as usize
+        })
     }
 
-    fn is_before(&self, ahead: JobId, id: JobId) -> bool {
-        self.turns.get(&ahead) < self.turns.get(&id)
+    fn is_before(&self, first: JobId, second: JobId) -> bool {
+        self.turns.get(&first) < self.turns.get(&second)
     }
 
     fn shape(&self, job: &Job) -> &'a Shape {
         self.view.shapes.get(job.shape)
     }
 
-    fn demand(&self, shape: &'a Shape, group: usize, pool: PoolId) -> Demand<'a> {
-        Demand::of(shape, &shape.groups[group], &self.view.pools[pool])
+    fn demand(&self, shape: &'a Shape, group_index: usize, pool: PoolId) -> Demand<'a> {
+        Demand::of(shape, &shape.groups[group_index], &self.view.pools[pool])
     }
 
-    fn room(&self, id: NodeId, node: &Node) -> NodeRoom {
-        self.rooms.get(&id).cloned().unwrap_or_else(|| NodeRoom {
+    fn room(&self, node_id: NodeId, node: &Node) -> NodeRoom {
+        self.rooms.get(&node_id).cloned().unwrap_or_else(|| NodeRoom {
             free: FreeResources::of(node),
             new_allocations: 0,
             placed: Vec::new(),
         })
     }
 
-    /// Whether a node accepts one more allocation, regardless of its free resources.
-    fn open(&self, id: NodeId, node: &Node, job: &Job) -> Result<(), Unfit> {
-        let added = self.room(id, node).new_allocations;
-        let held = node.allocations.len() + node.leftovers.len() + added;
-        if held >= yard_common::limits::NODE_ASSIGNMENTS_MAX {
+    /// Checks that a node accepts one more allocation, regardless of its free resources.
+    fn open(&self, node_id: NodeId, node: &Node, job: &Job) -> Result<(), Unfit> {
+        let added_count = self.room(node_id, node).new_allocations;
+        let allocation_count = node.allocations.len() + node.leftovers.len() + added_count;
+        if allocation_count >= yard_common::limits::NODE_ASSIGNMENTS_MAX {
             return Err(Unfit::Full);
         }
         fit::open(node, self.now_ms, job.plan.time_limit_ms)
     }
 
+    /// Checks a placement, and subtracts its resources. The job has `earlier_gang_count` earlier
+    /// placements in the plan, which run `taken_tasks`.
     fn check_placement(
         &mut self,
         job: &Job,
         placement: &Placement,
-        nth: usize,
-        taken: &mut BTreeSet<TaskIndex>,
+        earlier_gang_count: usize,
+        taken_tasks: &mut BTreeSet<TaskIndex>,
     ) {
-        let id = placement.job;
+        let job_id = placement.job;
         let shape = self.shape(job);
-        if self.is_throttled(job, nth) {
-            self.report(id, Rule::Throttle(job.allocations));
+        if self.is_throttled(job, earlier_gang_count) {
+            self.report(job_id, Rule::Throttle(job.allocations));
         }
-        self.check_tasks(job, placement, taken);
+        self.check_tasks(job, placement, taken_tasks);
         let repair = self.repair_of(placement).map(|(task, _)| task);
-        if repair.is_none() && self.view.preemptions_for(id).next().is_none() {
+        if repair.is_none() && self.view.preemptions_for(job_id).next().is_none() {
             self.check_locality(job, placement);
             self.check_capacity_order(job, placement);
         }
-        let mut holding = Holding { tasks: 1, ..Holding::default() };
+        let mut usage = Holding { tasks: 1, ..Holding::default() };
         let mut gang_nodes = BTreeSet::new();
-        for share in &placement.shares {
-            self.check_share(id, job, share, gang_nodes.insert(share.node), &mut holding);
+        for assignment in &placement.shares {
+            self.check_share(
+                job_id,
+                job,
+                assignment,
+                gang_nodes.insert(assignment.node),
+                &mut usage,
+            );
         }
         self.check_gang(shape, placement);
-        self.charge_quota(id, job, &holding);
+        self.charge_quota(job_id, job, &usage);
     }
 
-    /// Subtracts a share from its node, and adds it to `holding`. `is_first_on_node` is false if
-    /// the gang already has a share there.
+    /// Checks an assignment, subtracts it from its node, and adds it to `usage`. `is_first_on_node`
+    /// is false if the gang already has an assignment there.
     fn check_share(
         &mut self,
-        id: JobId,
+        job_id: JobId,
         job: &Job,
-        share: &ShareChoice,
+        assignment: &ShareChoice,
         is_first_on_node: bool,
-        holding: &mut Holding,
+        usage: &mut Holding,
     ) {
-        let Some(node) = self.view.nodes.get(share.node) else {
-            return self.report(id, Rule::Unfit(share.node, Unfit::NotUp));
+        let Some(node) = self.view.nodes.get(assignment.node) else {
+            return self.report(job_id, Rule::Unfit(assignment.node, Unfit::NotUp));
         };
         let shape = self.shape(job);
-        let demand = self.demand(shape, usize::from(share.group), node.pool);
+        let demand = self.demand(shape, usize::from(assignment.group), node.pool);
         let pools = &self.view.queues[job.queue].set.pools;
-        if let Some(ahead) = self.held_by(share.node)
-            && self.unheld(job, share.node).take(&demand, node, &share.gpus).is_err()
+        if let Some(job_ahead) = self.held_by(assignment.node)
+            && self.unheld(job, assignment.node).take(&demand, node, &assignment.gpus).is_err()
         {
-            self.report(id, Rule::Overtakes(share.node, ahead));
+            self.report(job_id, Rule::Overtakes(assignment.node, job_ahead));
         }
-        if self.view.reserved_against(job, share.node, self.now_ms).is_some() {
-            self.report(id, Rule::Reserved(share.node));
+        if self.view.reserved_against(job, assignment.node, self.now_ms).is_some() {
+            self.report(job_id, Rule::Reserved(assignment.node));
         }
-        let mut room = self.room(share.node, node);
-        let open = if is_first_on_node { self.open(share.node, node, job) } else { Ok(()) };
-        let lacks = self.view.lacking(job).iter().any(|(id, _)| *id == share.node);
-        let fits = self
+        let mut node_usage = self.room(assignment.node, node);
+        let accepts_result =
+            if is_first_on_node { self.open(assignment.node, node, job) } else { Ok(()) };
+        let lacks_path =
+            self.view.lacking(job).iter().any(|(node_id, _)| *node_id == assignment.node);
+        let fit_result = self
             .view
             .allows(shape, pools, node)
-            .and(if lacks { Err(Unfit::Lacks) } else { Ok(()) })
-            .and(open)
-            .and_then(|()| room.free.take(&demand, node, &share.gpus));
-        if let Err(why) = fits {
-            return self.report(id, Rule::Unfit(share.node, why));
+            .and(if lacks_path { Err(Unfit::Lacks) } else { Ok(()) })
+            .and(accepts_result)
+            .and_then(|()| node_usage.free.take(&demand, node, &assignment.gpus));
+        if let Err(unfit) = fit_result {
+            return self.report(job_id, Rule::Unfit(assignment.node, unfit));
         }
-        room.new_allocations += usize::from(is_first_on_node);
+        node_usage.new_allocations += usize::from(is_first_on_node);
         let allocation = self.view.allocations.next_id();
         let moment = Moment::end(self.release_ms(job), allocation);
         let amounts = demand.amounts_on(node);
-        room.placed.push(Release {
+        node_usage.placed.push(Release {
             moment,
             allocation,
             is_stopping: false,
             amounts,
-            gpus: share.gpus,
+            gpus: assignment.gpus,
         });
-        self.rooms.insert(share.node, room);
-        let sum = holding.amounts.checked_add(&demand.amounts_on(node));
-        holding.amounts = sum.unwrap_or(Amounts::ZERO);
-        holding.gpu_parts += share.gpus.total_parts();
+        self.rooms.insert(assignment.node, node_usage);
+        let sum = usage.amounts.checked_add(&demand.amounts_on(node));
+        usage.amounts = sum.unwrap_or(Amounts::ZERO);
+        usage.gpu_parts += assignment.gpus.total_parts();
     }
 
-    fn charge_quota(&mut self, id: JobId, job: &Job, holding: &Holding) {
-        if let Some(excess) = self.holdings.excess(&State::payers(job), holding) {
-            self.report(id, Rule::Limit(excess));
+    fn charge_quota(&mut self, job_id: JobId, job: &Job, usage: &Holding) {
+        if let Some(excess) = self.holdings.excess(&State::payers(job), usage) {
+            self.report(job_id, Rule::Limit(excess));
         }
-        self.holdings.add(&State::payers(job), holding);
+        self.holdings.add(&State::payers(job), usage);
     }
 
-    fn check_tasks(&mut self, job: &Job, placement: &Placement, taken: &mut BTreeSet<TaskIndex>) {
+    fn check_tasks(
+        &mut self,
+        job: &Job,
+        placement: &Placement,
+        taken_tasks: &mut BTreeSet<TaskIndex>,
+    ) {
         let tasks: Vec<_> = placement.tasks.iter().flat_map(|range| range.indices()).collect();
         let status = |task: &TaskIndex| job.tasks.get(*task);
         let is_chain = tasks.len() > 1;
@@ -357,8 +382,8 @@ impl<'a> Linter<'a> {
             self.report(placement.job, Rule::Chain);
         }
         for task in tasks {
-            let queued = status(&task).is_some_and(|status| status.phase == Phase::Queued);
-            if !taken.insert(task) || !queued {
+            let is_queued = status(&task).is_some_and(|status| status.phase == Phase::Queued);
+            if !taken_tasks.insert(task) || !is_queued {
                 self.report(placement.job, Rule::Task(task));
             }
         }
@@ -366,44 +391,55 @@ impl<'a> Linter<'a> {
 
     /// Checks that a gang is complete, and in one pool, zone, topology domain and GPU model.
     fn check_gang(&mut self, shape: &Shape, placement: &Placement) {
-        for (index, group) in shape.groups.iter().enumerate() {
-            let of_group =
-                placement.shares.iter().filter(|share| usize::from(share.group) == index);
-            let nodes: Vec<NodeId> = of_group.map(|share| share.node).collect();
-            let distinct: BTreeSet<_> = nodes.iter().collect();
-            let count = nodes.len() as u32;
-            let spares = self.view.jobs[placement.job].plan.spares_of(index);
+        for (group_index, group) in shape.groups.iter().enumerate() {
+            let group_assignments = placement
+                .shares
+                .iter()
+                .filter(|assignment| usize::from(assignment.group) == group_index);
+            let nodes: Vec<NodeId> = group_assignments.map(|assignment| assignment.node).collect();
+            let distinct_nodes: BTreeSet<_> = nodes.iter().collect();
+            let node_count = nodes.len() as u32;
+            let spares = self.view.jobs[placement.job].plan.spares_of(group_index);
             let status = placement
                 .tasks
                 .first()
                 .and_then(|range| self.view.jobs[placement.job].tasks.get(range.first));
             let has_run = status.is_some_and(|status| status.attempt.0 > 0);
             let nodes_min = group.nodes_min - if has_run { spares } else { 0 };
-            if distinct.len() != nodes.len() || !(nodes_min..=group.nodes_max).contains(&count) {
-                self.report(placement.job, Rule::Group(u8::try_from(index).unwrap_or(u8::MAX)));
+            if distinct_nodes.len() != nodes.len()
+                || !(nodes_min..=group.nodes_max).contains(&node_count)
+            {
+                self.report(
+                    placement.job,
+                    Rule::Group(u8::try_from(group_index).unwrap_or(u8::MAX)),
+                );
             }
         }
         let view = self.view;
-        let shares = || {
-            let known =
-                |share: &ShareChoice| view.nodes.get(share.node).map(|node| (node, share.gpus));
-            placement.shares.iter().filter_map(known)
+        let assignments = || {
+            let with_node = |assignment: &ShareChoice| {
+                view.nodes.get(assignment.node).map(|node| (node, assignment.gpus))
+            };
+            placement.shares.iter().filter_map(with_node)
         };
-        let pools: BTreeSet<_> = shares().map(|(node, _)| node.pool).collect();
-        let model = |(node, gpus): (&'a Node, GpuGrant)| fit::model_of(node, &gpus);
-        let models: BTreeSet<_> = shares().filter_map(model).collect();
+        let pools: BTreeSet<_> = assignments().map(|(node, _)| node.pool).collect();
+        let model_of = |(node, gpus): (&'a Node, GpuGrant)| fit::model_of(node, &gpus);
+        let models: BTreeSet<_> = assignments().filter_map(model_of).collect();
         let within = shape.place.within.as_deref();
-        let level = |(node, _)| within.and_then(|level| fit::label_of(node, level));
-        let values: BTreeSet<_> = shares().map(level).collect();
-        let zones: BTreeSet<_> = shares().map(|(node, _)| zone_of(view, node)).collect();
+        let domain_of = |(node, _)| within.and_then(|level| fit::label_of(node, level));
+        let domains: BTreeSet<_> = assignments().map(domain_of).collect();
+        let zones: BTreeSet<_> = assignments().map(|(node, _)| zone_of(view, node)).collect();
         let spans_zones =
             zones.len() > 1 && pools.iter().any(|pool| needs_one_zone(view, *pool, shape));
-        if pools.len() > 1 || models.len() > 1 || values.len() > 1 || spans_zones {
+        if pools.len() > 1 || models.len() > 1 || domains.len() > 1 || spans_zones {
             self.report(placement.job, Rule::Apart);
         }
-        let sorted = placement.shares.is_sorted_by_key(|share| share.group);
-        if !sorted
-            || placement.shares.iter().any(|share| usize::from(share.group) >= shape.groups.len())
+        let is_sorted = placement.shares.is_sorted_by_key(|assignment| assignment.group);
+        if !is_sorted
+            || placement
+                .shares
+                .iter()
+                .any(|assignment| usize::from(assignment.group) >= shape.groups.len())
         {
             self.report(placement.job, Rule::Group(u8::MAX));
         }

@@ -1,5 +1,6 @@
 //! Additional nodes for running attempts: replacements for used spares, and the growth of elastic
-//! gangs. They get the resources that remain after all waiting jobs' turns, and make no holds.
+//! gangs. These attempts get the resources that remain after the turns of all waiting jobs, and get
+//! no holds.
 
 use crate::order::Precedence;
 use crate::placement_request::{PlacementRequest, PoolOption};
@@ -11,70 +12,91 @@ use yard_core::fit;
 use yard_core::state::{Allocation, Holdings};
 
 impl Round<'_> {
-    /// Gives attempts the nodes that they want, in the order of their jobs.
+    /// Gives running attempts the additional nodes that they can use, in their jobs' order of
+    /// precedence.
     pub(crate) fn add_nodes(&mut self) {
         let view = self.view;
-        let wanted = view.flexible.iter().filter_map(|(id, ())| {
-            let allocation = &view.allocations[*id];
-            let nodes = view.nodes_wanted(allocation, self.now_ms) as usize;
-            let turn = || Precedence::fixed(view, allocation.job);
-            (nodes > 0).then(|| (turn(), *id, nodes))
+        let requests = view.flexible.iter().filter_map(|(allocation_id, ())| {
+            let allocation = &view.allocations[*allocation_id];
+            let node_count = view.nodes_wanted(allocation, self.now_ms) as usize;
+            let precedence = || Precedence::fixed(view, allocation.job);
+            (node_count > 0).then(|| (precedence(), *allocation_id, node_count))
         });
-        let mut wanted: Vec<_> = wanted.collect();
-        wanted.sort_unstable();
-        wanted.truncate(PLAN_PLACEMENTS_MAX);
-        wanted.into_iter().for_each(|(_, id, nodes)| self.add_nodes_to(id, nodes));
+        let mut requests: Vec<_> = requests.collect();
+        requests.sort_unstable();
+        requests.truncate(PLAN_PLACEMENTS_MAX);
+        requests.into_iter().for_each(|(_, allocation_id, node_count)| {
+            self.add_nodes_to(allocation_id, node_count)
+        });
     }
 
     /// Whether an option has the pool, zone and GPUs of a running attempt. A node that could not
-    /// start with the others would stop the gang repeatedly and in vain: exclusive nodes without
-    /// GPUs cannot be combined with nodes that have some.
+    /// start together with the attempt's nodes would restart the gang repeatedly and in vain. For
+    /// example, exclusive nodes without GPUs cannot be combined with nodes that have some.
     pub(crate) fn is_home(&self, allocation: &Allocation, option: &PoolOption<'_>) -> bool {
-        let group = self.view.jobs[allocation.job].plan.sizing().group;
-        let mut shares = allocation.shares.iter();
-        let model =
-            shares.find_map(|share| fit::model_of(self.view.nodes.get(share.node)?, &share.gpus));
+        let group_index = self.view.jobs[allocation.job].plan.sizing().group;
+        let mut assignments = allocation.shares.iter();
+        let model = assignments.find_map(|assignment| {
+            fit::model_of(self.view.nodes.get(assignment.node)?, &assignment.gpus)
+        });
         if model.is_some() && model != option.model.as_deref() {
             return false;
         }
-        let mut own = allocation.shares.iter().filter(|share| share.group == group);
-        own.find_map(|share| self.cache.slots.get(share.node)).is_some_and(|slot| {
-            let kind = &self.ledger.kinds[slot.kind];
-            let demand = &option.demands[usize::from(group)];
-            option.includes(kind) && kind.has_gpus(demand, option.model.as_deref())
-        })
+        let mut group_assignments =
+            allocation.shares.iter().filter(|assignment| assignment.group == group_index);
+        group_assignments.find_map(|assignment| self.cache.slots.get(assignment.node)).is_some_and(
+            |indexed| {
+                let kind = &self.ledger.kinds[indexed.kind];
+                let demand = &option.demands[usize::from(group_index)];
+                option.includes(kind) && kind.has_gpus(demand, option.model.as_deref())
+            },
+        )
     }
 
-    /// Nodes on which the job has failed are never added, since it can run without them.
-    fn add_nodes_to(&mut self, id: AllocationId, wanted: usize) {
+    /// Adds up to `node_count` nodes to an attempt. Nodes on which the job has failed are never
+    /// added, since it can run without them.
+    fn add_nodes_to(&mut self, allocation_id: AllocationId, node_count: usize) {
         let view = self.view;
-        let allocation = &self.view.allocations[id];
+        let allocation = &self.view.allocations[allocation_id];
         let job = &view.jobs[allocation.job];
-        let group = job.plan.sizing().group;
+        let group_index = job.plan.sizing().group;
         let mut shape = job.plan.shape.clone();
-        for (index, resized) in (0u8..).zip(&mut shape.groups) {
-            (resized.nodes_min, resized.nodes_max) =
-                (0, if index == group { wanted as u32 } else { 0 });
+        for (index, group) in (0u8..).zip(&mut shape.groups) {
+            group.nodes_min = 0;
+            group.nodes_max = if index == group_index { node_count as u32 } else { 0 };
         }
+        // The new nodes must be in the topology domain that the attempt already uses.
         if let Some(level) = shape.place.within.take() {
-            let value = fit::label_of(&view.nodes[allocation.shares[0].node], &level);
-            shape.place.labels.push((level, value.unwrap_or_default().into()));
+            let domain = fit::label_of(&view.nodes[allocation.shares[0].node], &level);
+            shape.place.labels.push((level, domain.unwrap_or_default().into()));
         }
-        let usual = PlacementRequest::new(view, job, self.now_ms).avoiding(view, self.now_ms, job);
-        let own = allocation.shares.iter().map(|share| (share.node, share.group));
-        let excluded =
-            own.chain(allocation.spares().iter().map(|spare| (spare.node, group))).collect();
-        let group_order = vec![group.into()];
-        let request = PlacementRequest { shape: &shape, excluded, group_order, tasks: 0, ..usual };
+        let base_request =
+            PlacementRequest::new(view, job, self.now_ms).avoiding(view, self.now_ms, job);
+        let current_nodes =
+            allocation.shares.iter().map(|assignment| (assignment.node, assignment.group));
+        let excluded_nodes = current_nodes
+            .chain(allocation.spares().iter().map(|spare| (spare.node, group_index)))
+            .collect();
+        let group_order = vec![group_index.into()];
+        let request = PlacementRequest {
+            shape: &shape,
+            excluded: excluded_nodes,
+            group_order,
+            tasks: 0,
+            ..base_request
+        };
         let mut options = request.options(view, &self.ledger.kinds, &Holdings::default());
         options.options.retain(|option| self.is_home(allocation, option));
         let Some(mut gang) = self.choose(&request, &mut options) else { return };
-        if gang.shares.iter().all(|share| view.suits_gang(allocation, share.node, &share.gpus))
+        if gang
+            .shares
+            .iter()
+            .all(|assignment| view.suits_gang(allocation, assignment.node, &assignment.gpus))
             && self.quota_used_or_claimed.can_add(&request.payers, &gang.holding)
         {
             self.allocate(&request, &options.options[gang.option].demands, &gang);
-            gang.shares.sort_unstable_by_key(|share| share.node);
-            self.more_nodes.push(MoreNodes { allocation: id, shares: gang.shares });
+            gang.shares.sort_unstable_by_key(|assignment| assignment.node);
+            self.more_nodes.push(MoreNodes { allocation: allocation_id, shares: gang.shares });
         }
     }
 }

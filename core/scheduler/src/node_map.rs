@@ -1,14 +1,15 @@
 //! A map from node ids to small values, with lookups in constant time.
 //!
-//! Node ids have large gaps: a managed pool uses one for each VM, and a restore skips up to a
-//! million. Each forecast builds a new cache, so a plain vector would cost it too much.
+//! Node ids have large gaps: a managed pool uses a new id for each VM, and a restore skips up to a
+//! million. Each forecast builds a new cache, and allocating a vector for all ids each time would
+//! be too slow.
 
 use yard_common::id::{Dense, NodeId};
 
-/// Values in one page.
+/// The number of values in one page.
 const PAGE: usize = 64;
 
-/// Only the pages that have held a value are allocated.
+/// A map that is stored in pages of consecutive ids. A page is allocated when it is first written.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeMap<T> {
     pages: Vec<Option<Box<[Option<T>; PAGE]>>>,
@@ -22,7 +23,8 @@ impl<T> Default for NodeMap<T> {
 
 impl<T: Clone> NodeMap<T> {
     pub(crate) fn get(&self, id: NodeId) -> Option<&T> {
-        self.pages.get(id.index() / PAGE)?.as_ref()?[id.index() % PAGE].as_ref()
+        let page = self.pages.get(id.index() / PAGE)?.as_ref()?;
+        page[id.index() % PAGE].as_ref()
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
@@ -31,11 +33,11 @@ impl<T: Clone> NodeMap<T> {
 
     /// Sets or removes the value of a node.
     pub(crate) fn set(&mut self, id: NodeId, value: Option<T>) {
-        let page = id.index() / PAGE;
-        if self.pages.len() <= page {
-            self.pages.resize(page + 1, None);
+        let page_index = id.index() / PAGE;
+        if self.pages.len() <= page_index {
+            self.pages.resize(page_index + 1, None);
         }
-        self.pages[page].get_or_insert_with(|| Box::new([const { None }; PAGE]))
-            [id.index() % PAGE] = value;
+        let page = self.pages[page_index].get_or_insert_with(|| Box::new([const { None }; PAGE]));
+        page[id.index() % PAGE] = value;
     }
 }

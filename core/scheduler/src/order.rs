@@ -1,6 +1,7 @@
 //! The order of turns in a round, as defined by [`Precedence`].
 //!
-//! Each placement adds to its accounts, so the next turn is chosen only after the previous one.
+//! Each placement adds to the fair-share usage of its workspace and user, which can change the
+//! order. So the next turn is chosen only after the previous one has finished.
 
 use crate::job_classes::{ClassKey, Head, JobClasses, LaneKey, Length, Position};
 use std::cmp::Reverse;
@@ -12,18 +13,22 @@ use yard_core::mutant;
 use yard_core::sharing::{AccountKey, cost};
 use yard_core::state::{Holding, HoldingKey, Payers, State};
 
+/// Scales a workspace's usage before the integer division by its weight, to keep precision.
+const USAGE_SCALE: u64 = 1_024;
+
 /// Lower values are served first. The order of the fields is the order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Precedence {
     queue: Reverse<i32>,
     tier: Tier,
     priority: Reverse<i32>,
+    /// The workspace's fair-share usage, divided by its weight.
     workspace_usage: u64,
     user_usage: u64,
     job: JobId,
 }
 
-/// The groups within queues of one priority.
+/// The ranks among the jobs of queues with equal priority, highest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
     /// Jobs that aging has promoted, for one task each.
@@ -31,23 +36,24 @@ pub(crate) enum Tier {
     /// Jobs of workspaces that use less than their guarantee.
     Guaranteed,
     Normal,
-    /// Candidates for shortest-first backfill, with their span.
+    /// Candidates for shortest-first backfill, with the milliseconds that they may occupy
+    /// resources.
     Deferred(u64),
 }
 
 impl Precedence {
-    /// The order by priorities and submission alone, which repairs and spares follow.
-    pub(crate) fn fixed(view: &State, id: JobId) -> Precedence {
-        let job = &view.jobs[id];
-        let queue = Reverse(view.queues[job.queue].set.priority);
-        let priority = Reverse(job.plan.priority);
+    /// The precedence by priorities and submission order alone, which repairs and spares follow.
+    pub(crate) fn fixed(view: &State, job_id: JobId) -> Precedence {
+        let job = &view.jobs[job_id];
+        let queue_priority = Reverse(view.queues[job.queue].set.priority);
+        let job_priority = Reverse(job.plan.priority);
         Precedence {
-            queue,
+            queue: queue_priority,
             tier: Tier::Normal,
-            priority,
+            priority: job_priority,
             workspace_usage: 0,
             user_usage: 0,
-            job: id,
+            job: job_id,
         }
     }
 }
@@ -62,13 +68,15 @@ pub(crate) struct Turn {
     pub(crate) is_single: bool,
 }
 
+/// The jobs of one lane (see [`LaneKey`]) that still get a turn.
 struct Lane<'a> {
     key: LaneKey,
     is_fair: bool,
-    /// The families that have had no turn: the first, and the others.
+    /// The first family that has had no turn.
     head: Option<(&'a Position, &'a Head)>,
+    /// The families after `next_family`.
     heads: btree_map::Iter<'a, Position, Head>,
-    /// Further classes of the other families, and jobs of classes that were put back.
+    /// Further classes of families that have had a turn, and jobs that get another turn.
     rest: BTreeMap<Position, Head>,
 }
 
@@ -81,12 +89,12 @@ impl Lane<'_> {
     }
 
     fn pop(&mut self) -> Option<Head> {
-        let (&position, &first) = self.first()?;
-        if self.head.is_some_and(|(head, _)| *head == position) {
+        let (&position, &family_head) = self.first()?;
+        if self.head.is_some_and(|(next_position, _)| *next_position == position) {
             self.head = self.heads.next();
         }
         self.rest.remove(&position);
-        Some(first)
+        Some(family_head)
     }
 }
 
@@ -97,31 +105,34 @@ struct Remainder {
     class: ClassKey,
     /// The first jobs of the remaining classes all come after this job.
     after: JobId,
-    /// Classes of this length or more get no turn.
+    /// Classes of this duration or longer get no turn.
     too_long: Option<Length>,
 }
 
 impl Remainder {
-    fn includes(&self, (job, length): (JobId, Length)) -> bool {
-        job > self.after && self.too_long.is_none_or(|limit| !length.is_at_least(limit))
+    fn includes(&self, (job_id, duration): (JobId, Length)) -> bool {
+        job_id > self.after && self.too_long.is_none_or(|limit| !duration.is_at_least(limit))
     }
 }
 
-/// Yields the turns of all queues that start tasks.
+/// Yields the turns of the pending jobs of all queues that start tasks.
 pub(crate) struct Order<'a> {
     view: &'a State,
     classes: &'a JobClasses,
     lanes: Vec<Lane<'a>>,
-    /// Lanes by a precedence that may be outdated. It can only have become later.
+    /// Lane indexes by precedence. An entry may be outdated, but a lane's true precedence can only
+    /// be later.
     ranking: BinaryHeap<Reverse<(Precedence, usize)>>,
-    /// The lane of the last turn, which is not in the ranking.
+    /// The index of the last turn's lane, which is not in the ranking; `None` after a promoted or
+    /// deferred turn.
     current: Option<usize>,
-    /// Promoted and deferred jobs.
+    /// The turns of promoted and deferred jobs, which are outside the lanes.
     others: BTreeMap<Precedence, (ClassKey, Option<Remainder>)>,
     /// The remaining classes of the last turn's family.
     remainder: Option<Remainder>,
     /// The users whose promotion is used up.
     promoted: BTreeSet<AccountKey>,
+    /// The fair-share usage of workspaces and users, including this round's placements.
     usage: BTreeMap<AccountKey, u64>,
     /// The usage of workspaces that have a guarantee, including this round's placements.
     guaranteed: BTreeMap<HoldingKey, Holding>,
@@ -130,16 +141,19 @@ pub(crate) struct Order<'a> {
 }
 
 impl<'a> Order<'a> {
-    /// `watched`: a job that gets a turn even if its class leaves the round.
+    /// `explained_job` gets a turn even if the rest of its class is skipped.
     pub(crate) fn new(
         classes: &'a JobClasses,
         view: &'a State,
         now_ms: u64,
-        watched: Option<JobId>,
+        explained_job: Option<JobId>,
     ) -> Order<'a> {
-        let queues = view.queues.iter().filter(|(_, queue)| queue.set.policy().fair_share);
-        let fair: BTreeSet<i32> = queues.map(|(_, queue)| queue.set.priority).collect();
-        let keys = view.sharing.entitlements.iter().map(|(id, _)| HoldingKey::Workspace(*id));
+        let fair_share_queues =
+            view.queues.iter().filter(|(_, queue)| queue.set.policy().fair_share);
+        let fair_share_priorities: BTreeSet<i32> =
+            fair_share_queues.map(|(_, queue)| queue.set.priority).collect();
+        let guaranteed_keys =
+            view.sharing.entitlements.iter().map(|(id, _)| HoldingKey::Workspace(*id));
         let mut order = Order {
             view,
             classes,
@@ -150,51 +164,72 @@ impl<'a> Order<'a> {
             remainder: None,
             promoted: BTreeSet::new(),
             usage: BTreeMap::new(),
-            guaranteed: keys.map(|key| (key, view.holdings.get(key))).collect(),
+            guaranteed: guaranteed_keys.map(|key| (key, view.holdings.get(key))).collect(),
             next_promotion_ms: None,
         };
-        let watched = watched.map(|id| (id, ClassKey::of(id, &view.jobs[id])));
+        let explained_job = explained_job.map(|id| (id, ClassKey::of(id, &view.jobs[id])));
         for (key, heads) in &classes.lanes {
             let queue = &view.queues[key.queue].set;
             if !queue.starts {
                 continue;
             }
-            let is_fair = fair.contains(&queue.priority) && !mutant!("usage_ignored");
-            for account in accounts(key).into_iter().filter(|_| is_fair) {
+            let uses_fair_share =
+                fair_share_priorities.contains(&queue.priority) && !mutant!("usage_ignored");
+            for account in accounts(key).into_iter().filter(|_| uses_fair_share) {
                 order.usage.entry(account).or_insert_with(|| view.sharing.usage(account, now_ms));
             }
-            let own = watched.iter().filter(|(_, class)| class.lane == *key);
-            let rest =
-                own.map(|&(id, class)| (class.position(id), Head { class, has_more: false }));
-            let rest = rest.collect();
-            let mut later = heads.iter();
-            order.lanes.push(Lane { key: *key, is_fair, head: later.next(), heads: later, rest });
+            let explained_in_lane = explained_job.iter().filter(|(_, class)| class.lane == *key);
+            let requeued = explained_in_lane
+                .map(|&(id, class)| (class.position(id), Head { class, has_more: false }));
+            let requeued = requeued.collect();
+            let mut later_families = heads.iter();
+            let next_family = later_families.next();
+            order.lanes.push(Lane {
+                key: *key,
+                is_fair: uses_fair_share,
+                head: next_family,
+                heads: later_families,
+                rest: requeued,
+            });
             order.rank(order.lanes.len() - 1);
             order.promote(key, heads, now_ms);
         }
         order
     }
 
-    /// Aging: once in each period, a user's oldest job that has waited so long goes first.
+    /// Aging: queues a promoted turn for each class head of a lane that has waited a whole period
+    /// since its submission and its user's last promotion. The oldest of them goes first.
     fn promote(&mut self, lane: &LaneKey, heads: &BTreeMap<Position, Head>, now_ms: u64) {
         let period_ms = self.view.queues[lane.queue].set.policy().promotes_after_ms();
         let Some(period_ms) = period_ms.filter(|_| !mutant!("never_promoted")) else { return };
-        let last_ms = self.view.sharing.account(accounts(lane)[1]).promoted_ms;
+        let last_promoted_at_ms = self.view.sharing.account(user_account(lane)).promoted_ms;
         let view = self.view;
         let classes = self.classes;
-        let due_ms = |job: JobId| view.jobs[job].submitted.cluster_ms.max(last_ms) + period_ms;
+        let due_at_ms = |job_id: JobId| {
+            view.jobs[job_id].submitted.cluster_ms.max(last_promoted_at_ms) + period_ms
+        };
         // Job ids rise with the time of submission.
-        let Some(first_ms) = heads.keys().map(|(_, job)| *job).min().map(due_ms) else { return };
-        if first_ms > now_ms {
-            return self.wake_at(first_ms);
+        let Some(first_due_at_ms) = heads.keys().map(|(_, job_id)| *job_id).min().map(due_at_ms)
+        else {
+            return;
+        };
+        if first_due_at_ms > now_ms {
+            return self.wake_at(first_due_at_ms);
         }
         for Head { class, .. } in heads.values() {
-            for (&job, &length) in classes.family(class).iter().flat_map(|family| &family.heads) {
-                if due_ms(job) > now_ms {
-                    self.wake_at(due_ms(job));
+            for (&job_id, &duration) in
+                classes.family(class).iter().flat_map(|family| &family.heads)
+            {
+                if due_at_ms(job_id) > now_ms {
+                    self.wake_at(due_at_ms(job_id));
                     break;
                 }
-                self.push_other(job, ClassKey { length, ..*class }, Tier::Promoted, None);
+                self.push_other(
+                    job_id,
+                    ClassKey { length: duration, ..*class },
+                    Tier::Promoted,
+                    None,
+                );
             }
         }
     }
@@ -205,111 +240,121 @@ impl<'a> Order<'a> {
 
     fn push_other(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         class: ClassKey,
         tier: Tier,
         new_remainder: Option<Remainder>,
     ) {
         let precedence =
-            Precedence { tier, priority: Reverse(0), ..Precedence::fixed(self.view, job) };
+            Precedence { tier, priority: Reverse(0), ..Precedence::fixed(self.view, job_id) };
         let (_, remainder) = self.others.entry(precedence).or_insert((class, None));
         *remainder = remainder.or(new_remainder);
     }
 
-    /// Queues the next class of the last turn's family.
+    /// Queues the next class of the last turn's family. Returns `None` if there is no such class.
     fn continue_family(&mut self) -> Option<()> {
         let remainder = self.remainder.take()?;
-        let Some(lane) = self.current else {
+        let Some(lane_index) = self.current else {
             return self.defer_family(remainder, Bound::Excluded(remainder.class.length));
         };
         let heads = self.classes.family(&remainder.class)?.heads.range(remainder.after..);
-        let (job, length) =
-            heads.map(|(job, length)| (*job, *length)).find(|head| remainder.includes(*head))?;
-        let class = ClassKey { length, ..remainder.class };
-        self.lanes[lane].rest.insert(class.position(job), Head { class, has_more: true });
+        let (job_id, duration) = heads
+            .map(|(job_id, duration)| (*job_id, *duration))
+            .find(|head| remainder.includes(*head))?;
+        let class = ClassKey { length: duration, ..remainder.class };
+        self.lanes[lane_index].rest.insert(class.position(job_id), Head { class, has_more: true });
         Some(())
     }
 
+    /// Queues a deferred turn for the shortest remaining class of a family, from the duration
+    /// `from` on. Returns `None` if there is no such class.
     fn defer_family(&mut self, remainder: Remainder, from: Bound<Length>) -> Option<()> {
-        let (job, length) = self
+        let (job_id, duration) = self
             .classes
             .family(&remainder.class)?
             .by_length(from)
             .find(|head| remainder.includes(*head))?;
-        let class = ClassKey { length, ..remainder.class };
+        let class = ClassKey { length: duration, ..remainder.class };
         self.push_other(
-            job,
+            job_id,
             class,
-            Tier::Deferred(length.span_ms),
+            Tier::Deferred(duration.span_ms),
             Some(Remainder { class, ..remainder }),
         );
         Some(())
     }
 
-    /// Skips the classes of the last turn's family that have at least this length.
-    pub(crate) fn skip_from(&mut self, length: Length) {
+    /// Skips the classes of the last turn's family that have at least this duration.
+    pub(crate) fn skip_from(&mut self, duration: Length) {
         self.remainder =
-            self.remainder.map(|remainder| Remainder { too_long: Some(length), ..remainder });
+            self.remainder.map(|remainder| Remainder { too_long: Some(duration), ..remainder });
     }
 
-    fn precedence(&self, lane: usize) -> Option<Precedence> {
-        let (&(priority, job), _) = self.lanes[lane].first()?;
-        let Lane { key, is_fair, .. } = self.lanes[lane];
+    /// The current precedence of a lane's first job; `None` if the lane is empty.
+    fn precedence(&self, lane_index: usize) -> Option<Precedence> {
+        let (&(priority, job_id), _) = self.lanes[lane_index].first()?;
+        let Lane { key, is_fair: uses_fair_share, .. } = self.lanes[lane_index];
         let entitlement = self.view.sharing.entitlement(key.workspace);
         let amounts = Amounts { cpu_milli: 1, ..Amounts::ZERO };
-        let least = Holding { amounts, gpu_parts: 1, ..Holding::default() };
-        let running = self.guaranteed.get(&HoldingKey::Workspace(key.workspace));
-        let is_guaranteed =
-            running.is_some_and(|running| entitlement.covers(&running.plus(&least), key.uses_gpus));
-        let [workspace, user] =
-            accounts(&key).map(|account| if is_fair { self.usage[&account] } else { 0 });
+        let smallest_usage = Holding { amounts, gpu_parts: 1, ..Holding::default() };
+        let usage = self.guaranteed.get(&HoldingKey::Workspace(key.workspace));
+        let is_guaranteed = usage
+            .is_some_and(|usage| entitlement.covers(&usage.plus(&smallest_usage), key.uses_gpus));
+        let [workspace_usage, user_usage] =
+            accounts(&key).map(|account| if uses_fair_share { self.usage[&account] } else { 0 });
         Some(Precedence {
             queue: Reverse(self.view.queues[key.queue].set.priority),
             tier: if is_guaranteed { Tier::Guaranteed } else { Tier::Normal },
             priority: if mutant!("priority_ignored") { Reverse(0) } else { priority },
-            workspace_usage: workspace.saturating_mul(1_024) / u64::from(entitlement.weight),
-            user_usage: user,
-            job,
+            workspace_usage: workspace_usage.saturating_mul(USAGE_SCALE)
+                / u64::from(entitlement.weight),
+            user_usage,
+            job: job_id,
         })
     }
 
-    fn rank(&mut self, lane: usize) {
-        let precedence = self.precedence(lane);
-        self.ranking.extend(precedence.map(|precedence| Reverse((precedence, lane))));
+    fn rank(&mut self, lane_index: usize) {
+        let precedence = self.precedence(lane_index);
+        self.ranking.extend(precedence.map(|precedence| Reverse((precedence, lane_index))));
     }
 
-    /// The next turn. Its class leaves the round unless it is put back.
+    /// Returns the next turn. The other jobs of its class get no turn unless the caller uses
+    /// [`TurnOrder::continue_class`].
     pub(crate) fn pop(&mut self) -> Option<Turn> {
         self.continue_family();
-        if let Some(lane) = self.current.take() {
-            self.rank(lane);
+        if let Some(lane_index) = self.current.take() {
+            self.rank(lane_index);
         }
         loop {
-            let first = self.ranking.peek().map(|Reverse((precedence, _))| *precedence);
-            let other = self.others.first_entry();
-            if let Some(other) =
-                other.filter(|entry| first.is_none_or(|first| *entry.key() < first))
+            let first_ranked = self.ranking.peek().map(|Reverse((precedence, _))| *precedence);
+            let extra_turn = self.others.first_entry();
+            if let Some(extra_turn) =
+                extra_turn.filter(|entry| first_ranked.is_none_or(|ranked| *entry.key() < ranked))
             {
-                let (Precedence { job, tier, .. }, (class, remainder)) = other.remove_entry();
+                let (Precedence { job, tier, .. }, (class, remainder)) = extra_turn.remove_entry();
                 self.remainder = remainder;
-                let is_single = tier == Tier::Promoted;
-                if is_single && self.promoted.contains(&accounts(&class.lane)[1]) {
+                let is_for_one_gang = tier == Tier::Promoted;
+                if is_for_one_gang && self.promoted.contains(&user_account(&class.lane)) {
                     continue;
                 }
-                return Some(Turn { job, class, tier, is_single });
+                return Some(Turn { job, class, tier, is_single: is_for_one_gang });
             }
             let Reverse((precedence, lane_index)) = self.ranking.pop()?;
-            if let Some(later) = self.precedence(lane_index).filter(|now| *now != precedence) {
-                self.ranking.push(Reverse((later, lane_index)));
+            if let Some(updated) =
+                self.precedence(lane_index).filter(|current| *current != precedence)
+            {
+                self.ranking.push(Reverse((updated, lane_index)));
                 continue;
             }
             self.current = Some(lane_index);
             let lane = &mut self.lanes[lane_index];
             let Precedence { job, tier, .. } = precedence;
-            let Head { class, has_more } = lane.pop()?;
-            self.remainder = has_more.then_some(Remainder { class, after: job, too_long: None });
-            let is_single = (lane.is_fair || tier == Tier::Guaranteed) && !self.ranking.is_empty();
-            return Some(Turn { job, class, tier, is_single });
+            let Head { class, has_more: has_more_classes } = lane.pop()?;
+            self.remainder =
+                has_more_classes.then_some(Remainder { class, after: job, too_long: None });
+            let is_for_one_gang =
+                (lane.is_fair || tier == Tier::Guaranteed) && !self.ranking.is_empty();
+            return Some(Turn { job, class, tier, is_single: is_for_one_gang });
         }
     }
 
@@ -320,7 +365,7 @@ impl<'a> Order<'a> {
                 let head = Head { class: turn.class, has_more: false };
                 self.lanes[lane_index].rest.insert(turn.class.position(turn.job), head);
             }
-            // Its regular turn is still to come.
+            // The promoted job still has its regular turn ahead.
             (None, Tier::Promoted) => {}
             (None, tier) => self.push_other(turn.job, turn.class, tier, None),
         }
@@ -333,7 +378,8 @@ impl<'a> Order<'a> {
         }
     }
 
-    /// Moves the rest of a family behind all others of its queue's priority, shortest first.
+    /// Moves a turn and the rest of its family behind all other jobs of queues with the same
+    /// priority, shortest first.
     pub(crate) fn defer(&mut self, turn: Turn) {
         self.push_other(turn.job, turn.class, Tier::Deferred(turn.class.length.span_ms), None);
         if let Some(remainder) = self.remainder.take() {
@@ -343,19 +389,24 @@ impl<'a> Order<'a> {
 
     /// Uses up the promotion of a turn's owner for this round.
     pub(crate) fn end_promotion(&mut self, turn: Turn) {
-        self.promoted.insert(accounts(&turn.class.lane)[1]);
+        self.promoted.insert(user_account(&turn.class.lane));
     }
 
-    /// Adds a placement to its accounts.
-    pub(crate) fn charge(&mut self, payers: &Payers, placed: &Holding) {
-        for account in [(payers.workspace, None), (payers.workspace, Some(payers.owner))] {
-            self.usage.entry(account).and_modify(|sum| *sum = sum.saturating_add(cost(placed)));
+    /// Adds a placement's usage to the accounts of its workspace and its user.
+    pub(crate) fn charge(&mut self, subjects: &Payers, usage: &Holding) {
+        for account in [(subjects.workspace, None), (subjects.workspace, Some(subjects.owner))] {
+            self.usage.entry(account).and_modify(|sum| *sum = sum.saturating_add(cost(usage)));
         }
-        let workspace = self.guaranteed.entry(HoldingKey::Workspace(payers.workspace));
-        workspace.and_modify(|sum| *sum = sum.plus(placed));
+        let workspace_usage = self.guaranteed.entry(HoldingKey::Workspace(subjects.workspace));
+        workspace_usage.and_modify(|sum| *sum = sum.plus(usage));
     }
 }
 
+/// The fair-share accounts of a lane's workspace and of its user.
 fn accounts(lane: &LaneKey) -> [AccountKey; 2] {
-    [(lane.workspace, None), (lane.workspace, Some(lane.owner))]
+    [(lane.workspace, None), user_account(lane)]
+}
+
+fn user_account(lane: &LaneKey) -> AccountKey {
+    (lane.workspace, Some(lane.owner))
 }

@@ -1,8 +1,8 @@
-//! The request of a job class, and its options: the pools, zones and GPU models that could serve
-//! it.
+//! The placement request of a task, and its **options**: the combinations of pool, zone and GPU
+//! model that could serve it.
 //!
-//! All shares of a gang are in one pool and have GPUs of one model. `auto` amounts depend on the
-//! pool, so demands do too.
+//! All assignments of a gang are in one pool and have GPUs of one model. `auto` amounts depend on
+//! the pool, so each option has its own demands.
 
 use crate::free_nodes::NodeKind;
 use crate::savings::Savings;
@@ -18,16 +18,20 @@ use yard_core::provision::{Capacity, CapacityOrder};
 use yard_core::sharing::Window;
 use yard_core::state::{Excess, Failures, Holding, Holdings, Job, Node, Payers, State};
 
-/// The request of one task of a class.
+/// The index of the first group of a task shape, which is the only group of most jobs.
+pub(crate) const FIRST_GROUP: usize = 0;
+
+/// Everything that decides where one task may be placed.
 pub(crate) struct PlacementRequest<'a> {
     pub(crate) view: &'a State,
-    /// The shape to place. For a repair it may have fewer nodes than `job_shape`.
+    /// The task shape to place. For a repair it may have fewer nodes than `full_shape`.
     pub(crate) shape: &'a Shape,
+    /// The task shape of the whole gang.
     pub(crate) job_shape: &'a Shape,
     pub(crate) capacity_order: CapacityOrder,
     /// Pools of the queue; empty: any.
     pub(crate) queue_pools: &'a [PoolId],
-    /// When an attempt that starts now ends at the latest.
+    /// When an attempt that starts now would reach its time limit; `None`: no limit.
     pub(crate) ends_ms: Option<u64>,
     /// When that attempt would have released its resources; `u64::MAX`: unknown.
     pub(crate) release_ms: u64,
@@ -36,16 +40,17 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) clearance_ms: u64,
     /// The request's task count in quotas: 0 for additional nodes of a running attempt.
     pub(crate) tasks: u64,
-    /// Nodes that a group already has.
+    /// Nodes that a group cannot get because it already has them, each with the group's index.
     pub(crate) excluded: BTreeSet<(NodeId, u8)>,
     pub(crate) payers: Payers,
     /// Whether labels, names or capabilities of nodes matter.
     pub(crate) has_node_selector: bool,
-    /// The groups, those that are hard to place first.
+    /// The indexes of the groups, the hardest to place first: most GPUs, then most CPUs.
     pub(crate) group_order: Vec<usize>,
     /// Nodes that are avoided as long as others are free, since attempts of the job failed there.
     pub(crate) avoided: Vec<NodeId>,
-    /// The name of the only node on which the job's tasks fail. It is not used while others exist.
+    /// The name of the only node on which the job's tasks fail. That node is not used while others
+    /// could run the job.
     pub(crate) bad_node: Option<&'a str>,
     /// The names of nodes that lack a required path which other nodes have.
     pub(crate) lacking: Vec<&'a str>,
@@ -53,7 +58,7 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) missed_path: bool,
     /// The nodes that have cached the job's data.
     pub(crate) savings: Savings,
-    /// Nodes that are tried first, each for one group, such as a repair's surviving nodes.
+    /// Nodes that are tried first, such as a repair's surviving nodes, each with a group index.
     pub(crate) preferred: Vec<(NodeId, u8)>,
     /// The surviving nodes of all repairs. The task avoids them, except for its own.
     pub(crate) reserved: Option<&'a BTreeSet<NodeId>>,
@@ -67,9 +72,9 @@ pub(crate) struct PoolOption<'a> {
     pub(crate) pool: PoolId,
     /// None: all zones together.
     pub(crate) zone: Option<Zone>,
-    /// None for a gang without GPUs.
+    /// `None` for a gang without GPUs.
     pub(crate) model: Option<String>,
-    /// The demand of one share of each group in this pool.
+    /// The demand of one assignment in this pool, by group index.
     pub(crate) demands: Vec<Demand<'a>>,
     /// The minimum quota usage of the smallest gang.
     pub(crate) least: Holding,
@@ -95,20 +100,20 @@ impl<'a> PlacementRequest<'a> {
         PlacementRequest::of(view, job, view.shapes.get(job.shape), now_ms)
     }
 
-    /// The request of a job in one of its shapes.
+    /// The request of a job in one of its task shapes.
     pub(crate) fn of(
         view: &'a State,
         job: &Job,
         shape: &'a Shape,
         now_ms: u64,
     ) -> PlacementRequest<'a> {
-        let mut order: Vec<usize> = (0..shape.groups.len()).collect();
-        let cpus = |group: &yard_core::job::Group| group.auto_amounts(&[]).cpu_milli;
-        order.sort_by_key(|index| {
+        let mut group_order: Vec<usize> = (0..shape.groups.len()).collect();
+        let cpu_milli_of = |group: &yard_core::job::Group| group.auto_amounts(&[]).cpu_milli;
+        group_order.sort_by_key(|index| {
             let group = &shape.groups[*index];
-            (Reverse(group.gpus.parts()), Reverse(cpus(group)), *index)
+            (Reverse(group.gpus.parts()), Reverse(cpu_milli_of(group)), *index)
         });
-        let place = &shape.place;
+        let selector = &shape.place;
         PlacementRequest {
             view,
             shape,
@@ -122,13 +127,13 @@ impl<'a> PlacementRequest<'a> {
             tasks: 1,
             excluded: BTreeSet::new(),
             payers: State::payers(job),
-            has_node_selector: !(place.labels.is_empty()
-                && place.exclude_nodes.is_empty()
-                && place.only_nodes.is_empty()
-                && place.within.is_none()
-                && place.needs.is_none()
-                && place.spot.is_none()),
-            group_order: order,
+            has_node_selector: !(selector.labels.is_empty()
+                && selector.exclude_nodes.is_empty()
+                && selector.only_nodes.is_empty()
+                && selector.within.is_none()
+                && selector.needs.is_none()
+                && selector.spot.is_none()),
+            group_order,
             avoided: Vec::new(),
             bad_node: None,
             lacking: Vec::new(),
@@ -140,21 +145,27 @@ impl<'a> PlacementRequest<'a> {
         }
     }
 
-    /// Adds a job's required paths, and the nodes that it avoids because it failed there.
+    /// Like [`PlacementRequest::with_required_paths`], and also avoids the nodes on which the job
+    /// has failed.
     pub(crate) fn avoiding(self, view: &'a State, now_ms: u64, job: &Job) -> PlacementRequest<'a> {
         let request = self.with_needs(view, job);
         let Some(failures) = &job.failures else { return request };
-        let bad_node = job.bad_node(now_ms).and_then(|id| view.nodes.get(id));
-        let avoided = failures.all().iter().map(|failure| failure.node).collect();
-        PlacementRequest { avoided, bad_node: bad_node.map(|node| &*node.name), ..request }
+        let failing_node = job.bad_node(now_ms).and_then(|id| view.nodes.get(id));
+        let avoided_nodes = failures.all().iter().map(|failure| failure.node).collect();
+        PlacementRequest {
+            avoided: avoided_nodes,
+            bad_node: failing_node.map(|node| &*node.name),
+            ..request
+        }
     }
 
     /// Excludes the nodes that lack a job's required directories or programs.
     pub(crate) fn with_needs(self, view: &'a State, job: &Job) -> PlacementRequest<'a> {
-        let lacking = view.lacking(job);
-        let lacking = lacking.iter().filter_map(|(id, _)| Some(&*view.nodes.get(*id)?.name));
+        let lacking_nodes = view.lacking(job);
+        let node_names =
+            lacking_nodes.iter().filter_map(|(id, _)| Some(&*view.nodes.get(*id)?.name));
         let missed_path = !view.managed_pools.is_empty() && has_missed_path(job);
-        PlacementRequest { lacking: lacking.collect(), missed_path, ..self }
+        PlacementRequest { lacking: node_names.collect(), missed_path, ..self }
     }
 
     /// Whether the node selector and the job's exclusions allow a node of a permitted pool.
@@ -166,17 +177,18 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// Whether the task avoids a node as long as others are free.
-    pub(crate) fn avoids(&self, id: NodeId) -> bool {
-        let is_reserved = self.reserved.is_some_and(|reserved| reserved.contains(&id));
-        self.avoided.contains(&id) || is_reserved && !self.is_preferred(id)
+    pub(crate) fn avoids(&self, node_id: NodeId) -> bool {
+        let is_survivor = self.reserved.is_some_and(|survivors| survivors.contains(&node_id));
+        self.avoided.contains(&node_id) || is_survivor && !self.is_preferred(node_id)
     }
 
     /// Whether a node is tried before others.
-    pub(crate) fn is_preferred(&self, id: NodeId) -> bool {
-        self.preferred.iter().any(|(node, _)| *node == id)
+    pub(crate) fn is_preferred(&self, node_id: NodeId) -> bool {
+        self.preferred.iter().any(|(preferred_id, _)| *preferred_id == node_id)
     }
 
-    /// The node's value of the `within` label, which all nodes of the gang must share.
+    /// The node's topology domain: its value of the `within` label, which must be the same for all
+    /// nodes of the gang. `None` if the job has no such label.
     pub(crate) fn domain_of<'n>(&self, node: &'n Node) -> Option<&'n str> {
         self.shape.place.within.as_ref().and_then(|level| fit::label_of(node, level))
     }
@@ -184,12 +196,12 @@ impl<'a> PlacementRequest<'a> {
     /// Whether nodes of a kind belong to an option, and are neither drained nor reserved for others
     /// while the attempt may run.
     pub(crate) fn may_use(&self, kind: &NodeKind, option: &PoolOption<'_>) -> bool {
-        let excludes = |window: &Window| {
+        let excludes_job = |window: &Window| {
             window.excludes(self.payers.workspace, self.now_ms, self.clearance_ms)
         };
         option.includes(kind)
             && kind.lasts_until(self.ends_ms)
-            && !kind.reserved.iter().any(excludes)
+            && !kind.reserved.iter().any(excludes_job)
     }
 
     /// Whether nodes of a kind are reserved for the job's workspace now.
@@ -199,8 +211,8 @@ impl<'a> PlacementRequest<'a> {
         })
     }
 
-    pub(crate) fn excludes(&self, id: NodeId, group: usize) -> bool {
-        self.excluded.contains(&(id, group as u8))
+    pub(crate) fn excludes(&self, node_id: NodeId, group_index: usize) -> bool {
+        self.excluded.contains(&(node_id, group_index as u8))
     }
 
     /// Whether the job has no order of preference among GPU models.
@@ -208,47 +220,57 @@ impl<'a> PlacementRequest<'a> {
         self.shape.groups.iter().all(|group| group.gpus.models.is_empty())
     }
 
-    /// The pools in order of preference.
+    /// The pools that the job and its queue allow, in order of preference.
     pub(crate) fn pools(&self, view: &State) -> Vec<PoolId> {
-        let known = |pool: &PoolId| view.pools.get(*pool).is_some();
+        let is_known = |pool: &PoolId| view.pools.get(*pool).is_some();
         let pools: Vec<PoolId> = if self.queue_pools.is_empty() {
             view.pools.iter().map(|(id, _)| id).collect()
         } else {
-            self.queue_pools.iter().copied().filter(known).collect()
+            self.queue_pools.iter().copied().filter(is_known).collect()
         };
-        let only = self.shape.pool;
-        let mut pools: Vec<PoolId> =
-            pools.into_iter().filter(|pool| only.is_none_or(|only| only == *pool)).collect();
+        let required_pool = self.shape.pool;
+        let mut pools: Vec<PoolId> = pools
+            .into_iter()
+            .filter(|pool| required_pool.is_none_or(|required_pool| required_pool == *pool))
+            .collect();
         if !view.managed_pools.is_empty() {
             pools.sort_by_key(|pool| capacity_rank(view, self.capacity_order, *pool));
         }
         pools
     }
 
-    /// The models in order of preference: the first group with GPUs that names some decides.
+    /// The GPU models in order of preference, which the first group that names models decides.
+    /// `None` stands for nodes without GPUs.
     fn models(&self, kinds: &[NodeKind]) -> Vec<Option<String>> {
-        let groups = self.shape.groups.iter().filter(|group| group.gpus.count != GpuCount::None);
-        let lists: Vec<&[String]> = groups.map(|group| group.gpus.models.as_slice()).collect();
-        if lists.is_empty() && !self.shape.exclusive {
+        let gpu_groups =
+            self.shape.groups.iter().filter(|group| group.gpus.count != GpuCount::None);
+        let model_lists: Vec<&[String]> =
+            gpu_groups.map(|group| group.gpus.models.as_slice()).collect();
+        if model_lists.is_empty() && !self.shape.exclusive {
             return vec![None];
         }
-        let suits_all =
-            |model: &&String| lists.iter().all(|list| list.is_empty() || list.contains(model));
-        if let Some(named) = lists.iter().find(|list| !list.is_empty()) {
-            return named.iter().filter(suits_all).cloned().map(Some).collect();
+        let suits_all = |model: &&String| {
+            model_lists.iter().all(|list| list.is_empty() || list.contains(model))
+        };
+        if let Some(named_models) = model_lists.iter().find(|list| !list.is_empty()) {
+            return named_models.iter().filter(suits_all).cloned().map(Some).collect();
         }
-        let present = kinds.iter().filter(|kind| !kind.members.is_empty());
-        let present =
-            present.flat_map(|kind| kind.gpu_runs().map(|(device, _)| device.model.as_str()));
-        let shapes = self.view.managed_pools.iter().flat_map(|(_, pool)| pool.known_resources());
-        let orderable = shapes.filter(|shape| shape.gpus > 0).map(|shape| &*shape.gpu_model);
-        let present: BTreeSet<&str> = present.chain(orderable).collect();
+        let present_kinds = kinds.iter().filter(|kind| !kind.members.is_empty());
+        let present_models =
+            present_kinds.flat_map(|kind| kind.gpu_runs().map(|(device, _)| device.model.as_str()));
+        let machine_resources =
+            self.view.managed_pools.iter().flat_map(|(_, pool)| pool.known_resources());
+        let orderable_models = machine_resources
+            .filter(|resources| resources.gpus > 0)
+            .map(|resources| &*resources.gpu_model);
+        let models: BTreeSet<&str> = present_models.chain(orderable_models).collect();
         // An exclusive job that requests no GPUs tries nodes without GPUs first.
         // A repair keeps the nodes of its groups without GPUs even while no node has a healthy GPU.
         // A managed pool needs an option even then, so that the forecast explains what it lacks.
         let needs_option = self.is_repair || !self.view.managed_pools.is_empty();
-        let no_model = (lists.is_empty() || needs_option && present.is_empty()).then_some(None);
-        no_model.into_iter().chain(present.into_iter().map(|model| Some(model.into()))).collect()
+        let no_model =
+            (model_lists.is_empty() || needs_option && models.is_empty()).then_some(None);
+        no_model.into_iter().chain(models.into_iter().map(|model| Some(model.into()))).collect()
     }
 
     /// The options that quotas and budgets allow for the smallest size of the gang.
@@ -256,10 +278,10 @@ impl<'a> PlacementRequest<'a> {
         &self,
         view: &State,
         kinds: &[NodeKind],
-        holdings: &Holdings,
+        quotas: &Holdings,
     ) -> PoolOptions<'a> {
         let mut result = PoolOptions { options: Vec::new(), over_quota: None };
-        let mut allowed = Vec::new();
+        let mut options_without_model = Vec::new();
         for pool in self.pools(view) {
             if view.exhausted_budget(pool, Some(self.payers.workspace)).is_some() {
                 continue;
@@ -267,29 +289,41 @@ impl<'a> PlacementRequest<'a> {
             let groups = self.shape.groups.iter();
             let demands: Vec<_> =
                 groups.map(|group| Demand::of(self.shape, group, &view.pools[pool])).collect();
-            let least = least_holding(self.shape, &demands);
-            match holdings.excess(&self.payers, &least) {
+            let min_usage = least_holding(self.shape, &demands);
+            match quotas.excess(&self.payers, &min_usage) {
                 None if view.managed_pools.is_empty() => {
-                    allowed.push(PoolOption { pool, zone: None, model: None, demands, least });
+                    options_without_model.push(PoolOption {
+                        pool,
+                        zone: None,
+                        model: None,
+                        demands,
+                        least: min_usage,
+                    });
                 }
                 None => {
                     for zone in zones::choices(view, kinds, pool, self.job_shape) {
                         let demands = demands.clone();
-                        allowed.push(PoolOption { pool, zone, model: None, demands, least });
+                        options_without_model.push(PoolOption {
+                            pool,
+                            zone,
+                            model: None,
+                            demands,
+                            least: min_usage,
+                        });
                     }
                 }
                 Some(excess) => {
-                    result.over_quota.get_or_insert(OverQuota { excess, requested: least });
+                    result.over_quota.get_or_insert(OverQuota { excess, requested: min_usage });
                 }
             }
         }
-        if allowed.is_empty() {
+        if options_without_model.is_empty() {
             return result;
         }
         for model in self.models(kinds) {
-            let option =
-                |pool: &PoolOption<'a>| PoolOption { model: model.clone(), ..pool.clone() };
-            result.options.extend(allowed.iter().map(option));
+            let with_model =
+                |option: &PoolOption<'a>| PoolOption { model: model.clone(), ..option.clone() };
+            result.options.extend(options_without_model.iter().map(with_model));
         }
         if !view.managed_pools.is_empty() {
             result
@@ -309,9 +343,9 @@ impl PoolOption<'_> {
 
 impl PoolOptions<'_> {
     /// Removes the options in which one more task would now exceed a quota.
-    pub(crate) fn retain_within_quota(&mut self, holdings: &Holdings, payers: &Payers) {
+    pub(crate) fn retain_within_quota(&mut self, quotas: &Holdings, subjects: &Payers) {
         let over_quota = &mut self.over_quota;
-        self.options.retain(|option| match holdings.excess(payers, &option.least) {
+        self.options.retain(|option| match quotas.excess(subjects, &option.least) {
             None => true,
             Some(excess) => {
                 over_quota.get_or_insert(OverQuota { excess, requested: option.least });
@@ -333,24 +367,27 @@ pub(crate) fn capacity_rank(view: &State, order: CapacityOrder, pool: PoolId) ->
 
 /// Whether the next task of a job, or a recent attempt of it, did not find a path.
 fn has_missed_path(job: &Job) -> bool {
-    let Some(needs) = &job.plan.needs else { return false };
-    let next = job.tasks.queued().next().and_then(|(_, status)| status.cause);
-    let failed = job.failures.iter().flat_map(Failures::all).map(|failure| failure.cause);
-    next.into_iter().chain(failed).any(|cause| needs.missed(cause).is_some())
+    let Some(required_paths) = &job.plan.needs else { return false };
+    let next_task_cause = job.tasks.queued().next().and_then(|(_, status)| status.cause);
+    let failure_causes = job.failures.iter().flat_map(Failures::all).map(|failure| failure.cause);
+    next_task_cause
+        .into_iter()
+        .chain(failure_causes)
+        .any(|cause| required_paths.missed(cause).is_some())
 }
 
 /// The minimum quota usage of the smallest gang. Exclusive nodes may count for more.
 fn least_holding(shape: &Shape, demands: &[Demand<'_>]) -> Holding {
-    let mut holding = Holding { tasks: 1, ..Holding::default() };
+    let mut usage = Holding { tasks: 1, ..Holding::default() };
     for (group, demand) in shape.groups.iter().zip(demands) {
-        let nodes = u64::from(group.nodes_min);
-        let times = |amount: u64| amount.saturating_mul(nodes);
+        let node_count = u64::from(group.nodes_min);
+        let on_all_nodes = |amount: u64| amount.saturating_mul(node_count);
         let Amounts { cpu_milli, memory_bytes, disk_bytes } = demand.amounts;
-        let sum = &mut holding.amounts;
-        sum.cpu_milli = sum.cpu_milli.saturating_add(times(cpu_milli));
-        sum.memory_bytes = sum.memory_bytes.saturating_add(times(memory_bytes));
-        sum.disk_bytes = sum.disk_bytes.saturating_add(times(disk_bytes));
-        holding.gpu_parts = holding.gpu_parts.saturating_add(times(demand.gpus.parts()));
+        let sum = &mut usage.amounts;
+        sum.cpu_milli = sum.cpu_milli.saturating_add(on_all_nodes(cpu_milli));
+        sum.memory_bytes = sum.memory_bytes.saturating_add(on_all_nodes(memory_bytes));
+        sum.disk_bytes = sum.disk_bytes.saturating_add(on_all_nodes(disk_bytes));
+        usage.gpu_parts = usage.gpu_parts.saturating_add(on_all_nodes(demand.gpus.parts()));
     }
-    holding
+    usage
 }

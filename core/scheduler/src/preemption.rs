@@ -15,14 +15,17 @@ use yard_core::mutant;
 use yard_core::sharing::{Preemption, Standing};
 use yard_core::state::{Holding, HoldingKey, State};
 
-/// The parts of a machine that several tasks share. Every number up to 16 divides it.
+/// The denominator for the fraction of a machine that one task needs. Every number up to 16 divides
+/// it.
 const MACHINE_PARTS: usize = 720_720;
 
 /// The running attempts of preemptible jobs. Part of the cache.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VictimIndex {
-    /// Sorted by the time since which their work is unsaved. The last value is their start.
+    /// The attempts of each profile, as (time since which the work is unsaved, allocation, start
+    /// time).
     running: BTreeMap<Standing, BTreeSet<(u64, AllocationId, u64)>>,
+    /// The attempts that are being stopped, whether preemptible or not.
     stopping: BTreeSet<AllocationId>,
 }
 
@@ -31,25 +34,29 @@ impl VictimIndex {
         self.running.is_empty()
     }
 
-    pub(crate) fn insert(&mut self, view: &State, id: AllocationId) {
-        let Some(allocation) = view.allocations.get(id) else { return };
+    pub(crate) fn insert(&mut self, view: &State, allocation_id: AllocationId) {
+        let Some(allocation) = view.allocations.get(allocation_id) else { return };
         let job = &view.jobs[allocation.job];
         if allocation.cause.is_some() {
-            self.stopping.insert(id);
+            self.stopping.insert(allocation_id);
         } else if view.is_preemptible(job) {
-            let alike = self.running.entry(job.standing()).or_default();
-            alike.insert((allocation.unsaved_since_ms(), id, allocation.started_ms()));
+            let attempts = self.running.entry(job.standing()).or_default();
+            attempts.insert((
+                allocation.unsaved_since_ms(),
+                allocation_id,
+                allocation.started_ms(),
+            ));
         }
     }
 
-    pub(crate) fn remove(&mut self, view: &State, id: AllocationId) {
-        let Some(allocation) = view.allocations.get(id) else { return };
-        let standing = view.jobs[allocation.job].standing();
-        self.stopping.remove(&id);
-        let Some(alike) = self.running.get_mut(&standing) else { return };
-        alike.remove(&(allocation.unsaved_since_ms(), id, allocation.started_ms()));
-        if alike.is_empty() {
-            self.running.remove(&standing);
+    pub(crate) fn remove(&mut self, view: &State, allocation_id: AllocationId) {
+        let Some(allocation) = view.allocations.get(allocation_id) else { return };
+        let profile = view.jobs[allocation.job].standing();
+        self.stopping.remove(&allocation_id);
+        let Some(attempts) = self.running.get_mut(&profile) else { return };
+        attempts.remove(&(allocation.unsaved_since_ms(), allocation_id, allocation.started_ms()));
+        if attempts.is_empty() {
+            self.running.remove(&profile);
         }
     }
 }
@@ -58,6 +65,7 @@ impl VictimIndex {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rights {
     standing: Standing,
+    /// Whether the task fits within its workspace's guaranteed quota.
     is_guaranteed: bool,
     /// Whether attempts of the task's own workspace are exempt.
     exempts_own_workspace: bool,
@@ -68,7 +76,7 @@ pub(crate) struct Rights {
 pub(crate) struct Evictions {
     pub(crate) decided: Vec<Preemption>,
     pub(crate) victims: BTreeSet<AllocationId>,
-    /// How many nodes the searches have priced.
+    /// How many nodes the searches for victims have examined.
     pub(crate) nodes_priced: Cell<usize>,
     /// When the next attempt that a task could preempt reaches its minimum run time.
     pub(crate) next_ms: Cell<Option<u64>>,
@@ -81,265 +89,336 @@ pub(crate) struct Evictions {
 }
 
 impl Evictions {
-    fn count_leaving(&mut self, view: &State, id: AllocationId) {
-        let allocation = &view.allocations[id];
+    fn count_leaving(&mut self, view: &State, allocation_id: AllocationId) {
+        let allocation = &view.allocations[allocation_id];
         let sum = self.leaving.entry(view.jobs[allocation.job].workspace).or_default();
         *sum = sum.plus(&allocation.holding());
     }
 }
 
 impl Round<'_> {
-    /// Starts the tasks whose victims have stopped, and holds the resources of the others.
+    /// Starts the preempting tasks whose victims have stopped, and holds the resources of those
+    /// that still wait.
     pub(crate) fn resume_preemptions(&mut self) {
         let view = self.view;
-        self.cache.victims.stopping.iter().for_each(|id| self.evictions.count_leaving(view, *id));
-        let stored = || view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
-        // All holds first, so that no task takes what was freed for a later one.
-        let holds: Vec<_> =
-            stored().map(|preemption| self.ledger.hold(self.stored_hold(preemption))).collect();
-        for (preemption, hold) in stored().zip(holds) {
-            let id = preemption.job;
+        self.cache
+            .victims
+            .stopping
+            .iter()
+            .for_each(|allocation_id| self.evictions.count_leaving(view, *allocation_id));
+        let stored_preemptions =
+            || view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
+        // Add all holds first, so that no task takes resources that were freed for a later one.
+        let hold_ids: Vec<_> = stored_preemptions()
+            .map(|preemption| self.ledger.hold(self.stored_hold(preemption)))
+            .collect();
+        for (preemption, hold_id) in stored_preemptions().zip(hold_ids) {
+            let job_id = preemption.job;
             let job = &view.jobs[preemption.job];
-            let shares = self.ledger.roll_back(hold);
-            if self.backlog(id).startable() == 0 {
+            let assignments = self.ledger.roll_back(hold_id);
+            if self.backlog(job_id).startable() == 0 {
                 continue;
             }
-            let shape = self.next_shape(id);
+            let shape = self.next_shape(job_id);
             let mut request =
                 PlacementRequest::of(view, job, &shape, self.now_ms).with_needs(view, job);
-            request.preferred = shares.iter().map(|share| (share.node, share.group)).collect();
+            request.preferred =
+                assignments.iter().map(|assignment| (assignment.node, assignment.group)).collect();
             let mut options = self.options(&request);
             if let Some(gang) = self.choose(&request, &mut options) {
-                self.start(id, &request, &options.options[gang.option], gang);
+                self.start(job_id, &request, &options.options[gang.option], gang);
             } else {
-                self.hold_freed(id, &request, shares);
+                self.hold_freed(job_id, &request, assignments);
             }
         }
     }
 
+    /// Rebuilds the hold of a preemption that an earlier round decided.
     fn stored_hold(&self, preemption: &Preemption) -> Hold {
         let shape = &self.view.jobs[preemption.job].plan.shape;
-        let usable = preemption.shares.iter().filter(|share| self.ledger.is_open(share.node));
-        let shares = usable.map(|&ShareChoice { node, group, gpus }| {
-            let record = &self.view.nodes[node];
-            let demand =
-                Demand::of(shape, &shape.groups[usize::from(group)], &self.view.pools[record.pool]);
-            HeldShare { node, group, amounts: demand.amounts_on(record), gpus }
-        });
-        Hold::new(preemption.job, HoldKind::Preemption, shares.collect())
+        let open_assignments =
+            preemption.shares.iter().filter(|assignment| self.ledger.is_open(assignment.node));
+        let assignments =
+            open_assignments.map(|&ShareChoice { node: node_id, group: group_index, gpus }| {
+                let node = &self.view.nodes[node_id];
+                let demand = Demand::of(
+                    shape,
+                    &shape.groups[usize::from(group_index)],
+                    &self.view.pools[node.pool],
+                );
+                HeldShare {
+                    node: node_id,
+                    group: group_index,
+                    amounts: demand.amounts_on(node),
+                    gpus,
+                }
+            });
+        Hold::new(preemption.job, HoldKind::Preemption, assignments.collect())
     }
 
-    fn hold_freed(&mut self, job: JobId, request: &PlacementRequest<'_>, shares: Vec<HeldShare>) {
-        self.claim_quota_share(job, &request.payers, &holding_of(&shares));
-        self.ledger.hold(Hold::new(job, HoldKind::Preemption, shares));
-        self.progress.entry(job).or_default().held += 1;
+    /// Holds the resources that a preemption frees for a job, and claims the job's quota.
+    fn hold_freed(
+        &mut self,
+        job_id: JobId,
+        request: &PlacementRequest<'_>,
+        assignments: Vec<HeldShare>,
+    ) {
+        self.claim_quota_share(job_id, &request.payers, &holding_of(&assignments));
+        self.ledger.hold(Hold::new(job_id, HoldKind::Preemption, assignments));
+        self.progress.entry(job_id).or_default().held += 1;
     }
 
     /// Chooses victims for one task of a job. Returns whether the task now has a hold.
     pub(crate) fn preempt(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> bool {
-        let Some(Clearing { victims, shares, .. }) = self.find_victims(job, request, options)
+        let Some(Clearing { victims, shares: assignments, .. }) =
+            self.find_victims(job_id, request, options)
         else {
             return false;
         };
         if !victims.is_empty() {
-            victims.iter().for_each(|id| self.evictions.count_leaving(self.view, *id));
+            victims
+                .iter()
+                .for_each(|allocation_id| self.evictions.count_leaving(self.view, *allocation_id));
             self.evictions.victims.extend(&victims);
-            let choice = |&HeldShare { node, group, gpus, .. }| ShareChoice { node, group, gpus };
-            let switches =
-                self.progress.get(&job).is_some_and(|progress| progress.alternative.is_some());
-            let revision = self.view.jobs[job].revision + u32::from(switches);
-            let shares = shares.iter().map(choice).collect();
+            let to_choice = |&HeldShare { node, group: group_index, gpus, .. }| ShareChoice {
+                node,
+                group: group_index,
+                gpus,
+            };
+            let switches_shape =
+                self.progress.get(&job_id).is_some_and(|progress| progress.alternative.is_some());
+            let revision = self.view.jobs[job_id].revision + u32::from(switches_shape);
+            let assignments = assignments.iter().map(to_choice).collect();
             self.evictions.decided.push(Preemption {
-                job,
+                job: job_id,
                 revision,
-                shares,
+                shares: assignments,
                 victims,
                 until_ms: None,
             });
         }
-        self.hold_freed(job, request, shares);
+        self.hold_freed(job_id, request, assignments);
         true
     }
 
-    /// The cheapest clearing in any pool that quotas allow.
+    /// The cheapest set of victims in any pool that quotas allow.
     pub(crate) fn find_victims(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> Option<Clearing> {
-        let standing =
-            Standing { uses_gpus: request.shape.uses_gpus(), ..self.view.jobs[job].standing() };
-        let clearings = options.iter().filter_map(|option| {
-            let is_possible = self.has_victims(standing, &option.least)
+        let profile =
+            Standing { uses_gpus: request.shape.uses_gpus(), ..self.view.jobs[job_id].standing() };
+        let victim_sets = options.iter().filter_map(|option| {
+            let is_possible = self.has_victims(profile, &option.least)
                 && self.quota_projected.excess(&request.payers, &option.least).is_none()
                 && self.could_start(request, option);
-            let rights = is_possible.then(|| self.rights(standing, &option.least))?;
-            let clearing = self.clearing(request, option, rights)?;
+            let rights = is_possible.then(|| self.rights(profile, &option.least))?;
+            let mut victim_set = self.clearing(request, option, rights)?;
             // Exclusive nodes may be larger than the job's request.
-            let actual = self.rights(standing, &holding_of(&clearing.shares));
-            let clearing =
-                if actual == rights { clearing } else { self.clearing(request, option, actual)? };
-            let clearing = if self.could_cycle(job, standing, &clearing) {
-                self.clearing(request, option, Rights { exempts_own_workspace: true, ..actual })?
-            } else {
-                clearing
-            };
+            let actual_rights = self.rights(profile, &holding_of(&victim_set.shares));
+            if actual_rights != rights {
+                victim_set = self.clearing(request, option, actual_rights)?;
+            }
+            if self.could_cycle(job_id, profile, &victim_set) {
+                let restricted_rights = Rights { exempts_own_workspace: true, ..actual_rights };
+                victim_set = self.clearing(request, option, restricted_rights)?;
+            }
             let excess =
-                self.quota_projected.excess(&request.payers, &holding_of(&clearing.shares));
-            excess.is_none().then_some(clearing)
+                self.quota_projected.excess(&request.payers, &holding_of(&victim_set.shares));
+            excess.is_none().then_some(victim_set)
         });
-        clearings.min_by_key(|clearing| clearing.loss)
+        victim_sets.min_by_key(|victim_set| victim_set.loss)
     }
 
-    /// Whether a job would replace guaranteed work of its workspace by borrowed work, while a job
-    /// waits that may preempt it for that. The first victim would then reclaim the guarantee, and
-    /// the three would preempt each other forever.
-    fn could_cycle(&self, job: JobId, own: Standing, clearing: &Clearing) -> bool {
+    /// Whether a preemption could start an endless cycle. That needs three jobs: this job replaces
+    /// guaranteed work of its own workspace and then exceeds the guarantee; a waiting job of
+    /// another workspace may therefore preempt it; and the first victim then reclaims the guarantee
+    /// from that job.
+    fn could_cycle(&self, job_id: JobId, profile: Standing, victim_set: &Clearing) -> bool {
         let view = self.view;
-        let empty = Holding::default();
-        let victims = clearing.victims.iter().map(|id| &view.allocations[*id]);
-        let mut victims = victims.filter(|victim| view.jobs[victim.job].workspace == own.workspace);
-        let leaving = self.evictions.leaving.get(&own.workspace).unwrap_or(&empty);
-        let running = self.quota_used.get(HoldingKey::Workspace(own.workspace)).minus(leaving);
-        let remaining = victims.clone().fold(running, |sum, victim| sum.minus(&victim.holding()));
-        let after = remaining.plus(&holding_of(&clearing.shares));
-        let entitlement = view.sharing.entitlement(own.workspace);
+        let no_usage = Holding::default();
+        let victims =
+            victim_set.victims.iter().map(|allocation_id| &view.allocations[*allocation_id]);
+        let mut own_workspace_victims =
+            victims.filter(|victim| view.jobs[victim.job].workspace == profile.workspace);
+        let stopping_usage = self.evictions.leaving.get(&profile.workspace).unwrap_or(&no_usage);
+        let running_usage =
+            self.quota_used.get(HoldingKey::Workspace(profile.workspace)).minus(stopping_usage);
+        let usage_without_victims = own_workspace_victims
+            .clone()
+            .fold(running_usage, |sum, victim| sum.minus(&victim.holding()));
+        let usage_after = usage_without_victims.plus(&holding_of(&victim_set.shares));
+        let entitlement = view.sharing.entitlement(profile.workspace);
         let lanes = self.cache.job_classes.lanes.values();
-        let waiting = lanes.filter_map(|heads| Some(heads.values().next()?.class.standing()));
-        view.is_preemptible(&view.jobs[job])
-            && victims.any(|victim| {
+        let waiting_profiles =
+            lanes.filter_map(|heads| Some(heads.values().next()?.class.standing()));
+        view.is_preemptible(&view.jobs[job_id])
+            && own_workspace_victims.any(|victim| {
                 entitlement.covers(
-                    &remaining.plus(&victim.holding()),
+                    &usage_without_victims.plus(&victim.holding()),
                     view.jobs[victim.job].standing().uses_gpus,
                 )
             })
-            && waiting.filter(|other| other.workspace != own.workspace).any(|other| {
-                let used = view.holdings.get(HoldingKey::Workspace(other.workspace));
+            && waiting_profiles.filter(|other| other.workspace != profile.workspace).any(|other| {
+                let other_usage = view.holdings.get(HoldingKey::Workspace(other.workspace));
                 let may_reclaim =
-                    view.sharing.entitlement(other.workspace).covers(&used, other.uses_gpus);
-                view.may_preempt(other, may_reclaim, own, &after)
+                    view.sharing.entitlement(other.workspace).covers(&other_usage, other.uses_gpus);
+                view.may_preempt(other, may_reclaim, profile, &usage_after)
             })
     }
 
-    /// For how many of `tasks` tasks the managed pools are about to provide machines.
+    /// Returns for how many of `task_count` tasks the managed pools are about to provide machines,
+    /// and sets those machines aside so that later tasks do not count on them.
     pub(crate) fn tasks_awaiting_machines(
         &mut self,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
-        tasks: u32,
+        task_count: u32,
     ) -> u32 {
-        let mut unserved = tasks as usize;
-        let hardest = request.group_order[0];
+        let mut unserved_tasks = task_count as usize;
+        let hardest_group = request.group_order[0];
         for option in options {
-            if unserved == 0 || !self.could_grow(request, option) {
+            if unserved_tasks == 0 || !self.could_grow(request, option) {
                 continue;
             }
-            let free = self.candidates(request, option, hardest);
-            let free = free.filter(|id| self.has_room(request, option, hardest, *id)).count();
-            let per_machine = self
-                .capable_nodes(request, option, hardest)
-                .min_by_key(|(id, _)| *id)
+            let candidates = self.candidates(request, option, hardest_group);
+            let free_nodes = candidates
+                .filter(|node_id| self.has_room(request, option, hardest_group, *node_id))
+                .count();
+            let tasks_per_machine = self
+                .capable_nodes(request, option, hardest_group)
+                .min_by_key(|(node_id, _)| *node_id)
                 .map_or(1, |(_, node)| {
-                    let room = FreeResources::when_empty(node);
-                    NodeOffer { node, room: Some(&room) }.places_at(option, hardest).max(1) as usize
+                    let available = FreeResources::when_empty(node);
+                    NodeOffer { node, room: Some(&available) }
+                        .places_at(option, hardest_group)
+                        .max(1) as usize
                 });
-            let missing = (request.shape.nodes_min() as usize).saturating_sub(free).max(1);
-            let to_come = self.machines_to_come(option.pool) * MACHINE_PARTS;
-            let awaited = self.evictions.awaited.entry(option.pool).or_default();
-            let unclaimed = to_come.saturating_sub(*awaited);
-            if unclaimed.div_ceil(MACHINE_PARTS) < missing {
+            let missing_nodes =
+                (request.shape.nodes_min() as usize).saturating_sub(free_nodes).max(1);
+            let future_parts = self.machines_to_come(option.pool) * MACHINE_PARTS;
+            let awaited_parts = self.evictions.awaited.entry(option.pool).or_default();
+            let unclaimed_parts = future_parts.saturating_sub(*awaited_parts);
+            if unclaimed_parts.div_ceil(MACHINE_PARTS) < missing_nodes {
                 continue;
             }
-            let parts = missing * (MACHINE_PARTS / per_machine).max(1);
-            let served = unserved.min(unclaimed / parts);
-            *awaited += served * parts;
-            unserved -= served;
+            let parts_per_task = missing_nodes * (MACHINE_PARTS / tasks_per_machine).max(1);
+            let served_tasks = unserved_tasks.min(unclaimed_parts / parts_per_task);
+            *awaited_parts += served_tasks * parts_per_task;
+            unserved_tasks -= served_tasks;
         }
-        tasks - unserved as u32
+        task_count - unserved_tasks as u32
     }
 
-    fn rights(&self, standing: Standing, requested: &Holding) -> Rights {
+    /// The rights of a task that would add `requested` to its workspace's usage.
+    fn rights(&self, profile: Standing, requested: &Holding) -> Rights {
         let total =
-            self.quota_projected.get(HoldingKey::Workspace(standing.workspace)).plus(requested);
-        let entitlement = self.view.sharing.entitlement(standing.workspace);
+            self.quota_projected.get(HoldingKey::Workspace(profile.workspace)).plus(requested);
+        let entitlement = self.view.sharing.entitlement(profile.workspace);
         let is_guaranteed =
-            entitlement.covers(&total, standing.uses_gpus) && !mutant!("guarantee_not_reclaimed");
-        Rights { standing, is_guaranteed, exempts_own_workspace: false }
+            entitlement.covers(&total, profile.uses_gpus) && !mutant!("guarantee_not_reclaimed");
+        Rights { standing: profile, is_guaranteed, exempts_own_workspace: false }
     }
 
-    /// Whether a task with the quota usage `least` could preempt any attempt in the cluster.
-    pub(crate) fn has_victims(&mut self, standing: Standing, least: &Holding) -> bool {
-        let underway = self.view.sharing.preemptions.len() + self.evictions.decided.len();
-        if !self.view.queues[standing.queue].set.policy().preempts || underway >= PREEMPTIONS_MAX {
+    /// Whether a task with the quota usage `min_usage` could preempt any attempt in the cluster.
+    /// Caches the answer for the round.
+    pub(crate) fn has_victims(&mut self, profile: Standing, min_usage: &Holding) -> bool {
+        let underway_count = self.view.sharing.preemptions.len() + self.evictions.decided.len();
+        if !self.view.queues[profile.queue].set.policy().preempts
+            || underway_count >= PREEMPTIONS_MAX
+        {
             return false;
         }
-        let rights = self.rights(standing, least);
-        if let Some(known) = self.evictions.has_victims.get(&rights) {
-            return *known;
+        let rights = self.rights(profile, min_usage);
+        if let Some(cached) = self.evictions.has_victims.get(&rights) {
+            return *cached;
         }
-        let has_any = self.exposed_lists(rights).any(|(_, mut list)| list.next().is_some());
+        let has_any = self.exposed_lists(rights).any(|(_, mut attempts)| attempts.next().is_some());
         *self.evictions.has_victims.entry(rights).or_insert(has_any)
     }
 
-    /// Whether `rights` allow preempting an attempt with the standing `victim`. `taken` is the
-    /// usage that the victim's workspace already loses to this task.
-    pub(crate) fn may_preempt(&self, rights: Rights, victim: Standing, taken: &Holding) -> bool {
-        let leaving = self.evictions.leaving.get(&victim.workspace).copied().unwrap_or_default();
-        let total = self.view.holdings.get(HoldingKey::Workspace(victim.workspace));
-        let total = total.minus(&leaving).minus(taken);
+    /// Whether `rights` allow preempting an attempt with the profile `victim`. `already_preempted`
+    /// is the usage that the victim's workspace already loses to this task.
+    pub(crate) fn may_preempt(
+        &self,
+        rights: Rights,
+        victim: Standing,
+        already_preempted: &Holding,
+    ) -> bool {
+        let stopping_usage =
+            self.evictions.leaving.get(&victim.workspace).copied().unwrap_or_default();
+        let workspace_usage = self.view.holdings.get(HoldingKey::Workspace(victim.workspace));
+        let workspace_usage = workspace_usage.minus(&stopping_usage).minus(already_preempted);
         !(rights.exempts_own_workspace && victim.workspace == rights.standing.workspace)
-            && self.view.may_preempt(rights.standing, rights.is_guaranteed, victim, &total)
+            && self.view.may_preempt(
+                rights.standing,
+                rights.is_guaranteed,
+                victim,
+                &workspace_usage,
+            )
     }
 
-    /// The attempts that a task may preempt now, the most recently saved first. For a task with
-    /// GPUs, those without come last.
+    /// The attempts that a task may preempt now, the most recent checkpoint first. For a task with
+    /// GPUs, attempts without GPUs come last.
     pub(crate) fn exposed(&self, rights: Rights) -> impl Iterator<Item = AllocationId> {
-        let (is_useful, mut lists): (Vec<_>, Vec<_>) = self
+        let (is_useful_by_list, mut lists): (Vec<_>, Vec<_>) = self
             .exposed_lists(rights)
             .map(|(victim, list)| (victim.uses_gpus || !rights.standing.uses_gpus, list))
             .unzip();
-        let count = lists.len();
-        let mut head = move |list_index: usize| {
-            Some((is_useful[list_index], lists[list_index].next()?, list_index))
+        let list_count = lists.len();
+        let mut next_of_list = move |list_index: usize| {
+            Some((is_useful_by_list[list_index], lists[list_index].next()?, list_index))
         };
-        let mut heads: BinaryHeap<_> = (0..count).filter_map(&mut head).collect();
+        let mut heads: BinaryHeap<_> = (0..list_count).filter_map(&mut next_of_list).collect();
         std::iter::from_fn(move || {
-            let (_, (_, id), list_index) = heads.pop()?;
-            heads.extend(head(list_index));
-            Some(id)
+            let (_, (_, allocation_id), list_index) = heads.pop()?;
+            heads.extend(next_of_list(list_index));
+            Some(allocation_id)
         })
     }
 
-    /// The preemptible attempts by standing, each with the time since which its work is unsaved.
+    /// The attempts that a task may preempt now, by profile, each with the time since which its
+    /// work is unsaved. Iterating also records when the next attempt reaches its minimum run time.
     fn exposed_lists(
         &self,
         rights: Rights,
     ) -> impl Iterator<Item = (Standing, impl Iterator<Item = (u64, AllocationId)>)> {
-        let by_standing = self.cache.victims.running.iter();
-        let by_standing = by_standing
+        let by_profile = self.cache.victims.running.iter();
+        let by_profile = by_profile
             .filter(move |(victim, _)| self.may_preempt(rights, **victim, &Holding::default()));
-        by_standing.map(move |(victim, attempts)| {
+        by_profile.map(move |(victim, attempts)| {
             let min_run_ms = self.view.queues[victim.queue].set.policy().min_run_ms;
-            let next_ms = &self.evictions.next_ms;
-            let ready = attempts.iter().rev().filter(move |(.., started_ms)| {
-                let later_ms =
-                    Some(started_ms.saturating_add(min_run_ms)).filter(|ms| *ms > self.now_ms);
-                next_ms.set(later_ms.into_iter().chain(next_ms.get()).min());
-                later_ms.is_none() || mutant!("min_run_ignored")
+            let next_preemptible_at_ms = &self.evictions.next_ms;
+            let preemptible = attempts.iter().rev().filter(move |(.., started_at_ms)| {
+                let protected_until_ms = Some(started_at_ms.saturating_add(min_run_ms))
+                    .filter(|until_ms| *until_ms > self.now_ms);
+                next_preemptible_at_ms
+                    .set(protected_until_ms.into_iter().chain(next_preemptible_at_ms.get()).min());
+                protected_until_ms.is_none() || mutant!("min_run_ignored")
             });
-            (*victim, ready.map(|&(unsaved_ms, id, _)| (unsaved_ms, id)))
+            (
+                *victim,
+                preemptible
+                    .map(|&(unsaved_since_ms, allocation_id, _)| (unsaved_since_ms, allocation_id)),
+            )
         })
     }
 }
 
-fn holding_of(shares: &[HeldShare]) -> Holding {
-    shares.iter().fold(Holding { tasks: 1, ..Holding::default() }, |sum, share| {
-        sum.plus(&Holding { amounts: share.amounts, gpu_parts: share.gpus.total_parts(), ..sum })
+/// The quota usage of one task with these assignments.
+fn holding_of(assignments: &[HeldShare]) -> Holding {
+    assignments.iter().fold(Holding { tasks: 1, ..Holding::default() }, |sum, assignment| {
+        sum.plus(&Holding {
+            amounts: assignment.amounts,
+            gpu_parts: assignment.gpus.total_parts(),
+            ..sum
+        })
     })
 }

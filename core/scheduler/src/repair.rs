@@ -1,5 +1,5 @@
-//! Repairs: a gang that lost nodes is served before the queues, gets its surviving nodes, and holds
-//! its shares of them until it has found replacements (docs/adr/0048).
+//! Repairs: a gang that lost nodes is served before the queues. It gets its surviving nodes, and
+//! holds its resources there until it has found replacements (docs/adr/0048).
 //!
 //! Repairs have their turns in the order of their jobs. A repair that can start only with the
 //! surviving nodes of a later one takes them, so two repairs never deadlock. A repair gets no more
@@ -7,7 +7,7 @@
 
 use crate::hold::{Hold, HoldKind};
 use crate::order::Precedence;
-use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
+use crate::placement_request::{FIRST_GROUP, PlacementRequest, PoolOption, PoolOptions};
 use crate::round::{Round, StopReason};
 use crate::select::Gang;
 use crate::timeline::Moment;
@@ -20,24 +20,24 @@ use yard_core::fit::Demand;
 use yard_core::job::Shape;
 use yard_core::state::{Holdings, Job, Phase, Repair, State};
 
-/// Why a repair has to wait.
+/// Why a repair has to wait, and which nodes it has and needs.
 #[derive(Clone, Debug)]
 pub(crate) struct Shortage {
     pub(crate) stop: StopReason,
-    /// Nodes that each group needs to start now.
+    /// How many nodes each group needs to start now.
     pub(crate) needed: Vec<u32>,
-    /// The usable surviving nodes, each with its group.
+    /// The usable surviving nodes, each with its group index.
     pub(crate) surviving: Vec<(NodeId, u8)>,
     /// The surviving nodes that are full, for example because an earlier repair took them.
     full: Vec<(NodeId, u8)>,
-    /// How many of `surviving` have no room until the last attempt's processes have exited.
+    /// How many of `usable_survivors` are free only once the last attempt's processes have exited.
     pub(crate) reaping: u32,
     /// The pool, zone and GPU model of the surviving nodes; none if the repair holds nothing.
     pub(crate) home: Option<HomePool>,
 }
 
 impl Shortage {
-    /// The nodes on which the repair holds shares, each with its group.
+    /// The nodes on which the repair holds resources, each with its group index.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, u8)> {
         self.surviving.iter().chain(&self.full).copied()
     }
@@ -45,8 +45,9 @@ impl Shortage {
     /// The number of nodes that each group lacks.
     pub(crate) fn missing(&self) -> impl Iterator<Item = u32> {
         (0u8..).zip(&self.needed).map(|(index, needed)| {
-            let surviving = self.surviving.iter().filter(|(_, group)| *group == index).count();
-            needed.saturating_sub(u32::try_from(surviving).unwrap_or(u32::MAX))
+            let survivor_count =
+                self.surviving.iter().filter(|(_, group_index)| *group_index == index).count();
+            needed.saturating_sub(u32::try_from(survivor_count).unwrap_or(u32::MAX))
         })
     }
 }
@@ -82,7 +83,7 @@ pub(crate) fn turn_of(view: &State, task: TaskId) -> (Precedence, TaskIndex) {
 }
 
 impl Round<'_> {
-    /// Gives every repair its turn.
+    /// Gives every repair its turn, and then holds replacements for the repairs that wait.
     pub(crate) fn repair_all(&mut self) {
         // Replacements are held only after all turns. Otherwise a repair would hold another one's
         // surviving nodes while other nodes are free.
@@ -91,90 +92,100 @@ impl Round<'_> {
         }
     }
 
-    /// Places each repair, or reserves its surviving nodes. Returns the repairs in their order.
+    /// Places each repair, or holds its surviving nodes. Returns the repairs in their order.
     pub(crate) fn repair_turns(&mut self) -> Vec<TaskId> {
         let view = self.view;
         if view.repairs.is_empty() {
             return Vec::new();
         }
-        let starts = |task: &TaskId| view.queues[view.jobs[task.job].queue].set.starts;
-        let mut order: Vec<_> = view.repairs.iter().filter(|(task, _)| starts(task)).collect();
-        order.sort_by_key(|(task, _)| turn_of(view, **task));
-        let nodes = order.iter().flat_map(|(_, repair)| repair.nodes(0));
-        let reserved: BTreeSet<NodeId> = nodes.map(|(node, _)| node).collect();
-        for (task, repair) in &order {
-            match self.repair(**task, repair, &reserved) {
+        let is_queue_open = |task: &TaskId| view.queues[view.jobs[task.job].queue].set.starts;
+        let mut repairs: Vec<_> =
+            view.repairs.iter().filter(|(task, _)| is_queue_open(task)).collect();
+        repairs.sort_by_key(|(task, _)| turn_of(view, **task));
+        let survivors = repairs.iter().flat_map(|(_, repair)| repair.nodes(FIRST_GROUP as u8));
+        let repair_survivors: BTreeSet<NodeId> = survivors.map(|(node_id, _)| node_id).collect();
+        for (task, repair) in &repairs {
+            match self.repair(**task, repair, &repair_survivors) {
                 Some(shortage) => drop(self.shortages.insert(**task, shortage)),
                 None => self.placed_repairs.push(**task),
             }
         }
-        order.into_iter().map(|(task, _)| *task).collect()
+        repairs.into_iter().map(|(task, _)| *task).collect()
     }
 
     /// Summarizes a job's repairs in this round.
-    pub(crate) fn job_repairs(&self, id: JobId, job: &Job) -> JobRepairs {
+    pub(crate) fn job_repairs(&self, job_id: JobId, job: &Job) -> JobRepairs {
         let mut repairs = JobRepairs::default();
         if self.view.repairs.is_empty() {
             return repairs;
         }
-        for (index, _) in self.view.repairs_of(id) {
+        for (index, _) in self.view.repairs_of(job_id) {
             if is_queued(job, index) {
                 repairs.queued.push(index);
             } else {
                 repairs.in_backoff += 1;
             }
-            repairs.placed += u32::from(self.placed_repairs.contains(&TaskId { job: id, index }));
+            repairs.placed +=
+                u32::from(self.placed_repairs.contains(&TaskId { job: job_id, index }));
         }
         repairs
     }
 
-    /// Places a task, or holds its surviving nodes and returns why it waits.
+    /// Places a task and returns `None`, or holds its surviving nodes and returns why it waits.
     fn repair(
         &mut self,
         task: TaskId,
         repair: &Repair,
-        reserved: &BTreeSet<NodeId>,
+        repair_survivors: &BTreeSet<NodeId>,
     ) -> Option<Shortage> {
         self.spend(repair.shares.len() as u64);
         let view = self.view;
         let job = &self.view.jobs[task.job];
-        let usual = PlacementRequest::new(view, job, self.now_ms);
-        let usual = usual.avoiding(view, self.now_ms, job);
-        let usual = PlacementRequest { bad_node: None, is_repair: true, ..usual };
-        let (mut shortage, shape) = self.assess_repair(job, repair, &usual);
-        let running = job.allocations.saturating_add(self.job_repairs(task.job, job).placed);
+        let base_request = PlacementRequest::new(view, job, self.now_ms);
+        let base_request = base_request.avoiding(view, self.now_ms, job);
+        let base_request = PlacementRequest { bad_node: None, is_repair: true, ..base_request };
+        let (mut shortage, shape) = self.assess_repair(job, repair, &base_request);
+        let running_count = job.allocations.saturating_add(self.job_repairs(task.job, job).placed);
         let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
-        if running_max.is_some_and(|max| running >= max) {
+        if running_max.is_some_and(|max| running_count >= max) {
             return Some(Shortage { stop: StopReason::Throttle, ..shortage });
         }
-        let preferred = shortage.surviving.clone();
-        let mut request =
-            PlacementRequest { shape: &shape, preferred, reserved: Some(reserved), ..usual };
+        let preferred_nodes = shortage.surviving.clone();
+        let mut request = PlacementRequest {
+            shape: &shape,
+            preferred: preferred_nodes,
+            reserved: Some(repair_survivors),
+            ..base_request
+        };
         request.avoided.extend(&self.cache.at_risk);
         request
             .avoided
-            .retain(|node| shortage.surviving.iter().all(|(survivor, _)| survivor != node));
+            .retain(|node_id| shortage.surviving.iter().all(|(survivor, _)| survivor != node_id));
         let mut options = request.options(view, &self.ledger.kinds, &self.quota_used_or_claimed);
-        let usable_survivors = |option: &PoolOption<'_>| {
+        let count_usable_survivors = |option: &PoolOption<'_>| {
             let survivors = shortage.surviving.iter();
             survivors
-                .filter(|(node, group)| self.is_usable(*node, *group, &request, option))
+                .filter(|(node_id, group_index)| {
+                    self.is_usable(*node_id, *group_index, &request, option)
+                })
                 .count()
         };
-        options.options.sort_by_cached_key(|option| Reverse(usable_survivors(option)));
+        options.options.sort_by_cached_key(|option| Reverse(count_usable_survivors(option)));
         // If two gangs had shares on one node, the later repair waits with the earlier one.
-        let is_held_up = shortage.reaping > 0
-            || repair.nodes(0).any(|(node, _)| {
-                self.ledger.is_held(node) && shortage.full.iter().any(|(full, _)| *full == node)
+        let awaits_reaping = shortage.reaping > 0
+            || repair.nodes(FIRST_GROUP as u8).any(|(node_id, _)| {
+                self.ledger.is_held(node_id)
+                    && shortage.full.iter().any(|(full_id, _)| *full_id == node_id)
             });
-        let waits = !is_queued(job, task.index) || is_held_up && self.now_ms < repair.reaped_ms();
-        if !waits {
+        let must_wait =
+            !is_queued(job, task.index) || awaits_reaping && self.now_ms < repair.reaped_ms();
+        if !must_wait {
             request.savings = self.find_savings(task.job, job, &request, &options);
             if let Some((gang, demands)) = self.choose_repaired_gang(&mut request, &mut options) {
                 self.allocate(&request, &demands, &gang);
                 let tasks = vec![TaskRange::one(task.index)];
-                let shares = shares_in_rank_order(repair, &gang);
-                self.placements.push(Placement { job: task.job, tasks, shares });
+                let assignments = shares_in_rank_order(repair, &gang);
+                self.placements.push(Placement { job: task.job, tasks, shares: assignments });
                 return None;
             }
         }
@@ -186,15 +197,15 @@ impl Round<'_> {
                 let model = option.model.clone();
                 shortage.home = Some(HomePool { pool: option.pool, zone, model });
             }
-            (None, Some(over)) => {
-                shortage.stop = self.stop_at_quota(task.job, &request, &over);
+            (None, Some(over_quota)) => {
+                shortage.stop = self.stop_at_quota(task.job, &request, &over_quota);
             }
             (None, None) => {}
         }
         Some(shortage)
     }
 
-    /// Returns a repair's shortage, and the shape that it needs now.
+    /// Returns a repair's shortage, and the task shape that the repair needs now.
     fn assess_repair(
         &self,
         job: &Job,
@@ -203,79 +214,84 @@ impl Round<'_> {
     ) -> (Shortage, Shape) {
         let view = self.view;
         let kinds = &self.ledger.kinds;
-        let sized = job.plan.sizing().group;
+        let resizable_group = job.plan.sizing().group;
         let options = request.options(view, kinds, &Holdings::default()).options;
         let mut survivors = Vec::new();
-        let mut full = Vec::new();
-        let mut reaping = 0;
-        for (node, group) in repair.nodes(sized) {
-            let usable = |option: &&PoolOption<'_>| self.is_usable(node, group, request, option);
-            let Some(option) = options.iter().find(usable) else { continue };
-            let has_room = self.has_room(request, option, group.into(), node);
-            let mut leftovers = view.nodes[node].leftovers.iter();
-            let reaps = !has_room && leftovers.any(|(id, _)| id.allocation == repair.allocation);
-            reaping += u32::from(reaps);
-            if has_room || reaps {
-                survivors.push((node, group));
+        let mut full_survivors = Vec::new();
+        let mut reaping_count = 0;
+        for (node_id, group_index) in repair.nodes(resizable_group) {
+            let is_usable =
+                |option: &&PoolOption<'_>| self.is_usable(node_id, group_index, request, option);
+            let Some(option) = options.iter().find(is_usable) else { continue };
+            let fits_now = self.has_room(request, option, group_index.into(), node_id);
+            let mut leftovers = view.nodes[node_id].leftovers.iter();
+            let is_reaping = !fits_now
+                && leftovers
+                    .any(|(assignment_id, _)| assignment_id.allocation == repair.allocation);
+            reaping_count += u32::from(is_reaping);
+            if fits_now || is_reaping {
+                survivors.push((node_id, group_index));
             } else {
-                full.push((node, group));
+                full_survivors.push((node_id, group_index));
             }
         }
-        let survivor_count = survivors.iter().filter(|(_, group)| *group == sized).count();
+        let survivor_count =
+            survivors.iter().filter(|(_, group_index)| *group_index == resizable_group).count();
         let survivor_count = u32::try_from(survivor_count).unwrap_or(u32::MAX);
-        let sized_index = usize::from(sized);
+        let resizable_index = usize::from(resizable_group);
         let mut shape = request.shape.clone();
-        let nodes_min = *job.plan.running_nodes(sized_index).start();
-        let group = &mut shape.groups[sized_index];
+        let nodes_min = *job.plan.running_nodes(resizable_index).start();
+        let group = &mut shape.groups[resizable_index];
         group.nodes_max = repair.size.max(survivor_count).min(group.nodes_max);
         // Nodes that are still reaping the last attempt do not shrink the gang.
         let has_replacement = |option: &PoolOption<'_>| {
-            let to_come = if self.could_grow(request, option) {
+            let future_machines = if self.could_grow(request, option) {
                 self.machines_to_come(option.pool)
             } else {
                 0
             };
-            let size = repair.size as usize;
-            self.capable_nodes(request, option, sized_index).take(size).count() + to_come >= size
+            let target_size = repair.size as usize;
+            self.capable_nodes(request, option, resizable_index).take(target_size).count()
+                + future_machines
+                >= target_size
         };
-        let is_late = self.now_ms >= repair.smaller_ms || !options.iter().any(has_replacement);
+        let may_shrink = self.now_ms >= repair.smaller_ms || !options.iter().any(has_replacement);
         group.nodes_min =
-            if is_late { survivor_count.clamp(nodes_min, repair.size) } else { repair.size };
-        let usual = PlacementRequest::new(view, job, self.now_ms);
-        let resized = PlacementRequest { shape: &shape, ..usual };
-        if resized.options(view, kinds, &self.quota_used_or_claimed).options.is_empty() {
+            if may_shrink { survivor_count.clamp(nodes_min, repair.size) } else { repair.size };
+        let base_request = PlacementRequest::new(view, job, self.now_ms);
+        let resized_request = PlacementRequest { shape: &shape, ..base_request };
+        if resized_request.options(view, kinds, &self.quota_used_or_claimed).options.is_empty() {
             // A quota would block the gang even with replacements.
-            shape.groups[sized_index].nodes_min = nodes_min;
+            shape.groups[resizable_index].nodes_min = nodes_min;
         }
-        let needed = shape.groups.iter().map(|group| group.nodes_min).collect();
-        (
-            Shortage {
-                stop: StopReason::NoRoom,
-                needed,
-                surviving: survivors,
-                full,
-                reaping,
-                home: None,
-            },
-            shape,
-        )
+        let needed_counts = shape.groups.iter().map(|group| group.nodes_min).collect();
+        let shortage = Shortage {
+            stop: StopReason::NoRoom,
+            needed: needed_counts,
+            surviving: survivors,
+            full: full_survivors,
+            reaping: reaping_count,
+            home: None,
+        };
+        (shortage, shape)
     }
 
-    /// Whether a node is eligible for a share of a group, regardless of its free resources.
+    /// Whether a node is eligible for an assignment of a group, regardless of its free resources.
     fn is_usable(
         &self,
-        id: NodeId,
-        group: u8,
+        node_id: NodeId,
+        group_index: u8,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> bool {
-        self.is_candidate(id, request, option, group.into())
-            && request.allows(&self.view.nodes[id])
-            && self.is_big_enough(option, group.into(), &self.view.nodes[id])
+        self.is_candidate(node_id, request, option, group_index.into())
+            && request.allows(&self.view.nodes[node_id])
+            && self.is_big_enough(option, group_index.into(), &self.view.nodes[node_id])
     }
 
-    /// Chooses the next gang. It uses nodes on which the job failed only if it would be smaller
-    /// otherwise, and the nodes of other repairs only if it cannot start without them.
+    /// Chooses the nodes of the repaired gang. The gang uses nodes on which the job failed only if
+    /// it would be smaller otherwise, and the nodes of other repairs only if it cannot start
+    /// without them.
     fn choose_repaired_gang<'r>(
         &mut self,
         request: &mut PlacementRequest<'_>,
@@ -290,34 +306,43 @@ impl Round<'_> {
                 (gang, demands)
             })
         };
-        let size =
+        let gang_size =
             |choice: &Option<(Gang, _)>| choice.as_ref().map_or(0, |(gang, _)| gang.shares.len());
         let mut best = choose(self, request);
-        if size(&best) < nodes_max && !std::mem::take(&mut request.avoided).is_empty() {
-            let other = choose(self, request);
-            best = if size(&other) > size(&best) { other } else { best };
+        if gang_size(&best) < nodes_max && !std::mem::take(&mut request.avoided).is_empty() {
+            let with_avoided_nodes = choose(self, request);
+            best = if gang_size(&with_avoided_nodes) > gang_size(&best) {
+                with_avoided_nodes
+            } else {
+                best
+            };
         }
         if best.is_some() || self.view.repairs.len() == 1 {
             return best;
         }
-        // Prefer all other nodes, so as to take as few as possible from other repairs.
+        // The gang needs nodes of other repairs. Prefer all other free nodes, so as to take as few
+        // of those as possible.
         let all_options =
             request.options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed).options;
-        let mut others = Vec::new();
+        let mut other_nodes = Vec::new();
         for (group_index, group) in (0u8..).zip(&request.shape.groups) {
             for option in &all_options {
-                let free = self.candidates(request, option, group_index.into()).filter(|id| {
-                    !request.avoids(*id) && self.has_room(request, option, group_index.into(), *id)
-                });
-                others.extend(free.take(group.nodes_max as usize).map(|id| (id, group_index)));
+                let free_nodes =
+                    self.candidates(request, option, group_index.into()).filter(|node_id| {
+                        !request.avoids(*node_id)
+                            && self.has_room(request, option, group_index.into(), *node_id)
+                    });
+                other_nodes.extend(
+                    free_nodes.take(group.nodes_max as usize).map(|node_id| (node_id, group_index)),
+                );
             }
         }
-        request.preferred.extend(others);
+        request.preferred.extend(other_nodes);
         request.reserved = None;
         choose(self, request)
     }
 
-    /// Holds a repair's shares of its surviving nodes. The rest of those nodes stays open.
+    /// Holds a repair's resources on its surviving nodes. Their remaining resources stay available.
     fn hold_survivors(
         &mut self,
         task: TaskId,
@@ -325,46 +350,50 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) {
-        // Group by group, since groups may share a node.
-        for &group in &request.group_order {
+        // Add one hold per group, since groups may share a node.
+        for &group_index in &request.group_order {
             let nodes =
-                shortage.nodes().filter(|(_, node_group)| usize::from(*node_group) == group);
-            let shares = nodes.filter_map(|(id, node_group)| {
+                shortage.nodes().filter(|(_, node_group)| usize::from(*node_group) == group_index);
+            let assignments = nodes.filter_map(|(node_id, node_group)| {
                 let option = options
                     .iter()
-                    .find(|option| self.is_usable(id, node_group, request, option))?;
-                let moment = self.fits_from(request, option, group, id, Moment::NOW)?;
-                self.share_from(option, group, (moment, id))
+                    .find(|option| self.is_usable(node_id, node_group, request, option))?;
+                let moment = self.fits_from(request, option, group_index, node_id, Moment::NOW)?;
+                self.share_from(option, group_index, (moment, node_id))
             });
-            let hold = Hold::new(task.job, HoldKind::Survivors(task.index), shares.collect());
+            let hold = Hold::new(task.job, HoldKind::Survivors(task.index), assignments.collect());
             self.ledger.hold(hold);
         }
     }
 
-    /// A repair that waits holds shares of the nodes that it lacks, like the first task in line.
+    /// For a repair that waits, holds resources on the nodes that will replace its lost nodes, as
+    /// for the first task in line.
     pub(crate) fn hold_replacements(&mut self, task: TaskId) {
-        let Some(shortage @ Shortage { home: Some(home), .. }) = self.shortages.get(&task) else {
+        let Some(shortage @ Shortage { home: Some(location), .. }) = self.shortages.get(&task)
+        else {
             return;
         };
         let view = self.view;
         let job = &self.view.jobs[task.job];
         let mut shape = job.plan.shape.clone();
-        for (group, missing) in shape.groups.iter_mut().zip(shortage.missing()) {
-            group.nodes_min = missing;
+        for (group, missing_count) in shape.groups.iter_mut().zip(shortage.missing()) {
+            group.nodes_min = missing_count;
         }
         if shape.nodes_min() == 0 {
             return;
         }
-        let usual = PlacementRequest::new(view, job, self.now_ms);
+        let base_request = PlacementRequest::new(view, job, self.now_ms);
         let request = PlacementRequest {
             shape: &shape,
             excluded: shortage.nodes().collect(),
-            ..usual.with_needs(view, job)
+            ..base_request.with_needs(view, job)
         };
         let options = request.options(view, &self.ledger.kinds, &Holdings::default()).options;
-        let at_home = options.iter().find(|option| home.matches(option));
-        if let Some(slot) = at_home.and_then(|option| self.earliest(task.job, &request, option)) {
-            self.ledger.hold(Hold::new(task.job, HoldKind::Replacements(task.index), slot.shares));
+        let survivor_option = options.iter().find(|option| location.matches(option));
+        if let Some(fit) =
+            survivor_option.and_then(|option| self.earliest(task.job, &request, option))
+        {
+            self.ledger.hold(Hold::new(task.job, HoldKind::Replacements(task.index), fit.shares));
         }
     }
 }
@@ -373,24 +402,33 @@ fn is_queued(job: &Job, index: TaskIndex) -> bool {
     job.tasks.get(index).is_some_and(|status| status.phase == Phase::Queued)
 }
 
-/// Orders a gang's shares so that each surviving node keeps its position, and thus its ranks and
-/// their part of the data. Spares fill the gaps before other nodes do.
+/// Orders a gang's assignments so that each surviving node keeps its position, and thus its ranks
+/// and their part of the data. Spares take the positions of lost nodes before other nodes do.
 fn shares_in_rank_order(repair: &Repair, gang: &Gang) -> Vec<ShareChoice> {
-    let ran: BTreeSet<(u8, Option<NodeId>)> = repair.shares.iter().copied().collect();
-    let mut shares = Vec::with_capacity(gang.shares.len());
-    for group in gang.shares.chunk_by(|a, b| a.group == b.group) {
-        let is_new = |share: &&ShareChoice| !ran.contains(&(share.group, Some(share.node)));
-        let mut new: Vec<ShareChoice> = group.iter().filter(is_new).copied().collect();
-        new.sort_by_key(|share| !repair.spares.contains(&share.node));
-        let mut new = new.into_iter();
-        let by_node: BTreeMap<_, _> =
-            group.iter().map(|share| (Some(share.node), *share)).collect();
-        for (_, node) in
-            repair.shares.iter().filter(|(share_group, _)| *share_group == group[0].group)
+    let previous_assignments: BTreeSet<(u8, Option<NodeId>)> =
+        repair.shares.iter().copied().collect();
+    let mut assignments = Vec::with_capacity(gang.shares.len());
+    for group_assignments in gang.shares.chunk_by(|first, second| first.group == second.group) {
+        let is_new = |assignment: &&ShareChoice| {
+            !previous_assignments.contains(&(assignment.group, Some(assignment.node)))
+        };
+        let mut new_assignments: Vec<ShareChoice> =
+            group_assignments.iter().filter(is_new).copied().collect();
+        new_assignments.sort_by_key(|assignment| !repair.spares.contains(&assignment.node));
+        let mut new_assignments = new_assignments.into_iter();
+        let by_node: BTreeMap<_, _> = group_assignments
+            .iter()
+            .map(|assignment| (Some(assignment.node), *assignment))
+            .collect();
+        for (_, previous_node) in repair
+            .shares
+            .iter()
+            .filter(|(group_index, _)| *group_index == group_assignments[0].group)
         {
-            shares.extend(by_node.get(node).copied().or_else(|| new.next()));
+            assignments
+                .extend(by_node.get(previous_node).copied().or_else(|| new_assignments.next()));
         }
-        shares.extend(new);
+        assignments.extend(new_assignments);
     }
-    shares
+    assignments
 }

@@ -27,9 +27,9 @@ pub(crate) enum StopReason {
     Throttle,
     /// The task would exceed a quota in every pool.
     Limit(Excess),
-    /// The rest of a quota is claimed by a job ahead.
+    /// The remainder of a quota is claimed by this job ahead.
     Kept(JobId),
-    /// The task does not fit now.
+    /// The task does not fit now. Later jobs of its class still get their turns.
     NoRoom,
     /// The task does not fit now, and no further task of its class gets a hold.
     Behind,
@@ -45,12 +45,12 @@ pub(crate) struct Progress {
     pub(crate) held: u32,
     /// How many more tasks would have fit if the round had not been cut short.
     pub(crate) unreached: u32,
-    /// The alternative that the job switches to.
+    /// The index of the alternative task shape that the job switches to.
     pub(crate) alternative: Option<u8>,
 }
 
 pub(crate) struct PlacedGang {
-    /// The placement's position in the plan.
+    /// The placement's index in the plan.
     pub(crate) position: usize,
     pub(crate) may_chain: bool,
 }
@@ -59,6 +59,7 @@ pub(crate) struct PlacedGang {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct EligibilityKey {
     shape: ShapeId,
+    /// See [`ClassKey::alternatives_key`].
     variant: u64,
     queue: QueueId,
     /// The workspace, if it has a reservation or a budget.
@@ -82,6 +83,7 @@ pub(crate) struct Round<'a> {
     pub(crate) quota_used: Holdings,
     /// Quota that would be in use if every task with a hold had started.
     pub(crate) quota_projected: Holdings,
+    /// The job that has claimed each quota.
     pub(crate) quota_claims: BTreeMap<HoldingKey, JobId>,
     pub(crate) placements: Vec<Placement>,
     pub(crate) more_nodes: Vec<MoreNodes>,
@@ -91,17 +93,19 @@ pub(crate) struct Round<'a> {
     pub(crate) placed_repairs: Vec<TaskId>,
     /// Repairs that wait.
     pub(crate) shortages: BTreeMap<TaskId, Shortage>,
-    /// The waiting tasks that have a hold, by pool and GPU model.
+    /// The number of waiting tasks that have a hold, by pool and GPU model.
     pub(crate) depths: BTreeMap<(PoolId, Option<String>), u32>,
-    /// The waiting tasks that have a hold, by queue.
+    /// The number of waiting tasks that have a hold, by queue.
     pub(crate) queue_holds: BTreeMap<QueueId, u32>,
-    /// The job after whose turn the round ends, for an explanation.
+    /// In a dry run, the job that is being explained. The round ends after its turn.
     watched: Option<JobId>,
+    /// The jobs that start because aging promoted them.
     promoted: Vec<JobId>,
     budget_left: Cell<u64>,
     /// The classes whose turn changed nothing.
     passed: Vec<ClassKey>,
-    /// The length of a job that neither fit nor got a hold. Longer ones cannot either.
+    /// The duration of a job that neither fit nor got a hold. Longer jobs with the same key cannot
+    /// get either.
     blocked: BTreeMap<EligibilityKey, Length>,
 }
 
@@ -111,17 +115,17 @@ impl<'a> Round<'a> {
         cache: &'a Cache,
         view: &'a State,
         now_ms: u64,
-        policy: &'a Policy,
+        inputs: &'a Policy,
         budget: Budget,
-        watched: Option<JobId>,
+        explained_job: Option<JobId>,
     ) -> Round<'a> {
         Round {
             view,
             now_ms,
-            policy,
+            policy: inputs,
             cache,
             ledger: Ledger::new(cache, view, now_ms),
-            order: Order::new(&cache.job_classes, view, now_ms, watched),
+            order: Order::new(&cache.job_classes, view, now_ms, explained_job),
             quota_used_or_claimed: view.holdings.clone(),
             quota_used: view.holdings.clone(),
             quota_projected: view.holdings.clone(),
@@ -134,7 +138,7 @@ impl<'a> Round<'a> {
             shortages: BTreeMap::new(),
             depths: BTreeMap::new(),
             queue_holds: BTreeMap::new(),
-            watched,
+            watched: explained_job,
             promoted: Vec::new(),
             budget_left: Cell::new(budget.0),
             passed: Vec::new(),
@@ -142,8 +146,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Gives every pending job its turn. Returns how the watched job's turn ended, or else whether
-    /// the round is done or was cut short.
+    /// Gives every pending job its turn. Returns how the explained job's turn ended, or else `Done`
+    /// if all jobs were considered and `Yielded` if the round was cut short.
     pub(crate) fn run_queues(&mut self) -> TurnEnd {
         let may_preempt = !self.cache.victims.is_empty();
         while let Some(turn) = self.order.pop() {
@@ -160,37 +164,40 @@ impl<'a> Round<'a> {
             if self.postpones(turn) {
                 continue;
             }
-            let before = self.decisions();
+            let counts_before = self.decisions();
             match self.take_turn(turn) {
                 TurnEnd::Yielded => self.order.repeat(turn),
-                end if self.watched == Some(turn.job) => return end,
+                turn_end if self.watched == Some(turn.job) => return turn_end,
                 TurnEnd::Done | TurnEnd::Stopped(StopReason::Throttle | StopReason::NoRoom) => {
                     self.order.put_back(turn)
                 }
                 // The same cause would stop the rest of the class.
                 TurnEnd::Stopped(_) => {
                     let is_head = self.cache.job_classes.is_head(&turn.class, turn.job);
-                    self.passed
-                        .extend((is_head && before == self.decisions()).then_some(turn.class));
+                    if is_head && counts_before == self.decisions() {
+                        self.passed.push(turn.class);
+                    }
                 }
             }
         }
         TurnEnd::Done
     }
 
+    /// The numbers of placements, holds, preemptions and quota claims, to detect whether a turn
+    /// decided anything.
     fn decisions(&self) -> (usize, u32, usize, usize) {
-        let holds = self.queue_holds.values().sum();
-        (self.placements.len(), holds, self.evictions.decided.len(), self.quota_claims.len())
+        let hold_count = self.queue_holds.values().sum();
+        (self.placements.len(), hold_count, self.evictions.decided.len(), self.quota_claims.len())
     }
 
     fn take_promoted_turn(&mut self, turn: Turn) {
-        let before = self.placements.len();
-        let end = self.take_turn(turn);
-        if self.placements.len() > before {
+        let placements_before = self.placements.len();
+        let turn_end = self.take_turn(turn);
+        if self.placements.len() > placements_before {
             self.promoted.push(turn.job);
         } else if let TurnEnd::Stopped(
             StopReason::Throttle | StopReason::NoNodes | StopReason::Limit(_),
-        ) = end
+        ) = turn_end
         {
             // A promotion would not help this job, so its owner's next job gets it.
             return;
@@ -203,8 +210,11 @@ impl<'a> Round<'a> {
         let class = &turn.class;
         let queue = turn.class.lane.queue;
         let policy = self.view.queues[queue].set.policy();
-        let is_depth_reached =
-            || self.queue_holds.get(&queue).is_some_and(|holds| *holds >= policy.backfill_depth);
+        let is_depth_reached = || {
+            self.queue_holds
+                .get(&queue)
+                .is_some_and(|hold_count| *hold_count >= policy.backfill_depth)
+        };
         if policy.backfill == Backfill::ShortestFirst
             && turn.tier == Tier::Normal
             && is_depth_reached()
@@ -215,19 +225,19 @@ impl<'a> Round<'a> {
         if self.watched == Some(turn.job) {
             return false;
         }
-        if self.policy.cursor.0.contains(class) {
+        if self.policy.cursor.skipped_classes.contains(class) {
             return true;
         }
-        let too_long = self.blocked_from(class, Vec::new());
+        let blocked_duration = self.blocked_from(class, Vec::new());
         let is_blocked =
-            too_long.or_else(|| self.blocked_from(class, self.lacking(turn.job))).is_some();
+            blocked_duration.or_else(|| self.blocked_from(class, self.lacking(turn.job))).is_some();
         if !is_blocked || self.has_victims(class.standing(), &Holding::default()) {
             return false;
         }
         self.claim_quota_only(turn.job, class);
-        match too_long {
-            Some(length) if !self.has_unclaimed_quota(&class.payers()) => {
-                self.order.skip_from(length)
+        match blocked_duration {
+            Some(duration) if !self.has_unclaimed_quota(&class.payers()) => {
+                self.order.skip_from(duration)
             }
             Some(_) => {}
             // Other jobs of the class may use the nodes that lack this job's paths.
@@ -237,30 +247,40 @@ impl<'a> Round<'a> {
     }
 
     /// The nodes that lack a path which a job needs.
-    fn lacking(&self, id: JobId) -> Vec<NodeId> {
-        self.view.lacking(&self.view.jobs[id]).into_iter().map(|(node, _)| node).collect()
+    fn lacking(&self, job_id: JobId) -> Vec<NodeId> {
+        self.view.lacking(&self.view.jobs[job_id]).into_iter().map(|(node_id, _)| node_id).collect()
     }
 
-    fn eligibility(&self, class: &ClassKey, lacking: Vec<NodeId>) -> EligibilityKey {
-        let ClassKey { shape, variant, lane, preemptible, .. } = *class;
+    fn eligibility(&self, class: &ClassKey, nodes_lacking_paths: Vec<NodeId>) -> EligibilityKey {
+        let ClassKey { shape, variant: alternatives_key, lane, preemptible, .. } = *class;
         let mut reservations = self.view.sharing.reservations.iter();
-        let has_reserved =
+        let has_reservation =
             reservations.any(|(_, reservation)| reservation.window.workspace == lane.workspace);
         let mut budgets = self.view.spending.budgets.iter();
         let has_budget =
             budgets.any(|(key, _)| key.scope == BudgetScope::Workspace(lane.workspace));
-        let workspace = (has_reserved || has_budget).then_some(lane.workspace);
-        EligibilityKey { shape, variant, queue: lane.queue, workspace, preemptible, lacking }
+        let workspace = (has_reservation || has_budget).then_some(lane.workspace);
+        EligibilityKey {
+            shape,
+            variant: alternatives_key,
+            queue: lane.queue,
+            workspace,
+            preemptible,
+            lacking: nodes_lacking_paths,
+        }
     }
 
-    /// The length from which jobs like those of a class are blocked, if the class is.
-    fn blocked_from(&self, class: &ClassKey, lacking: Vec<NodeId>) -> Option<Length> {
-        let failed = self.blocked.get(&self.eligibility(class, lacking));
-        failed.copied().filter(|failed| class.length.is_at_least(*failed))
+    /// If a class is blocked, returns the duration from which jobs with its eligibility key are
+    /// blocked.
+    fn blocked_from(&self, class: &ClassKey, nodes_lacking_paths: Vec<NodeId>) -> Option<Length> {
+        let blocked = self.blocked.get(&self.eligibility(class, nodes_lacking_paths));
+        blocked.copied().filter(|blocked| class.length.is_at_least(*blocked))
     }
 
-    pub(crate) fn block(&mut self, id: JobId, class: &ClassKey) {
-        let key = self.eligibility(class, self.lacking(id));
+    /// Records that a job neither fit nor got a hold, so that the round skips similar jobs that are
+    /// at least as long.
+    pub(crate) fn block(&mut self, job_id: JobId, class: &ClassKey) {
+        let key = self.eligibility(class, self.lacking(job_id));
         self.blocked.insert(key, class.length);
     }
 
@@ -269,13 +289,14 @@ impl<'a> Round<'a> {
         self.budget_left.set(self.budget_left.get().saturating_sub(units));
     }
 
-    /// Whether the plan is full, or the budget is used up and the next round would get further.
+    /// Whether the plan is full, or the budget is used up. In the latter case the round must have
+    /// advanced, or the next round would stop at the same point.
     pub(crate) fn must_stop(&self) -> bool {
         let has_advanced = !self.placements.is_empty() || !self.passed.is_empty();
         self.placements.len() >= PLAN_PLACEMENTS_MAX || self.budget_left.get() == 0 && has_advanced
     }
 
-    /// The pools and GPU models that quotas allow a task.
+    /// The options that the remaining quotas allow a task.
     pub(crate) fn options<'r>(&self, request: &PlacementRequest<'r>) -> PoolOptions<'r> {
         request.options(self.view, &self.ledger.kinds, &self.quota_used_or_claimed)
     }
@@ -291,20 +312,20 @@ impl<'a> Round<'a> {
         self.quota_used.add(&request.payers, &gang.holding);
         self.quota_projected.add(&request.payers, &gang.holding);
         self.order.charge(&request.payers, &gang.holding);
-        let slots = gang.holding.tasks.max(1) as usize;
-        self.ledger.place(demands, &gang.shares, request.release_ms, slots);
+        let allocation_count = gang.holding.tasks.max(1) as usize;
+        self.ledger.place(demands, &gang.shares, request.release_ms, allocation_count);
     }
 
-    pub(crate) fn finish(mut self, complete: bool) -> Planned {
+    pub(crate) fn finish(mut self, is_complete: bool) -> Planned {
         self.assign_tasks();
         let preemptions = self.evictions.decided;
-        let switches = self.progress.iter().filter_map(|(id, progress)| {
-            let position = progress.alternative?;
+        let shape_switches = self.progress.iter().filter_map(|(job_id, progress)| {
+            let shape_index = progress.alternative?;
             let is_used = !progress.placed.is_empty()
-                || preemptions.iter().any(|preemption| preemption.job == *id);
-            is_used.then_some((*id, position))
+                || preemptions.iter().any(|preemption| preemption.job == *job_id);
+            is_used.then_some((*job_id, shape_index))
         });
-        let alternatives = switches.collect();
+        let alternatives = shape_switches.collect();
         let decisions = PolicyDecisions { alternatives, preemptions, promoted: self.promoted };
         let plan = Plan {
             placements: self.placements,
@@ -313,13 +334,14 @@ impl<'a> Round<'a> {
             ..Plan::default()
         };
         let mut cursor = Cursor::default();
-        if !complete && self.budget_left.get() == 0 {
-            cursor.0.extend(self.policy.cursor.0.iter().chain(&self.passed));
+        if !is_complete && self.budget_left.get() == 0 {
+            let skipped_earlier = self.policy.cursor.skipped_classes.iter();
+            cursor.skipped_classes.extend(skipped_earlier.chain(&self.passed));
         }
         self.ledger.holds.retain(|hold| !hold.shares.is_empty());
-        let claims = Claims { holds: self.ledger.holds, limits: self.quota_claims };
-        let wake_ms =
+        let withheld = Claims { holds: self.ledger.holds, limits: self.quota_claims };
+        let wake_at_ms =
             self.order.next_promotion_ms.into_iter().chain(self.evictions.next_ms.get()).min();
-        Planned { plan, complete, claims, cursor, wake_ms }
+        Planned { plan, complete: is_complete, claims: withheld, cursor, wake_ms: wake_at_ms }
     }
 }

@@ -2,10 +2,10 @@
 //! outweighs best fit.
 //!
 //! The best-fitting node is found first, as for any other job. A node that saves more copying
-//! replaces it, unless that would occupy an idle node, or put a job without GPUs on a GPU node:
-//! gangs wait hours for such nodes. A copy that takes minutes overrides both exceptions, as long as
-//! another node stays equally free. So locality never makes a job wait, and costs only a few
-//! lookups.
+//! replaces it, with two exceptions, since gangs wait hours for such nodes: the job must not occupy
+//! an idle node, and a job without GPUs must not move to a GPU node. A copy that takes minutes
+//! overrides both exceptions, but an idle node is used only if another stays equally free. So
+//! locality never makes a job wait, and costs only a few lookups.
 
 use crate::free_nodes::FreeKey;
 use crate::limits::{LOCALITY_CANDIDATES_MAX, LOCALITY_LARGE_BYTES};
@@ -19,7 +19,7 @@ use yard_core::locality::{Locality, LocalityKey};
 use yard_core::mutant;
 use yard_core::state::Job;
 
-/// The nodes that save a job copying and have room for it.
+/// The nodes that have cached some of a job's data, and on which the job fits.
 #[derive(Debug, Default)]
 pub(crate) struct Savings {
     /// The job's items that nodes may have cached, each with its size in bytes.
@@ -41,17 +41,17 @@ impl Savings {
     }
 
     /// The bytes that need not be copied to a node.
-    fn of(&self, node: NodeId, locality: &Locality) -> u64 {
-        let cached = self.cached_items.iter().filter(|(key, _)| locality.has(*key, node));
+    fn of(&self, node_id: NodeId, locality: &Locality) -> u64 {
+        let cached = self.cached_items.iter().filter(|(key, _)| locality.has(*key, node_id));
         cached.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
     }
 }
 
 impl Round<'_> {
-    /// Finds the nodes that save a job copying.
+    /// Finds the nodes that have cached some of a job's data, and on which the job fits.
     pub(crate) fn find_savings(
         &mut self,
-        id: JobId,
+        job_id: JobId,
         job: &Job,
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
@@ -62,117 +62,125 @@ impl Round<'_> {
             return savings;
         }
         // If many nodes have an item, different jobs sample different nodes.
-        let from = id.0 % u64::from(self.view.nodes.next_id().0.max(1));
-        let from = NodeId(u32::try_from(from).unwrap_or(0));
+        let sample_start = job_id.0 % u64::from(self.view.nodes.next_id().0.max(1));
+        let sample_start = NodeId(u32::try_from(sample_start).unwrap_or(0));
         let mut nodes = BTreeSet::new();
-        let mut steps = 0;
+        let mut examined_count = 0;
         for key in job.plan.locality_keys() {
             let mut bytes_max = 0;
-            for (node, bytes) in locality.nodes_with(key, from).take(LOCALITY_CANDIDATES_MAX) {
+            for (node_id, bytes) in
+                locality.nodes_with(key, sample_start).take(LOCALITY_CANDIDATES_MAX)
+            {
                 // The size of an item varies slightly between file systems.
                 bytes_max = bytes.max(bytes_max);
-                nodes.insert(node);
-                steps += 1;
+                nodes.insert(node_id);
+                examined_count += 1;
             }
             savings.cached_items.push((key, bytes_max));
         }
-        self.spend(steps);
-        nodes.retain(|node| self.has_unclaimed_room(*node, request, &options.options));
-        let ranked = nodes.into_iter().filter_map(|node| {
-            let (_, free) = self.ledger.free_on(node)?;
-            Some((Reverse(savings.of(node, locality)), free))
+        self.spend(examined_count);
+        nodes.retain(|node_id| self.has_unclaimed_room(*node_id, request, &options.options));
+        let ranked = nodes.into_iter().filter_map(|node_id| {
+            let (_, free_key) = self.ledger.free_on(node_id)?;
+            Some((Reverse(savings.of(node_id, locality)), free_key))
         });
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_unstable();
         savings.nodes = ranked
             .iter()
-            .map(|(Reverse(bytes), free)| NodeSaving { node: free.node, bytes: *bytes })
+            .map(|(Reverse(bytes), free_key)| NodeSaving { node: free_key.node, bytes: *bytes })
             .collect();
         savings
     }
 
-    /// Removes from the savings the nodes of the last placement that have no room for another task.
+    /// Removes the nodes of the last placement from the request's savings if no further task fits
+    /// on them.
     pub(crate) fn drop_full(&self, request: &mut PlacementRequest<'_>, options: &PoolOptions<'_>) {
-        let Some(gang) = self.placements.last() else { return };
+        let Some(placement) = self.placements.last() else { return };
         let mut nodes = std::mem::take(&mut request.savings.nodes);
-        nodes.retain(|NodeSaving { node: id, .. }| {
-            let is_taken = gang.shares.iter().any(|share| share.node == *id);
-            !is_taken || self.has_unclaimed_room(*id, request, &options.options)
+        nodes.retain(|NodeSaving { node: node_id, .. }| {
+            let is_in_placement =
+                placement.shares.iter().any(|assignment| assignment.node == *node_id);
+            !is_in_placement || self.has_unclaimed_room(*node_id, request, &options.options)
         });
         request.savings.nodes = nodes;
     }
 
-    /// A node with better locality than `best_fit`, if one is worth using. `fits` returns the GPUs
-    /// that a node would grant, and `gang_nodes` is the gang's size so far.
+    /// A node with better locality than `best_fit`, if one is worth using. `grant_on` returns the
+    /// GPUs that a node would grant, or `None` if the assignment does not fit. `gang_size` is the
+    /// number of nodes that the gang has so far.
     pub(crate) fn better_locality(
         &self,
         request: &PlacementRequest<'_>,
         best_fit: NodeId,
-        gang_nodes: usize,
-        fits: impl Fn(NodeId) -> Option<GpuGrant>,
+        gang_size: usize,
+        grant_on: impl Fn(NodeId) -> Option<GpuGrant>,
     ) -> Option<(NodeId, GpuGrant)> {
         let savings = &request.savings;
         let best_fit_bytes = savings.of(best_fit, &self.policy.locality);
-        let better = savings.nodes.iter().take_while(|saving| saving.bytes > best_fit_bytes);
-        let mut worthwhile = better.filter(|NodeSaving { node, bytes }| {
-            self.outweighs_fit(
-                bytes - best_fit_bytes,
-                *node,
-                best_fit,
-                gang_nodes,
-                request.shape.uses_gpus(),
-            )
-        });
-        worthwhile.find_map(|saving| Some((saving.node, fits(saving.node)?)))
+        let better_nodes = savings.nodes.iter().take_while(|saving| saving.bytes > best_fit_bytes);
+        let mut worthwhile_nodes =
+            better_nodes.filter(|NodeSaving { node: node_id, bytes: saved_bytes }| {
+                self.outweighs_fit(
+                    saved_bytes - best_fit_bytes,
+                    *node_id,
+                    best_fit,
+                    gang_size,
+                    request.shape.uses_gpus(),
+                )
+            });
+        worthwhile_nodes.find_map(|saving| Some((saving.node, grant_on(saving.node)?)))
     }
 
-    /// Whether saving `bytes` of copying justifies using `node` instead of `best_fit`.
+    /// Whether saving `saved_bytes` of copying justifies using `node_id` instead of `best_fit`.
     fn outweighs_fit(
         &self,
-        bytes: u64,
-        node: NodeId,
+        saved_bytes: u64,
+        node_id: NodeId,
         best_fit: NodeId,
-        gang_nodes: usize,
-        wants_gpus: bool,
+        gang_size: usize,
+        uses_gpus: bool,
     ) -> bool {
-        let Some(((kind, free), (best_fit_kind, best_fit_free))) =
-            self.ledger.free_on(node).zip(self.ledger.free_on(best_fit))
+        let Some(((kind_index, free_key), (best_fit_kind_index, best_fit_key))) =
+            self.ledger.free_on(node_id).zip(self.ledger.free_on(best_fit))
         else {
             return false;
         };
         let kinds = &self.ledger.kinds;
-        let size = |free: FreeKey| (free.gpu_parts, free.cpu_milli);
-        let wastes_gpus =
-            !wants_gpus && !kinds[kind].gpus.is_empty() && kinds[best_fit_kind].gpus.is_empty();
-        let breaks_idle_node =
-            self.is_idle(node) && (!self.is_idle(best_fit) || size(free) > size(best_fit_free));
-        if !wastes_gpus && !breaks_idle_node {
+        let free_amounts = |free_key: FreeKey| (free_key.gpu_parts, free_key.cpu_milli);
+        let wastes_gpus = !uses_gpus
+            && !kinds[kind_index].gpus.is_empty()
+            && kinds[best_fit_kind_index].gpus.is_empty();
+        let wastes_idle_node = self.is_idle(node_id)
+            && (!self.is_idle(best_fit) || free_amounts(free_key) > free_amounts(best_fit_key));
+        if !wastes_gpus && !wastes_idle_node {
             return true;
         }
-        let equally_free = || kinds[kind].open.range(FreeKey { node: NodeId(0), ..free }..);
+        let equally_free =
+            || kinds[kind_index].open.range(FreeKey { node: NodeId(0), ..free_key }..);
         // An equally free node must remain in addition to this one and those of the gang.
-        bytes >= LOCALITY_LARGE_BYTES
-            && (!breaks_idle_node || equally_free().nth(gang_nodes + 1).is_some())
+        saved_bytes >= LOCALITY_LARGE_BYTES
+            && (!wastes_idle_node || equally_free().nth(gang_size + 1).is_some())
     }
 
-    /// Whether a node has room for some share of a job, given the holds of jobs ahead.
+    /// Whether some assignment of a job fits on a node now, given the holds of jobs ahead.
     fn has_unclaimed_room(
         &self,
-        node: NodeId,
+        node_id: NodeId,
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> bool {
         options.iter().any(|option| {
-            let mut groups = 0..option.demands.len();
-            groups.any(|group| {
-                self.is_candidate(node, request, option, group)
-                    && self.has_room(request, option, group, node)
+            let mut group_indexes = 0..option.demands.len();
+            group_indexes.any(|group_index| {
+                self.is_candidate(node_id, request, option, group_index)
+                    && self.has_room(request, option, group_index, node_id)
             })
         })
     }
 
-    fn is_idle(&self, node: NodeId) -> bool {
-        let used = self.ledger.get(node);
-        used.map_or_else(|| self.view.nodes[node].is_idle(), |used| used.room.idle)
+    fn is_idle(&self, node_id: NodeId) -> bool {
+        let entry = self.ledger.get(node_id);
+        entry.map_or_else(|| self.view.nodes[node_id].is_idle(), |entry| entry.room.idle)
     }
 }

@@ -1,4 +1,12 @@
 //! When the resources of each node are expected to be released. Part of the cache.
+//!
+//! To find the node that fits a demand soonest without scanning all nodes, nodes are sorted by when
+//! their free resources reach a **threshold**. The threshold indexes are:
+//!
+//! - 0: no resources
+//! - `1..THRESHOLDS_PER_RESOURCE`: free CPUs, doubling from `SMALLEST_CPU_MILLI`
+//! - `THRESHOLDS_PER_RESOURCE`: an empty node
+//! - above that: free GPUs, doubling from `SMALLEST_GPU_PARTS`
 
 use crate::free_nodes::NodeSlot;
 use crate::node_map::NodeMap;
@@ -11,25 +19,31 @@ use yard_core::fit::Demand;
 use yard_core::mutant;
 use yard_core::state::{Allocation, Job, State};
 
-/// The end of an attempt without a time limit.
+/// Stands for the end time of an attempt without a time limit.
 pub(crate) const UNKNOWN_MS: u64 = u64::MAX - 1;
-/// Thresholds per resource. Each is twice the previous one.
+/// The number of thresholds for CPUs, and for GPUs.
 const STEPS: usize = 16;
+/// The lowest GPU threshold: a sixteenth of a GPU.
 const SMALLEST_GPU_PARTS: u64 = 625;
+/// The lowest CPU threshold: an eighth of a CPU.
 const SMALLEST_CPU_MILLI: u64 = 125;
 
 /// An expected time. Unknown times are ordered oldest attempt first, so that starting a job never
 /// makes its node seem to be free sooner, and holds do not move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment {
+    /// In `cluster_ms`, or [`UNKNOWN_TIME_MS`].
     pub(crate) at_ms: u64,
+    /// Orders unknown times; 0 for a known time.
     order: u64,
 }
 
 impl Moment {
+    /// Sorts before every real time.
     pub(crate) const NOW: Moment = Moment::at(0);
-    /// For processes that are exiting.
+    /// The release time of processes that are exiting: after `NOW`, and before every real time.
     const SOON: Moment = Moment::at(1);
+    /// Sorts after all other unknown times.
     pub(crate) const LAST: Moment = Moment { at_ms: UNKNOWN_MS, order: u64::MAX };
 
     pub(crate) const fn at(at_ms: u64) -> Moment {
@@ -37,13 +51,18 @@ impl Moment {
     }
 
     /// The end of an allocation, which may be unknown.
-    pub(crate) fn end(at_ms: u64, id: AllocationId) -> Moment {
-        let order = if mutant!("claim_wanders") { u64::MAX - id.0 } else { id.0 };
-        if at_ms < UNKNOWN_MS { Moment::at(at_ms) } else { Moment { at_ms: UNKNOWN_MS, order } }
+    pub(crate) fn end(at_ms: u64, allocation_id: AllocationId) -> Moment {
+        let tie_breaker =
+            if mutant!("claim_wanders") { u64::MAX - allocation_id.0 } else { allocation_id.0 };
+        if at_ms < UNKNOWN_MS {
+            Moment::at(at_ms)
+        } else {
+            Moment { at_ms: UNKNOWN_MS, order: tie_breaker }
+        }
     }
 }
 
-/// Resources that return to a node.
+/// Resources that an allocation is expected to release on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Release {
     pub(crate) moment: Moment,
@@ -55,62 +74,76 @@ pub(crate) struct Release {
 
 /// When an attempt is expected to have released its resources, in `cluster_ms`.
 pub(crate) fn expected_end_ms(job: &Job, allocation: &Allocation) -> u64 {
-    let plan = &job.plan;
+    let compiled = &job.plan;
     match (allocation.cause, allocation.checkpoint_wait()) {
-        (Some(_), Some(wait)) => wait.until_ms.saturating_add(plan.grace_ms),
+        (Some(_), Some(wait)) => wait.until_ms.saturating_add(compiled.grace_ms),
         (Some(_), None) => Moment::SOON.at_ms,
-        (None, _) => match allocation.limit_from_ms.zip(plan.time_limit_ms) {
-            Some((from_ms, ms)) => from_ms.saturating_add(ms).saturating_add(plan.stop_ms()),
-            None => allocation.granted_ms.saturating_add(plan.span_ms().unwrap_or(u64::MAX)),
+        (None, _) => match allocation.limit_from_ms.zip(compiled.time_limit_ms) {
+            Some((started_at_ms, time_limit_ms)) => {
+                started_at_ms.saturating_add(time_limit_ms).saturating_add(compiled.stop_ms())
+            }
+            None => allocation.granted_ms.saturating_add(compiled.span_ms().unwrap_or(u64::MAX)),
         },
     }
 }
 
 /// All future releases on a node, in order.
-pub(crate) fn releases_of(view: &State, id: NodeId) -> Vec<Release> {
-    let node = &view.nodes[id];
-    let release = |allocation: AllocationId, amounts, gpus| {
-        let held = &view.allocations[allocation];
-        let moment = Moment::end(expected_end_ms(&view.jobs[held.job], held), allocation);
-        Release { moment, allocation, is_stopping: held.cause.is_some(), amounts, gpus }
+pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
+    let node = &view.nodes[node_id];
+    let to_release = |allocation_id: AllocationId, amounts, gpus| {
+        let allocation = &view.allocations[allocation_id];
+        let moment =
+            Moment::end(expected_end_ms(&view.jobs[allocation.job], allocation), allocation_id);
+        Release {
+            moment,
+            allocation: allocation_id,
+            is_stopping: allocation.cause.is_some(),
+            amounts,
+            gpus,
+        }
     };
     let mut releases = Vec::with_capacity(node.allocations.len());
-    for (allocation, ()) in node.allocations.iter() {
-        let shares = view.allocations[*allocation].shares.iter().filter(|share| share.node == id);
-        releases.extend(shares.map(|share| release(*allocation, share.amounts, share.gpus)));
+    for (allocation_id, ()) in node.allocations.iter() {
+        let assignments =
+            view.allocations[*allocation_id].shares.iter().filter(|share| share.node == node_id);
+        releases
+            .extend(assignments.map(|share| to_release(*allocation_id, share.amounts, share.gpus)));
     }
-    releases
-        .extend(view.spares_on(id).map(|(owner, spare)| release(owner, spare.amounts, spare.gpus)));
-    releases.extend(node.leftovers.iter().map(|(assignment, leftover)| Release {
+    releases.extend(
+        view.spares_on(node_id)
+            .map(|(allocation_id, spare)| to_release(allocation_id, spare.amounts, spare.gpus)),
+    );
+    releases.extend(node.leftovers.iter().map(|(assignment_id, leftover)| Release {
         moment: if leftover.in_doubt { Moment::LAST } else { Moment::SOON },
-        allocation: assignment.allocation,
+        allocation: assignment_id.allocation,
         is_stopping: !leftover.in_doubt,
         amounts: leftover.amounts,
         gpus: leftover.gpus,
     }));
-    releases.sort_by_key(|release| release.moment);
+    releases.sort_by_key(|to_release| to_release.moment);
     releases
 }
 
+/// A node's current free resources and its expected releases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Timeline {
     slot: NodeSlot,
     releases: Vec<Release>,
 }
 
-/// A node's kind, the moment at which it reaches a threshold, and the node.
+/// A node's kind index, the moment at which the node reaches a threshold, and its id.
 type Position = (usize, Moment, NodeId);
 
 impl Timeline {
-    fn position(&self, threshold: usize) -> Position {
+    fn position(&self, threshold_index: usize) -> Position {
         let mut free = self.slot.free;
         let mut moment = Moment::NOW;
         for release in &self.releases {
-            let is_reached = match threshold {
+            let is_reached = match threshold_index {
                 0 => true,
-                1..STEPS => free.cpu_milli >= SMALLEST_CPU_MILLI << (threshold - 1),
+                1..STEPS => free.cpu_milli >= SMALLEST_CPU_MILLI << (threshold_index - 1),
                 STEPS => false,
-                _ => free.gpu_parts >= SMALLEST_GPU_PARTS << (threshold - STEPS - 1),
+                _ => free.gpu_parts >= SMALLEST_GPU_PARTS << (threshold_index - STEPS - 1),
             };
             if is_reached {
                 break;
@@ -123,13 +156,15 @@ impl Timeline {
     }
 }
 
-/// The largest threshold that a demand needs: 0 is nothing, then come CPUs, an empty node and GPUs.
+/// The index of the highest threshold that a node must reach for a demand to fit.
 fn threshold_of(demand: &Demand<'_>) -> usize {
-    let step = |amount: u64| amount.checked_ilog2().map(|log| (log as usize + 1).min(STEPS - 1));
-    match step(demand.gpus.parts() / SMALLEST_GPU_PARTS) {
+    // `multiple` is the demand, in units of the resource's lowest threshold.
+    let step_of =
+        |multiple: u64| multiple.checked_ilog2().map(|log| (log as usize + 1).min(STEPS - 1));
+    match step_of(demand.gpus.parts() / SMALLEST_GPU_PARTS) {
         _ if demand.exclusive => STEPS,
         Some(step) => STEPS + step,
-        None => step(demand.amounts.cpu_milli / SMALLEST_CPU_MILLI).unwrap_or(0),
+        None => step_of(demand.amounts.cpu_milli / SMALLEST_CPU_MILLI).unwrap_or(0),
     }
 }
 
@@ -146,49 +181,55 @@ pub(crate) struct Timelines {
 }
 
 impl Timelines {
-    /// Updates a node, or removes one that has no slot.
-    pub(crate) fn update(&mut self, view: &State, id: NodeId, slot: Option<NodeSlot>) {
-        let new = slot.map(|slot| Timeline { slot, releases: releases_of(view, id) });
-        let old = self.nodes.get(id);
-        if old == new.as_ref() {
+    /// Updates a node's timeline, or removes it if the node is not in the node index.
+    pub(crate) fn update(&mut self, view: &State, node_id: NodeId, indexed: Option<NodeSlot>) {
+        let new_timeline =
+            indexed.map(|indexed| Timeline { slot: indexed, releases: releases_of(view, node_id) });
+        let old_timeline = self.nodes.get(node_id);
+        if old_timeline == new_timeline.as_ref() {
             return;
         }
-        for (threshold, order) in self.orders.iter_mut().enumerate() {
-            let Some(order) = order.get_mut() else { continue };
-            if let Some(old) = old {
-                order.remove(&old.position(threshold));
+        for (threshold_index, sorted_nodes) in self.orders.iter_mut().enumerate() {
+            let Some(sorted_nodes) = sorted_nodes.get_mut() else { continue };
+            if let Some(old_timeline) = old_timeline {
+                sorted_nodes.remove(&old_timeline.position(threshold_index));
             }
-            order.extend(new.as_ref().map(|new| new.position(threshold)));
+            sorted_nodes.extend(
+                new_timeline.as_ref().map(|new_timeline| new_timeline.position(threshold_index)),
+            );
         }
-        let releases = new.as_ref().map_or(&[][..], |new| &new.releases);
-        let is_stopping = releases.iter().any(|release| release.is_stopping);
-        let is_unlimited = releases.last().is_some_and(|last| last.moment.at_ms == UNKNOWN_MS);
-        for (nodes, is_in) in
-            [(&mut self.stopping, is_stopping), (&mut self.unlimited, is_unlimited)]
+        let releases = new_timeline.as_ref().map_or(&[][..], |new_timeline| &new_timeline.releases);
+        let has_stopping = releases.iter().any(|release| release.is_stopping);
+        let has_unknown_end = releases.last().is_some_and(|last| last.moment.at_ms == UNKNOWN_MS);
+        for (nodes, is_member) in
+            [(&mut self.stopping, has_stopping), (&mut self.unlimited, has_unknown_end)]
         {
-            if is_in {
-                nodes.insert(id);
+            if is_member {
+                nodes.insert(node_id);
             } else {
-                nodes.remove(&id);
+                nodes.remove(&node_id);
             }
         }
-        self.nodes.set(id, new);
+        self.nodes.set(node_id, new_timeline);
     }
 
-    pub(crate) fn releases(&self, id: NodeId) -> &[Release] {
-        self.nodes.get(id).map_or(&[], |timeline| &timeline.releases)
+    pub(crate) fn releases(&self, node_id: NodeId) -> &[Release] {
+        self.nodes.get(node_id).map_or(&[], |timeline| &timeline.releases)
     }
 
     /// The nodes of a kind, sorted by a lower bound of when a demand fits them.
     pub(crate) fn soonest<'t>(
         &'t self,
-        kind: usize,
+        kind_index: usize,
         demand: &Demand<'_>,
     ) -> impl Iterator<Item = (Moment, NodeId)> + use<'t> {
-        let threshold = threshold_of(demand);
-        let order = self.orders[threshold]
-            .get_or_init(|| self.nodes.values().map(|node| node.position(threshold)).collect());
-        let first = |kind| (kind, Moment::NOW, NodeId(0));
-        order.range(first(kind)..first(kind + 1)).map(|(_, moment, node)| (*moment, *node))
+        let threshold_index = threshold_of(demand);
+        let sorted_nodes = self.orders[threshold_index].get_or_init(|| {
+            self.nodes.values().map(|timeline| timeline.position(threshold_index)).collect()
+        });
+        let first_key_of = |kind_index| (kind_index, Moment::NOW, NodeId(0));
+        sorted_nodes
+            .range(first_key_of(kind_index)..first_key_of(kind_index + 1))
+            .map(|(_, moment, node_id)| (*moment, *node_id))
     }
 }

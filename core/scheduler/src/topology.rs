@@ -1,4 +1,5 @@
-//! Topology domains: the nodes that share a value of a level's label. Part of the cache.
+//! Topology domains: the nodes that have the same value for the label of a topology level, such as
+//! `rack`. Part of the cache.
 
 use crate::free_nodes::NodeSlot;
 use crate::node_map::NodeMap;
@@ -8,25 +9,28 @@ use yard_core::fit;
 use yard_core::limits::TOPOLOGY_LEVELS_MAX;
 use yard_core::state::State;
 
-/// A node's domain on each level, tightest first.
+/// The index of a node's domain on each level, smallest level first.
 type Domains = [Option<usize>; TOPOLOGY_LEVELS_MAX];
 
 /// A topology domain, such as a rack.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Domain {
+    /// The index of the domain's level; 0 has the smallest domains.
     pub(crate) level: usize,
+    /// The label's value.
     pub(crate) name: Box<str>,
     pub(crate) members: BTreeSet<NodeId>,
-    /// The [`kind_bit`] of every node that has been a member.
+    /// The [`kind_bit`] of every node that has ever been in the domain.
     pub(crate) kinds: u64,
-    /// The members' total free GPU parts.
+    /// The total free GPU parts of the nodes.
     pub(crate) gpu_parts: u64,
+    /// The total free CPUs of the nodes, in thousandths. The sum wraps on overflow.
     pub(crate) cpu_milli: u64,
 }
 
 /// A kind's bit in a mask of kinds. Kinds share bits, so the mask may have false positives.
-pub(crate) fn kind_bit(kind: usize) -> u64 {
-    1 << (kind % 64)
+pub(crate) fn kind_bit(kind_index: usize) -> u64 {
+    1 << (kind_index % 64)
 }
 
 /// The domains of all schedulable nodes.
@@ -38,49 +42,55 @@ pub(crate) struct Topology {
 }
 
 impl Topology {
-    pub(crate) fn domains_of(&self, id: NodeId) -> Domains {
-        self.of_node.get(id).copied().unwrap_or_default()
+    pub(crate) fn domains_of(&self, node_id: NodeId) -> Domains {
+        self.of_node.get(node_id).copied().unwrap_or_default()
     }
 
-    /// The names of a node's domains, widest first. Ranks are sorted by them.
-    pub(crate) fn path(&self, id: NodeId) -> [Option<&str>; TOPOLOGY_LEVELS_MAX] {
-        let mut path = self.domains_of(id).map(|index| Some(&*self.domains[index?].name));
+    /// The names of a node's domains, largest level first. Ranks are sorted by them.
+    pub(crate) fn path(&self, node_id: NodeId) -> [Option<&str>; TOPOLOGY_LEVELS_MAX] {
+        let mut path = self.domains_of(node_id).map(|index| Some(&*self.domains[index?].name));
         path.reverse();
         path
     }
 
-    /// Updates the domains after a change of a node's slot or labels.
+    /// Updates the domains after a change of a node's labels or of its entry in the node index.
     pub(crate) fn update(
         &mut self,
         view: &State,
-        id: NodeId,
-        before: Option<NodeSlot>,
-        after: Option<NodeSlot>,
+        node_id: NodeId,
+        old_entry: Option<NodeSlot>,
+        new_entry: Option<NodeSlot>,
     ) {
-        for (index, slot) in self.domains_of(id).into_iter().filter_map(|index| index.zip(before)) {
+        for (index, entry) in
+            self.domains_of(node_id).into_iter().filter_map(|index| index.zip(old_entry))
+        {
             let domain = &mut self.domains[index];
-            domain.members.remove(&id);
-            domain.gpu_parts -= slot.free.gpu_parts;
-            domain.cpu_milli = domain.cpu_milli.wrapping_sub(slot.free.cpu_milli);
+            domain.members.remove(&node_id);
+            domain.gpu_parts -= entry.free.gpu_parts;
+            domain.cpu_milli = domain.cpu_milli.wrapping_sub(entry.free.cpu_milli);
         }
-        let mut own = Domains::default();
-        for (level, label) in view.sharing.settings.topology.iter().enumerate() {
-            let Some(slot) = after else { break };
-            let Some(name) = fit::label_of(&view.nodes[id], label) else { continue };
-            let index = self.by_name[level].get(name).copied().unwrap_or(self.domains.len());
+        let mut new_indexes = Domains::default();
+        for (level_index, label) in view.sharing.settings.topology.iter().enumerate() {
+            let Some(entry) = new_entry else { break };
+            let Some(name) = fit::label_of(&view.nodes[node_id], label) else { continue };
+            let index = self.by_name[level_index].get(name).copied().unwrap_or(self.domains.len());
             if index == self.domains.len() {
-                self.by_name[level].insert(name.into(), index);
-                self.domains.push(Domain { level, name: name.into(), ..Domain::default() });
+                self.by_name[level_index].insert(name.into(), index);
+                self.domains.push(Domain {
+                    level: level_index,
+                    name: name.into(),
+                    ..Domain::default()
+                });
             }
             let domain = &mut self.domains[index];
-            domain.members.insert(id);
-            domain.kinds |= kind_bit(slot.kind);
-            domain.gpu_parts += slot.free.gpu_parts;
-            domain.cpu_milli = domain.cpu_milli.wrapping_add(slot.free.cpu_milli);
-            own[level] = Some(index);
+            domain.members.insert(node_id);
+            domain.kinds |= kind_bit(entry.kind);
+            domain.gpu_parts += entry.free.gpu_parts;
+            domain.cpu_milli = domain.cpu_milli.wrapping_add(entry.free.cpu_milli);
+            new_indexes[level_index] = Some(index);
         }
-        if own != self.domains_of(id) {
-            self.of_node.set(id, Some(own));
+        if new_indexes != self.domains_of(node_id) {
+            self.of_node.set(node_id, Some(new_indexes));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Zones: the nodes of a gang in a managed pool share one, unless the pool could never offer that.
+//! Zones: all nodes of a gang in a managed pool are in one zone, unless no single zone of the pool
+//! could ever fit the gang.
 
 use crate::free_nodes::NodeKind;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,20 +21,22 @@ fn has_choice(view: &State, pool: PoolId, shape: &Shape) -> bool {
         && view.managed_pools.get(&pool).is_some_and(|pool| pool.settings.zones.len() > 1)
 }
 
-/// Whether a gang must be placed in one zone. It may span zones if no zone could hold it without
-/// deleting machines elsewhere, since a pool of fixed size would otherwise never run it.
+/// Whether a gang must be placed in one zone. It may span zones if no zone could fit it without
+/// deleting machines in other zones, since a pool of fixed size would otherwise never run it.
 pub(crate) fn needs_one_zone(view: &State, pool: PoolId, shape: &Shape) -> bool {
     let managed = view.managed_pools.get(&pool).filter(|_| has_choice(view, pool, shape));
     let Some(managed) = managed else { return false };
-    let mut by_zone: BTreeMap<&Zone, u32> = BTreeMap::new();
+    let mut machine_counts: BTreeMap<&Zone, u32> = BTreeMap::new();
     for (_, machine) in view.machines_of(pool).filter(|(_, machine)| machine.counts_toward_min()) {
-        *by_zone.entry(&machine.offering.zone).or_default() += 1;
+        *machine_counts.entry(&machine.offering.zone).or_default() += 1;
     }
-    let elsewhere = by_zone.values().sum::<u32>() - by_zone.values().max().unwrap_or(&0);
-    managed.settings.max.saturating_sub(elsewhere) >= shape.nodes_min()
+    let fullest_zone_count = machine_counts.values().max().unwrap_or(&0);
+    let other_zones_count = machine_counts.values().sum::<u32>() - fullest_zone_count;
+    managed.settings.max.saturating_sub(other_zones_count) >= shape.nodes_min()
 }
 
-/// The zones that a gang may use in a pool, in order of preference; none stands for all together.
+/// The zones that a gang may use in a pool, in order of preference. An outer `None` stands for all
+/// zones together.
 pub(crate) fn choices(
     view: &State,
     kinds: &[NodeKind],
@@ -43,10 +46,10 @@ pub(crate) fn choices(
     let managed = view.managed_pools.get(&pool).filter(|_| has_choice(view, pool, shape));
     let Some(managed) = managed else { return vec![None] };
     let mut zones: Vec<Zone> = managed.settings.zones.iter().cloned().map(Some).collect();
-    let present = kinds.iter().filter(|kind| kind.pool == pool && !kind.members.is_empty());
-    let others = present.map(|kind| &kind.zone).filter(|zone| !zones.contains(zone));
-    let others: BTreeSet<Zone> = others.cloned().collect();
-    zones.extend(others);
-    let together = (!needs_one_zone(view, pool, shape)).then_some(None);
-    zones.into_iter().map(Some).chain(together).collect()
+    let present_kinds = kinds.iter().filter(|kind| kind.pool == pool && !kind.members.is_empty());
+    let unlisted_zones = present_kinds.map(|kind| &kind.zone).filter(|zone| !zones.contains(zone));
+    let unlisted_zones: BTreeSet<Zone> = unlisted_zones.cloned().collect();
+    zones.extend(unlisted_zones);
+    let all_zones_together = (!needs_one_zone(view, pool, shape)).then_some(None);
+    zones.into_iter().map(Some).chain(all_zones_together).collect()
 }

@@ -1,4 +1,4 @@
-//! Nodes that lack a capability which a job requires, grouped by capability and reason.
+//! The part of an explanation that lists the nodes which lack a required capability or path.
 
 use super::{Constraint, NODES_MAX};
 use yard_common::id::NodeId;
@@ -14,50 +14,58 @@ pub struct Incapable {
     pub name: Box<str>,
     /// Why the nodes lack the capability.
     pub why: Incapacity,
-    /// The nodes.
+    /// The nodes that lack it.
     pub nodes: Vec<NodeId>,
     /// Whether this applies to every node of the cluster.
     pub is_everywhere: bool,
 }
 
-/// The nodes that are large enough for a share of a job, but lack a required capability.
+/// The nodes that are large enough for an assignment of a job, but lack a required capability,
+/// grouped by capability and reason.
 pub(super) fn find(view: &State, job: &Job) -> Option<Constraint> {
     let shape = view.shapes.get(job.shape);
     let pools = &view.queues[job.queue].set.pools;
     // Most jobs require no capability, which avoids the scan of all nodes.
-    let needs = shape.place.needs.as_ref()?;
+    let required_capabilities = shape.place.needs.as_ref()?;
     let is_big_enough = |node: &Node| {
         let demand = |group| Demand::of(shape, group, &view.pools[node.pool]);
         shape.groups.iter().any(|group| fit::ever(&demand(group), None, node).is_ok())
     };
-    let present = || view.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
-    let mut groups: Vec<Incapable> = Vec::new();
-    for (id, node) in present() {
+    let present_nodes = || view.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+    let mut entries: Vec<Incapable> = Vec::new();
+    for (id, node) in present_nodes() {
         let unfit = view.allows(shape, pools, node).err();
         let lacks_capability = matches!(unfit, Some(Unfit::Incapable | Unfit::Lacks));
         if !lacks_capability || !is_big_enough(node) {
             continue;
         }
-        let mut lacks = needs.iter().filter_map(|name| Some((name, node.facts.incapacity(name)?)));
-        let Some((name, why)) = lacks.next() else { continue };
-        let is_full = groups.len() >= NODES_MAX;
-        match groups.iter_mut().find(|group| (&group.name, &group.why) == (name, &why)) {
+        let mut missing = required_capabilities
+            .iter()
+            .filter_map(|name| Some((name, node.facts.incapacity(name)?)));
+        let Some((name, reason)) = missing.next() else { continue };
+        let is_list_full = entries.len() >= NODES_MAX;
+        match entries.iter_mut().find(|entry| (&entry.name, &entry.why) == (name, &reason)) {
             Some(existing) => existing.nodes.push(id),
-            None if is_full => {}
+            None if is_list_full => {}
             None => {
-                let mut facts = present().map(|(_, node)| &node.facts);
-                let is_everywhere =
-                    facts.all(|inventory| inventory.incapacity(name).as_ref() == Some(&why));
-                groups.push(Incapable { name: name.clone(), why, nodes: vec![id], is_everywhere });
+                let mut inventories = present_nodes().map(|(_, node)| &node.facts);
+                let is_everywhere = inventories
+                    .all(|inventory| inventory.incapacity(name).as_ref() == Some(&reason));
+                entries.push(Incapable {
+                    name: name.clone(),
+                    why: reason,
+                    nodes: vec![id],
+                    is_everywhere,
+                });
             }
         }
     }
-    (!groups.is_empty()).then_some(Constraint::Incapable(groups))
+    (!entries.is_empty()).then_some(Constraint::Incapable(entries))
 }
 
 /// The nodes that lack paths which a job needs.
 pub(super) fn lacking(view: &State, job: &Job) -> Option<Constraint> {
-    let nodes = view.lacking(job).into_iter().take(super::NODES_MAX);
-    let nodes: Vec<_> = nodes.map(|(id, lack)| (id, lack.clone())).collect();
+    let nodes = view.lacking(job).into_iter().take(NODES_MAX);
+    let nodes: Vec<_> = nodes.map(|(id, absent_path)| (id, absent_path.clone())).collect();
     (!nodes.is_empty()).then_some(Constraint::Lacking(nodes))
 }

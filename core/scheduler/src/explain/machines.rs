@@ -6,11 +6,12 @@ use yard_common::PendingReason;
 use yard_common::id::JobId;
 use yard_core::state::State;
 
-/// Adds the machines that a job waits for, or why it gets none, if it waits for nodes.
+/// If a job waits for nodes, adds a constraint with the machines that it waits for, or with why it
+/// gets none. Also corrects `outlook`, and removes node counts that would mislead.
 pub(super) fn add(
     view: &State,
     now_ms: u64,
-    id: JobId,
+    job_id: JobId,
     outlook: &mut Outlook,
     constraints: &mut Vec<Constraint>,
 ) {
@@ -18,11 +19,11 @@ pub(super) fn add(
     if view.managed_pools.is_empty() || !constraints.iter().any(is_node_counts) {
         return;
     }
-    let job = &view.jobs[id];
-    let provided = could_provide(view, &job.plan.shape, &view.queues[job.queue].set.pools);
-    let mut waits = forecast(view, now_ms).waits(view, id);
+    let job = &view.jobs[job_id];
+    let can_provide = could_provide(view, &job.plan.shape, &view.queues[job.queue].set.pools);
+    let mut waits = forecast(view, now_ms).waits(view, job_id);
     if waits.is_empty() && *outlook == Outlook::Waits(PendingReason::Unsatisfiable) {
-        waits = provided.clone().err().unwrap_or_default();
+        waits = can_provide.clone().err().unwrap_or_default();
     }
     if waits.iter().any(|wait| !wait.cause.is_permanent()) {
         waits.retain(|wait| !wait.cause.is_permanent());
@@ -36,16 +37,20 @@ pub(super) fn add(
     if waits.iter().any(is_temporary) {
         *outlook = Outlook::Waits(PendingReason::Resources);
     }
-    // "0 of 0 nodes could ever run it" would mislead where the nodes are still to come.
-    let misleads = |constraint: &Constraint| {
+    // A count such as "0 of 0 nodes could ever run it" would mislead while the nodes are still to
+    // be created.
+    let is_misleading = |constraint: &Constraint| {
         let Constraint::Nodes(groups) = constraint else { return false };
-        groups.iter().any(|group| group.nodes == 0 || provided.is_ok() && group.ever < group.wanted)
+        groups
+            .iter()
+            .any(|group| group.nodes == 0 || can_provide.is_ok() && group.ever < group.wanted)
     };
-    constraints.retain(|constraint| !misleads(constraint));
+    constraints.retain(|constraint| !is_misleading(constraint));
     // Pools that can never run the job come last, unless they are the reason.
-    let is_first = match outlook {
+    let should_come_first = match outlook {
         Outlook::Waits(PendingReason::Resources) => !waits[0].cause.is_permanent(),
         other => *other == Outlook::Waits(PendingReason::Unsatisfiable),
     };
-    constraints.insert(if is_first { 0 } else { constraints.len() }, Constraint::Machines(waits));
+    constraints
+        .insert(if should_come_first { 0 } else { constraints.len() }, Constraint::Machines(waits));
 }

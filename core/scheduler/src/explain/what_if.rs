@@ -17,48 +17,49 @@ fn nodes(view: &State) -> Vec<NodeId> {
 
 /// The state in which unreachable nodes are up again, and all leftover processes are reaped.
 pub(super) fn without_doubt(view: &State) -> State {
-    let mut world = view.clone();
+    let mut copy = view.clone();
     for id in nodes(view) {
         let is_unreachable = matches!(view.nodes[id].state, NodeState::Suspect | NodeState::Lost);
         if is_unreachable {
-            world.nodes[id].state = NodeState::Up;
+            copy.nodes[id].state = NodeState::Up;
         }
         let leftovers: Vec<_> =
             view.nodes[id].leftovers.iter().map(|(_, leftover)| leftover.clone()).collect();
         for leftover in &leftovers {
-            world.nodes[id].give_back(&leftover.amounts, &leftover.gpus);
+            copy.nodes[id].give_back(&leftover.amounts, &leftover.gpus);
         }
         if !leftovers.is_empty() {
-            world.nodes[id].leftovers = Ordered::default();
+            copy.nodes[id].leftovers = Ordered::default();
         }
     }
-    world
+    copy
 }
 
 /// The state without the drains that have not begun.
 pub(super) fn without_planned_drains(view: &State, now_ms: u64) -> State {
-    let mut world = view.clone();
+    let mut copy = view.clone();
     for id in nodes(view) {
         if view.nodes[id].drain.as_ref().is_some_and(|drain| drain.at_ms > now_ms) {
-            world.nodes[id].drain = None;
+            copy.nodes[id].drain = None;
         }
-        let announced = view.nodes[id].notice.as_ref().and_then(|notice| notice.drain_ms);
-        if announced.is_some_and(|at_ms| at_ms > now_ms) {
-            world.nodes[id].notice = None;
+        let announced_drain_at_ms =
+            view.nodes[id].notice.as_ref().and_then(|notice| notice.drain_ms);
+        if announced_drain_at_ms.is_some_and(|drain_at_ms| drain_at_ms > now_ms) {
+            copy.nodes[id].notice = None;
         }
     }
-    world
+    copy
 }
 
 /// The state in which a queue is open.
 pub(super) fn with_open_queue(view: &State, queue: QueueId) -> State {
-    let mut world = view.clone();
-    world.queues[queue].set.starts = true;
-    world
+    let mut copy = view.clone();
+    copy.queues[queue].set.starts = true;
+    copy
 }
 
-/// Whether some task of the job would start if all nodes were healthy and empty, without other jobs
-/// or quotas, or on machines that a pool can order.
+/// Whether some task of the job would start on machines that a pool can order, or on the existing
+/// nodes if they were all healthy and empty, without other jobs.
 pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
     let view = dry_run.view;
     let job = dry_run.job();
@@ -66,79 +67,95 @@ pub(super) fn ever_starts(dry_run: &DryRun<'_>) -> bool {
     if job.plan.alternatives().any(|shape| could_provide(view, shape, pools).is_ok()) {
         return true;
     }
-    let mut world = view.clone();
+    let mut copy = view.clone();
     for id in nodes(view) {
-        let old = &view.nodes[id];
-        if old.state == NodeState::Removed {
+        let original = &view.nodes[id];
+        if original.state == NodeState::Removed {
             continue;
         }
-        let node = &mut world.nodes[id];
-        (node.state, node.cordoned, node.maintenance_until_ms) = (NodeState::Up, false, 0);
-        (node.unwell, node.setup_due) = (false, false);
+        let node = &mut copy.nodes[id];
+        node.state = NodeState::Up;
+        node.cordoned = false;
+        node.maintenance_until_ms = 0;
+        node.unwell = false;
+        node.setup_due = false;
         // Assume that all volume servers are reachable.
         let is_volume = |declared: &&Capability| capability::is_volume(&declared.name);
-        if old.facts.capabilities.iter().flatten().any(|declared| is_volume(&declared)) {
-            let others =
-                old.facts.capabilities.iter().flatten().filter(|declared| !is_volume(declared));
-            node.facts.make_mut().capabilities = Some(others.cloned().collect());
+        if original.facts.capabilities.iter().flatten().any(|declared| is_volume(&declared)) {
+            let other_capabilities = original
+                .facts
+                .capabilities
+                .iter()
+                .flatten()
+                .filter(|declared| !is_volume(declared));
+            node.facts.make_mut().capabilities = Some(other_capabilities.cloned().collect());
         }
         if mutant!("full_is_never") {
             continue;
         }
-        (node.drain, node.notice, node.used) = (None, None, Amounts::ZERO);
-        node.device_parts = Shared::from(vec![0; old.facts.devices.len()]);
-        (node.allocations, node.leftovers) = (Ordered::default(), Ordered::default());
+        node.drain = None;
+        node.notice = None;
+        node.used = Amounts::ZERO;
+        node.device_parts = Shared::from(vec![0; original.facts.devices.len()]);
+        node.allocations = Ordered::default();
+        node.leftovers = Ordered::default();
         node.spare_of = None;
     }
-    world.repairs = Ordered::default();
-    (world.sharing.reservations, world.sharing.preemptions) = Default::default();
-    world.holdings = Holdings::default();
+    copy.repairs = Ordered::default();
+    copy.sharing.reservations = Ordered::default();
+    copy.sharing.preemptions = Ordered::default();
+    copy.holdings = Holdings::default();
+    copy.pending = Pending::default();
     // Timers list the tasks in backoff, which would hold nodes.
-    (world.pending, world.timers) = (Pending::default(), Timers::default());
-    let job = &mut world.jobs[dry_run.task.job];
+    copy.timers = Timers::default();
+    let job = &mut copy.jobs[dry_run.task.job];
     job.allocations = 0;
-    world.pending.insert(job.place(dry_run.task.job), ());
-    let result = DryRun { view: &world, ..*dry_run }.run();
+    copy.pending.insert(job.place(dry_run.task.job), ());
+    let result = DryRun { view: &copy, ..*dry_run }.run();
     result.starts || result.placed > 0
 }
 
-/// The state in which the job requests another shape.
+/// The state in which the job requests another task shape, and has no alternatives.
 pub(super) fn with_shape(dry_run: &DryRun<'_>, shape: &Shape) -> State {
-    let mut world = dry_run.view.clone();
-    let id = world.shapes.acquire(shape);
-    world.jobs[dry_run.task.job].shape = id;
-    world.jobs[dry_run.task.job].plan.make_mut().any_of.clear();
-    world
+    let mut copy = dry_run.view.clone();
+    let shape_id = copy.shapes.acquire(shape);
+    copy.jobs[dry_run.task.job].shape = shape_id;
+    copy.jobs[dry_run.task.job].plan.make_mut().any_of.clear();
+    copy
 }
 
 /// The state in which the job has another time limit.
 pub(super) fn with_time_limit(dry_run: &DryRun<'_>, limit_ms: u64) -> State {
-    let mut world = dry_run.view.clone();
-    world.jobs[dry_run.task.job].plan.make_mut().time_limit_ms = Some(limit_ms);
-    world
+    let mut copy = dry_run.view.clone();
+    copy.jobs[dry_run.task.job].plan.make_mut().time_limit_ms = Some(limit_ms);
+    copy
 }
 
-/// The state in which the quota of `scope` on the resource `what` is `bound`.
-pub(super) fn with_limit(view: &State, scope: LimitScope, what: &str, bound: u64) -> State {
-    let mut world = view.clone();
-    let Some(mut limit) = view.holdings.limit(scope).copied() else { return world };
-    match what {
-        "cpus" => limit.amounts.cpu_milli = bound,
-        "memory" => limit.amounts.memory_bytes = bound,
-        "disk" => limit.amounts.disk_bytes = bound,
-        "gpus" => limit.gpu_parts = Some(bound),
-        "tasks" => limit.tasks = Some(bound),
+/// The state in which the quota of `scope` on `resource` is `limit`.
+pub(super) fn with_limit(view: &State, scope: LimitScope, resource: &str, limit: u64) -> State {
+    let mut copy = view.clone();
+    let Some(mut quota) = view.holdings.limit(scope).copied() else { return copy };
+    match resource {
+        "cpus" => quota.amounts.cpu_milli = limit,
+        "memory" => quota.amounts.memory_bytes = limit,
+        "disk" => quota.amounts.disk_bytes = limit,
+        "gpus" => quota.gpu_parts = Some(limit),
+        "tasks" => quota.tasks = Some(limit),
         _ => {}
     }
-    world.holdings.set_limit(scope, Some(limit));
-    world
+    copy.holdings.set_limit(scope, Some(quota));
+    copy
 }
 
-/// The state after the job has switched to an alternative; none if it already has that shape.
-pub(super) fn with_alternative(dry_run: &DryRun<'_>, position: u8) -> Option<State> {
-    let old = Some(&dry_run.job().plan).filter(|plan| plan.chosen.unwrap_or(0) != position)?;
-    let shape = old.alternatives().nth(position.into())?;
-    let mut world = with_shape(dry_run, shape);
-    world.jobs[dry_run.task.job].plan.make_mut().shape = shape.clone();
-    Some(world)
+/// The state after the job has switched to the alternative at `shape_index`; `None` if it already
+/// has that task shape.
+pub(super) fn with_alternative(dry_run: &DryRun<'_>, shape_index: u8) -> Option<State> {
+    let compiled = &dry_run.job().plan;
+    if compiled.chosen.unwrap_or(0) == shape_index {
+        return None;
+    }
+    let shape = compiled.alternatives().nth(shape_index.into())?;
+    let mut copy = with_shape(dry_run, shape);
+    copy.jobs[dry_run.task.job].plan.make_mut().shape = shape.clone();
+    Some(copy)
 }

@@ -1,4 +1,5 @@
-//! The shapes that managed pools may order for a job, regardless of current capacity or failures.
+//! The machine shapes that managed pools may order for a job, regardless of current capacity or
+//! failures.
 
 use super::WaitCause;
 use super::supply::assess;
@@ -8,56 +9,67 @@ use yard_core::job::{JobPlan, Shape};
 use yard_core::provision::{ManagedPool, ShapeChoice};
 use yard_core::state::State;
 
-/// A shape that a pool may order for a job.
+/// A machine shape that a pool may order for a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CandidateShape<'a> {
     /// The pool.
     pub pool: PoolId,
     /// The shape, with its prices.
     pub choice: &'a ShapeChoice,
-    /// Whether the job accepts the pool's fallback capacity.
+    /// Whether the pool has a fallback capacity type that the job accepts.
     pub has_fallback: bool,
     /// The most machines of the pool that the job can use at a time.
     pub machines_max: u32,
 }
 
-/// The shapes that fit a job or are not described yet, by pool and in order of preference.
+/// The machine shapes that fit a job or whose resources are not known yet, by pool and in order of
+/// preference.
 #[must_use]
 pub fn candidate_shapes<'a>(
     view: &'a State,
-    plan: &JobPlan,
+    compiled: &JobPlan,
     queue_pools: &[PoolId],
 ) -> Vec<CandidateShape<'a>> {
-    let running_max = plan.array.as_ref().and_then(|array| array.running_max);
-    let tasks = plan.tasks().len.min(running_max.unwrap_or(u32::MAX));
+    let running_max = compiled.array.as_ref().and_then(|array| array.running_max);
+    let concurrent_tasks = compiled.tasks().len.min(running_max.unwrap_or(u32::MAX));
     let mut candidates = Vec::new();
     for (&pool, managed) in view.managed_pools.iter() {
         let settings = &managed.settings;
-        let allowed = plan.alternatives().filter(|gang| fit::may_use_pool(gang, queue_pools, pool));
-        let gangs: Vec<_> =
-            allowed.map(|gang| (gang, fitting(view, pool, managed, gang))).collect();
+        let allowed_task_shapes = compiled
+            .alternatives()
+            .filter(|task_shape| fit::may_use_pool(task_shape, queue_pools, pool));
+        let fitting_by_task_shape: Vec<_> = allowed_task_shapes
+            .map(|task_shape| (task_shape, fitting(view, pool, managed, task_shape)))
+            .collect();
         for choice in &settings.shapes {
-            let served = gangs.iter().filter(|(_, shapes)| shapes.contains(&choice.name));
-            let Some(nodes) = served.clone().map(|(gang, _)| nodes_max(gang)).max() else {
+            let served_task_shapes = fitting_by_task_shape
+                .iter()
+                .filter(|(_, shape_names)| shape_names.contains(&choice.name));
+            let Some(gang_nodes_max) =
+                served_task_shapes.clone().map(|(task_shape, _)| nodes_max(task_shape)).max()
+            else {
                 continue;
             };
-            let accepts =
-                |capacity| served.clone().any(|(gang, _)| fit::capacity(gang, capacity).is_ok());
+            let accepts_capacity = |capacity| {
+                served_task_shapes
+                    .clone()
+                    .any(|(task_shape, _)| fit::capacity(task_shape, capacity).is_ok())
+            };
             candidates.push(CandidateShape {
                 pool,
                 choice,
-                has_fallback: settings.fallback.is_some_and(accepts),
-                machines_max: nodes.saturating_mul(tasks).min(settings.max),
+                has_fallback: settings.fallback.is_some_and(accepts_capacity),
+                machines_max: gang_nodes_max.saturating_mul(concurrent_tasks).min(settings.max),
             });
         }
     }
     candidates
 }
 
-/// The names of the pool's shapes that are not ruled out for a gang.
-fn fitting(view: &State, pool: PoolId, managed: &ManagedPool, gang: &Shape) -> Vec<Box<str>> {
-    let assessed = assess(view, pool, managed, gang).into_iter();
-    let names = assessed.filter_map(|assessed| match assessed {
+/// The names of the pool's machine shapes that are not ruled out for a task shape.
+fn fitting(view: &State, pool: PoolId, managed: &ManagedPool, task_shape: &Shape) -> Vec<Box<str>> {
+    let assessments = assess(view, pool, managed, task_shape).into_iter();
+    let names = assessments.filter_map(|assessment| match assessment {
         Ok(suitable) => Some(suitable.name.into()),
         Err(WaitCause::Undescribed(name, None)) => Some(name),
         Err(WaitCause::Unfit(misfit)) if !misfit.why.is_for_ever() => Some(misfit.shape),
@@ -66,6 +78,6 @@ fn fitting(view: &State, pool: PoolId, managed: &ManagedPool, gang: &Shape) -> V
     names.collect()
 }
 
-fn nodes_max(gang: &Shape) -> u32 {
-    gang.groups.iter().fold(0, |sum, group| sum.saturating_add(group.nodes_max))
+fn nodes_max(task_shape: &Shape) -> u32 {
+    task_shape.groups.iter().fold(0, |sum, group| sum.saturating_add(group.nodes_max))
 }

@@ -1,12 +1,12 @@
 //! The growth of managed pools: which machines the waiting jobs need (docs/adr/0063).
 //!
 //! A [`forecast()`] gives the jobs their turns as [`plan`](crate::plan) does, with the same code
-//! for quotas, placement and claims. Where a task finds no room, the forecast adds the fewest nodes
-//! that let it start: machines that are on their way, then draining ones, then new ones.
+//! for quotas, placement and holds. If a task does not fit, the forecast adds the fewest nodes that
+//! let it start: machines that are starting, then draining ones, then new ones.
 //!
-//! - `supply`: whether a pool's shapes suit a job, and whether the pool can order now
-//! - `candidates`: the shapes that may be ordered for a job, for their prices
-//! - `world`: a copy of the state with a node for each machine that may come
+//! - `supply`: whether a pool's machine shapes suit a job, and whether the pool can order now
+//! - `candidates`: the machine shapes that may be ordered for a job, to show their prices
+//! - `world`: a copy of the state with a latent node for each machine that may become available
 //! - `turns`: the turns of repairs, jobs and spares
 //! - `grow`: the choice of machines for one task
 
@@ -37,14 +37,15 @@ use yard_core::state::{State, Timer};
 pub struct Forecast {
     /// Machines to order, most urgent first.
     pub orders: Vec<NewMachines>,
-    /// Existing machines that waiting jobs count on.
+    /// Existing machines that waiting jobs will use.
     pub needed: BTreeSet<MachineId>,
-    /// The needed machines that are draining.
+    /// The needed machines that are draining because they were idle. Their drain should be
+    /// cancelled.
     pub keep: Vec<MachineId>,
     /// For each job that had a turn, why it waits.
     waits: BTreeMap<JobId, Vec<PoolWait>>,
-    /// The job at which each class stopped. Later jobs of the class had no turn, and share its
-    /// causes.
+    /// The first job of each class that could not be placed. Later jobs of the class had no turn,
+    /// and wait for the same causes.
     stopped: BTreeMap<ClassKey, JobId>,
 }
 
@@ -57,9 +58,9 @@ pub struct NewMachines {
     pub offering: Offering,
     /// The number of machines.
     pub count: u32,
-    /// The job whose gang needs all of them; none: each is useful alone.
+    /// The job whose gang needs all of these machines; `None`: each is useful alone.
     pub gang: Option<JobId>,
-    /// The workspace of their jobs; none below feature level 18.
+    /// The workspace of the jobs that need them; `None` below feature level 18.
     pub workspace: Option<WorkspaceId>,
 }
 
@@ -75,34 +76,37 @@ pub struct PoolWait {
 /// The machines that a job waits for, or why a pool orders none for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitCause {
-    /// Machines are on their way, or about to be ordered.
+    /// Machines are starting, or about to be ordered.
     Machines {
         /// The number of machines.
         count: u32,
-        /// When the first was ordered or rebooted, in `cluster_ms`; none: not yet.
+        /// When the first was ordered or rebooted, in `cluster_ms`; `None`: none is ordered yet.
         requested_ms: Option<u64>,
         /// The error of a call that the provider is retrying.
         retrying: Option<ProviderError>,
     },
-    /// The job might not fit this shape, so the pool starts one machine of it first.
+    /// The job might not fit this machine shape, so the pool first starts one machine to measure
+    /// it.
     Measuring(Box<str>),
-    /// The pool may not have as many machines as this job and those ahead of it need.
+    /// The pool's maximum is below the number of machines that this job and those ahead of it need.
     AtMax,
     /// The gang needs this many nodes, which is more than the pool may ever have.
     TooLarge(u32),
-    /// All zones of a shape failed recently; this back-off ends first.
+    /// Orders of a machine shape failed recently in all zones. This is the backoff that ends first.
     Backoff(Backoff),
-    /// The circuit breaker is open.
+    /// The pool's circuit breaker is open.
     Paused,
-    /// Earlier orders for this gang, or for one like it, have failed. They may be paused.
+    /// Earlier orders for this gang, or for one with the same task shape, have failed. Further
+    /// orders may be paused.
     FailedOrders(GangFailures),
     /// This budget is exhausted.
     OverBudget(BudgetKey),
-    /// No instance of its provider service is connected.
+    /// No instance of the pool's provider service is connected.
     NoProvider,
-    /// The resources of this shape are unknown, with the provider's error if it has answered.
+    /// The resources of this machine shape are unknown. Includes the provider's error, if it has
+    /// answered.
     Undescribed(Box<str>, Option<ProviderError>),
-    /// The job does not fit a shape.
+    /// The job does not fit a machine shape.
     Unfit(Misfit),
     /// The job requires spot machines and the pool has none, or the reverse.
     Capacity,
@@ -110,7 +114,7 @@ pub enum WaitCause {
     MissingPath,
 }
 
-/// Why a job does not fit a shape.
+/// Why a job does not fit a machine shape.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Misfit {
     /// The name of the shape.
@@ -136,13 +140,15 @@ pub struct Misfit {
 impl Forecast {
     /// Why a job waits in managed pools; empty if it needs no machine, or may not have one.
     #[must_use]
-    pub fn waits(&self, view: &State, id: JobId) -> Vec<PoolWait> {
-        if let Some(waits) = self.waits.get(&id) {
+    pub fn waits(&self, view: &State, job_id: JobId) -> Vec<PoolWait> {
+        if let Some(waits) = self.waits.get(&job_id) {
             return waits.clone();
         }
-        let Some(job) = view.jobs.get(id) else { return Vec::new() };
-        let ahead = self.stopped.get(&ClassKey::of(id, job)).filter(|other| **other < id);
-        let waits = ahead.and_then(|other| self.waits.get(other)).into_iter().flatten();
+        let Some(job) = view.jobs.get(job_id) else { return Vec::new() };
+        let blocked_job_ahead =
+            self.stopped.get(&ClassKey::of(job_id, job)).filter(|other_id| **other_id < job_id);
+        let waits =
+            blocked_job_ahead.and_then(|other_id| self.waits.get(other_id)).into_iter().flatten();
         waits.filter(|wait| !matches!(wait.cause, WaitCause::Machines { .. })).cloned().collect()
     }
 }
@@ -174,14 +180,14 @@ pub fn forecast(view: &State, now_ms: u64) -> Forecast {
         return Forecast::default();
     }
     let mut cache = Cache::default();
-    let policy = Policy::default();
+    let inputs = Policy::default();
     cache.refresh(view, now_ms);
     let mut world = World::new(view, now_ms, &cache.job_classes);
-    // A round cannot add nodes to its view. So it starts without nodes for new machines, and is
-    // repeated with several times as many whenever it runs out.
+    // A round cannot add nodes to its view. So the first round has no latent nodes for new
+    // machines, and whenever a round runs out of them, it is repeated with several times as many.
     loop {
         cache.refresh(&world.state, now_ms);
-        let round = Round::new(&cache, &world.state, now_ms, &policy, Budget::UNLIMITED, None);
+        let round = Round::new(&cache, &world.state, now_ms, &inputs, Budget::UNLIMITED, None);
         match Forecaster::new(round, &world).run() {
             Ok(forecast) => return forecast,
             Err(shortfall) => world.add_stock(&shortfall),

@@ -1,6 +1,8 @@
-//! Supply: whether the shapes of a managed pool suit a job, and whether the pool can order now.
+//! Supply: whether the machine shapes of a managed pool suit a job, and whether the pool can order
+//! now.
 //!
-//! A shape is judged as a node with its resources, by the predicates of [`fit`].
+//! A machine shape is checked as if it were an empty node with its resources, by the checks of
+//! [`fit`].
 
 use super::{Misfit, PoolWait, WaitCause};
 use crate::placement_request::{PlacementRequest, PoolOption};
@@ -19,10 +21,11 @@ use yard_core::table::{Ordered, Shared};
 /// Stands for a disk of unknown size: 1 PiB, so that sums over all machines do not overflow.
 const UNKNOWN_DISK_BYTES: u64 = 1 << 50;
 
-/// Stands for the value of a label that no machine has shown yet. It sorts after real values.
+/// Stands for the value of a label that no machine has reported yet. It sorts after real values.
 const UNKNOWN_LABEL: &str = "~";
 
-/// Capabilities that depend only on the agent's version. Machines run the coordinators' program.
+/// Capabilities that depend only on the agent's version. Every new machine has them, since it runs
+/// the same `yard` program as the coordinators.
 const BUILT_IN: &[&str] = &[
     capability::LAUNCH,
     capability::GANG,
@@ -42,19 +45,19 @@ const BUILT_IN: &[&str] = &[
     capability::FENCING,
 ];
 
-/// A shape that suits a job.
+/// A machine shape that suits a job.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Suitable<'a> {
     pub(crate) name: &'a str,
     pub(crate) resources: &'a Resources,
-    /// Whether only a real machine can show that the job fits.
+    /// Whether the job fits only by a narrow estimate, so that one machine must be measured first.
     pub(crate) is_doubtful: bool,
     /// The capacity type, if this entry stands for the pool's fallback.
     pub(crate) fallback: Option<Capacity>,
 }
 
 impl Suitable<'_> {
-    /// Whether its machines in a zone can be part of a gang that is placed by `option`.
+    /// Whether `offering` is of this shape, and has the GPU model and zone of `option`.
     pub(crate) fn serves(&self, offering: &Offering, option: &PoolOption<'_>) -> bool {
         *offering.shape == *self.name
             && offering.fallback == self.fallback
@@ -63,23 +66,23 @@ impl Suitable<'_> {
     }
 }
 
-/// Whether some managed pool could ever provide the nodes of a job, or has a shape that is not
-/// described yet.
+/// Checks that some managed pool could ever provide the nodes of a job, or has a machine shape
+/// whose resources are not known yet.
 ///
 /// # Errors
-/// Why each managed pool that the job may use cannot; empty if there is none.
+/// The reason for each managed pool that the job may use; empty if there is no such pool.
 pub fn could_provide(
     view: &State,
-    shape: &Shape,
+    task_shape: &Shape,
     queue_pools: &[PoolId],
 ) -> Result<(), Vec<PoolWait>> {
     let mut waits = Vec::new();
     for (pool, managed) in view.managed_pools.iter() {
-        if !fit::may_use_pool(shape, queue_pools, *pool) {
+        if !fit::may_use_pool(task_shape, queue_pools, *pool) {
             continue;
         }
-        for assessed in assess(view, *pool, managed, shape) {
-            match assessed {
+        for assessment in assess(view, *pool, managed, task_shape) {
+            match assessment {
                 Err(cause) if cause.is_permanent() => waits.push(PoolWait { pool: *pool, cause }),
                 Ok(_) | Err(_) => return Ok(()),
             }
@@ -88,62 +91,64 @@ pub fn could_provide(
     Err(waits)
 }
 
-/// Judges each shape of a pool for a job, in order of preference. A cause that rules out the whole
-/// pool is the only entry.
+/// Checks each machine shape of a pool against a task shape, in order of preference. A cause that
+/// rules out the whole pool is the only entry.
 pub(crate) fn assess<'a>(
     view: &State,
     pool: PoolId,
     managed: &'a ManagedPool,
-    shape: &Shape,
+    task_shape: &Shape,
 ) -> Vec<Result<Suitable<'a>, WaitCause>> {
-    if fit::capacity(shape, managed.settings.capacity).is_err() {
+    if fit::capacity(task_shape, managed.settings.capacity).is_err() {
         return vec![Err(WaitCause::Capacity)];
     }
-    // Groups may share nodes.
-    let nodes = shape.groups.iter().map(|group| group.nodes_min).max().unwrap_or(0);
-    if nodes > managed.settings.max.min(ORDER_MACHINES_MAX as u32) {
-        return vec![Err(WaitCause::TooLarge(nodes))];
+    // Groups may share nodes, so the gang needs at least as many as its largest group.
+    let largest_group_size =
+        task_shape.groups.iter().map(|group| group.nodes_min).max().unwrap_or(0);
+    if largest_group_size > managed.settings.max.min(ORDER_MACHINES_MAX as u32) {
+        return vec![Err(WaitCause::TooLarge(largest_group_size))];
     }
-    let shapes = managed.settings.shapes.iter().zip(&managed.shapes);
-    let verdicts = shapes.map(|(choice, facts)| {
+    let machine_shapes = managed.settings.shapes.iter().zip(&managed.shapes);
+    let verdicts = machine_shapes.map(|(choice, shape_info)| {
         let name = &*choice.name;
         let Some(resources) = managed.resources(name) else {
-            let error = facts.described.clone().and_then(Result::err);
+            let error = shape_info.described.clone().and_then(Result::err);
             return Err(WaitCause::Undescribed(name.into(), error));
         };
-        let is_measured = facts.measured.is_some();
-        let node = expected_node(pool, resources, is_measured, &Requirements::of([shape]));
-        let misfit = find_misfit(view, name, shape, &node, is_measured);
-        // The newest machine may be the one that was made for this job.
+        let is_measured = shape_info.measured.is_some();
+        let node = expected_node(pool, resources, is_measured, &Requirements::of([task_shape]));
+        let mismatch = find_misfit(view, name, task_shape, &node, is_measured);
+        // Also check the newest real machine: it may have been ordered for this job, and not fit
+        // it.
         let newest = newest_node(view, pool, managed, name);
-        let actual = || {
-            let misfit = find_misfit(view, name, shape, newest?, true);
-            misfit.filter(|misfit| affects_new_machines(misfit.why))
+        let newest_mismatch = || {
+            let mismatch = find_misfit(view, name, task_shape, newest?, true);
+            mismatch.filter(|mismatch| affects_new_machines(mismatch.why))
         };
-        match misfit.or_else(actual) {
-            Some(misfit) => Err(WaitCause::Unfit(misfit)),
+        match mismatch.or_else(newest_mismatch) {
+            Some(mismatch) => Err(WaitCause::Unfit(mismatch)),
             None => {
                 let is_known = is_measured || newest.is_some();
-                let is_doubtful = !is_known && is_doubtful(shape, resources);
-                Ok(Suitable { name, resources, is_doubtful, fallback: None })
+                let needs_measurement = !is_known && is_doubtful(task_shape, resources);
+                Ok(Suitable { name, resources, is_doubtful: needs_measurement, fallback: None })
             }
         }
     });
-    let mut assessed: Vec<_> = verdicts.collect();
-    if let fallback @ Some(_) =
-        managed.settings.fallback.filter(|capacity| fit::capacity(shape, *capacity).is_ok())
-    {
-        let with_fallback: Vec<_> = assessed
+    let mut assessments: Vec<_> = verdicts.collect();
+    let fallback =
+        managed.settings.fallback.filter(|capacity| fit::capacity(task_shape, *capacity).is_ok());
+    if fallback.is_some() {
+        let with_fallback: Vec<_> = assessments
             .iter()
             .flatten()
             .map(|suitable| Ok(Suitable { fallback, ..*suitable }))
             .collect();
-        assessed.extend(with_fallback);
+        assessments.extend(with_fallback);
     }
-    assessed
+    assessments
 }
 
-/// Why a pool orders nothing for a job at present, whatever the shape.
+/// Why a pool orders nothing for a job at present, whatever the machine shape.
 pub(crate) fn outage(
     view: &State,
     now_ms: u64,
@@ -157,24 +162,26 @@ pub(crate) fn outage(
         Some(WaitCause::MissingPath)
     } else if managed.is_paused(now_ms) {
         Some(WaitCause::Paused)
-    } else if let Some(gang) = paused_gang(view, now_ms, managed, request.job_shape) {
-        Some(WaitCause::FailedOrders(gang.clone()))
+    } else if let Some(failures) = paused_gang(view, now_ms, managed, request.job_shape) {
+        Some(WaitCause::FailedOrders(failures.clone()))
     } else {
         missing_provider(view, managed)
     }
 }
 
-/// A gang of this shape whose orders are paused. Those of its siblings would fail in the same way.
+/// The failures of a gang with this task shape whose orders are paused. Orders for another gang
+/// with the same task shape would fail in the same way.
 fn paused_gang<'a>(
     view: &State,
     now_ms: u64,
     managed: &'a ManagedPool,
-    shape: &Shape,
+    task_shape: &Shape,
 ) -> Option<&'a GangFailures> {
-    let is_alike =
-        |job: &Job| !job.state.is_terminal() && job.plan.alternatives().any(|other| other == shape);
-    let mut paused = managed.failed_gangs().iter().filter(|gang| gang.is_paused(now_ms));
-    paused.find(|gang| view.jobs.get(gang.job).is_some_and(is_alike))
+    let has_same_shape = |job: &Job| {
+        !job.state.is_terminal() && job.plan.alternatives().any(|other| other == task_shape)
+    };
+    let mut paused = managed.failed_gangs().iter().filter(|failures| failures.is_paused(now_ms));
+    paused.find(|failures| view.jobs.get(failures.job).is_some_and(has_same_shape))
 }
 
 /// The exhausted budgets that keep a task out of pools that could otherwise run it.
@@ -182,14 +189,15 @@ pub(crate) fn over_budget(view: &State, request: &PlacementRequest<'_>) -> Vec<P
     if view.spending.budgets.is_empty() {
         return Vec::new();
     }
-    let wait = |pool: PoolId| {
+    let budget_wait_in = |pool: PoolId| {
         let budget = view.exhausted_budget(pool, Some(request.payers.workspace))?;
-        let shapes = assess(view, pool, view.managed_pools.get(&pool)?, request.shape);
-        let is_suitable =
-            shapes.iter().any(|assessed| !assessed.as_ref().is_err_and(WaitCause::is_permanent));
+        let assessments = assess(view, pool, view.managed_pools.get(&pool)?, request.shape);
+        let is_suitable = assessments
+            .iter()
+            .any(|assessment| !assessment.as_ref().is_err_and(WaitCause::is_permanent));
         is_suitable.then_some(PoolWait { pool, cause: WaitCause::OverBudget(budget) })
     };
-    request.pools(view).into_iter().filter_map(wait).collect()
+    request.pools(view).into_iter().filter_map(budget_wait_in).collect()
 }
 
 /// The cause for a pool whose provider service has no active instance.
@@ -199,7 +207,8 @@ pub(crate) fn missing_provider(view: &State, managed: &ManagedPool) -> Option<Wa
     (!is_active).then_some(WaitCause::NoProvider)
 }
 
-/// Whether a task could start by `option` once other jobs have finished and the pool has grown.
+/// Whether the pool of `option` can order suitable machines for a task now, regardless of its
+/// maximum.
 pub(crate) fn could_grow(
     view: &State,
     now_ms: u64,
@@ -217,8 +226,8 @@ pub(crate) fn could_grow(
         && assess(view, option.pool, managed, request.shape).into_iter().flatten().any(is_available)
 }
 
-/// The labels and capabilities that jobs ask for. A shape that is not measured is assumed to have
-/// them.
+/// The labels and capabilities that jobs require. A machine shape that is not measured is assumed
+/// to have them.
 #[derive(Debug, Default)]
 pub(crate) struct Requirements {
     labels: BTreeSet<(String, String)>,
@@ -226,14 +235,14 @@ pub(crate) struct Requirements {
 }
 
 impl Requirements {
-    pub(crate) fn of<'a>(shapes: impl IntoIterator<Item = &'a Shape>) -> Requirements {
+    pub(crate) fn of<'a>(task_shapes: impl IntoIterator<Item = &'a Shape>) -> Requirements {
         let mut requirements = Requirements::default();
-        for shape in shapes {
-            requirements.labels.extend(shape.place.labels.iter().cloned());
+        for task_shape in task_shapes {
+            requirements.labels.extend(task_shape.place.labels.iter().cloned());
             // Any value will do, as long as all nodes of the gang have it.
-            let within = shape.place.within.as_deref();
+            let within = task_shape.place.within.as_deref();
             requirements.labels.extend(within.map(|key| (key.to_string(), UNKNOWN_LABEL.into())));
-            requirements.capabilities.extend(shape.place.needs.iter().flatten().cloned());
+            requirements.capabilities.extend(task_shape.place.needs.iter().flatten().cloned());
         }
         requirements
     }
@@ -246,12 +255,12 @@ pub(crate) fn expected_node(
     is_measured: bool,
     requirements: &Requirements,
 ) -> Node {
-    let facts = expected_inventory(resources, is_measured, requirements);
+    let inventory = expected_inventory(resources, is_measured, requirements);
     Node {
         name: "".into(),
         pool,
-        device_parts: Shared::from(vec![0; facts.devices.len()]),
-        facts: Shared::from(facts),
+        device_parts: Shared::from(vec![0; inventory.devices.len()]),
+        facts: Shared::from(inventory),
         state: NodeState::Up,
         lease: LeaseId(1),
         generation: Generation(1),
@@ -295,10 +304,11 @@ fn expected_inventory(
         labels.extend(requirements.labels.iter().filter(|(key, _)| is_unknown(key)).cloned());
         labels.sort_unstable();
     }
-    let capability = |name: &str| Capability { name: name.into(), found: "".into(), lacks: None };
+    let available_capability =
+        |name: &str| Capability { name: name.into(), found: "".into(), lacks: None };
     let capabilities = match &resources.capabilities {
-        Some(known) => known.iter().map(|name| capability(name)).collect(),
-        None => requirements.capabilities.iter().map(|name| capability(name)).collect(),
+        Some(known) => known.iter().map(|name| available_capability(name)).collect(),
+        None => requirements.capabilities.iter().map(|name| available_capability(name)).collect(),
     };
     Inventory {
         boot: BootId::from_u128(0),
@@ -316,67 +326,73 @@ fn expected_inventory(
     }
 }
 
-/// The node of the newest machine with a shape and the pool's current image that has been ready.
+/// The node of the newest machine that has this shape and the pool's current image, has become
+/// ready, and is not being removed.
 fn newest_node<'a>(
     view: &'a State,
     pool: PoolId,
     managed: &ManagedPool,
-    shape: &str,
+    shape_name: &str,
 ) -> Option<&'a Node> {
-    let of_shape = view.machines_of(pool).filter(|(id, machine)| {
-        *machine.offering.shape == *shape && managed.is_representative(*id, machine)
+    let machines_of_shape = view.machines_of(pool).filter(|(id, machine)| {
+        *machine.offering.shape == *shape_name && managed.is_representative(*id, machine)
     });
-    let ready =
-        of_shape.filter(|(_, machine)| machine.ready_ms.is_some() && machine.counts_toward_min());
-    view.nodes.get(ready.filter_map(|(_, machine)| machine.node).last()?)
+    let ready_machines = machines_of_shape
+        .filter(|(_, machine)| machine.ready_ms.is_some() && machine.counts_toward_min());
+    view.nodes.get(ready_machines.filter_map(|(_, machine)| machine.node).last()?)
 }
 
-/// Whether the next machine of the same shape and image would fail a check too. A node that is
+/// Whether the next machine of the same shape and image would fail this check too. A node that is
 /// excluded by name, or has lost a GPU, is no evidence about others.
-fn affects_new_machines(why: Unfit) -> bool {
-    matches!(why, Unfit::Label | Unfit::Incapable | Unfit::Lacks)
-        || (Unfit::CpusEver..=Unfit::DiskEver).contains(&why)
+fn affects_new_machines(failed_check: Unfit) -> bool {
+    matches!(failed_check, Unfit::Label | Unfit::Incapable | Unfit::Lacks)
+        || (Unfit::CpusEver..=Unfit::DiskEver).contains(&failed_check)
 }
 
+/// Why a task shape does not fit `node`, which stands for the machine shape `shape_name`.
 fn find_misfit(
     view: &State,
-    name: &str,
-    shape: &Shape,
+    shape_name: &str,
+    task_shape: &Shape,
     node: &Node,
     is_measured: bool,
 ) -> Option<Misfit> {
-    let (why, demand) = shape.groups.iter().find_map(|group| {
-        let demand = Demand::of(shape, group, &view.pools[node.pool]);
-        let fits = fit::allowed(shape, &[], node).and_then(|()| fit::ever(&demand, None, node));
-        Some((fits.err()?, demand))
+    let (failed_check, demand) = task_shape.groups.iter().find_map(|group| {
+        let demand = Demand::of(task_shape, group, &view.pools[node.pool]);
+        let fit_result =
+            fit::allowed(task_shape, &[], node).and_then(|()| fit::ever(&demand, None, node));
+        Some((fit_result.err()?, demand))
     })?;
-    let facts = &node.facts;
-    let place = &shape.place;
-    let missing = if why == Unfit::Label {
-        let label = place.labels.iter().find(|label| !facts.labels.contains(label));
-        let within = || place.within.as_deref().map(Box::from);
+    let inventory = &node.facts;
+    let selector = &task_shape.place;
+    let missing_requirement = if failed_check == Unfit::Label {
+        let label = selector.labels.iter().find(|label| !inventory.labels.contains(label));
+        let within = || selector.within.as_deref().map(Box::from);
         label.map(|(key, value)| format!("{key}={value}").into()).or_else(within)
     } else {
-        let mut needs = place.needs.iter().flatten();
-        needs.find(|name| why == Unfit::Incapable && !facts.can(name)).cloned()
+        let mut required_capabilities = selector.needs.iter().flatten();
+        required_capabilities
+            .find(|name| failed_check == Unfit::Incapable && !inventory.can(name))
+            .cloned()
     };
-    let disk_bytes = Some(facts.amounts.disk_bytes).filter(|bytes| *bytes != UNKNOWN_DISK_BYTES);
+    let disk_bytes =
+        Some(inventory.amounts.disk_bytes).filter(|bytes| *bytes != UNKNOWN_DISK_BYTES);
     Some(Misfit {
-        shape: name.into(),
-        why,
+        shape: shape_name.into(),
+        why: failed_check,
         is_measured,
-        offers: Amounts { disk_bytes: disk_bytes.unwrap_or(0), ..facts.amounts },
-        gpus: count(facts.devices.iter()),
-        gpu_model: facts.devices.first().map_or("", |device| &device.model).into(),
+        offers: Amounts { disk_bytes: disk_bytes.unwrap_or(0), ..inventory.amounts },
+        gpus: count(inventory.devices.iter()),
+        gpu_model: inventory.devices.first().map_or("", |device| &device.model).into(),
         requested: demand.amounts,
         requested_gpu_parts: demand.gpus.parts(),
-        missing: missing.unwrap_or_default(),
+        missing: missing_requirement.unwrap_or_default(),
     })
 }
 
 /// Whether a job that fits an estimate might not fit the real machine. The kernel and the agent
 /// take part of the memory, and the image part of the disk.
-fn is_doubtful(shape: &Shape, estimate: &Resources) -> bool {
+fn is_doubtful(task_shape: &Shape, estimate: &Resources) -> bool {
     let is_tight = |group: &Group| {
         let memory_max = estimate.amounts.memory_bytes / 4 * 3;
         matches!(group.memory, RequestedAmount::Exactly(bytes) if bytes > memory_max)
@@ -384,14 +400,14 @@ fn is_doubtful(shape: &Shape, estimate: &Resources) -> bool {
             || group.gpus.memory_min.0 > estimate.gpu_memory.0 / 4 * 3
     };
     let is_certain = |name: &str| BUILT_IN.contains(&name) || capability::is_volume(name);
-    let mut needs = shape.place.needs.iter().flatten();
-    shape.groups.iter().any(is_tight)
-        || shape.place.labels.iter().any(|label| !estimate.labels.contains(label))
-        || shape.place.within.is_some()
-        || estimate.capabilities.is_none() && needs.any(|name| !is_certain(name))
+    let mut required_capabilities = task_shape.place.needs.iter().flatten();
+    task_shape.groups.iter().any(is_tight)
+        || task_shape.place.labels.iter().any(|label| !estimate.labels.contains(label))
+        || task_shape.place.within.is_some()
+        || estimate.capabilities.is_none() && required_capabilities.any(|name| !is_certain(name))
 }
 
-/// The number of items, as a count of nodes.
+/// The number of items, saturating at `u32::MAX`.
 pub(crate) fn count(items: impl Iterator) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)
 }

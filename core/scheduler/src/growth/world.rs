@@ -1,7 +1,8 @@
 //! The view of a forecast: a copy of the state as it will be within minutes.
 //!
-//! It has a **latent** node for each machine that may come. A forecast uses such a node only once a
-//! task has found no room without it.
+//! The copy has a **latent** node for each machine that may become available. A forecast uses such
+//! a node only for a task that does not fit without it. The latent nodes for machines that could be
+//! ordered are an offering's **stock**.
 
 use super::supply::{Requirements, expected_node};
 use crate::job_classes::JobClasses;
@@ -29,18 +30,18 @@ pub(super) struct World {
     requirements: Requirements,
 }
 
-/// The node of an existing machine that takes no jobs now.
+/// The latent node of an existing machine, which accepts no jobs now.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Latent {
     pub(super) node: NodeId,
     pub(super) machine: MachineId,
-    /// The job that it was ordered for, if that is a gang.
+    /// The job that the machine was ordered for, if that job is a gang.
     pub(super) gang: Option<JobId>,
-    /// Whether it drains because it was idle. Otherwise it is on its way.
+    /// Whether the machine is draining because it was idle. Otherwise it is starting.
     pub(super) is_draining: bool,
 }
 
-/// A forecast needs more nodes of an offering than the stock has.
+/// The error of a forecast that needs more nodes of an offering than the stock has.
 #[derive(Debug)]
 pub(super) struct Shortfall {
     pub(super) pool: PoolId,
@@ -51,8 +52,8 @@ pub(super) struct Shortfall {
 
 impl World {
     pub(super) fn new(view: &State, now_ms: u64, classes: &JobClasses) -> World {
-        let running = view.flexible.iter().map(|(id, ())| view.allocations[*id].job);
-        let jobs = classes.heads().chain(running);
+        let flexible_jobs = view.flexible.iter().map(|(id, ())| view.allocations[*id].job);
+        let jobs = classes.heads().chain(flexible_jobs);
         let mut world = World {
             state: view.clone(),
             latent: BTreeMap::new(),
@@ -61,89 +62,101 @@ impl World {
             requirements: Requirements::of(jobs.flat_map(|id| view.jobs[id].plan.alternatives())),
         };
         for (id, node) in view.nodes.iter() {
-            let is_away = node.state == NodeState::Suspect || node.is_away(now_ms);
-            if is_away || node.state == NodeState::Up && !node.leftovers.is_empty() {
+            let is_briefly_unavailable = node.state == NodeState::Suspect || node.is_away(now_ms);
+            if is_briefly_unavailable || node.state == NodeState::Up && !node.leftovers.is_empty() {
                 settle(&mut world.state.nodes[id]);
             }
         }
         for (pool, managed) in view.managed_pools.iter() {
             let offerings: Vec<Offering> = managed.settings.offerings().collect();
-            let mut latent = Vec::new();
+            let mut latent_nodes = Vec::new();
             for (id, machine) in view.machines_of(*pool) {
-                let position =
+                let offering_index =
                     || offerings.iter().position(|offering| *offering == machine.offering);
-                let added = world.add_machine(view, now_ms, managed, id, machine);
-                latent.extend(added.map(|added| (position(), added)));
+                let latent_node = world.add_machine(view, now_ms, managed, id, machine);
+                latent_nodes.extend(latent_node.map(|latent_node| (offering_index(), latent_node)));
             }
-            latent.sort_by_key(|(position, _)| *position);
-            world.latent.insert(*pool, latent.into_iter().map(|(_, added)| added).collect());
+            latent_nodes.sort_by_key(|(offering_index, _)| *offering_index);
+            world.latent.insert(
+                *pool,
+                latent_nodes.into_iter().map(|(_, latent_node)| latent_node).collect(),
+            );
         }
         world
     }
 
-    /// Adds nodes for new machines of an offering.
+    /// Adds latent nodes to the stock of an offering.
     pub(super) fn add_stock(&mut self, shortfall: &Shortfall) {
-        let Shortfall { pool, offering, nodes } = shortfall;
+        let Shortfall { pool, offering, nodes: nodes_needed } = shortfall;
         let managed = self.state.managed_pools.get(pool).expect("only managed pools run short");
         let node = self.expected(*pool, managed, &offering.shape);
         let node = node.expect("only described shapes run short");
-        // One record gives all of them their zone and capacity. It is in no index.
-        let machine = MachineId(self.state.machine_last + 1);
-        let record = placeholder(*pool, managed, offering, machine);
-        self.state.machine_last = machine.0;
-        self.state.machines.insert(machine, record);
+        // All these nodes share one machine record, which gives them their zone and capacity type.
+        // The record is in none of the state's indexes.
+        let machine_id = MachineId(self.state.machine_last + 1);
+        let record = placeholder(*pool, managed, offering, machine_id);
+        self.state.machine_last = machine_id.0;
+        self.state.machines.insert(machine_id, record);
         let key = (*pool, offering.clone());
         let mut stock = self.stock.remove(&key).unwrap_or_default();
-        let wanted = (stock.len().max(1) * STOCK_GROWTH).min(self.room[pool] as usize).max(*nodes);
-        while stock.len() < wanted {
-            stock.push(self.push(Node { machine: Some(machine), ..node.clone() }));
+        let target_len =
+            (stock.len().max(1) * STOCK_GROWTH).min(self.room[pool] as usize).max(*nodes_needed);
+        while stock.len() < target_len {
+            stock.push(self.push(Node { machine: Some(machine_id), ..node.clone() }));
         }
         self.stock.insert(key, stock);
     }
 
-    /// Gives a machine its latent node, if it takes no jobs now and soon could.
+    /// Gives a machine its latent node, if it accepts no jobs now and soon could.
     fn add_machine(
         &mut self,
         view: &State,
         now_ms: u64,
         managed: &ManagedPool,
-        id: MachineId,
+        machine_id: MachineId,
         machine: &Machine,
     ) -> Option<Latent> {
-        let latent =
-            |node, is_draining| Latent { node, machine: id, gang: machine.gang, is_draining };
+        let starting =
+            |node| Latent { node, machine: machine_id, gang: machine.gang, is_draining: false };
         let Some((node_id, node)) = machine.node.map(|node| (node, &view.nodes[node])) else {
             let expected = self.expected(machine.pool, managed, &machine.offering.shape);
             let expected = expected.filter(|_| machine.counts_toward_min())?;
-            return Some(latent(self.push(Node { machine: Some(id), ..expected }), false));
+            let node_id = self.push(Node { machine: Some(machine_id), ..expected });
+            return Some(starting(node_id));
         };
         if !machine.counts_toward_min() {
-            let can_stay = machine.phase == MachinePhase::Draining
+            let can_undrain = machine.phase == MachinePhase::Draining
                 && machine.reason == Some(Reason::Idle)
                 && node.state == NodeState::Up;
             let node = &mut self.state.nodes[node_id];
             node.drain = None;
-            node.cordoned |= !can_stay;
-            return node.takes_work(now_ms).then(|| latent(node_id, true));
+            node.cordoned |= !can_undrain;
+            return node
+                .takes_work(now_ms)
+                .then(|| Latent { is_draining: true, ..starting(node_id) });
         }
         if !is_starting(managed, machine, node, now_ms) {
             return None;
         }
-        // Its GPUs and capabilities may appear only with its setup.
+        // The machine's GPUs and capabilities may appear only after its setup, so assume the
+        // expected ones.
         let expected = self.expected(machine.pool, managed, &machine.offering.shape)?;
         let copy = &mut self.state.nodes[node_id];
         if node.allocations.is_empty() && node.spare_of.is_none() {
             let name = node.name.clone();
             let drain = node.drain.clone();
             let notice = node.notice.clone();
-            *copy = Node { name, drain, notice, machine: Some(id), ..expected };
+            *copy = Node { name, drain, notice, machine: Some(machine_id), ..expected };
         } else {
             copy.facts.make_mut().capabilities.clone_from(&expected.facts.capabilities);
-            (copy.state, copy.setup_due) = (NodeState::Up, false);
+            copy.state = NodeState::Up;
+            copy.setup_due = false;
         }
-        copy.takes_work(now_ms).then(|| latent(node_id, false))
+        copy.takes_work(now_ms).then(|| starting(node_id))
     }
 
+    /// The node that a new machine of a shape is expected to become; `None` if the shape's
+    /// resources are unknown.
     fn expected(&self, pool: PoolId, managed: &ManagedPool, shape: &str) -> Option<Node> {
         let is_measured = managed.shapes.get(managed.shape_position(shape)?)?.measured.is_some();
         Some(expected_node(pool, managed.resources(shape)?, is_measured, &self.requirements))
@@ -159,7 +172,8 @@ impl World {
 /// Treats a briefly unreachable node as up, and the processes of finished attempts as reaped. Both
 /// take less time than a boot.
 fn settle(node: &mut Node) {
-    (node.state, node.maintenance_until_ms) = (NodeState::Up, 0);
+    node.state = NodeState::Up;
+    node.maintenance_until_ms = 0;
     let leftovers = std::mem::take(&mut node.leftovers);
     let mut in_doubt = Ordered::default();
     for (id, leftover) in leftovers.iter() {
@@ -174,10 +188,12 @@ fn settle(node: &mut Node) {
 
 /// Whether a machine that has joined is still starting, rebooting or running its pool's setup.
 fn is_starting(managed: &ManagedPool, machine: &Machine, node: &Node, now_ms: u64) -> bool {
-    let deadline_ms = |at_ms: u64| at_ms.saturating_add(managed.settings.boot_timeout_ms);
-    let reboots = machine.rebooted_ms.is_some_and(|at_ms| now_ms < deadline_ms(at_ms));
+    let boot_deadline_ms =
+        |rebooted_at_ms: u64| rebooted_at_ms.saturating_add(managed.settings.boot_timeout_ms);
+    let is_rebooting =
+        machine.rebooted_ms.is_some_and(|rebooted_at_ms| now_ms < boot_deadline_ms(rebooted_at_ms));
     let is_in_setup = node.setup_due && node.state != NodeState::Lost && !node.cordoned;
-    machine.ready_ms.is_none() || is_in_setup || reboots && !node.takes_work(now_ms)
+    machine.ready_ms.is_none() || is_in_setup || is_rebooting && !node.takes_work(now_ms)
 }
 
 /// The record of the machines of an offering that are not ordered yet.

@@ -2,37 +2,41 @@
 //! are checked, since a quota may allow one pool and not another.
 
 use super::{Linter, Rule};
-use crate::placement_request::capacity_rank;
+use crate::placement_request::{FIRST_GROUP, capacity_rank};
 use yard_core::command::Placement;
 use yard_core::state::{Job, State};
 
 impl Linter<'_> {
-    /// Must run before the placement's resources are subtracted.
+    /// Checks one placement. Must run before the placement's resources are subtracted.
     pub(super) fn check_capacity_order(&mut self, job: &Job, placement: &Placement) {
         let view = self.view;
         let shape = self.shape(job);
-        let keys = State::payers(job).keys();
-        let has_quota = keys.iter().any(|(_, scope, _)| self.holdings.limit(*scope).is_some());
-        let is_plain = shape.is_single_node() && job.failures.is_none() && !has_quota;
-        let chosen = placement.shares.first().and_then(|share| view.nodes.get(share.node));
-        let Some(chosen) = chosen.filter(|_| is_plain && !view.managed_pools.is_empty()) else {
+        let quota_keys = State::payers(job).keys();
+        let has_quota =
+            quota_keys.iter().any(|(_, scope, _)| self.holdings.limit(*scope).is_some());
+        let is_checked = shape.is_single_node() && job.failures.is_none() && !has_quota;
+        let chosen_node =
+            placement.shares.first().and_then(|assignment| view.nodes.get(assignment.node));
+        let Some(chosen_node) =
+            chosen_node.filter(|_| is_checked && !view.managed_pools.is_empty())
+        else {
             return;
         };
         let order = view.queues[job.queue].set.capacity_order.unwrap_or_default();
         let rank = |pool| capacity_rank(view, order, pool);
-        let lacking = view.lacking(job);
-        let mut earlier = self.domains(shape);
-        earlier.retain(|domain| rank(domain.pool) < rank(chosen.pool));
-        let skipped = earlier.iter().find_map(|domain| {
-            let demand = self.demand(shape, 0, domain.pool);
-            view.nodes.iter().find(|(id, node)| {
+        let lacking_nodes = view.lacking(job);
+        let mut earlier_domains = self.domains(shape);
+        earlier_domains.retain(|domain| rank(domain.pool) < rank(chosen_node.pool));
+        let skipped_node = earlier_domains.iter().find_map(|domain| {
+            let demand = self.demand(shape, FIRST_GROUP, domain.pool);
+            view.nodes.iter().find(|(node_id, node)| {
                 self.could_fit(job, &demand, domain, node)
-                    && self.fits_now(job, &demand, domain, *id)
-                    && lacking.iter().all(|(lacking_id, _)| lacking_id != id)
+                    && self.fits_now(job, &demand, domain, *node_id)
+                    && lacking_nodes.iter().all(|(lacking_id, _)| lacking_id != node_id)
             })
         });
-        if let Some((id, _)) = skipped {
-            self.report(placement.job, Rule::CapacityOrder(id));
+        if let Some((node_id, _)) = skipped_node {
+            self.report(placement.job, Rule::CapacityOrder(node_id));
         }
     }
 }

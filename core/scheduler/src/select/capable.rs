@@ -3,7 +3,7 @@
 use crate::free_nodes::NodeKind;
 use crate::gpus::NodeOffer;
 use crate::growth::supply;
-use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::placement_request::{FIRST_GROUP, PlacementRequest, PoolOption};
 use crate::round::Round;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{NodeId, PoolId};
@@ -11,7 +11,7 @@ use yard_core::fit::FreeResources;
 use yard_core::state::Node;
 
 impl Round<'_> {
-    /// Whether a task could start in a pool if other jobs finished.
+    /// Whether a task could start with an option if all other jobs finished.
     pub(crate) fn could_start(
         &self,
         request: &PlacementRequest<'_>,
@@ -20,34 +20,37 @@ impl Round<'_> {
         self.domains(request, option).next().is_some()
     }
 
-    /// The domains of a pool where a task could start if other jobs finished.
+    /// The topology domains of an option in which a task could start if all other jobs finished.
+    /// Without a `within` label, the only domain is `None`.
     pub(crate) fn domains<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
     ) -> impl Iterator<Item = Option<&'r str>> {
         let groups = &request.shape.groups;
-        let mut counts: BTreeMap<Option<&str>, u32> = BTreeMap::new();
-        let domains =
-            self.capable_nodes(request, option, 0).map(|(_, node)| request.domain_of(node));
-        domains.filter(move |domain| {
-            let count = counts.entry(*domain).or_default();
+        let mut node_counts: BTreeMap<Option<&str>, u32> = BTreeMap::new();
+        let node_domains = self
+            .capable_nodes(request, option, FIRST_GROUP)
+            .map(|(_, node)| request.domain_of(node));
+        node_domains.filter(move |domain| {
+            let count = node_counts.entry(*domain).or_default();
             *count += 1;
-            *count == groups[0].nodes_min.max(1)
+            // Yield each domain once, when it reaches enough nodes.
+            *count == groups[FIRST_GROUP].nodes_min.max(1)
                 && (groups.len() == 1 || self.could_run(request, option, *domain))
         })
     }
 
-    /// The kinds of nodes that suit a group.
+    /// The indexes of the node kinds that suit a group.
     pub(crate) fn kinds_for<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
-        group: usize,
+        group_index: usize,
     ) -> impl Iterator<Item = usize> {
         let kinds = self.ledger.kinds.iter().enumerate();
         kinds
-            .filter(move |(_, kind)| self.could_use(request, option, group, kind))
+            .filter(move |(_, kind)| self.could_use(request, option, group_index, kind))
             .map(|(index, _)| index)
     }
 
@@ -57,59 +60,66 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> bool {
-        let capable = || self.capable_nodes(request, option, request.group_order[0]).count();
+        let capable_count = || self.capable_nodes(request, option, request.group_order[0]).count();
         supply::could_grow(self.view, self.now_ms, request, option)
-            && capable() + self.machines_to_come(option.pool) >= request.shape.nodes_min() as usize
+            && capable_count() + self.machines_to_come(option.pool)
+                >= request.shape.nodes_min() as usize
     }
 
-    /// How many more nodes a managed pool may get: its maximum, less the machines that have been
-    /// ready and stay. In a forecast, the latent nodes in use are taken too.
+    /// How many more nodes a managed pool may get: its maximum, less the machines that have become
+    /// ready and are not being removed. In a forecast, the latent nodes in use are subtracted too.
     pub(crate) fn machines_to_come(&self, pool: PoolId) -> usize {
-        let max = self.view.managed_pools.get(&pool).map_or(0, |pool| pool.settings.max);
+        let machines_max = self.view.managed_pools.get(&pool).map_or(0, |pool| pool.settings.max);
         let machines = self.view.machines_of(pool).map(|(_, machine)| machine);
-        let staying =
+        let ready_machines =
             machines.filter(|machine| machine.counts_toward_min() && machine.ready_ms.is_some());
         let kinds = self.ledger.kinds.iter().filter(|kind| kind.pool == pool);
-        let members: usize = kinds.map(|kind| kind.members.len()).sum();
-        (max as usize).saturating_sub(staying.count().max(members))
+        let node_count: usize = kinds.map(|kind| kind.members.len()).sum();
+        (machines_max as usize).saturating_sub(ready_machines.count().max(node_count))
     }
 
-    /// The nodes that could run a share of a group, were they empty.
+    /// The nodes that could run an assignment of a group if they were empty.
     pub(crate) fn capable_nodes<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
-        group: usize,
+        group_index: usize,
     ) -> impl Iterator<Item = (NodeId, &'r Node)> {
         let kinds = self
             .ledger
             .kinds
             .iter()
-            .filter(move |kind| self.could_use(request, option, group, kind));
+            .filter(move |kind| self.could_use(request, option, group_index, kind));
         kinds
             .flat_map(|kind| kind.members.iter())
-            .map(|(id, ())| (*id, &self.view.nodes[*id]))
+            .map(|(node_id, ())| (*node_id, &self.view.nodes[*node_id]))
             .filter(move |(_, node)| {
-                request.allows(node) && self.is_big_enough(option, group, node)
+                request.allows(node) && self.is_big_enough(option, group_index, node)
             })
     }
 
+    /// Whether a request may use nodes of a kind, and they have the GPUs that a group needs.
     pub(crate) fn could_use(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        group: usize,
+        group_index: usize,
         kind: &NodeKind,
     ) -> bool {
         request.may_use(kind, option)
-            && kind.has_gpus(&option.demands[group], option.model.as_deref())
+            && kind.has_gpus(&option.demands[group_index], option.model.as_deref())
     }
 
-    pub(crate) fn is_big_enough(&self, option: &PoolOption<'_>, group: usize, node: &Node) -> bool {
-        option.demands[group].amounts.fits(&node.facts.amounts)
+    pub(crate) fn is_big_enough(
+        &self,
+        option: &PoolOption<'_>,
+        group_index: usize,
+        node: &Node,
+    ) -> bool {
+        option.demands[group_index].amounts.fits(&node.facts.amounts)
     }
 
-    /// Whether the smallest gang fits some of the nodes of a domain, were they all empty.
+    /// Whether the smallest gang would fit the nodes of a domain if they were all empty.
     fn could_run(
         &self,
         request: &PlacementRequest<'_>,
@@ -117,11 +127,12 @@ impl Round<'_> {
         domain: Option<&str>,
     ) -> bool {
         // Sort by id, since the order of kinds depends on the cache's history.
-        let members =
-            (0..option.demands.len()).flat_map(|group| self.capable_nodes(request, option, group));
-        let members =
-            members.filter(|(_, node)| request.domain_of(node) == domain).map(|(id, _)| id);
-        let nodes: Vec<NodeId> = members.collect::<BTreeSet<_>>().into_iter().collect();
+        let capable_nodes = (0..option.demands.len())
+            .flat_map(|group_index| self.capable_nodes(request, option, group_index));
+        let domain_nodes = capable_nodes
+            .filter(|(_, node)| request.domain_of(node) == domain)
+            .map(|(node_id, _)| node_id);
+        let nodes: Vec<NodeId> = domain_nodes.collect::<BTreeSet<_>>().into_iter().collect();
         self.smallest_gang_on(request, option, &nodes).is_some()
     }
 
@@ -132,38 +143,44 @@ impl Round<'_> {
         option: &PoolOption<'_>,
         nodes: &[NodeId],
     ) -> Option<Vec<NodeId>> {
-        let mut rooms: BTreeMap<NodeId, FreeResources> = BTreeMap::new();
-        for group in &request.group_order {
-            let wanted = request.shape.groups[*group].nodes_min as usize;
-            let members: BTreeSet<NodeId> =
-                self.capable_nodes(request, option, *group).map(|(id, _)| id).collect();
+        let mut remaining_by_node: BTreeMap<NodeId, FreeResources> = BTreeMap::new();
+        for group_index in &request.group_order {
+            let nodes_min = request.shape.groups[*group_index].nodes_min as usize;
+            let capable_nodes: BTreeSet<NodeId> = self
+                .capable_nodes(request, option, *group_index)
+                .map(|(node_id, _)| node_id)
+                .collect();
             let mut group_nodes = BTreeSet::new();
-            // Try unused nodes first: a share there takes nothing from other groups.
-            for shared in [false, true] {
-                for id in nodes.iter().filter(|id| members.contains(id)) {
-                    if group_nodes.len() == wanted {
+            // Try unused nodes first: an assignment there takes nothing from other groups.
+            for is_used in [false, true] {
+                for node_id in nodes.iter().filter(|node_id| capable_nodes.contains(node_id)) {
+                    if group_nodes.len() == nodes_min {
                         break;
                     }
-                    if group_nodes.contains(id) || rooms.contains_key(id) != shared {
+                    if group_nodes.contains(node_id)
+                        || remaining_by_node.contains_key(node_id) != is_used
+                    {
                         continue;
                     }
-                    let node = &self.view.nodes[*id];
-                    let room =
-                        rooms.get(id).cloned().unwrap_or_else(|| FreeResources::when_empty(node));
-                    let offer = NodeOffer { node, room: Some(&room) };
-                    let Some(grant) = offer.take_at(option, *group) else { continue };
-                    let mut remaining = offer.room();
+                    let node = &self.view.nodes[*node_id];
+                    let available = remaining_by_node
+                        .get(node_id)
+                        .cloned()
+                        .unwrap_or_else(|| FreeResources::when_empty(node));
+                    let availability = NodeOffer { node, room: Some(&available) };
+                    let Some(grant) = availability.take_at(option, *group_index) else { continue };
+                    let mut remaining = availability.room();
                     remaining
-                        .take(&option.demands[*group], node, &grant)
+                        .take(&option.demands[*group_index], node, &grant)
                         .expect("the offer was checked");
-                    rooms.insert(*id, remaining);
-                    group_nodes.insert(*id);
+                    remaining_by_node.insert(*node_id, remaining);
+                    group_nodes.insert(*node_id);
                 }
             }
-            if group_nodes.len() < wanted {
+            if group_nodes.len() < nodes_min {
                 return None;
             }
         }
-        Some(rooms.into_keys().collect())
+        Some(remaining_by_node.into_keys().collect())
     }
 }

@@ -13,90 +13,103 @@ use std::collections::{BTreeMap, BinaryHeap};
 use yard_common::id::{JobId, NodeId};
 use yard_core::fit::FreeResources;
 
-/// The shares of a task's smallest gang, and when the last of them is free.
+/// The assignments of a task's smallest gang, and the moment at which all of them fit.
 pub(crate) struct Slot {
     pub(crate) moment: Moment,
     pub(crate) shares: Vec<HeldShare>,
 }
 
 impl<'a> Round<'a> {
-    /// The earliest slot in a pool; none if the holds ahead leave too little.
+    /// The earliest fit within an option; `None` if the holds ahead leave too few resources. The
+    /// ledger is unchanged afterwards.
     pub(crate) fn earliest(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> Option<Slot> {
-        let mut slot = self.earliest_from(job, request, option, Moment::NOW)?;
-        // A node that is free early may be reserved by the time that the last one is.
+        let mut fit = self.earliest_from(job_id, request, option, Moment::NOW)?;
+        // A node that is free early may be reserved by the time that the gang's last node is free.
         for _ in 0..RESERVATION_ENDS_MAX {
-            let is_clear = |id| self.past_reservations(request, id, slot.moment) == slot.moment;
-            if slot.shares.iter().all(|share| is_clear(share.node)) {
+            let is_unreserved =
+                |node_id| self.past_reservations(request, node_id, fit.moment) == fit.moment;
+            if fit.shares.iter().all(|assignment| is_unreserved(assignment.node)) {
                 break;
             }
-            slot = self.earliest_from(job, request, option, slot.moment)?;
+            fit = self.earliest_from(job_id, request, option, fit.moment)?;
         }
-        Some(slot)
+        Some(fit)
     }
 
-    /// The first moment from this one on at which no reservation keeps a task from a node.
+    /// The first moment from `moment` on at which no reservation keeps a task off a node.
     fn past_reservations(
         &self,
         request: &PlacementRequest<'_>,
-        id: NodeId,
+        node_id: NodeId,
         moment: Moment,
     ) -> Moment {
-        let Some(slot) = self.cache.slots.get(id).filter(|_| self.is_scheduled(moment)) else {
+        let Some(indexed) = self.cache.slots.get(node_id).filter(|_| self.is_scheduled(moment))
+        else {
             return moment;
         };
         let workspace = request.payers.workspace;
-        let start_ms = moment.at_ms.max(request.now_ms);
-        let mut windows = self.ledger.kinds[slot.kind].reserved.iter();
+        let starts_at_ms = moment.at_ms.max(request.now_ms);
+        let mut windows = self.ledger.kinds[indexed.kind].reserved.iter();
         windows
-            .find(|window| window.excludes(workspace, start_ms, request.clearance_ms))
+            .find(|window| window.excludes(workspace, starts_at_ms, request.clearance_ms))
             .map_or(moment, |window| {
-                self.past_reservations(request, id, Moment::at(window.until_ms))
+                self.past_reservations(request, node_id, Moment::at(window.until_ms))
             })
     }
 
+    /// The earliest fit at or after `not_before`. Groups are fitted in turn; if a later group does
+    /// not fit the topology domain of the first, the next domain is tried.
     fn earliest_from(
         &mut self,
-        job: JobId,
+        job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        floor: Moment,
+        not_before: Moment,
     ) -> Option<Slot> {
-        let mut rejected = Vec::new();
+        let mut rejected_domains = Vec::new();
         loop {
             let mut moment = Moment::NOW;
-            let mut domain = None;
-            let mut tried = Vec::new();
-            let mut groups = request.group_order.iter().copied();
-            let is_complete = groups.all(|group| {
-                if request.shape.groups[group].nodes_min == 0 {
+            let mut chosen_domain = None;
+            let mut temporary_holds = Vec::new();
+            let mut assignments = Vec::new();
+            let mut group_indexes = request.group_order.iter().copied();
+            let is_complete = group_indexes.all(|group_index| {
+                if request.shape.groups[group_index].nodes_min == 0 {
                     return true;
                 }
                 let is_allowed = |candidate| {
-                    domain.map_or(!rejected.contains(&candidate), |only| only == candidate)
+                    chosen_domain.map_or(!rejected_domains.contains(&candidate), |chosen| {
+                        chosen == candidate
+                    })
                 };
-                let Some(slot) = self.earliest_group(request, option, group, floor, is_allowed)
+                let Some(group_fit) =
+                    self.earliest_group(request, option, group_index, not_before, is_allowed)
                 else {
                     return false;
                 };
-                domain = Some(request.domain_of(&self.view.nodes[slot.shares[0].node]));
-                moment = moment.max(slot.moment);
-                // Groups may share nodes, so the next one must see these shares.
-                let has_next = request.group_order.last() != Some(&group);
-                let hold = || Hold::new(job, HoldKind::Waiting, slot.shares.clone());
-                tried.push((has_next.then(|| self.ledger.hold(hold())), slot.shares));
+                chosen_domain = Some(request.domain_of(&self.view.nodes[group_fit.shares[0].node]));
+                moment = moment.max(group_fit.moment);
+                // Groups may share nodes, so the next group must see these assignments as held.
+                let has_next_group = request.group_order.last() != Some(&group_index);
+                if has_next_group {
+                    let hold = Hold::new(job_id, HoldKind::Waiting, group_fit.shares.clone());
+                    temporary_holds.push(self.ledger.hold(hold));
+                }
+                assignments.extend(group_fit.shares);
                 true
             });
-            tried.iter().filter_map(|(id, _)| *id).for_each(|id| drop(self.ledger.roll_back(id)));
-            if is_complete {
-                let shares = tried.into_iter().flat_map(|(_, shares)| shares).collect();
-                return Some(Slot { moment, shares });
+            for hold_id in temporary_holds {
+                self.ledger.roll_back(hold_id);
             }
-            rejected.push(domain?);
+            if is_complete {
+                return Some(Slot { moment, shares: assignments });
+            }
+            rejected_domains.push(chosen_domain?);
         }
     }
 
@@ -105,136 +118,165 @@ impl<'a> Round<'a> {
         self.now_ms < moment.at_ms && moment.at_ms < UNKNOWN_MS
     }
 
+    /// The earliest fit of one group, in any topology domain that `is_allowed` accepts.
     fn earliest_group(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        group: usize,
-        floor: Moment,
+        group_index: usize,
+        not_before: Moment,
         is_allowed: impl Fn(Option<&'a str>) -> bool,
     ) -> Option<Slot> {
         let view = self.view;
-        let wanted = request.shape.groups[group].nodes_min as usize;
-        let domain_of = |id: NodeId| request.domain_of(&view.nodes[id]);
+        let nodes_min = request.shape.groups[group_index].nodes_min as usize;
+        let domain_of = |node_id: NodeId| request.domain_of(&view.nodes[node_id]);
         let mut by_domain: BTreeMap<Option<&str>, Vec<(Moment, NodeId)>> = BTreeMap::new();
-        let by_moment = self.by_moment_from(request, option, group, floor);
-        let mut by_moment = by_moment.filter(|candidate| is_allowed(domain_of(candidate.1)));
-        let (moment, last) = by_moment.find(|(moment, id)| {
-            let nodes = by_domain.entry(domain_of(*id)).or_default();
-            nodes.push((*moment, *id));
-            nodes.len() == wanted
+        let candidates = self.by_moment_from(request, option, group_index, not_before);
+        let mut candidates = candidates.filter(|(_, node_id)| is_allowed(domain_of(*node_id)));
+        let (moment, last_node) = candidates.find(|(moment, node_id)| {
+            let nodes = by_domain.entry(domain_of(*node_id)).or_default();
+            nodes.push((*moment, *node_id));
+            nodes.len() == nodes_min
         })?;
-        let mut nodes = by_domain.remove(&domain_of(last))?;
-        let is_scheduled = self.is_scheduled(moment);
-        if is_scheduled {
-            // Nodes that are free just in time replace earlier ones, which others can then use.
-            let early = nodes.partition_point(|(free_at, _)| *free_at < moment);
-            let ties = by_moment.take_while(|(free_at, _)| *free_at == moment);
-            nodes.extend(ties.filter(|(_, id)| domain_of(*id) == domain_of(last)).take(early));
+        let mut nodes = by_domain.remove(&domain_of(last_node))?;
+        let has_known_start = self.is_scheduled(moment);
+        if has_known_start {
+            // Prefer nodes that are free just in time, so that other jobs can use the earlier ones.
+            let early_count = nodes.partition_point(|(free_at, _)| *free_at < moment);
+            let just_in_time = candidates.take_while(|(free_at, _)| *free_at == moment);
+            nodes.extend(
+                just_in_time
+                    .filter(|(_, node_id)| domain_of(*node_id) == domain_of(last_node))
+                    .take(early_count),
+            );
         }
-        let shares = nodes[nodes.len() - wanted..].iter().map(|(own, id)| {
-            let room = self.ledger.room_from(*id, if is_scheduled { moment } else { *own });
-            self.held_share(option, group, *id, &room, is_scheduled)
+        let assignments = nodes[nodes.len() - nodes_min..].iter().map(|(own, node_id)| {
+            let available =
+                self.ledger.room_from(*node_id, if has_known_start { moment } else { *own });
+            self.held_share(option, group_index, *node_id, &available, has_known_start)
         });
-        Some(Slot { moment, shares: shares.collect::<Option<_>>()? })
+        Some(Slot { moment, shares: assignments.collect::<Option<_>>()? })
     }
 
-    /// The nodes that will have room for a share, in the order in which they will.
+    /// The nodes on which an assignment will fit, each with the moment from which it does, earliest
+    /// first.
     pub(crate) fn by_moment<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
-        group: usize,
+        group_index: usize,
     ) -> impl Iterator<Item = (Moment, NodeId)> {
-        self.by_moment_from(request, option, group, Moment::NOW)
+        self.by_moment_from(request, option, group_index, Moment::NOW)
     }
 
     fn by_moment_from<'r>(
         &'r self,
         request: &'r PlacementRequest<'_>,
         option: &'r PoolOption<'_>,
-        group: usize,
-        floor: Moment,
+        group_index: usize,
+        not_before: Moment,
     ) -> impl Iterator<Item = (Moment, NodeId)> {
-        let bounds =
-            |kind| (kind, self.cache.timelines.soonest(kind, &option.demands[group]).peekable());
-        let mut kinds: Vec<_> = self.kinds_for(request, option, group).map(bounds).collect();
-        let need = MinimumFree::of(&option.demands[group]);
-        // Each node with its moment, or with a lower bound, which is cheaper.
+        let demand = &option.demands[group_index];
+        // For each kind: its nodes, sorted by a lower bound of their moment.
+        let bounds_of =
+            |kind_index| (kind_index, self.cache.timelines.soonest(kind_index, demand).peekable());
+        let mut bounds_by_kind: Vec<_> =
+            self.kinds_for(request, option, group_index).map(bounds_of).collect();
+        let minimum_free = MinimumFree::of(demand);
+        // A node enters the heap with a lower bound, which is cheap. Its exact moment is computed
+        // only when it reaches the top.
         let mut heap: BinaryHeap<Reverse<((Moment, NodeId), bool)>> = BinaryHeap::new();
         std::iter::from_fn(move || {
             loop {
-                let heads = kinds.iter_mut().enumerate();
-                let next =
-                    heads.filter_map(|(index, (_, nodes))| Some((*nodes.peek()?, index))).min();
-                let next = next.filter(|(bound, _)| heap.peek().is_none_or(|top| *bound < top.0.0));
-                if let Some(((bound, id), index)) = next {
-                    kinds[index].1.next();
+                let kinds = bounds_by_kind.iter_mut().enumerate();
+                let lowest_bound =
+                    kinds.filter_map(|(index, (_, bounds))| Some((*bounds.peek()?, index))).min();
+                let lowest_bound = lowest_bound.filter(|(bound, _)| {
+                    heap.peek().is_none_or(|Reverse((heap_min, _))| bound < heap_min)
+                });
+                if let Some(((bound, node_id), index)) = lowest_bound {
+                    let (kind_index, bounds) = &mut bounds_by_kind[index];
+                    bounds.next();
                     self.spend(1);
                     // A forecast withdraws the nodes of machines that it has not ordered.
-                    if self.ledger.kinds[kinds[index].0].members.contains(&id) {
-                        heap.push(Reverse((
-                            (bound.max(self.ledger.released_by(id, need)), id),
-                            false,
-                        )));
+                    if self.ledger.kinds[*kind_index].members.contains(&node_id) {
+                        let bound = bound.max(self.ledger.released_by(node_id, minimum_free));
+                        let is_exact = false;
+                        heap.push(Reverse(((bound, node_id), is_exact)));
                     }
                     continue;
                 }
-                let Reverse(((moment, id), is_exact)) = heap.pop()?;
+                let Reverse(((moment, node_id), is_exact)) = heap.pop()?;
                 if is_exact {
-                    return Some((moment, id));
+                    return Some((moment, node_id));
                 }
-                let exact = self.fits_from(request, option, group, id, moment.max(floor));
-                let exact = exact.map(|moment| self.past_reservations(request, id, moment));
-                heap.extend(exact.map(|moment| Reverse(((moment, id), true))));
+                let fits_at =
+                    self.fits_from(request, option, group_index, node_id, moment.max(not_before));
+                if let Some(fits_at) = fits_at {
+                    let exact_moment = self.past_reservations(request, node_id, fits_at);
+                    let is_exact = true;
+                    heap.push(Reverse(((exact_moment, node_id), is_exact)));
+                }
             }
         })
     }
 
-    /// The first moment from `bound` on at which a node has room for a share.
+    /// The first moment from `not_before` on at which an assignment fits on a node; `None` if it
+    /// never does. Returns [`Moment::LAST`] if the node accepts no tasks now, or may be drained
+    /// first.
     pub(crate) fn fits_from(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        group: usize,
-        id: NodeId,
-        bound: Moment,
+        group_index: usize,
+        node_id: NodeId,
+        not_before: Moment,
     ) -> Option<Moment> {
-        let node = &self.view.nodes[id];
-        if !request.allows(node) || request.excludes(id, group) {
+        let node = &self.view.nodes[node_id];
+        if !request.allows(node) || request.excludes(node_id, group_index) {
             return None;
         }
         let fits = |moment: Moment| {
-            let room = self.ledger.room_from(id, moment);
-            NodeOffer { node, room: Some(&room) }.take_at(option, group).is_some()
+            let available = self.ledger.room_from(node_id, moment);
+            NodeOffer { node, room: Some(&available) }.take_at(option, group_index).is_some()
         };
-        let moment = if fits(bound) {
-            bound
+        let moment = if fits(not_before) {
+            not_before
         } else {
-            let moments = self.ledger.moments(id);
-            *moments.get(moments.partition_point(|moment| *moment <= bound || !fits(*moment)))?
+            let moments = self.ledger.moments(node_id);
+            *moments
+                .get(moments.partition_point(|moment| *moment <= not_before || !fits(*moment)))?
         };
         let may_drain_first = moment > Moment::NOW && node.drain_ms().is_some();
         Some(if takes_tasks(node, self.now_ms) && !may_drain_first { moment } else { Moment::LAST })
     }
 
-    /// A share out of `room`. A hold with a known start takes the GPUs that are busy now, and
-    /// leaves the free ones to others. Any other hold may start at any time, and takes those first.
+    /// Chooses a held assignment out of `available`. A hold with a known start prefers the GPUs
+    /// that are busy now, and leaves the free ones to other jobs. Any other hold may start at any
+    /// time, and prefers the free ones.
     pub(crate) fn held_share(
         &self,
         option: &PoolOption<'_>,
-        group: usize,
-        id: NodeId,
-        room: &FreeResources,
-        is_scheduled: bool,
+        group_index: usize,
+        node_id: NodeId,
+        available: &FreeResources,
+        has_known_start: bool,
     ) -> Option<HeldShare> {
-        let node = &self.view.nodes[id];
-        let demand = &option.demands[group];
-        let now = NodeOffer { node, room: self.ledger.room_until(id, u64::MAX) };
-        let is_preferred =
-            |position: usize| (now.parts(position) < room.parts[position]) == is_scheduled;
-        let later = NodeOffer { node, room: Some(room) };
-        let gpus = later.take_preferring(demand, option.model.as_deref(), is_preferred)?;
-        Some(HeldShare { node: id, group: group as u8, amounts: demand.amounts_on(node), gpus })
+        let node = &self.view.nodes[node_id];
+        let demand = &option.demands[group_index];
+        let availability_now = NodeOffer { node, room: self.ledger.room_until(node_id, u64::MAX) };
+        let is_preferred = |device_index: usize| {
+            let is_busy_now = availability_now.parts(device_index) < available.parts[device_index];
+            is_busy_now == has_known_start
+        };
+        let availability_at_start = NodeOffer { node, room: Some(available) };
+        let gpus =
+            availability_at_start.take_preferring(demand, option.model.as_deref(), is_preferred)?;
+        Some(HeldShare {
+            node: node_id,
+            group: group_index as u8,
+            amounts: demand.amounts_on(node),
+            gpus,
+        })
     }
 }

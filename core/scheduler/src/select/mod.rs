@@ -1,10 +1,11 @@
-//! The node selector. Its three queries share one filter: the node's kind must suit the request
-//! (`Round::could_use`), the request must allow the node, and the ledger must have room.
+//! Node selection. All queries share one filter: the node's kind must suit the request
+//! (`Round::kind_suits_group`), the request must allow the node, and the assignment must fit the
+//! resources that the ledger has available.
 //!
-//! - `now`: where a gang starts now. `packing` and `tightest` rank the choices.
-//! - `earliest`: where it will fit first, for a hold
-//! - `victims`: where it would fit without some attempts
-//! - `capable`: whether it would fit an empty cluster
+//! - `now`: where a gang can start now. `packing` and `domains` rank the choices.
+//! - `earliest`: where and when the gang will fit first, for a hold
+//! - `victims`: where the gang would fit after preemptions
+//! - `capable`: whether the gang would fit an empty cluster
 
 mod capable;
 mod earliest;

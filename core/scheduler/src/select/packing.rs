@@ -1,8 +1,9 @@
 //! Packing against GPU fragmentation.
 //!
 //! A free GPU is **stranded** if its node lacks that GPU's proportion of CPUs or memory. Of the
-//! nodes that fit best, a task takes the one where it strands least. This simplifies the idea of
-//! fragmentation gradient descent (Weng et al., USENIX ATC 2023), and needs no workload statistics.
+//! nodes that fit best, a task takes the one where it strands the fewest GPUs. This simplifies the
+//! idea of fragmentation gradient descent (Weng et al., USENIX ATC 2023), and needs no workload
+//! statistics.
 
 use crate::limits::PACKING_CANDIDATES_MAX;
 use crate::placement_request::PlacementRequest;
@@ -12,61 +13,76 @@ use yard_common::gpu::{GPU_PARTS, GpuGrant};
 use yard_common::id::NodeId;
 use yard_core::fit::Demand;
 
-/// A node that has room for a share.
+/// A node on which an assignment fits, with the GPUs that it would get.
 #[derive(Clone, Copy)]
 pub(super) struct Fit {
     pub(super) node: NodeId,
     pub(super) gpus: GpuGrant,
-    /// The GPU parts that the share would strand.
+    /// The GPU parts that the assignment would strand.
     pub(super) stranded: u64,
 }
 
-/// Whether `stranded` is less than `than` by more than a rounding error.
-pub(super) fn is_better(stranded: u64, than: u64) -> bool {
-    stranded + u64::from(GPU_PARTS) / 100 < than
+/// A smaller difference in stranded GPU parts counts as a rounding error: 1% of a GPU.
+const TOLERANCE_GPU_PARTS: u64 = GPU_PARTS as u64 / 100;
+
+/// Whether `stranded_parts` is less than `other_parts` by more than a rounding error.
+pub(super) fn is_better(stranded_parts: u64, other_parts: u64) -> bool {
+    stranded_parts + TOLERANCE_GPU_PARTS < other_parts
 }
 
 impl Round<'_> {
-    /// For a single-node task, the one of the next fits that strands least. For a gang, the next
-    /// fit.
+    /// Chooses among `fits`, which come best fit first. A single-node task compares the first few,
+    /// and takes the one that strands the fewest GPUs. A gang, an exclusive task, and a task with
+    /// preferred or reserved nodes take the first.
     pub(super) fn least_stranding(
         &self,
         request: &PlacementRequest<'_>,
         demand: &Demand<'_>,
         mut fits: impl Iterator<Item = Fit>,
     ) -> Option<Fit> {
-        let is_reserved = || self.ledger.kinds.iter().any(|kind| request.has_reserved(kind));
+        let has_reserved_nodes = || self.ledger.kinds.iter().any(|kind| request.has_reserved(kind));
         if !request.job_shape.is_single_node()
             || demand.exclusive
             || !request.preferred.is_empty()
-            || is_reserved()
+            || has_reserved_nodes()
         {
             return fits.next();
         }
-        let rate = |fit: Fit| Fit { stranded: self.strands(fit.node, demand).unwrap_or(0), ..fit };
-        let mut fits = fits.take(PACKING_CANDIDATES_MAX).map(rate);
+        let with_stranded_parts =
+            |fit: Fit| Fit { stranded: self.strands(fit.node, demand).unwrap_or(0), ..fit };
+        let mut fits = fits.take(PACKING_CANDIDATES_MAX).map(with_stranded_parts);
         let mut best = fits.next()?;
+        // Stop early once the best fit strands nothing.
         while is_better(0, best.stranded)
-            && let Some(next) = fits.next()
+            && let Some(next_fit) = fits.next()
         {
-            best = if is_better(next.stranded, best.stranded) { next } else { best };
+            best = if is_better(next_fit.stranded, best.stranded) { next_fit } else { best };
         }
         Some(best)
     }
 
-    fn strands(&self, id: NodeId, demand: &Demand<'_>) -> Option<u64> {
-        let (kind, free) = self.ledger.free_on(id).filter(|(_, free)| free.gpu_parts > 0)?;
-        let node = &self.view.nodes[id];
-        let all_parts = self.ledger.kinds[kind].gpus.len() as u64 * u64::from(GPU_PARTS);
-        let served = |unused: u64, total: u64| unused.saturating_mul(all_parts) / total.max(1);
-        let stranded = |gpu_parts: u64, unused: Amounts| {
-            let by_cpus = served(unused.cpu_milli, node.facts.amounts.cpu_milli);
-            let by_memory = served(unused.memory_bytes, node.facts.amounts.memory_bytes);
+    /// How many more GPU parts would be stranded on a node after placing `demand` there; `None` if
+    /// it has no free GPUs, or if fewer would be stranded.
+    fn strands(&self, node_id: NodeId, demand: &Demand<'_>) -> Option<u64> {
+        let (kind_index, free_key) =
+            self.ledger.free_on(node_id).filter(|(_, free_key)| free_key.gpu_parts > 0)?;
+        let node = &self.view.nodes[node_id];
+        let total_gpu_parts =
+            self.ledger.kinds[kind_index].gpus.len() as u64 * u64::from(GPU_PARTS);
+        let proportional_gpu_parts =
+            |unused: u64, total: u64| unused.saturating_mul(total_gpu_parts) / total.max(1);
+        let stranded_parts = |gpu_parts: u64, unused: Amounts| {
+            let by_cpus = proportional_gpu_parts(unused.cpu_milli, node.facts.amounts.cpu_milli);
+            let by_memory =
+                proportional_gpu_parts(unused.memory_bytes, node.facts.amounts.memory_bytes);
             gpu_parts.saturating_sub(by_cpus.min(by_memory))
         };
-        let unused = self.ledger.get(id).map_or_else(|| node.free(), |entry| entry.room.amounts);
-        let after =
-            stranded(free.gpu_parts - demand.gpus.parts(), unused.checked_sub(&demand.amounts)?);
-        after.checked_sub(stranded(free.gpu_parts, unused))
+        let unused =
+            self.ledger.get(node_id).map_or_else(|| node.free(), |entry| entry.room.amounts);
+        let stranded_after = stranded_parts(
+            free_key.gpu_parts - demand.gpus.parts(),
+            unused.checked_sub(&demand.amounts)?,
+        );
+        stranded_after.checked_sub(stranded_parts(free_key.gpu_parts, unused))
     }
 }

@@ -1,5 +1,5 @@
-//! The topology domains that a gang may fit: lowest level first, and there the fullest, so that
-//! empty domains remain for large gangs.
+//! The order in which a gang tries topology domains: the smallest level first, and within a level
+//! the fullest domain, so that empty domains remain for large gangs.
 
 use crate::candidates::MinimumFree;
 use crate::free_nodes::FreeKey;
@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use yard_common::id::NodeId;
 
-/// The order of the fields is the order of preference.
+/// A domain with its sort key. The order of the fields is the order of preference.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Ranked<'a> {
     level: usize,
@@ -24,95 +24,118 @@ struct Ranked<'a> {
 pub(super) struct Tightest<'a> {
     ranked: BinaryHeap<Reverse<Ranked<'a>>>,
     need: MinimumFree,
+    /// How many nodes the gang's hardest group needs.
     nodes: usize,
-    /// Whether other groups may use nodes that do not fit the hardest.
+    /// Whether the gang has other groups, which may use nodes that do not fit the hardest group.
     has_groups: bool,
 }
 
-/// The nodes of a domain. They are sorted as they are read: a gang may need few of thousands.
+/// The nodes of a domain, keyed by the rank of their subdomain and their free resources. They are
+/// sorted only as they are read, since a gang may need a few of thousands.
 pub(super) struct DomainNodes(BinaryHeap<Reverse<(usize, FreeKey)>>);
 
 impl DomainNodes {
     pub(super) fn iter(&self) -> impl Iterator<Item = NodeId> {
         let mut heap = self.0.clone();
-        std::iter::from_fn(move || heap.pop().map(|Reverse((_, free))| free.node))
+        std::iter::from_fn(move || heap.pop().map(|Reverse((_, free_key))| free_key.node))
     }
 }
 
 impl<'a> Round<'a> {
-    /// Ranks the domains that may fit a gang whose hardest group needs `nodes` nodes.
+    /// Ranks the domains that may fit a gang whose hardest group needs `node_count` nodes.
     pub(super) fn tightest_domains(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-        nodes: usize,
+        node_count: usize,
     ) -> Tightest<'a> {
-        let hardest = request.group_order[0];
-        let need = MinimumFree::of(&option.demands[hardest]);
-        let kinds =
-            self.kinds_for(request, option, hardest).fold(0, |bits, kind| bits | kind_bit(kind));
+        let hardest_group = request.group_order[0];
+        let minimum_free = MinimumFree::of(&option.demands[hardest_group]);
+        let kind_mask = self
+            .kinds_for(request, option, hardest_group)
+            .fold(0, |mask, kind_index| mask | kind_bit(kind_index));
         let ranked =
-            self.cache.topology.domains.iter().enumerate().filter_map(|(position, domain)| {
-                let (gpu_parts, cpu_milli) = self.ledger.taken[position];
-                let gpu_parts = domain.gpu_parts - gpu_parts;
-                let cpu_milli = domain.cpu_milli.wrapping_sub(cpu_milli);
-                let may_fit = domain.kinds & kinds != 0
-                    && domain.members.len() >= nodes
-                    && gpu_parts >= need.gpu_parts * nodes as u64
-                    && cpu_milli >= need.cpu_milli.saturating_mul(nodes as u64);
-                let level = domain.level;
+            self.cache.topology.domains.iter().enumerate().filter_map(|(domain_index, domain)| {
+                let (placed_gpu_parts, placed_cpu_milli) = self.ledger.taken[domain_index];
+                let free_gpu_parts = domain.gpu_parts - placed_gpu_parts;
+                let free_cpu_milli = domain.cpu_milli.wrapping_sub(placed_cpu_milli);
+                let may_fit = domain.kinds & kind_mask != 0
+                    && domain.members.len() >= node_count
+                    && free_gpu_parts >= minimum_free.gpu_parts * node_count as u64
+                    && free_cpu_milli >= minimum_free.cpu_milli.saturating_mul(node_count as u64);
+                let level_index = domain.level;
                 let name = &*domain.name;
-                may_fit.then_some(Reverse(Ranked { level, gpu_parts, cpu_milli, name, position }))
+                may_fit.then_some(Reverse(Ranked {
+                    level: level_index,
+                    gpu_parts: free_gpu_parts,
+                    cpu_milli: free_cpu_milli,
+                    name,
+                    position: domain_index,
+                }))
             });
-        Tightest { ranked: ranked.collect(), need, nodes, has_groups: option.demands.len() > 1 }
+        Tightest {
+            ranked: ranked.collect(),
+            need: minimum_free,
+            nodes: node_count,
+            has_groups: option.demands.len() > 1,
+        }
     }
 }
 
 impl<'a> Tightest<'a> {
-    /// The next domain, with its nodes in an order that spans few domains of the levels below. None
-    /// if no domain improves on `current`, the nodes that were chosen without regard to topology.
+    /// The next domain, with its nodes in an order that spans few **subdomains**: domains of the
+    /// next smaller level. `None` if no domain improves on `current_nodes`, which were chosen
+    /// without regard to topology.
     pub(super) fn next(
         &mut self,
         round: &Round<'a>,
-        current: &[NodeId],
+        current_nodes: &[NodeId],
     ) -> Option<(&'a Domain, DomainNodes)> {
         let topology = &round.cache.topology;
         loop {
-            let domain = &topology.domains[self.ranked.pop()?.0.position];
-            let is_lowest = || {
+            let Reverse(ranked) = self.ranked.pop()?;
+            let domain = &topology.domains[ranked.position];
+            let is_smallest_level = || {
                 topology
                     .domains
                     .iter()
                     .all(|other| other.level >= domain.level || other.members.is_empty())
             };
-            if current.iter().all(|id| domain.members.contains(id)) && is_lowest() {
+            if current_nodes.iter().all(|id| domain.members.contains(id)) && is_smallest_level() {
                 return None;
             }
-            let members = domain.members.iter().filter_map(|id| Some(round.ledger.free_on(*id)?.1));
-            let members = members.filter(|free| self.has_groups || self.need.fits(free));
-            let part =
+            let indexed_nodes = domain.members.iter().filter_map(|id| round.ledger.free_on(*id));
+            let free_keys = indexed_nodes
+                .map(|(_, free_key)| free_key)
+                .filter(|free_key| self.has_groups || self.need.fits(free_key));
+            let subdomain_of =
                 |id| topology.domains_of(id)[..domain.level].iter().rev().find_map(|index| *index);
-            let members: Vec<_> = members.map(|free| (part(free.node), free)).collect();
-            let runs = || members.chunk_by(|a, b| a.0 == b.0);
-            let mut sizes: BTreeMap<Option<usize>, usize> = BTreeMap::new();
-            for run in runs() {
-                *sizes.entry(run[0].0).or_default() +=
-                    run.iter().filter(|(_, free)| self.need.fits(free)).count();
+            let nodes: Vec<_> =
+                free_keys.map(|free_key| (subdomain_of(free_key.node), free_key)).collect();
+            // Adjacent nodes are mostly in one subdomain, so chunks save map lookups.
+            let chunks = || nodes.chunk_by(|(first, _), (second, _)| first == second);
+            let mut fitting_counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
+            for chunk in chunks() {
+                let (subdomain, _) = chunk[0];
+                *fitting_counts.entry(subdomain).or_default() +=
+                    chunk.iter().filter(|(_, free_key)| self.need.fits(free_key)).count();
             }
-            if sizes.values().sum::<usize>() < self.nodes {
+            if fitting_counts.values().sum::<usize>() < self.nodes {
                 continue;
             }
-            let mut parts: Vec<_> = sizes.into_iter().collect();
-            parts.sort_by_key(|(part, size)| {
-                (Reverse(*size), part.map(|index| &topology.domains[index].name))
+            let mut subdomains: Vec<_> = fitting_counts.into_iter().collect();
+            subdomains.sort_by_key(|(subdomain, fitting_count)| {
+                (Reverse(*fitting_count), subdomain.map(|index| &topology.domains[index].name))
             });
-            let ranks: BTreeMap<_, usize> = parts.iter().map(|(part, _)| *part).zip(0..).collect();
-            let mut nodes = Vec::with_capacity(members.len());
-            for run in runs() {
-                let rank = ranks[&run[0].0];
-                nodes.extend(run.iter().map(|(_, free)| Reverse((rank, *free))));
+            let ranks: BTreeMap<_, usize> =
+                subdomains.iter().map(|(subdomain, _)| *subdomain).zip(0..).collect();
+            let mut ranked_nodes = Vec::with_capacity(nodes.len());
+            for chunk in chunks() {
+                let (subdomain, _) = chunk[0];
+                let rank = ranks[&subdomain];
+                ranked_nodes.extend(chunk.iter().map(|(_, free_key)| Reverse((rank, *free_key))));
             }
-            return Some((domain, DomainNodes(nodes.into())));
+            return Some((domain, DomainNodes(ranked_nodes.into())));
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Victim selection: the attempts to preempt so that a task fits. They lose the least work, and
-//! every one of them is necessary.
+//! Victim selection: the attempts to preempt so that a task fits. The victims should lose little
+//! work, and every one of them must be necessary.
 //!
-//! The exact problem is weighted set cover. This search prices a sample of nodes, takes the
-//! cheapest, and then spares each victim that the task can do without, most expensive first.
+//! The exact problem is weighted set cover. This search computes the lost work for a sample of
+//! nodes, and takes the cheapest nodes. It then drops each victim that the task can do without,
+//! most expensive first.
 
 use crate::VictimChoice;
 use crate::gpus::NodeOffer;
@@ -19,15 +20,16 @@ use yard_core::mutant;
 use yard_core::sharing::cost;
 use yard_core::state::Holding;
 
-/// Attempts to stop, and the shares that a task then gets.
+/// Attempts to stop, and the assignments that a task then gets.
 pub(crate) struct Clearing {
-    /// Empty if the attempts that are already stopping free enough.
+    /// Empty if the attempts that are already stopping free enough resources.
     pub(crate) victims: Vec<AllocationId>,
     pub(crate) shares: Vec<HeldShare>,
+    /// The total cost of preempting the victims; see `VictimSearch::loss`.
     pub(crate) loss: u128,
 }
 
-/// A node that can be cleared for a group, and at which loss.
+/// A node that preemptions could free for a group, and the loss that this would cause.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Quote {
     loss: u128,
@@ -35,50 +37,55 @@ struct Quote {
     group: usize,
 }
 
-/// The victims in one workspace.
+/// The quota usage of the victims in one workspace.
 #[derive(Default)]
 struct Taken {
     sum: Holding,
-    /// By GPU parts and CPUs.
+    /// The usage of each victim, sorted by its GPU parts and CPUs.
     each: BTreeMap<(u64, u64, AllocationId), Holding>,
 }
 
 impl Taken {
-    /// The victims' total with `next` added, less the smallest victim of the same kind. The
-    /// workspace must still borrow without that much, or its smallest victim would reclaim the
+    /// The total usage of the victims and `next_victim`, less the smallest of them. If
+    /// `next_victim` has GPUs, only victims with GPUs count as smaller. The workspace must still
+    /// exceed its guarantee after losing this much; otherwise its smallest victim would reclaim the
     /// guarantee.
-    fn all_but_smallest(&self, next: &Holding) -> Holding {
+    fn all_but_smallest(&self, next_victim: &Holding) -> Holding {
         let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
-        let mut smaller = self
-            .each
-            .range(key(next.gpu_parts.min(1), 0)..key(next.gpu_parts, next.amounts.cpu_milli));
-        smaller.next().map_or(self.sum, |(_, smallest)| self.sum.plus(next).minus(smallest))
+        let mut smaller_victims = self.each.range(
+            key(next_victim.gpu_parts.min(1), 0)
+                ..key(next_victim.gpu_parts, next_victim.amounts.cpu_milli),
+        );
+        smaller_victims
+            .next()
+            .map_or(self.sum, |(_, smallest)| self.sum.plus(next_victim).minus(smallest))
     }
 }
 
-/// A set of victims that is being tried.
+/// A search for victims in one topology domain.
 struct VictimSearch<'t> {
     round: &'t Round<'t>,
     request: &'t PlacementRequest<'t>,
     option: &'t PoolOption<'t>,
     rights: Rights,
     victims: BTreeSet<AllocationId>,
-    /// The resources that each workspace's victims hold.
+    /// The current victims, by workspace.
     taken: BTreeMap<WorkspaceId, Taken>,
+    /// The value of the job's `within` label; `None` without such a label.
     domain: Option<&'t str>,
-    /// For each group, the nodes of `domain` that would have room for it.
+    /// For each group, the nodes of `domain` on which it would fit without the current victims.
     fitting: Vec<BTreeSet<NodeId>>,
 }
 
 impl Round<'_> {
-    /// The cheapest clearing that the search finds in a pool.
+    /// The cheapest set of victims that the search finds within an option.
     pub(crate) fn clearing(
         &self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         rights: Rights,
     ) -> Option<Clearing> {
-        let search = |domain| VictimSearch {
+        let search_in = |domain| VictimSearch {
             round: self,
             request,
             option,
@@ -88,239 +95,309 @@ impl Round<'_> {
             domain,
             fitting: vec![BTreeSet::new(); option.demands.len()],
         };
-        let domains = search(None).quotes().into_iter();
-        let clearings = domains.filter_map(|(domain, quotes)| search(domain).clear(quotes));
-        clearings.min_by_key(|clearing| clearing.loss)
+        let costs_by_domain = search_in(None).quotes().into_iter();
+        let victim_sets =
+            costs_by_domain.filter_map(|(domain, node_costs)| search_in(domain).clear(node_costs));
+        victim_sets.min_by_key(|victim_set| victim_set.loss)
     }
 }
 
 impl<'t> VictimSearch<'t> {
-    fn wanted(&self, group: usize) -> usize {
-        self.request.shape.groups[group].nodes_min as usize
+    fn wanted(&self, group_index: usize) -> usize {
+        self.request.shape.groups[group_index].nodes_min as usize
     }
 
-    /// Prices nodes, those with the most recent checkpoints first, until the sample is large
-    /// enough.
+    /// Computes the costs of nodes, by topology domain, until the sample is large enough. Nodes
+    /// with free resources or stopping attempts come first, then those with the most recent
+    /// checkpoints.
     fn quotes(&mut self) -> BTreeMap<Option<&'t str>, Vec<Quote>> {
         let VictimSearch { round, request, option, rights, .. } = *self;
         let view = round.view;
         let mut by_domain = BTreeMap::<_, Vec<Quote>>::new();
-        for group in 0..option.demands.len() {
-            let wanted = self.wanted(group);
+        for group_index in 0..option.demands.len() {
+            let nodes_needed = self.wanted(group_index);
             let victims = round.evictions.victims.iter().copied().chain(round.exposed(rights));
-            let nodes = round.candidates(request, option, group);
+            let nodes = round.candidates(request, option, group_index);
             let nodes = nodes.chain(round.cache.timelines.stopping.iter().copied());
-            let mut seen = BTreeSet::new();
-            let mut counts = BTreeMap::new();
-            let mut quote_count = 0;
-            let mut is_enough = false;
-            for node in nodes.chain(victims.flat_map(|id| view.allocations[id].nodes())) {
-                let priced = &round.evictions.nodes_priced;
-                if is_enough && quote_count >= wanted + VICTIM_SAMPLE_NODES
-                    || priced.get() >= VICTIM_NODES_MAX
+            let mut seen_nodes = BTreeSet::new();
+            let mut counts_by_domain = BTreeMap::new();
+            let mut sample_size = 0;
+            let mut has_enough_in_domain = false;
+            for node_id in nodes
+                .chain(victims.flat_map(|allocation_id| view.allocations[allocation_id].nodes()))
+            {
+                let examined_count = &round.evictions.nodes_priced;
+                if has_enough_in_domain && sample_size >= nodes_needed + VICTIM_SAMPLE_NODES
+                    || examined_count.get() >= VICTIM_NODES_MAX
                 {
                     break;
                 }
-                if !self.is_usable(node, group) || !seen.insert(node) {
+                if !self.is_usable(node_id, group_index) || !seen_nodes.insert(node_id) {
                     continue;
                 }
-                priced.set(priced.get() + 1);
+                examined_count.set(examined_count.get() + 1);
                 round.spend(1);
-                let Some((loss, _)) = self.cheapest_on(node, group) else { continue };
-                let domain = request.domain_of(&view.nodes[node]);
-                by_domain.entry(domain).or_default().push(Quote { loss, node, group });
-                quote_count += 1;
-                is_enough |=
-                    *counts.entry(domain).and_modify(|count| *count += 1).or_insert(1) >= wanted;
+                let Some((loss, _)) = self.cheapest_on(node_id, group_index) else { continue };
+                let domain = request.domain_of(&view.nodes[node_id]);
+                by_domain.entry(domain).or_default().push(Quote {
+                    loss,
+                    node: node_id,
+                    group: group_index,
+                });
+                sample_size += 1;
+                let domain_count = counts_by_domain.entry(domain).or_insert(0);
+                *domain_count += 1;
+                has_enough_in_domain |= *domain_count >= nodes_needed;
             }
         }
         by_domain
     }
 
-    fn clear(mut self, mut quotes: Vec<Quote>) -> Option<Clearing> {
+    /// Takes victims on the cheapest nodes until the gang fits, and then drops the unnecessary
+    /// ones.
+    fn clear(mut self, mut node_costs: Vec<Quote>) -> Option<Clearing> {
         let view = self.round.view;
-        quotes.sort_unstable();
-        for &Quote { loss, node, group } in &quotes {
-            if loss == 0 || self.fitting[group].len() < self.wanted(group) {
-                let (_, victims) = self.cheapest_on(node, group).unwrap_or_default();
-                victims.iter().for_each(|id| self.set_victim(*id, true));
+        node_costs.sort_unstable();
+        for &Quote { loss, node: node_id, group: group_index } in &node_costs {
+            if loss == 0 || self.fitting[group_index].len() < self.wanted(group_index) {
+                let (_, victims) = self.cheapest_on(node_id, group_index).unwrap_or_default();
+                victims.iter().for_each(|allocation_id| self.add_victim(*allocation_id));
                 self.recheck(
-                    victims.iter().flat_map(|id| view.allocations[*id].nodes()).chain([node]),
+                    victims
+                        .iter()
+                        .flat_map(|allocation_id| view.allocations[*allocation_id].nodes())
+                        .chain([node_id]),
                 );
             }
         }
-        // Groups that have chosen the same nodes may not fit them together.
-        let mut extra_quotes =
-            quotes.iter().take(if self.fitting.len() > 1 { quotes.len() } else { 0 });
+        // Groups that have chosen the same nodes may not fit on them together. Then take more
+        // victims, a whole node at a time.
+        let mut extra_nodes =
+            node_costs.iter().take(if self.fitting.len() > 1 { node_costs.len() } else { 0 });
         while self.assemble().is_none() {
-            for id in self.running_on(extra_quotes.next()?.node) {
-                if self.may_take(id) {
-                    self.set_victim(id, true);
-                    self.recheck(view.allocations[id].nodes());
+            for allocation_id in self.running_on(extra_nodes.next()?.node) {
+                if self.may_take(allocation_id) {
+                    self.add_victim(allocation_id);
+                    self.recheck(view.allocations[allocation_id].nodes());
                 }
             }
         }
-        let mut chosen: Vec<AllocationId> = self.victims.iter().copied().collect();
-        chosen.sort_by_cached_key(|id| Reverse(self.loss(*id)));
-        for id in chosen.into_iter().filter(|_| !mutant!("victims_not_spared")) {
-            for is_victim in [false, true] {
-                self.set_victim(id, is_victim);
-                self.recheck(view.allocations[id].nodes());
-                if is_victim || self.assemble().is_some() {
-                    break;
-                }
+        let mut by_loss: Vec<AllocationId> = self.victims.iter().copied().collect();
+        by_loss.sort_by_cached_key(|allocation_id| Reverse(self.loss(*allocation_id)));
+        for allocation_id in by_loss.into_iter().filter(|_| !mutant!("victims_not_spared")) {
+            self.remove_victim(allocation_id);
+            self.recheck(view.allocations[allocation_id].nodes());
+            if self.assemble().is_none() {
+                self.add_victim(allocation_id);
+                self.recheck(view.allocations[allocation_id].nodes());
             }
         }
-        let shares = self.assemble()?;
-        let loss = self.victims.iter().map(|id| self.loss(*id)).sum();
-        Some(Clearing { victims: self.victims.into_iter().collect(), shares, loss })
+        let assignments = self.assemble()?;
+        let loss = self.victims.iter().map(|allocation_id| self.loss(*allocation_id)).sum();
+        Some(Clearing { victims: self.victims.into_iter().collect(), shares: assignments, loss })
     }
 
-    /// The further victims that make room on one node, and this node's part of their loss.
-    fn cheapest_on(&mut self, node: NodeId, group: usize) -> Option<(u128, Vec<AllocationId>)> {
+    /// The additional victims with which an assignment fits on a node, and this node's part of
+    /// their loss. Leaves the current victims unchanged.
+    fn cheapest_on(
+        &mut self,
+        node_id: NodeId,
+        group_index: usize,
+    ) -> Option<(u128, Vec<AllocationId>)> {
         let view = self.round.view;
-        let wanted = self.wanted(group);
-        let part = |id: AllocationId| {
-            self.loss(id) / view.allocations[id].shares.len().min(wanted) as u128
+        let nodes_needed = self.wanted(group_index);
+        let loss_on_node = |allocation_id: AllocationId| {
+            self.loss(allocation_id)
+                / view.allocations[allocation_id].shares.len().min(nodes_needed) as u128
         };
-        let running = self.running_on(node).into_iter().filter(|id| self.may_take(*id));
-        let mut by_loss: Vec<_> = running.map(|id| (part(id).max(1), id)).collect();
+        let preemptible = self
+            .running_on(node_id)
+            .into_iter()
+            .filter(|allocation_id| self.may_take(*allocation_id));
+        let mut by_loss: Vec<_> = preemptible
+            .map(|allocation_id| (loss_on_node(allocation_id).max(1), allocation_id))
+            .collect();
         by_loss.sort_unstable();
         // One large attempt with a recent checkpoint may cost less than several small ones.
-        let mut by_age = by_loss.clone();
-        by_age.sort_by_key(|(_, id)| Reverse(view.allocations[*id].unsaved_since_ms()));
-        let other = (by_age != by_loss).then_some(by_age);
-        [by_loss].into_iter().chain(other).filter_map(|order| self.try_on(node, group, order)).min()
+        let mut by_checkpoint = by_loss.clone();
+        by_checkpoint.sort_by_key(|(_, allocation_id)| {
+            Reverse(view.allocations[*allocation_id].unsaved_since_ms())
+        });
+        let second_order = (by_checkpoint != by_loss).then_some(by_checkpoint);
+        [by_loss]
+            .into_iter()
+            .chain(second_order)
+            .filter_map(|order| self.try_on(node_id, group_index, order))
+            .min()
     }
 
-    /// Takes victims in order until the share fits, spares the unnecessary ones, and rolls back.
+    /// Takes `candidates` in order until the assignment fits, and drops the unnecessary ones.
+    /// Returns the loss and the ids of those that remain, and leaves the current victims unchanged.
     fn try_on(
         &mut self,
-        node: NodeId,
-        group: usize,
-        mut order: Vec<(u128, AllocationId)>,
+        node_id: NodeId,
+        group_index: usize,
+        mut candidates: Vec<(u128, AllocationId)>,
     ) -> Option<(u128, Vec<AllocationId>)> {
-        let mut fits = self.fits(node, group);
-        order.retain(|(_, id)| {
-            let is_taken = !fits && self.may_take(*id);
+        let mut fits = self.fits(node_id, group_index);
+        candidates.retain(|(_, allocation_id)| {
+            let is_taken = !fits && self.may_take(*allocation_id);
             if is_taken {
-                self.set_victim(*id, true);
-                fits = self.fits(node, group);
+                self.add_victim(*allocation_id);
+                fits = self.fits(node_id, group_index);
             }
             is_taken
         });
-        order.sort_unstable_by_key(|victim| Reverse(*victim));
-        order.retain(|(_, id)| {
-            self.set_victim(*id, false);
-            let is_needed = fits && !self.fits(node, group);
-            self.set_victim(*id, is_needed);
+        candidates.sort_unstable_by_key(|victim| Reverse(*victim));
+        candidates.retain(|(_, allocation_id)| {
+            self.remove_victim(*allocation_id);
+            let is_needed = fits && !self.fits(node_id, group_index);
+            if is_needed {
+                self.add_victim(*allocation_id);
+            }
             is_needed
         });
-        order.iter().for_each(|(_, id)| self.set_victim(*id, false));
+        candidates.iter().for_each(|(_, allocation_id)| self.remove_victim(*allocation_id));
         fits.then(|| {
-            (order.iter().map(|(loss, _)| *loss).sum(), order.iter().map(|(_, id)| *id).collect())
+            (
+                candidates.iter().map(|(loss, _)| *loss).sum(),
+                candidates.iter().map(|(_, allocation_id)| *allocation_id).collect(),
+            )
         })
     }
 
-    fn running_on(&self, node: NodeId) -> Vec<AllocationId> {
-        let node = &self.round.view.nodes[node];
+    /// The attempts that run on a node, or have it as a spare.
+    fn running_on(&self, node_id: NodeId) -> Vec<AllocationId> {
+        let node = &self.round.view.nodes[node_id];
         node.allocations.iter().map(|(id, ())| id).chain(node.spare_of()).copied().collect()
     }
 
-    fn loss(&self, id: AllocationId) -> u128 {
-        let allocation = &self.round.view.allocations[id];
+    /// The cost of preempting an attempt: by default, its unsaved time weighted by its resources.
+    fn loss(&self, allocation_id: AllocationId) -> u128 {
+        let allocation = &self.round.view.allocations[allocation_id];
         let now_ms = self.round.now_ms;
-        let since = |at_ms: u64| u128::from(now_ms.saturating_sub(at_ms) + RESTART_COST_MS);
+        let lost_ms_since = |at_ms: u64| u128::from(now_ms.saturating_sub(at_ms) + RESTART_COST_MS);
         match self.round.policy.victims {
             VictimChoice::LeastLostWork => {
-                since(allocation.unsaved_since_ms()) * u128::from(cost(&allocation.holding()))
+                lost_ms_since(allocation.unsaved_since_ms())
+                    * u128::from(cost(&allocation.holding()))
             }
-            VictimChoice::Newest => since(allocation.started_ms()),
+            VictimChoice::Newest => lost_ms_since(allocation.started_ms()),
         }
     }
 
-    fn may_take(&self, id: AllocationId) -> bool {
+    fn may_take(&self, allocation_id: AllocationId) -> bool {
         let round = self.round;
-        let allocation = &self.round.view.allocations[id];
-        let victim = round.view.jobs[allocation.job].standing();
-        let taken = self
-            .taken
-            .get(&victim.workspace)
-            .map(|taken| taken.all_but_smallest(&allocation.holding()))
+        let allocation = &self.round.view.allocations[allocation_id];
+        let profile = round.view.jobs[allocation.job].standing();
+        let workspace_victims = self.taken.get(&profile.workspace);
+        let already_preempted = workspace_victims
+            .map(|victims| victims.all_but_smallest(&allocation.holding()))
             .unwrap_or_default();
-        !self.victims.contains(&id)
-            && !round.evictions.victims.contains(&id)
-            && round.view.preemptible_from_ms(allocation).is_some_and(|ms| ms <= round.now_ms)
-            && round.may_preempt(self.rights, victim, &taken)
+        !self.victims.contains(&allocation_id)
+            && !round.evictions.victims.contains(&allocation_id)
+            && round
+                .view
+                .preemptible_from_ms(allocation)
+                .is_some_and(|preemptible_at_ms| preemptible_at_ms <= round.now_ms)
+            && round.may_preempt(self.rights, profile, &already_preempted)
     }
 
-    fn set_victim(&mut self, id: AllocationId, is_victim: bool) {
-        let view = self.round.view;
-        let allocation = &self.round.view.allocations[id];
-        let taken = self.taken.entry(view.jobs[allocation.job].workspace).or_default();
-        let holding = allocation.holding();
-        let key = (holding.gpu_parts, holding.amounts.cpu_milli, id);
-        if is_victim && self.victims.insert(id) {
-            taken.sum = taken.sum.plus(&holding);
-            taken.each.insert(key, holding);
-        } else if !is_victim && self.victims.remove(&id) {
-            taken.sum = taken.sum.minus(&holding);
-            taken.each.remove(&key);
+    fn add_victim(&mut self, allocation_id: AllocationId) {
+        if !self.victims.insert(allocation_id) {
+            return;
         }
+        let (victims, usage) = self.workspace_victims_and_usage(allocation_id);
+        victims.sum = victims.sum.plus(&usage);
+        victims.each.insert((usage.gpu_parts, usage.amounts.cpu_milli, allocation_id), usage);
     }
 
-    fn is_usable(&self, node: NodeId, group: usize) -> bool {
-        self.round.is_candidate(node, self.request, self.option, group)
-            && self.request.allows(&self.round.view.nodes[node])
+    fn remove_victim(&mut self, allocation_id: AllocationId) {
+        if !self.victims.remove(&allocation_id) {
+            return;
+        }
+        let (victims, usage) = self.workspace_victims_and_usage(allocation_id);
+        victims.sum = victims.sum.minus(&usage);
+        victims.each.remove(&(usage.gpu_parts, usage.amounts.cpu_milli, allocation_id));
     }
 
-    fn room(&self, node: NodeId) -> FreeResources {
-        let is_stopped =
-            |id| self.victims.contains(&id) || self.round.evictions.victims.contains(&id);
-        self.round.ledger.room_without(node, self.request.release_ms, is_stopped)
+    /// The victims in an attempt's workspace, and the attempt's own quota usage.
+    fn workspace_victims_and_usage(
+        &mut self,
+        allocation_id: AllocationId,
+    ) -> (&mut Taken, Holding) {
+        let view = self.round.view;
+        let allocation = &view.allocations[allocation_id];
+        let workspace = view.jobs[allocation.job].workspace;
+        (self.taken.entry(workspace).or_default(), allocation.holding())
     }
 
-    fn fits(&self, id: NodeId, group: usize) -> bool {
-        let node = &self.round.view.nodes[id];
-        let room = self.room(id);
-        NodeOffer { node, room: Some(&room) }.take_at(self.option, group).is_some()
+    fn is_usable(&self, node_id: NodeId, group_index: usize) -> bool {
+        self.round.is_candidate(node_id, self.request, self.option, group_index)
+            && self.request.allows(&self.round.view.nodes[node_id])
     }
 
+    /// The resources of a node that would be available without the victims.
+    fn room(&self, node_id: NodeId) -> FreeResources {
+        let is_stopped = |allocation_id| {
+            self.victims.contains(&allocation_id)
+                || self.round.evictions.victims.contains(&allocation_id)
+        };
+        self.round.ledger.room_without(node_id, self.request.release_ms, is_stopped)
+    }
+
+    fn fits(&self, node_id: NodeId, group_index: usize) -> bool {
+        let node = &self.round.view.nodes[node_id];
+        let available = self.room(node_id);
+        NodeOffer { node, room: Some(&available) }.take_at(self.option, group_index).is_some()
+    }
+
+    /// Updates `fitting_nodes` for nodes whose victims have changed.
     fn recheck(&mut self, nodes: impl Iterator<Item = NodeId>) {
-        for node in nodes {
-            for group in 0..self.fitting.len() {
-                let fits = self.is_usable(node, group)
-                    && self.request.domain_of(&self.round.view.nodes[node]) == self.domain
-                    && self.fits(node, group);
+        for node_id in nodes {
+            for group_index in 0..self.fitting.len() {
+                let fits = self.is_usable(node_id, group_index)
+                    && self.request.domain_of(&self.round.view.nodes[node_id]) == self.domain
+                    && self.fits(node_id, group_index);
                 if fits {
-                    self.fitting[group].insert(node);
+                    self.fitting[group_index].insert(node_id);
                 } else {
-                    self.fitting[group].remove(&node);
+                    self.fitting[group_index].remove(&node_id);
                 }
             }
         }
     }
 
-    /// The shares of the smallest gang, if it fits without the current victims.
+    /// The assignments of the smallest gang, if it fits without the current victims.
     fn assemble(&self) -> Option<Vec<HeldShare>> {
-        if (0..self.fitting.len()).any(|group| self.fitting[group].len() < self.wanted(group)) {
+        if (0..self.fitting.len())
+            .any(|group_index| self.fitting[group_index].len() < self.wanted(group_index))
+        {
             return None;
         }
-        let mut shares = Vec::new();
-        let mut rooms = BTreeMap::new();
-        for &group in &self.request.group_order {
-            let expected = shares.len() + self.wanted(group);
-            let group_shares = self.fitting[group].iter().filter_map(|node| {
-                let room = rooms.entry(*node).or_insert_with(|| self.room(*node));
-                let share = self.round.held_share(self.option, group, *node, room, false)?;
-                room.subtract(&share.amounts, &share.gpus);
-                Some(share)
+        let has_known_start = false;
+        let mut assignments = Vec::new();
+        let mut remaining_by_node = BTreeMap::new();
+        for &group_index in &self.request.group_order {
+            let expected_len = assignments.len() + self.wanted(group_index);
+            let group_assignments = self.fitting[group_index].iter().filter_map(|node_id| {
+                let remaining =
+                    remaining_by_node.entry(*node_id).or_insert_with(|| self.room(*node_id));
+                let assignment = self.round.held_share(
+                    self.option,
+                    group_index,
+                    *node_id,
+                    remaining,
+                    has_known_start,
+                )?;
+                remaining.subtract(&assignment.amounts, &assignment.gpus);
+                Some(assignment)
             });
-            shares.extend(group_shares.take(self.wanted(group)));
-            if shares.len() < expected {
+            assignments.extend(group_assignments.take(self.wanted(group_index)));
+            if assignments.len() < expected_len {
                 return None;
             }
         }
-        Some(shares)
+        Some(assignments)
     }
 }
