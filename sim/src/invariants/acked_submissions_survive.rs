@@ -1,5 +1,5 @@
-//! A submit that was answered is never lost, belongs to one job, and every job was asked for; at
-//! the end each is in a terminal state (P1).
+//! An acknowledged submission is never lost, creates one job, and reaches a terminal state. No job
+//! exists without a request. Part of guarantee P1 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -8,10 +8,12 @@ use yard_common::id::{JobId, RequestId};
 use yard_core::command::{Actor, Reply};
 use yard_core::event::Event;
 
-/// What clients were told, and what history took over.
+/// Tracks the acknowledged submissions.
 #[derive(Debug, Default)]
 pub struct AckedSubmissionsSurvive {
+    /// The job id that the client received for each request.
     told: BTreeMap<(Actor, RequestId), JobId>,
+    /// The finished jobs that have left the state for the history database.
     forgotten: Vec<JobId>,
 }
 
@@ -20,26 +22,26 @@ impl Invariant for AckedSubmissionsSurvive {
         "acked_submissions_survive"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        match seen {
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        match observation {
             Seen::Answered { actor, request, answer: Ok(Reply::Job(job)), .. } => {
-                let first = *self.told.entry((*actor, *request)).or_insert(*job);
-                if first != *job {
-                    return Err(format!("request {request} made job {first}, then job {job}"));
+                let first_job = *self.told.entry((*actor, *request)).or_insert(*job);
+                if first_job != *job {
+                    return Err(format!("request {request} made job {first_job}, then job {job}"));
                 }
             }
             Seen::Applied(step) => {
-                for fact in &step.applied.events {
-                    if let Event::Forgotten(job) = fact {
+                for event in &step.applied.events {
+                    if let Event::Forgotten(job) = event {
                         self.forgotten.push(*job);
                     }
                 }
             }
             Seen::Over { state, requests, .. } => {
                 for ((actor, request), job) in &self.told {
-                    let found = state.jobs.get(*job);
-                    let ended = found.is_some_and(|found| found.state.is_terminal());
-                    if !ended && !self.forgotten.contains(job) {
+                    let is_terminal =
+                        state.jobs.get(*job).is_some_and(|job| job.state.is_terminal());
+                    if !is_terminal && !self.forgotten.contains(job) {
                         return Err(format!("job {job} of {actor:?} {request} is lost"));
                     }
                 }

@@ -1,5 +1,6 @@
-//! Every execution of a task has a number of its own, one above the last, and ends once (P2). The
-//! number of an attempt that never began, and never will, is that of the next.
+//! Each attempt of a task has its own number, one above the previous one, and ends once. A number
+//! may be reused only if its attempt never started, and never will. Part of guarantee P2 (see the
+//! parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -7,53 +8,67 @@ use std::collections::BTreeMap;
 use yard_common::id::{JobId, TaskIndex};
 use yard_core::event::Event;
 
-/// The last attempt of each task, and whether it has ended.
+/// Tracks the attempts of each task.
 #[derive(Debug, Default)]
 pub struct AttemptsRise {
-    last: BTreeMap<(JobId, TaskIndex), (u32, bool)>,
+    last: BTreeMap<(JobId, TaskIndex), LatestAttempt>,
 }
+
+/// The number of a task's latest attempt, and whether that attempt has ended.
+type LatestAttempt = (u32, bool);
+
+/// The values of the flag in a `LatestAttempt`.
+const ENDED: bool = true;
+const RUNNING: bool = false;
 
 impl Invariant for AttemptsRise {
     fn name(&self) -> &'static str {
         "attempts_rise"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let facts = match seen {
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let events = match observation {
             Seen::Applied(step) => &step.applied.events,
-            Seen::Started(run) => {
-                let of = run.assignment.allocation;
-                let number = run.attempt;
-                let mut runs = truth.runs_of(run.job, run.task);
-                let other = runs.find(|r| r.attempt == number && r.assignment.allocation != of);
+            Seen::Started(execution) => {
+                let allocation = execution.assignment.allocation;
+                let number = execution.attempt;
+                let mut executions = truth.runs_of(execution.job, execution.task);
+                let other = executions.find(|other| {
+                    other.attempt == number && other.assignment.allocation != allocation
+                });
                 return other.map_or(Ok(()), |other| {
-                    let task = format!("{}[{}]#{number}", run.job, run.task);
-                    let here = run.assignment;
-                    Err(format!("{task} runs as {here} and ran as {}", other.assignment))
+                    let task = format!("{}[{}]#{number}", execution.job, execution.task);
+                    let assignment = execution.assignment;
+                    Err(format!("{task} runs as {assignment} and ran as {}", other.assignment))
                 });
             }
             _ => return Ok(()),
         };
-        for fact in facts {
-            match fact {
+        for event in events {
+            match event {
                 Event::Granted { job, tasks, attempt, .. } => {
                     for task in tasks.indices() {
-                        let last = self.last.insert((*job, task), (attempt.0, false));
-                        let (number, ended) = last.unwrap_or((0, true));
-                        let mut runs = truth.runs_of(*job, task);
-                        let is_free = !ended && runs.all(|run| run.attempt.0 < number);
-                        if attempt.0 != number + 1 && !(is_free && attempt.0 == number) {
+                        let previous = self.last.insert((*job, task), (attempt.0, RUNNING));
+                        let (previous_number, has_ended) = previous.unwrap_or((0, ENDED));
+                        let mut executions = truth.runs_of(*job, task);
+                        let is_number_reusable = !has_ended
+                            && executions.all(|execution| execution.attempt.0 < previous_number);
+                        if attempt.0 != previous_number + 1
+                            && !(is_number_reusable && attempt.0 == previous_number)
+                        {
                             return Err(format!(
-                                "{job}[{task}] got attempt {attempt} after {last:?}"
+                                "{job}[{task}] got attempt {attempt} after {previous:?}"
                             ));
                         }
                     }
                 }
                 Event::AttemptEnded { job, tasks, attempt, .. } => {
                     for task in tasks.indices() {
-                        let last = self.last.insert((*job, task), (attempt.0, true));
-                        if last != Some((attempt.0, false)) {
-                            return Err(format!("{job}[{task}]#{attempt} ended after {last:?}"));
+                        let previous = self.last.insert((*job, task), (attempt.0, ENDED));
+                        if previous != Some((attempt.0, RUNNING)) {
+                            return Err(format!(
+                                "{job}[{task}]#{attempt} ended after {previous:?}"
+                            ));
                         }
                     }
                 }

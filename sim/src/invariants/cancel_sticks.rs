@@ -1,5 +1,5 @@
-//! A cancel that was answered is never undone: its tasks get no further attempt, and at the end
-//! they are cancelled, or had ended before (P1).
+//! An accepted cancellation is never undone: its tasks get no further attempt, and end as cancelled
+//! unless they had already finished. Part of guarantee P1 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -9,9 +9,10 @@ use yard_common::state::TaskState;
 use yard_core::command::{Command, JobCommand};
 use yard_core::event::Event;
 
-/// Tasks that were cancelled while they had not ended.
+/// Tracks the cancelled and the finished tasks.
 #[derive(Debug, Default)]
 pub struct CancelSticks {
+    /// The tasks that were cancelled before they reached a terminal state.
     cancelled: BTreeSet<(JobId, TaskIndex)>,
     ended: BTreeSet<(JobId, TaskIndex)>,
 }
@@ -21,24 +22,24 @@ impl Invariant for CancelSticks {
         "cancel_sticks"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        match seen {
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        match observation {
             Seen::Applied(step) => {
-                let cancel = match (step.command, &step.applied.reply) {
+                let cancellation = match (step.command, &step.applied.reply) {
                     (Command::Job(JobCommand::Cancel { job, tasks, .. }), Ok(_)) => step
                         .state
                         .jobs
                         .get(*job)
-                        .map(|found| (*job, tasks.unwrap_or(found.tasks.range()))),
+                        .map(|job_record| (*job, tasks.unwrap_or(job_record.tasks.range()))),
                     _ => None,
                 };
-                if let Some((job, range)) = cancel {
+                if let Some((job, range)) = cancellation {
                     for task in range.indices().filter(|task| !self.ended.contains(&(job, *task))) {
                         self.cancelled.insert((job, task));
                     }
                 }
-                for fact in &step.applied.events {
-                    match fact {
+                for event in &step.applied.events {
+                    match event {
                         Event::Granted { job, tasks, .. } => {
                             for task in tasks.indices() {
                                 if self.cancelled.contains(&(*job, task)) {
@@ -57,9 +58,9 @@ impl Invariant for CancelSticks {
             Seen::Over { state, .. } => {
                 for (job, task) in &self.cancelled {
                     let status = state.jobs.get(*job).and_then(|job| job.tasks.get(*task));
-                    let end = status.map(|status| status.phase.state());
-                    if end.is_some_and(|end| end != TaskState::Cancelled) {
-                        return Err(format!("{job}[{task}] was cancelled and is {end:?}"));
+                    let final_state = status.map(|status| status.phase.state());
+                    if final_state.is_some_and(|final_state| final_state != TaskState::Cancelled) {
+                        return Err(format!("{job}[{task}] was cancelled and is {final_state:?}"));
                     }
                 }
                 Ok(())

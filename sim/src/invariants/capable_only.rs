@@ -1,10 +1,10 @@
-//! A job that needs what only later agents can do starts on no machine whose agent is of a version
-//! before.
+//! A job that needs a capability never starts on a machine whose agent is too old to have it. Part
+//! of guarantee P7 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 
-/// Keeps no books.
+/// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct CapableOnly;
 
@@ -13,15 +13,17 @@ impl Invariant for CapableOnly {
         "capable_only"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Started(run) = seen else { return Ok(()) };
-        let job = truth.jobs.get(&run.job);
-        let needs = job.and_then(|job| job.plan.shape.place.needs.as_ref());
-        match needs {
-            Some(needs) if truth.older.contains(&run.machine) => {
-                let job = run.job;
-                let machine = run.machine;
-                Err(format!("job {job} needs {needs:?}, and started on machine {machine}"))
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Started(execution) = observation else { return Ok(()) };
+        let job = truth.jobs.get(&execution.job);
+        let capabilities = job.and_then(|job| job.plan.shape.place.needs.as_ref());
+        match capabilities {
+            Some(capabilities) if truth.older.contains(&execution.machine) => {
+                let job = execution.job;
+                let machine_index = execution.machine;
+                Err(format!(
+                    "job {job} needs {capabilities:?}, and started on machine {machine_index}"
+                ))
             }
             Some(_) | None => Ok(()),
         }

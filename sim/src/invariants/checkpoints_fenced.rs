@@ -1,5 +1,5 @@
-//! A checkpoint is published only by the present attempt of its task, so that no attempt that was
-//! replaced decides where a later one goes on (P2).
+//! Only the current attempt of a task publishes checkpoints, so a superseded attempt never decides
+//! from where a later one resumes. Part of guarantee P2 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::event::Event;
 
-/// The attempt of each task that was granted and has not ended.
+/// Tracks the attempt of each task that is granted and has not ended.
 #[derive(Debug, Default)]
 pub struct CheckpointsFenced {
     present: BTreeMap<(JobId, TaskIndex), AttemptNumber>,
@@ -18,10 +18,10 @@ impl Invariant for CheckpointsFenced {
         "checkpoints_fenced"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
-        for fact in &step.applied.events {
-            match fact {
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
+        for event in &step.applied.events {
+            match event {
                 Event::Granted { job, tasks, attempt, .. } => {
                     self.present.extend(tasks.indices().map(|task| ((*job, task), *attempt)));
                 }
@@ -30,11 +30,12 @@ impl Invariant for CheckpointsFenced {
                         self.present.remove(&(*job, task));
                     }
                 }
-                Event::Checkpoint { job, task, attempt, step } => {
-                    let present = self.present.get(&(*job, *task));
-                    if present != Some(attempt) {
+                Event::Checkpoint { job, task, attempt, step: checkpoint_step } => {
+                    let current_attempt = self.present.get(&(*job, *task));
+                    if current_attempt != Some(attempt) {
                         return Err(format!(
-                            "{job}[{task}]#{attempt} published step {step}; present is {present:?}"
+                            "{job}[{task}]#{attempt} published step {checkpoint_step}; \
+                             present is {current_attempt:?}"
                         ));
                     }
                 }

@@ -1,7 +1,9 @@
-//! A node is taken out of use by the cluster itself only if something was wrong with that machine
-//! and with no other: an outage of the coordinators, a network that breaks for many, and what users
-//! ask for say nothing about a machine. But who fails by chance on one machine and then does well
-//! on another looks like a machine that is broken, and two of them are enough.
+//! The cluster cordons a node only for a fault that is specific to that machine. An outage of the
+//! coordinators, a partition of many nodes, and errors in users' jobs are no such faults.
+//!
+//! There is one exception. A job that fails on one machine by chance, and succeeds on another,
+//! makes the first look broken, and [`NODE_FAILURES_MAX`] such jobs justify a cordon. Part of
+//! guarantee P9 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::clock::{MS, Us};
@@ -12,22 +14,28 @@ use yard_common::id::{JobId, NodeId};
 use yard_common::limits::{NODE_FAILURE_WINDOW_MS, NODE_FAILURES_MAX};
 use yard_core::event::Event;
 
-/// Keeps books of nodes, and of jobs that do not do equally well everywhere.
+/// Tracks the cordoned nodes, and where each job has failed and succeeded.
 #[derive(Debug, Default)]
 pub struct CordonsExplained {
     cordoned: BTreeSet<NodeId>,
-    /// When an attempt of a job failed last, by machine, for what may be the job's own fault.
+    /// When a job last failed on a machine, possibly by its own fault, by (machine index, job).
     failed_us: BTreeMap<(usize, JobId), Us>,
-    /// Where ranks of a job did well.
+    /// The indexes of the machines on which ranks of each job have succeeded.
     well: BTreeMap<JobId, BTreeSet<usize>>,
 }
 
 impl CordonsExplained {
-    /// Whether enough jobs had bad luck on a machine.
-    fn has_unlucky(&self, at: usize, from_us: Us) -> bool {
-        let did_well = |job| self.well.get(job).into_iter().flatten().any(|other| *other != at);
-        let here = self.failed_us.range((at, JobId(0))..(at + 1, JobId(0)));
-        here.filter(|((_, job), us)| **us >= from_us && did_well(job)).count() >= NODE_FAILURES_MAX
+    /// Whether enough jobs to justify a cordon have failed on a machine since
+    /// `window_starts_at_us`, and have succeeded elsewhere.
+    fn has_unlucky(&self, machine_index: usize, window_starts_at_us: Us) -> bool {
+        let succeeded_elsewhere =
+            |job| self.well.get(job).into_iter().flatten().any(|other| *other != machine_index);
+        let failures =
+            self.failed_us.range((machine_index, JobId(0))..(machine_index + 1, JobId(0)));
+        let suspicious_failures = failures.filter(|((_, job), failed_at_us)| {
+            **failed_at_us >= window_starts_at_us && succeeded_elsewhere(job)
+        });
+        suspicious_failures.count() >= NODE_FAILURES_MAX
     }
 }
 
@@ -36,22 +44,23 @@ impl Invariant for CordonsExplained {
         "cordons_explained"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        if let Seen::Ended(run) = seen
-            && let Some(ending) = run.ending.filter(|ending| !ending.stopped)
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        if let Seen::Ended(execution) = observation
+            && let Some(ending) = execution.ending.filter(|ending| !ending.stopped)
         {
             if ending.status.is_success() {
-                self.well.entry(run.job).or_default().insert(run.machine);
+                self.well.entry(execution.job).or_default().insert(execution.machine);
             } else {
-                self.failed_us.insert((run.machine, run.job), truth.now_us);
+                self.failed_us.insert((execution.machine, execution.job), truth.now_us);
             }
         }
-        let Seen::Applied(step) = seen else { return Ok(()) };
+        let Seen::Applied(step) = observation else { return Ok(()) };
         for event in &step.applied.events {
             let Event::AttemptEnded { job, cause, allocation, .. } = event else { continue };
             if matches!(cause, ExitCause::PrepareFailed(_)) {
                 let machines = truth.machines_of(*allocation);
-                self.failed_us.extend(machines.map(|at| ((at, *job), truth.now_us)));
+                self.failed_us
+                    .extend(machines.map(|machine_index| ((machine_index, *job), truth.now_us)));
             }
         }
         for (id, node) in step.state.nodes.iter() {
@@ -59,15 +68,17 @@ impl Invariant for CordonsExplained {
                 self.cordoned.remove(&id);
                 continue;
             }
-            let at = id.0 as usize;
-            let from_us = truth.now_us.saturating_sub(NODE_FAILURE_WINDOW_MS * MS);
-            let broke = truth.own_us.get(&at).and_then(|all| all.last());
-            let explained = truth.bad.contains(&at)
-                || broke.is_some_and(|us| *us >= from_us)
-                || self.has_unlucky(at, from_us);
-            if self.cordoned.insert(id) && !explained {
-                let why = node.cordon.as_ref().map_or("", |cordon| &cordon.reason);
-                return Err(format!("node {id} is cordoned, and nothing was wrong there: {why}"));
+            let machine_index = id.0 as usize;
+            let window_starts_at_us = truth.now_us.saturating_sub(NODE_FAILURE_WINDOW_MS * MS);
+            let last_fault_at_us = truth.own_us.get(&machine_index).and_then(|times| times.last());
+            let is_explained = truth.bad.contains(&machine_index)
+                || last_fault_at_us.is_some_and(|at_us| *at_us >= window_starts_at_us)
+                || self.has_unlucky(machine_index, window_starts_at_us);
+            if self.cordoned.insert(id) && !is_explained {
+                let reason = node.cordon.as_ref().map_or("", |cordon| &cordon.reason);
+                return Err(format!(
+                    "node {id} is cordoned, and nothing was wrong there: {reason}"
+                ));
             }
         }
         Ok(())

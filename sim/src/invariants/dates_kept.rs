@@ -1,5 +1,6 @@
-//! `not_before` follows the calendar of whoever leads: nothing starts before its date, and nothing
-//! waits for a date that has passed, however long nobody led (P8).
+//! `not_before` follows the leader's wall clock: no job starts before its date, and none waits for
+//! a date that has passed, even after a long time without a leader. Part of guarantee P8 (see the
+//! parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -9,10 +10,10 @@ use yard_core::command::Reply;
 use yard_core::event::Event;
 use yard_core::state::Timer;
 
-/// How far two readings of clocks may lie apart: small steps are not followed.
+/// The tolerated difference between two wall-clock readings. The state ignores small clock steps.
 const SLACK_MS: u64 = 2_000;
 
-/// Jobs whose date no leader has seen come, with that date.
+/// Tracks the jobs whose `not_before` date no leader's wall clock has reached yet.
 #[derive(Debug, Default)]
 pub struct DatesKept {
     ahead: BTreeMap<JobId, u64>,
@@ -23,32 +24,42 @@ impl Invariant for DatesKept {
         "dates_kept"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
         let state = step.state;
-        let wall_ms = step.state.clock.wall_ms;
-        // What is answered a second time was not done again: the clock may have gone back since.
+        let now_wall_ms = step.state.clock.wall_ms;
+        // A repeated request gets its old reply, but has no events. It must not be tracked again,
+        // because the wall clock may have jumped back since.
         let is_new = !step.applied.events.is_empty();
         if let Some(Reply::Job(id)) = step.applied.reply.as_ref().ok().filter(|_| is_new) {
-            let date_ms = state.jobs.get(*id).and_then(|job| job.plan.not_before_wall_ms);
-            // A job that is replaced has the date of the new one, or none.
+            let not_before_wall_ms =
+                state.jobs.get(*id).and_then(|job| job.plan.not_before_wall_ms);
+            // A replaced job takes the date of its replacement, which may have none.
             self.ahead.remove(id);
-            self.ahead.extend(date_ms.map(|date_ms| (*id, date_ms)));
+            self.ahead
+                .extend(not_before_wall_ms.map(|not_before_wall_ms| (*id, not_before_wall_ms)));
         }
-        self.ahead.retain(|_, date_ms| *date_ms > wall_ms.saturating_add(SLACK_MS));
-        for fact in &step.applied.events {
-            if let Event::Granted { job: id, .. } = fact
-                && let Some(date_ms) = self.ahead.get(id)
+        self.ahead.retain(|_, not_before_wall_ms| {
+            *not_before_wall_ms > now_wall_ms.saturating_add(SLACK_MS)
+        });
+        for event in &step.applied.events {
+            if let Event::Granted { job: id, .. } = event
+                && let Some(not_before_wall_ms) = self.ahead.get(id)
             {
-                return Err(format!("job {id} started at {wall_ms}, before {date_ms}"));
+                return Err(format!(
+                    "job {id} started at {now_wall_ms}, before {not_before_wall_ms}"
+                ));
             }
         }
         for (_, timer) in state.timers.iter() {
             let Timer::NotBefore(id) = timer else { continue };
             let job = state.jobs.get(id).filter(|job| job.waits.until_ms > 0);
-            let date_ms = job.and_then(|job| job.plan.not_before_wall_ms).unwrap_or(u64::MAX);
-            if date_ms.saturating_add(SLACK_MS) < wall_ms {
-                return Err(format!("job {id} waits for {date_ms}, and it is {wall_ms}"));
+            let not_before_wall_ms =
+                job.and_then(|job| job.plan.not_before_wall_ms).unwrap_or(u64::MAX);
+            if not_before_wall_ms.saturating_add(SLACK_MS) < now_wall_ms {
+                return Err(format!(
+                    "job {id} waits for {not_before_wall_ms}, and it is {now_wall_ms}"
+                ));
             }
         }
         Ok(())

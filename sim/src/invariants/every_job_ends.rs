@@ -1,8 +1,13 @@
-//! After the last fault everything comes to its end within a bound of time. First every job that
-//! was asked for until then, though others are asked for that stand behind it: nobody starves. Then
-//! everything: every job in a terminal state, nothing held or left behind, no process on any
-//! machine, every node back and none cordoned, though nobody helps it, every member at the same
-//! entry, every client answered (P1). The world asks; this is the question.
+//! After the last fault, the cluster settles within a time limit. Part of guarantee P1 (see the
+//! parent module).
+//!
+//! 1. Every job that was submitted before then finishes, even though lower-priority jobs keep
+//!    arriving: no job starves.
+//! 2. Then, without an operator's help, all jobs reach a terminal state, no allocation or process
+//!    remains, every node is up and uncordoned, all coordinators have applied the same entries, and
+//!    every client has its response.
+//!
+//! Unlike the other invariants, this one is not an observer: [`World`] polls the functions below.
 
 use crate::world::World;
 use yard_common::id::JobId;
@@ -10,28 +15,31 @@ use yard_common::state::NodeState;
 use yard_core::state::Job;
 
 impl World {
-    /// What was asked for before the last fault and is not at its end yet.
+    /// Describes an unfinished job that was submitted before the last fault, or why that is not
+    /// known yet. `None` if there is no such job, or if no coordinator is up.
     #[must_use]
     pub fn unfinished_before(&self) -> Option<String> {
-        let at = self.latest_member()?;
-        if self.members[at].applied.index < self.seen_index {
+        let member_index = self.latest_member()?;
+        if self.members[member_index].applied.index < self.seen_index {
             return Some("no member knows yet what was committed".into());
         }
-        let mut jobs = self.members[at].state.jobs.iter();
-        let open = jobs.find(|(id, job)| *id < self.first_after && !job.state.is_terminal());
-        open.map(|(id, job)| told(id, job))
+        let mut jobs = self.members[member_index].state.jobs.iter();
+        let unfinished_job =
+            jobs.find(|(id, job)| *id < self.first_after && !job.state.is_terminal());
+        unfinished_job.map(|(id, job)| told(id, job))
     }
 
-    /// What is not at its end yet; none if everything is.
+    /// Describes the first thing that has not settled. `None` if everything has, or if no
+    /// coordinator is up.
     #[must_use]
     pub fn unfinished(&self) -> Option<String> {
-        let commands = self.stats.commands;
-        let wanted = self.scenario.commands;
-        if commands < wanted {
-            return Some(format!("only {commands} commands of {wanted} are applied"));
+        let command_count = self.stats.commands;
+        let required_count = self.scenario.commands;
+        if command_count < required_count {
+            return Some(format!("only {command_count} commands of {required_count} are applied"));
         }
-        let at = self.latest_member()?;
-        let state = &self.members[at].state;
+        let member_index = self.latest_member()?;
+        let state = &self.members[member_index].state;
         let job = state.jobs.iter().find(|(_, job)| !job.state.is_terminal());
         if let Some((id, job)) = job {
             return Some(told(id, job));
@@ -50,23 +58,27 @@ impl World {
                 return Some(format!("node {id} is still cordoned: {}", cordon.reason));
             }
         }
-        for (at, machine) in self.machines.iter().enumerate() {
+        for (machine_index, machine) in self.machines.iter().enumerate() {
             if let Some((id, _)) = machine.shims.iter().next() {
-                return Some(format!("machine {at} still has assignment {id}"));
+                return Some(format!("machine {machine_index} still has assignment {id}"));
             }
         }
-        let behind = |member: &crate::member::Member| {
+        let is_behind = |member: &crate::member::Member| {
             member.up && member.enrolled && member.applied.index < self.seen_index
         };
-        if let Some(at) = self.members.iter().position(behind) {
-            return Some(format!("member {at} is behind"));
+        if let Some(member_index) = self.members.iter().position(is_behind) {
+            return Some(format!("member {member_index} is behind"));
         }
-        let asking = |client: &crate::client::Client| client.wish.is_some();
-        self.clients.iter().any(asking).then(|| "a client still waits for an answer".into())
+        let has_pending_request = |client: &crate::client::Client| client.wish.is_some();
+        self.clients
+            .iter()
+            .any(has_pending_request)
+            .then(|| "a client still waits for an answer".into())
     }
 }
 
 fn told(id: JobId, job: &Job) -> String {
-    let tasks: Vec<_> = job.tasks.iter().map(|(run, s)| format!("{run}:{:?}", s.phase)).collect();
+    let tasks: Vec<_> =
+        job.tasks.iter().map(|(range, status)| format!("{range}:{:?}", status.phase)).collect();
     format!("job {id} is {} [{}], {:?}", job.state, tasks.join(" "), job.waits)
 }

@@ -1,6 +1,7 @@
-//! What is reported of an end is what the witness saw: a success only if the ranks that decide
-//! really exited with 0, a code, signal or lack of memory only if one of them ended so. What
-//! nobody saw may be lost, but is never invented (P4).
+//! The reported exit of an attempt matches the ground truth. It is a success only if the deciding
+//! ranks exited with 0, and an exit code, a signal or an OOM kill only if some rank ended that way.
+//! An exit that no shim recorded may be lost, but is never invented. Part of guarantee P4 (see the
+//! parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::{GroundTruth, Run};
@@ -8,7 +9,7 @@ use yard_common::ExitCause;
 use yard_core::event::Event;
 use yard_core::job::Decides;
 
-/// Keeps no books: the witness does.
+/// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct ExitStatusTrue;
 
@@ -17,28 +18,32 @@ impl Invariant for ExitStatusTrue {
         "exit_status_true"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
-        for fact in &step.applied.events {
-            let Event::AttemptEnded { job, tasks, attempt, cause, .. } = fact else { continue };
-            let Some(known) = truth.jobs.get(job) else { continue };
-            let plan = &known.plan;
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
+        for event in &step.applied.events {
+            let Event::AttemptEnded { job, tasks, attempt, cause, .. } = event else { continue };
+            let Some(job_truth) = truth.jobs.get(job) else { continue };
+            let compiled = &job_truth.plan;
             for task in tasks.indices() {
-                let runs = truth.runs_of(*job, task).filter(|run| run.attempt == *attempt);
-                let ended = |run: &&Run| run.ending.is_some_and(|ending| ending.status == *cause);
-                let ok = match cause {
+                let executions =
+                    truth.runs_of(*job, task).filter(|execution| execution.attempt == *attempt);
+                let matches_cause = |execution: &&Run| {
+                    execution.ending.is_some_and(|ending| ending.status == *cause)
+                };
+                let is_truthful = match cause {
                     ExitCause::Exited(0) => {
-                        let well: Vec<_> = runs.filter(ended).collect();
-                        let nodes = plan.running_nodes_min();
-                        let wanted = if plan.decides == Decides::FirstRank { 1 } else { nodes };
-                        well.len() as u32 >= wanted
+                        let successes: Vec<_> = executions.filter(matches_cause).collect();
+                        let node_count = compiled.running_nodes_min();
+                        let required_count =
+                            if compiled.decides == Decides::FirstRank { 1 } else { node_count };
+                        successes.len() as u32 >= required_count
                     }
                     ExitCause::Exited(_) | ExitCause::OutOfMemory | ExitCause::Signaled(_) => {
-                        runs.filter(ended).count() > 0
+                        executions.filter(matches_cause).count() > 0
                     }
                     _ => true,
                 };
-                if !ok {
+                if !is_truthful {
                     return Err(format!("{job}[{task}]#{attempt} did not end as {cause}"));
                 }
             }

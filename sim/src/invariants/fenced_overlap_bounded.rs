@@ -1,20 +1,20 @@
-//! Of a `fenced` job an older attempt may run on beside a newer one, cut off, for no longer than
-//! its self-kill allows: 60 s after its last renewal, and the time that a kill takes (P2). A
-//! machine that was cut off before it renewed with more than one member keeps the one-hour limit
-//! of a single coordinator until it does.
+//! A partitioned attempt of a `fenced` job runs concurrently with its successor for at most the
+//! fence time: 60 s after its last renewal, plus the duration of the kill. A machine that was
+//! partitioned before it renewed with more than one coordinator keeps the one-hour limit of a
+//! single coordinator until it does. Part of guarantee P2 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::clock::{MS, SECOND};
 use crate::ground_truth::{GroundTruth, Run};
 use yard_core::job::IsolationClass;
 
-/// 60 s by a clock that is slow by a thousandth, and the kill.
+/// The fence time of 60 s, plus the error of a clock that is slow by a thousandth, plus the kill.
 const OVERLAP_US_MAX: u64 = 60 * SECOND + 61 * MS + 200 * MS;
 
-/// The same for an hour.
+/// The same limit for the one-hour fence time of a single coordinator.
 const ALONE_US_MAX: u64 = 60 * OVERLAP_US_MAX;
 
-/// Keeps no books: the witness does.
+/// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct FencedOverlapBounded;
 
@@ -23,22 +23,23 @@ impl Invariant for FencedOverlapBounded {
         "fenced_overlap_bounded"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Ended(run) = seen else { return Ok(()) };
-        if !truth.is(run.job, IsolationClass::Fenced) || run.was_frozen {
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Ended(execution) = observation else { return Ok(()) };
+        if !truth.is(execution.job, IsolationClass::Fenced) || execution.was_frozen {
             return Ok(());
         }
-        let newer = |other: &&Run| other.attempt > run.attempt;
-        let first = truth.runs_of(run.job, run.task).find(newer);
-        let overlap_us = first.map_or(0, |other| truth.now_us.saturating_sub(other.from_us));
-        let since_us = truth.replicated_since_us.get(&run.machine);
-        let replicated_us = since_us.map_or(0, |since_us| truth.now_us - since_us);
-        if overlap_us > ALONE_US_MAX || overlap_us.min(replicated_us) > OVERLAP_US_MAX {
+        let is_newer = |other: &&Run| other.attempt > execution.attempt;
+        let successor = truth.runs_of(execution.job, execution.task).find(is_newer);
+        let overlap_us = successor.map_or(0, |other| truth.now_us.saturating_sub(other.from_us));
+        let replicated_at_us = truth.replicated_since_us.get(&execution.machine);
+        let replicated_for_us =
+            replicated_at_us.map_or(0, |replicated_at_us| truth.now_us - replicated_at_us);
+        if overlap_us > ALONE_US_MAX || overlap_us.min(replicated_for_us) > OVERLAP_US_MAX {
             return Err(format!(
                 "{}[{}]#{} ran on for {} ms beside its successor",
-                run.job,
-                run.task,
-                run.attempt,
+                execution.job,
+                execution.task,
+                execution.attempt,
                 overlap_us / MS
             ));
         }

@@ -1,12 +1,13 @@
-//! An agent obeys a desired set only if its (incarnation, generation) is above every set that was
-//! ever obeyed on its machine, across crashes and reboots (P2).
+//! An agent obeys a desired set only if its fence, (incarnation, generation), is higher than that
+//! of every set obeyed before on its machine, across crashes and reboots. Part of guarantee P2 (see
+//! the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_core::agent::Fence;
 
-/// The highest fence of each machine.
+/// Tracks the highest obeyed fence, by machine index.
 #[derive(Debug, Default)]
 pub struct FencesRise {
     highest: BTreeMap<usize, Fence>,
@@ -17,11 +18,11 @@ impl Invariant for FencesRise {
         "fences_rise"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Obeyed { machine, fence } = seen else { return Ok(()) };
-        match self.highest.insert(*machine, *fence) {
-            Some(before) if before >= *fence => {
-                Err(format!("machine {machine} obeys {fence} after {before}"))
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Seen::Obeyed { machine: machine_index, fence } = observation else { return Ok(()) };
+        match self.highest.insert(*machine_index, *fence) {
+            Some(previous) if previous >= *fence => {
+                Err(format!("machine {machine_index} obeys {fence} after {previous}"))
             }
             Some(_) | None => Ok(()),
         }

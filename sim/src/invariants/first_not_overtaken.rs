@@ -1,5 +1,6 @@
-//! Nobody starves: from when a job is the first that waits for machines, enough of those that it
-//! could use keep its share free of new attempts that may run for ever.
+//! The first job in line does not starve. From the time that it is first, enough of its eligible
+//! nodes keep capacity for it free of new attempts that have no time limit. Part of guarantee P3
+//! (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -13,7 +14,8 @@ use yard_core::feature;
 use yard_core::fit::{self, Demand, FreeResources};
 use yard_core::state::{Job, Node, State};
 
-/// What decides whether the scheduler holds a node. Holds may move when any of it changes.
+/// The properties that decide whether the scheduler puts a hold on a node. Holds may move when any
+/// of them changes.
 #[derive(Debug, PartialEq, Eq)]
 struct NodeStatus {
     id: NodeId,
@@ -33,19 +35,30 @@ impl NodeStatus {
             is_in_use: is_in_use(node),
             amounts: node.facts.amounts,
             healthy_gpus: node.healthy().count(),
-            shares_in_doubt: node.leftovers.iter().filter(|(_, share)| share.in_doubt).count(),
+            shares_in_doubt: node
+                .leftovers
+                .iter()
+                .filter(|(_, leftover)| leftover.in_doubt)
+                .count(),
         }
     }
 }
 
-/// Who is first in line, how many of its tasks wait, and the nodes that it could use.
-type Line = (JobId, u32, Vec<NodeStatus>);
+/// The first job in line, and its circumstances. The check restarts when any of them changes.
+#[derive(Debug, PartialEq, Eq)]
+struct Line {
+    job: JobId,
+    queued_task_count: u32,
+    eligible_nodes: Vec<NodeStatus>,
+}
 
-/// Who is first, and the next allocation when it became that.
+/// Tracks the first job in line.
 #[derive(Debug, Default)]
 pub struct FirstNotOvertaken {
+    /// The first job in line, and the lowest id of the allocations granted since it became first.
     first: Option<(Line, AllocationId)>,
-    /// The latest view: a leader that nobody follows any more plans on older ones.
+    /// The log index of the newest state that was planned on. A deposed leader plans on older
+    /// states, which are ignored.
     latest: u64,
 }
 
@@ -54,72 +67,79 @@ impl Invariant for FirstNotOvertaken {
         "first_not_overtaken"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Planned { state, planned, now_ms, .. } = seen else { return Ok(()) };
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Seen::Planned { state, planned, now_ms, .. } = observation else { return Ok(()) };
         if state.applied.0 < self.latest {
             return Ok(());
         }
         self.latest = state.applied.0;
-        let turn = |(id, job): &(JobId, &Job)| {
+        let precedence = |(id, job): &(JobId, &Job)| {
             (Reverse(state.queues[job.queue].set.priority), Reverse(job.plan.priority), *id)
         };
-        let queued = |job: &Job| job.tasks.counts().of(TaskState::Queued);
-        let waits = |(_, job): &(JobId, &Job)| {
-            // Gangs keep nodes between their tries.
-            let tried = || job.tasks.counts().of(TaskState::Backoff) > 0 && job.plan.is_gang();
-            (queued(job) > 0 || tried()) && state.queues[job.queue].set.starts
+        let queued_count = |job: &Job| job.tasks.counts().of(TaskState::Queued);
+        let is_waiting = |(_, job): &(JobId, &Job)| {
+            // A gang keeps its holds during the backoff between its attempts.
+            let is_gang_in_backoff =
+                || job.tasks.counts().of(TaskState::Backoff) > 0 && job.plan.is_gang();
+            (queued_count(job) > 0 || is_gang_in_backoff()) && state.queues[job.queue].set.starts
         };
-        let Some((id, job)) = state.jobs.iter().filter(waits).min_by_key(turn) else {
+        let Some((id, job)) = state.jobs.iter().filter(is_waiting).min_by_key(precedence) else {
             self.first = None;
             return Ok(());
         };
-        // Until a limit is lifted it keeps no nodes, and waits for them from then on. Until a drain
-        // begins it may keep that machine, if it would end before, and leave others.
-        let mut drains = state.nodes.iter().filter_map(|(_, node)| node.drain_ms());
-        // Repairs come before it, for some minutes.
+        // The check restarts in three cases. A job that a limit may block gets no holds until the
+        // limit is lifted. Before a planned drain, the job may hold the draining node instead of
+        // others, if it would finish in time.
+        let mut drain_times_ms = state.nodes.iter().filter_map(|(_, node)| node.drain_ms());
+        // And repairs take precedence over the job, for some minutes.
         if !state.repairs.is_empty()
             || is_kept_back(state, job)
-            || drains.any(|at_ms| at_ms > *now_ms)
+            || drain_times_ms.any(|at_ms| at_ms > *now_ms)
         {
             self.first = None;
             return Ok(());
         }
         let eligible = state.nodes.iter().filter(|(_, node)| is_eligible(state, job, node));
         let nodes = eligible.map(|(id, node)| NodeStatus::of(id, node, *now_ms));
-        let line = (id, queued(job), nodes.collect());
-        let next = state.allocations.next_id();
-        let since = match &self.first {
-            Some((before, since)) if *before == line => *since,
-            Some(_) | None => next,
+        let line =
+            Line { job: id, queued_task_count: queued_count(job), eligible_nodes: nodes.collect() };
+        let next_allocation = state.allocations.next_id();
+        let first_new_allocation = match &self.first {
+            Some((previous, first_new_allocation)) if *previous == line => *first_new_allocation,
+            Some(_) | None => next_allocation,
         };
-        self.first = Some((line, since));
+        self.first = Some((line, first_new_allocation));
         if planned.plan.placements.iter().any(|placement| placement.job == id) {
-            // What it waits for is another task from now on, though as many may wait as before.
+            // The job now waits with another task, even if as many tasks are queued as before.
             self.first = None;
             return Ok(());
         }
-        if queued(job) == 0 {
+        if queued_count(job) == 0 {
             return Ok(());
         }
-        let wanted = nodes_needed(state, job) as usize;
-        let corners = corners(state, job, since);
-        if corners.iter().any(|(_, left)| *left >= wanted)
-            || corners.iter().all(|(could, _)| *could < wanted)
+        let needed_count = nodes_needed(state, job) as usize;
+        let node_counts = corners(state, job, first_new_allocation);
+        if node_counts.iter().any(|(_, available_count)| *available_count >= needed_count)
+            || node_counts.iter().all(|(eligible_count, _)| *eligible_count < needed_count)
         {
             return Ok(());
         }
-        Err(format!("job {id} is first and needs {wanted} nodes; others left it {corners:?}"))
+        Err(format!(
+            "job {id} is first and needs {needed_count} nodes; others left it {node_counts:?}"
+        ))
     }
 }
 
-/// The nodes that the next task waits for. From `SHARING` on, only a first attempt needs spares.
+/// The number of nodes that a job's next task waits for. From the feature level `SHARING` on, only
+/// a first attempt needs its spares.
 fn nodes_needed(state: &State, job: &Job) -> u32 {
     let has_run = job.tasks.queued().next().is_some_and(|(_, status)| status.attempt.0 > 0);
     let skips_spares = has_run && state.feature_level >= feature::SHARING;
     job.plan.shape.groups[0].nodes_min - if skips_spares { job.plan.spares_of(0) } else { 0 }
 }
 
-/// Whether a node could run a share of a job's only group, if it were empty and in use.
+/// Whether a node could run an assignment of a job's only group, if the node were empty and in
+/// service.
 fn is_eligible(state: &State, job: &Job, node: &Node) -> bool {
     let shape = state.shapes.get(job.shape);
     let demand = Demand::of(shape, &shape.groups[0], &state.pools[node.pool]);
@@ -127,26 +147,29 @@ fn is_eligible(state: &State, job: &Job, node: &Node) -> bool {
         && fit::ever(&demand, None, node).is_ok()
 }
 
-/// Whether a machine takes tasks, but for a moment; nobody waits for others.
+/// Whether a node accepts tasks, apart from short interruptions. The scheduler puts no holds on
+/// other nodes.
 fn is_in_use(node: &Node) -> bool {
     matches!(node.state, NodeState::Up | NodeState::Suspect)
         && node.drain_ms().is_none()
         && !(node.cordoned || node.unwell || node.setup_due)
 }
 
-/// Whether something but machines may stop a job, or groups that share nodes.
+/// Whether a job is exempt from the check: a throttle or a limit may block it, or it has several
+/// groups, which may share nodes.
 fn is_kept_back(state: &State, job: &Job) -> bool {
-    let limited = |scope| state.holdings.limit(scope).is_some();
-    let throttled = job.plan.array.as_ref().is_some_and(|array| array.running_max.is_some());
+    let has_limit = |scope| state.holdings.limit(scope).is_some();
+    let is_throttled = job.plan.array.as_ref().is_some_and(|array| array.running_max.is_some());
     let shape = state.shapes.get(job.shape);
-    throttled
+    is_throttled
         || shape.groups.len() > 1
-        || State::payers(job).keys().iter().any(|(_, scope, _)| limited(*scope))
+        || State::payers(job).keys().iter().any(|(_, scope, _)| has_limit(*scope))
 }
 
-/// For each pool and GPU model how many nodes could run a share, and how many of those have room
-/// for it next to the attempts from `since` on that may run for ever.
-fn corners(state: &State, job: &Job, since: AllocationId) -> Vec<(usize, usize)> {
+/// Two node counts for each combination of pool and GPU model: the nodes that are eligible for the
+/// job, and those of them that still have capacity for it next to the attempts without a time limit
+/// from `first_new_allocation` on.
+fn corners(state: &State, job: &Job, first_new_allocation: AllocationId) -> Vec<(usize, usize)> {
     let shape = state.shapes.get(job.shape);
     let group = &shape.groups[0];
     let nodes = || state.nodes.iter().map(|(_, node)| node);
@@ -154,55 +177,66 @@ fn corners(state: &State, job: &Job, since: AllocationId) -> Vec<(usize, usize)>
     let mut models: BTreeSet<Option<&str>> =
         devices.map(|device| Some(device.model.as_str())).collect();
     if group.gpus.count == GpuCount::None {
-        // Whole machines come with their GPUs, of one model all.
+        // An exclusive job gets a node's GPUs too, and all of its nodes must have the same model.
         models = if shape.exclusive { nodes().map(first_model).collect() } else { [None].into() };
     }
-    let for_ever = |id: &AllocationId| {
+    let is_new_and_unlimited = |id: &AllocationId| {
         let other = &state.jobs[state.allocations[*id].job];
-        *id >= since && other.plan.time_limit_ms.is_none() && state.allocations[*id].cause.is_none()
+        *id >= first_new_allocation
+            && other.plan.time_limit_ms.is_none()
+            && state.allocations[*id].cause.is_none()
     };
-    let corner = |(pool, model): (PoolId, Option<&str>)| {
+    let count_nodes = |(pool, model): (PoolId, Option<&str>)| {
         let demand = Demand::of(shape, group, &state.pools[pool]);
         let pools = &state.queues[job.queue].set.pools;
-        let could = |node: &&Node| {
+        let is_candidate = |node: &&Node| {
             node.pool == pool
                 && is_in_use(node)
                 && (!shape.exclusive || first_model(node) == model)
                 && fit::allowed(shape, pools, node).is_ok()
                 && fit::ever(&demand, model, node).is_ok()
         };
-        let left = |node: &&Node| {
-            let mut room = FreeResources::when_empty(node);
-            let later = node.allocations.iter().filter(|(id, ())| for_ever(id));
-            let shares = later.flat_map(|(id, ())| &state.allocations[*id].shares);
-            for share in
-                shares.filter(|it| state.nodes.get(it.node).is_some_and(|it| it.name == node.name))
-            {
-                room.subtract(&share.amounts, &share.gpus);
+        let has_capacity_left = |node: &&Node| {
+            let mut free = FreeResources::when_empty(node);
+            let unlimited_allocations =
+                node.allocations.iter().filter(|(id, ())| is_new_and_unlimited(id));
+            let assignments =
+                unlimited_allocations.flat_map(|(id, ())| &state.allocations[*id].shares);
+            let is_this_node =
+                |id: NodeId| state.nodes.get(id).is_some_and(|other| other.name == node.name);
+            for assignment in assignments.filter(|assignment| is_this_node(assignment.node)) {
+                free.subtract(&assignment.amounts, &assignment.gpus);
             }
-            has_room(&demand, model, node, &room)
+            has_room(&demand, model, node, &free)
         };
-        (nodes().filter(could).count(), nodes().filter(could).filter(left).count())
+        (
+            nodes().filter(is_candidate).count(),
+            nodes().filter(is_candidate).filter(has_capacity_left).count(),
+        )
     };
     let pools = state.pools.iter().map(|(id, _)| id);
-    pools.flat_map(|pool| models.iter().map(move |model| (pool, *model))).map(corner).collect()
+    pools.flat_map(|pool| models.iter().map(move |model| (pool, *model))).map(count_nodes).collect()
 }
 
 fn first_model(node: &Node) -> Option<&str> {
     node.healthy().next().map(|(_, device)| device.model.as_str())
 }
 
-fn has_room(demand: &Demand<'_>, model: Option<&str>, node: &Node, room: &FreeResources) -> bool {
-    let fitting = node.healthy().filter(|(_, device)| {
+fn has_room(demand: &Demand<'_>, model: Option<&str>, node: &Node, free: &FreeResources) -> bool {
+    let usable_gpus = node.healthy().filter(|(_, device)| {
         demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
     });
-    let parts: Vec<u16> = fitting.map(|(position, _)| room.parts[position]).collect();
-    let gpus = match demand.gpus.count {
+    let free_parts_by_gpu: Vec<u16> =
+        usable_gpus.map(|(position, _)| free.parts[position]).collect();
+    let has_enough_gpus = match demand.gpus.count {
         GpuCount::None => true,
         GpuCount::Whole(count) | GpuCount::Mig(_, count) => {
-            parts.iter().filter(|free| **free == GPU_PARTS).count() >= usize::from(count)
+            free_parts_by_gpu.iter().filter(|free_parts| **free_parts == GPU_PARTS).count()
+                >= usize::from(count)
         }
-        GpuCount::Part(wanted) => parts.iter().any(|free| *free >= wanted),
+        GpuCount::Part(needed_parts) => {
+            free_parts_by_gpu.iter().any(|free_parts| *free_parts >= needed_parts)
+        }
     };
-    gpus && room.left(&demand.amounts_on(node), demand.exclusive).is_ok()
+    has_enough_gpus && free.left(&demand.amounts_on(node), demand.exclusive).is_ok()
 }

@@ -1,6 +1,6 @@
-//! At every entry an attempt holds all of its shares or none: each group has as many nodes as it
-//! asked for, each node of a share knows the allocation, and what is freed is freed everywhere
-//! (P3).
+//! After every command, an attempt holds all of its assignments or none: each group has a valid
+//! number of nodes, each of those nodes lists the allocation, and a freed allocation is freed on
+//! all nodes. Part of guarantee P3 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -8,30 +8,34 @@ use yard_common::id::AllocationId;
 use yard_core::event::Event;
 use yard_core::state::State;
 
-/// Keeps no books.
+/// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct GangAllOrNothing;
 
 fn check(state: &State, id: AllocationId) -> Result<(), String> {
     let Some(allocation) = state.allocations.get(id) else {
-        let holds = state.nodes.iter().find(|(_, node)| node.allocations.contains(&id));
-        return match holds {
+        let stale_node = state.nodes.iter().find(|(_, node)| node.allocations.contains(&id));
+        return match stale_node {
             Some((node, _)) => Err(format!("node {node} holds {id}, which is gone")),
             None => Ok(()),
         };
     };
     let shape = state.shapes.get(allocation.shape);
-    for (nth, group) in shape.groups.iter().enumerate() {
-        let nodes = allocation.shares.iter().filter(|share| usize::from(share.group) == nth);
-        let count = nodes.count() as u32;
-        if !state.jobs[allocation.job].plan.running_nodes(nth).contains(&count) {
-            return Err(format!("allocation {id} has {count} nodes of group {}", group.name));
+    for (group_index, group) in shape.groups.iter().enumerate() {
+        let assignments = allocation
+            .shares
+            .iter()
+            .filter(|assignment| usize::from(assignment.group) == group_index);
+        let node_count = assignments.count() as u32;
+        if !state.jobs[allocation.job].plan.running_nodes(group_index).contains(&node_count) {
+            return Err(format!("allocation {id} has {node_count} nodes of group {}", group.name));
         }
     }
-    for share in &allocation.shares {
-        let known = state.nodes.get(share.node).is_some_and(|n| n.allocations.contains(&id));
-        if !known {
-            return Err(format!("node {} does not know of allocation {id}", share.node));
+    for assignment in &allocation.shares {
+        let is_listed =
+            state.nodes.get(assignment.node).is_some_and(|node| node.allocations.contains(&id));
+        if !is_listed {
+            return Err(format!("node {} does not know of allocation {id}", assignment.node));
         }
     }
     Ok(())
@@ -42,11 +46,11 @@ impl Invariant for GangAllOrNothing {
         "gang_all_or_nothing"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        match seen {
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        match observation {
             Seen::Applied(step) => {
-                for fact in &step.applied.events {
-                    if let Event::Granted { allocation, .. } | Event::Freed(allocation) = fact {
+                for event in &step.applied.events {
+                    if let Event::Granted { allocation, .. } | Event::Freed(allocation) = event {
                         check(step.state, *allocation)?;
                     }
                 }

@@ -1,5 +1,6 @@
-//! A gang that loses a machine is not blamed for it, and no job of a queue gets its shares of the
-//! other nodes while it waits; an elastic one runs for a while before it ends to grow (P3, P9).
+//! A gang that loses a node is not blamed for it, and no queued job takes its resources on the
+//! surviving nodes while it waits for its repair. An elastic gang runs for a minimum time before it
+//! is restarted to grow. Part of guarantees P3 and P9 (see the parent module).
 
 use super::{Invariant, Seen, Step};
 use crate::ground_truth::GroundTruth;
@@ -15,22 +16,30 @@ use yard_core::event::Event;
 use yard_core::fit::{self, Demand, FreeResources};
 use yard_core::state::{Phase, State};
 
-/// An attempt on several machines.
+/// A running attempt on several nodes.
 #[derive(Debug, Default)]
 struct Gang {
     granted_ms: u64,
-    /// Its machines with their groups, but for those that were lost.
+    /// The (node, group) of each assignment whose node has not been lost.
     left: Vec<(NodeId, u8)>,
-    /// Machines that told of an end.
+    /// The nodes that have reported the end of their assignment.
     told: BTreeSet<NodeId>,
-    /// Whether one was lost that had not.
+    /// Whether a node was lost before it reported an end.
     lost_unheard: bool,
 }
 
-/// What a task has left, since which entry and which time.
-type Left = (Vec<(NodeId, u8)>, u64, u64);
+/// A task that has lost a node, and waits for its next attempt.
+#[derive(Debug)]
+struct Left {
+    /// The (node, group) of each assignment whose node was not lost.
+    surviving_assignments: Vec<(NodeId, u8)>,
+    /// The log index at which the attempt ended.
+    log_index: u64,
+    /// The cluster time at which the attempt ended.
+    ended_at_ms: u64,
+}
 
-/// Gangs that run, and tasks that wait after a loss.
+/// Tracks the running gangs, and the tasks that wait for a repair.
 #[derive(Debug, Default)]
 pub struct GangsRepaired {
     gangs: BTreeMap<AllocationId, Gang>,
@@ -42,18 +51,21 @@ impl Invariant for GangsRepaired {
         "gangs_repaired"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        match seen {
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        match observation {
             Seen::Applied(step) => {
                 self.note_reports(step.command);
-                step.applied.events.iter().try_for_each(|fact| self.note(step, fact))
+                step.applied.events.iter().try_for_each(|event| self.note(step, event))
             }
             Seen::Planned { state, planned, now_ms, .. } => {
-                let is_due = |(_, (_, index, at_ms)): &(&TaskId, &Left)| {
-                    *index <= state.applied.0 && *now_ms < at_ms + REPAIR_HOLD_MS
-                };
-                let mut waiting = self.waiting.iter().filter(is_due);
-                waiting.try_for_each(|(task, (left, ..))| check(state, &planned.plan, *task, left))
+                for (task, repair) in &self.waiting {
+                    let is_held = repair.log_index <= state.applied.0
+                        && *now_ms < repair.ended_at_ms + REPAIR_HOLD_MS;
+                    if is_held {
+                        check(state, &planned.plan, *task, &repair.surviving_assignments)?;
+                    }
+                }
+                Ok(())
             }
             _ => Ok(()),
         }
@@ -62,26 +74,34 @@ impl Invariant for GangsRepaired {
 
 impl GangsRepaired {
     fn note_reports(&mut self, command: &Command) {
-        let Command::Report(report) = command else { return };
-        for one in &report.reports {
+        let Command::Report(batch) = command else { return };
+        for report in &batch.reports {
             let is_end = matches!(
-                one.what,
+                report.what,
                 ReportKind::Exited(_) | ReportKind::Recalled(_) | ReportKind::Reaped
             );
-            if let Some(gang) = self.gangs.get_mut(&one.assignment.allocation).filter(|_| is_end) {
-                gang.told.insert(report.node);
+            if let Some(gang) = self.gangs.get_mut(&report.assignment.allocation).filter(|_| is_end)
+            {
+                gang.told.insert(batch.node);
             }
         }
     }
 
-    fn note(&mut self, step: &Step<'_>, fact: &Event) -> Result<(), String> {
+    fn note(&mut self, step: &Step<'_>, event: &Event) -> Result<(), String> {
         let now_ms = step.state.now_ms();
-        match fact {
+        match event {
             Event::Granted { allocation: id, .. } => {
-                let Some(held) = step.state.allocations.get(*id) else { return Ok(()) };
-                if held.shares.len() > 1 {
-                    let left = held.shares.iter().map(|share| (share.node, share.group)).collect();
-                    self.gangs.insert(*id, Gang { granted_ms: now_ms, left, ..Gang::default() });
+                let Some(granted) = step.state.allocations.get(*id) else { return Ok(()) };
+                if granted.shares.len() > 1 {
+                    let surviving_assignments = granted
+                        .shares
+                        .iter()
+                        .map(|assignment| (assignment.node, assignment.group))
+                        .collect();
+                    self.gangs.insert(
+                        *id,
+                        Gang { granted_ms: now_ms, left: surviving_assignments, ..Gang::default() },
+                    );
                 }
             }
             Event::ShareLost { allocation, node } => {
@@ -102,11 +122,18 @@ impl GangsRepaired {
                     ExitCause::Exited(1..) | ExitCause::Signaled(_) if gang.lost_unheard => {
                         return Err(format!("{task} lost a machine, and ended as {cause}"));
                     }
-                    ExitCause::Resized if sizing.is_some_and(|it| ran_ms < it.regrow_after_ms) => {
+                    ExitCause::Resized
+                        if sizing.is_some_and(|sizing| ran_ms < sizing.regrow_after_ms) =>
+                    {
                         return Err(format!("{task} ended to grow after {ran_ms} ms"));
                     }
                     ExitCause::NodeLost => {
-                        self.waiting.insert(task, (gang.left, step.index, now_ms));
+                        let repair = Left {
+                            surviving_assignments: gang.left,
+                            log_index: step.index,
+                            ended_at_ms: now_ms,
+                        };
+                        self.waiting.insert(task, repair);
                     }
                     _ => {}
                 }
@@ -117,56 +144,69 @@ impl GangsRepaired {
     }
 }
 
-/// Checks that a plan starts a task, or gives what it has left to nobody but other repairs.
-fn check(state: &State, plan: &Plan, task: TaskId, left: &[(NodeId, u8)]) -> Result<(), String> {
+/// Checks that a plan either starts a waiting task, or gives the task's resources on its surviving
+/// nodes only to other repairs.
+fn check(
+    state: &State,
+    plan: &Plan,
+    task: TaskId,
+    surviving_assignments: &[(NodeId, u8)],
+) -> Result<(), String> {
     let Some(job) = state.jobs.get(task.job) else { return Ok(()) };
     let shape = &job.plan.shape;
     let queue = &state.queues[job.queue].set;
-    let keys = State::payers(job).keys();
-    let is_kept_back = !queue.starts
+    let quota_keys = State::payers(job).keys();
+    let is_blocked = !queue.starts
         || job.tasks.get(task.index).is_none_or(|status| status.phase != Phase::Queued)
         || job.plan.array.as_ref().is_some_and(|array| array.running_max.is_some())
-        || keys.iter().any(|(_, scope, _)| state.holdings.limit(*scope).is_some());
-    let is_its = |one: &Placement| one.job == task.job && one.tasks == [TaskRange::one(task.index)];
-    if is_kept_back || plan.placements.iter().any(is_its) {
+        || quota_keys.iter().any(|(_, scope, _)| state.holdings.limit(*scope).is_some());
+    let is_own_placement = |placement: &Placement| {
+        placement.job == task.job && placement.tasks == [TaskRange::one(task.index)]
+    };
+    if is_blocked || plan.placements.iter().any(is_own_placement) {
         return Ok(());
     }
-    let is_of_use = |(id, group): &&(NodeId, u8)| {
+    let is_usable = |(id, group): &&(NodeId, u8)| {
         state.nodes.get(*id).is_some_and(|node| {
             let group = &shape.groups[usize::from(*group)];
             let demand = Demand::of(shape, group, &state.pools[node.pool]);
-            let suits = fit::allowed(shape, &queue.pools, node).and(fit::ever(&demand, None, node));
-            suits.is_ok() && node.drain_ms().is_none()
+            let fit_result =
+                fit::allowed(shape, &queue.pools, node).and(fit::ever(&demand, None, node));
+            fit_result.is_ok() && node.drain_ms().is_none()
         })
     };
-    let is_repair = |one: &Placement| {
-        state.repairs.contains(&TaskId { job: one.job, index: one.tasks[0].first })
+    let is_repair = |placement: &Placement| {
+        state.repairs.contains(&TaskId { job: placement.job, index: placement.tasks[0].first })
     };
-    for (id, group) in left.iter().filter(is_of_use) {
+    for (id, group) in surviving_assignments.iter().filter(is_usable) {
         let node = &state.nodes[*id];
-        let demand = |job: JobId, group: u8| {
+        let demand_of = |job: JobId, group: u8| {
             let shape = &state.jobs[job].plan.shape;
             Demand::of(shape, &shape.groups[usize::from(group)], &state.pools[node.pool])
         };
-        let own = demand(task.job, *group);
-        let mut room = FreeResources::of(node);
-        let per_gpu = own.gpus.parts().clamp(1, GPU_PARTS.into());
-        let has_room = |room: &FreeResources| {
+        let own_demand = demand_of(task.job, *group);
+        let mut free = FreeResources::of(node);
+        let parts_per_gpu = own_demand.gpus.parts().clamp(1, GPU_PARTS.into());
+        let has_capacity = |free: &FreeResources| {
             // Free parts of different GPUs do not add up.
-            let gpus = node.facts.devices.iter().zip(room.parts.iter());
-            let usable =
-                gpus.filter(|(gpu, free)| own.gpus.accepts(gpu) && u64::from(**free) >= per_gpu);
-            room.left(&own.amounts_on(node), own.exclusive).is_ok()
-                && usable.count() as u64 * per_gpu >= own.gpus.parts()
+            let gpus = node.facts.devices.iter().zip(free.parts.iter());
+            let usable_gpus = gpus.filter(|(gpu, free_parts)| {
+                own_demand.gpus.accepts(gpu) && u64::from(**free_parts) >= parts_per_gpu
+            });
+            free.left(&own_demand.amounts_on(node), own_demand.exclusive).is_ok()
+                && usable_gpus.count() as u64 * parts_per_gpu >= own_demand.gpus.parts()
         };
-        let takes_its_share = |other: &&Placement| {
-            let had_room = has_room(&room);
-            for share in other.shares.iter().filter(|share| share.node == *id) {
-                room.subtract(&demand(other.job, share.group).amounts_on(node), &share.gpus);
+        let takes_reserved_capacity = |other: &&Placement| {
+            let had_capacity = has_capacity(&free);
+            for assignment in other.shares.iter().filter(|assignment| assignment.node == *id) {
+                free.subtract(
+                    &demand_of(other.job, assignment.group).amounts_on(node),
+                    &assignment.gpus,
+                );
             }
-            had_room && !has_room(&room) && !is_repair(other)
+            had_capacity && !has_capacity(&free) && !is_repair(other)
         };
-        if let Some(other) = plan.placements.iter().find(takes_its_share) {
+        if let Some(other) = plan.placements.iter().find(takes_reserved_capacity) {
             return Err(format!("job {} gets node {id}, which {task} has left", other.job));
         }
     }

@@ -1,12 +1,13 @@
-//! A GPU has one holder: at every moment the ranks that really run on a machine share no GPU
-//! beyond its whole, and the books of the state never hold more than there is (P3).
+//! No GPU is oversubscribed: the ranks that actually run on a machine never use more than one whole
+//! GPU together, and neither do the grants in the state. Part of guarantee P3 (see the parent
+//! module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_common::gpu::GPU_PARTS;
 
-/// Keeps no books: the witness and the state do.
+/// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct GpuOneHolder;
 
@@ -15,21 +16,21 @@ impl Invariant for GpuOneHolder {
         "gpu_one_holder"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        match seen {
-            Seen::Started(run) => {
-                let mut parts = BTreeMap::new();
-                for other in truth.running_on(run.machine) {
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        match observation {
+            Seen::Started(execution) => {
+                let mut used_parts_by_gpu = BTreeMap::new();
+                for other in truth.running_on(execution.machine) {
                     let id = other.assignment;
-                    let grant = truth.grants.get(&(id.allocation, id.group, run.machine));
+                    let grant = truth.grants.get(&(id.allocation, id.group, execution.machine));
                     let Some(grant) = grant else { continue };
                     for position in grant.devices.positions() {
-                        let sum = parts.entry(position).or_insert(0);
-                        *sum += grant.parts;
-                        if *sum > GPU_PARTS {
-                            let machine = run.machine;
+                        let used_parts = used_parts_by_gpu.entry(position).or_insert(0);
+                        *used_parts += grant.parts;
+                        if *used_parts > GPU_PARTS {
+                            let machine_index = execution.machine;
                             return Err(format!(
-                                "GPU {position} of machine {machine} runs {sum} parts"
+                                "GPU {position} of machine {machine_index} runs {used_parts} parts"
                             ));
                         }
                     }
@@ -38,21 +39,24 @@ impl Invariant for GpuOneHolder {
             }
             Seen::Audit { state, .. } => {
                 for (id, node) in state.nodes.iter() {
-                    let mut parts = vec![0u32; node.facts.devices.len()];
-                    let held = node.allocations.iter().filter_map(|(held, ())| {
-                        let shares = &state.allocations.get(*held)?.shares;
-                        Some(shares.iter().filter(|share| share.node == id).map(|share| share.gpus))
+                    let mut used_parts_by_gpu = vec![0u32; node.facts.devices.len()];
+                    let allocated = node.allocations.iter().filter_map(|(allocation_id, ())| {
+                        let assignments = state.allocations.get(*allocation_id)?.shares.iter();
+                        let on_node = assignments.filter(|assignment| assignment.node == id);
+                        Some(on_node.map(|assignment| assignment.gpus))
                     });
-                    let left = node.leftovers.iter().map(|(_, left)| left.gpus);
+                    let leftovers = node.leftovers.iter().map(|(_, leftover)| leftover.gpus);
                     let spares = state.spares_on(id).map(|(_, spare)| spare.gpus);
-                    for grant in held.flatten().chain(left).chain(spares) {
+                    for grant in allocated.flatten().chain(leftovers).chain(spares) {
                         for position in grant.devices.positions() {
-                            parts[position] += u32::from(grant.parts);
+                            used_parts_by_gpu[position] += u32::from(grant.parts);
                         }
                     }
-                    let most = parts.iter().copied().max().unwrap_or(0);
-                    if most > u32::from(GPU_PARTS) {
-                        return Err(format!("{most} parts of a GPU of node {id} are held"));
+                    let used_parts_max = used_parts_by_gpu.iter().copied().max().unwrap_or(0);
+                    if used_parts_max > u32::from(GPU_PARTS) {
+                        return Err(format!(
+                            "{used_parts_max} parts of a GPU of node {id} are held"
+                        ));
                     }
                 }
                 Ok(())

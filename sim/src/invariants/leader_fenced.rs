@@ -1,12 +1,12 @@
-//! Once a leader has started, nothing that an earlier one stamped takes effect, even if both lead
-//! in one term (P6).
+//! Once a leader has started, no command that an earlier leader stamped takes effect, even if both
+//! lead in the same term. Part of guarantee P6 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 use yard_common::id::LeaderId;
 use yard_core::command::{Cluster, Command, Rejection};
 
-/// The leader that started last.
+/// Tracks the leader that started last.
 #[derive(Debug, Default)]
 pub struct LeaderFenced {
     leader: Option<LeaderId>,
@@ -17,24 +17,34 @@ impl Invariant for LeaderFenced {
         "leader_fenced"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
-        let by = step.envelope.leader;
-        let refused = step.applied.reply == Err(Rejection::StaleLeader);
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
+        let stamped_by = step.envelope.leader;
+        let is_refused = step.applied.reply == Err(Rejection::StaleLeader);
         if matches!(step.command, Command::Cluster(Cluster::Members { .. })) {
-            // The log itself says so, whoever leads.
+            // A membership change takes effect through the Raft log, whichever leader stamped it.
             return Ok(());
         }
         if *step.command == Command::Cluster(Cluster::LeaderStarted) {
-            if refused == self.leader.is_none_or(|leader| by > leader) {
-                return Err(format!("leader {by} after {:?}: refused is {refused}", self.leader));
+            let is_newer_leader = self.leader.is_none_or(|leader| stamped_by > leader);
+            let should_be_refused = !is_newer_leader;
+            if is_refused != should_be_refused {
+                return Err(format!(
+                    "leader {stamped_by} after {:?}: refused is {is_refused}",
+                    self.leader
+                ));
             }
-            if !refused {
-                self.leader = Some(by);
+            if !is_refused {
+                self.leader = Some(stamped_by);
             }
-        } else if refused == (self.leader == Some(by)) {
+        } else {
             let leader = self.leader;
-            return Err(format!("a command of {by} under {leader:?}: refused is {refused}"));
+            let should_be_refused = leader != Some(stamped_by);
+            if is_refused != should_be_refused {
+                return Err(format!(
+                    "a command of {stamped_by} under {leader:?}: refused is {is_refused}"
+                ));
+            }
         }
         Ok(())
     }

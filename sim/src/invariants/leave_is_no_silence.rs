@@ -1,6 +1,6 @@
-//! What was silence while an agent was away on purpose is not held against its node afterwards: a
-//! leader that sees the leave end gives the node up for silence of a whole lease from then on, and
-//! not before (P7).
+//! Heartbeats that an agent missed during a maintenance window do not count against its node
+//! afterwards. A leader that has seen the window end marks the node `Lost` only after a whole lease
+//! duration from then on. Part of guarantee P7 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::clock::{MS, Us};
@@ -9,21 +9,22 @@ use std::collections::BTreeMap;
 use yard_common::id::{LeaderId, NodeId};
 use yard_core::command::{Command, NodeCommand};
 
-/// The lease, by a clock that is fast by a thousandth.
+/// The lease duration of 3 s, as measured by a clock that is fast by a thousandth.
 const LEASE_US: Us = 2_997 * MS;
 
-/// A leader looks twice a second, at what its disk has let it apply: it may not see a shorter
-/// leave.
+/// A leader may miss a shorter maintenance window: it polls its state twice a second, and a slow
+/// disk delays that state.
 const SEEN_US: Us = 2_500 * MS;
 
-/// Leaves, and ends of leaves.
+/// Tracks the maintenance windows, and their ends.
 #[derive(Debug, Default)]
 pub struct LeaveIsNoSilence {
-    /// Until when nodes may be away, in the cluster's time, and since when.
+    /// Each node's maintenance window: its end in cluster time, and its start in true time.
     away: BTreeMap<NodeId, (u64, Us)>,
-    /// Who leads, and since when.
+    /// The current leader, and when its first command was applied.
     leader: Option<(LeaderId, Us)>,
-    /// When an agent was said to be back, and to whom.
+    /// When each node's agent returned from a window that its leader must have seen, and that
+    /// leader.
     back: BTreeMap<NodeId, (Us, LeaderId)>,
 }
 
@@ -32,42 +33,49 @@ impl Invariant for LeaveIsNoSilence {
         "leave_is_no_silence"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
-        let leader = self.leader.filter(|(leader, _)| *leader == step.envelope.leader);
-        let (_, leads_us) =
-            *self.leader.insert(leader.unwrap_or((step.envelope.leader, truth.now_us)));
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
+        let leader_since_us = match self.leader {
+            Some((leader, since_us)) if leader == step.envelope.leader => since_us,
+            Some(_) | None => truth.now_us,
+        };
+        self.leader = Some((step.envelope.leader, leader_since_us));
         let Command::Node(command) = step.command else { return Ok(()) };
-        // A request that is asked again changes nothing, and lets nobody leave for longer.
+        // A repeated request has no events, and does not extend a window.
         if step.applied.reply.is_err() || step.applied.events.is_empty() {
             return Ok(());
         }
         let now_ms = step.envelope.stamp.cluster_ms;
         match command {
             NodeCommand::Maintenance { node, for_ms: 0 } | NodeCommand::Back(node) => {
-                let away = self.away.remove(node).filter(|(until_ms, _)| *until_ms > now_ms);
-                if away
-                    .is_some_and(|(_, since_us)| truth.now_us >= since_us.max(leads_us) + SEEN_US)
-                {
+                let open_window =
+                    self.away.remove(node).filter(|(ends_at_ms, _)| *ends_at_ms > now_ms);
+                let was_visible = open_window.is_some_and(|(_, started_at_us)| {
+                    truth.now_us >= started_at_us.max(leader_since_us) + SEEN_US
+                });
+                if was_visible {
                     self.back.insert(*node, (truth.now_us, step.envelope.leader));
                 }
             }
-            NodeCommand::Maintenance { node, for_ms } | NodeCommand::GoesDown { node, for_ms } => {
-                let new = (now_ms, truth.now_us);
-                let (until_ms, since_us) = self.away.entry(*node).or_insert(new);
-                if *until_ms <= now_ms {
-                    *since_us = truth.now_us;
+            NodeCommand::Maintenance { node, for_ms: duration_ms }
+            | NodeCommand::GoesDown { node, for_ms: duration_ms } => {
+                let empty_window = (now_ms, truth.now_us);
+                let (ends_at_ms, started_at_us) = self.away.entry(*node).or_insert(empty_window);
+                if *ends_at_ms <= now_ms {
+                    *started_at_us = truth.now_us;
                 }
-                *until_ms = (*until_ms).max(now_ms + for_ms);
+                *ends_at_ms = (*ends_at_ms).max(now_ms + duration_ms);
             }
-            NodeCommand::Lost(lost) => {
-                let Some((back_us, leader)) = self.back.get(&lost.node) else { return Ok(()) };
-                let since_us = truth.now_us - back_us;
-                if since_us < LEASE_US && *leader == step.envelope.leader {
+            NodeCommand::Lost(loss) => {
+                let Some((returned_at_us, leader)) = self.back.get(&loss.node) else {
+                    return Ok(());
+                };
+                let elapsed_us = truth.now_us - returned_at_us;
+                if elapsed_us < LEASE_US && *leader == step.envelope.leader {
                     return Err(format!(
                         "node {} was given up {} ms after its agent was back",
-                        lost.node,
-                        since_us / MS
+                        loss.node,
+                        elapsed_us / MS
                     ));
                 }
             }

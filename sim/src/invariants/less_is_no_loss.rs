@@ -1,5 +1,6 @@
-//! A machine that has less than it gave to jobs gets nothing new that needs what is gone, and what
-//! runs there goes on (P3).
+//! When a machine's resources shrink below the amount that its jobs hold, its running attempts
+//! continue, and it gets no new assignment that needs the missing resources. Part of guarantee P3
+//! (see the parent module).
 
 use super::{Invariant, Seen, Step};
 use crate::ground_truth::GroundTruth;
@@ -10,61 +11,69 @@ use yard_core::command::{Command, NodeCommand};
 use yard_core::event::Event;
 use yard_core::state::State;
 
-/// The boots that nodes told of.
+/// Tracks the boot id that each node reported last.
 #[derive(Debug, Default)]
-pub struct LessIsNoLoss(BTreeMap<NodeId, BootId>);
+pub struct LessIsNoLoss {
+    boot_ids: BTreeMap<NodeId, BootId>,
+}
 
 impl Invariant for LessIsNoLoss {
     fn name(&self) -> &'static str {
         "less_is_no_loss"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
-        for fact in &step.applied.events {
-            if let Event::Granted { allocation, .. } = fact {
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
+        for event in &step.applied.events {
+            if let Event::Granted { allocation, .. } = event {
                 check_room(step.state, *allocation)?;
             }
         }
         match step.command {
             Command::Node(NodeCommand::Update { node, inventory }) => {
-                let accepted = step.applied.reply.is_ok();
-                let before = accepted.then(|| self.0.insert(*node, inventory.boot)).flatten();
-                if before == Some(inventory.boot) { check_loss(step, *node) } else { Ok(()) }
+                let is_accepted = step.applied.reply.is_ok();
+                let previous_boot =
+                    is_accepted.then(|| self.boot_ids.insert(*node, inventory.boot)).flatten();
+                if previous_boot == Some(inventory.boot) { check_loss(step, *node) } else { Ok(()) }
             }
             _ => Ok(()),
         }
     }
 }
 
-/// What was granted was there.
+/// Checks that a new allocation's nodes have the resources that it was granted.
 fn check_room(state: &State, id: AllocationId) -> Result<(), String> {
     let Some(allocation) = state.allocations.get(id) else { return Ok(()) };
-    for share in &allocation.shares {
-        let Some(node) = state.nodes.get(share.node) else { continue };
-        let has = &node.facts.amounts;
-        let held = &node.used;
-        let new = &share.amounts;
-        let parts = [
-            ("CPUs", has.cpu_milli, held.cpu_milli, new.cpu_milli),
-            ("memory", has.memory_bytes, held.memory_bytes, new.memory_bytes),
-            ("disk", has.disk_bytes, held.disk_bytes, new.disk_bytes),
+    for assignment in &allocation.shares {
+        let Some(node) = state.nodes.get(assignment.node) else { continue };
+        let capacity = &node.facts.amounts;
+        let used = &node.used;
+        let granted = &assignment.amounts;
+        let resources = [
+            ("CPUs", capacity.cpu_milli, used.cpu_milli, granted.cpu_milli),
+            ("memory", capacity.memory_bytes, used.memory_bytes, granted.memory_bytes),
+            ("disk", capacity.disk_bytes, used.disk_bytes, granted.disk_bytes),
         ];
-        let over = parts.into_iter().find(|(_, has, held, new)| *new > 0 && held > has);
-        if let Some((what, has, held, _)) = over {
-            let node = share.node;
-            return Err(format!("{id} got {what} of node {node}: {held} of {has} are held"));
+        let overcommitted = resources
+            .into_iter()
+            .find(|(_, capacity, used, granted)| *granted > 0 && used > capacity);
+        if let Some((resource_name, capacity, used, _)) = overcommitted {
+            let node = assignment.node;
+            return Err(format!(
+                "{id} got {resource_name} of node {node}: {used} of {capacity} are held"
+            ));
         }
     }
     Ok(())
 }
 
-/// Nothing ends for what a machine told of itself.
+/// Checks that an inventory update without a reboot has ended no assignment on the node.
 fn check_loss(step: &Step<'_>, id: NodeId) -> Result<(), String> {
-    let lost = |fact: &Event| matches!(fact, Event::ShareLost { node, .. } if *node == id);
-    // What is given up on a lost node may be due at the same time.
-    let in_touch = step.state.nodes.get(id).is_some_and(|node| node.state != NodeState::Lost);
-    if in_touch && step.applied.events.iter().any(lost) {
+    let is_loss_on_node =
+        |event: &Event| matches!(event, Event::ShareLost { node, .. } if *node == id);
+    // On a `Lost` node, assignments may expire during the same command for unrelated reasons.
+    let is_reachable = step.state.nodes.get(id).is_some_and(|node| node.state != NodeState::Lost);
+    if is_reachable && step.applied.events.iter().any(is_loss_on_node) {
         return Err(format!("attempts on node {id} ended for what it told of itself"));
     }
     Ok(())

@@ -1,6 +1,7 @@
-//! What queues, workspaces and owners hold, counted from the allocations themselves, stays within
-//! the limit where something is granted, and no array runs more tasks than it may. What was granted
-//! before a limit was set, and has not started, may start within that limit only (P3).
+//! No grant takes a queue, workspace or owner over its limit, or an array over its throttle. Usage
+//! is counted from the allocations themselves. An allocation that was granted before a limit was
+//! set, and has not started, may start only within that limit. Part of guarantee P3 (see the parent
+//! module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -10,31 +11,37 @@ use yard_core::command::{Command, Holder, JobCommand, LimitScope};
 use yard_core::event::Event;
 use yard_core::state::{Allocation, Holding, HoldingKey, State};
 
-/// Keeps no books.
+/// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct LimitsKept;
 
-/// What allocations of a kind hold of a total, by the records.
-fn held(state: &State, key: HoldingKey, is_kind: impl Fn(&Allocation) -> bool) -> Holding {
-    let mut sum = Holding::default();
-    for (_, allocation) in state.allocations.iter().filter(|(_, one)| is_kind(one)) {
+/// Adds up the tasks and GPUs of the allocations that count against `key` and match the filter.
+fn held(state: &State, key: HoldingKey, filter: impl Fn(&Allocation) -> bool) -> Holding {
+    let mut usage = Holding::default();
+    for (_, allocation) in state.allocations.iter().filter(|(_, allocation)| filter(allocation)) {
         let Some(job) = state.jobs.get(allocation.job) else { continue };
-        let counts = State::payers(job).keys().iter().any(|(of, _, _)| *of == key);
-        if counts {
-            sum.tasks += 1;
-            sum.gpu_parts += allocation.shares.iter().map(|s| s.gpus.total_parts()).sum::<u64>();
-            sum.gpu_parts += allocation.spares().iter().map(|s| s.gpus.total_parts()).sum::<u64>();
+        let counts_against_key =
+            State::payers(job).keys().iter().any(|(quota_key, _, _)| *quota_key == key);
+        if counts_against_key {
+            usage.tasks += 1;
+            usage.gpu_parts += allocation
+                .shares
+                .iter()
+                .map(|assignment| assignment.gpus.total_parts())
+                .sum::<u64>();
+            usage.gpu_parts +=
+                allocation.spares().iter().map(|spare| spare.gpus.total_parts()).sum::<u64>();
         }
     }
-    sum
+    usage
 }
 
-/// Whether its node may start another task of it.
+/// Whether an allocation's nodes may still start another of its tasks.
 fn may_start(allocation: &Allocation) -> bool {
     allocation.keep > allocation.started && allocation.cause.is_none() && !is_gang(allocation)
 }
 
-/// Whether it is a gang that was told to begin.
+/// Whether an allocation is a gang whose nodes have received the start.
 fn is_gang(allocation: &Allocation) -> bool {
     allocation.shares.len() > 1 && has_begun(allocation)
 }
@@ -43,32 +50,43 @@ fn counts(allocation: &Allocation) -> bool {
     may_start(allocation) || has_begun(allocation)
 }
 
-/// A limit was set: whatever may start now would start within it.
+/// Checks, after a limit was set, that the allocations that may still start fit within it.
 fn check_limit(state: &State, scope: LimitScope) -> Result<(), String> {
     let Some(limit) = state.holdings.limit(scope) else { return Ok(()) };
     for key in bounded(state, scope) {
-        let all = held(state, key, counts);
-        let starting = held(state, key, may_start);
-        let tasks = starting.tasks > 0 && limit.tasks.is_some_and(|max| all.tasks > max);
-        let gpus = starting.gpu_parts > 0 && limit.gpu_parts.is_some_and(|max| all.gpu_parts > max);
-        if tasks || gpus {
-            return Err(format!("{key:?} may start more than {limit:?}: {starting:?} of {all:?}"));
+        let total = held(state, key, counts);
+        let startable = held(state, key, may_start);
+        let exceeds_tasks = startable.tasks > 0 && limit.tasks.is_some_and(|max| total.tasks > max);
+        let exceeds_gpus =
+            startable.gpu_parts > 0 && limit.gpu_parts.is_some_and(|max| total.gpu_parts > max);
+        if exceeds_tasks || exceeds_gpus {
+            return Err(format!(
+                "{key:?} may start more than {limit:?}: {startable:?} of {total:?}"
+            ));
         }
     }
     Ok(())
 }
 
-/// Fewer tasks of an array may run at a time: those that run count first.
+/// Checks an array's allocations after its throttle was changed. Started tasks may exceed the
+/// throttle, but then no other task may start.
 fn check_throttle(state: &State, id: JobId) -> Result<(), String> {
     let array = state.jobs.get(id).and_then(|job| job.plan.array.as_ref());
-    let Some(max) = array.and_then(|array| array.running_max) else { return Ok(()) };
-    let own = || state.allocations.iter().map(|(_, one)| one).filter(|one| one.job == id);
-    let all = own().filter(|one| counts(one));
-    let begun = own().filter(|one| has_begun(one));
-    let all = all.count();
-    let begun = begun.count();
-    if all > begun.max(max as usize) {
-        Err(format!("{all} tasks of array {id} run or may start, {max} may: {begun} run"))
+    let Some(running_max) = array.and_then(|array| array.running_max) else { return Ok(()) };
+    let allocations = || {
+        state
+            .allocations
+            .iter()
+            .map(|(_, allocation)| allocation)
+            .filter(|allocation| allocation.job == id)
+    };
+    let total_count = allocations().filter(|allocation| counts(allocation)).count();
+    let started_count = allocations().filter(|allocation| has_begun(allocation)).count();
+    if total_count > started_count.max(running_max as usize) {
+        Err(format!(
+            "{total_count} tasks of array {id} run or may start, {running_max} may: \
+             {started_count} run"
+        ))
     } else {
         Ok(())
     }
@@ -79,32 +97,39 @@ impl Invariant for LimitsKept {
         "limits_kept"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
         let state = step.state;
-        for fact in &step.applied.events {
-            let Event::Granted { job: id, .. } = fact else { continue };
+        for event in &step.applied.events {
+            let Event::Granted { job: id, .. } = event else { continue };
             let Some(job) = state.jobs.get(*id) else { continue };
-            let running = state.allocations.iter().filter(|(_, a)| a.job == *id).count() as u32;
-            let max = job.plan.array.as_ref().and_then(|array| array.running_max);
-            if max.is_some_and(|max| running > max) {
-                return Err(format!("{running} tasks of array {id} run, {max:?} may"));
+            let running_count =
+                state.allocations.iter().filter(|(_, allocation)| allocation.job == *id).count()
+                    as u32;
+            let running_max = job.plan.array.as_ref().and_then(|array| array.running_max);
+            if running_max.is_some_and(|running_max| running_count > running_max) {
+                return Err(format!(
+                    "{running_count} tasks of array {id} run, {running_max:?} may"
+                ));
             }
             for (key, scope, _) in State::payers(job).keys() {
                 let Some(limit) = state.holdings.limit(scope) else { continue };
-                let sum = held(state, key, |_| true);
-                let tasks = limit.tasks.is_some_and(|max| sum.tasks > max);
-                let gpus = limit.gpu_parts.is_some_and(|max| {
-                    let own = state.allocations.iter().filter(|(_, a)| a.job == *id);
-                    let mut shares = own.flat_map(|(_, a)| &a.shares);
-                    sum.gpu_parts > max && shares.any(|share| !share.gpus.devices.is_empty())
+                let usage = held(state, key, |_| true);
+                let exceeds_tasks = limit.tasks.is_some_and(|max| usage.tasks > max);
+                let exceeds_gpus = limit.gpu_parts.is_some_and(|max| {
+                    let job_allocations =
+                        state.allocations.iter().filter(|(_, allocation)| allocation.job == *id);
+                    let mut assignments =
+                        job_allocations.flat_map(|(_, allocation)| &allocation.shares);
+                    usage.gpu_parts > max
+                        && assignments.any(|assignment| !assignment.gpus.devices.is_empty())
                 });
-                if tasks || gpus {
-                    return Err(format!("{key:?} holds {sum:?} under {limit:?}"));
+                if exceeds_tasks || exceeds_gpus {
+                    return Err(format!("{key:?} holds {usage:?} under {limit:?}"));
                 }
             }
         }
-        // A request that is asked again changes nothing.
+        // A repeated request has no events, and changes nothing.
         match step.command {
             _ if step.applied.reply.is_err() || step.applied.events.is_empty() => Ok(()),
             Command::Holder(Holder::SetLimit(scope, _)) => check_limit(state, *scope),

@@ -1,5 +1,6 @@
-//! An attempt that is lost by a machine's fault has a fault of its machines that explains it, and
-//! each fault has its price: so many attempts of one task, and no more (P9).
+//! Every attempt that ends with an infrastructure fault is explained by an actual fault of one of
+//! its machines, and each such fault may cost a task only a limited number of attempts. Part of
+//! guarantee P9 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::clock::{SECOND, Us};
@@ -12,46 +13,47 @@ use yard_common::id::{AllocationId, JobId, TaskIndex};
 use yard_core::event::Event;
 use yard_core::feature;
 
-/// Silence that a lease outlives.
+/// A lease survives any shorter time in which its machine is unreachable.
 const SHORT_US: Us = 1_500 * 1_000;
-/// How long after a fault an attempt may begin that it ends: the cluster learns of it later.
+/// A fault may still end an attempt that is granted this long after it, because the cluster detects
+/// faults late.
 const LATE_US: Us = 10 * SECOND;
 
-/// The end of ranks that the lease of their machine did not outlive.
+/// The cause of ranks that were killed because their node's lease expired.
 const EXPIRED: ExitCause = ExitCause::Lost(LostReason::LeaseExpired);
 
-/// When attempts began, and which faults tasks have paid for.
+/// Tracks when attempts were granted, and the faults to which their losses were attributed.
 #[derive(Debug, Default)]
 pub struct LossesExplained {
     granted_us: BTreeMap<AllocationId, Us>,
-    /// Machines, beginnings of faults there, and how often.
+    /// For each task, the fault behind each of its lost attempts: its machine index and start time.
     paid: BTreeMap<(JobId, TaskIndex), Vec<(usize, Us)>>,
 }
 
-/// A machine that comes and goes may be given up, taken back and given up again in so long. A task
-/// that has failed a few times waits for as long.
+/// The shortest time between two losses of a task to one lasting fault. A flapping node can be
+/// marked `Lost`, return and be marked again in this time, and it is the longest retry backoff.
 const AGAIN_US: Us = 4 * SECOND;
 
-/// Attempts that a fault may take from one task by now.
-fn price(harm: &MachineFault, now_us: Us) -> usize {
-    let lasted_us = harm.until_us.min(now_us).saturating_sub(harm.since_us);
-    let again = usize::try_from(lasted_us / AGAIN_US).unwrap_or(usize::MAX);
-    match harm.kind {
-        Kind::Silence => 1 + again,
+/// The number of attempts that a fault may have cost one task by now.
+fn price(fault: &MachineFault, now_us: Us) -> usize {
+    let lasted_us = fault.until_us.min(now_us).saturating_sub(fault.since_us);
+    let repeat_count = usize::try_from(lasted_us / AGAIN_US).unwrap_or(usize::MAX);
+    match fault.kind {
+        Kind::Silence => 1 + repeat_count,
         Kind::Boot | Kind::Shim | Kind::Odd | Kind::Away => 1,
-        // Where all others are full, it is better than none. The first tries follow soon after each
-        // other, and people who hold a job and release it cut its waits short.
-        Kind::Bad => 6 + again,
+        // A broken machine is still used when all others are full. The first retries follow each
+        // other quickly, and holding and releasing a job shortens its backoff.
+        Kind::Bad => 6 + repeat_count,
     }
 }
 
-/// Whether a fault of this kind may end an attempt so.
+/// Whether a fault of this kind can end an attempt with this cause.
 fn may_cause(kind: Kind, cause: ExitCause) -> bool {
-    let is_unprepared = cause == ExitCause::PrepareFailed(PrepareStep::Limits);
+    let is_prepare_failure = cause == ExitCause::PrepareFailed(PrepareStep::Limits);
     match kind {
-        Kind::Bad => is_unprepared,
+        Kind::Bad => is_prepare_failure,
         Kind::Away => cause == EXPIRED,
-        Kind::Silence | Kind::Boot | Kind::Shim | Kind::Odd => !is_unprepared,
+        Kind::Silence | Kind::Boot | Kind::Shim | Kind::Odd => !is_prepare_failure,
     }
 }
 
@@ -60,14 +62,14 @@ impl Invariant for LossesExplained {
         "losses_explained"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
-        for fact in &step.applied.events {
-            match fact {
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
+        for event in &step.applied.events {
+            match event {
                 Event::Granted { allocation, .. } => {
                     self.granted_us.insert(*allocation, truth.now_us);
                 }
-                // Storage that a job names is nobody's machine.
+                // Storage that a job names does not belong to any machine.
                 Event::AttemptEnded {
                     cause: ExitCause::PrepareFailed(PrepareStep::Mount), ..
                 } => {}
@@ -108,35 +110,41 @@ impl Invariant for LossesExplained {
 }
 
 impl LossesExplained {
-    /// Finds a fault that this task has not paid for yet.
+    /// Attributes a lost attempt to a fault that explains it, and that has not yet cost the task
+    /// its maximum of attempts. Returns whether there is such a fault.
     fn pay(
         &mut self,
         task: (JobId, TaskIndex),
-        id: AllocationId,
+        allocation: AllocationId,
         cause: ExitCause,
         truth: &GroundTruth,
     ) -> bool {
-        let from_us = self.granted_us.get(&id).copied().unwrap_or(0);
-        let paid = self.paid.entry(task).or_default();
-        let explains = |harm: &&MachineFault| {
-            let is_long = harm.kind != Kind::Silence
-                || harm.until_us.min(truth.now_us) >= harm.since_us + SHORT_US;
-            may_cause(harm.kind, cause)
-                && is_long
-                && harm.until_us.saturating_add(LATE_US) >= from_us
+        let granted_at_us = self.granted_us.get(&allocation).copied().unwrap_or(0);
+        let attributed = self.paid.entry(task).or_default();
+        let explains_loss = |fault: &&MachineFault| {
+            let is_long_enough = fault.kind != Kind::Silence
+                || fault.until_us.min(truth.now_us) >= fault.since_us + SHORT_US;
+            may_cause(fault.kind, cause)
+                && is_long_enough
+                && fault.until_us.saturating_add(LATE_US) >= granted_at_us
         };
-        let of = |machine: usize| {
-            let all = truth.harms.get(&machine).into_iter().flatten().filter(explains);
-            all.map(move |harm| (machine, harm))
+        let faults_of = |machine_index: usize| {
+            let faults =
+                truth.harms.get(&machine_index).into_iter().flatten().filter(explains_loss);
+            faults.map(move |fault| (machine_index, fault))
         };
-        let mut open = truth.machines_of(id).flat_map(of).filter(|(machine, harm)| {
-            let times = paid.iter().filter(|one| **one == (*machine, harm.from_us)).count();
-            times < price(harm, truth.now_us)
-        });
-        // What is over first explains nothing later.
-        let first = open.by_ref().min_by_key(|(_, harm)| harm.until_us);
-        let first = first.map(|(machine, harm)| (machine, harm.from_us));
-        paid.extend(first);
-        first.is_some()
+        let candidates =
+            truth.machines_of(allocation).flat_map(faults_of).filter(|(machine_index, fault)| {
+                let loss_count = attributed
+                    .iter()
+                    .filter(|entry| **entry == (*machine_index, fault.from_us))
+                    .count();
+                loss_count < price(fault, truth.now_us)
+            });
+        // Use the fault that ends first, since the others may still explain later losses.
+        let earliest = candidates.min_by_key(|(_, fault)| fault.until_us);
+        let Some((machine_index, fault)) = earliest else { return false };
+        attributed.push((machine_index, fault.from_us));
+        true
     }
 }

@@ -1,27 +1,28 @@
-//! What must hold in every run, one rule per file. Each keeps its own books, apart from those of
-//! the state.
+//! The invariants that must hold in every run, one per file. Each tracks its own data,
+//! independently of the replicated state's bookkeeping.
 //!
-//! What Trainyard promises, and the invariants that check it:
+//! Trainyard's guarantees, and the invariants that check them:
 //!
-//! - **P1**: a job whose submission was answered is never lost, and ends in exactly one terminal
-//!   state: [`acked_submissions_survive`], [`requests_idempotent`], [`one_terminal_state`],
+//! - **P1**: an acknowledged job is never lost, and ends in exactly one terminal state:
+//!   [`acked_submissions_survive`], [`requests_idempotent`], [`one_terminal_state`],
 //!   [`cancel_sticks`], [`every_job_ends`], [`trials_once`]
-//! - **P2**: a task has one attempt with effect; what was replaced is stopped, and its reports
-//!   count no more: [`attempts_rise`], [`start_once`], [`fences_rise`], [`reaped_before_granted`],
-//!   [`no_overlap_strict`], [`fenced_overlap_bounded`], [`checkpoints_fenced`]
-//! - **P3**: a gang holds all of its resources or none, nothing is granted twice, and queues and
-//!   limits are kept to: [`gang_all_or_nothing`], [`gpu_one_holder`], [`less_is_no_loss`],
-//!   [`limits_kept`], [`waits_respected`], [`queue_order`], [`first_not_overtaken`],
-//!   [`pending_reason_matches`], [`usage_adds_up`]
-//! - **P4**: an exit status is what the kernel gave, and never invented: [`exit_status_true`],
+//! - **P2**: only one attempt of a task has any effect; a superseded attempt is stopped, and its
+//!   reports are ignored: [`attempts_rise`], [`start_once`], [`fences_rise`],
+//!   [`reaped_before_granted`], [`no_overlap_strict`], [`fenced_overlap_bounded`],
+//!   [`checkpoints_fenced`]
+//! - **P3**: a gang holds all of its resources or none, no resource is granted twice, and queue
+//!   order and limits are respected: [`gang_all_or_nothing`], [`gpu_one_holder`],
+//!   [`less_is_no_loss`], [`limits_kept`], [`waits_respected`], [`queue_order`],
+//!   [`first_not_overtaken`], [`pending_reason_matches`], [`usage_adds_up`]
+//! - **P4**: an exit status comes from the kernel, and is never invented: [`exit_status_true`],
 //!   [`stopped_is_no_success`]
-//! - **P5**: output has no gap and no duplicate; the simulator has no output, so tests of real
-//!   processes keep this
-//! - **P6**: any minority of the coordinators may die, and nothing that was answered is undone:
+//! - **P5**: a job's stdout and stderr have no gaps and no duplicates. Simulated jobs print
+//!   nothing, so tests with real processes check this.
+//! - **P6**: any minority of the coordinators may fail, and no acknowledged command is undone:
 //!   [`leader_fenced`]
-//! - **P7**: agents stop, restart and are upgraded without harm to what runs:
+//! - **P7**: agents stop, restart and are upgraded without harming running jobs:
 //!   [`leave_is_no_silence`], [`time_limits_kept`], [`capable_only`], [`notice_empties_node`]
-//! - **P8**: the state never differs between coordinators unnoticed, whatever disks and clocks do:
+//! - **P8**: the coordinators' states never diverge undetected, despite faulty disks and clocks:
 //!   [`replicas_agree`], [`state_check`], [`time_never_falls`], [`time_not_lost`], [`dates_kept`]
 //! - **P9**: a machine's fault is never charged to a job, nor a job's to a machine:
 //!   [`losses_explained`], [`retries_within_budget`], [`cordons_explained`], [`gangs_repaired`],
@@ -78,46 +79,46 @@ use yard_core::event::Applied;
 use yard_core::state::State;
 use yard_scheduler::{Planned, Policy};
 
-/// A broken rule.
+/// A violation of an invariant.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// Which.
+    /// The invariant's name.
     pub rule: &'static str,
-    /// How.
+    /// The details of the violation.
     pub what: String,
 }
 
-/// One command, as the first member applied it.
+/// The application of one command, by the first coordinator to apply it.
 #[derive(Clone, Copy, Debug)]
 pub struct Step<'a> {
-    /// Its entry.
+    /// The index of the command's log entry.
     pub index: u64,
-    /// Its place there.
+    /// The command's position within that entry.
     pub nth: usize,
-    /// Who, when, under whom.
+    /// The command's actor, leader, time and request id.
     pub envelope: &'a Envelope,
-    /// What.
     pub command: &'a Command,
-    /// What came of it.
+    /// The command's reply and events.
     pub applied: &'a Applied,
-    /// The state after it.
+    /// The state after the command.
     pub state: &'a State,
 }
 
-/// Something that invariants look at.
+/// An occurrence in the simulation that is passed to every invariant.
 #[derive(Debug)]
 pub enum Seen<'a> {
     /// A command was applied for the first time.
     Applied(Step<'a>),
-    /// A leader gave the time to an entry; `carried`: most members run since the last time.
+    /// A leader stamped an entry with the cluster time. `majority_stayed_up`: whether a majority of
+    /// the coordinators has kept running, and has known the time, since the previous stamp.
     Stamped { cluster_ms: u64, carried: bool },
-    /// A member is at an entry.
+    /// A coordinator's state has reached a log index.
     Replica { member: usize, index: u64, state: &'a State },
-    /// The scheduler decided on this view.
+    /// The scheduler made a plan for this state.
     Planned { state: &'a State, planned: &'a Planned, now_ms: u64, policy: &'a Policy },
-    /// An agent obeys a desired set.
+    /// An agent began to obey the desired set with this fence.
     Obeyed { machine: usize, fence: Fence },
-    /// A client was answered; `again`: it had been answered before.
+    /// A client received a result. `first_result` is set if it had repeated an answered request.
     Answered {
         actor: Actor,
         request: RequestId,
@@ -125,13 +126,13 @@ pub enum Seen<'a> {
         answer: &'a Result<Reply, Rejection>,
         again: Option<&'a Result<Reply, Rejection>>,
     },
-    /// User code runs its first instruction.
+    /// Ranks ran their first instruction.
     Started(&'a Run),
-    /// User code ran its last instruction.
+    /// Ranks ran their last instruction.
     Ended(&'a Run),
-    /// Once a second, the state that is furthest.
+    /// The periodic audit of the most advanced replica, about once a second.
     Audit { state: &'a State, machines: &'a [Machine] },
-    /// Everything has come to its end.
+    /// The cluster has settled, and the run is over.
     Over {
         state: &'a State,
         requests: &'a BTreeMap<(Actor, RequestId), Command>,
@@ -139,41 +140,42 @@ pub enum Seen<'a> {
     },
 }
 
-/// The name of a rule, and how it was broken.
+/// The name of a violated invariant, and the details of the violation.
 pub type Broken = (&'static str, String);
 
-/// A rule.
+/// A rule that must hold in every run.
 pub trait Invariant: std::fmt::Debug {
-    /// Its name, that of its file.
+    /// The invariant's name, which is also that of its file.
     fn name(&self) -> &'static str;
 
-    /// Looks at something that happened.
+    /// Updates the tracked data with an observation, and checks the rule.
     ///
     /// # Errors
-    /// How the rule was broken.
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String>;
+    /// A description of the violation.
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String>;
 }
 
-/// All rules.
+/// A set of invariants, with their tracked data.
 #[derive(Debug, Default)]
 pub struct Checks(Vec<Box<dyn Invariant>>);
 
 impl Checks {
-    /// The name of each.
+    /// The names of the invariants.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
-        self.0.iter().map(|rule| rule.name())
+        self.0.iter().map(|invariant| invariant.name())
     }
 
-    /// Shows something to all of them; returns the first rule that is broken, and how.
-    pub fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Option<Broken> {
-        self.0.iter_mut().find_map(|rule| {
-            let what = rule.see(seen, truth).err()?;
-            Some((rule.name(), what))
+    /// Passes an observation to each invariant, up to the first that is violated, and returns that
+    /// violation.
+    pub fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Option<Broken> {
+        self.0.iter_mut().find_map(|invariant| {
+            let description = invariant.see(observation, truth).err()?;
+            Some((invariant.name(), description))
         })
     }
 }
 
-/// Every rule, with empty books.
+/// Every invariant, in its initial state.
 #[must_use]
 pub fn all() -> Checks {
     Checks(vec![

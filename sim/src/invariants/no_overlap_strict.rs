@@ -1,11 +1,11 @@
-//! Of a `strict` job no instruction of an older attempt runs once a newer one has begun, as long
-//! as clock rates are within a thousandth and no machine stood still (P2).
+//! Two attempts of a `strict` job's task never run at the same time, provided that clocks drift by
+//! at most a thousandth and no machine was frozen. Part of guarantee P2 (see the parent module).
 
 use super::{Invariant, Seen};
-use crate::ground_truth::GroundTruth;
+use crate::ground_truth::{GroundTruth, Run};
 use yard_core::job::IsolationClass;
 
-/// Keeps no books: the witness does.
+/// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct NoOverlapStrict;
 
@@ -14,19 +14,24 @@ impl Invariant for NoOverlapStrict {
         "no_overlap_strict"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Started(run) = seen else { return Ok(()) };
-        if !truth.is(run.job, IsolationClass::Strict) {
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Started(execution) = observation else { return Ok(()) };
+        if !truth.is(execution.job, IsolationClass::Strict) {
             return Ok(());
         }
-        let overlaps = |other: &&crate::ground_truth::Run| {
-            other.attempt != run.attempt && other.until_us.is_none() && !other.was_frozen
+        let overlaps = |other: &&Run| {
+            other.attempt != execution.attempt && other.until_us.is_none() && !other.was_frozen
         };
-        match truth.runs_of(run.job, run.task).find(overlaps) {
+        match truth.runs_of(execution.job, execution.task).find(overlaps) {
             None => Ok(()),
             Some(other) => Err(format!(
                 "{}[{}]#{} runs on machine {} while #{} starts on machine {}",
-                run.job, run.task, other.attempt, other.machine, run.attempt, run.machine
+                execution.job,
+                execution.task,
+                other.attempt,
+                other.machine,
+                execution.attempt,
+                execution.machine
             )),
         }
     }

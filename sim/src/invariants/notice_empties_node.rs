@@ -1,5 +1,5 @@
-//! From the time that a notice of its cloud names, nothing runs on a node that is not told to stop,
-//! until the notice is withdrawn or forgotten.
+//! From the drain time of a cloud's notice on, every attempt on the node is being stopped, until
+//! the notice is withdrawn or expires. Part of guarantee P7 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -7,7 +7,7 @@ use yard_common::state::AttemptState;
 use yard_core::command::Object;
 use yard_core::event::Event;
 
-/// It keeps nothing.
+/// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct NoticeEmptiesNode;
 
@@ -16,8 +16,8 @@ impl Invariant for NoticeEmptiesNode {
         "notice_empties_node"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
         let state = step.state;
         for event in &step.applied.events {
             let (Event::Changed(Object::Node(id)) | Event::Desired { node: id, .. }) = event else {
@@ -25,12 +25,14 @@ impl Invariant for NoticeEmptiesNode {
             };
             let Some(node) = state.nodes.get(*id) else { continue };
             let notice = node.notice.as_ref().filter(|notice| notice.kind.stops());
-            if notice.and_then(|one| one.drain_ms).is_none_or(|at_ms| at_ms > state.now_ms()) {
+            let drain_at_ms = notice.and_then(|notice| notice.drain_ms);
+            if drain_at_ms.is_none_or(|drain_at_ms| drain_at_ms > state.now_ms()) {
                 continue;
             }
-            let mut held = node.allocations.iter().map(|(allocation, ())| *allocation);
-            let goes_on = held.find(|one| state.allocations[*one].state != AttemptState::Stopping);
-            if let Some(allocation) = goes_on {
+            let mut allocations = node.allocations.iter().map(|(allocation, ())| *allocation);
+            let not_stopping = allocations
+                .find(|allocation| state.allocations[*allocation].state != AttemptState::Stopping);
+            if let Some(allocation) = not_stopping {
                 return Err(format!("allocation {allocation} goes on on {id}, despite its notice"));
             }
         }

@@ -1,5 +1,5 @@
-//! Jobs and tasks reach one terminal state and never leave it; nothing of an ended job moves or
-//! is granted any more (P1).
+//! Jobs and tasks reach one terminal state and never leave it. A finished task is granted no more
+//! resources. Part of guarantee P1 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -8,7 +8,7 @@ use yard_common::id::{JobId, TaskIndex};
 use yard_common::state::{JobState, TaskState};
 use yard_core::event::Event;
 
-/// The ends that were announced.
+/// Tracks the terminal states that events have announced.
 #[derive(Debug, Default)]
 pub struct OneTerminalState {
     jobs: BTreeMap<JobId, JobState>,
@@ -20,18 +20,20 @@ impl Invariant for OneTerminalState {
         "one_terminal_state"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        match seen {
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        match observation {
             Seen::Applied(step) => {
-                for fact in &step.applied.events {
-                    self.look(fact)?;
+                for event in &step.applied.events {
+                    self.look(event)?;
                 }
             }
             Seen::Over { state, .. } => {
-                for (job, end) in &self.jobs {
-                    let now = state.jobs.get(*job).map(|job| job.state);
-                    if now.is_some_and(|now| now != *end) {
-                        return Err(format!("job {job} was {end} and is {now:?}"));
+                for (job, terminal_state) in &self.jobs {
+                    let current_state = state.jobs.get(*job).map(|job| job.state);
+                    if current_state.is_some_and(|current_state| current_state != *terminal_state) {
+                        return Err(format!(
+                            "job {job} was {terminal_state} and is {current_state:?}"
+                        ));
                     }
                 }
             }
@@ -42,11 +44,11 @@ impl Invariant for OneTerminalState {
 }
 
 impl OneTerminalState {
-    fn look(&mut self, fact: &Event) -> Result<(), String> {
-        match fact {
+    fn look(&mut self, event: &Event) -> Result<(), String> {
+        match event {
             Event::Job { job, state } => {
-                if let Some(end) = self.jobs.get(job) {
-                    return Err(format!("job {job} was {end} and became {state}"));
+                if let Some(terminal_state) = self.jobs.get(job) {
+                    return Err(format!("job {job} was {terminal_state} and became {state}"));
                 }
                 if state.is_terminal() {
                     self.jobs.insert(*job, *state);
@@ -54,8 +56,10 @@ impl OneTerminalState {
             }
             Event::Tasks { job, tasks, state, .. } => {
                 for task in tasks.indices() {
-                    if let Some(end) = self.tasks.get(&(*job, task)) {
-                        return Err(format!("{job}[{task}] was {end} and became {state}"));
+                    if let Some(terminal_state) = self.tasks.get(&(*job, task)) {
+                        return Err(format!(
+                            "{job}[{task}] was {terminal_state} and became {state}"
+                        ));
                     }
                     if state.is_terminal() {
                         self.tasks.insert((*job, task), *state);
@@ -63,8 +67,9 @@ impl OneTerminalState {
                 }
             }
             Event::Granted { job, tasks, .. } => {
-                let ended = tasks.indices().find(|task| self.tasks.contains_key(&(*job, *task)));
-                if let Some(task) = ended {
+                let finished_task =
+                    tasks.indices().find(|task| self.tasks.contains_key(&(*job, *task)));
+                if let Some(task) = finished_task {
                     return Err(format!("{job}[{task}] has ended and got resources"));
                 }
             }

@@ -1,11 +1,15 @@
-//! No plan of the scheduler breaks its own rules: nothing is passed over by a job behind it,
-//! limits and throttles hold, gangs are whole; and a plan with the cache is the one without (P3).
+//! Every plan follows the scheduler's own rules: no job overtakes one with higher precedence,
+//! limits and throttles hold, and gangs are complete. A plan made with the cache equals one made
+//! without it. Part of guarantee P3 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 use yard_scheduler::{Budget, Cache, lint, plan};
 
-/// Plans since the last one that was looked at: the audit of a plan costs more than the plan.
+/// Only one in this many plans is checked, because the check costs more than the plan.
+const PLANS_PER_CHECK: u64 = 5;
+
+/// Samples the plans, and lints them.
 #[derive(Debug, Default)]
 pub struct QueueOrder {
     plans: u64,
@@ -16,19 +20,19 @@ impl Invariant for QueueOrder {
         "queue_order"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Planned { state, planned, now_ms, policy } = seen else { return Ok(()) };
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Seen::Planned { state, planned, now_ms, policy } = observation else { return Ok(()) };
         self.plans += 1;
-        if !self.plans.is_multiple_of(5) {
+        if !self.plans.is_multiple_of(PLANS_PER_CHECK) {
             return Ok(());
         }
-        let fresh = plan(&mut Cache::default(), state, *now_ms, policy, Budget::UNLIMITED);
-        if fresh != **planned {
-            return Err(format!("with its cache {planned:?}, without {fresh:?}"));
+        let uncached = plan(&mut Cache::default(), state, *now_ms, policy, Budget::UNLIMITED);
+        if uncached != **planned {
+            return Err(format!("with its cache {planned:?}, without {uncached:?}"));
         }
         match lint(state, *now_ms, policy, planned).first() {
             None => Ok(()),
-            Some(found) => Err(format!("{found:?}")),
+            Some(problem) => Err(format!("{problem:?}")),
         }
     }
 }

@@ -1,12 +1,13 @@
-//! What an attempt left behind on a node is granted to nobody until the node has seen it reaped:
-//! where GPUs are granted, no process of another attempt exists that holds them (P2).
+//! An ended attempt's resources are not granted again until its node has reaped its processes: when
+//! GPUs are granted, no process of another attempt still holds them. Part of guarantee P2 (see the
+//! parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 use yard_common::gpu::GPU_PARTS;
 use yard_core::event::Event;
 
-/// Keeps no books: the witness does.
+/// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct ReapedBeforeGranted;
 
@@ -15,22 +16,29 @@ impl Invariant for ReapedBeforeGranted {
         "reaped_before_granted"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
-        for fact in &step.applied.events {
-            let Event::Granted { allocation, .. } = fact else { continue };
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
+        for event in &step.applied.events {
+            let Event::Granted { allocation, .. } = event else { continue };
             let Some(granted) = step.state.allocations.get(*allocation) else { continue };
-            for share in &granted.shares {
-                let machine = share.node.0 as usize;
-                for id in truth.processes_on(machine).filter(|id| id.allocation != *allocation) {
-                    let grant = truth.grants.get(&(id.allocation, id.group, machine));
+            for assignment in &granted.shares {
+                let machine_index = assignment.node.0 as usize;
+                for other_assignment in truth
+                    .processes_on(machine_index)
+                    .filter(|other_assignment| other_assignment.allocation != *allocation)
+                {
+                    let grant = truth.grants.get(&(
+                        other_assignment.allocation,
+                        other_assignment.group,
+                        machine_index,
+                    ));
                     let Some(grant) = grant else { continue };
-                    let common = grant.devices.intersects(share.gpus.devices);
-                    let parts = u32::from(grant.parts) + u32::from(share.gpus.parts);
-                    if common && parts > u32::from(GPU_PARTS) {
+                    let shares_a_gpu = grant.devices.intersects(assignment.gpus.devices);
+                    let combined_parts = u32::from(grant.parts) + u32::from(assignment.gpus.parts);
+                    if shares_a_gpu && combined_parts > u32::from(GPU_PARTS) {
                         return Err(format!(
-                            "allocation {allocation} got GPUs of machine {machine} on which \
-                             processes of {id} exist"
+                            "allocation {allocation} got GPUs of machine {machine_index} on which \
+                             processes of {other_assignment} exist"
                         ));
                     }
                 }

@@ -1,15 +1,24 @@
-//! Members that applied the same entries hold the same state: the hash over replies and events
-//! and the digest of the records at every entry, and all bytes at the end (P8).
+//! Coordinators that have applied the same entries have the same state. The hash of replies and
+//! events and the digest of the records are compared at every entry, and all bytes at the end of
+//! the run. Part of guarantee P8 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_core::state::State;
 
-/// What the first member to be at an entry had there.
+/// Tracks the first replica to reach each log index.
 #[derive(Debug, Default)]
 pub struct ReplicasAgree {
-    first: BTreeMap<u64, (usize, u64, u64)>,
+    first: BTreeMap<u64, ReplicaHashes>,
+}
+
+/// The hashes of one coordinator's state at a log index.
+#[derive(Clone, Copy, Debug)]
+struct ReplicaHashes {
+    member_index: usize,
+    history_hash: u64,
+    digest: u64,
 }
 
 impl Invariant for ReplicasAgree {
@@ -17,26 +26,35 @@ impl Invariant for ReplicasAgree {
         "replicas_agree"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        match seen {
-            Seen::Replica { member, index, state } => {
-                let new = (*member, state.history_hash, state.digest.value);
-                let first = *self.first.entry(*index).or_insert(new);
-                if (first.1, first.2) != (new.1, new.2) {
-                    let other = first.0;
-                    return Err(format!("members {other} and {member} differ at entry {index}"));
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        match observation {
+            Seen::Replica { member: member_index, index: log_index, state } => {
+                let replica = ReplicaHashes {
+                    member_index: *member_index,
+                    history_hash: state.history_hash,
+                    digest: state.digest.value,
+                };
+                let first = *self.first.entry(*log_index).or_insert(replica);
+                if first.history_hash != replica.history_hash || first.digest != replica.digest {
+                    let first_index = first.member_index;
+                    return Err(format!(
+                        "members {first_index} and {member_index} differ at entry {log_index}"
+                    ));
                 }
             }
             Seen::Over { state, members, .. } => {
                 let bytes = state.to_bytes();
-                for (at, member) in members.iter().enumerate() {
-                    let equal = member.up && member.state.applied == state.applied;
-                    if equal && member.state.to_bytes() != bytes {
-                        return Err(format!("the bytes of member {at} differ at the end"));
+                for (member_index, member) in members.iter().enumerate() {
+                    let is_at_same_index = member.up && member.state.applied == state.applied;
+                    if is_at_same_index && member.state.to_bytes() != bytes {
+                        return Err(format!(
+                            "the bytes of member {member_index} differ at the end"
+                        ));
                     }
                 }
-                let back = State::from_bytes(&bytes).map_err(|e| format!("snapshot: {e}"))?;
-                if back.to_bytes() != bytes {
+                let restored =
+                    State::from_bytes(&bytes).map_err(|error| format!("snapshot: {error}"))?;
+                if restored.to_bytes() != bytes {
                     return Err("a state that was read back has other bytes".into());
                 }
             }

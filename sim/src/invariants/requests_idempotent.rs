@@ -1,4 +1,5 @@
-//! A request takes effect once: however often it is asked, it has one answer, and one job (P1).
+//! A request takes effect once: however often it is repeated, it gets the same reply and creates at
+//! most one job. Part of guarantee P1 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -6,7 +7,7 @@ use std::collections::BTreeMap;
 use yard_common::id::RequestId;
 use yard_core::command::{Actor, Reply};
 
-/// The first answers, and the jobs that were made.
+/// Tracks the first successful reply to each request.
 #[derive(Debug, Default)]
 pub struct RequestsIdempotent {
     answers: BTreeMap<(Actor, RequestId), Reply>,
@@ -17,8 +18,8 @@ impl Invariant for RequestsIdempotent {
         "requests_idempotent"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        match seen {
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        match observation {
             Seen::Applied(step) => {
                 let (Some(request), Ok(reply)) = (step.envelope.request, &step.applied.reply)
                 else {
@@ -29,18 +30,20 @@ impl Invariant for RequestsIdempotent {
                     None => {
                         self.answers.insert(key, reply.clone());
                     }
-                    Some(first) if first != reply => {
-                        return Err(format!("{request} was answered {first:?}, then {reply:?}"));
+                    Some(first_reply) if first_reply != reply => {
+                        return Err(format!(
+                            "{request} was answered {first_reply:?}, then {reply:?}"
+                        ));
                     }
                     Some(_) => {}
                 }
                 Ok(())
             }
-            Seen::Answered { request, answer: Ok(answer), again: Some(Ok(first)), .. } => {
-                if *answer == *first {
+            Seen::Answered { request, answer: Ok(reply), again: Some(Ok(first_reply)), .. } => {
+                if *reply == *first_reply {
                     Ok(())
                 } else {
-                    Err(format!("{request} was answered {first:?}, then {answer:?}"))
+                    Err(format!("{request} was answered {first_reply:?}, then {reply:?}"))
                 }
             }
             _ => Ok(()),

@@ -1,8 +1,9 @@
-//! A task is retried while the budget of the fault that ended it lasts, and fails only when that
-//! budget is spent (P9). The budgets are counted from the ends of the task's attempts.
+//! A task is retried while the retry budget for its last fault lasts, and fails only when that
+//! budget is spent. The faults are counted from the ends of the task's attempts. Part of guarantee
+//! P9 (see the parent module).
 //!
 //! One user fault may be free: that of the attempt right after an elastic gang has grown, if it
-//! occurred first on a node that got a new share.
+//! occurred first on a node that got a new assignment.
 
 use super::{Invariant, Seen, Step};
 use crate::ground_truth::GroundTruth;
@@ -27,11 +28,11 @@ struct History {
     before_growth: Option<AllocationId>,
 }
 
-/// The history of each task.
+/// Tracks the history of each task.
 #[derive(Debug, Default)]
 pub struct RetriesWithinBudget {
     histories: BTreeMap<TaskId, History>,
-    /// The machine that first reported a failure of each allocation.
+    /// The index of the machine that first reported a failure of each allocation.
     first_to_fail: BTreeMap<AllocationId, usize>,
 }
 
@@ -40,8 +41,8 @@ impl Invariant for RetriesWithinBudget {
         "retries_within_budget"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
         self.record_failures(step);
         for event in &step.applied.events {
             match event {
@@ -69,8 +70,8 @@ impl RetriesWithinBudget {
             if let ReportKind::Exited(exits) = &report.what
                 && exits.iter().any(|exit| !exit.cause.is_success())
             {
-                let machine = batch.node.0 as usize;
-                self.first_to_fail.entry(report.assignment.allocation).or_insert(machine);
+                let machine_index = batch.node.0 as usize;
+                self.first_to_fail.entry(report.assignment.allocation).or_insert(machine_index);
             }
         }
     }
@@ -83,9 +84,11 @@ impl RetriesWithinBudget {
         truth: &GroundTruth,
     ) {
         let history = self.histories.entry(task).or_default();
-        let failed_on_new_node = history.before_growth.take().is_some_and(|before| {
-            let machine = self.first_to_fail.get(&allocation);
-            machine.is_some_and(|machine| has_new_share(truth, *machine, before, allocation))
+        let failed_on_new_node = history.before_growth.take().is_some_and(|old_allocation| {
+            let machine_index = self.first_to_fail.get(&allocation);
+            machine_index.is_some_and(|machine_index| {
+                has_new_share(truth, *machine_index, old_allocation, allocation)
+            })
         });
         match cause.fault() {
             Fault::User => {
@@ -106,7 +109,7 @@ impl RetriesWithinBudget {
         let Some(job) = step.state.jobs.get(task.job) else { return Ok(()) };
         let Some(history) = self.histories.get(&task) else { return Ok(()) };
         let History { user_faults, growth_faults, infra_faults, last_fault, .. } = *history;
-        let (faults, excusable, budget) = match last_fault {
+        let (fault_count, excusable_count, budget) = match last_fault {
             Some(Fault::User) => (user_faults, growth_faults, job.plan.retry.user),
             Some(Fault::Infra) => (infra_faults, 0, job.plan.retry.infra),
             Some(Fault::None | Fault::Reclaim | Fault::Request) | None => return Ok(()),
@@ -118,7 +121,9 @@ impl RetriesWithinBudget {
             && last_cause.map(ExitCause::fault) == last_fault
             && job.plan.after.all().next().is_none();
         let budget = u32::from(budget);
-        if (is_retried && faults - excusable > budget) || (has_failed && faults <= budget) {
+        if (is_retried && fault_count - excusable_count > budget)
+            || (has_failed && fault_count <= budget)
+        {
             return Err(format!(
                 "{task} is {state} after {user_faults} user faults ({growth_faults} on nodes that \
                  it had just grown onto) and {infra_faults} infrastructure faults"
@@ -128,14 +133,17 @@ impl RetriesWithinBudget {
     }
 }
 
-/// Whether a machine has a share of `after` in a group in which it had no share of `before`. A
-/// group can grow onto a node that already runs another group of the gang.
+/// Whether a machine has an assignment of `new_allocation` in a group in which it had none of
+/// `old_allocation`. A group can grow onto a node that already runs another group of the gang.
 fn has_new_share(
     truth: &GroundTruth,
-    machine: usize,
-    before: AllocationId,
-    after: AllocationId,
+    machine_index: usize,
+    old_allocation: AllocationId,
+    new_allocation: AllocationId,
 ) -> bool {
-    let has_share = |allocation, group| truth.grants.contains_key(&(allocation, group, machine));
-    (0..=u8::MAX).any(|group| has_share(after, group) && !has_share(before, group))
+    let has_assignment =
+        |allocation, group| truth.grants.contains_key(&(allocation, group, machine_index));
+    (0..=u8::MAX).any(|group| {
+        has_assignment(new_allocation, group) && !has_assignment(old_allocation, group)
+    })
 }

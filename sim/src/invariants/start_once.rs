@@ -1,9 +1,10 @@
-//! A task runs at most once per attempt on each of its nodes, whatever crashed meanwhile (P2).
+//! An attempt starts at most once on each of its nodes, despite any crashes. Part of guarantee P2
+//! (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 
-/// Keeps no books: the witness does.
+/// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
 pub struct StartOnce;
 
@@ -12,18 +13,18 @@ impl Invariant for StartOnce {
         "start_once"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Started(run) = seen else { return Ok(()) };
-        let same = truth.runs_of(run.job, run.task).filter(|other| {
-            other.attempt == run.attempt
-                && other.machine == run.machine
-                && other.assignment == run.assignment
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Started(execution) = observation else { return Ok(()) };
+        let same_executions = truth.runs_of(execution.job, execution.task).filter(|other| {
+            other.attempt == execution.attempt
+                && other.machine == execution.machine
+                && other.assignment == execution.assignment
         });
-        match same.count() {
+        match same_executions.count() {
             1 => Ok(()),
-            n => Err(format!(
-                "{}[{}]#{} started {n} times on machine {}",
-                run.job, run.task, run.attempt, run.machine
+            start_count => Err(format!(
+                "{}[{}]#{} started {start_count} times on machine {}",
+                execution.job, execution.task, execution.attempt, execution.machine
             )),
         }
     }

@@ -1,15 +1,15 @@
-//! The audit of the whole state finds nothing: every index, count and sum is what the records
-//! say (P8).
+//! The state's own audit finds no inconsistency: every index, count and sum matches the records
+//! from which it is derived. Part of guarantee P8 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::clock::{SECOND, Us};
 use crate::ground_truth::GroundTruth;
 
-/// The audit costs as much as hundreds of commands, so not every occasion is used. What is wrong
-/// in the state stays wrong.
+/// The minimum time between two checks. A check costs as much as hundreds of commands, and an
+/// inconsistency persists, so a later check still finds it.
 const PERIOD_US: Us = 8 * SECOND;
 
-/// When the next audit is due.
+/// Tracks when the next check is due.
 #[derive(Debug, Default)]
 pub struct StateCheck {
     next_us: Us,
@@ -20,8 +20,8 @@ impl Invariant for StateCheck {
         "state_check"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let state = match seen {
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let state = match observation {
             Seen::Audit { state, .. } if truth.now_us >= self.next_us => state,
             Seen::Over { state, .. } => state,
             _ => return Ok(()),
@@ -29,7 +29,7 @@ impl Invariant for StateCheck {
         self.next_us = truth.now_us + PERIOD_US;
         match state.check().first() {
             None => Ok(()),
-            Some(found) => Err(format!("{found}")),
+            Some(inconsistency) => Err(format!("{inconsistency}")),
         }
     }
 }

@@ -1,11 +1,11 @@
-//! An attempt whose ranks saved and exited with 0 because the cluster stopped one of their peers
-//! has not succeeded (P4).
+//! An attempt does not succeed if its ranks exited with 0 only because the cluster had stopped one
+//! of their peers, which made them save and exit. Part of guarantee P4 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 use yard_core::event::Event;
 
-/// Has no state: the ground truth knows which attempts were cut short.
+/// Checks the rule against the ground truth, which lists the attempts that exited early.
 #[derive(Debug, Default)]
 pub struct StoppedIsNoSuccess;
 
@@ -14,8 +14,8 @@ impl Invariant for StoppedIsNoSuccess {
         "stopped_is_no_success"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
         for event in &step.applied.events {
             if let Event::AttemptEnded { job, attempt, cause, allocation, .. } = event
                 && cause.is_success()

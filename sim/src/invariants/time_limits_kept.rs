@@ -1,5 +1,5 @@
-//! No task runs on for longer than its time limit and its grace, whether or not its node can reach
-//! a coordinator.
+//! No task runs longer than its time limit plus its grace period, whether or not its node can reach
+//! a coordinator. Part of guarantee P7 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use yard_common::id::JobId;
 use yard_core::command::{Command, JobCommand, Reply};
 
-/// What the node leaves to the coordinator, and the time that a kill takes.
+/// The time that a shim waits for the coordinators to stop the task, plus the duration of a kill.
 const SLACK_MS: u64 = 3_000;
 
-/// The longest limit that each job ever had; `u64::MAX`: it had none at some time.
+/// Tracks the longest time limit that each job ever had, or `u64::MAX` if it once had none.
 #[derive(Debug, Default)]
 pub struct TimeLimitsKept {
     limits_ms: BTreeMap<JobId, u64>,
@@ -21,8 +21,8 @@ impl Invariant for TimeLimitsKept {
         "time_limits_kept"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        match seen {
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        match observation {
             Seen::Applied(step) => {
                 let id = match (step.command, &step.applied.reply) {
                     (_, Ok(Reply::Job(id))) => *id,
@@ -34,15 +34,19 @@ impl Invariant for TimeLimitsKept {
                 let longest_ms = self.limits_ms.entry(id).or_insert(limit_ms);
                 *longest_ms = limit_ms.max(*longest_ms);
             }
-            Seen::Ended(run) if !run.was_frozen => {
-                let limit_ms = self.limits_ms.get(&run.job).copied().unwrap_or(u64::MAX);
-                let grace_ms = truth.jobs.get(&run.job).map_or(0, |job| job.plan.grace_ms);
-                let ran_ms =
-                    run.until_us.unwrap_or(run.from_us).saturating_sub(run.from_us) / 1_000;
-                let most_ms = limit_ms.saturating_add(grace_ms + SLACK_MS + ran_ms / 500);
-                if ran_ms > most_ms {
-                    let job = run.job;
-                    let task = run.task;
+            Seen::Ended(execution) if !execution.was_frozen => {
+                let limit_ms = self.limits_ms.get(&execution.job).copied().unwrap_or(u64::MAX);
+                let grace_ms = truth.jobs.get(&execution.job).map_or(0, |job| job.plan.grace_ms);
+                let ran_ms = execution
+                    .until_us
+                    .unwrap_or(execution.from_us)
+                    .saturating_sub(execution.from_us)
+                    / 1_000;
+                let clock_drift_ms = ran_ms / 500;
+                let allowed_ms = limit_ms.saturating_add(grace_ms + SLACK_MS + clock_drift_ms);
+                if ran_ms > allowed_ms {
+                    let job = execution.job;
+                    let task = execution.task;
                     return Err(format!("{job}[{task}] ran for {ran_ms} ms; it may {limit_ms}"));
                 }
             }

@@ -1,9 +1,10 @@
-//! The cluster's time never falls, whatever the clocks of leaders show (P8).
+//! The cluster time never decreases and never runs ahead of true time, whatever the leaders' clocks
+//! show. Part of guarantee P8 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 
-/// The latest time.
+/// Tracks the latest cluster time.
 #[derive(Debug, Default)]
 pub struct TimeNeverFalls {
     latest_ms: u64,
@@ -14,17 +15,19 @@ impl Invariant for TimeNeverFalls {
         "time_never_falls"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
         let now_ms = step.state.now_ms();
         if now_ms < self.latest_ms {
             return Err(format!("from {} to {now_ms} ms", self.latest_ms));
         }
-        // A leader adds what its own clock counted: no more than really passed, but for the rate
-        // of its clock.
-        let really_ms = truth.now_us / 1_000;
-        if now_ms > really_ms + really_ms / 500 + 10 {
-            return Err(format!("{now_ms} ms when {really_ms} ms had passed"));
+        // A leader adds the time that its own boot clock has counted, which can exceed true time
+        // only by the clock's drift and by rounding.
+        let true_now_ms = truth.now_us / 1_000;
+        let clock_drift_ms = true_now_ms / 500;
+        let rounding_ms = 10;
+        if now_ms > true_now_ms + clock_drift_ms + rounding_ms {
+            return Err(format!("{now_ms} ms when {true_now_ms} ms had passed"));
         }
         self.latest_ms = now_ms;
         Ok(())

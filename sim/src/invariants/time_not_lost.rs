@@ -1,22 +1,26 @@
-//! The cluster's time loses nothing, however quiet it is and whoever leads, as long as most members
-//! run: each of them carries it on. Nor do small losses add up: it lags true time by no more than
-//! was lost while most members did not run, and a bound (P8).
+//! The cluster time keeps pace with true time while a majority of the coordinators is up, even in
+//! an idle cluster and across leader changes, because each coordinator advances it. Small losses do
+//! not accumulate either: the total lag is at most the time lost without a majority, plus a
+//! constant. Part of guarantee P8 (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
 
-/// What a new leader may have missed: it hears the time of others a moment later.
+/// The time that may be lost between two stamps, since a new leader receives the other
+/// coordinators' time with a delay.
 const SLACK_MS: u64 = 1_500;
 
-/// What it may lag besides, in a whole run.
+/// The total unexcused lag that a run may have, in addition to clock drift.
 const LAG_MS_MAX: u64 = 5_000;
 
-/// By how much the cluster's time was behind the true one, and when.
+/// Tracks the lag of the cluster time behind true time.
 #[derive(Debug, Default)]
 pub struct TimeNotLost {
+    /// The lag at the previous stamp.
     behind_ms: u64,
+    /// The true time of the previous stamp.
     at_ms: u64,
-    /// What was lost while nobody could carry it on.
+    /// The time that was lost while no majority was up.
     excused_ms: u64,
 }
 
@@ -25,23 +29,27 @@ impl Invariant for TimeNotLost {
         "time_not_lost"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
-        let Seen::Stamped { cluster_ms, carried } = seen else { return Ok(()) };
-        let really_ms = truth.now_us / 1_000;
-        let behind_ms = really_ms.saturating_sub(*cluster_ms);
-        let by_rate_ms = really_ms.saturating_sub(self.at_ms) / 500;
-        if *carried && behind_ms > self.behind_ms + by_rate_ms + SLACK_MS {
-            let lost_ms = behind_ms - self.behind_ms;
+    fn see(&mut self, observation: &Seen<'_>, truth: &GroundTruth) -> Result<(), String> {
+        let Seen::Stamped { cluster_ms, carried: majority_stayed_up } = observation else {
+            return Ok(());
+        };
+        let true_now_ms = truth.now_us / 1_000;
+        let lag_ms = true_now_ms.saturating_sub(*cluster_ms);
+        let drift_since_stamp_ms = true_now_ms.saturating_sub(self.at_ms) / 500;
+        if *majority_stayed_up && lag_ms > self.behind_ms + drift_since_stamp_ms + SLACK_MS {
+            let lost_ms = lag_ms - self.behind_ms;
             return Err(format!("{lost_ms} ms were lost since {} ms", self.at_ms));
         }
-        if !*carried {
-            self.excused_ms += behind_ms.saturating_sub(self.behind_ms);
+        if !*majority_stayed_up {
+            self.excused_ms += lag_ms.saturating_sub(self.behind_ms);
         }
-        if behind_ms > self.excused_ms + really_ms / 500 + LAG_MS_MAX {
+        let total_drift_ms = true_now_ms / 500;
+        if lag_ms > self.excused_ms + total_drift_ms + LAG_MS_MAX {
             let excused_ms = self.excused_ms;
-            return Err(format!("{behind_ms} ms behind, of which {excused_ms} ms are explained"));
+            return Err(format!("{lag_ms} ms behind, of which {excused_ms} ms are explained"));
         }
-        (self.behind_ms, self.at_ms) = (behind_ms, really_ms);
+        self.behind_ms = lag_ms;
+        self.at_ms = true_now_ms;
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
-//! No trial is lost, duplicated or promoted twice: its parameters and its score at a rung never
-//! change, it starts only with parameters and after a promotion from its last rung, and a search
-//! that nothing has cut short runs all its trials.
+//! No trial of a search is lost, duplicated or promoted twice. A trial's parameters and its score
+//! at a rung never change. It starts only once it has parameters, and is promoted from its last
+//! rung. A search that is not cancelled or aborted runs all its trials. Part of guarantee P1 (see
+//! the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -12,21 +13,23 @@ use yard_core::event::Event;
 use yard_core::search::{Trial, TrialStatus};
 use yard_core::state::Job;
 
-/// The trials of each unfinished search after the previous command.
+/// Tracks the trials of each unfinished search, as of the previous command.
 #[derive(Debug, Default)]
-pub struct TrialsOnce(BTreeMap<JobId, BTreeMap<TaskIndex, Trial>>);
+pub struct TrialsOnce {
+    previous_trials: BTreeMap<JobId, BTreeMap<TaskIndex, Trial>>,
+}
 
 impl Invariant for TrialsOnce {
     fn name(&self) -> &'static str {
         "trials_once"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Seen::Applied(step) = seen else { return Ok(()) };
-        let search = |id: &JobId| step.state.jobs.get(*id).filter(|job| job.search.is_some());
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Seen::Applied(step) = observation else { return Ok(()) };
+        let search_job = |id: &JobId| step.state.jobs.get(*id).filter(|job| job.search.is_some());
         for event in &step.applied.events {
             if let Event::Granted { job, tasks, .. } = event
-                && let Some(trial) = search(job).map(|job| job.trial(tasks.first))
+                && let Some(trial) = search_job(job).map(|job| job.trial(tasks.first))
                 && trial.is_none_or(|trial| usize::from(trial.passed) != trial.rungs.len())
             {
                 return Err(format!("{job}[{tasks}] starts as {trial:?}"));
@@ -34,49 +37,59 @@ impl Invariant for TrialsOnce {
         }
         match (step.command, &step.applied.reply) {
             (Command::Job(JobCommand::AdvanceSearch { job, .. }), _) => {
-                _ = self.0.entry(*job).or_default()
+                self.previous_trials.entry(*job).or_default();
             }
-            (Command::Job(JobCommand::Replace { job, .. }), Ok(_)) => _ = self.0.remove(job),
+            (Command::Job(JobCommand::Replace { job, .. }), Ok(_)) => {
+                self.previous_trials.remove(job);
+            }
             _ => {}
         }
-        for (id, known) in &mut self.0 {
-            search(id).map_or(Ok(()), |job| compare(*id, job, known))?;
+        for (id, previous_trials) in &mut self.previous_trials {
+            search_job(id).map_or(Ok(()), |job| compare(*id, job, previous_trials))?;
         }
-        self.0.retain(|id, _| search(id).is_some_and(|job| job.ended.is_none()));
+        self.previous_trials.retain(|id, _| search_job(id).is_some_and(|job| job.ended.is_none()));
         Ok(())
     }
 }
 
-fn compare(id: JobId, job: &Job, known: &mut BTreeMap<TaskIndex, Trial>) -> Result<(), String> {
-    let is_open = |trial: &Trial| matches!(trial.status, TrialStatus::Active | TrialStatus::Paused);
-    let is_cut_short = !job.cancels.is_empty()
+/// Checks that each trial of a search follows from its previous state, and then updates
+/// `previous_trials`.
+fn compare(
+    id: JobId,
+    job: &Job,
+    previous_trials: &mut BTreeMap<TaskIndex, Trial>,
+) -> Result<(), String> {
+    let is_unfinished =
+        |trial: &Trial| matches!(trial.status, TrialStatus::Active | TrialStatus::Paused);
+    let was_ended_early = !job.cancels.is_empty()
         || job.has_failed_too_often()
         || job.search.as_ref().is_some_and(|search| search.abort.is_some());
     for task in job.tasks.range().indices() {
-        let old = known.get(&task);
-        let new = job.trial(task);
-        let continues = old.is_none_or(|old| {
-            new.is_some_and(|new| {
-                new.values == old.values
-                    && new.rungs.starts_with(&old.rungs)
-                    && (old.passed..=new.rungs.len() as u8).contains(&new.passed)
-                    && (is_open(old) || (new.status, new.passed) == (old.status, old.passed))
+        let previous = previous_trials.get(&task);
+        let current = job.trial(task);
+        let is_valid_transition = previous.is_none_or(|previous| {
+            current.is_some_and(|current| {
+                current.values == previous.values
+                    && current.rungs.starts_with(&previous.rungs)
+                    && (previous.passed..=current.rungs.len() as u8).contains(&current.passed)
+                    && (is_unfinished(previous)
+                        || (current.status, current.passed) == (previous.status, previous.passed))
             })
         });
         let is_lost = job.ended.is_some()
-            && match new {
-                Some(new) if new.status != TrialStatus::Cancelled => is_open(new),
+            && match current {
+                Some(current) if current.status != TrialStatus::Cancelled => is_unfinished(current),
                 _ => {
-                    !is_cut_short
-                        && job.tasks.get(task).and_then(|it| it.cause)
+                    !was_ended_early
+                        && job.tasks.get(task).and_then(|status| status.cause)
                             != Some(ExitCause::DependencyFailed)
                 }
             };
-        if !continues || is_lost {
-            return Err(format!("{id}[{task}] was {old:?}, and is {new:?}"));
+        if !is_valid_transition || is_lost {
+            return Err(format!("{id}[{task}] was {previous:?}, and is {current:?}"));
         }
-        if old != new {
-            known.extend(new.map(|new| (task, new.clone())));
+        if previous != current {
+            previous_trials.extend(current.map(|current| (task, current.clone())));
         }
     }
     Ok(())

@@ -1,5 +1,6 @@
-//! What is billed is what was held: GPUs, from grant to release in the cluster's time, summed up
-//! apart from the roll-up.
+//! The billed GPU time equals the time for which GPUs were held, from grant to release in cluster
+//! time. The sum here is computed independently of the state's usage records. Part of guarantee P3
+//! (see the parent module).
 
 use super::{Invariant, Seen};
 use crate::ground_truth::GroundTruth;
@@ -9,31 +10,37 @@ use yard_core::command::Command;
 use yard_core::event::Event;
 use yard_core::state::State;
 
-/// What is held since when, and the sum so far.
+/// Adds up the GPU time that allocations have held.
 #[derive(Debug, Default)]
 pub struct UsageAddsUp {
+    /// For each current allocation: when it was granted, and the GPU parts that its assignments
+    /// hold.
     held: BTreeMap<AllocationId, (u64, u64)>,
-    /// What all spares hold together, since when.
+    /// When the spares were last counted, and the GPU parts that all of them held then.
     spares: (u64, u64),
+    /// The total so far, in GPU parts times milliseconds.
     gpu_part_ms: u128,
 }
 
 impl UsageAddsUp {
+    /// Adds the spares' GPU time since the last sample, and takes a new sample.
     fn count_spares(&mut self, state: &State, now_ms: u64) {
-        let (from_ms, parts) = self.spares;
-        self.gpu_part_ms += u128::from(now_ms.saturating_sub(from_ms)) * u128::from(parts);
-        let spares = state.allocations.iter().flat_map(|(_, held)| held.spares());
+        let (sampled_at_ms, parts) = self.spares;
+        self.gpu_part_ms += u128::from(now_ms.saturating_sub(sampled_at_ms)) * u128::from(parts);
+        let spares = state.allocations.iter().flat_map(|(_, allocation)| allocation.spares());
         self.spares = (now_ms, spares.map(|spare| spare.gpus.total_parts()).sum());
     }
 
-    /// A machine that was off holds nothing any more, while the rest of a gang still does.
+    /// Adds the GPU time of assignments that a gang has lost. A rebooted machine releases its GPUs
+    /// while the rest of the gang still holds theirs.
     fn shrink(&mut self, state: &State, now_ms: u64) {
-        for (id, (from_ms, parts)) in &mut self.held {
-            let Some(held) = state.allocations.get(*id) else { continue };
-            let now: u64 = held.shares.iter().map(|share| share.gpus.total_parts()).sum();
-            let gone = u128::from(*parts - now);
-            self.gpu_part_ms += u128::from(now_ms - *from_ms) * gone;
-            *parts = now;
+        for (id, (granted_at_ms, parts)) in &mut self.held {
+            let Some(allocation) = state.allocations.get(*id) else { continue };
+            let current_parts: u64 =
+                allocation.shares.iter().map(|assignment| assignment.gpus.total_parts()).sum();
+            let released_parts = u128::from(*parts - current_parts);
+            self.gpu_part_ms += u128::from(now_ms - *granted_at_ms) * released_parts;
+            *parts = current_parts;
         }
     }
 }
@@ -43,26 +50,29 @@ impl Invariant for UsageAddsUp {
         "usage_adds_up"
     }
 
-    fn see(&mut self, seen: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
-        match seen {
+    fn see(&mut self, observation: &Seen<'_>, _: &GroundTruth) -> Result<(), String> {
+        match observation {
             Seen::Applied(step) => {
                 let now_ms = step.state.now_ms();
                 self.count_spares(step.state, now_ms);
                 if matches!(step.command, Command::Node(_)) {
                     self.shrink(step.state, now_ms);
                 }
-                for fact in &step.applied.events {
-                    match fact {
+                for event in &step.applied.events {
+                    match event {
                         Event::Granted { allocation, .. } => {
-                            let held = step.state.allocations.get(*allocation);
-                            let shares = held.map_or(&[][..], |held| &held.shares);
-                            let parts = shares.iter().map(|share| share.gpus.total_parts()).sum();
+                            let granted = step.state.allocations.get(*allocation);
+                            let assignments = granted.map_or(&[][..], |granted| &granted.shares);
+                            let parts = assignments
+                                .iter()
+                                .map(|assignment| assignment.gpus.total_parts())
+                                .sum();
                             self.held.entry(*allocation).or_insert((now_ms, parts));
                         }
                         Event::Freed(allocation) => {
-                            if let Some((from_ms, parts)) = self.held.remove(allocation) {
+                            if let Some((granted_at_ms, parts)) = self.held.remove(allocation) {
                                 self.gpu_part_ms +=
-                                    u128::from(now_ms - from_ms) * u128::from(parts);
+                                    u128::from(now_ms - granted_at_ms) * u128::from(parts);
                             }
                         }
                         _ => {}
@@ -71,11 +81,15 @@ impl Invariant for UsageAddsUp {
                 Ok(())
             }
             Seen::Over { state, .. } => {
-                let billed: u128 = state.usage.iter().map(|(_, row)| row.gpu_part_ms.get()).sum();
-                if billed == self.gpu_part_ms {
+                let billed_part_ms: u128 =
+                    state.usage.iter().map(|(_, row)| row.gpu_part_ms.get()).sum();
+                if billed_part_ms == self.gpu_part_ms {
                     return Ok(());
                 }
-                Err(format!("{billed} part-milliseconds of GPUs billed, {} held", self.gpu_part_ms))
+                Err(format!(
+                    "{billed_part_ms} part-milliseconds of GPUs billed, {} held",
+                    self.gpu_part_ms
+                ))
             }
             _ => Ok(()),
         }

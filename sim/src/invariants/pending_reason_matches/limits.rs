@@ -1,4 +1,4 @@
-//! Limits, from what allocations hold.
+//! The oracle's check of limits, with the usage computed from the allocations.
 
 use super::Records;
 use std::collections::BTreeSet;
@@ -7,118 +7,139 @@ use yard_common::{Amounts, PendingReason};
 use yard_core::job::Shape;
 use yard_core::state::{Holding, HoldingKey, Job, State};
 
-fn add(sum: &mut Holding, amounts: &Amounts, gpu_parts: u64) {
-    sum.amounts.cpu_milli += amounts.cpu_milli;
-    sum.amounts.memory_bytes += amounts.memory_bytes;
-    sum.amounts.disk_bytes += amounts.disk_bytes;
-    sum.gpu_parts += gpu_parts;
+/// Whether usage includes the placements of the plan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UsageTime {
+    BeforePlan,
+    AfterPlan,
+}
+
+fn add(usage: &mut Holding, amounts: &Amounts, gpu_parts: u64) {
+    usage.amounts.cpu_milli += amounts.cpu_milli;
+    usage.amounts.memory_bytes += amounts.memory_bytes;
+    usage.amounts.disk_bytes += amounts.disk_bytes;
+    usage.gpu_parts += gpu_parts;
 }
 
 impl Records<'_> {
-    /// What a share of a group takes of a node; whole machines aside.
-    pub(super) fn amounts(&self, shape: &Shape, group: usize, pool: PoolId) -> Amounts {
-        self.state.pools[pool].amounts_of(&shape.groups[group])
+    /// The amounts that one assignment of a group takes on a node of a pool, unless the job is
+    /// exclusive.
+    pub(super) fn amounts(&self, shape: &Shape, group_index: usize, pool: PoolId) -> Amounts {
+        self.state.pools[pool].amounts_of(&shape.groups[group_index])
     }
 
     fn counts(&self, id: JobId, key: HoldingKey) -> bool {
         let job = self.state.jobs.get(id);
-        job.is_some_and(|job| State::payers(job).keys().iter().any(|(of, _, _)| *of == key))
+        job.is_some_and(|job| {
+            State::payers(job).keys().iter().any(|(quota_key, _, _)| *quota_key == key)
+        })
     }
 
-    /// What a key holds; `planned`: and gets by the plan.
-    fn held(&self, key: HoldingKey, planned: bool) -> Holding {
-        let mut sum = Holding::default();
-        for (_, held) in self.state.allocations.iter().filter(|(_, a)| self.counts(a.job, key)) {
-            sum.tasks += 1;
-            for share in &held.shares {
-                add(&mut sum, &share.amounts, share.gpus.total_parts());
+    /// The resources that count against a quota key.
+    fn held(&self, key: HoldingKey, time: UsageTime) -> Holding {
+        let mut usage = Holding::default();
+        for (_, allocation) in
+            self.state.allocations.iter().filter(|(_, allocation)| self.counts(allocation.job, key))
+        {
+            usage.tasks += 1;
+            for assignment in &allocation.shares {
+                add(&mut usage, &assignment.amounts, assignment.gpus.total_parts());
             }
-            for spare in held.spares() {
-                add(&mut sum, &spare.amounts, spare.gpus.total_parts());
+            for spare in allocation.spares() {
+                add(&mut usage, &spare.amounts, spare.gpus.total_parts());
             }
+        }
+        if time == UsageTime::BeforePlan {
+            return usage;
         }
         let placements = self.plan.placements.iter();
-        for placement in placements.filter(|p| planned && self.counts(p.job, key)) {
-            sum.tasks += 1;
-            for share in &placement.shares {
-                let taken = self.taken(placement.job, share);
-                add(&mut sum, &taken, share.gpus.total_parts());
+        for placement in placements.filter(|placement| self.counts(placement.job, key)) {
+            usage.tasks += 1;
+            for assignment in &placement.shares {
+                let amounts = self.taken(placement.job, assignment);
+                add(&mut usage, &amounts, assignment.gpus.total_parts());
             }
         }
-        sum
+        usage
     }
 
-    /// What the smallest gang holds in a pool; whole machines may be more.
+    /// The resources that the explained task needs at its minimum size in a pool. An exclusive job
+    /// may take more.
     fn least(&self, pool: PoolId) -> Holding {
         let shape = &self.shape;
-        let mut sum = Holding { tasks: 1, ..Holding::default() };
-        for (at, group) in shape.groups.iter().enumerate() {
+        let mut usage = Holding { tasks: 1, ..Holding::default() };
+        for (group_index, group) in shape.groups.iter().enumerate() {
             for _ in 0..group.nodes_min {
-                add(&mut sum, &self.amounts(shape, at, pool), group.gpus.parts());
+                add(&mut usage, &self.amounts(shape, group_index, pool), group.gpus.parts());
             }
         }
-        sum
+        usage
     }
 
-    /// The limits that one more task of a job would pass in a pool.
-    fn passed(&self, job: &Job, pool: PoolId, planned: bool) -> BTreeSet<PendingReason> {
-        let more = self.least(pool);
-        let mut passed = BTreeSet::new();
+    /// The limits that one more task of a job would exceed in a pool.
+    fn passed(&self, job: &Job, pool: PoolId, time: UsageTime) -> BTreeSet<PendingReason> {
+        let task_usage = self.least(pool);
+        let mut exceeded = BTreeSet::new();
         for (key, scope, reason) in State::payers(job).keys() {
             let Some(limit) = self.state.holdings.limit(scope) else { continue };
-            let held = self.held(key, planned);
-            let bound = |part: u64| (part > 0).then_some(part);
-            let have = &held.amounts;
-            let new = &more.amounts;
+            let usage = self.held(key, time);
+            let nonzero_limit = |amount: u64| (amount > 0).then_some(amount);
+            let used = &usage.amounts;
+            let needed = &task_usage.amounts;
             let max = &limit.amounts;
-            let parts = [
-                (bound(max.cpu_milli), have.cpu_milli, new.cpu_milli),
-                (bound(max.memory_bytes), have.memory_bytes, new.memory_bytes),
-                (bound(max.disk_bytes), have.disk_bytes, new.disk_bytes),
-                (limit.gpu_parts, held.gpu_parts, more.gpu_parts),
-                (limit.tasks, held.tasks, more.tasks),
+            let resources = [
+                (nonzero_limit(max.cpu_milli), used.cpu_milli, needed.cpu_milli),
+                (nonzero_limit(max.memory_bytes), used.memory_bytes, needed.memory_bytes),
+                (nonzero_limit(max.disk_bytes), used.disk_bytes, needed.disk_bytes),
+                (limit.gpu_parts, usage.gpu_parts, task_usage.gpu_parts),
+                (limit.tasks, usage.tasks, task_usage.tasks),
             ];
-            let over = |(max, have, new): &(Option<u64>, u64, u64)| {
-                max.is_some_and(|max| *new > 0 && have + new > max)
+            let is_exceeded = |(max, used, needed): &(Option<u64>, u64, u64)| {
+                max.is_some_and(|max| *needed > 0 && used + needed > max)
             };
-            if parts.iter().any(over) {
-                passed.insert(reason);
+            if resources.iter().any(is_exceeded) {
+                exceeded.insert(reason);
             }
         }
-        passed
+        exceeded
     }
 
-    /// Whether one more task would pass a limit in a pool, the plan being carried out.
+    /// Whether one more task would exceed a limit in a pool, once the plan is applied.
     pub(super) fn is_limited(&self, job: &Job, pool: PoolId) -> bool {
-        !self.passed(job, pool, true).is_empty()
+        !self.passed(job, pool, UsageTime::AfterPlan).is_empty()
     }
 
-    /// Whether one more task would pass a limit wherever it went, whatever is planned.
+    /// Whether one more task would exceed a limit in every pool that it may use, even before the
+    /// plan.
     pub(super) fn is_limited_everywhere(&self, job: &Job) -> bool {
         let pools = self.pools(job);
-        !pools.is_empty() && pools.iter().all(|pool| !self.passed(job, *pool, false).is_empty())
+        !pools.is_empty()
+            && pools.iter().all(|pool| !self.passed(job, *pool, UsageTime::BeforePlan).is_empty())
     }
 
-    /// Whether no limit counts for a job at all.
+    /// Whether none of a job's quota scopes has a limit.
     pub(super) fn is_unlimited(&self, job: &Job) -> bool {
         let keys = State::payers(job).keys();
         keys.iter().all(|(_, scope, _)| self.state.holdings.limit(*scope).is_none())
     }
 
-    /// Holds a limit that was named against what is held.
-    pub(super) fn judge_limit(&self, job: &Job, said: PendingReason) -> Result<(), String> {
+    /// Checks that one more task would exceed the claimed limit in some pool.
+    pub(super) fn judge_limit(&self, job: &Job, claimed: PendingReason) -> Result<(), String> {
         let pools = self.pools(job);
-        let passed = |pool: &PoolId| {
-            let now = self.passed(job, *pool, false);
-            now.into_iter().chain(self.passed(job, *pool, true)).collect::<Vec<_>>()
+        let exceeded_in_pool = |pool: &PoolId| {
+            let before_plan = self.passed(job, *pool, UsageTime::BeforePlan);
+            before_plan
+                .into_iter()
+                .chain(self.passed(job, *pool, UsageTime::AfterPlan))
+                .collect::<Vec<_>>()
         };
-        let passed: BTreeSet<_> = pools.iter().flat_map(passed).collect();
-        // How large whole machines are shows only when they are chosen.
-        let unsure = self.state.shapes.get(job.shape).exclusive && !self.is_unlimited(job);
-        if passed.contains(&said) || unsure {
+        let exceeded: BTreeSet<_> = pools.iter().flat_map(exceeded_in_pool).collect();
+        // The usage of an exclusive job is known only once its nodes are chosen.
+        let is_size_unknown = self.state.shapes.get(job.shape).exclusive && !self.is_unlimited(job);
+        if exceeded.contains(&claimed) || is_size_unknown {
             Ok(())
         } else {
-            Err(format!("the limits that it would pass are {passed:?}"))
+            Err(format!("the limits that it would pass are {exceeded:?}"))
         }
     }
 }
