@@ -1,15 +1,17 @@
-//! Cuts and outages alone, by the hundred thousand: leases, arbiters and the failure detector of
-//! the core, in fleets of up to thirty nodes whose work never ends by itself.
+//! A small, fast simulation of only network partitions ("cuts") and coordinator outages. It tests
+//! the real leases, arbiters and failure detector, in fleets of up to thirty nodes whose jobs never
+//! finish. One seed is called a *trial* here, which is unrelated to the trials of a search.
 //!
-//! A whole cluster takes a thousand times as long for one cut, and seldom meets an outage right
-//! after one. Here there is no Raft: one state, which changes when a leader reaches a majority.
+//! The full simulator takes a thousand times as long per partition, and rarely produces an outage
+//! right after one. This one has no Raft: there is a single state, which can change while a
+//! majority of the coordinators is up.
 //!
 //! | rule | what must hold |
 //! |---|---|
 //! | `strict_cut` | `strict` ranks are dead when their node is lost |
-//! | `fenced_cut` | `fenced` ranks are dead a fence later |
-//! | `outage` | no `fenced` rank is lost since all nodes lose the coordinators |
-//! | `lone_cut` | a node that is cut off alone is lost soon, and ends its ranks within the fence |
+//! | `fenced_cut` | `fenced` ranks are dead one fence time after their node is lost |
+//! | `outage` | no `fenced` rank is killed because all nodes lost the coordinators |
+//! | `lone_cut` | a single partitioned node is soon lost, and kills its ranks in the fence time |
 
 mod cluster;
 mod faults;
@@ -22,33 +24,35 @@ use trial::Trial;
 /// The names of the rules.
 pub const RULES: [&str; 4] = ["strict_cut", "fenced_cut", "outage", "lone_cut"];
 
-/// What trials have met.
+/// Totals over all trials.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub trials: u64,
-    /// Cuts that took a machine with `strict` ranks from the coordinators.
+    /// Partitions that kept a node with `strict` ranks from renewing its lease.
     pub strict_cuts: u64,
-    /// The same with `fenced` ones.
+    /// Partitions that kept a node with `fenced` ranks from renewing its lease.
     pub fenced_cuts: u64,
+    /// Outages of a majority of the coordinators.
     pub outages: u64,
     pub nodes_lost: u64,
-    /// The longest time that `fenced` ranks ran on after the loss of their node, less what their
-    /// job added to the lease.
+    /// The longest time that `fenced` ranks kept running after their node was marked `Lost`, minus
+    /// the time by which their job had extended the lease.
     pub overlap_ms_max: u64,
 }
 
-/// Runs the trials from seed 1 on until each class has met so many cuts.
+/// Runs trials from seed 1 on, until `strict` and `fenced` ranks have each been through
+/// `partition_count` partitions.
 ///
 /// # Errors
-/// The first rule that is broken, with its seed.
-pub fn run(cuts: u64) -> Result<Counts, (u64, Violation)> {
-    let mut counts = Counts::default();
-    while counts.strict_cuts.min(counts.fenced_cuts) < cuts {
-        counts.trials += 1;
-        let seed = counts.trials;
-        Trial::new(seed, &mut counts).run().map_err(|violation| (seed, violation))?;
+/// The first violation of a rule, with its seed.
+pub fn run(partition_count: u64) -> Result<Counts, (u64, Violation)> {
+    let mut totals = Counts::default();
+    while totals.strict_cuts.min(totals.fenced_cuts) < partition_count {
+        totals.trials += 1;
+        let seed = totals.trials;
+        Trial::new(seed, &mut totals).run().map_err(|violation| (seed, violation))?;
     }
-    Ok(counts)
+    Ok(totals)
 }
 
 #[cfg(test)]
@@ -57,8 +61,8 @@ mod tests {
 
     #[test]
     fn some_cuts_break_no_rule_and_meet_what_is_feared() {
-        let counts = run(40).unwrap();
-        assert!(counts.outages > 0 && counts.nodes_lost > 0, "{counts:?}");
-        assert!(counts.overlap_ms_max > 0, "{counts:?}");
+        let totals = run(40).unwrap();
+        assert!(totals.outages > 0 && totals.nodes_lost > 0, "{totals:?}");
+        assert!(totals.overlap_ms_max > 0, "{totals:?}");
     }
 }
