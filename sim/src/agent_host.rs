@@ -1,4 +1,5 @@
-//! What drives an agent: its lease, its stream to the leader, its disk, and its orders to shims.
+//! The simulated agent daemon around the real automaton: its lease, its control stream to the
+//! leader, its disk, and its calls to shims.
 
 use crate::clock::{MS, Us};
 use crate::machine::Power;
@@ -14,101 +15,117 @@ use yard_core::lease::{Ack, LeaseTimes, Poll, Receipt};
 use yard_core::stall::StallReport;
 use yard_lease::{LeaseHolder, LeaseState};
 
-/// Period of renewals.
+/// The interval between lease renewals.
 const RENEW_US: Us = 750 * MS;
-/// Period of hellos.
+/// The interval between hellos, which are the heartbeats of the control stream.
 const HELLO_US: Us = 800 * MS;
-/// Silence of the leader after which an agent looks for another.
+/// How long an agent waits for a message from the leader before it tries the next coordinator.
 const STREAM_US: Us = 2_500 * MS;
 
-/// A running agent.
+/// A running agent daemon. A crash discards all of this state.
 #[derive(Debug)]
 pub struct AgentHost {
-    /// The automaton.
+    /// The real decision logic from `yard-core`.
     pub agent: Agent,
-    /// What it found on its machine.
+    /// The inventory that the agent reports to the leader.
     pub inventory: Rc<Inventory>,
-    /// Its side of the lease.
+    /// The agent's side of the lease.
     pub holder: LeaseHolder,
-    /// Its last poll of its arbiters.
+    /// The latest poll of the node's arbiters.
     pub poll: Option<Poll>,
-    /// For the terms that it was told last.
+    /// The receipt for the latest arbiter terms, which each hello carries to the leader.
     pub receipt: Option<Receipt>,
-    /// The member that it is or wants to be in touch with.
+    /// The index of the coordinator to which the control stream leads.
     target: usize,
-    /// Names its connection.
+    /// Identifies the current control stream. Unique within a run.
     stream: u64,
-    /// Whether the leader answered on it.
+    /// Whether the leader has accepted the current stream.
     connected: bool,
+    /// When the timeout of the stream last restarted, normally at a message from the leader.
     heard_us: Us,
-    /// Its way to each member.
+    /// The route to each coordinator, by its index.
     pub ways: Vec<Route>,
-    /// Number of the next batch of reports.
+    /// The number of the next batch of reports on the current stream.
     nth: u64,
-    /// It dies after so many further actions.
+    /// An injected fault: the agent crashes after this many more actions.
     pub crash_in: Option<u64>,
-    /// Whether its next flush fails.
+    /// An injected fault: whether the next flush fails.
     pub flush_fails: bool,
-    /// When it asked to be left alone, on this stream, and for how long; in milliseconds.
-    pub leaves: Option<(u64, u64)>,
+    /// The maintenance window that the agent has requested on the current stream.
+    pub leaves: Option<PendingMaintenance>,
+}
+
+/// A request for a maintenance window that the leader has not granted yet.
+#[derive(Clone, Copy, Debug)]
+pub struct PendingMaintenance {
+    /// When the request was sent, by the machine's boot clock.
+    pub requested_at_ms: u64,
+    /// The requested length of the window.
+    pub duration_ms: u64,
 }
 
 impl AgentHost {
-    /// Whether the leader answered on its stream.
+    /// Whether the leader has accepted the current stream.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.connected
     }
 
-    /// Its stream, and whom it leads to.
+    /// The id of the current stream, and the coordinator to which it leads.
     #[must_use]
     pub fn connection(&self) -> (u64, Party) {
         (self.stream, Party::Member(self.target))
     }
 
-    fn new_stream(&mut self, stream: u64) {
-        (self.stream, self.connected, self.nth, self.leaves) = (stream, false, 0, None);
+    fn new_stream(&mut self, stream_id: u64) {
+        self.stream = stream_id;
+        self.connected = false;
+        self.nth = 0;
+        self.leaves = None;
     }
 }
 
 impl World {
-    /// An agent starts, and takes over what it finds.
-    pub fn start_agent(&mut self, at: usize) {
+    /// Starts a machine's agent, which adopts the shims there. Does nothing unless the machine is
+    /// running and has no agent.
+    pub fn start_agent(&mut self, machine_index: usize) {
         let now_us = self.now_us;
-        let machine = &mut self.machines[at];
+        let machine = &mut self.machines[machine_index];
         if machine.power != Power::On || machine.agent.is_some() {
             return;
         }
-        (machine.agent_life, machine.away_until_us) = (machine.agent_life + 1, 0);
+        machine.agent_life += 1;
+        machine.away_until_us = 0;
         for change in std::mem::take(&mut machine.noted) {
             machine.disk.apply(change);
         }
         machine.disk.begin();
-        let kept = machine.disk.clone();
+        let persisted = machine.disk.clone();
         let boot = BootId::from_u128(u128::from(machine.boot));
-        let mut found: Vec<_> = machine.shims.iter().map(|(id, shim)| shim.found(*id)).collect();
-        // What was to be made has a directory, and in it no word of a shim.
-        found.extend(kept.records.values().filter_map(|record| {
-            let expected = kept.boot == boot
+        let mut found_shims: Vec<_> =
+            machine.shims.iter().map(|(id, shim)| shim.found(*id)).collect();
+        // An assignment whose shim was about to be created has a directory, but no shim record.
+        found_shims.extend(persisted.records.values().filter_map(|record| {
+            let should_have_shim = persisted.boot == boot
                 && record.order > Order::Nothing
                 && record.is_live()
                 && record.stop.is_none()
                 && !machine.shims.contains_key(&record.id());
-            expected.then(|| not_made(record.id()))
+            should_have_shim.then(|| not_made(record.id()))
         }));
         let now_ms = machine.clock.now_ms(now_us);
-        let lease = kept.lease.max(LeaseId(1));
-        let (agent, actions) = Agent::restore(kept, boot, found, machine.lease, now_ms);
-        let target = self.rng.below(self.members.len() as u64) as usize;
+        let lease_id = persisted.lease.max(LeaseId(1));
+        let (agent, actions) = Agent::restore(persisted, boot, found_shims, machine.lease, now_ms);
+        let target_member_index = self.rng.below(self.members.len() as u64) as usize;
         self.streams += 1;
         let inventory = Rc::new(machine.inventory());
-        self.machines[at].agent = Some(AgentHost {
+        self.machines[machine_index].agent = Some(AgentHost {
             agent,
             inventory,
-            holder: LeaseHolder::new(NodeId(at as u32), lease, LeaseTimes::DEFAULT),
+            holder: LeaseHolder::new(NodeId(machine_index as u32), lease_id, LeaseTimes::DEFAULT),
             poll: None,
             receipt: None,
-            target,
+            target: target_member_index,
             stream: self.streams,
             connected: false,
             heard_us: now_us,
@@ -118,89 +135,96 @@ impl World {
             flush_fails: false,
             leaves: None,
         });
-        self.note(|_| format!("agent {at} starts"));
-        self.release_delayed_hello(at);
-        self.perform(at, actions);
-        self.start_agent_work(at);
+        self.note(|_| format!("agent {machine_index} starts"));
+        self.release_delayed_hello(machine_index);
+        self.perform(machine_index, actions);
+        self.start_agent_work(machine_index);
     }
 
-    /// An agent dies; its shims go on.
-    pub fn crash_agent(&mut self, at: usize) {
-        if self.machines[at].agent.take().is_some() {
-            self.note(|_| format!("agent {at} dies"));
-            self.truth.broke(at, self.now_us);
+    /// Crashes an agent, and schedules its restart. Its shims keep running.
+    pub fn crash_agent(&mut self, machine_index: usize) {
+        if self.machines[machine_index].agent.take().is_some() {
+            self.note(|_| format!("agent {machine_index} dies"));
+            self.truth.broke(machine_index, self.now_us);
             self.look_at_harm();
             let wait_us = self.rng.magnitude(50, 20_000) * MS;
-            self.after(wait_us, Event::Fault(crate::message::Fault::AgentUp(at)));
+            self.after(wait_us, Event::Fault(crate::message::Fault::AgentUp(machine_index)));
         }
     }
 
-    /// Regular work of an agent.
-    pub fn on_agent(&mut self, at: usize, what: AgentWork) {
-        let life = self.machines[at].agent_life;
-        let again = Event::Agent { machine: at, life, what };
-        match what {
+    /// Handles a timer of an agent, and schedules the next one if it is periodic.
+    pub fn on_agent(&mut self, machine_index: usize, work: AgentWork) {
+        let start_count = self.machines[machine_index].agent_life;
+        let next_timer = Event::Agent { machine: machine_index, life: start_count, what: work };
+        match work {
             AgentWork::Renew => {
-                self.renew(at);
-                self.poll_arbiters(at);
-                self.after(RENEW_US, again);
+                self.renew(machine_index);
+                self.poll_arbiters(machine_index);
+                self.after(RENEW_US, next_timer);
             }
             AgentWork::Hello => {
-                self.say_hello(at);
-                self.after(HELLO_US, again);
+                self.say_hello(machine_index);
+                self.after(HELLO_US, next_timer);
             }
-            AgentWork::Tick => self.agent_step(at, Input::Tick),
+            AgentWork::Tick => self.agent_step(machine_index, Input::Tick),
         }
     }
 
-    /// Renews the lease with every member.
-    fn renew(&mut self, at: usize) {
-        self.find_ways(at);
-        let now_ms = self.machines[at].clock.now_ms(self.now_us);
-        let Some(host) = &mut self.machines[at].agent else { return };
+    /// Sends a lease renewal to every coordinator.
+    fn renew(&mut self, machine_index: usize) {
+        self.find_ways(machine_index);
+        let now_ms = self.machines[machine_index].clock.now_ms(self.now_us);
+        let Some(host) = &mut self.machines[machine_index].agent else { return };
         let renewal = host.holder.renewal(now_ms);
-        for to in 0..self.members.len() {
-            if self.members[to].enrolled {
-                self.send(Party::Machine(at), Party::Member(to), Message::Renew(renewal));
+        for member_index in 0..self.members.len() {
+            if self.members[member_index].enrolled {
+                self.send(
+                    Party::Machine(machine_index),
+                    Party::Member(member_index),
+                    Message::Renew(renewal),
+                );
             }
         }
     }
 
-    /// A member answers a renewal.
-    pub fn on_ack(&mut self, at: usize, ack: &Ack) {
-        let now_ms = self.machines[at].clock.now_ms(self.now_us);
-        let Some(host) = &mut self.machines[at].agent else { return };
+    /// Handles a coordinator's acknowledgment of a lease renewal.
+    pub fn on_ack(&mut self, machine_index: usize, ack: &Ack) {
+        let now_ms = self.machines[machine_index].clock.now_ms(self.now_us);
+        let Some(host) = &mut self.machines[machine_index].agent else { return };
         if host.holder.on_ack(ack, now_ms) {
-            let lease = host.holder.deadlines();
-            self.truth.answered(at, ack);
-            self.hold_lease(at, lease);
+            let deadlines = host.holder.deadlines();
+            self.truth.answered(machine_index, ack);
+            self.hold_lease(machine_index, deadlines);
         }
     }
 
-    /// Keeps the stream to the leader, or looks for one.
-    fn say_hello(&mut self, at: usize) {
+    /// Sends a hello, on a new stream to the next coordinator if the current stream has timed out.
+    /// Then does the agent's other periodic work.
+    fn say_hello(&mut self, machine_index: usize) {
         let now_us = self.now_us;
-        let members = self.members.len();
-        let Some(host) = &mut self.machines[at].agent else { return };
+        let member_count = self.members.len();
+        let Some(host) = &mut self.machines[machine_index].agent else { return };
         if now_us > host.heard_us + STREAM_US {
             self.streams += 1;
             host.new_stream(self.streams);
-            host.target = (host.target + 1) % members;
+            host.target = (host.target + 1) % member_count;
+            // The new stream times out after only one hello interval, so that the search for the
+            // leader is fast.
             host.heard_us = now_us - STREAM_US + HELLO_US;
         }
-        self.send_hello(at, None);
-        self.say_back(at);
-        self.check_machine(at);
-        self.fall_silent(at);
-        self.report_checkpoints(at);
-        self.report_progress(at);
+        self.send_hello(machine_index, None);
+        self.say_back(machine_index);
+        self.check_machine(machine_index);
+        self.fall_silent(machine_index);
+        self.report_checkpoints(machine_index);
+        self.report_progress(machine_index);
     }
 
     /// The hello that a machine's agent would send now, and its recipient.
-    pub(crate) fn hello(&self, at: usize) -> Option<(Party, Hello)> {
-        let machine = &self.machines[at];
+    pub(crate) fn hello(&self, machine_index: usize) -> Option<(Party, Hello)> {
+        let machine = &self.machines[machine_index];
         let host = machine.agent.as_ref()?;
-        let held = match host.holder.state(machine.clock.now_ms(self.now_us)) {
+        let held_lease = match host.holder.state(machine.clock.now_ms(self.now_us)) {
             LeaseState::Held { .. } => Some(host.holder.lease()),
             LeaseState::Expired => None,
         };
@@ -210,219 +234,247 @@ impl World {
             confirms: None,
             inventory: Rc::clone(&host.inventory),
             fence: host.agent.kept().fence,
-            held,
+            held: held_lease,
             kept: machine.kept.clone(),
             receipt: host.receipt.clone(),
         };
         Some((Party::Member(host.target), hello))
     }
 
-    fn send_hello(&mut self, at: usize, confirms: Option<u64>) {
-        let Some((to, hello)) = self.hello(at) else { return };
-        self.send(Party::Machine(at), to, Message::Hello(Box::new(Hello { confirms, ..hello })));
+    fn send_hello(&mut self, machine_index: usize, confirmed_session_id: Option<u64>) {
+        let Some((recipient, hello)) = self.hello(machine_index) else { return };
+        self.send(
+            Party::Machine(machine_index),
+            recipient,
+            Message::Hello(Box::new(Hello { confirms: confirmed_session_id, ..hello })),
+        );
     }
 
     /// Sends the second message of a stream that the leader has opened. Real agents send it on
     /// every stream; here the leader asks for it only after a reboot, when it has an effect.
-    pub fn on_opened(&mut self, at: usize, stream: u64, session: u64) {
-        let Some(host) = self.machines[at].agent.as_mut().filter(|host| host.stream == stream)
+    pub fn on_opened(&mut self, machine_index: usize, stream_id: u64, session_id: u64) {
+        let Some(host) =
+            self.machines[machine_index].agent.as_mut().filter(|host| host.stream == stream_id)
         else {
             return;
         };
         host.heard_us = self.now_us;
-        self.send_hello(at, Some(session));
+        self.send_hello(machine_index, Some(session_id));
     }
 
-    /// Now and then the ranks of an assignment fall silent, or do something again, as far as its
-    /// agent can tell. Others are taken for silent although something else runs by now.
-    fn fall_silent(&mut self, at: usize) {
-        let Some(host) = &self.machines[at].agent else { return };
-        let running: Vec<_> = { host.agent.kept().records.values() }
+    /// Occasionally reports to the automaton that a running assignment has stalled, or has resumed.
+    /// Some of these reports are stale: they name the previous task of the chain.
+    fn fall_silent(&mut self, machine_index: usize) {
+        let Some(host) = &self.machines[machine_index].agent else { return };
+        let records = host.agent.kept().records.values();
+        let running_assignments: Vec<_> = records
             .filter(|record| record.state == AssignmentState::Running)
             .map(|record| (record.id(), record.ended, record.silent))
             .collect();
-        if running.is_empty() || !self.rng.chance(100) {
+        if running_assignments.is_empty() || !self.rng.chance(100) {
             return;
         }
-        let (id, ended, silent) = self.rng.pick(&running);
-        let position = ended.saturating_sub(u32::from(self.rng.chance(100)));
-        let news = if silent {
+        let (id, ended_count, is_stalled) = self.rng.pick(&running_assignments);
+        let is_stale = self.rng.chance(100);
+        let position = ended_count.saturating_sub(u32::from(is_stale));
+        let stall_report = if is_stalled {
             StallReport::Active
         } else {
             StallReport::Silent(self.rng.magnitude(100, 5_000))
         };
-        self.agent_step(at, Input::Silence { id, position, news });
+        self.agent_step(machine_index, Input::Silence { id, position, news: stall_report });
     }
 
-    /// The leader answers, or pushes a desired set.
+    /// Handles the leader's answer to a hello, or a desired set that the leader has pushed.
     pub fn on_welcome(
         &mut self,
-        at: usize,
-        stream: u64,
-        heard: Sequence,
+        machine_index: usize,
+        stream_id: u64,
+        last_committed_report: Sequence,
         desired: Option<&Desired>,
     ) {
         let now_us = self.now_us;
-        let Some(host) = self.machines[at].agent.as_mut().filter(|host| host.stream == stream)
+        let Some(host) =
+            self.machines[machine_index].agent.as_mut().filter(|host| host.stream == stream_id)
         else {
             return;
         };
         host.heard_us = now_us;
-        let first = !host.connected;
+        let is_first_welcome = !host.connected;
         host.connected = true;
-        if first {
-            self.agent_step(at, Input::Connected(heard));
+        if is_first_welcome {
+            self.agent_step(machine_index, Input::Connected(last_committed_report));
         }
         let Some(desired) = desired else { return };
         desired.check().expect("the state mints sets within their bounds");
-        let lease = desired.lease;
-        let asked = &mut self.machines[at].checks.0;
-        *asked = desired.check.max(*asked);
-        // It may have begun anew, and the stream is none of its own.
-        let current = |host: &&mut AgentHost| host.stream == stream;
-        let Some(host) = self.machines[at].agent.as_mut().filter(current) else { return };
-        let newer = desired.fence > host.agent.kept().fence;
-        self.agent_step(at, Input::Desired(desired.clone()));
-        let Some(host) = self.machines[at].agent.as_mut().filter(|_| newer) else { return };
-        if lease > host.holder.lease() {
-            host.holder.succeed(lease, LeaseTimes::DEFAULT);
-            let lease = host.holder.deadlines();
-            self.hold_lease(at, lease);
-            self.renew(at);
+        let lease_id = desired.lease;
+        let health_checks = &mut self.machines[machine_index].checks;
+        health_checks.requested_number = health_checks.requested_number.max(desired.check);
+        // The step above may have reset the agent's state and restarted it, with another stream.
+        let is_same_stream = |host: &&mut AgentHost| host.stream == stream_id;
+        let Some(host) = self.machines[machine_index].agent.as_mut().filter(is_same_stream) else {
+            return;
+        };
+        let is_newer_set = desired.fence > host.agent.kept().fence;
+        self.agent_step(machine_index, Input::Desired(desired.clone()));
+        let Some(host) = self.machines[machine_index].agent.as_mut().filter(|_| is_newer_set)
+        else {
+            return;
+        };
+        if lease_id > host.holder.lease() {
+            host.holder.succeed(lease_id, LeaseTimes::DEFAULT);
+            let deadlines = host.holder.deadlines();
+            self.hold_lease(machine_index, deadlines);
+            self.renew(machine_index);
             self.reached("node went over to a new lease");
         }
     }
 
-    /// The stream is over.
-    pub fn on_goodbye(&mut self, at: usize, stream: u64, hint: Option<usize>) {
+    /// Handles the closing of the control stream: the next one leads to the hinted leader, or else
+    /// to the next coordinator.
+    pub fn on_goodbye(&mut self, machine_index: usize, stream_id: u64, leader_hint: Option<usize>) {
         let now_us = self.now_us;
-        let members = self.members.len();
-        let Some(host) = self.machines[at].agent.as_mut().filter(|host| host.stream == stream)
+        let member_count = self.members.len();
+        let Some(host) =
+            self.machines[machine_index].agent.as_mut().filter(|host| host.stream == stream_id)
         else {
             return;
         };
         self.streams += 1;
         host.new_stream(self.streams);
-        host.target = hint.unwrap_or((host.target + 1) % members);
+        host.target = leader_hint.unwrap_or((host.target + 1) % member_count);
         host.heard_us = now_us;
     }
 
-    /// Reports are committed.
-    pub fn on_reported(&mut self, at: usize, stream: u64, upto: yard_common::id::Sequence) {
-        let known = |host: &&AgentHost| host.stream == stream;
-        if self.machines[at].agent.as_ref().filter(known).is_some() {
-            self.agent_step(at, Input::Acknowledged(upto));
+    /// Handles the leader's confirmation that the reports up to `last_sequence` are committed.
+    pub fn on_reported(&mut self, machine_index: usize, stream_id: u64, last_sequence: Sequence) {
+        let is_same_stream = |host: &&AgentHost| host.stream == stream_id;
+        if self.machines[machine_index].agent.as_ref().filter(is_same_stream).is_some() {
+            self.agent_step(machine_index, Input::Acknowledged(last_sequence));
         }
     }
 
-    /// An input for the automaton, and what follows from it.
-    pub fn agent_step(&mut self, at: usize, input: Input) {
-        let machine = &mut self.machines[at];
+    /// Passes an input to an agent's automaton, and performs the resulting actions.
+    pub fn agent_step(&mut self, machine_index: usize, input: Input) {
+        let machine = &mut self.machines[machine_index];
         let now_ms = machine.clock.now_ms(self.now_us);
         if machine.power != Power::On {
             return;
         }
         let Some(host) = &mut machine.agent else { return };
         let actions = host.agent.step(input, now_ms);
-        self.perform(at, actions);
+        self.perform(machine_index, actions);
     }
 
-    /// Performs the actions of an agent in order; it may die between any two.
-    fn perform(&mut self, at: usize, actions: Vec<Action>) {
+    /// Performs the actions of an agent in order. The agent may crash between any two of them.
+    fn perform(&mut self, machine_index: usize, actions: Vec<Action>) {
         let mut reports = Vec::new();
         for action in actions {
-            if self.dies_here(at, &action) {
+            if self.dies_here(machine_index, &action) {
                 return;
             }
-            let machine = &mut self.machines[at];
+            let machine = &mut self.machines[machine_index];
             let Some(host) = &machine.agent else { return };
             match action {
                 Action::Persist(changes) => {
-                    if !self.persist(at, changes) {
+                    if !self.persist(machine_index, changes) {
                         return;
                     }
                 }
-                Action::Note(changes) => self.machines[at].noted.extend(changes),
+                Action::Note(changes) => self.machines[machine_index].noted.extend(changes),
                 Action::Prepare(id) => {
                     let record = host.agent.kept().records.get(&id);
                     if let Some(assignment) = record.map(|record| record.assignment.clone()) {
-                        self.prepare_shim(at, &assignment);
+                        self.prepare_shim(machine_index, &assignment);
                     }
                 }
-                Action::Start { id, len } => self.start_shim(at, id, len),
-                Action::Cut { id, len } => self.cut_shim(at, id, len),
-                Action::SignalStop(id) => self.signal_shim(at, id),
-                Action::Kill(id) => self.kill_shim(at, id),
-                Action::Release(id) => self.release_shim(at, id),
+                Action::Start { id, len } => self.start_shim(machine_index, id, len),
+                Action::Cut { id, len } => self.cut_shim(machine_index, id, len),
+                Action::SignalStop(id) => self.signal_shim(machine_index, id),
+                Action::Kill(id) => self.kill_shim(machine_index, id),
+                Action::Release(id) => self.release_shim(machine_index, id),
                 Action::Send(report) => reports.push(report),
-                Action::BeginAnew(heard) => return self.begin_anew(at, heard),
-                Action::SetTimer(at_ms) => {
-                    let at_us = machine.clock.moment(at_ms);
-                    let life = machine.agent_life;
-                    let event = Event::Agent { machine: at, life, what: AgentWork::Tick };
-                    self.event_queue.at(at_us.max(self.now_us), event);
+                Action::BeginAnew(last_committed_report) => {
+                    return self.begin_anew(machine_index, last_committed_report);
+                }
+                Action::SetTimer(due_at_ms) => {
+                    let due_at_us = machine.clock.moment(due_at_ms);
+                    let start_count = machine.agent_life;
+                    let event = Event::Agent {
+                        machine: machine_index,
+                        life: start_count,
+                        what: AgentWork::Tick,
+                    };
+                    self.event_queue.at(due_at_us.max(self.now_us), event);
                 }
             }
         }
-        self.tell_time_limits(at);
-        let Some(host) = &mut self.machines[at].agent else { return };
+        self.tell_time_limits(machine_index);
+        let Some(host) = &mut self.machines[machine_index].agent else { return };
         if !reports.is_empty() && host.connected {
-            let stream = host.stream;
-            let nth = host.nth;
-            let to = Party::Member(host.target);
+            let stream_id = host.stream;
+            let batch_number = host.nth;
+            let recipient = Party::Member(host.target);
             host.nth += 1;
-            let message = Message::Reports { stream, nth, reports };
-            self.send(Party::Machine(at), to, message);
+            let message = Message::Reports { stream: stream_id, nth: batch_number, reports };
+            self.send(Party::Machine(machine_index), recipient, message);
         }
     }
 
-    /// Whether the agent dies before this action.
-    fn dies_here(&mut self, at: usize, action: &Action) -> bool {
-        let Some(host) = &mut self.machines[at].agent else { return true };
-        let Some(left) = &mut host.crash_in else { return false };
-        if *left > 0 {
-            *left -= 1;
+    /// Counts down to an injected crash, and crashes the agent if it is due before this action.
+    /// Returns whether the agent is down.
+    fn dies_here(&mut self, machine_index: usize, action: &Action) -> bool {
+        let Some(host) = &mut self.machines[machine_index].agent else { return true };
+        let Some(remaining_actions) = &mut host.crash_in else { return false };
+        if *remaining_actions > 0 {
+            *remaining_actions -= 1;
             return false;
         }
         if matches!(action, Action::Start { .. }) {
             self.reached("agent died between writing and starting");
         }
-        self.crash_agent(at);
+        self.crash_agent(machine_index);
         true
     }
 
-    /// Writes changes to the agent's disk; returns whether it goes on.
-    fn persist(&mut self, at: usize, changes: Vec<Change>) -> bool {
-        let fails = self.machines[at].agent.as_ref().is_some_and(|host| host.flush_fails);
-        if fails && self.rng.chance(500) {
-            // The kernel has dropped them. Else the next agent finds what this one has not done.
-            self.machines[at].noted.clear();
-            return self.end_at_flush(at);
+    /// Writes changes to the agent's disk and flushes them. Returns `false` if the flush failed,
+    /// and so stopped the agent.
+    fn persist(&mut self, machine_index: usize, changes: Vec<Change>) -> bool {
+        let flush_fails =
+            self.machines[machine_index].agent.as_ref().is_some_and(|host| host.flush_fails);
+        if flush_fails && self.rng.chance(500) {
+            // In half of the failures, the kernel drops the writes. In the other half they reach
+            // the disk, and the next agent finds changes on which this one has not acted.
+            self.machines[machine_index].noted.clear();
+            self.end_at_flush(machine_index);
+            return false;
         }
-        let noted = std::mem::take(&mut self.machines[at].noted);
-        for change in noted.into_iter().chain(changes) {
+        let unflushed_changes = std::mem::take(&mut self.machines[machine_index].noted);
+        for change in unflushed_changes.into_iter().chain(changes) {
             if let Change::Obeyed { fence, .. } = &change {
-                self.observe_obeyed(at, *fence);
-                // The bug: the set is obeyed, and a restart knows nothing of it.
+                self.observe_obeyed(machine_index, *fence);
+                // The mutant: the agent obeys the set, but forgets its fence at a restart.
                 if yard_core::mutant!("fence_not_persisted") {
                     continue;
                 }
             }
-            self.machines[at].disk.apply(change);
+            self.machines[machine_index].disk.apply(change);
         }
-        self.keep_copy(at);
-        !fails || self.end_at_flush(at)
+        self.keep_copy(machine_index);
+        if flush_fails {
+            self.end_at_flush(machine_index);
+        }
+        !flush_fails
     }
 
-    /// An agent whose flush failed ends, and does nothing that follows from it.
-    fn end_at_flush(&mut self, at: usize) -> bool {
+    /// Stops an agent whose flush has failed, before it acts on the changes.
+    fn end_at_flush(&mut self, machine_index: usize) {
         self.reached("flush of an agent failed");
-        self.crash_agent(at);
-        false
+        self.crash_agent(machine_index);
     }
 }
 
-/// What an agent finds of an assignment that it was about to make.
+/// The state that a new agent finds for an assignment whose shim was never created.
 fn not_made(id: AssignmentId) -> Found {
     Found {
         id,

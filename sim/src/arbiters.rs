@@ -1,4 +1,5 @@
-//! Arbiters: what the leader tells machines of them, and polls of machines that have no lease.
+//! The arbiter protocol. The leader sends each node its *terms*: the arbiter set, and the leases
+//! for which the node must promise not to vouch. A node without a lease polls its arbiters.
 
 use crate::message::{Message, Party};
 use crate::world::World;
@@ -7,68 +8,86 @@ use yard_common::id::NodeId;
 use yard_core::lease::{Poll, Question, Terms};
 
 impl World {
-    /// The terms that a leader has to tell a machine; none: its last receipt is for these.
-    pub fn terms_for(&mut self, at: usize, machine: usize) -> Option<Rc<Terms>> {
-        let node = NodeId(machine as u32);
-        let roll = self.members[at].state.roll_id();
-        let lead = self.members[at].lead()?;
-        let given_up = lead.given_up.get(&node).cloned().unwrap_or_default();
-        let receipt = lead.sessions.get(&machine)?.receipt.as_ref();
-        if receipt.is_some_and(|receipt| receipt.roll == roll && receipt.given_up == given_up) {
+    /// The terms that a leader must send to a machine. `None` if the machine's last receipt covers
+    /// them, or if it has no session or does not support arbiters.
+    pub fn terms_for(&mut self, member_index: usize, machine_index: usize) -> Option<Rc<Terms>> {
+        let node_id = NodeId(machine_index as u32);
+        let arbiter_set_id = self.members[member_index].state.roll_id();
+        let leadership = self.members[member_index].lead()?;
+        let promises = leadership.given_up.get(&node_id).cloned().unwrap_or_default();
+        let receipt = leadership.sessions.get(&machine_index)?.receipt.as_ref();
+        if receipt
+            .is_some_and(|receipt| receipt.roll == arbiter_set_id && receipt.given_up == promises)
+        {
             return None;
         }
-        let state = &self.members[at].state;
-        state.nodes.get(node).filter(|node| node.knows_arbiters())?;
-        state.terms(node, given_up).map(Rc::new)
+        let state = &self.members[member_index].state;
+        state.nodes.get(node_id).filter(|node| node.knows_arbiters())?;
+        state.terms(node_id, promises).map(Rc::new)
     }
 
-    /// An agent writes terms down. Its next hello has the receipt.
-    pub fn on_terms(&mut self, at: usize, told: &Terms) {
-        let machine = &mut self.machines[at];
+    /// Stores the terms that an agent has received. Its next hello carries the receipt.
+    pub fn on_terms(&mut self, machine_index: usize, received_terms: &Terms) {
+        let machine = &mut self.machines[machine_index];
         let Some(host) = &mut machine.agent else { return };
-        let kept = told.after(machine.terms.as_ref());
-        host.receipt = Some(told.receipt(&kept));
-        machine.terms = Some(kept);
+        let merged_terms = received_terms.after(machine.terms.as_ref());
+        host.receipt = Some(received_terms.receipt(&merged_terms));
+        machine.terms = Some(merged_terms);
     }
 
-    /// An agent without a lease asks its arbiters, now and then.
-    pub fn poll_arbiters(&mut self, at: usize) {
-        let machine = &mut self.machines[at];
+    /// Polls a node's arbiters, if the node has no valid lease and a poll is due.
+    pub fn poll_arbiters(&mut self, machine_index: usize) {
+        let machine = &mut self.machines[machine_index];
         let now_ms = machine.clock.now_ms(self.now_us);
         let (Some(host), Some(terms)) = (&mut machine.agent, &machine.terms) else { return };
-        let every_ms = host.holder.times().poll_ms();
-        let is_due = host.poll.as_ref().is_none_or(|poll| now_ms >= poll.sent_ms + every_ms);
+        let poll_interval_ms = host.holder.times().poll_ms();
+        let is_due =
+            host.poll.as_ref().is_none_or(|poll| now_ms >= poll.sent_ms + poll_interval_ms);
         if host.holder.may_start(now_ms) || !is_due {
             return;
         }
         let poll = Poll::new(terms, host.holder.lease(), now_ms);
-        let ask = Message::AskArbiter { question: poll.question, sent_ms: now_ms };
-        let arbiters: Vec<usize> = terms.arbiters.iter().map(|one| one.node.0 as usize).collect();
+        let query = Message::AskArbiter { question: poll.question, sent_ms: now_ms };
+        let arbiter_indexes: Vec<usize> =
+            terms.arbiters.iter().map(|arbiter| arbiter.node.0 as usize).collect();
         host.poll = Some(poll);
-        for arbiter in arbiters {
-            self.send(Party::Machine(at), Party::Machine(arbiter), ask.clone());
+        for arbiter_index in arbiter_indexes {
+            self.send(Party::Machine(machine_index), Party::Machine(arbiter_index), query.clone());
         }
     }
 
-    /// An arbiter is asked.
-    pub fn on_question(&mut self, at: usize, by: usize, question: Question, sent_ms: u64) {
-        let machine = &self.machines[at];
+    /// Handles another node's poll at an arbiter, which either vouches for that node or does not
+    /// answer.
+    pub fn on_question(
+        &mut self,
+        machine_index: usize,
+        sender_index: usize,
+        question: Question,
+        sent_at_ms: u64,
+    ) {
+        let machine = &self.machines[machine_index];
         let (Some(host), Some(terms)) = (&machine.agent, &machine.terms) else { return };
         let holds_lease = host.holder.may_start(machine.clock.now_ms(self.now_us));
-        if terms.vouches(NodeId(by as u32), question, holds_lease) {
-            self.send(Party::Machine(at), Party::Machine(by), Message::Vouch { sent_ms });
+        if terms.vouches(NodeId(sender_index as u32), question, holds_lease) {
+            self.send(
+                Party::Machine(machine_index),
+                Party::Machine(sender_index),
+                Message::Vouch { sent_ms: sent_at_ms },
+            );
         }
     }
 
-    /// An arbiter vouches.
-    pub fn on_vouch(&mut self, at: usize, by: usize, sent_ms: u64) {
-        let Some(host) = &mut self.machines[at].agent else { return };
-        let Some(poll) = host.poll.as_mut().filter(|poll| poll.sent_ms == sent_ms) else { return };
-        if poll.on_vouch(NodeId(by as u32)) {
+    /// Counts an arbiter's vouch, and extends the node's kill deadlines if that wins the poll.
+    pub fn on_vouch(&mut self, machine_index: usize, sender_index: usize, sent_at_ms: u64) {
+        let Some(host) = &mut self.machines[machine_index].agent else { return };
+        let Some(poll) = host.poll.as_mut().filter(|poll| poll.sent_ms == sent_at_ms) else {
+            return;
+        };
+        if poll.on_vouch(NodeId(sender_index as u32)) {
             host.holder.on_poll_won(poll);
-            let lease = host.holder.deadlines();
+            let deadlines = host.holder.deadlines();
             self.reached("arbiters vouched for a node");
-            self.hold_lease(at, lease);
+            self.hold_lease(machine_index, deadlines);
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Clients: each has one request under way, and asks again with the same id until it is answered.
+//! Simulated clients. Each has at most one request in flight, and retries it with the same request
+//! id until it is answered.
 
+use crate::clock::WALL_AT_BEGIN_MS;
 use crate::ground_truth::{Behaviour, JobTruth};
 use crate::message::{Event, Message, Party};
 use crate::rng::mix;
@@ -12,196 +14,221 @@ use yard_core::command::{
     Rejection, Reply,
 };
 
-/// Commands that a task takes from its submission to its end, roughly.
+/// The approximate number of commands from a task's submission to its terminal state.
 const COMMANDS_PER_TASK: u64 = 8;
 
-/// A client.
+/// A simulated client. The one at index 0 is the operator.
 #[derive(Debug)]
 pub struct Client {
-    /// As whom it asks. The first is the operator.
+    /// The user who sends the requests.
     pub user: PrincipalId,
-    /// What it asked and was not answered yet.
+    /// The request in flight.
     pub wish: Option<Wish>,
-    /// Rises with each thought, so that a timeout of an earlier one is ignored.
+    /// Incremented whenever the client's timer is set, so that earlier timers are ignored.
     pub nth: u64,
-    /// Number of its requests.
+    /// The number of distinct requests so far.
     made: u64,
+    /// The index of the coordinator that gets the next request.
     target: usize,
-    /// Whether it waits for an answer.
+    /// Whether the last transmission is still unanswered.
     waits: bool,
 }
 
-/// A request under way.
+/// A request in flight.
 #[derive(Clone, Debug)]
 pub struct Wish {
-    /// Its id.
+    /// The id, which all retries share.
     pub request: RequestId,
-    /// What.
+    /// The requested command.
     pub command: Rc<Command>,
+    /// How the job's tasks will behave, if the command is a submission.
     behaviour: Option<Behaviour>,
-    /// Whether it was answered before and is only asked again.
+    /// The first result, if the request was already answered and is repeated to test idempotency.
     pub again: Option<Result<Reply, Rejection>>,
 }
 
 impl Client {
-    /// A client of a user.
+    /// An idle client for the user with this principal id.
     #[must_use]
-    pub fn new(user: u32) -> Client {
-        Client { user: PrincipalId(user), wish: None, nth: 0, made: 0, target: 0, waits: false }
+    pub fn new(principal_id: u32) -> Client {
+        Client {
+            user: PrincipalId(principal_id),
+            wish: None,
+            nth: 0,
+            made: 0,
+            target: 0,
+            waits: false,
+        }
     }
 }
 
 impl World {
-    /// A client thinks of something, or has waited long enough.
-    pub fn on_client(&mut self, at: usize, nth: u64) {
-        if self.clients[at].nth != nth {
+    /// Handles a client's timer: sends a new request, or retries the pending one.
+    pub fn on_client(&mut self, client_index: usize, timer_generation: u64) {
+        if self.clients[client_index].nth != timer_generation {
             return;
         }
-        if self.clients[at].wish.is_none() {
-            let Some((command, behaviour)) = self.think(at) else {
+        if self.clients[client_index].wish.is_none() {
+            let Some((command, behaviour)) = self.think(client_index) else {
                 let wait_us = self.workload.pause_us();
-                return self.client_again(at, wait_us);
+                return self.client_again(client_index, wait_us);
             };
-            let client = &mut self.clients[at];
+            let client = &mut self.clients[client_index];
             client.made += 1;
-            let words = [self.scenario.seed, at as u64, client.made];
-            let id = u128::from(mix(&words)) << 64 | u128::from(mix(&[words[2], words[1], 9]));
-            let request = RequestId::from_u128(id);
+            let high_bits = mix(&[self.scenario.seed, client_index as u64, client.made]);
+            let salt = 9;
+            let low_bits = mix(&[client.made, client_index as u64, salt]);
+            let request = RequestId::from_u128(u128::from(high_bits) << 64 | u128::from(low_bits));
             self.requests.insert((Actor::User(client.user), request), command.clone());
             let command = Rc::new(command);
             client.wish = Some(Wish { request, command, behaviour, again: None });
-        } else if self.clients[at].waits {
-            self.clients[at].target = (self.clients[at].target + 1) % self.members.len();
+        } else if self.clients[client_index].waits {
+            let client = &mut self.clients[client_index];
+            client.target = (client.target + 1) % self.members.len();
         }
-        self.clients[at].waits = true;
-        self.ask(at);
+        self.clients[client_index].waits = true;
+        self.ask(client_index);
     }
 
-    fn client_again(&mut self, at: usize, wait_us: u64) {
-        self.clients[at].nth += 1;
-        let nth = self.clients[at].nth;
-        self.after(wait_us, Event::Client { client: at, nth });
+    fn client_again(&mut self, client_index: usize, wait_us: u64) {
+        self.clients[client_index].nth += 1;
+        let timer_generation = self.clients[client_index].nth;
+        self.after(wait_us, Event::Client { client: client_index, nth: timer_generation });
     }
 
-    fn ask(&mut self, at: usize) {
-        let client = &self.clients[at];
-        let Some(wish) = &client.wish else { return };
-        let request = wish.request;
-        let command = Rc::clone(&wish.command);
+    /// Sends a client's pending request, and starts its timeout.
+    fn ask(&mut self, client_index: usize) {
+        let client = &self.clients[client_index];
+        let Some(pending) = &client.wish else { return };
+        let request = pending.request;
+        let command = Rc::clone(&pending.command);
         let actor = Actor::User(client.user);
-        let to = Party::Member(client.target);
-        self.send(Party::Client(at), to, Message::Ask { request, actor, command });
-        let wait_us = self.workload.patience_us();
-        self.client_again(at, wait_us);
+        let recipient = Party::Member(client.target);
+        self.send(Party::Client(client_index), recipient, Message::Ask { request, actor, command });
+        let timeout_us = self.workload.patience_us();
+        self.client_again(client_index, timeout_us);
     }
 
-    /// An answer arrives.
+    /// Handles a coordinator's response. A `result` of `None` means that the request must be
+    /// retried.
     pub fn on_answer(
         &mut self,
-        at: usize,
+        client_index: usize,
         request: RequestId,
-        answer: Option<Result<Reply, Rejection>>,
-        hint: Option<usize>,
+        result: Option<Result<Reply, Rejection>>,
+        leader_hint: Option<usize>,
     ) {
-        let members = self.members.len();
-        let client = &mut self.clients[at];
-        let Some(wish) = client.wish.clone().filter(|wish| wish.request == request) else { return };
+        let member_count = self.members.len();
+        let client = &mut self.clients[client_index];
+        let Some(pending) = client.wish.clone().filter(|pending| pending.request == request) else {
+            return;
+        };
         client.waits = false;
-        if let Some(hint) = hint {
-            client.target = hint;
+        if let Some(leader_hint) = leader_hint {
+            client.target = leader_hint;
         }
-        let Some(answer) = answer else {
-            if hint.is_none() {
-                client.target = (client.target + 1) % members;
+        let Some(result) = result else {
+            if leader_hint.is_none() {
+                client.target = (client.target + 1) % member_count;
             }
             let wait_us = self.workload.pause_us() / 4;
-            return self.client_again(at, wait_us);
+            return self.client_again(client_index, wait_us);
         };
-        self.observe_answer(at, &wish, &answer);
+        self.observe_answer(client_index, &pending, &result);
         let wait_us = self.workload.pause_us();
-        self.client_again(at, wait_us);
+        self.client_again(client_index, wait_us);
         if let (Ok(Reply::Job(job)), Command::Job(JobCommand::Submit(submit))) =
-            (&answer, &*wish.command)
+            (&result, &*pending.command)
         {
-            let len = submit.plan.array.as_ref().map(|array| array.tasks.len);
-            if !self.known.iter().any(|(known, _)| known == job) {
-                self.known.push((*job, len));
+            let array_len = submit.plan.array.as_ref().map(|array| array.tasks.len);
+            if !self.known.iter().any(|(known_job, _)| known_job == job) {
+                self.known.push((*job, array_len));
             }
         }
-        let repeat = wish.again.is_none() && answer.is_ok() && self.workload.choose(20) == 0;
-        self.clients[at].wish = None;
-        if repeat {
+        let should_repeat =
+            pending.again.is_none() && result.is_ok() && self.workload.choose(20) == 0;
+        self.clients[client_index].wish = None;
+        if should_repeat {
             self.reached("answered request asked again");
-            self.clients[at].wish = Some(Wish { again: Some(answer), ..wish });
+            self.clients[client_index].wish = Some(Wish { again: Some(result), ..pending });
         }
     }
 
-    /// What a client wants next.
-    fn think(&mut self, at: usize) -> Option<(Command, Option<Behaviour>)> {
-        match (self.phase, at) {
-            (Phase::Busy, 0) => return Some((self.operate(), None)),
-            (Phase::Healing | Phase::Closing | Phase::Over, 0) => {
+    /// Chooses a client's next command, with the behavior of the job if it is a submission. `None`
+    /// if the client has nothing to request now.
+    fn think(&mut self, client_index: usize) -> Option<(Command, Option<Behaviour>)> {
+        let is_operator = client_index == 0;
+        match self.phase {
+            Phase::Busy if is_operator => return Some((self.operate(), None)),
+            Phase::Healing | Phase::Closing | Phase::Over if is_operator => {
                 return self.undo().map(|command| (command, None));
             }
-            (Phase::Healing, _) => return self.ask_for_more(),
+            Phase::Healing => return self.ask_for_more(),
             _ if self.has_enough() => return None,
             _ => {}
         }
-        let nth = self.requests.len() as u64;
-        let wall_ms = 1_800_000_000_000 + self.now_us / 1_000;
-        let known = std::mem::take(&mut self.known);
-        let mut submit = self.workload.submit(nth, wall_ms, &known);
-        self.add_progress(&mut submit.0.plan, &mut submit.1);
-        let submits = known.is_empty() || self.workload.choose(100) < 62;
-        let command = if submits {
-            let command = Command::Job(JobCommand::Submit(Box::new(submit.0)));
-            (command, Some(submit.1))
+        let request_number = self.requests.len() as u64;
+        let wall_ms = WALL_AT_BEGIN_MS + self.now_us / 1_000;
+        let known_jobs = std::mem::take(&mut self.known);
+        let (mut submit, mut behaviour) =
+            self.workload.submit(request_number, wall_ms, &known_jobs);
+        self.add_progress(&mut submit.plan, &mut behaviour);
+        let should_submit = known_jobs.is_empty() || self.workload.choose(100) < 62;
+        let choice = if should_submit {
+            (Command::Job(JobCommand::Submit(Box::new(submit))), Some(behaviour))
         } else {
-            let (job, len) = self.pick_job(&known);
-            (Command::Job(self.workload.change(job, len, submit)), None)
+            let (job, array_len) = self.pick_job(&known_jobs);
+            (Command::Job(self.workload.change(job, array_len, (submit, behaviour))), None)
         };
-        self.known = known;
-        Some(command)
+        self.known = known_jobs;
+        Some(choice)
     }
 
-    /// A job to be changed: one of the last, or one that holds machines now.
-    fn pick_job(&mut self, known: &[(JobId, Option<u32>)]) -> (JobId, Option<u32>) {
-        let state = self.latest_member().map(|at| &self.members[at].state);
-        let holding = state.into_iter().flat_map(|state| state.allocations.iter());
-        let holding: BTreeSet<JobId> = holding.map(|(_, one)| one.job).collect();
-        let busy: Vec<_> = known.iter().filter(|(job, _)| holding.contains(job)).collect();
-        if !busy.is_empty() && self.workload.choose(2) == 0 {
-            return *busy[self.workload.choose(busy.len() as u64) as usize];
+    /// Picks a job to change, with the length of its array: one that has an allocation, or one of
+    /// the 20 most recent.
+    fn pick_job(&mut self, known_jobs: &[(JobId, Option<u32>)]) -> (JobId, Option<u32>) {
+        let state = self.latest_member().map(|member_index| &self.members[member_index].state);
+        let allocations = state.into_iter().flat_map(|state| state.allocations.iter());
+        let allocated_ids: BTreeSet<JobId> =
+            allocations.map(|(_, allocation)| allocation.job).collect();
+        let allocated_jobs: Vec<_> =
+            known_jobs.iter().filter(|(job, _)| allocated_ids.contains(job)).collect();
+        if !allocated_jobs.is_empty() && self.workload.choose(2) == 0 {
+            return *allocated_jobs[self.workload.choose(allocated_jobs.len() as u64) as usize];
         }
-        let from = known.len().saturating_sub(20) as u64;
-        known[(from + self.workload.choose(known.len() as u64 - from)) as usize]
+        let recent_jobs = &known_jobs[known_jobs.len().saturating_sub(20)..];
+        recent_jobs[self.workload.choose(recent_jobs.len() as u64) as usize]
     }
 
-    /// Whether what clients asked for so far is likely to make as many commands as the run wants.
+    /// Whether the jobs submitted so far will probably produce the scenario's number of commands.
     fn has_enough(&self) -> bool {
-        let Some(at) = self.latest_member() else { return true };
-        let jobs = self.members[at].state.jobs.iter();
-        let open = jobs.filter(|(_, job)| !job.state.is_terminal()).map(|(_, job)| {
-            let counts = job.tasks.counts();
-            u64::from(job.tasks.range().len - counts.ended())
-        });
-        self.stats.commands + COMMANDS_PER_TASK * open.sum::<u64>() >= self.scenario.commands
+        let Some(member_index) = self.latest_member() else { return true };
+        let jobs = self.members[member_index].state.jobs.iter();
+        let unfinished_task_counts =
+            jobs.filter(|(_, job)| !job.state.is_terminal()).map(|(_, job)| {
+                let counts = job.tasks.counts();
+                u64::from(job.tasks.range().len - counts.ended())
+            });
+        let expected_commands = COMMANDS_PER_TASK * unfinished_task_counts.sum::<u64>();
+        self.stats.commands + expected_commands >= self.scenario.commands
     }
 
-    /// After the last fault clients go on asking, for work that stands behind all that waits, as
-    /// long as few tasks of it wait or run.
+    /// Builds a submission with the lowest priority, unless as many such jobs are unfinished as
+    /// there are machines. Clients keep submitting these after the last fault, to show that they do
+    /// not starve older jobs.
     fn ask_for_more(&mut self) -> Option<(Command, Option<Behaviour>)> {
         let jobs = self.members[self.latest_member()?].state.jobs.iter();
-        let new = jobs.filter(|(id, job)| *id >= self.first_after && !job.state.is_terminal());
-        if new.count() >= self.machines.len() {
+        let unfinished_new_jobs =
+            jobs.filter(|(id, job)| *id >= self.first_after && !job.state.is_terminal());
+        if unfinished_new_jobs.count() >= self.machines.len() {
             return None;
         }
         let (submit, behaviour) = self.workload.submit_behind(self.requests.len() as u64);
         Some((Command::Job(JobCommand::Submit(Box::new(submit))), Some(behaviour)))
     }
 
-    /// What an operator does on a busy day. What the cluster takes out of use by itself, it leaves
-    /// to the cluster.
+    /// Chooses a random operator command. It never uncordons a node that the cluster has cordoned:
+    /// the cluster must do that automatically.
     fn operate(&mut self) -> Command {
         if let Some(command) = self.release_disabled_users_job() {
             return command;
@@ -209,17 +236,24 @@ impl World {
         match self.workload.choose(11) {
             10 => self.workload.administer(self.requests.len() as u64),
             0..6 => {
-                let node = NodeId(self.workload.choose(self.machines.len() as u64) as u32);
-                let state = self.latest_member().map(|at| &self.members[at].state);
-                let known = state.and_then(|state| state.nodes.get(node));
-                self.workload.operate(node, known.is_some_and(|node| node.cordoned))
+                let node_id = NodeId(self.workload.choose(self.machines.len() as u64) as u32);
+                let state =
+                    self.latest_member().map(|member_index| &self.members[member_index].state);
+                let node_record = state.and_then(|state| state.nodes.get(node_id));
+                let is_cordoned = node_record.is_some_and(|node| node.cordoned);
+                self.workload.operate(node_id, is_cordoned)
             }
             6..8 => {
                 let queue = QueueId(1 + self.workload.choose(2) as u32);
-                let accepts = self.workload.choose(4) > 0;
-                let starts = self.workload.choose(3) > 0;
+                let accepts_jobs = self.workload.choose(4) > 0;
+                let starts_jobs = self.workload.choose(3) > 0;
                 let priority = self.workload.choose(3) as i32;
-                let change = QueueChange { accepts, starts, priority, ..QueueChange::default() };
+                let change = QueueChange {
+                    accepts: accepts_jobs,
+                    starts: starts_jobs,
+                    priority,
+                    ..QueueChange::default()
+                };
                 Command::Holder(Holder::SetQueue(queue, change))
             }
             _ => {
@@ -237,8 +271,9 @@ impl World {
         }
     }
 
-    /// Enables a disabled user who has held jobs, and then releases them. Held jobs count as open
-    /// work, so the clients would stop submitting and the cluster would be idle during the faults.
+    /// The next command that frees the held jobs of a disabled user: first enable the user, then
+    /// release each job. Held jobs count as unfinished work, so otherwise the clients would stop
+    /// submitting and the cluster would be idle during the faults.
     fn release_disabled_users_job(&self) -> Option<Command> {
         let state = &self.members[self.latest_member()?].state;
         let (id, job) = state.jobs.iter().find(|(_, job)| {
@@ -252,23 +287,23 @@ impl World {
         })
     }
 
-    /// After the last fault people undo what people have done, and nothing else: what the cluster
-    /// did by itself, it must undo by itself.
+    /// The next command that reverts a change by a user or the operator, for the time after the
+    /// last fault. The cluster must revert its own changes, such as cordons, automatically.
     fn undo(&mut self) -> Option<Command> {
-        let at = self.latest_member()?;
-        let state = &self.members[at].state;
+        let member_index = self.latest_member()?;
+        let state = &self.members[member_index].state;
         if let Some((user, _)) = state.principals.iter().find(|(_, user)| user.disabled) {
             return Some(Command::Access(Access::DisableUser { user, disabled: false }));
         }
         for (id, node) in state.nodes.iter() {
-            if let Some(held) = node.held_back.first() {
-                let gpu = held.gpu.to_string();
+            if let Some(drained_gpu) = node.held_back.first() {
+                let gpu = drained_gpu.gpu.to_string();
                 return Some(Command::Node(NodeCommand::UndrainGpu { node: id, gpu }));
             }
             if node.notice.is_some() {
                 return Some(Command::Node(NodeCommand::Notice { node: id, plan: None }));
             }
-            // This would end a cordon too.
+            // `Undrain` would also lift a cordon, so cordoned nodes are skipped.
             if node.drain.is_some() && !node.cordoned {
                 return Some(Command::Node(NodeCommand::Undrain(id)));
             }
@@ -292,22 +327,23 @@ impl World {
         None
     }
 
-    /// What a job was meant to be, as soon as it has an id.
+    /// Records a newly submitted job in the ground truth, with the behavior that its client chose.
     pub fn learn_job(
         &mut self,
         actor: Actor,
         request: RequestId,
         job: JobId,
-        plan: &yard_core::job::JobPlan,
+        compiled: &yard_core::job::JobPlan,
     ) {
         let client = self.clients.iter().find(|client| Actor::User(client.user) == actor);
-        let wish = client.and_then(|client| client.wish.as_ref());
-        let behaviour = wish.filter(|wish| wish.request == request).and_then(|w| w.behaviour);
+        let pending = client.and_then(|client| client.wish.as_ref());
+        let pending = pending.filter(|pending| pending.request == request);
+        let behaviour = pending.and_then(|pending| pending.behaviour);
         let behaviour = behaviour.unwrap_or(Behaviour {
             run_ms: (20, 200),
             permille: (0, 0, 0),
             misspelt: false,
         });
-        self.truth.jobs.entry(job).or_insert(JobTruth { plan: plan.clone(), behaviour });
+        self.truth.jobs.entry(job).or_insert(JobTruth { plan: compiled.clone(), behaviour });
     }
 }

@@ -1,7 +1,8 @@
-//! Clocks of machines: a boot clock with an error of rate, and a wall clock that may be anything.
+//! The clocks of a simulated host: a boot clock that drifts, and a wall clock with an arbitrary
+//! offset.
 //!
-//! True time is in microseconds since the begin of the run and is seen by nobody within the
-//! simulated system.
+//! *True time* is the simulator's own time, in microseconds since the start of the run. The
+//! simulated code never sees it.
 
 /// True time in microseconds.
 pub type Us = u64;
@@ -11,28 +12,28 @@ pub const MS: Us = 1_000;
 /// One second of true time.
 pub const SECOND: Us = 1_000_000;
 
-/// What the wall clocks of healthy machines show when a run begins: 2027-01-15 08:00 UTC.
-const WALL_AT_BEGIN_MS: u64 = 1_800_000_000_000;
+/// The correct wall-clock time at the start of a run: 2027-01-15 08:00 UTC.
+pub(crate) const WALL_AT_BEGIN_MS: u64 = 1_800_000_000_000;
 
-/// The clocks of one machine.
+/// The clocks of one machine or coordinator.
 #[derive(Clone, Debug)]
 pub struct Clock {
-    /// When the machine booted.
+    /// When the host booted.
     booted_us: Us,
-    /// Error of the rate in parts per million; positive: fast.
+    /// The drift of the boot clock in parts per million. A positive value makes it fast.
     drift_ppm: i64,
-    /// By how much the wall clock is wrong.
+    /// The offset of the wall clock from the correct time.
     wall_error_ms: i64,
 }
 
 impl Clock {
-    /// The clock of a machine that boots now.
+    /// The clocks of a host that boots at `booted_at_us`.
     #[must_use]
-    pub fn new(booted_us: Us, drift_ppm: i64) -> Clock {
-        Clock { booted_us, drift_ppm, wall_error_ms: 0 }
+    pub fn new(booted_at_us: Us, drift_ppm: i64) -> Clock {
+        Clock { booted_us: booted_at_us, drift_ppm, wall_error_ms: 0 }
     }
 
-    /// The machine boots again; its wall clock stays wrong.
+    /// Restarts the boot clock. The wall clock keeps its error.
     pub fn boot(&mut self, now_us: Us) {
         self.booted_us = now_us;
     }
@@ -42,6 +43,7 @@ impl Clock {
         self.wall_error_ms = error_ms;
     }
 
+    /// The microseconds that the boot clock counts per second of true time.
     fn rate(&self) -> u128 {
         (1_000_000 + self.drift_ppm) as u128
     }
@@ -49,15 +51,15 @@ impl Clock {
     /// The boot clock in milliseconds. It starts at 1,000, so that 0 is always in the past.
     #[must_use]
     pub fn now_ms(&self, now_us: Us) -> u64 {
-        let since_us = u128::from(now_us.saturating_sub(self.booted_us));
-        1_000 + (since_us * self.rate() / 1_000_000_000) as u64
+        let uptime_us = u128::from(now_us.saturating_sub(self.booted_us));
+        1_000 + (uptime_us * self.rate() / 1_000_000_000) as u64
     }
 
-    /// The first moment at which the boot clock shows this.
+    /// The earliest true time at which the boot clock reads `reading_ms`.
     #[must_use]
-    pub fn moment(&self, at_ms: u64) -> Us {
-        let since = u128::from(at_ms.saturating_sub(1_000)) * 1_000_000_000;
-        self.booted_us.saturating_add(since.div_ceil(self.rate()) as u64)
+    pub fn moment(&self, reading_ms: u64) -> Us {
+        let scaled_uptime = u128::from(reading_ms.saturating_sub(1_000)) * 1_000_000_000;
+        self.booted_us.saturating_add(scaled_uptime.div_ceil(self.rate()) as u64)
     }
 
     /// The wall clock in milliseconds since 1970.
@@ -73,12 +75,12 @@ mod tests {
 
     #[test]
     fn a_moment_is_the_first_one_that_shows_the_time() {
-        for drift in [-1_000, -3, 0, 7, 1_000] {
-            let clock = Clock::new(5_000_000, drift);
-            for at_ms in [1_001, 1_777, 50_000, 3_600_000] {
-                let moment = clock.moment(at_ms);
-                assert!(clock.now_ms(moment) >= at_ms, "{drift} {at_ms}");
-                assert!(clock.now_ms(moment - 1) < at_ms, "{drift} {at_ms}");
+        for drift_ppm in [-1_000, -3, 0, 7, 1_000] {
+            let clock = Clock::new(5_000_000, drift_ppm);
+            for reading_ms in [1_001, 1_777, 50_000, 3_600_000] {
+                let true_time_us = clock.moment(reading_ms);
+                assert!(clock.now_ms(true_time_us) >= reading_ms, "{drift_ppm} {reading_ms}");
+                assert!(clock.now_ms(true_time_us - 1) < reading_ms, "{drift_ppm} {reading_ms}");
             }
         }
     }

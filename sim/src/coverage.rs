@@ -1,9 +1,10 @@
-//! Coverage points: feared states that a run must have reached. A test that never gets there proves
-//! nothing.
+//! Coverage points: risky situations that the seeds must reach. Passing seeds prove nothing about a
+//! situation that never occurred in them.
 
 use std::collections::BTreeMap;
 
-/// Every point, by name. [`Coverage::missing`] says which ones a run must reach.
+/// The names of all coverage points. [`Coverage::missing_points`] decides which ones a set of seeds
+/// must reach.
 pub const POINTS: &[&str] = &[
     "agent came back from maintenance",
     "agent died between writing and starting",
@@ -59,8 +60,8 @@ pub const POINTS: &[&str] = &[
     "wall clock jumped",
 ];
 
-/// What users do every day, and what must have met work that was given out and had not started in
-/// a third of the runs at least.
+/// The points that more than a third of the seeds must reach: everyday commands that affect work
+/// that is already placed.
 pub const COMMON: &[&str] = &[
     "hold met what had not started",
     "drain met what had not started",
@@ -69,22 +70,22 @@ pub const COMMON: &[&str] = &[
     "fewer tasks at a time than ran",
 ];
 
-/// Points that the first [`CI_SEEDS`] seeds do not reach. Keep this list short: CI does not cover
-/// them.
+/// Points that the first [`CI_SEED_COUNT`] seeds do not reach. Keep this list short: CI does not
+/// cover them.
 pub const RARE: &[&str] = &[];
 
 /// CI runs the seeds from 1 to this number. They must reach every point that is not [`RARE`].
 pub const CI_SEEDS: u64 = 400;
 
-/// Any run of this many seeds must reach every point.
+/// Any set of this many seeds must reach every point.
 pub const FULL_SEEDS: u64 = 1_000;
 
-/// In how many runs each point was reached.
+/// The number of runs that reached each point. A run is the simulation of one seed.
 #[derive(Clone, Debug, Default)]
 pub struct Coverage(BTreeMap<&'static str, u64>);
 
 impl Coverage {
-    /// Notes a point, in the coverage of one run.
+    /// Marks a point as reached. Call it only on the coverage of a single run.
     ///
     /// # Panics
     /// If the point is not listed.
@@ -94,34 +95,35 @@ impl Coverage {
         }
     }
 
-    /// In how many runs.
+    /// The number of runs that reached a point.
     #[must_use]
     pub fn count(&self, point: &str) -> u64 {
         self.0.get(point).copied().unwrap_or(0)
     }
 
-    /// Adds another run.
+    /// Adds the coverage of other runs.
     pub fn add(&mut self, other: &Coverage) {
-        for (point, runs) in &other.0 {
-            *self.0.entry(point).or_default() += runs;
+        for (point, run_count) in &other.0 {
+            *self.0.entry(point).or_default() += run_count;
         }
     }
 
-    /// The points that a run of these seeds must reach, and reached never or too rarely.
+    /// The points that these seeds must reach, but reached never or too rarely.
     #[must_use]
     pub fn missing(&self, seeds: &[u64]) -> Vec<&'static str> {
-        let runs = seeds.len() as u64;
+        let run_count = seeds.len() as u64;
         // A few hundred other seeds may miss a point by chance.
         let has_ci_seeds = (1..=CI_SEEDS).all(|seed| seeds.contains(&seed));
-        let required = |point: &str| runs >= FULL_SEEDS || has_ci_seeds && !RARE.contains(&point);
-        let enough = |point: &str| {
+        let is_required =
+            |point: &str| run_count >= FULL_SEEDS || has_ci_seeds && !RARE.contains(&point);
+        let is_covered = |point: &str| {
             if COMMON.contains(&point) {
-                3 * self.count(point) > runs
+                3 * self.count(point) > run_count
             } else {
                 self.count(point) > 0
             }
         };
-        POINTS.iter().copied().filter(|point| required(point) && !enough(point)).collect()
+        POINTS.iter().copied().filter(|point| is_required(point) && !is_covered(point)).collect()
     }
 }
 
@@ -131,19 +133,22 @@ mod tests {
 
     #[test]
     fn the_gate_applies_to_the_ci_seeds_and_to_long_runs() {
-        let missing = |first: u64, count: u64| {
-            Coverage::default().missing(&(first..first + count).collect::<Vec<_>>()).len()
+        let missing_count = |first_seed: u64, seed_count: u64| {
+            Coverage::default()
+                .missing(&(first_seed..first_seed + seed_count).collect::<Vec<_>>())
+                .len()
         };
-        assert_eq!(missing(1, CI_SEEDS), POINTS.len() - RARE.len());
-        assert_eq!(missing(5_000, FULL_SEEDS), POINTS.len());
-        assert_eq!((missing(1, CI_SEEDS - 1), missing(5_000, CI_SEEDS)), (0, 0));
+        assert_eq!(missing_count(1, CI_SEEDS), POINTS.len() - RARE.len());
+        assert_eq!(missing_count(5_000, FULL_SEEDS), POINTS.len());
+        assert_eq!((missing_count(1, CI_SEEDS - 1), missing_count(5_000, CI_SEEDS)), (0, 0));
     }
 
     #[test]
     fn common_points_need_more_than_a_third_of_the_seeds() {
         let seeds: Vec<u64> = (1..=CI_SEEDS).collect();
-        let all = |runs| Coverage(POINTS.iter().map(|point| (*point, runs)).collect());
-        assert_eq!(all(CI_SEEDS / 3).missing(&seeds).len(), COMMON.len());
-        assert!(all(CI_SEEDS / 3 + 1).missing(&seeds).is_empty());
+        let coverage_with =
+            |run_count| Coverage(POINTS.iter().map(|point| (*point, run_count)).collect());
+        assert_eq!(coverage_with(CI_SEEDS / 3).missing(&seeds).len(), COMMON.len());
+        assert!(coverage_with(CI_SEEDS / 3 + 1).missing(&seeds).is_empty());
     }
 }

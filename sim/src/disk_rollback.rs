@@ -1,5 +1,6 @@
-//! Rollback of a machine's disk to an earlier time: a restored backup, a volume of a container, a
-//! snapshot of a virtual disk. Nothing runs there meanwhile, and the kernel goes on.
+//! A fault: a machine's disk is rolled back to an earlier state, as by restoring a backup, a
+//! container's volume or a virtual disk's snapshot. All processes are killed for it, but the
+//! machine does not reboot.
 
 use crate::machine::Power;
 use crate::machine_faults::Kind;
@@ -7,61 +8,65 @@ use crate::world::World;
 use yard_common::id::{BootId, Sequence};
 use yard_core::agent::PersistentState;
 
-/// One of so many writes of an agent is copied.
+/// On average, the disk is copied after one in this many of an agent's writes.
 const COPY_ONE_OF: u64 = 40;
 
 impl World {
-    /// Now and then somebody copies what an agent has on disk. It has written what it is about to
-    /// do, and not done it.
-    pub fn keep_copy(&mut self, at: usize) {
+    /// Occasionally copies an agent's disk for a later rollback. The copy is taken after the agent
+    /// has recorded its next actions, and before it performs them.
+    pub fn keep_copy(&mut self, machine_index: usize) {
         if self.rng_faults.below(COPY_ONE_OF) == 0 {
-            let machine = &mut self.machines[at];
+            let machine = &mut self.machines[machine_index];
             machine.copy = Some(machine.disk.clone());
         }
     }
 
-    /// The copy takes the place of what is there. Not while the agent has something to tell: what
-    /// nobody has heard nobody can know once it is gone. Nor if it has told nothing since: then it
-    /// has done nothing, and obeys the last sets once more.
-    pub fn put_back(&mut self, at: usize) {
-        let machine = &self.machines[at];
-        let is_told = machine.disk.outbox.is_empty()
+    /// Replaces an agent's disk with its earlier copy. Does nothing in two cases:
+    ///
+    /// - The agent has unreported information. A rollback would destroy it, and no code could
+    ///   detect that.
+    /// - The agent has created no report since the copy. It has then done nothing, and would only
+    ///   obey the same desired sets again.
+    pub fn put_back(&mut self, machine_index: usize) {
+        let machine = &self.machines[machine_index];
+        let has_reported_everything = machine.disk.outbox.is_empty()
             && machine.shims.iter().all(|(id, shim)| {
-                let known = machine.disk.records.get(id);
-                known.is_some_and(|record| record.started == shim.started)
+                let record = machine.disk.records.get(id);
+                record.is_some_and(|record| record.started == shim.started)
             });
-        let usable = is_told && machine.power == Power::On;
-        let copy = machine.copy.clone().filter(|copy| usable && copy.last < machine.disk.last);
+        let may_roll_back = has_reported_everything && machine.power == Power::On;
+        let copy =
+            machine.copy.clone().filter(|copy| may_roll_back && copy.last < machine.disk.last);
         let Some(copy) = copy else { return };
-        self.note(|_| format!("the disk of machine {at} is put back"));
-        self.crash_agent(at);
-        self.end_everything(at);
-        let machine = &mut self.machines[at];
+        self.note(|_| format!("the disk of machine {machine_index} is put back"));
+        self.crash_agent(machine_index);
+        self.end_everything(machine_index);
+        let machine = &mut self.machines[machine_index];
         machine.noted.clear();
         machine.disk = copy;
     }
 
-    /// The agent has found out, and begins without memory.
-    pub fn begin_anew(&mut self, at: usize, heard: Sequence) {
+    /// Restarts an agent with an empty state, after it has detected that its disk was rolled back.
+    pub fn begin_anew(&mut self, machine_index: usize, last_committed_report: Sequence) {
         self.reached("agent found its disk older than the truth");
-        self.delay_hello(at);
-        self.machines[at].agent = None;
-        self.end_everything(at);
-        let machine = &mut self.machines[at];
+        self.delay_hello(machine_index);
+        self.machines[machine_index].agent = None;
+        self.end_everything(machine_index);
+        let machine = &mut self.machines[machine_index];
         machine.begun_anew += 1;
         machine.noted.clear();
         let boot = BootId::from_u128(u128::from(machine.boot));
-        machine.disk = PersistentState::new(boot, machine.disk.fence, heard);
-        self.start_agent(at);
+        machine.disk = PersistentState::new(boot, machine.disk.fence, last_committed_report);
+        self.start_agent(machine_index);
     }
 
-    /// No process of the machine is left, and no record of any shim.
-    fn end_everything(&mut self, at: usize) {
-        self.truth.hit(at, Kind::Boot);
-        let ids: Vec<_> = self.machines[at].shims.keys().copied().collect();
-        for id in ids {
-            self.end_processes(at, id, None);
+    /// Kills the processes of all assignments on a machine, and removes all shim records.
+    fn end_everything(&mut self, machine_index: usize) {
+        self.truth.hit(machine_index, Kind::Boot);
+        let assignment_ids: Vec<_> = self.machines[machine_index].shims.keys().copied().collect();
+        for id in assignment_ids {
+            self.end_processes(machine_index, id, None);
         }
-        self.machines[at].shims.clear();
+        self.machines[machine_index].shims.clear();
     }
 }

@@ -1,10 +1,10 @@
-//! The event queue: a heap with one total order, so that a run is the same every time.
+//! The event queue: a heap with a total order, which makes runs deterministic.
 
 use crate::clock::Us;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
-/// Events by time; those of one moment in the order in which they were entered.
+/// Events ordered by time. Simultaneous events keep their insertion order.
 #[derive(Debug)]
 pub struct EventQueue<E> {
     heap: BinaryHeap<Reverse<Entry<E>>>,
@@ -25,13 +25,13 @@ impl<E> Default for EventQueue<E> {
 }
 
 impl<E> EventQueue<E> {
-    /// Enters an event.
-    pub fn at(&mut self, at_us: Us, event: E) {
+    /// Schedules an event for a true time.
+    pub fn at(&mut self, due_at_us: Us, event: E) {
         self.entered += 1;
-        self.heap.push(Reverse(Entry { at_us, nth: self.entered, event }));
+        self.heap.push(Reverse(Entry { at_us: due_at_us, nth: self.entered, event }));
     }
 
-    /// Takes the next event.
+    /// Removes the earliest event, and returns it with its time.
     pub fn pop(&mut self) -> Option<(Us, E)> {
         self.heap.pop().map(|Reverse(entry)| (entry.at_us, entry.event))
     }
@@ -70,10 +70,10 @@ mod tests {
     #[test]
     fn events_come_by_time_and_then_in_the_order_of_entry() {
         let mut event_queue = EventQueue::default();
-        for (at_us, name) in [(5, "b"), (1, "a"), (5, "c")] {
-            event_queue.at(at_us, name);
+        for (due_at_us, name) in [(5, "b"), (1, "a"), (5, "c")] {
+            event_queue.at(due_at_us, name);
         }
-        let order: Vec<_> = std::iter::from_fn(|| event_queue.pop()).collect();
-        assert_eq!(order, [(1, "a"), (5, "b"), (5, "c")]);
+        let popped_events: Vec<_> = std::iter::from_fn(|| event_queue.pop()).collect();
+        assert_eq!(popped_events, [(1, "a"), (5, "b"), (5, "c")]);
     }
 }

@@ -1,74 +1,79 @@
-//! Fault injection: what breaks, when, and for how long. Each seed draws some kinds of faults and
-//! leaves the others out, so that rare combinations come up (swarm testing: Groce et al. 2012).
+//! Fault injection: which component fails, when, and for how long. Each seed enables a random
+//! subset of the fault kinds, so that rare combinations occur (swarm testing: Groce et al. 2012).
 
 use crate::clock::{MS, Us};
 use crate::inventory::Change;
 use crate::machine::Power;
 use crate::member::{Member, Role, Stop};
 use crate::message::{Event, Fault, Message, Party};
+use crate::net::NORMAL_DELAY_RANGE_US;
 use crate::scenario::VOTERS_LEAST;
 use crate::world::{Phase, World};
+
+/// The longest partition that keeps two rival candidates apart.
+const RIVAL_PARTITION_MS_MAX: u64 = 800;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A member dies, its page cache lives.
+    /// A coordinator's process crashes. Its page cache survives.
     MemberCrash,
-    /// A member loses its power.
+    /// A coordinator loses power, and with it unflushed writes.
     MemberPower,
-    /// A member is cut off from everybody.
+    /// A coordinator is partitioned from all other parties.
     MemberCut,
-    /// A direction of one link is cut.
+    /// One direction of one of a coordinator's links is blocked.
     OneWay,
-    /// The link between a machine and whoever leads is cut for long, in one direction or both.
+    /// The link between a machine and the leader is blocked for a long time, in one or both
+    /// directions.
     Link,
-    /// A machine reaches one member alone, for long.
+    /// A machine reaches only one coordinator, for a long time.
     OneLink,
-    /// Parties fall into two halves.
+    /// The network splits into two random halves.
     Halves,
-    /// One machine is cut off from members.
+    /// One machine is partitioned from some or all coordinators.
     MachineCut,
-    /// Many machines are cut off at once.
+    /// Many machines are partitioned from the coordinators together.
     MassCut,
-    /// Messages are lost, late and repeated.
+    /// Messages are dropped, delayed and duplicated.
     Storm,
-    /// A disk becomes slow.
+    /// A coordinator's disk becomes slow.
     SlowDisk,
-    /// A flush of a member fails.
+    /// A coordinator's next flush fails.
     DiskFails,
-    /// Two members campaign at the same time.
+    /// Two coordinators start an election at almost the same time.
     Campaigns,
-    /// An agent dies.
+    /// An agent crashes immediately.
     AgentCrash,
-    /// An agent dies between two actions.
+    /// An agent crashes between two of its next actions.
     AgentCrashSoon,
-    /// A flush of an agent fails.
+    /// An agent's next flush fails.
     AgentDiskFails,
-    /// An agent stops on purpose.
+    /// An agent stops for maintenance.
     AgentLeave,
-    /// A machine loses its power.
+    /// A machine loses power.
     MachinePower,
-    /// The disk of a machine is put back to an earlier time.
+    /// A machine's disk is rolled back to an earlier state.
     PutBack,
-    /// A machine stands still.
+    /// A machine is paused, like a suspended VM.
     Freeze,
-    /// A shim dies.
+    /// A shim crashes.
     ShimCrash,
-    /// A wall clock jumps.
+    /// A coordinator's wall clock jumps.
     WallJump,
-    /// A member is replaced.
+    /// A spare coordinator replaces an existing one.
     Replace,
-    /// A member writes a snapshot and drops its log.
+    /// A coordinator writes a snapshot and compacts its log.
     Compact,
-    /// A machine has less than before, or more.
+    /// A machine's resources shrink or grow.
     Change,
-    /// Nothing can be prepared on a machine for a while.
+    /// A machine starts failing every preparation, or recovers if it already does.
     BadMachine,
-    /// All members are gone at once.
+    /// All coordinators stop at the same time.
     Blackout,
 }
 
-/// All kinds.
+/// Every kind of fault. The order affects which kinds a seed draws.
 pub const KINDS: [Kind; 27] = [
     Kind::MemberCrash,
     Kind::MemberPower,
@@ -100,7 +105,7 @@ pub const KINDS: [Kind; 27] = [
 ];
 
 impl World {
-    /// Something breaks or heals.
+    /// Injects the next fault, or performs a scheduled recovery or follow-up of an earlier one.
     pub fn on_fault(&mut self, fault: Fault) {
         match fault {
             Fault::Next => {
@@ -113,62 +118,79 @@ impl World {
                     self.after(wait_us, Event::Fault(Fault::Next));
                 }
             }
-            Fault::Mend(number) => self.net.mend(number),
-            Fault::MemberUp(at) => self.start_member(at),
-            Fault::MachineUp(at) => self.boot_machine(at),
-            Fault::Thaw(at) => self.thaw(at),
-            Fault::AgentUp(at) => self.start_agent(at),
-            Fault::Campaign(at) => {
+            Fault::Mend(partition_id) => self.net.mend(partition_id),
+            Fault::MemberUp(member_index) => self.start_member(member_index),
+            Fault::MachineUp(machine_index) => self.boot_machine(machine_index),
+            Fault::Thaw(machine_index) => self.thaw(machine_index),
+            Fault::AgentUp(machine_index) => self.start_agent(machine_index),
+            Fault::Campaign(member_index) => {
                 self.rivals = None;
-                self.campaign(at);
+                self.campaign(member_index);
             }
-            Fault::DiskFast(at) => self.members[at].disk_factor = 1,
+            Fault::DiskFast(member_index) => self.members[member_index].disk_factor = 1,
             Fault::LeaveOver => {}
             Fault::Calm => {
-                (self.net.loss, self.net.repeat) = (0, 0);
-                self.net.delay_us = (200, 2 * MS);
+                self.net.loss = 0;
+                self.net.repeat = 0;
+                self.net.delay_us = NORMAL_DELAY_RANGE_US;
             }
         }
     }
 
-    fn lasting_us(&mut self, least_ms: u64, most_ms: u64) -> Us {
-        self.rng_faults.magnitude(least_ms, most_ms) * MS
+    fn lasting_us(&mut self, min_ms: u64, max_ms: u64) -> Us {
+        self.rng_faults.magnitude(min_ms, max_ms) * MS
     }
 
     /// Lets the rival of a new leader campaign before the voters receive that leader's first entry.
     /// Only then can both win the same term, and chance alone rarely hits that moment.
-    pub fn start_rival_of(&mut self, winner: usize) {
-        let Some((_, rival)) = self.rivals.take_if(|(first, _)| *first == winner) else { return };
+    pub fn start_rival_of(&mut self, winner_index: usize) {
+        let Some((_, rival_index)) =
+            self.rivals.take_if(|(candidate_index, _)| *candidate_index == winner_index)
+        else {
+            return;
+        };
         if self.phase == Phase::Busy {
-            let others = (0..self.members.len()).filter(|at| *at != winner).map(Party::Member);
-            self.cut_for(both_ways(Party::Member(winner), others), 800);
-            self.campaign(rival);
+            let other_members =
+                (0..self.members.len()).filter(|index| *index != winner_index).map(Party::Member);
+            self.cut_for(
+                both_ways(Party::Member(winner_index), other_members),
+                RIVAL_PARTITION_MS_MAX,
+            );
+            self.campaign(rival_index);
         }
     }
 
-    fn cut_for(&mut self, links: Vec<(Party, Party)>, most_ms: u64) {
+    /// Blocks the directed links for a random time of up to `duration_ms_max`.
+    fn cut_for(&mut self, links: Vec<(Party, Party)>, duration_ms_max: u64) {
         for (from, to) in &links {
             for party in [from, to] {
-                if let Party::Machine(at) = party {
-                    self.truth.broke(*at, self.now_us);
+                if let Party::Machine(machine_index) = party {
+                    self.truth.broke(*machine_index, self.now_us);
                 }
             }
         }
-        let number = self.net.cut(links);
-        let wait_us = self.lasting_us(200, most_ms);
-        self.after(wait_us, Event::Fault(Fault::Mend(number)));
+        let partition_id = self.net.cut(links);
+        let wait_us = self.lasting_us(200, duration_ms_max);
+        self.after(wait_us, Event::Fault(Fault::Mend(partition_id)));
     }
 
+    /// Picks a coordinator, preferring the leader.
     fn some_member(&mut self) -> usize {
-        let leader = self.members.iter().position(Member::leads_now);
-        let any = self.rng_faults.below(self.members.len() as u64) as usize;
-        if self.rng_faults.chance(500) { leader.unwrap_or(any) } else { any }
+        let leader_index = self.members.iter().position(Member::leads_now);
+        let random_index = self.rng_faults.below(self.members.len() as u64) as usize;
+        if self.rng_faults.chance(500) {
+            leader_index.unwrap_or(random_index)
+        } else {
+            random_index
+        }
     }
 
+    /// Picks a machine, preferring those on which ranks are running.
     fn some_machine(&mut self) -> usize {
-        let busy: Vec<usize> = self.truth.running().map(|run| run.machine).collect();
-        if !busy.is_empty() && self.rng_faults.chance(600) {
-            return self.rng_faults.pick(&busy);
+        let busy_machines: Vec<usize> =
+            self.truth.running().map(|execution| execution.machine).collect();
+        if !busy_machines.is_empty() && self.rng_faults.chance(600) {
+            return self.rng_faults.pick(&busy_machines);
         }
         self.rng_faults.below(self.machines.len() as u64) as usize
     }
@@ -176,92 +198,113 @@ impl World {
     // One arm for each kind of fault.
     #[allow(clippy::too_many_lines)]
     fn inject(&mut self, kind: Kind) {
-        let long_ms = self.scenario.outage_ms;
+        let outage_ms = self.scenario.outage_ms;
         match kind {
             Kind::MemberCrash | Kind::MemberPower => {
-                let at = self.some_member();
-                let power = kind == Kind::MemberPower;
-                self.take_member_down(at, if power { Stop::Power } else { Stop::Crash });
+                let member_index = self.some_member();
+                let is_power_loss = kind == Kind::MemberPower;
+                self.take_member_down(
+                    member_index,
+                    if is_power_loss { Stop::Power } else { Stop::Crash },
+                );
             }
             Kind::Blackout => {
-                let why = if self.rng_faults.chance(300) { Stop::Power } else { Stop::Crash };
-                let wait_us = self.lasting_us(100, long_ms);
-                for at in 0..self.members.len() {
-                    self.take_member_down_for(at, why, wait_us);
+                let stop_cause =
+                    if self.rng_faults.chance(300) { Stop::Power } else { Stop::Crash };
+                let wait_us = self.lasting_us(100, outage_ms);
+                for member_index in 0..self.members.len() {
+                    self.take_member_down_for(member_index, stop_cause, wait_us);
                 }
             }
             Kind::MemberCut => {
-                let at = self.some_member();
-                let others = self.parties().into_iter().filter(|party| *party != Party::Member(at));
-                let links = both_ways(Party::Member(at), others);
-                self.cut_for(links, long_ms);
+                let member_index = self.some_member();
+                let other_parties = self
+                    .parties()
+                    .into_iter()
+                    .filter(|party| *party != Party::Member(member_index));
+                let links = both_ways(Party::Member(member_index), other_parties);
+                self.cut_for(links, outage_ms);
             }
             Kind::OneWay => {
-                let from = Party::Member(self.some_member());
-                let all = self.parties();
-                let to = self.rng_faults.pick(&all);
-                let link = if self.rng_faults.chance(500) { (from, to) } else { (to, from) };
-                self.cut_for(vec![link], long_ms);
+                let member = Party::Member(self.some_member());
+                let parties = self.parties();
+                let peer = self.rng_faults.pick(&parties);
+                let link =
+                    if self.rng_faults.chance(500) { (member, peer) } else { (peer, member) };
+                self.cut_for(vec![link], outage_ms);
             }
             Kind::Link => {
-                let leader = self.members.iter().position(Member::leads_now).unwrap_or(0);
-                let one = Party::Member(leader);
-                let other = Party::Machine(self.some_machine());
-                let (first, end) = self.rng_faults.pick(&[(0, 1), (1, 2), (0, 2)]);
-                let links = [(one, other), (other, one)][first..end].to_vec();
-                let number = self.net.cut(links);
-                let wait_us = self.rng_faults.between(long_ms / 2, long_ms) * MS;
-                self.after(wait_us, Event::Fault(Fault::Mend(number)));
+                let leader_index = self.members.iter().position(Member::leads_now).unwrap_or(0);
+                let leader = Party::Member(leader_index);
+                let machine = Party::Machine(self.some_machine());
+                let from_leader = (leader, machine);
+                let to_leader = (machine, leader);
+                let choices: [&[_]; 3] = [&[from_leader], &[to_leader], &[from_leader, to_leader]];
+                let links = self.rng_faults.pick(&choices).to_vec();
+                let partition_id = self.net.cut(links);
+                let wait_us = self.rng_faults.between(outage_ms / 2, outage_ms) * MS;
+                self.after(wait_us, Event::Fault(Fault::Mend(partition_id)));
             }
             Kind::OneLink => {
-                let at = self.some_machine();
-                let only = self.some_member();
-                let others = (0..self.members.len()).filter(|member| *member != only);
-                let links = both_ways(Party::Machine(at), others.map(Party::Member));
-                let number = self.net.cut(links);
-                let wait_us = self.rng_faults.between(long_ms / 2, long_ms) * MS;
-                self.after(wait_us, Event::Fault(Fault::Mend(number)));
+                let machine_index = self.some_machine();
+                let reachable_index = self.some_member();
+                let unreachable_members =
+                    (0..self.members.len()).filter(|index| *index != reachable_index);
+                let links = both_ways(
+                    Party::Machine(machine_index),
+                    unreachable_members.map(Party::Member),
+                );
+                let partition_id = self.net.cut(links);
+                let wait_us = self.rng_faults.between(outage_ms / 2, outage_ms) * MS;
+                self.after(wait_us, Event::Fault(Fault::Mend(partition_id)));
             }
             Kind::Halves => {
-                let mut one = Vec::new();
-                let mut two = Vec::new();
+                let mut first_half = Vec::new();
+                let mut second_half = Vec::new();
                 for party in self.parties() {
-                    if self.rng_faults.chance(500) { one.push(party) } else { two.push(party) }
+                    if self.rng_faults.chance(500) {
+                        first_half.push(party)
+                    } else {
+                        second_half.push(party)
+                    }
                 }
-                let links = one.into_iter().flat_map(|a| both_ways(a, two.iter().copied()));
+                let links = first_half
+                    .into_iter()
+                    .flat_map(|party| both_ways(party, second_half.iter().copied()));
                 let links = links.collect();
-                self.cut_for(links, long_ms / 4);
+                self.cut_for(links, outage_ms / 4);
             }
             Kind::MachineCut => {
-                let at = self.some_machine();
-                let some =
-                    self.rng_faults.chance(if self.scenario.lease_trouble { 800 } else { 300 });
+                let machine_index = self.some_machine();
+                let partial_permille = if self.scenario.lease_trouble { 800 } else { 300 };
+                let is_partial = self.rng_faults.chance(partial_permille);
                 let members = (0..self.members.len()).map(Party::Member);
                 let members: Vec<_> =
-                    members.filter(|_| !some || self.rng_faults.chance(600)).collect();
-                let links = both_ways(Party::Machine(at), members.into_iter());
-                self.truth.broke_alone(at, self.now_us);
+                    members.filter(|_| !is_partial || self.rng_faults.chance(600)).collect();
+                let links = both_ways(Party::Machine(machine_index), members.into_iter());
+                self.truth.broke_alone(machine_index, self.now_us);
                 if self.scenario.grows {
-                    // For longer than ranks live that were told of several members.
-                    let number = self.net.cut(links);
-                    let wait_us = self.rng_faults.between(long_ms / 2, long_ms) * MS;
-                    return self.after(wait_us, Event::Fault(Fault::Mend(number)));
+                    // Long enough to exceed the fence time of a cluster with several coordinators.
+                    let partition_id = self.net.cut(links);
+                    let wait_us = self.rng_faults.between(outage_ms / 2, outage_ms) * MS;
+                    return self.after(wait_us, Event::Fault(Fault::Mend(partition_id)));
                 }
-                self.cut_for(links, long_ms);
+                self.cut_for(links, outage_ms);
             }
             Kind::MassCut => {
-                let share = self.rng_faults.between(300, 900);
+                let isolated_permille = self.rng_faults.between(300, 900);
                 let machines = (0..self.machines.len()).map(Party::Machine);
-                let (within, mut beyond): (Vec<_>, Vec<_>) =
-                    machines.partition(|_| self.rng_faults.chance(share));
-                // From the other machines too, or from the members alone.
+                let (isolated_machines, mut other_side): (Vec<_>, Vec<_>) =
+                    machines.partition(|_| self.rng_faults.chance(isolated_permille));
+                // In half of the cases, the isolated machines still reach the other machines.
                 if self.rng_faults.chance(500) {
-                    beyond.clear();
+                    other_side.clear();
                 }
-                beyond.extend((0..self.members.len()).map(Party::Member));
-                let links =
-                    within.into_iter().flat_map(|one| both_ways(one, beyond.iter().copied()));
-                self.cut_for(links.collect(), long_ms);
+                other_side.extend((0..self.members.len()).map(Party::Member));
+                let links = isolated_machines
+                    .into_iter()
+                    .flat_map(|machine| both_ways(machine, other_side.iter().copied()));
+                self.cut_for(links.collect(), outage_ms);
             }
             Kind::Storm => {
                 self.net.loss = self.rng_faults.pick(&[0, 20, 150]);
@@ -269,150 +312,164 @@ impl World {
                 self.net.delay_us = (200, self.rng_faults.pick(&[20, 300, 2_500]) * MS);
                 let wait_us = self.lasting_us(500, 12_000);
                 self.after(wait_us, Event::Fault(Fault::Calm));
-                for at in 0..self.machines.len() {
-                    self.truth.broke(at, self.now_us);
+                for machine_index in 0..self.machines.len() {
+                    self.truth.broke(machine_index, self.now_us);
                 }
             }
             Kind::SlowDisk => {
-                let at = self.some_member();
-                self.members[at].disk_factor = self.rng_faults.pick(&[10, 60, 200]);
+                let member_index = self.some_member();
+                self.members[member_index].disk_factor = self.rng_faults.pick(&[10, 60, 200]);
                 let wait_us = self.lasting_us(500, 10_000);
-                self.after(wait_us, Event::Fault(Fault::DiskFast(at)));
+                self.after(wait_us, Event::Fault(Fault::DiskFast(member_index)));
             }
             Kind::DiskFails => {
-                let at = self.some_member();
-                self.members[at].disk_fails = self.members[at].up;
+                let member_index = self.some_member();
+                self.members[member_index].disk_fails = self.members[member_index].up;
             }
             Kind::Campaigns => {
-                // The second does not hear of the first, and so may win the same term.
-                let a = self.some_member();
-                let b = self.some_member();
-                if a != b {
-                    self.cut_for(both_ways(Party::Member(a), [Party::Member(b)].into_iter()), 800);
+                // The second candidate receives nothing from the first, so both may win the same
+                // term.
+                let first_index = self.some_member();
+                let second_index = self.some_member();
+                if first_index != second_index {
+                    self.cut_for(
+                        both_ways(
+                            Party::Member(first_index),
+                            [Party::Member(second_index)].into_iter(),
+                        ),
+                        RIVAL_PARTITION_MS_MAX,
+                    );
                 }
-                self.rivals = (self.members[a].id < self.members[b].id).then_some((a, b));
-                self.campaign(a);
+                self.rivals = (self.members[first_index].id < self.members[second_index].id)
+                    .then_some((first_index, second_index));
+                self.campaign(first_index);
                 let wait_us = self.lasting_us(5, 120);
-                self.after(wait_us, Event::Fault(Fault::Campaign(b)));
+                self.after(wait_us, Event::Fault(Fault::Campaign(second_index)));
             }
             Kind::AgentCrash => {
-                let at = self.some_machine();
-                self.truth.broke_alone(at, self.now_us);
-                self.crash_agent(at);
+                let machine_index = self.some_machine();
+                self.truth.broke_alone(machine_index, self.now_us);
+                self.crash_agent(machine_index);
             }
             Kind::AgentCrashSoon => {
-                let at = self.some_machine();
-                let soon = self.rng_faults.below(6);
-                self.truth.broke_alone(at, self.now_us);
-                if let Some(host) = &mut self.machines[at].agent {
-                    host.crash_in = Some(soon);
+                let machine_index = self.some_machine();
+                let action_count = self.rng_faults.below(6);
+                self.truth.broke_alone(machine_index, self.now_us);
+                if let Some(host) = &mut self.machines[machine_index].agent {
+                    host.crash_in = Some(action_count);
                 }
             }
             Kind::AgentDiskFails => {
-                let at = self.some_machine();
-                self.truth.broke_alone(at, self.now_us);
-                if let Some(host) = &mut self.machines[at].agent {
+                let machine_index = self.some_machine();
+                self.truth.broke_alone(machine_index, self.now_us);
+                if let Some(host) = &mut self.machines[machine_index].agent {
                     host.flush_fails = true;
                 }
             }
             Kind::AgentLeave => {
-                let at = self.some_machine();
-                self.truth.broke_alone(at, self.now_us);
-                self.leave(at);
+                let machine_index = self.some_machine();
+                self.truth.broke_alone(machine_index, self.now_us);
+                self.leave(machine_index);
             }
             Kind::MachinePower => {
-                let at = self.some_machine();
-                self.truth.broke_alone(at, self.now_us);
-                if self.machines[at].power == Power::On {
-                    self.cut_power(at);
-                    let wait_us = self.lasting_us(1_500, long_ms);
-                    self.after(wait_us, Event::Fault(Fault::MachineUp(at)));
+                let machine_index = self.some_machine();
+                self.truth.broke_alone(machine_index, self.now_us);
+                if self.machines[machine_index].power == Power::On {
+                    self.cut_power(machine_index);
+                    let wait_us = self.lasting_us(1_500, outage_ms);
+                    self.after(wait_us, Event::Fault(Fault::MachineUp(machine_index)));
                 }
             }
             Kind::PutBack => {
-                let at = self.some_machine();
-                self.truth.broke_alone(at, self.now_us);
-                self.put_back(at);
+                let machine_index = self.some_machine();
+                self.truth.broke_alone(machine_index, self.now_us);
+                self.put_back(machine_index);
             }
             Kind::Freeze => {
-                let at = self.some_machine();
-                if self.machines[at].power == Power::On {
-                    self.truth.broke_alone(at, self.now_us);
-                    self.freeze(at);
-                    let wait_us = self.lasting_us(300, long_ms);
-                    self.after(wait_us, Event::Fault(Fault::Thaw(at)));
+                let machine_index = self.some_machine();
+                if self.machines[machine_index].power == Power::On {
+                    self.truth.broke_alone(machine_index, self.now_us);
+                    self.freeze(machine_index);
+                    let wait_us = self.lasting_us(300, outage_ms);
+                    self.after(wait_us, Event::Fault(Fault::Thaw(machine_index)));
                 }
             }
             Kind::ShimCrash => {
-                let at = self.some_machine();
-                self.truth.broke_alone(at, self.now_us);
-                let ids: Vec<_> = self.machines[at].shims.keys().copied().collect();
-                if !ids.is_empty() && self.machines[at].power == Power::On {
-                    let id = self.rng_faults.pick(&ids);
-                    self.crash_shim(at, id);
+                let machine_index = self.some_machine();
+                self.truth.broke_alone(machine_index, self.now_us);
+                let assignment_ids: Vec<_> =
+                    self.machines[machine_index].shims.keys().copied().collect();
+                if !assignment_ids.is_empty() && self.machines[machine_index].power == Power::On {
+                    let id = self.rng_faults.pick(&assignment_ids);
+                    self.crash_shim(machine_index, id);
                 }
             }
             Kind::WallJump => {
-                let at = self.some_member();
-                let hour = 3_600_000;
-                let errors = [-10 * 8_766 * hour, -hour, 0, 7_000, hour, 30 * 8_766 * hour];
-                let error_ms = self.rng_faults.pick(&errors);
-                self.members[at].clock.set_wall_error(error_ms);
+                let member_index = self.some_member();
+                let hour_ms = 3_600_000;
+                let year_ms = 8_766 * hour_ms;
+                let errors_ms = [-10 * year_ms, -hour_ms, 0, 7_000, hour_ms, 30 * year_ms];
+                let error_ms = self.rng_faults.pick(&errors_ms);
+                self.members[member_index].clock.set_wall_error(error_ms);
                 self.reached("wall clock jumped");
             }
             Kind::Replace => self.replace_member(),
             Kind::Compact => {
-                let at = self.some_member();
-                self.take_snapshot(at);
+                let member_index = self.some_member();
+                self.take_snapshot(member_index);
             }
             Kind::Change => {
-                let at = self.some_machine();
-                self.change_machine(at);
+                let machine_index = self.some_machine();
+                self.change_machine(machine_index);
             }
             Kind::BadMachine => {
-                let at = self.some_machine();
-                self.truth.broke_alone(at, self.now_us);
-                if !self.truth.bad.remove(&at) {
-                    self.truth.bad.insert(at);
+                let machine_index = self.some_machine();
+                self.truth.broke_alone(machine_index, self.now_us);
+                if !self.truth.bad.remove(&machine_index) {
+                    self.truth.bad.insert(machine_index);
                 }
             }
         }
     }
 
-    /// A member stops, and starts again some time later.
-    pub fn take_member_down(&mut self, at: usize, why: Stop) {
-        let wait_us = self.lasting_us(100, self.scenario.outage_ms / 2);
-        self.take_member_down_for(at, why, wait_us);
+    /// Stops a coordinator, and restarts it after a random time.
+    pub fn take_member_down(&mut self, member_index: usize, stop_cause: Stop) {
+        let downtime_us = self.lasting_us(100, self.scenario.outage_ms / 2);
+        self.take_member_down_for(member_index, stop_cause, downtime_us);
     }
 
-    fn take_member_down_for(&mut self, at: usize, why: Stop, wait_us: Us) {
-        if self.members[at].up {
-            self.stop_member(at, why);
-            self.after(wait_us, Event::Fault(Fault::MemberUp(at)));
+    fn take_member_down_for(&mut self, member_index: usize, stop_cause: Stop, downtime_us: Us) {
+        if self.members[member_index].up {
+            self.stop_member(member_index, stop_cause);
+            self.after(downtime_us, Event::Fault(Fault::MemberUp(member_index)));
         }
     }
 
-    /// A spare member takes the place of another.
+    /// Starts replacing a random coordinator with a spare one, unless a membership change is in
+    /// progress.
     fn replace_member(&mut self) {
-        let spare = self.members.iter().position(|member| !member.enrolled && member.life == 0);
-        let (Some(new), None) = (spare, self.replacement) else { return };
-        let old = self.rng_faults.below(self.members.len() as u64) as usize;
-        // One that grows needs them all.
-        if !self.members[old].enrolled || self.enrolled() < VOTERS_LEAST {
+        let spare_index =
+            self.members.iter().position(|member| !member.enrolled && member.life == 0);
+        let (Some(new_index), None) = (spare_index, self.replacement) else { return };
+        let old_index = self.rng_faults.below(self.members.len() as u64) as usize;
+        // A cluster that is still growing needs all of its spare coordinators.
+        if !self.members[old_index].enrolled || self.enrolled() < VOTERS_LEAST {
             return;
         }
-        self.let_in(new, Some(old));
+        self.let_in(new_index, Some(old_index));
     }
 
-    /// A cluster that began with one member gets further ones, one by one.
+    /// Adds a coordinator to a cluster that is still below its target size, if growth is due and no
+    /// membership change is in progress.
     pub fn grow(&mut self) {
-        let is_time = self.now_us > self.scenario.grows_from_ms * MS;
-        let spare = self.members.iter().position(|member| !member.enrolled && member.life == 0);
-        if let (Some(new), None) = (spare, self.replacement)
-            && is_time
+        let is_due = self.now_us > self.scenario.grows_from_ms * MS;
+        let spare_index =
+            self.members.iter().position(|member| !member.enrolled && member.life == 0);
+        if let (Some(new_index), None) = (spare_index, self.replacement)
+            && is_due
             && self.enrolled() < VOTERS_LEAST
         {
-            self.let_in(new, None);
+            self.let_in(new_index, None);
         }
     }
 
@@ -420,31 +477,33 @@ impl World {
         self.members.iter().filter(|member| member.enrolled).count()
     }
 
-    fn let_in(&mut self, new: usize, instead_of: Option<usize>) {
-        self.members[new].enrolled = true;
-        self.start_member(new);
-        self.replacement = Some((new, instead_of));
+    /// Starts a spare coordinator. The leader makes it a voter once it has caught up.
+    fn let_in(&mut self, new_index: usize, replaced_index: Option<usize>) {
+        self.members[new_index].enrolled = true;
+        self.start_member(new_index);
+        self.replacement = Some((new_index, replaced_index));
     }
 
-    /// Everything is well again.
+    /// Ends all faults, and restarts every stopped coordinator, machine and agent.
     pub fn heal(&mut self) {
         self.net.calm();
         self.truth.bad.clear();
-        for at in 0..self.members.len() {
-            self.members[at].disk_factor = 1;
-            self.members[at].disk_fails = false;
-            self.members[at].clock.set_wall_error(0);
-            if self.members[at].enrolled {
-                self.start_member(at);
+        for member_index in 0..self.members.len() {
+            self.members[member_index].disk_factor = 1;
+            self.members[member_index].disk_fails = false;
+            self.members[member_index].clock.set_wall_error(0);
+            if self.members[member_index].enrolled {
+                self.start_member(member_index);
             }
         }
-        for at in 0..self.machines.len() {
-            self.tell_change(at, Change::NONE);
-            self.thaw(at);
-            self.boot_machine(at);
-            self.start_agent(at);
-            if let Some(host) = &mut self.machines[at].agent {
-                (host.crash_in, host.flush_fails) = (None, false);
+        for machine_index in 0..self.machines.len() {
+            self.tell_change(machine_index, Change::NONE);
+            self.thaw(machine_index);
+            self.boot_machine(machine_index);
+            self.start_agent(machine_index);
+            if let Some(host) = &mut self.machines[machine_index].agent {
+                host.crash_in = None;
+                host.flush_fails = false;
             }
         }
     }
@@ -455,18 +514,18 @@ impl World {
         members.chain(machines).chain((0..self.clients.len()).map(Party::Client)).collect()
     }
 
-    /// A message arrives.
+    /// Delivers a message to its recipient.
     pub fn on_arrive(&mut self, from: Party, to: Party, message: Message) {
         match to {
-            Party::Member(at) => {
-                if self.members[at].up {
-                    self.member_hears(at, from, message);
+            Party::Member(member_index) => {
+                if self.members[member_index].up {
+                    self.member_hears(member_index, from, message);
                 }
             }
-            Party::Machine(at) => self.machine_hears(at, from, message),
-            Party::Client(at) => {
-                if let Message::Answer { request, answer, hint } = message {
-                    self.on_answer(at, request, answer, hint);
+            Party::Machine(machine_index) => self.machine_hears(machine_index, from, message),
+            Party::Client(client_index) => {
+                if let Message::Answer { request, answer: result, hint: leader_hint } = message {
+                    self.on_answer(client_index, request, result, leader_hint);
                 }
             }
         }
@@ -474,12 +533,14 @@ impl World {
 }
 
 impl Member {
-    /// Whether it believes that it leads.
+    /// Whether the coordinator is up and has the leader's role, even if it has not yet applied its
+    /// first entry.
     fn leads_now(&self) -> bool {
         self.up && matches!(self.role, Role::Leader(_))
     }
 }
 
-fn both_ways(one: Party, others: impl Iterator<Item = Party>) -> Vec<(Party, Party)> {
-    others.flat_map(|other| [(one, other), (other, one)]).collect()
+/// The directed links in both directions between `party` and each of `peers`.
+fn both_ways(party: Party, peers: impl Iterator<Item = Party>) -> Vec<(Party, Party)> {
+    peers.flat_map(|peer| [(party, peer), (peer, party)]).collect()
 }

@@ -1,4 +1,5 @@
-//! The ground truth: what really happened on the machines, in true time, whatever anybody reported.
+//! The ground truth: a record of the actual events on the machines, in true time, independent of
+//! any report.
 
 use crate::clock::{MS, Us};
 use crate::machine_faults::MachineFault;
@@ -12,94 +13,102 @@ use yard_core::agent::{AssignmentId, Ending};
 use yard_core::job::{IsolationClass, JobPlan};
 use yard_core::lease::Ack;
 
-/// What the system says of a program that is not there.
+/// The error number for a program that does not exist.
 const NO_SUCH_FILE: i32 = 2;
+/// Keeps the draw for a failed preparation independent of the other draws from the same seed.
+const PREPARE_DRAW_SALT: u64 = 77;
 
 /// How the tasks of a job behave.
 #[derive(Clone, Copy, Debug)]
 pub struct Behaviour {
-    /// Shortest and longest run.
+    /// The shortest and the longest run time of a task.
     pub run_ms: (u64, u64),
-    /// How many of a thousand tasks exit with a code, run out of memory, or fail to prepare.
+    /// The probabilities, in thousandths, that a task (exits with an error, runs out of memory,
+    /// fails to prepare).
     pub permille: (u64, u64, u64),
-    /// Whether its program does not exist: every task fails at once, on every machine.
+    /// Whether the job's program does not exist, so that every task fails immediately on every
+    /// machine.
     pub misspelt: bool,
 }
 
-/// What was asked for.
+/// A job as its client submitted it.
 #[derive(Clone, Debug)]
 pub struct JobTruth {
-    /// As submitted.
+    /// The compiled job of the submission, or of its latest replacement.
     pub plan: JobPlan,
-    /// How its tasks behave.
+    /// How the job's tasks behave.
     pub behaviour: Behaviour,
 }
 
-/// User code of one task on one machine, from its first to its last instruction.
+/// The execution of one attempt's ranks on one machine, from their first instruction to their last.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// The job.
     pub job: JobId,
-    /// The task.
     pub task: TaskIndex,
-    /// The attempt.
     pub attempt: AttemptNumber,
-    /// The assignment.
     pub assignment: AssignmentId,
-    /// The machine.
     pub machine: usize,
-    /// The first instruction.
+    /// When the first instruction ran.
     pub from_us: Us,
-    /// The last one.
+    /// When the last instruction ran. `None` while the ranks are running.
     pub until_us: Option<Us>,
-    /// What was written down of its end.
+    /// The exit that the shim recorded. `None` while the ranks are running, or if the shim died
+    /// with them.
     pub ending: Option<Ending>,
-    /// Whether its machine stood still meanwhile, which no deadline survives.
+    /// Whether the machine was frozen during the execution, and so could not enforce its deadlines.
     pub was_frozen: bool,
 }
 
-/// The truth.
+/// The actual events of a run, with which the invariants compare the cluster's state.
 #[derive(Debug)]
 pub struct GroundTruth {
     seed: u64,
-    /// Now.
+    /// The current true time.
     pub now_us: Us,
-    /// Every run, in the order of the starts.
+    /// All executions, in start order.
     pub runs: Vec<Run>,
+    /// The indexes into `executions` of each task's executions.
     by_task: BTreeMap<(JobId, TaskIndex), Vec<usize>>,
+    /// The index into `executions` of each running execution, by machine index and assignment.
     open: BTreeMap<(usize, AssignmentId), usize>,
-    /// Assignments of which processes exist, by machine.
+    /// The (machine index, assignment) pairs whose processes exist, even if dead and not yet
+    /// reaped.
     pub processes: BTreeSet<(usize, AssignmentId)>,
-    /// The GPUs that were granted, by allocation, group and machine.
+    /// The GPUs that were ever granted, by allocation, group and machine index.
     pub grants: BTreeMap<(AllocationId, u8, usize), GpuGrant>,
-    /// Allocations of which something was killed at a deadline that had passed when it was made.
+    /// Allocations with a shim that was created after its kill deadline, and was killed for that.
     pub made_late: BTreeSet<AllocationId>,
     /// Allocations whose ranks exited early, because the cluster stopped one of their peers.
     pub cut_short: BTreeSet<AllocationId>,
     /// Jobs by id.
     pub jobs: BTreeMap<JobId, JobTruth>,
-    /// Machines on which nothing can be prepared.
+    /// The indexes of the machines on which every preparation fails.
     pub bad: BTreeSet<usize>,
-    /// Machines whose agents cannot do what some jobs need.
+    /// The indexes of the machines whose agents are too old to have the capabilities that some jobs
+    /// need.
     pub older: BTreeSet<usize>,
-    /// Moments at which something broke that was wrong with this machine and with no other.
+    /// The times of the faults that were specific to one machine, by its index.
     pub own_us: BTreeMap<usize, Vec<Us>>,
-    /// When a machine and a member did not reach each other last.
+    /// The last time that a machine could not reach a coordinator, by (machine, coordinator) index.
     pub unheard_us: BTreeMap<(usize, usize), Us>,
-    /// Since when an agent does not reach a member on its way, and could on another.
+    /// When an agent's route to a coordinator failed although another route works, by (machine,
+    /// coordinator) index.
     pub lost_way_us: BTreeMap<(usize, usize), Us>,
-    /// The members that answered the last renewal of a machine, by the time at which it was sent.
+    /// For each machine: the send time of the renewal that was acknowledged last, and the
+    /// coordinators that have acknowledged it.
     answers: BTreeMap<usize, (u64, BTreeSet<MemberId>)>,
-    /// When each machine first renewed its lease with a majority of several members.
+    /// When each machine first renewed its lease with a majority of a cluster of several
+    /// coordinators.
     pub replicated_since_us: BTreeMap<usize, Us>,
-    /// What harmed machines, by machine.
+    /// The faults that may cost a task its attempt, by machine index.
     pub harms: BTreeMap<usize, Vec<MachineFault>>,
-    /// Moments at which something broke, by machine; what hits all is under each.
+    /// The times of all faults that affected a machine, by its index, including faults of the
+    /// network.
     pub broke_us: BTreeMap<usize, Vec<Us>>,
 }
 
 impl GroundTruth {
-    /// Nothing has happened.
+    /// The ground truth at the start of a run.
     #[must_use]
     pub fn new(seed: u64) -> GroundTruth {
         GroundTruth {
@@ -125,29 +134,33 @@ impl GroundTruth {
         }
     }
 
-    /// For how long the ranks of a task would run, and how they would end by themselves.
+    /// How long an attempt's ranks run on a machine, and how they exit, unless they are stopped.
+    /// The result depends only on the seed and the arguments.
     #[must_use]
     pub fn fate(
         &self,
-        machine: usize,
-        job: JobId,
+        machine_index: usize,
+        job_id: JobId,
         group: u8,
         (task, attempt): (TaskIndex, AttemptNumber),
     ) -> (Us, ExitCause) {
-        let Some(known) = self.jobs.get(&job) else { return (MS, ExitCause::Exited(0)) };
-        if known.behaviour.misspelt {
+        let Some(job) = self.jobs.get(&job_id) else { return (MS, ExitCause::Exited(0)) };
+        if job.behaviour.misspelt {
             return (MS, ExitCause::StartFailed(NO_SUCH_FILE));
         }
-        let words = [self.seed, job.0, u64::from(task), u64::from(attempt.0), u64::from(group)];
-        let word = mix(&words);
-        let (min, max) = known.behaviour.run_ms;
-        // All nodes of a gang end at about the same time.
-        let run_ms = min + mix(&words[..4]) % (max - min + 1) + word % 40;
-        let (fails, memory, _) = known.behaviour.permille;
-        let roll = mix(&[word, machine as u64]) % 1_000;
-        let cause = if roll < fails {
-            ExitCause::Exited(1 + (word % 3) as i32)
-        } else if roll < fails + memory {
+        let hash_input =
+            [self.seed, job_id.0, u64::from(task), u64::from(attempt.0), u64::from(group)];
+        let group_hash = mix(&hash_input);
+        let (min_ms, max_ms) = job.behaviour.run_ms;
+        // The run time depends mainly on a hash without the group, so that all ranks of a gang
+        // exit at about the same time.
+        let attempt_hash = mix(&hash_input[..hash_input.len() - 1]);
+        let run_ms = min_ms + attempt_hash % (max_ms - min_ms + 1) + group_hash % 40;
+        let (error_permille, oom_permille, _) = job.behaviour.permille;
+        let draw = mix(&[group_hash, machine_index as u64]) % 1_000;
+        let cause = if draw < error_permille {
+            ExitCause::Exited(1 + (group_hash % 3) as i32)
+        } else if draw < error_permille + oom_permille {
             ExitCause::OutOfMemory
         } else {
             ExitCause::Exited(0)
@@ -155,105 +168,116 @@ impl GroundTruth {
         (run_ms * MS, cause)
     }
 
-    /// Whether preparing fails, and how: by the fault of the machine, or for what the job names.
+    /// The prepare step at which an assignment fails, if any: `Limits` on a broken machine, or
+    /// `Mount` for storage that the job names.
     #[must_use]
     pub fn prepare_fails(
         &self,
-        machine: usize,
-        job: JobId,
+        machine_index: usize,
+        job_id: JobId,
         id: AssignmentId,
     ) -> Option<PrepareStep> {
-        if self.bad.contains(&machine) {
+        if self.bad.contains(&machine_index) {
             return Some(PrepareStep::Limits);
         }
-        let permille = self.jobs.get(&job).map_or(0, |known| known.behaviour.permille.2);
-        let roll = mix(&[self.seed, 77, machine as u64, id.allocation.0, u64::from(id.group)]);
-        (roll % 1_000 < permille).then_some(PrepareStep::Mount)
+        let (_, _, failure_permille) =
+            self.jobs.get(&job_id).map_or((0, 0, 0), |job| job.behaviour.permille);
+        let draw = mix(&[
+            self.seed,
+            PREPARE_DRAW_SALT,
+            machine_index as u64,
+            id.allocation.0,
+            u64::from(id.group),
+        ]);
+        (draw % 1_000 < failure_permille).then_some(PrepareStep::Mount)
     }
 
-    /// Where an allocation holds something, or did.
+    /// The machine index of each assignment that an allocation has or had.
     pub fn machines_of(&self, id: AllocationId) -> impl Iterator<Item = usize> {
-        let shares = self.grants.range((id, 0, 0)..=(id, u8::MAX, usize::MAX));
-        shares.map(|((_, _, machine), _)| *machine)
+        let grants = self.grants.range((id, 0, 0)..=(id, u8::MAX, usize::MAX));
+        grants.map(|((_, _, machine_index), _)| *machine_index)
     }
 
-    /// Every run of a task.
+    /// All executions of a task, in start order.
     pub fn runs_of(&self, job: JobId, task: TaskIndex) -> impl Iterator<Item = &Run> {
-        let runs = self.by_task.get(&(job, task)).map_or(&[][..], Vec::as_slice);
-        runs.iter().map(|run| &self.runs[*run])
+        let indexes = self.by_task.get(&(job, task)).map_or(&[][..], Vec::as_slice);
+        indexes.iter().map(|index| &self.runs[*index])
     }
 
-    /// Ranks start.
-    pub fn start(&mut self, run: Run) -> usize {
-        let at = self.runs.len();
-        self.by_task.entry((run.job, run.task)).or_default().push(at);
-        self.open.insert((run.machine, run.assignment), at);
-        self.runs.push(run);
-        at
+    /// Records that ranks have started, and returns the index of their execution.
+    pub fn start(&mut self, execution: Run) -> usize {
+        let index = self.runs.len();
+        self.by_task.entry((execution.job, execution.task)).or_default().push(index);
+        self.open.insert((execution.machine, execution.assignment), index);
+        self.runs.push(execution);
+        index
     }
 
-    /// Ranks end.
-    pub fn end(&mut self, machine: usize, id: AssignmentId, ending: Option<Ending>) -> usize {
-        let at = self.open.remove(&(machine, id)).expect("only what runs can end");
-        self.runs[at].until_us = Some(self.now_us);
-        self.runs[at].ending = ending;
-        at
+    /// Records that an assignment's ranks have ended, and returns the index of their execution.
+    pub fn end(&mut self, machine_index: usize, id: AssignmentId, ending: Option<Ending>) -> usize {
+        let index = self.open.remove(&(machine_index, id)).expect("only what runs can end");
+        self.runs[index].until_us = Some(self.now_us);
+        self.runs[index].ending = ending;
+        index
     }
 
-    /// What runs now.
+    /// The executions that are running.
     pub fn running(&self) -> impl Iterator<Item = &Run> {
-        self.open.values().map(|at| &self.runs[*at])
+        self.open.values().map(|index| &self.runs[*index])
     }
 
-    /// What runs now on one machine.
-    pub fn running_on(&self, machine: usize) -> impl Iterator<Item = &Run> {
-        let least = AssignmentId { allocation: AllocationId(0), group: 0 };
-        let range = self.open.range((machine, least)..(machine + 1, least));
-        range.map(|(_, at)| &self.runs[*at])
+    /// The executions that are running on one machine.
+    pub fn running_on(&self, machine_index: usize) -> impl Iterator<Item = &Run> {
+        let lowest_id = AssignmentId { allocation: AllocationId(0), group: 0 };
+        let range = self.open.range((machine_index, lowest_id)..(machine_index + 1, lowest_id));
+        range.map(|(_, index)| &self.runs[*index])
     }
 
-    /// Assignments of which processes exist on a machine.
-    pub fn processes_on(&self, machine: usize) -> impl Iterator<Item = AssignmentId> {
-        let least = AssignmentId { allocation: AllocationId(0), group: 0 };
-        self.processes.range((machine, least)..(machine + 1, least)).map(|(_, id)| *id)
+    /// The assignments whose processes exist on a machine.
+    pub fn processes_on(&self, machine_index: usize) -> impl Iterator<Item = AssignmentId> {
+        let lowest_id = AssignmentId { allocation: AllocationId(0), group: 0 };
+        self.processes
+            .range((machine_index, lowest_id)..(machine_index + 1, lowest_id))
+            .map(|(_, id)| *id)
     }
 
-    /// A machine stands still.
-    pub fn freeze(&mut self, machine: usize, now_us: Us) {
-        self.broke(machine, now_us);
-        let ids: Vec<usize> =
-            self.open.iter().filter(|((on, _), _)| *on == machine).map(|(_, at)| *at).collect();
-        for at in ids {
-            self.runs[at].was_frozen = true;
+    /// Records that a machine has frozen, and marks its running executions.
+    pub fn freeze(&mut self, machine_index: usize, now_us: Us) {
+        self.broke(machine_index, now_us);
+        let on_machine = self.open.iter().filter(|((machine, _), _)| *machine == machine_index);
+        let execution_indexes: Vec<usize> = on_machine.map(|(_, index)| *index).collect();
+        for index in execution_indexes {
+            self.runs[index].was_frozen = true;
         }
     }
 
-    /// A member answered a renewal.
-    pub fn answered(&mut self, machine: usize, ack: &Ack) {
-        let (sent_ms, by) = self.answers.entry(machine).or_default();
-        if *sent_ms != ack.sent_ms {
-            (*sent_ms, *by) = (ack.sent_ms, BTreeSet::new());
+    /// Records that a coordinator has acknowledged a machine's lease renewal.
+    pub fn answered(&mut self, machine_index: usize, ack: &Ack) {
+        let (sent_at_ms, acked_by) = self.answers.entry(machine_index).or_default();
+        if *sent_at_ms != ack.sent_ms {
+            *sent_at_ms = ack.sent_ms;
+            acked_by.clear();
         }
-        by.insert(ack.member);
-        if !ack.membership.is_alone() && ack.membership.is_majority(|id| by.contains(&id)) {
-            self.replicated_since_us.entry(machine).or_insert(self.now_us);
+        acked_by.insert(ack.member);
+        if !ack.membership.is_alone() && ack.membership.is_majority(|id| acked_by.contains(&id)) {
+            self.replicated_since_us.entry(machine_index).or_insert(self.now_us);
         }
     }
 
-    /// Something broke on a machine.
-    pub fn broke(&mut self, machine: usize, now_us: Us) {
-        self.broke_us.entry(machine).or_default().push(now_us);
+    /// Records a fault that affects a machine.
+    pub fn broke(&mut self, machine_index: usize, now_us: Us) {
+        self.broke_us.entry(machine_index).or_default().push(now_us);
     }
 
-    /// Something broke on a machine that no other one had a part in.
-    pub fn broke_alone(&mut self, machine: usize, now_us: Us) {
-        self.broke(machine, now_us);
-        self.own_us.entry(machine).or_default().push(now_us);
+    /// Records a fault that is specific to one machine.
+    pub fn broke_alone(&mut self, machine_index: usize, now_us: Us) {
+        self.broke(machine_index, now_us);
+        self.own_us.entry(machine_index).or_default().push(now_us);
     }
 
-    /// Whether a job asked for this isolation.
+    /// Whether a job has this isolation class.
     #[must_use]
-    pub fn is(&self, job: JobId, class: IsolationClass) -> bool {
-        self.jobs.get(&job).is_some_and(|known| known.plan.isolation.class == class)
+    pub fn is(&self, job_id: JobId, class: IsolationClass) -> bool {
+        self.jobs.get(&job_id).is_some_and(|job| job.plan.isolation.class == class)
     }
 }

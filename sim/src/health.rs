@@ -1,5 +1,5 @@
-//! What an agent finds when it looks at its machine: a check that the cluster asks for tells
-//! whether a machine that was taken out of use is well again.
+//! An agent's health checks. The cluster requests one to find out whether a cordoned node is
+//! healthy again.
 
 use crate::machine::Machine;
 use crate::world::World;
@@ -7,31 +7,44 @@ use std::rc::Rc;
 use yard_common::condition::ConditionKind;
 use yard_core::command::Condition;
 
+/// The progress of a machine's health checks, which the cluster numbers.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HealthChecks {
+    /// The number of the latest check that the cluster has requested.
+    pub requested_number: u32,
+    /// The number of the latest check that the agent has run.
+    pub completed_number: u32,
+    /// Whether that check failed.
+    pub has_failed: bool,
+}
+
 impl Machine {
-    /// What its agent tells of its health.
+    /// The health conditions that the machine's agent reports.
     #[must_use]
     pub fn conditions(&self) -> Vec<Condition> {
-        let failed = Condition {
+        let check_failure = Condition {
             kind: ConditionKind::CheckFailed,
             device: None,
             since_wall_ms: 0,
             why: "nothing can be prepared".into(),
             until_boot: false,
         };
-        self.checks.2.then_some(failed).into_iter().collect()
+        self.checks.has_failed.then_some(check_failure).into_iter().collect()
     }
 }
 
 impl World {
-    /// An agent does the check that it was asked for last, and goes on checking what has failed.
-    pub fn check_machine(&mut self, at: usize) {
-        let is_bad = self.truth.bad.contains(&at);
-        let machine = &mut self.machines[at];
-        let (asked, done, failed) = machine.checks;
-        if asked <= done && !failed {
+    /// Runs an agent's health check, if a new one is requested or the last one failed.
+    pub fn check_machine(&mut self, machine_index: usize) {
+        let is_broken = self.truth.bad.contains(&machine_index);
+        let machine = &mut self.machines[machine_index];
+        let health_checks = &mut machine.checks;
+        let is_requested = health_checks.requested_number > health_checks.completed_number;
+        if !is_requested && !health_checks.has_failed {
             return;
         }
-        machine.checks = (asked, asked, is_bad);
+        health_checks.completed_number = health_checks.requested_number;
+        health_checks.has_failed = is_broken;
         let inventory = Rc::new(machine.inventory());
         if let Some(host) = &mut machine.agent {
             host.inventory = inventory;

@@ -1,4 +1,4 @@
-//! A cluster in which commands commit, and agents report, immediately.
+//! A cluster without a network, Raft or agents: commands commit and nodes report immediately.
 
 use yard_common::ExitCause;
 use yard_common::id::{
@@ -16,6 +16,7 @@ use yard_core::provision::Resources;
 use yard_core::state::State;
 
 pub(crate) const ADMIN: Actor = Actor::User(PrincipalId(0));
+/// The hash of every join token's secret.
 pub(crate) const SECRET: [u8; 32] = [1; 32];
 /// The wall clock when the cluster's time is zero.
 pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
@@ -26,6 +27,7 @@ pub(crate) type Tenant = (WorkspaceId, PrincipalId);
 
 pub(crate) struct InstantCluster {
     pub(crate) state: State,
+    /// The cluster time with which commands are stamped. Callers advance it.
     pub(crate) now_ms: u64,
 }
 
@@ -40,13 +42,13 @@ impl InstantCluster {
         let cluster = ClusterId::from_u128(1);
         let admin = "admin".into();
         let initialise = command::Cluster::Initialise { cluster, admin, unix: Some("ada".into()) };
-        let raise = |level: &feature::Level| {
-            let (level, version) = (level.number, level.version.into());
-            let raise = Raise { level, version, understood_by: Default::default() };
+        let raise_command = |level: &feature::Level| {
+            let version = level.version.into();
+            let raise = Raise { level: level.number, version, understood_by: Default::default() };
             command::Cluster::RaiseFeatureLevel(raise)
         };
-        let first = [command::Cluster::LeaderStarted, initialise].into_iter();
-        for command in first.chain(feature::LEVELS[1..].iter().map(raise)) {
+        let first_commands = [command::Cluster::LeaderStarted, initialise].into_iter();
+        for command in first_commands.chain(feature::LEVELS[1..].iter().map(raise_command)) {
             self.apply(Actor::Leader, &Command::Cluster(command));
         }
     }
@@ -63,46 +65,49 @@ impl InstantCluster {
         self.state.apply(index, &Envelope { actor, leader: LEADER, stamp, request }, command).reply
     }
 
+    /// Applies a command, and panics if it is rejected.
     pub(crate) fn apply(&mut self, actor: Actor, command: &Command) -> Reply {
         self.try_apply(actor, command)
-            .unwrap_or_else(|why| panic!("{command:?} was refused: {why}"))
+            .unwrap_or_else(|rejection| panic!("{command:?} was refused: {rejection}"))
     }
 
     /// Adds a node to the default pool.
     pub(crate) fn join(&mut self, resources: &Resources) {
-        let number = self.state.nodes.next_id().0;
-        let token = TokenId::from_u128(number.into());
-        let name = format!("n{number}");
-        let add = Access::AddToken {
+        let node_number = self.state.nodes.next_id().0;
+        let token = TokenId::from_u128(node_number.into());
+        let name = format!("n{node_number}");
+        let add_token = Access::AddToken {
             token,
             secret_sha256: SECRET,
             scope: Scope::Join(PoolId(0)),
             life_ms: 60_000,
         };
-        self.apply(ADMIN, &Command::Access(add));
-        let inventory = inventory(resources, &name, number.into());
+        self.apply(ADMIN, &Command::Access(add_token));
+        let inventory = inventory(resources, &name, node_number.into());
         let join = NodeCommand::Join { token, secret_sha256: SECRET, name, inventory };
         self.apply(Actor::Bearer, &Command::Node(join));
     }
 
     /// Adds a user with a workspace of their own.
     pub(crate) fn add_tenant(&mut self) -> Tenant {
-        let tenant = (self.state.workspaces.next_id(), self.state.principals.next_id());
-        let name = format!("tenant{}", tenant.0);
+        let workspace = self.state.workspaces.next_id();
+        let user = self.state.principals.next_id();
+        let name = format!("tenant{workspace}");
         self.apply(ADMIN, &Command::Holder(Holder::AddWorkspace(name.clone())));
         let grants = vec![Grant { workspace: None, role: Role::User }];
         self.apply(ADMIN, &Command::Access(Access::AddUser { name, unix: None, grants }));
-        tenant
+        (workspace, user)
     }
 
     pub(crate) fn submit(
         &mut self,
         (workspace, user): Tenant,
         queue: QueueId,
-        plan: JobPlan,
+        compiled: JobPlan,
     ) -> JobId {
         let id = self.state.jobs.next_id();
-        let submit = Submit { workspace, queue, experiment: None, plan, spec: "{}".into() };
+        let submit =
+            Submit { workspace, queue, experiment: None, plan: compiled, spec: "{}".into() };
         self.apply(Actor::User(user), &Command::Job(JobCommand::Submit(Box::new(submit))));
         id
     }
@@ -114,12 +119,12 @@ impl InstantCluster {
         );
     }
 
-    /// Commits a plan, starts its attempts, and returns them.
+    /// Commits a plan, starts its attempts, and returns their allocations.
     pub(crate) fn commit(&mut self, plan: Plan) -> Vec<AllocationId> {
         let reply = self.apply(Actor::Leader, &Command::Plan(plan));
         let Reply::Planned { placements } = reply else { return Vec::new() };
-        let start = |placed: Result<AllocationId, Rejection>| {
-            let id = placed.expect("a plan fits the state that it was made for");
+        let start_attempt = |placement_result: Result<AllocationId, Rejection>| {
+            let id = placement_result.expect("a plan fits the state that it was made for");
             let chain = self.state.allocations[id].chain.clone();
             let nodes = self.nodes_of(id);
             if nodes.len() > 1 {
@@ -128,9 +133,10 @@ impl InstantCluster {
             self.report(id, &nodes, &ReportKind::Started(chain));
             id
         };
-        placements.into_iter().map(start).collect()
+        placements.into_iter().map(start_attempt).collect()
     }
 
+    /// Reports a checkpoint from an attempt's first node.
     pub(crate) fn checkpoint(&mut self, id: AllocationId) {
         let report = CheckpointReport {
             number: 1,
@@ -141,33 +147,35 @@ impl InstantCluster {
         self.report(id, &self.nodes_of(id)[..1], &ReportKind::Checkpoint(report));
     }
 
-    /// An attempt succeeds, or exits because it is being stopped.
+    /// Reports that an attempt has exited on all nodes: with the cause of its stop if it is being
+    /// stopped, and otherwise successfully.
     pub(crate) fn exit(&mut self, id: AllocationId) {
-        let link = self.state.allocations[id].chain.0[0];
+        let first_link = self.state.allocations[id].chain.0[0];
         let nodes = self.nodes_of(id);
         let cause = self.state.allocations[id].cause.unwrap_or(ExitCause::Exited(0));
-        let exit = Exit { link, cause, status: None, rank: None };
+        let exit = Exit { link: first_link, cause, status: None, rank: None };
         self.report(id, &nodes, &ReportKind::Exited(vec![exit]));
         self.report(id, &nodes, &ReportKind::Reaped);
     }
 
     fn nodes_of(&self, id: AllocationId) -> Vec<NodeId> {
-        self.state.allocations[id].shares.iter().map(|share| share.node).collect()
+        self.state.allocations[id].shares.iter().map(|assignment| assignment.node).collect()
     }
 
-    fn report(&mut self, allocation: AllocationId, nodes: &[NodeId], what: &ReportKind) {
+    fn report(&mut self, allocation: AllocationId, nodes: &[NodeId], kind: &ReportKind) {
         for &node in nodes {
             let sequence = Sequence(self.state.nodes[node].reported.0 + 1);
             let assignment = AssignmentId { allocation, group: 0 };
-            let reports = vec![Report { sequence, assignment, what: what.clone() }];
+            let reports = vec![Report { sequence, assignment, what: kind.clone() }];
             self.apply(Actor::Node(node), &Command::Report(NodeReport { node, reports }));
         }
     }
 }
 
-pub(crate) fn inventory(resources: &Resources, name: &str, boot: u128) -> Inventory {
+/// The inventory of a healthy node with these resources.
+pub(crate) fn inventory(resources: &Resources, name: &str, boot_id: u128) -> Inventory {
     Inventory {
-        boot: BootId::from_u128(boot),
+        boot: BootId::from_u128(boot_id),
         amounts: resources.amounts,
         devices: resources.devices(),
         labels: resources.labels.clone(),

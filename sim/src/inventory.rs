@@ -1,83 +1,88 @@
-//! What machines have changes while jobs hold it: disks shrink, memory is taken from virtual
-//! machines, GPUs fall off the bus, and most of it comes back. Some agents contradict themselves.
+//! A fault: a machine's inventory changes while jobs use it. Disks shrink, VMs lose memory, and
+//! GPUs fall off the bus; a later change may restore them. Some agents report an invalid inventory.
 
 use crate::world::World;
 use std::rc::Rc;
 use yard_common::Amounts;
 use yard_core::command::Inventory;
 
-/// How a machine differs from what it was built with.
+/// How a machine's reported inventory differs from its original hardware.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Thousandths that are there of its CPUs, memory and disk.
+    /// The machine's CPUs, memory and disk, each in thousandths of the original amount.
     permille: [u64; 3],
-    /// GPUs that are gone, by position.
+    /// The GPUs that are unhealthy, as a bit mask of their positions.
     gone: u8,
-    /// What its agent says against its own word.
+    /// A defect that makes the reported inventory invalid.
     odd: Option<Odd>,
 }
 
-/// What no machine can mean.
+/// A reason for the cluster to reject an inventory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Odd {
-    /// Its GPUs are no more in the list.
+    /// The GPUs are missing from the device list.
     Missing,
-    /// One is there twice.
+    /// One GPU is listed twice.
     Twice,
-    /// It has no CPU.
+    /// The machine has no CPU.
     NoCpu,
 }
 
 impl Change {
-    /// None.
+    /// No difference from the original hardware.
     pub const NONE: Change = Change { permille: [1_000; 3], gone: 0, odd: None };
 
-    /// Whether what its agent tells cannot be.
+    /// Whether the change is meant to make the inventory invalid.
     #[must_use]
     pub fn is_odd(&self) -> bool {
         self.odd.is_some()
     }
 
-    /// What the agent tells of a machine that was built with this.
+    /// Applies the change to a machine's original inventory.
     #[must_use]
-    pub fn told(&self, mut built: Inventory) -> Inventory {
-        let [cpus, memory, disk] = self.permille;
-        let Amounts { cpu_milli, memory_bytes, disk_bytes } = built.amounts;
-        built.amounts = Amounts {
-            cpu_milli: (cpu_milli * cpus / 1_000).max(1_000),
-            memory_bytes: memory_bytes / 1_000 * memory,
-            disk_bytes: disk_bytes / 1_000 * disk,
+    pub fn told(&self, mut inventory: Inventory) -> Inventory {
+        let [cpu_permille, memory_permille, disk_permille] = self.permille;
+        let Amounts { cpu_milli, memory_bytes, disk_bytes } = inventory.amounts;
+        inventory.amounts = Amounts {
+            cpu_milli: (cpu_milli * cpu_permille / 1_000).max(1_000),
+            memory_bytes: memory_bytes / 1_000 * memory_permille,
+            disk_bytes: disk_bytes / 1_000 * disk_permille,
         };
-        for (position, device) in built.devices.iter_mut().enumerate() {
+        for (position, device) in inventory.devices.iter_mut().enumerate() {
             device.healthy = self.gone >> position & 1 == 0;
         }
         match self.odd {
             None => {}
-            Some(Odd::Missing) => built.devices.clear(),
-            Some(Odd::Twice) => built.devices.extend(built.devices.first().cloned()),
-            Some(Odd::NoCpu) => built.amounts.cpu_milli = 0,
+            Some(Odd::Missing) => inventory.devices.clear(),
+            Some(Odd::Twice) => inventory.devices.extend(inventory.devices.first().cloned()),
+            Some(Odd::NoCpu) => inventory.amounts.cpu_milli = 0,
         }
-        built
+        inventory
     }
 }
 
 impl World {
-    /// A machine has less than before, or more; its agent tells of it, if it runs.
-    pub fn change_machine(&mut self, at: usize) {
+    /// Draws a random change of a machine's inventory, and applies it.
+    pub fn change_machine(&mut self, machine_index: usize) {
         let rng = &mut self.rng_faults;
-        // Mostly one of them: a new job needs others, and fits.
-        let most = rng.pick(&[700, 700, 0]);
-        let parts = [1_000, 600, 300, 50, 0, 2_000];
-        let permille = [0; 3].map(|_: u64| if rng.chance(most) { 1_000 } else { rng.pick(&parts) });
-        let gone = rng.pick(&[0, 0, 1, 0b110, 0b1111]);
-        let odds = [Odd::Missing, Odd::Twice, Odd::NoCpu];
-        let odd = rng.chance(150).then(|| rng.pick(&odds));
-        self.tell_change(at, Change { permille, gone, odd });
+        // Usually only one resource changes, so that new jobs that need only the others still fit.
+        let unchanged_permille = rng.pick(&[700, 700, 0]);
+        let factors_permille = [1_000, 600, 300, 50, 0, 2_000];
+        let amounts_permille = [0; 3].map(|_: u64| {
+            if rng.chance(unchanged_permille) { 1_000 } else { rng.pick(&factors_permille) }
+        });
+        let failed_gpu_mask = rng.pick(&[0, 0, 1, 0b110, 0b1111]);
+        let defects = [Odd::Missing, Odd::Twice, Odd::NoCpu];
+        let defect = rng.chance(150).then(|| rng.pick(&defects));
+        self.tell_change(
+            machine_index,
+            Change { permille: amounts_permille, gone: failed_gpu_mask, odd: defect },
+        );
     }
 
-    /// A machine is so now.
-    pub fn tell_change(&mut self, at: usize, change: Change) {
-        let machine = &mut self.machines[at];
+    /// Replaces a machine's inventory change. A running agent reports it with its next hello.
+    pub fn tell_change(&mut self, machine_index: usize, change: Change) {
+        let machine = &mut self.machines[machine_index];
         if machine.change == change {
             return;
         }
@@ -86,6 +91,6 @@ impl World {
         if let Some(host) = &mut machine.agent {
             host.inventory = inventory;
         }
-        self.note(|_| format!("machine {at} is {change:?}"));
+        self.note(|_| format!("machine {machine_index} is {change:?}"));
     }
 }

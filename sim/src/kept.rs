@@ -1,41 +1,42 @@
-//! What machines keep of the inputs of jobs, and how much of it is copied. The scheduler prefers
-//! machines that have it; what a leader knows of that may be old, or wrong.
+//! Each machine's cache of job inputs, and statistics of how much data is copied. The scheduler
+//! prefers machines that have a job's inputs, but the leader's knowledge of the caches may be
+//! stale.
 
 use crate::world::World;
 use yard_common::id::JobId;
 use yard_core::locality::{Kept, LocalityKey, LocalityKeys};
 
-/// Things that a machine has room for; what was used longest ago goes first.
+/// The number of inputs that a machine caches. The least recently used one is evicted first.
 const KEPT_MAX: usize = 3;
-/// Inputs that jobs share, and how large each is.
+/// The size of each input that jobs share, by its locality key.
 const SIZES_GIB: [u64; 6] = [1, 2, 4, 20, 80, 300];
 
-/// What a job reads: every third reads nothing.
+/// The inputs of the job that a request submits. Every third job has none.
 #[must_use]
-pub fn inputs_of(nth: u64) -> Option<Box<LocalityKeys>> {
-    let key = LocalityKey(nth / 3 % SIZES_GIB.len() as u64);
+pub fn inputs_of(request_number: u64) -> Option<Box<LocalityKeys>> {
+    let key = LocalityKey(request_number / 3 % SIZES_GIB.len() as u64);
     let keys = LocalityKeys { inputs: vec![key], packages: None, image: None };
-    (!nth.is_multiple_of(3)).then(|| keys.into())
+    (!request_number.is_multiple_of(3)).then(|| keys.into())
 }
 
 impl World {
-    /// A machine copies what a job reads, unless it has it.
-    pub fn copy_inputs(&mut self, at: usize, job: JobId) {
-        let plan = self.truth.jobs.get(&job).map(|known| &known.plan);
-        let keys = plan.and_then(|plan| plan.locality.as_ref());
-        let kept = &mut self.machines[at].kept;
+    /// Copies a job's inputs into a machine's cache, unless they are already there.
+    pub fn copy_inputs(&mut self, machine_index: usize, job_id: JobId) {
+        let compiled = self.truth.jobs.get(&job_id).map(|job| &job.plan);
+        let keys = compiled.and_then(|compiled| compiled.locality.as_ref());
+        let cache = &mut self.machines[machine_index].kept;
         for key in keys.into_iter().flat_map(|keys| &keys.inputs) {
-            let gib = SIZES_GIB[key.0 as usize % SIZES_GIB.len()];
-            match kept.iter().position(|one| one.key == *key) {
-                Some(before) => {
-                    kept.remove(before);
-                    self.stats.found_gib += gib;
+            let size_gib = SIZES_GIB[key.0 as usize % SIZES_GIB.len()];
+            match cache.iter().position(|entry| entry.key == *key) {
+                Some(position) => {
+                    cache.remove(position);
+                    self.stats.found_gib += size_gib;
                 }
-                None => self.stats.copied_gib += gib,
+                None => self.stats.copied_gib += size_gib,
             }
-            kept.push(Kept { key: *key, bytes: gib << 30 });
-            let more = kept.len().saturating_sub(KEPT_MAX);
-            kept.drain(..more);
+            cache.push(Kept { key: *key, bytes: size_gib << 30 });
+            let excess_count = cache.len().saturating_sub(KEPT_MAX);
+            cache.drain(..excess_count);
         }
     }
 }

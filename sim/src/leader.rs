@@ -1,5 +1,5 @@
-//! What a leader does beside the consensus: it turns requests and reports into entries, lets the
-//! scheduler run, keeps time, and pushes desired sets to agents.
+//! The leader's work other than Raft: it batches requests and reports into log entries, runs the
+//! scheduler, fires the state's timers, and pushes desired sets to agents.
 
 use crate::clock::{MS, SECOND, Us};
 use crate::message::{Event, Hello, LeaderWork, Message, Party};
@@ -11,108 +11,116 @@ use yard_core::agent::Report;
 use yard_core::command::{
     Actor, Cluster, Command, Envelope, NodeCommand, NodeReport, Rejection, Reply, Stamp,
 };
-use yard_core::event::{Applied, Event as Fact};
+use yard_core::event::{Applied, Event as StateEvent};
 use yard_core::lease::{NodeLease, Receipt};
 use yard_core::locality::Locality;
 use yard_core::mutant;
 use yard_lease::FailureDetector;
 use yard_scheduler::{Budget, Policy, plan};
 
-/// Commands of one entry.
+/// The maximum number of commands in one log entry.
 const BATCH_MAX: usize = 64;
-/// Entries that a leader has on their way.
+/// The maximum number of proposed batches that are not applied yet.
 const IN_FLIGHT_MAX: usize = 4;
-/// Time between two rounds of the scheduler at least.
+/// The delay before a round of the scheduler, and so the minimum time between two rounds.
 const PLAN_US: Us = 100 * MS;
+/// The interval between rounds of failure detection.
+const LIVENESS_QUERY_INTERVAL_US: Us = 500 * MS;
+/// Desired sets are not pushed to a session whose last hello is this old.
+const PUSH_HELLO_AGE_US_MAX: Us = 3 * SECOND;
 
-/// What a leader remembers as long as it leads.
+/// The state that a coordinator has only while it is the leader.
 #[derive(Debug)]
 pub struct Lead {
-    /// Its id.
+    /// The leader's term and member id.
     pub id: LeaderId,
-    /// Where its first entry is.
+    /// The log index of the leader's first entry, `LeaderStarted`.
     pub barrier: u64,
-    /// Whether that is applied: only then it works.
+    /// Whether that entry is applied. The leader proposes nothing else before then.
     pub started: bool,
-    /// How far each member is.
+    /// The replication progress of each coordinator, by its index.
     pub progress: Vec<Progress>,
-    /// What is to be proposed.
+    /// The commands that are not yet in a log entry.
     pub inbox: VecDeque<Proposal>,
-    /// Entries on their way, and who waits for each of their commands.
+    /// The log index of each batch that is not applied yet, with the waiter for each of its
+    /// commands.
     waiting: VecDeque<(u64, Vec<Waiter>)>,
     flush_set: bool,
     plan_set: bool,
+    /// Whether a plan has been proposed and is not applied yet.
     planning: bool,
+    /// When the next tick is scheduled, or the maximum value if none is.
     tick_us: Us,
-    /// Streams of agents.
+    /// The agents' sessions, by machine index.
     pub sessions: BTreeMap<usize, Session>,
-    /// What it knows about silent nodes.
+    /// Decides which nodes to mark `Lost`.
     pub detector: FailureDetector,
-    /// The lease that each agent held when it said so last, and when. A node that was given up
-    /// comes back by this alone; its stream ends with each of its reports, which count for nothing.
+    /// The lease that each agent last reported as valid, and when, by the leader's boot clock. This
+    /// is the only way for a `Lost` node to return: its reports are rejected, and each closes its
+    /// stream.
     pub held: BTreeMap<NodeId, (LeaseId, u64)>,
-    /// What each arbiter is to promise.
+    /// For each arbiter, the leases for which it must promise not to vouch.
     pub given_up: BTreeMap<NodeId, Vec<NodeLease>>,
-    /// What nodes said last that they keep.
+    /// The cache contents that the nodes last reported.
     pub locality: Locality,
 }
 
-/// How far a follower is.
+/// The leader's view of a follower's log.
 #[derive(Clone, Debug)]
 pub struct Progress {
-    /// The next entry to send.
+    /// The index of the next entry to send.
     pub next: u64,
-    /// The last one that is durable there.
+    /// The index of the last entry that is known to be durable on the follower.
     pub matched: u64,
-    /// Whether it answered since the last heartbeat.
+    /// Whether the follower has responded since the last heartbeat.
     pub moved: bool,
 }
 
-/// A command that waits for its entry.
+/// A command that is queued for a log entry.
 #[derive(Debug)]
 pub struct Proposal {
-    /// Who asks.
+    /// The sender of the command.
     pub actor: Actor,
-    /// As which request.
+    /// The request id, if the command comes from a client.
     pub request: Option<RequestId>,
-    /// What.
     pub command: Command,
-    /// Who wants to know what came of it.
+    /// The recipient of the command's result.
     pub waiter: Waiter,
 }
 
-/// Who waits for an answer.
+/// The recipient of a command's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Waiter {
-    /// Nobody.
+    /// The result is discarded.
     Nobody,
-    /// The scheduler.
+    /// The scheduler, which plans again only after its last plan is applied.
     Scheduler,
-    /// A client.
-    Client(usize, RequestId),
-    /// The agent of a machine, on this stream.
-    Agent(usize, u64),
-    /// The same, with how long it wants to be left alone; 0: it is back.
-    Away(usize, u64, u64),
+    /// The client that sent the request.
+    Client { client_index: usize, request: RequestId },
+    /// An agent that sent reports on this stream.
+    Agent { machine_index: usize, stream_id: u64 },
+    /// An agent that requested a maintenance window, or with a duration of 0 reported its return.
+    Away { machine_index: usize, stream_id: u64, duration_ms: u64 },
 }
 
-/// The stream of an agent.
+/// The leader's side of an agent's control stream.
 #[derive(Clone, Debug)]
 pub struct Session {
     /// Unique in a run. A duplicated hello can open a second session for the same stream.
     id: u64,
-    /// Whether the agent has answered this session's `Opened`, and so ran after the session began.
+    /// Whether the agent has answered this session's `SessionOpened`, and so ran after the session
+    /// began.
     is_confirmed: bool,
-    /// Minted by the agent.
+    /// The id that the agent chose for the stream.
     pub stream: u64,
-    /// The number of the next batch of reports.
+    /// The expected number of the next batch of reports.
     pub next: u64,
-    /// When it was heard last.
+    /// When the last hello arrived.
     pub heard_us: Us,
-    /// The last receipt of its agent.
+    /// The agent's latest receipt for arbiter terms.
     pub receipt: Option<Receipt>,
-    /// The boot that the agent speaks for. A set that was minted before this boot was known to
-    /// the state names attempts that ended with the machine: it must never be sent to it.
+    /// The boot in which the agent runs. A desired set that was computed before the state knew this
+    /// boot names attempts that ended with the reboot, so it must never be sent to this agent.
     boot: BootId,
 }
 
@@ -131,14 +139,14 @@ impl Session {
 }
 
 impl Lead {
-    /// A leader that was just elected; `next`: the end of its log.
+    /// The state of a newly elected leader, whose first entry will be at `next_index`.
     #[must_use]
-    pub fn new(id: LeaderId, next: u64, members: usize) -> Lead {
+    pub fn new(id: LeaderId, next_index: u64, member_count: usize) -> Lead {
         Lead {
             id,
-            barrier: next,
+            barrier: next_index,
             started: false,
-            progress: vec![Progress { next, matched: 0, moved: false }; members],
+            progress: vec![Progress { next: next_index, matched: 0, moved: false }; member_count],
             inbox: VecDeque::new(),
             waiting: VecDeque::new(),
             flush_set: false,
@@ -155,409 +163,480 @@ impl Lead {
 }
 
 impl World {
-    /// The envelope of a command that this member proposes now.
+    /// The envelope for a command that this coordinator proposes now.
     pub fn envelope(
         &self,
-        at: usize,
+        member_index: usize,
         leader: LeaderId,
         actor: Actor,
         request: Option<RequestId>,
     ) -> Envelope {
-        let member = &self.members[at];
+        let member = &self.members[member_index];
         let cluster_ms = member.cluster_ms(self.now_us);
         let stamp = Stamp { cluster_ms, wall_ms: member.clock.wall_ms(self.now_us) };
         Envelope { actor, leader, stamp, request }
     }
 
-    /// Regular work of a leader.
-    pub fn on_lead(&mut self, at: usize, leader: LeaderId, what: LeaderWork) {
-        let life = self.members[at].life;
-        let again = Event::Lead { member: at, life, leader, what };
-        let Some(lead) = self.members[at].lead().filter(|lead| lead.id == leader) else { return };
-        match what {
+    /// Handles a timer of a leader, unless that leadership has ended.
+    pub fn on_lead(&mut self, member_index: usize, leader: LeaderId, work: LeaderWork) {
+        let start_count = self.members[member_index].life;
+        let next_timer =
+            Event::Lead { member: member_index, life: start_count, leader, what: work };
+        let Some(leadership) =
+            self.members[member_index].lead().filter(|leadership| leadership.id == leader)
+        else {
+            return;
+        };
+        match work {
             LeaderWork::Beat => {
-                for to in 0..self.members.len() {
-                    if to != at && self.members[to].enrolled {
-                        self.replicate(at, to, true);
+                let is_heartbeat = true;
+                for follower_index in 0..self.members.len() {
+                    if follower_index != member_index && self.members[follower_index].enrolled {
+                        self.replicate(member_index, follower_index, is_heartbeat);
                     }
                 }
-                self.after(crate::raft::BEAT_US, again);
+                self.after(crate::raft::BEAT_US, next_timer);
             }
             LeaderWork::Flush => {
-                lead.flush_set = false;
-                self.flush(at);
+                leadership.flush_set = false;
+                self.flush(member_index);
             }
             LeaderWork::Plan => {
-                lead.plan_set = false;
-                self.run_scheduler(at);
+                leadership.plan_set = false;
+                self.run_scheduler(member_index);
             }
             LeaderWork::Sweep => {
-                self.sweep(at);
-                self.advance_searches(at);
-                self.after(500 * MS, again);
+                self.sweep(member_index);
+                self.advance_searches(member_index);
+                self.after(LIVENESS_QUERY_INTERVAL_US, next_timer);
             }
             LeaderWork::Tick => {
-                lead.tick_us = Us::MAX;
-                self.keep_time(at);
+                leadership.tick_us = Us::MAX;
+                self.keep_time(member_index);
             }
         }
     }
 
-    fn lead_soon(&mut self, at: usize, wait_us: Us, what: LeaderWork) {
-        let life = self.members[at].life;
-        let Some(lead) = self.members[at].lead() else { return };
-        let leader = lead.id;
-        self.after(wait_us, Event::Lead { member: at, life, leader, what });
+    fn lead_soon(&mut self, member_index: usize, wait_us: Us, work: LeaderWork) {
+        let start_count = self.members[member_index].life;
+        let Some(leadership) = self.members[member_index].lead() else { return };
+        let leader = leadership.id;
+        self.after(
+            wait_us,
+            Event::Lead { member: member_index, life: start_count, leader, what: work },
+        );
     }
 
-    /// Puts a command among those that are to be proposed.
-    pub fn enqueue(&mut self, at: usize, proposal: Proposal) {
-        let Some(lead) = self.members[at].lead() else { return };
-        lead.inbox.push_back(proposal);
-        if !lead.flush_set {
-            lead.flush_set = true;
-            self.lead_soon(at, MS, LeaderWork::Flush);
+    /// Queues a command for the next batch. Does nothing on a coordinator that is not the leader.
+    pub fn enqueue(&mut self, member_index: usize, proposal: Proposal) {
+        let Some(leadership) = self.members[member_index].lead() else { return };
+        leadership.inbox.push_back(proposal);
+        if !leadership.flush_set {
+            leadership.flush_set = true;
+            self.lead_soon(member_index, MS, LeaderWork::Flush);
         }
     }
 
-    /// Proposes a command of the leader's own.
-    pub fn propose_own(&mut self, at: usize, command: Command) {
+    /// Proposes a command with the leader itself as the actor.
+    pub fn propose_own(&mut self, member_index: usize, command: Command) {
         let waiter = Waiter::Nobody;
-        self.enqueue(at, Proposal { actor: Actor::Leader, request: None, command, waiter });
+        self.enqueue(
+            member_index,
+            Proposal { actor: Actor::Leader, request: None, command, waiter },
+        );
     }
 
-    /// Turns what was asked into an entry.
-    fn flush(&mut self, at: usize) {
-        let Some(lead) = self.members[at].lead() else { return };
-        if lead.inbox.is_empty() || lead.waiting.len() >= IN_FLIGHT_MAX || !lead.started {
+    /// Appends a batch of the queued proposals to the log, as one entry.
+    fn flush(&mut self, member_index: usize) {
+        let Some(leadership) = self.members[member_index].lead() else { return };
+        if leadership.inbox.is_empty()
+            || leadership.waiting.len() >= IN_FLIGHT_MAX
+            || !leadership.started
+        {
             return;
         }
-        let leader = lead.id;
-        let count = lead.inbox.len().min(BATCH_MAX);
-        let proposals: Vec<Proposal> = lead.inbox.drain(..count).collect();
+        let leader = leadership.id;
+        let count = leadership.inbox.len().min(BATCH_MAX);
+        let proposals: Vec<Proposal> = leadership.inbox.drain(..count).collect();
         let mut waiters = Vec::with_capacity(count);
         let mut commands = Vec::with_capacity(count);
         for proposal in proposals {
             waiters.push(proposal.waiter);
-            let envelope = self.envelope(at, leader, proposal.actor, proposal.request);
+            let envelope = self.envelope(member_index, leader, proposal.actor, proposal.request);
             commands.push((envelope, proposal.command));
         }
-        // The entry may be applied before `append` returns, if this member is alone.
-        let index = self.members[at].disk.last().index + 1;
-        if let Some(lead) = self.members[at].lead() {
-            lead.waiting.push_back((index, waiters));
+        // Register the waiters first: a sole coordinator may apply the entry before it returns from
+        // appending.
+        let log_index = self.members[member_index].disk.last().index + 1;
+        if let Some(leadership) = self.members[member_index].lead() {
+            leadership.waiting.push_back((log_index, waiters));
         }
-        self.append(at, commands, None);
-        self.flush_again(at);
+        self.append(member_index, commands, None);
+        self.flush_again(member_index);
     }
 
-    fn flush_again(&mut self, at: usize) {
-        let Some(lead) = self.members[at].lead() else { return };
-        if !lead.inbox.is_empty() && !lead.flush_set && lead.waiting.len() < IN_FLIGHT_MAX {
-            lead.flush_set = true;
-            self.lead_soon(at, MS, LeaderWork::Flush);
+    fn flush_again(&mut self, member_index: usize) {
+        let Some(leadership) = self.members[member_index].lead() else { return };
+        if !leadership.inbox.is_empty()
+            && !leadership.flush_set
+            && leadership.waiting.len() < IN_FLIGHT_MAX
+        {
+            leadership.flush_set = true;
+            self.lead_soon(member_index, MS, LeaderWork::Flush);
         }
     }
 
-    /// The barrier of a new leader is applied: its work begins.
-    pub fn begin_work(&mut self, at: usize) {
-        let member = &mut self.members[at];
-        let fresh = member.state.cluster.is_none() && !World::log_begins_cluster(&member.disk);
-        let Some(lead) = member.lead() else { return };
-        lead.started = true;
-        if fresh {
-            let id = lead.id;
-            let (commands, voters) = self.first_commands(at, id);
-            self.append(at, commands, Some((voters, None)));
+    /// Starts the work of a new leader, once its first entry is applied.
+    pub fn begin_work(&mut self, member_index: usize) {
+        let member = &mut self.members[member_index];
+        let is_new_cluster =
+            member.state.cluster.is_none() && !World::log_begins_cluster(&member.disk);
+        let Some(leadership) = member.lead() else { return };
+        leadership.started = true;
+        if is_new_cluster {
+            let leader_id = leadership.id;
+            let (commands, voters) = self.first_commands(member_index, leader_id);
+            self.append(member_index, commands, Some((voters, None)));
         }
-        self.lead_soon(at, 500 * MS, LeaderWork::Sweep);
-        self.keep_time(at);
-        self.plan_soon(at);
+        self.lead_soon(member_index, LIVENESS_QUERY_INTERVAL_US, LeaderWork::Sweep);
+        self.keep_time(member_index);
+        self.plan_soon(member_index);
     }
 
-    /// What a leader does about a command that it has applied.
-    pub fn react(&mut self, at: usize, applied: &Applied) {
-        let mut push = Vec::new();
-        for fact in &applied.events {
-            if let Fact::Desired { node, .. } = fact {
-                push.push(*node);
+    /// Pushes the desired sets that an applied command has changed.
+    pub fn react(&mut self, member_index: usize, applied: &Applied) {
+        let mut changed_nodes = Vec::new();
+        for event in &applied.events {
+            if let StateEvent::Desired { node, .. } = event {
+                changed_nodes.push(*node);
             }
         }
-        push.sort_unstable();
-        push.dedup();
-        for node in push {
-            self.push_desired(at, node);
+        changed_nodes.sort_unstable();
+        changed_nodes.dedup();
+        for node in changed_nodes {
+            self.push_desired(member_index, node);
         }
     }
 
-    /// What a leader does after an entry: answers, and what follows.
-    pub fn after_entry(&mut self, at: usize, index: u64, outcomes: &[Result<Reply, Rejection>]) {
-        let member = &mut self.members[at];
-        let Some(lead) = member.lead() else { return };
-        if index == lead.barrier {
-            return self.begin_work(at);
+    /// Lets a leader deliver the results of an applied entry, and schedule the work that follows.
+    pub fn after_entry(
+        &mut self,
+        member_index: usize,
+        log_index: u64,
+        results: &[Result<Reply, Rejection>],
+    ) {
+        let member = &mut self.members[member_index];
+        let Some(leadership) = member.lead() else { return };
+        if log_index == leadership.barrier {
+            return self.begin_work(member_index);
         }
-        if !lead.started {
+        if !leadership.started {
             return;
         }
-        if lead.waiting.front().is_some_and(|(waiting, _)| *waiting == index) {
-            let (_, waiters) = lead.waiting.pop_front().unwrap_or_default();
-            for (waiter, outcome) in waiters.into_iter().zip(outcomes) {
-                self.answer(at, waiter, outcome);
+        if leadership.waiting.front().is_some_and(|(batch_index, _)| *batch_index == log_index) {
+            let (_, waiters) = leadership.waiting.pop_front().unwrap_or_default();
+            for (waiter, result) in waiters.into_iter().zip(results) {
+                self.answer(member_index, waiter, result);
             }
         }
-        self.flush_again(at);
-        self.keep_time(at);
-        self.plan_soon(at);
+        self.flush_again(member_index);
+        self.keep_time(member_index);
+        self.plan_soon(member_index);
     }
 
-    fn answer(&mut self, at: usize, waiter: Waiter, outcome: &Result<Reply, Rejection>) {
+    fn answer(&mut self, member_index: usize, waiter: Waiter, result: &Result<Reply, Rejection>) {
         match waiter {
             Waiter::Nobody => {}
             Waiter::Scheduler => {
-                if let Some(lead) = self.members[at].lead() {
-                    lead.planning = false;
+                if let Some(leadership) = self.members[member_index].lead() {
+                    leadership.planning = false;
                 }
             }
-            Waiter::Client(client, request) => {
-                let answer = match outcome {
+            Waiter::Client { client_index, request } => {
+                let final_result = match result {
                     Err(Rejection::StaleLeader) => None,
-                    outcome => Some(outcome.clone()),
+                    result => Some(result.clone()),
                 };
-                let answer = Message::Answer { request, answer, hint: Some(at) };
-                self.send(Party::Member(at), Party::Client(client), answer);
+                let response =
+                    Message::Answer { request, answer: final_result, hint: Some(member_index) };
+                self.send(Party::Member(member_index), Party::Client(client_index), response);
             }
-            Waiter::Away(machine, stream, for_ms) => {
-                if outcome.is_ok() {
-                    let granted = Message::Granted { stream, for_ms };
-                    self.send(Party::Member(at), Party::Machine(machine), granted);
+            Waiter::Away { machine_index, stream_id, duration_ms } => {
+                if result.is_ok() {
+                    let granted = Message::Granted { stream: stream_id, for_ms: duration_ms };
+                    self.send(Party::Member(member_index), Party::Machine(machine_index), granted);
                 }
             }
-            Waiter::Agent(machine, stream) => {
-                let message = match outcome {
-                    Ok(Reply::Reported(upto)) => Message::Reported { stream, upto: *upto },
+            Waiter::Agent { machine_index, stream_id } => {
+                let message = match result {
+                    Ok(Reply::Reported(last_sequence)) => {
+                        Message::Reported { stream: stream_id, upto: *last_sequence }
+                    }
                     Ok(_) => return,
                     Err(_) => {
-                        self.end_session(at, machine, stream);
-                        Message::Goodbye { stream, hint: Some(at) }
+                        self.end_session(member_index, machine_index, stream_id);
+                        Message::Goodbye { stream: stream_id, hint: Some(member_index) }
                     }
                 };
-                self.send(Party::Member(at), Party::Machine(machine), message);
+                self.send(Party::Member(member_index), Party::Machine(machine_index), message);
             }
         }
     }
 
-    fn end_session(&mut self, at: usize, machine: usize, stream: u64) {
-        let Some(lead) = self.members[at].lead() else { return };
-        if lead.sessions.get(&machine).is_some_and(|session| session.stream == stream) {
-            lead.sessions.remove(&machine);
+    fn send_stream_closed(
+        &mut self,
+        member_index: usize,
+        machine_index: usize,
+        stream_id: u64,
+        leader_hint: Option<usize>,
+    ) {
+        let message = Message::Goodbye { stream: stream_id, hint: leader_hint };
+        self.send(Party::Member(member_index), Party::Machine(machine_index), message);
+    }
+
+    fn end_session(&mut self, member_index: usize, machine_index: usize, stream_id: u64) {
+        let Some(leadership) = self.members[member_index].lead() else { return };
+        if leadership
+            .sessions
+            .get(&machine_index)
+            .is_some_and(|session| session.stream == stream_id)
+        {
+            leadership.sessions.remove(&machine_index);
         }
     }
 
-    /// Proposes a tick if a timer is due, else sees to it that it will.
-    fn keep_time(&mut self, at: usize) {
+    /// Proposes a tick if one of the state's timers is due, or else schedules this call for the
+    /// next timer.
+    fn keep_time(&mut self, member_index: usize) {
         let now_us = self.now_us;
-        let member = &mut self.members[at];
-        let local_ms = member.local_ms(now_us);
-        let Some(next_ms) = member.state.timers.next_ms() else { return };
+        let member = &mut self.members[member_index];
+        let local_now_ms = member.local_ms(now_us);
+        let Some(next_timer_at_ms) = member.state.timers.next_ms() else { return };
         let clock = member.clock.clone();
-        let now_ms = member.cluster_ms(now_us);
-        let Some(lead) = member.lead().filter(|lead| lead.started) else { return };
-        if next_ms <= now_ms {
+        let cluster_now_ms = member.cluster_ms(now_us);
+        let Some(leadership) = member.lead().filter(|leadership| leadership.started) else {
+            return;
+        };
+        if next_timer_at_ms <= cluster_now_ms {
             let tick = Command::Cluster(Cluster::Tick);
-            let queued = lead.inbox.iter().any(|proposal| proposal.command == tick);
-            if !queued && lead.waiting.is_empty() {
-                self.propose_own(at, tick);
+            let is_tick_queued = leadership.inbox.iter().any(|proposal| proposal.command == tick);
+            if !is_tick_queued && leadership.waiting.is_empty() {
+                self.propose_own(member_index, tick);
             }
             return;
         }
-        let at_us = clock.moment(local_ms + (next_ms - now_ms));
-        if at_us < lead.tick_us {
-            lead.tick_us = at_us;
-            let wait_us = at_us.saturating_sub(now_us);
-            self.lead_soon(at, wait_us, LeaderWork::Tick);
+        let due_at_us = clock.moment(local_now_ms + (next_timer_at_ms - cluster_now_ms));
+        if due_at_us < leadership.tick_us {
+            leadership.tick_us = due_at_us;
+            let wait_us = due_at_us.saturating_sub(now_us);
+            self.lead_soon(member_index, wait_us, LeaderWork::Tick);
         }
     }
 
-    fn plan_soon(&mut self, at: usize) {
-        let member = &mut self.members[at];
+    fn plan_soon(&mut self, member_index: usize) {
+        let member = &mut self.members[member_index];
         if !member.state.wants_nodes(member.state.now_ms()) {
             return;
         }
-        let Some(lead) = member.lead() else { return };
-        if lead.started && !lead.plan_set && !lead.planning {
-            lead.plan_set = true;
-            self.lead_soon(at, PLAN_US, LeaderWork::Plan);
+        let Some(leadership) = member.lead() else { return };
+        if leadership.started && !leadership.plan_set && !leadership.planning {
+            leadership.plan_set = true;
+            self.lead_soon(member_index, PLAN_US, LeaderWork::Plan);
         }
     }
 
-    fn run_scheduler(&mut self, at: usize) {
+    fn run_scheduler(&mut self, member_index: usize) {
         let now_us = self.now_us;
-        let member = &mut self.members[at];
+        let member = &mut self.members[member_index];
         let now_ms = member.cluster_ms(now_us);
-        let Some(lead) = member.lead().filter(|lead| lead.started && !lead.planning) else {
+        let Some(leadership) =
+            member.lead().filter(|leadership| leadership.started && !leadership.planning)
+        else {
             return;
         };
-        let locality = lead.locality.clone();
+        let locality = leadership.locality.clone();
         let chain_max = self.scenario.chain_max;
         let policy = Policy { chain_max, locality, ..Policy::default() };
-        let member = &mut self.members[at];
+        let member = &mut self.members[member_index];
         let planned = plan(&mut member.cache, &member.state, now_ms, &policy, Budget::UNLIMITED);
         if planned.plan.is_empty() {
             return;
         }
-        self.observe_plan(at, &planned, now_ms, &policy);
-        if let Some(lead) = self.members[at].lead() {
-            lead.planning = true;
+        self.observe_plan(member_index, &planned, now_ms, &policy);
+        if let Some(leadership) = self.members[member_index].lead() {
+            leadership.planning = true;
         }
         let actor = Actor::Leader;
         let waiter = Waiter::Scheduler;
         let command = Command::Plan(planned.plan);
-        self.enqueue(at, Proposal { actor, request: None, command, waiter });
+        self.enqueue(member_index, Proposal { actor, request: None, command, waiter });
     }
 
-    /// A client asks for something.
+    /// Proposes a client's command, or redirects the client if this coordinator is not the leader.
     pub fn on_ask(
         &mut self,
-        at: usize,
-        client: usize,
+        member_index: usize,
+        client_index: usize,
         request: RequestId,
         actor: Actor,
         command: &Command,
     ) {
-        let member = &self.members[at];
+        let member = &self.members[member_index];
         if !member.leads() {
-            let hint = member.hint.filter(|hint| *hint != at);
-            let answer = Message::Answer { request, answer: None, hint };
-            return self.send(Party::Member(at), Party::Client(client), answer);
+            let leader_hint = member.hint.filter(|leader_hint| *leader_hint != member_index);
+            let response = Message::Answer { request, answer: None, hint: leader_hint };
+            return self.send(Party::Member(member_index), Party::Client(client_index), response);
         }
-        let waiter = Waiter::Client(client, request);
+        let waiter = Waiter::Client { client_index, request };
         let command = command.clone();
-        self.enqueue(at, Proposal { actor, request: Some(request), command, waiter });
+        self.enqueue(member_index, Proposal { actor, request: Some(request), command, waiter });
     }
 
-    /// An agent wants to be in touch.
-    pub fn on_hello(&mut self, at: usize, machine: usize, hello: &Hello) {
+    /// Handles an agent's hello: opens or refreshes its session, proposes a changed inventory, and
+    /// answers with the terms and the desired set if the agent lacks them.
+    pub fn on_hello(&mut self, member_index: usize, machine_index: usize, hello: &Hello) {
         let now_us = self.now_us;
-        let node = NodeId(machine as u32);
-        let member = &self.members[at];
-        let stream = hello.stream;
-        let known = member.state.nodes.get(node);
-        let Some(record) = known.filter(|_| member.leads()) else {
-            let hint = member.hint.filter(|hint| *hint != at);
-            let goodbye = Message::Goodbye { stream, hint };
-            return self.send(Party::Member(at), Party::Machine(machine), goodbye);
+        let node = NodeId(machine_index as u32);
+        let member = &self.members[member_index];
+        let stream_id = hello.stream;
+        let node_record = member.state.nodes.get(node);
+        let Some(record) = node_record.filter(|_| member.leads()) else {
+            let leader_hint = member.hint.filter(|leader_hint| *leader_hint != member_index);
+            return self.send_stream_closed(member_index, machine_index, stream_id, leader_hint);
         };
-        let rebooted = record.facts.boot != hello.inventory.boot;
-        let changed = *record.facts != *hello.inventory;
+        let has_rebooted = record.facts.boot != hello.inventory.boot;
+        let has_inventory_changed = *record.facts != *hello.inventory;
         let fence = yard_core::agent::Fence {
             incarnation: member.state.incarnation,
             generation: record.generation,
         };
-        let heard = record.reported;
+        let last_committed_report = record.reported;
         let desired =
-            (fence > hello.fence && !rebooted).then(|| member.state.desired(node)).flatten();
-        let local_ms = self.members[at].local_ms(now_us);
-        let Some(lead) = self.members[at].lead() else { return };
-        lead.locality.tell(node, hello.kept.clone());
+            (fence > hello.fence && !has_rebooted).then(|| member.state.desired(node)).flatten();
+        let local_now_ms = self.members[member_index].local_ms(now_us);
+        let Some(leadership) = self.members[member_index].lead() else { return };
+        leadership.locality.tell(node, hello.kept.clone());
         match hello.held {
-            Some(lease) => lead.held.insert(node, (lease, local_ms)),
-            None => lead.held.remove(&node),
+            Some(lease) => leadership.held.insert(node, (lease, local_now_ms)),
+            None => leadership.held.remove(&node),
         };
-        if lead.sessions.get(&machine).is_some_and(|session| session.stream != stream) {
-            lead.sessions.remove(&machine);
+        if leadership
+            .sessions
+            .get(&machine_index)
+            .is_some_and(|session| session.stream != stream_id)
+        {
+            leadership.sessions.remove(&machine_index);
         }
-        let session = lead.sessions.entry(machine).or_insert_with(|| {
+        let session = leadership.sessions.entry(machine_index).or_insert_with(|| {
             self.sessions_opened += 1;
             Session::new(self.sessions_opened, hello, now_us)
         });
         session.is_confirmed |= hello.confirms == Some(session.id);
-        (session.heard_us, session.receipt) = (now_us, hello.receipt.clone());
-        hello.receipt.iter().for_each(|receipt| lead.detector.on_receipt(node, receipt.clone()));
+        session.heard_us = now_us;
+        session.receipt = hello.receipt.clone();
+        if let Some(receipt) = &hello.receipt {
+            leadership.detector.on_receipt(node, receipt.clone());
+        }
         if hello.sent > session.next {
-            // A stream loses nothing: one on which a batch is missing has broken.
-            self.end_session(at, machine, stream);
-            let goodbye = Message::Goodbye { stream, hint: None };
-            return self.send(Party::Member(at), Party::Machine(machine), goodbye);
+            // A real stream loses no messages, so a missing batch means that the stream has broken.
+            self.end_session(member_index, machine_index, stream_id);
+            return self.send_stream_closed(member_index, machine_index, stream_id, None);
         }
         // A reboot ends all attempts of the node, and a first hello may be the delayed message of
         // an agent that has since been replaced.
-        if rebooted && !session.is_confirmed && !mutant!("delayed_hello_trusted") {
-            let opened = Message::Opened { stream, session: session.id };
-            return self.send(Party::Member(at), Party::Machine(machine), opened);
+        if has_rebooted && !session.is_confirmed && !mutant!("delayed_hello_trusted") {
+            let opened = Message::Opened { stream: stream_id, session: session.id };
+            return self.send(Party::Member(member_index), Party::Machine(machine_index), opened);
         }
-        if changed {
+        if has_inventory_changed {
             let inventory = (*hello.inventory).clone();
             let command = Command::Node(NodeCommand::Update { node, inventory });
             let actor = Actor::Node(node);
             let waiter = Waiter::Nobody;
-            self.enqueue(at, Proposal { actor, request: None, command, waiter });
+            self.enqueue(member_index, Proposal { actor, request: None, command, waiter });
         }
-        let terms = self.terms_for(at, machine);
-        let welcome = Message::Welcome { stream, heard, terms, desired: desired.map(Rc::new) };
-        self.send(Party::Member(at), Party::Machine(machine), welcome);
+        let terms = self.terms_for(member_index, machine_index);
+        let welcome = Message::Welcome {
+            stream: stream_id,
+            heard: last_committed_report,
+            terms,
+            desired: desired.map(Rc::new),
+        };
+        self.send(Party::Member(member_index), Party::Machine(machine_index), welcome);
     }
 
-    /// Pushes the desired set of a node, if its agent is in touch.
-    fn push_desired(&mut self, at: usize, node: NodeId) {
-        let machine = node.0 as usize;
+    /// Pushes a node's desired set, if its agent has a recently active session in the committed
+    /// boot.
+    fn push_desired(&mut self, member_index: usize, node: NodeId) {
+        let machine_index = node.0 as usize;
         let now_us = self.now_us;
-        let Some(lead) = self.members[at].lead() else { return };
-        let fresh = |session: &&Session| now_us < session.heard_us + 3 * SECOND;
-        let Some(session) = lead.sessions.get(&machine).filter(fresh) else { return };
-        let stream = session.stream;
-        let boot = session.boot;
-        let current = self.members[at].state.nodes.get(node).map(|node| node.facts.boot);
-        if current != Some(boot) {
+        let Some(leadership) = self.members[member_index].lead() else { return };
+        let is_recent = |session: &&Session| now_us < session.heard_us + PUSH_HELLO_AGE_US_MAX;
+        let Some(session) = leadership.sessions.get(&machine_index).filter(is_recent) else {
+            return;
+        };
+        let stream_id = session.stream;
+        let session_boot = session.boot;
+        let committed_boot =
+            self.members[member_index].state.nodes.get(node).map(|node| node.facts.boot);
+        if committed_boot != Some(session_boot) {
             return;
         }
-        let state = &self.members[at].state;
+        let state = &self.members[member_index].state;
         if let Some(desired) = state.desired(node) {
-            let heard = state.nodes[node].reported;
-            let terms = self.terms_for(at, machine);
+            let last_committed_report = state.nodes[node].reported;
+            let terms = self.terms_for(member_index, machine_index);
             let desired = Some(Rc::new(desired));
-            let welcome = Message::Welcome { stream, heard, terms, desired };
-            self.send(Party::Member(at), Party::Machine(machine), welcome);
+            let welcome = Message::Welcome {
+                stream: stream_id,
+                heard: last_committed_report,
+                terms,
+                desired,
+            };
+            self.send(Party::Member(member_index), Party::Machine(machine_index), welcome);
         }
     }
 
-    /// Reports arrive. They count in the order of their stream; a gap ends it.
+    /// Proposes a batch of an agent's reports. Batches must arrive in order: a gap closes the
+    /// stream.
     pub fn on_reports(
         &mut self,
-        at: usize,
-        machine: usize,
-        stream: u64,
-        nth: u64,
+        member_index: usize,
+        machine_index: usize,
+        stream_id: u64,
+        batch_number: u64,
         reports: Vec<Report>,
     ) {
-        let leads = self.members[at].leads();
-        let node = NodeId(machine as u32);
-        let committed_boot = self.members[at].state.nodes.get(node).map(|node| node.facts.boot);
-        let session = self.members[at].lead().and_then(|lead| lead.sessions.get_mut(&machine));
-        let session = session.filter(|session| session.stream == stream && leads);
+        let is_leader = self.members[member_index].leads();
+        let node = NodeId(machine_index as u32);
+        let committed_boot =
+            self.members[member_index].state.nodes.get(node).map(|node| node.facts.boot);
+        let session = self.members[member_index]
+            .lead()
+            .and_then(|leadership| leadership.sessions.get_mut(&machine_index));
+        let session = session.filter(|session| session.stream == stream_id && is_leader);
         // The reports of a new boot must not be committed ahead of the reboot.
         let session =
             session.filter(|session| session.is_confirmed || Some(session.boot) == committed_boot);
         match session {
-            Some(session) if session.next == nth => session.next += 1,
-            // Said twice.
-            Some(session) if session.next > nth => return,
+            Some(session) if session.next == batch_number => session.next += 1,
+            // A duplicate of an earlier batch.
+            Some(session) if session.next > batch_number => return,
             Some(_) | None => {
-                self.end_session(at, machine, stream);
-                let goodbye = Message::Goodbye { stream, hint: None };
-                return self.send(Party::Member(at), Party::Machine(machine), goodbye);
+                self.end_session(member_index, machine_index, stream_id);
+                return self.send_stream_closed(member_index, machine_index, stream_id, None);
             }
         }
         let command = Command::Report(NodeReport { node, reports });
         let actor = Actor::Node(node);
-        let waiter = Waiter::Agent(machine, stream);
-        self.enqueue(at, Proposal { actor, request: None, command, waiter });
+        let waiter = Waiter::Agent { machine_index, stream_id };
+        self.enqueue(member_index, Proposal { actor, request: None, command, waiter });
     }
 
-    /// Another member hands over what it could not propose itself.
-    pub fn on_forward(&mut self, at: usize, commands: Vec<(Envelope, Command)>) {
-        if self.members[at].leads() {
-            self.append(at, commands, None);
+    /// Appends the commands that a deposed leader has forwarded, with their original envelopes.
+    pub fn on_forward(&mut self, member_index: usize, commands: Vec<(Envelope, Command)>) {
+        if self.members[member_index].leads() {
+            self.append(member_index, commands, None);
         }
     }
 }

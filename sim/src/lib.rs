@@ -1,16 +1,17 @@
 //! Discrete-event simulator of Trainyard: whole clusters in virtual time, from one seed.
 //!
-//! It drives the same code as the real processes, all of `yard-core`: the replicated state, the
-//! scheduler, leases, retries and the automaton of the agent. Around it is a world that breaks:
-//! members that crash and lose what they had not flushed, leaders that are deposed and go on,
-//! a network that loses, repeats and reorders, machines that lose power or stand still, clocks
-//! that drift and jump. A [witness](ground_truth) notes what really ran; [invariants] hold
-//! it against what was promised.
+//! It drives the same decision code as the real processes: the replicated state, the scheduler,
+//! leases, retries and the agent's automaton. Everything around that code fails: coordinators crash
+//! and lose unflushed writes, deposed leaders keep running, the network drops, duplicates and
+//! reorders messages, machines lose power or freeze, and clocks drift and jump. The [ground
+//! truth](ground_truth) records which ranks actually ran, and the [invariants] compare it with
+//! Trainyard's guarantees.
 //!
-//! Everything of a run follows from its seed.
+//! A *run* is the simulation of one seed, which determines all of it. In this crate, a *member* is
+//! a coordinator, and a *machine* is the simulated host of the node with the same number.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
-// Fields of messages and events say by their names what they are.
+// The fields of messages and events have self-explanatory names.
 #![allow(missing_docs)]
 
 pub mod agent_host;

@@ -1,7 +1,7 @@
-//! The replicated log as one member has it on its disk.
+//! The Raft log, snapshot and vote on one coordinator's simulated disk.
 //!
-//! An entry holds the commands of one batch. A position is an index with the leader that wrote it
-//! there: leaders are ordered by (term, member), as two of them may share a term.
+//! An entry holds the commands of one batch. A position is an index together with the leader that
+//! wrote it. Leaders are ordered by (term, member), because two of them may share a term.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -9,108 +9,108 @@ use yard_common::id::{LeaderId, LogIndex, MemberId};
 use yard_core::command::{Command, Envelope};
 use yard_core::lease::{Membership, MembershipId, PromiseRecord};
 
-/// Below every leader.
+/// A placeholder that sorts before every real leader.
 pub const NOBODY: LeaderId = LeaderId { term: 0, member: MemberId(0) };
 
-/// A place in the log and who wrote it.
+/// The identity of a log entry, like Raft's (term, index).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// Who wrote it.
+    /// The leader that wrote the entry.
     pub leader: LeaderId,
-    /// Where.
+    /// The log index.
     pub index: u64,
 }
 
-/// Before the first entry.
+/// The position before the first entry.
 pub const START: Position = Position { leader: NOBODY, index: 0 };
 
-/// One entry.
+/// A log entry.
 #[derive(Debug)]
 pub struct Entry {
-    /// Where and by whom.
+    /// The entry's index and leader.
     pub position: Position,
-    /// Applied in order, all under the index of the entry.
+    /// The commands, which are applied in order, all with the entry's index.
     pub commands: Vec<(Envelope, Command)>,
-    /// Present if this is a change of the membership.
+    /// The new membership, if the entry changes it.
     pub members: Option<Membership>,
 }
 
-/// A state, and what it stands for.
+/// A serialized state, which replaces the log up to an entry.
 #[derive(Debug)]
 pub struct Snapshot {
-    /// The last entry in it.
+    /// The last entry that the state includes.
     pub last: Position,
-    /// The membership there.
+    /// The membership as of that entry.
     pub membership: Membership,
-    /// The state.
+    /// The serialized state.
     pub bytes: Vec<u8>,
 }
 
-/// What is durable of a disk.
+/// The part of a disk's contents that has been flushed.
 #[derive(Clone, Copy, Debug)]
 pub struct Durable {
-    /// The vote.
+    /// The last flushed vote.
     pub vote: LeaderId,
-    /// The last entry.
+    /// The index of the last flushed entry.
     pub index: u64,
-    /// Number of promises.
+    /// The number of flushed lease promises.
     pub promises: usize,
 }
 
-/// The disk of a member, the page cache included.
+/// A coordinator's disk, including unflushed writes in the page cache.
 #[derive(Debug)]
 pub struct Disk {
-    /// Whom it voted for.
+    /// The highest candidate or leader for which the coordinator has voted.
     pub vote: LeaderId,
-    /// Entries after the snapshot.
+    /// The entries after the snapshot.
     entries: VecDeque<Rc<Entry>>,
-    /// The last entry before `entries`.
+    /// The position just before `entries`.
     base: Position,
-    /// Memberships in the log, the latest last; never empty.
+    /// The membership at `base` and each later one in the log, oldest first. Never empty.
     memberships: Vec<Membership>,
     /// The latest snapshot.
     pub snapshot: Option<Rc<Snapshot>>,
-    /// Promises about leases.
+    /// The lease grantor's promises not to renew a lease.
     pub promises: Vec<PromiseRecord>,
-    /// How much of this survives a power cut.
+    /// The part of all this that is certain to survive a power loss.
     pub durable: Durable,
 }
 
 impl Disk {
-    /// The disk of a member that starts for the first time.
+    /// The disk of a coordinator that starts for the first time.
     #[must_use]
     pub fn new(voters: &[MemberId]) -> Disk {
-        let first = Membership::of(MembershipId(LogIndex(0)), voters.iter().copied());
+        let initial_membership = Membership::of(MembershipId(LogIndex(0)), voters.iter().copied());
         Disk {
             vote: NOBODY,
             entries: VecDeque::new(),
             base: START,
-            memberships: vec![first],
+            memberships: vec![initial_membership],
             snapshot: None,
             promises: Vec::new(),
             durable: Durable { vote: NOBODY, index: 0, promises: 0 },
         }
     }
 
-    /// The last entry.
+    /// The position of the last entry, which may be in the snapshot.
     #[must_use]
     pub fn last(&self) -> Position {
         self.entries.back().map_or(self.base, |entry| entry.position)
     }
 
-    /// The last entry that only a snapshot has.
+    /// The position of the last entry that was compacted into the snapshot.
     #[must_use]
     pub fn base(&self) -> Position {
         self.base
     }
 
-    /// An entry that the log still has.
+    /// The entry at an index, unless it is compacted or beyond the end of the log.
     #[must_use]
     pub fn entry(&self, index: u64) -> Option<&Rc<Entry>> {
         self.entries.get(index.checked_sub(self.base.index + 1)? as usize)
     }
 
-    /// Who wrote an index; none if it is unknown.
+    /// The position of the entry at an index. `None` before the base and beyond the end of the log.
     #[must_use]
     pub fn position(&self, index: u64) -> Option<Position> {
         if index == self.base.index {
@@ -128,47 +128,53 @@ impl Disk {
     /// Adds an entry at the end.
     pub fn append(&mut self, entry: Rc<Entry>) {
         assert_eq!(entry.position.index, self.last().index + 1, "the log has no holes");
-        if let Some(members) = &entry.members {
-            self.memberships.push(members.clone());
+        if let Some(membership) = &entry.members {
+            self.memberships.push(membership.clone());
         }
         self.entries.push_back(entry);
     }
 
     /// Drops every entry after this index.
     pub fn truncate(&mut self, index: u64) {
-        let keep = index.saturating_sub(self.base.index) as usize;
-        self.entries.truncate(keep);
+        let retained_count = index.saturating_sub(self.base.index) as usize;
+        self.entries.truncate(retained_count);
         self.durable.index = self.durable.index.min(index.max(self.base.index));
-        while self.memberships.len() > 1 && self.membership().id.0.0 > index {
+        while self.memberships.len() > 1 && self.membership().id.0 > LogIndex(index) {
             self.memberships.pop();
         }
     }
 
-    /// Keeps a snapshot, and drops the entries that are in it.
+    /// Stores a snapshot, and drops the entries that it includes. Drops all entries if the log does
+    /// not contain the snapshot's last entry.
     pub fn compact(&mut self, snapshot: Rc<Snapshot>) {
-        let last = snapshot.last;
-        let known = self.position(last.index) == Some(last);
-        while self.entries.front().is_some_and(|e| !known || e.position.index <= last.index) {
+        let last_position = snapshot.last;
+        let log_matches = self.position(last_position.index) == Some(last_position);
+        while self
+            .entries
+            .front()
+            .is_some_and(|entry| !log_matches || entry.position.index <= last_position.index)
+        {
             self.entries.pop_front();
         }
-        if !known {
-            // Another history, or one too short: the snapshot stands for all of it.
+        if !log_matches {
+            // The log has diverged or is too short, so the snapshot replaces all of it.
             self.memberships.clear();
         }
-        self.base = last;
-        self.memberships.retain(|m| m.id > snapshot.membership.id);
+        self.base = last_position;
+        self.memberships.retain(|membership| membership.id > snapshot.membership.id);
         self.memberships.insert(0, snapshot.membership.clone());
         // A snapshot is renamed into place only after it was flushed.
-        self.durable.index = self.durable.index.max(last.index).min(self.last().index);
+        self.durable.index = self.durable.index.max(last_position.index).min(self.last().index);
         self.snapshot = Some(snapshot);
     }
 
-    /// The power fails: of what was not flushed, `keep` entries happen to be there.
-    pub fn lose_unsynced(&mut self, keep: u64) {
+    /// Simulates a power loss: discards all unflushed writes, except for the first
+    /// `surviving_count` unflushed entries.
+    pub fn lose_unsynced(&mut self, surviving_count: u64) {
         self.vote = self.durable.vote;
         self.promises.truncate(self.durable.promises);
-        let last = self.last().index;
-        self.truncate((self.durable.index + keep).min(last));
+        let last_index = self.last().index;
+        self.truncate((self.durable.index + surviving_count).min(last_index));
         self.durable.index = self.last().index;
     }
 }

@@ -1,7 +1,8 @@
-//! A machine: power, boots, freezes, its disk, its shims, and the agent that may run on it.
+//! The simulated host of a node: its power state, its disk, its shims, and its agent.
 
 use crate::agent_host::AgentHost;
 use crate::clock::{Clock, MS, Us};
+use crate::health::HealthChecks;
 use crate::inventory::Change;
 use crate::machine_faults::Kind;
 use crate::message::{AgentWork, Event, Hello, Party, ShimWork};
@@ -12,97 +13,101 @@ use yard_common::Amounts;
 use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
 use yard_common::id::{BootId, Sequence};
-use yard_core::agent::{AssignmentId, Change as Write, Fence, Input, Lease, PersistentState};
+use yard_core::agent::{AssignmentId, Change as DiskChange, Fence, Input, Lease, PersistentState};
 use yard_core::command::capability::{CHECKPOINT, FENCING, GANG, LAUNCH, SAVE};
 use yard_core::command::{Capability, Inventory};
 use yard_core::lease::Terms;
 use yard_core::locality::Kept;
 
-/// Where agents listen for each other.
+/// The port on which agents listen for each other.
 const PEER_PORT: &str = "7101";
 
-/// Whether a machine can do anything.
+/// Whether a machine is running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Power {
-    /// It runs.
+    /// The machine is running.
     On,
-    /// It stands still, and does not know it.
+    /// The machine is paused, like a suspended VM. Its clocks keep advancing.
     Frozen,
-    /// It is off.
+    /// The machine is powered off.
     Off,
 }
 
-/// One machine.
+/// The simulated host of the node whose id equals the machine's index.
 #[derive(Debug)]
 pub struct Machine {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Whether it can do anything.
     pub power: Power,
-    /// Number of its boots.
+    /// How often the machine has booted.
     pub boot: u64,
-    /// How often its agent had to begin anew: to the cluster, each is another boot.
+    /// How often the agent has reset its state after a disk rollback. The cluster sees each reset
+    /// as another boot.
     pub begun_anew: u64,
-    /// Its clocks.
+    /// The boot clock and the wall clock.
     pub clock: Clock,
-    /// CPUs and GPU models.
+    /// The original number of CPUs.
     pub cpus: u64,
-    /// GPUs.
+    /// The model of each GPU.
     pub gpus: Vec<&'static str>,
-    /// Whether its agent is of the version before, and can do less for jobs.
+    /// Whether the agent is of the previous version, which reports no capabilities.
     pub is_older: bool,
-    /// How it differs from that now.
+    /// How the current inventory differs from the original hardware.
     pub change: Change,
-    /// The last check of itself that its agent was asked for, the last one that it did, and whether
-    /// that found something.
-    pub checks: (u32, u32, bool),
-    /// What its agent has on disk.
+    /// The progress of the agent's health checks.
+    pub checks: HealthChecks,
+    /// The agent's flushed state.
     pub disk: PersistentState,
-    /// Whom it asks without a lease, and what it has promised; on disk too.
+    /// The node's arbiter set, and its own promises as an arbiter. They survive a power loss.
     pub terms: Option<Terms>,
-    /// A copy of what its agent has on disk, from an earlier time.
+    /// An earlier copy of `disk`, for a rollback.
     pub copy: Option<PersistentState>,
-    /// What was written and not flushed: it outlives the agent, and not a loss of power.
-    pub noted: Vec<Write>,
-    /// Shims, and the records that they leave behind.
+    /// Changes that are written and not flushed. They survive an agent crash, but not a power loss.
+    pub noted: Vec<DiskChange>,
+    /// The shims, including dead ones whose records remain.
     pub shims: BTreeMap<AssignmentId, Shim>,
-    /// The deadlines in shared memory.
+    /// The lease's deadlines, which the agent publishes to its shims in shared memory.
     pub lease: Option<Lease>,
-    /// When the deadlines are looked at next.
+    /// When the next check of the kill deadlines is scheduled, or the maximum value if none is.
     pub deadline_us: Us,
     /// The agent, if it runs.
     pub agent: Option<AgentHost>,
     /// A hello of an earlier boot that is still in the network, and its recipient.
     pub delayed_hello: Option<(Party, Hello)>,
-    /// Rises with each start of an agent.
+    /// How often an agent has started here. Events for an earlier agent process are ignored.
     pub agent_life: u32,
-    /// Whether an agent left on purpose, and was not heard to be back.
+    /// Whether an agent has requested maintenance, and the leader has not yet confirmed its return.
     pub left: bool,
-    /// Until when its agent may be away on purpose: what was granted, or no time at all.
+    /// When the granted maintenance window ends. 0 once an agent has started again.
     pub away_until_us: Us,
-    /// When it went.
+    /// When the agent last stopped for maintenance.
     pub away_from_us: Us,
-    /// What would have happened while it was frozen.
+    /// The events that became due while the machine was frozen.
     pub deferred: Vec<Event>,
-    /// Inputs that it has copied, with what was used longest ago first.
+    /// The cached job inputs, least recently used first.
     pub kept: Vec<Kept>,
 }
 
 impl Machine {
-    /// A machine that was never switched on.
+    /// A machine that has never booted.
     #[must_use]
-    pub fn new(at: usize, clock: Clock, cpus: u64, gpus: Vec<&'static str>) -> Machine {
+    pub fn new(
+        machine_index: usize,
+        clock: Clock,
+        cpu_count: u64,
+        gpu_models: Vec<&'static str>,
+    ) -> Machine {
         Machine {
-            name: format!("n{at}"),
+            name: format!("n{machine_index}"),
             power: Power::Off,
             boot: 0,
             begun_anew: 0,
             clock,
-            cpus,
-            gpus,
+            cpus: cpu_count,
+            gpus: gpu_models,
             is_older: false,
             change: Change::NONE,
-            checks: (0, 0, false),
+            checks: HealthChecks::default(),
             disk: PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(0)),
             terms: None,
             copy: None,
@@ -121,7 +126,7 @@ impl Machine {
         }
     }
 
-    /// What its agent finds in the present boot.
+    /// The inventory that the machine's agent reports now.
     #[must_use]
     pub fn inventory(&self) -> Inventory {
         let gib = 1u64 << 30;
@@ -138,7 +143,7 @@ impl Machine {
             found: if name == GANG { PEER_PORT } else { "" }.into(),
             lacks: None,
         });
-        let built = Inventory {
+        let original_inventory = Inventory {
             boot: BootId::from_u128(u128::from(self.begun_anew) << 64 | u128::from(self.boot)),
             amounts: Amounts {
                 cpu_milli: self.cpus * 1_000,
@@ -150,162 +155,194 @@ impl Machine {
             address: self.name.clone(),
             version: if self.is_older { "0.1.0" } else { "0.2.0" }.into(),
             conditions: self.conditions(),
-            checked: self.checks.1,
+            checked: self.checks.completed_number,
             setup: None,
             looked: None,
             evacuation: None,
             capabilities: (!self.is_older).then(|| capabilities.into()),
         };
-        self.change.told(built)
+        self.change.told(original_inventory)
     }
 }
 
 impl World {
-    /// A machine is switched on.
-    pub fn boot_machine(&mut self, at: usize) {
+    /// Boots a machine that is powered off, and starts its agent.
+    pub fn boot_machine(&mut self, machine_index: usize) {
         let now_us = self.now_us;
-        let machine = &mut self.machines[at];
+        let machine = &mut self.machines[machine_index];
         if machine.power != Power::Off {
             return;
         }
         machine.power = Power::On;
         machine.boot += 1;
         machine.clock.boot(now_us);
-        (machine.lease, machine.deadline_us) = (None, Us::MAX);
+        machine.lease = None;
+        machine.deadline_us = Us::MAX;
         machine.deferred.clear();
-        self.note(|_| format!("machine {at} boots"));
-        self.start_agent(at);
+        self.note(|_| format!("machine {machine_index} boots"));
+        self.start_agent(machine_index);
     }
 
-    /// The power of a machine fails: every process is gone, what was written down stays.
-    pub fn cut_power(&mut self, at: usize) {
-        if self.machines[at].power == Power::Off {
+    /// Powers a machine off abruptly. All processes die, and only flushed data and the shims'
+    /// records survive.
+    pub fn cut_power(&mut self, machine_index: usize) {
+        if self.machines[machine_index].power == Power::Off {
             return;
         }
-        self.note(|_| format!("machine {at} loses its power"));
-        self.delay_hello(at);
-        self.machines[at].power = Power::Off;
-        self.truth.hit(at, Kind::Boot);
-        self.machines[at].agent = None;
-        self.machines[at].noted.clear();
-        let ids: Vec<_> = self.machines[at].shims.keys().copied().collect();
-        for id in ids {
-            self.end_processes(at, id, None);
-            if let Some(shim) = self.machines[at].shims.get_mut(&id) {
-                (shim.dead, shim.kill_given) = (true, false);
+        self.note(|_| format!("machine {machine_index} loses its power"));
+        self.delay_hello(machine_index);
+        self.machines[machine_index].power = Power::Off;
+        self.truth.hit(machine_index, Kind::Boot);
+        self.machines[machine_index].agent = None;
+        self.machines[machine_index].noted.clear();
+        let assignment_ids: Vec<_> = self.machines[machine_index].shims.keys().copied().collect();
+        for id in assignment_ids {
+            self.end_processes(machine_index, id, None);
+            if let Some(shim) = self.machines[machine_index].shims.get_mut(&id) {
+                shim.dead = true;
+                shim.kill_given = false;
             }
         }
     }
 
-    /// A machine stands still.
-    pub fn freeze(&mut self, at: usize) {
-        if self.machines[at].power == Power::On {
-            self.machines[at].power = Power::Frozen;
-            self.truth.freeze(at, self.now_us);
-            self.note(|_| format!("machine {at} freezes"));
+    /// Pauses a running machine.
+    pub fn freeze(&mut self, machine_index: usize) {
+        if self.machines[machine_index].power == Power::On {
+            self.machines[machine_index].power = Power::Frozen;
+            self.truth.freeze(machine_index, self.now_us);
+            self.note(|_| format!("machine {machine_index} freezes"));
         }
     }
 
-    /// A machine goes on. It sees what ran out before it does anything else.
-    pub fn thaw(&mut self, at: usize) {
-        if self.machines[at].power != Power::Frozen {
+    /// Resumes a frozen machine. It enforces expired deadlines before it does anything else.
+    pub fn thaw(&mut self, machine_index: usize) {
+        if self.machines[machine_index].power != Power::Frozen {
             return;
         }
-        self.machines[at].power = Power::On;
-        self.note(|_| format!("machine {at} thaws"));
-        self.look_at_deadlines(at);
-        self.agent_step(at, Input::Tick);
-        for event in std::mem::take(&mut self.machines[at].deferred) {
+        self.machines[machine_index].power = Power::On;
+        self.note(|_| format!("machine {machine_index} thaws"));
+        self.look_at_deadlines(machine_index);
+        self.agent_step(machine_index, Input::Tick);
+        for event in std::mem::take(&mut self.machines[machine_index].deferred) {
             self.after(MS, event);
         }
     }
 
-    /// Whether a machine does something at this time; if it is frozen, the event waits.
-    pub fn machine_runs(&mut self, at: usize, event: &mut Option<Event>) -> bool {
-        match self.machines[at].power {
+    /// Returns whether a machine can handle an event now. A frozen machine takes the event out of
+    /// `event`, and defers it until it thaws.
+    pub fn machine_runs(&mut self, machine_index: usize, event: &mut Option<Event>) -> bool {
+        match self.machines[machine_index].power {
             Power::On => true,
             Power::Off => false,
             Power::Frozen => {
-                self.machines[at].deferred.extend(event.take());
+                self.machines[machine_index].deferred.extend(event.take());
                 false
             }
         }
     }
 
-    /// Kills what has outlived its deadline.
-    pub fn look_at_deadlines(&mut self, at: usize) {
+    /// Kills the assignments whose kill deadline has passed, and schedules the next check.
+    pub fn look_at_deadlines(&mut self, machine_index: usize) {
         let now_us = self.now_us;
-        let machine = &mut self.machines[at];
+        let machine = &mut self.machines[machine_index];
         machine.deadline_us = Us::MAX;
         let Some(lease) = machine.lease.filter(|lease| lease.strict_ms > 0) else { return };
         let now_ms = machine.clock.now_ms(now_us);
-        let mut due = Vec::new();
+        let mut expired_ids = Vec::new();
         for (id, shim) in &machine.shims {
-            let deadline_ms = shim.deadline_ms(&lease);
-            if shim.has_guardian() && now_ms >= deadline_ms {
-                due.push(*id);
-                if shim.made_ms >= deadline_ms {
+            let kill_at_ms = shim.deadline_ms(&lease);
+            if shim.has_guardian() && now_ms >= kill_at_ms {
+                expired_ids.push(*id);
+                if shim.made_ms >= kill_at_ms {
                     self.truth.made_late.insert(id.allocation);
                 }
             }
         }
-        for id in due {
+        for id in expired_ids {
             self.reached("shim killed at its deadline");
-            if self.machines[at].shims[&id].isolation == yard_core::agent::Isolation::Strict {
+            if self.machines[machine_index].shims[&id].isolation
+                == yard_core::agent::Isolation::Strict
+            {
                 self.reached("strict attempt killed at its deadline");
             }
-            self.kill_shim(at, id);
+            self.kill_shim(machine_index, id);
         }
-        self.watch_deadlines(at);
+        self.watch_deadlines(machine_index);
     }
 
-    /// Sees to it that the next deadline is looked at.
-    pub fn watch_deadlines(&mut self, at: usize) {
-        let machine = &mut self.machines[at];
+    /// Schedules a check for the earliest kill deadline, unless one is already scheduled by then.
+    pub fn watch_deadlines(&mut self, machine_index: usize) {
+        let machine = &mut self.machines[machine_index];
         let Some(lease) = machine.lease.filter(|lease| lease.strict_ms > 0) else { return };
-        let guarded = machine.shims.values().filter(|shim| shim.has_guardian());
-        let Some(next_ms) = guarded.map(|shim| shim.deadline_ms(&lease)).min() else {
+        let enforcing_shims = machine.shims.values().filter(|shim| shim.has_guardian());
+        let Some(next_kill_at_ms) = enforcing_shims.map(|shim| shim.deadline_ms(&lease)).min()
+        else {
             return;
         };
-        let at_us = machine.clock.moment(next_ms);
-        if at_us < machine.deadline_us {
-            machine.deadline_us = at_us;
-            let boot = machine.boot;
-            self.event_queue.at(at_us.max(self.now_us), Event::Deadline { machine: at, boot });
+        let due_at_us = machine.clock.moment(next_kill_at_ms);
+        if due_at_us < machine.deadline_us {
+            machine.deadline_us = due_at_us;
+            let boot_count = machine.boot;
+            self.event_queue.at(
+                due_at_us.max(self.now_us),
+                Event::Deadline { machine: machine_index, boot: boot_count },
+            );
         }
     }
 
-    /// New deadlines in shared memory.
-    pub fn hold_lease(&mut self, at: usize, new: Lease) {
-        let machine = &mut self.machines[at];
-        let lease = machine.lease.map_or(new, |old| new.after(old));
+    /// Publishes new lease deadlines to a machine's shims and its agent's automaton. Shims that
+    /// waited for a lease start their next task.
+    pub fn hold_lease(&mut self, machine_index: usize, new_lease: Lease) {
+        let machine = &mut self.machines[machine_index];
+        let lease = machine.lease.map_or(new_lease, |old_lease| new_lease.after(old_lease));
         if machine.lease == Some(lease) {
             return;
         }
         machine.lease = Some(lease);
-        let waiting: Vec<_> =
+        let waiting_ids: Vec<_> =
             machine.shims.iter().filter(|(_, shim)| shim.waits()).map(|(id, _)| *id).collect();
-        for id in waiting {
-            self.start_next(at, id);
+        for id in waiting_ids {
+            self.start_next(machine_index, id);
         }
-        self.agent_step(at, Input::Lease(lease));
-        self.watch_deadlines(at);
+        self.agent_step(machine_index, Input::Lease(lease));
+        self.watch_deadlines(machine_index);
     }
 
-    /// A shim comes to the next point of its work.
-    pub fn later_shim(&mut self, at: usize, id: AssignmentId, wait_us: Us, what: ShimWork) {
-        let machine = &self.machines[at];
+    /// Schedules the next step of a shim's work.
+    pub fn later_shim(
+        &mut self,
+        machine_index: usize,
+        id: AssignmentId,
+        wait_us: Us,
+        work: ShimWork,
+    ) {
+        let machine = &self.machines[machine_index];
         let Some(shim) = machine.shims.get(&id) else { return };
-        let boot = machine.boot;
-        let nth = shim.nth;
-        self.after(wait_us, Event::Shim { machine: at, boot, id, nth, what });
+        let boot_count = machine.boot;
+        let shim_generation = shim.nth;
+        self.after(
+            wait_us,
+            Event::Shim {
+                machine: machine_index,
+                boot: boot_count,
+                id,
+                nth: shim_generation,
+                what: work,
+            },
+        );
     }
 
-    /// Starts the regular work of an agent.
-    pub fn start_agent_work(&mut self, at: usize) {
-        let life = self.machines[at].agent_life;
+    /// Starts the periodic timers of a new agent.
+    pub fn start_agent_work(&mut self, machine_index: usize) {
+        let start_count = self.machines[machine_index].agent_life;
         let stagger_us = self.rng.below(200 * MS);
-        self.after(stagger_us, Event::Agent { machine: at, life, what: AgentWork::Renew });
-        self.after(stagger_us, Event::Agent { machine: at, life, what: AgentWork::Hello });
+        self.after(
+            stagger_us,
+            Event::Agent { machine: machine_index, life: start_count, what: AgentWork::Renew },
+        );
+        self.after(
+            stagger_us,
+            Event::Agent { machine: machine_index, life: start_count, what: AgentWork::Hello },
+        );
     }
 }

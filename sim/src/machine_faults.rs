@@ -1,5 +1,5 @@
-//! Faults of single machines, and how long they last. They may take attempts from jobs; nothing
-//! else may.
+//! Tracks the faults that affect each machine, and their durations. Only these faults may cost a
+//! task its attempt through no fault of its own.
 
 use crate::clock::{SECOND, Us};
 use crate::ground_truth::GroundTruth;
@@ -8,154 +8,174 @@ use crate::message::Party;
 use crate::world::World;
 use yard_common::id::NodeId;
 
-/// A kind of harm.
+/// A way in which a machine can fail its jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Most members do not hear its agent, it does not hear them, or nobody leads them.
+    /// The agent cannot exchange messages with a majority of the coordinators, or they have no
+    /// leader.
     Silence,
-    /// It loses its power, or its disk is put back.
+    /// The machine loses power, or its disk is rolled back.
     Boot,
-    /// A shim dies.
+    /// A shim crashes.
     Shim,
-    /// Its agent is away with leave: `strict` ranks live as long as the lease, and no longer.
+    /// The agent is stopped for maintenance. `strict` ranks run only until the lease expires.
     Away,
-    /// Nothing can be prepared on it.
+    /// Every preparation on the machine fails.
     Bad,
-    /// Its agent contradicts itself, and the cluster takes in nothing of what it tells: a boot too.
+    /// The agent reports an invalid inventory. The cluster rejects all of it, including the report
+    /// of a reboot.
     Odd,
 }
 
-/// A harm to one machine.
+/// A period in which one machine had a fault.
 #[derive(Clone, Copy, Debug)]
 pub struct MachineFault {
-    /// Which.
     pub kind: Kind,
-    /// When it began, or the one before it, if that had hardly ended.
+    /// When the series of faults began to which this one belongs. Faults of one kind form a series
+    /// if they follow each other closely.
     pub since_us: Us,
-    /// When it began.
+    /// When this fault began.
     pub from_us: Us,
-    /// When it ended.
+    /// When this fault ended, or the maximum value while it lasts.
     pub until_us: Us,
 }
 
-/// Silences that are no further apart add up: a lease has no time to be renewed between them.
+/// Faults that are less far apart form one series, because the lease may not be renewed between
+/// them.
 const BREATH_US: Us = 3 * SECOND;
 
-/// A member that heard nothing may have promised the lease away: it answers again when the leader
-/// has told of the next one.
+/// How long a coordinator may still refuse renewals after it is reachable again. It may have
+/// promised not to renew the lease, and then waits until the leader has committed the next one.
 const LIFT_US: Us = 5 * SECOND;
 
-/// An agent that does not reach a member has found another way to it by then, if there is one.
+/// The time within which an agent must find a working route to a coordinator, if there is one.
 const DETOUR_US: Us = 10 * SECOND;
 
 impl GroundTruth {
-    /// A machine is harmed in this way, or no more.
-    fn harmed(&mut self, machine: usize, kind: Kind, is_so: bool) {
+    /// Records whether a machine has a fault of this kind now, which may start or end its period.
+    fn harmed(&mut self, machine_index: usize, kind: Kind, is_active: bool) {
         let now_us = self.now_us;
-        let all = self.harms.entry(machine).or_default();
-        let last = all.iter_mut().rev().find(|harm| harm.kind == kind);
-        let since_us = match last {
-            Some(last) if last.until_us == Us::MAX => {
-                if !is_so {
-                    last.until_us = now_us;
+        let faults = self.harms.entry(machine_index).or_default();
+        let last_fault = faults.iter_mut().rev().find(|fault| fault.kind == kind);
+        let series_started_at_us = match last_fault {
+            Some(last_fault) if last_fault.until_us == Us::MAX => {
+                if !is_active {
+                    last_fault.until_us = now_us;
                 }
                 return;
             }
-            Some(last) if last.until_us + BREATH_US > now_us => last.since_us,
+            Some(last_fault) if last_fault.until_us + BREATH_US > now_us => last_fault.since_us,
             Some(_) | None => now_us,
         };
-        if is_so {
-            all.push(MachineFault { kind, since_us, from_us: now_us, until_us: Us::MAX });
+        if is_active {
+            faults.push(MachineFault {
+                kind,
+                since_us: series_started_at_us,
+                from_us: now_us,
+                until_us: Us::MAX,
+            });
         }
     }
 
-    /// A machine that is not heard was silent before, with leave: since then.
-    fn silent_since(&mut self, machine: usize, since_us: Us) {
-        let harms = self.harms.entry(machine).or_default();
-        if let Some(last) = harms.iter_mut().rev().find(|harm| harm.kind == Kind::Silence) {
-            last.since_us = last.since_us.min(since_us);
+    /// Moves the start of a machine's latest series of `Unreachable` faults back, so that it
+    /// includes a maintenance window.
+    fn silent_since(&mut self, machine_index: usize, series_started_at_us: Us) {
+        let faults = self.harms.entry(machine_index).or_default();
+        if let Some(last_fault) = faults.iter_mut().rev().find(|fault| fault.kind == Kind::Silence)
+        {
+            last_fault.since_us = last_fault.since_us.min(series_started_at_us);
         }
     }
 
-    /// Something happened to a machine that takes no time.
-    pub fn hit(&mut self, machine: usize, kind: Kind) {
-        self.harmed(machine, kind, true);
-        self.harmed(machine, kind, false);
+    /// Records a fault without a duration.
+    pub fn hit(&mut self, machine_index: usize, kind: Kind) {
+        for is_active in [true, false] {
+            self.harmed(machine_index, kind, is_active);
+        }
     }
 }
 
 impl World {
-    /// Notes which machines are harmed now. To be asked whenever that may have changed.
+    /// Updates the faults that each machine has now. Call it whenever they may have changed.
     pub fn look_at_harm(&mut self) {
-        let Some(latest) = self.latest_member() else {
-            for at in 0..self.machines.len() {
-                self.truth.harmed(at, Kind::Silence, true);
+        let Some(latest_member_index) = self.latest_member() else {
+            for machine_index in 0..self.machines.len() {
+                let is_unreachable = true;
+                self.truth.harmed(machine_index, Kind::Silence, is_unreachable);
             }
             return;
         };
-        // Without a leader nobody is told of a next lease.
-        let is_led = self.members.iter().any(|member| member.up && member.leads());
-        let membership = self.members[latest].disk.membership().clone();
-        for at in 0..self.machines.len() {
-            for member in 0..self.members.len() {
-                if !self.is_heard_by(at, member) {
-                    self.truth.unheard_us.insert((at, member), self.now_us);
+        // Without a leader, no node can be given its next lease.
+        let has_leader = self.members.iter().any(|member| member.up && member.leads());
+        let membership = self.members[latest_member_index].disk.membership().clone();
+        for machine_index in 0..self.machines.len() {
+            for member_index in 0..self.members.len() {
+                if !self.is_heard_by(machine_index, member_index) {
+                    self.truth.unheard_us.insert((machine_index, member_index), self.now_us);
                 }
             }
-            let is_heard = is_led
-                && membership.is_majority(|id| {
-                    let member = self.members.iter().position(|member| member.id == id);
-                    let since_us = member.and_then(|by| self.truth.unheard_us.get(&(at, by)));
-                    member.is_some() && since_us.is_none_or(|us| us + LIFT_US <= self.now_us)
-                });
-            self.truth.harmed(at, Kind::Silence, !is_heard);
-            // Who does not come back in time is given up as its leave ends.
-            if !is_heard && self.machines[at].left {
-                self.truth.silent_since(at, self.machines[at].away_from_us);
+            let accepts_renewals = |id| {
+                let Some(member_index) = self.members.iter().position(|member| member.id == id)
+                else {
+                    return false;
+                };
+                let unreachable_at_us = self.truth.unheard_us.get(&(machine_index, member_index));
+                unreachable_at_us.is_none_or(|at_us| at_us + LIFT_US <= self.now_us)
+            };
+            let is_reachable = has_leader && membership.is_majority(accepts_renewals);
+            self.truth.harmed(machine_index, Kind::Silence, !is_reachable);
+            // An agent that does not return in time is marked `Lost` as soon as its maintenance
+            // window ends, so the window counts toward the fault.
+            if !is_reachable && self.machines[machine_index].left {
+                self.truth.silent_since(machine_index, self.machines[machine_index].away_from_us);
             }
-            let is_away = self.machines[at].left && self.machines[at].agent.is_none();
-            self.truth.harmed(at, Kind::Away, is_away);
-            let is_bad = self.truth.bad.contains(&at);
-            self.truth.harmed(at, Kind::Bad, is_bad);
-            let is_odd = self.machines[at].change.is_odd();
-            self.truth.harmed(at, Kind::Odd, is_odd);
+            let is_in_maintenance =
+                self.machines[machine_index].left && self.machines[machine_index].agent.is_none();
+            self.truth.harmed(machine_index, Kind::Away, is_in_maintenance);
+            let is_broken = self.truth.bad.contains(&machine_index);
+            self.truth.harmed(machine_index, Kind::Bad, is_broken);
+            let has_invalid_inventory = self.machines[machine_index].change.is_odd();
+            self.truth.harmed(machine_index, Kind::Odd, has_invalid_inventory);
         }
     }
 
-    /// Whether a member runs, and has read so much of its log again that it knows the node.
-    fn answers(&self, at: usize, member: usize) -> bool {
-        let member = &self.members[member];
-        member.up && member.state.nodes.get(NodeId(at as u32)).is_some()
+    /// Whether a coordinator is up, and has replayed enough of its log to know the node.
+    fn answers(&self, machine_index: usize, member_index: usize) -> bool {
+        let member = &self.members[member_index];
+        member.up && member.state.nodes.get(NodeId(machine_index as u32)).is_some()
     }
 
-    /// Whether there is a way between a machine and a member, through one other at most.
-    fn has_way(&self, at: usize, member: usize) -> bool {
-        self.are_linked(Party::Machine(at), Party::Member(member))
-            || (0..self.members.len()).any(|through| self.carries(through, at, member))
+    /// Whether a machine can reach a coordinator, directly or through one other coordinator.
+    fn has_way(&self, machine_index: usize, member_index: usize) -> bool {
+        self.are_linked(Party::Machine(machine_index), Party::Member(member_index))
+            || (0..self.members.len())
+                .any(|relay_index| self.carries(relay_index, machine_index, member_index))
     }
 
-    /// Whether a member hears a machine: on the way that its agent takes, or on one that it should
-    /// have found by now.
-    fn is_heard_by(&mut self, at: usize, member: usize) -> bool {
-        let machine = &self.machines[at];
-        let runs = machine.power == Power::On
+    /// Whether a machine counts as reaching a coordinator: over its agent's current route, or over
+    /// one that the agent should have found by now. Also records when the current route failed.
+    fn is_heard_by(&mut self, machine_index: usize, member_index: usize) -> bool {
+        let machine = &self.machines[machine_index];
+        // During its maintenance window, a stopped agent counts as running.
+        let is_agent_expected = machine.power == Power::On
             && (machine.agent.is_some() || self.now_us < machine.away_until_us);
-        if !runs || self.net.is_rough() || !self.answers(at, member) {
-            self.truth.lost_way_us.remove(&(at, member));
+        if !is_agent_expected || self.net.is_rough() || !self.answers(machine_index, member_index) {
+            self.truth.lost_way_us.remove(&(machine_index, member_index));
             return false;
         }
-        let from = Party::Machine(at);
-        let to = Party::Member(member);
-        let reaches = match self.carrier(from, to) {
-            Some(through) => self.carries(through, at, member),
+        let from = Party::Machine(machine_index);
+        let to = Party::Member(member_index);
+        let route_works = match self.carrier(from, to) {
+            Some(relay_index) => self.carries(relay_index, machine_index, member_index),
             None => self.are_linked(from, to),
         };
-        if reaches || !self.has_way(at, member) {
-            self.truth.lost_way_us.remove(&(at, member));
-            return reaches;
+        if route_works || !self.has_way(machine_index, member_index) {
+            self.truth.lost_way_us.remove(&(machine_index, member_index));
+            return route_works;
         }
         let now_us = self.now_us;
-        let since_us = *self.truth.lost_way_us.entry((at, member)).or_insert(now_us);
-        since_us + DETOUR_US < now_us
+        let route_failed_at_us =
+            *self.truth.lost_way_us.entry((machine_index, member_index)).or_insert(now_us);
+        route_failed_at_us + DETOUR_US < now_us
     }
 }

@@ -1,4 +1,5 @@
-//! `yard-sim`: runs seeds, replays one, tests itself, and tries deliberate bugs.
+//! `yard-sim`: the command line of the simulator. It runs or replays seeds, checks determinism, and
+//! verifies that each mutant is caught.
 #![forbid(unsafe_code)]
 
 use clap::{Args, Parser, Subcommand};
@@ -133,176 +134,197 @@ struct Schedules {
 fn main() -> ExitCode {
     yard_allocator::use_mimalloc();
     catch_panics();
-    let good = match Cli::parse().what {
-        What::Run(run) => is_awake(run.mutant.as_deref()) && run_command(&run),
+    let is_success = match Cli::parse().what {
+        What::Run(args) => is_awake(args.mutant.as_deref()) && run_command(&args),
         What::Cuts { count, mutant } => is_awake(mutant.as_deref()) && run_cuts(count),
-        What::Pools(run) => run_schedules("pools", pools::run_seed, pools::COVERAGE, &run),
-        What::Shared(run) => run_schedules("shared", shared::run_seed, shared::COVERAGE, &run),
+        What::Pools(args) => run_schedules("pools", pools::run_seed, pools::COVERAGE, &args),
+        What::Shared(args) => run_schedules("shared", shared::run_seed, shared::COVERAGE, &args),
         What::Replay { options, .. } if options.trace.is_some() => replay_trace(&options),
         What::Replay { boot_s, idle_s, .. } => run_replay(boot_s * 1_000, idle_s * 1_000),
         What::TimeAutoscaler => {
-            for (name, time) in replay::time_decisions() {
-                println!("decide_{name} {} us", time.as_micros());
+            for (name, duration) in replay::time_decisions() {
+                println!("decide_{name} {} us", duration.as_micros());
             }
             true
         }
-        What::Bench => run_many(&(1..=10_000).collect::<Vec<_>>(), 2),
+        What::Bench => {
+            let seeds: Vec<u64> = (1..=10_000).collect();
+            let threads = 2;
+            run_many(&seeds, threads)
+        }
         What::Meta { seeds } => meta(seeds),
         What::Mutants { only, threads, record } => try_mutants(only.as_deref(), threads, record),
     };
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Wakes the deliberate bug that is asked for, if one is. False: there is no such one.
+/// Activates the requested mutant, if any. Prints an error and returns `false` if this build has no
+/// such mutant.
 fn is_awake(mutant: Option<&str>) -> bool {
-    mutant.map_or(Ok(()), mutants::wake).map_err(|problem| eprintln!("error: {problem}")).is_ok()
+    mutant.map_or(Ok(()), mutants::wake).map_err(|error| eprintln!("error: {error}")).is_ok()
 }
 
-fn run_cuts(count: u64) -> bool {
-    // Nothing here notes a panic as a finding.
+/// Runs `yard-sim cuts`. Like each subcommand below, it returns whether it succeeded.
+fn run_cuts(partition_count: u64) -> bool {
+    // Restore the default panic hook: this subcommand does not report panics as violations.
     drop(std::panic::take_hook());
-    let begin = Instant::now();
-    let counts = match cuts::run(count) {
-        Ok(counts) => counts,
+    let started_at = Instant::now();
+    let totals = match cuts::run(partition_count) {
+        Ok(totals) => totals,
         Err((seed, violation)) => {
             println!("broken {} seed {seed}: {}", violation.rule, violation.what);
             return false;
         }
     };
-    println!("trials {} trials", counts.trials);
-    println!("strict_cuts {} cuts", counts.strict_cuts);
-    println!("fenced_cuts {} cuts", counts.fenced_cuts);
-    println!("outages {} outages", counts.outages);
-    println!("nodes_lost {} nodes", counts.nodes_lost);
-    println!("fenced_overlap_longest {} ms", counts.overlap_ms_max);
-    println!("elapsed {} ms", begin.elapsed().as_millis());
+    println!("trials {} trials", totals.trials);
+    println!("strict_cuts {} cuts", totals.strict_cuts);
+    println!("fenced_cuts {} cuts", totals.fenced_cuts);
+    println!("outages {} outages", totals.outages);
+    println!("nodes_lost {} nodes", totals.nodes_lost);
+    println!("fenced_overlap_longest {} ms", totals.overlap_ms_max);
+    println!("elapsed {} ms", started_at.elapsed().as_millis());
     true
 }
 
 fn replay_trace(options: &traces::Options) -> bool {
+    // Restore the default panic hook: this subcommand does not report panics as violations.
     drop(std::panic::take_hook());
-    let metrics = traces::replay(options).map_err(|problem| eprintln!("error: {problem}"));
+    let metrics = traces::replay(options).map_err(|error| eprintln!("error: {error}"));
     for (name, value, unit) in metrics.iter().flatten() {
         println!("{name} {} {unit}", (value * 1e4).round() / 1e4);
     }
     metrics.is_ok()
 }
 
+/// Runs `yard-sim pools` or `yard-sim shared`. A *schedule* is the random sequence of commands and
+/// faults of one seed.
 fn run_schedules(
-    command: &str,
+    subcommand: &str,
     run_seed: fn(u64, bool) -> pools::Outcome,
-    coverage: &[&'static str],
-    run: &Schedules,
+    required_points: &[&'static str],
+    args: &Schedules,
 ) -> bool {
-    if !is_awake(run.mutant.as_deref()) {
+    if !is_awake(args.mutant.as_deref()) {
         return false;
     }
-    let begin = Instant::now();
-    let outcome = match run.seed {
-        Some(seed) => run_seed(seed, run.trace),
-        None => pools::run_seeds(run_seed, run.from, run.seeds, run.threads, run.violations),
+    let started_at = Instant::now();
+    let outcome = match args.seed {
+        Some(seed) => run_seed(seed, args.trace),
+        None => pools::run_seeds(run_seed, args.from, args.seeds, args.threads, args.violations),
     };
     print!("{}", outcome.trace);
     println!("seeds {} runs", outcome.seeds);
     for (point, count) in &outcome.counts {
         println!("{point} {count} times");
     }
-    println!("elapsed {} ms", begin.elapsed().as_millis());
+    println!("elapsed {} ms", started_at.elapsed().as_millis());
     println!("violations {} violations", outcome.violations.len());
     for (seed, violation) in &outcome.violations {
         println!("broken {} seed {seed}: {}", violation.rule, violation.what);
-        println!("replay: cargo run --profile sim -p yard-sim -- {command} --seed {seed} --trace");
+        println!(
+            "replay: cargo run --profile sim -p yard-sim -- {subcommand} --seed {seed} --trace"
+        );
     }
-    let missing = outcome.missing_coverage(coverage);
-    for point in &missing {
+    let missing_points = outcome.missing_coverage(required_points);
+    for point in &missing_points {
         println!("coverage gate failed: \"{point}\" occurred in none of the schedules");
     }
-    outcome.violations.is_empty() && missing.is_empty()
+    outcome.violations.is_empty() && missing_points.is_empty()
 }
 
+/// Replays the CSV trace from stdin on an autoscaling pool, and on a fixed pool of its peak size.
 fn run_replay(boot_ms: u64, idle_ms: u64) -> bool {
-    // Nothing here notes a panic as a finding.
+    // Restore the default panic hook: this subcommand does not report panics as violations.
     drop(std::panic::take_hook());
     let csv = std::io::read_to_string(std::io::stdin()).map_err(|error| error.to_string());
     let jobs = match csv.and_then(|csv| replay::read_trace(&csv)) {
         Ok(jobs) => jobs,
-        Err(problem) => {
-            eprintln!("error: cannot read the trace from stdin: {problem}");
+        Err(error) => {
+            eprintln!("error: cannot read the trace from stdin: {error}");
             return false;
         }
     };
-    let begin = Instant::now();
+    let started_at = Instant::now();
     let gpu_ms =
         jobs.iter().map(|job| job.duration_ms * u64::from(job.nodes) * u64::from(job.gpus));
     println!("jobs {} jobs", jobs.len());
     println!("work {} GPU-hours", gpu_ms.sum::<u64>() / 3_600_000);
     let settings = Settings { boot_ms, idle_ms, fixed: None };
-    let scaled = replay::replay(&jobs, settings);
-    report_replay("autoscaling", &scaled);
+    let autoscaled = replay::replay(&jobs, settings);
+    report_replay("autoscaling", &autoscaled);
     report_replay(
         "fixed",
-        &replay::replay(&jobs, Settings { fixed: Some(scaled.peak), ..settings }),
+        &replay::replay(&jobs, Settings { fixed: Some(autoscaled.peak), ..settings }),
     );
-    println!("elapsed {} ms", begin.elapsed().as_millis());
+    println!("elapsed {} ms", started_at.elapsed().as_millis());
     true
 }
 
-fn report_replay(pool: &str, outcome: &Outcome) {
+fn report_replay(pool_name: &str, outcome: &Outcome) {
     let hours = |ms: u64| ms / 3_600_000;
-    println!("{pool}_machine_time {} hours", hours(outcome.machine_ms));
-    println!("{pool}_until_last_submission {} hours", hours(outcome.machine_ms_while_submitting));
-    println!("{pool}_peak {} machines", outcome.peak);
-    println!("{pool}_ordered {} machines", outcome.ordered);
-    println!("{pool}_deleted_unused {} machines", outcome.unused);
-    println!("{pool}_wait_mean {} ms", outcome.mean_wait_ms());
+    println!("{pool_name}_machine_time {} hours", hours(outcome.machine_ms));
+    println!(
+        "{pool_name}_until_last_submission {} hours",
+        hours(outcome.machine_ms_while_submitting)
+    );
+    println!("{pool_name}_peak {} machines", outcome.peak);
+    println!("{pool_name}_ordered {} machines", outcome.ordered);
+    println!("{pool_name}_deleted_unused {} machines", outcome.unused);
+    println!("{pool_name}_wait_mean {} ms", outcome.mean_wait_ms());
     for percent in [50, 95, 99, 100] {
-        println!("{pool}_wait_p{percent} {} ms", outcome.wait_ms(percent));
+        println!("{pool_name}_wait_p{percent} {} ms", outcome.wait_ms(percent));
     }
 }
 
-fn run_command(run: &Run) -> bool {
-    if let (Some(seed), true) = (run.seed, run.trace) {
-        let outcome = run_seed(seed, true);
+/// Runs `yard-sim run`.
+fn run_command(args: &Run) -> bool {
+    if let Some(seed) = args.seed
+        && args.trace
+    {
+        let outcome = run_seed(seed, args.trace);
         print!("{}", outcome.trace.unwrap_or_default());
         return outcome.violation.is_none();
     }
-    let seeds: Vec<u64> = match (run.seed, run.random) {
+    let seeds: Vec<u64> = match (args.seed, args.random) {
         (Some(seed), _) => vec![seed],
         (None, Some(count)) => random_seeds(count),
-        (None, None) => (run.from..run.from + run.seeds.unwrap_or(100)).collect(),
+        (None, None) => (args.from..args.from + args.seeds.unwrap_or(100)).collect(),
     };
-    run_many(&seeds, run.threads)
+    run_many(&seeds, args.threads)
 }
 
-/// Seeds from the operating system; printed, as nothing else could bring them back.
+/// Draws seeds from the operating system, and prints them so that a failure can be reproduced.
 fn random_seeds(count: u64) -> Vec<u64> {
     let mut bytes = vec![0; count as usize * 8];
-    let read = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
-    read.expect("the system has random bytes");
+    let read_result =
+        std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
+    read_result.expect("the system has random bytes");
     let seeds = bytes
         .chunks_exact(8)
-        .map(|word| u64::from_le_bytes(word.try_into().expect("a chunk has eight bytes")) >> 16);
+        .map(|chunk| u64::from_le_bytes(chunk.try_into().expect("a chunk has eight bytes")) >> 16);
     let seeds: Vec<u64> = seeds.collect();
     println!("random seeds {seeds:?}");
     seeds
 }
 
+/// Runs seeds until the first violation, prints the totals, and checks the coverage.
 fn run_many(seeds: &[u64], threads: usize) -> bool {
-    let begin = Instant::now();
-    let terminal = std::io::stderr().is_terminal();
-    let totals = run_seeds(seeds, threads, 1, |done| {
-        if terminal && done.is_multiple_of(20) {
-            eprint!("\r{done} of {} seeds", seeds.len());
+    let started_at = Instant::now();
+    let is_terminal = std::io::stderr().is_terminal();
+    let violations_max = 1;
+    let totals = run_seeds(seeds, threads, violations_max, |finished_count| {
+        if is_terminal && finished_count.is_multiple_of(20) {
+            eprint!("\r{finished_count} of {} seeds", seeds.len());
         }
     });
-    if terminal {
+    if is_terminal {
         eprintln!();
     }
-    report(&totals, begin.elapsed().as_millis());
+    report(&totals, started_at.elapsed().as_millis());
     totals.violations.is_empty() && check_coverage(&totals.coverage, seeds)
 }
 
-/// Prints the figures, one per line as `name value unit`.
+/// Prints the totals, one per line as `name value unit`, and then the violations.
 fn report(totals: &Totals, elapsed_ms: u128) {
     let stats = &totals.stats;
     let coverage = &totals.coverage;
@@ -334,32 +356,39 @@ fn report(totals: &Totals, elapsed_ms: u128) {
 
 /// Prints each coverage point that the seeds failed to reach; returns whether there is none.
 fn check_coverage(coverage: &Coverage, seeds: &[u64]) -> bool {
-    let missing = coverage.missing(seeds);
-    for point in &missing {
-        let reached = coverage.count(point);
-        let runs = seeds.len();
-        println!("coverage gate failed: \"{point}\" was reached by {reached} of {runs} seeds");
+    let missing_points = coverage.missing(seeds);
+    for point in &missing_points {
+        let reached_count = coverage.count(point);
+        let seed_count = seeds.len();
+        println!(
+            "coverage gate failed: \"{point}\" was reached by {reached_count} of {seed_count} seeds"
+        );
     }
-    if !missing.is_empty() {
+    if !missing_points.is_empty() {
         println!(
             "make the scenarios reach these points, or add those that only long runs reach to \
              RARE in sim/src/coverage.rs"
         );
     }
-    missing.is_empty()
+    missing_points.is_empty()
 }
 
-fn meta(seeds: u64) -> bool {
-    (1..=seeds).all(|seed| {
-        let one = run_seed(seed, true);
-        let two = run_seed(seed, true);
-        let equal = one.trace == two.trace && one.virtual_us == two.virtual_us;
-        println!("seed {seed}: {}", if equal { "the same twice" } else { "DIFFERS" });
-        equal
+/// Runs each of the first `seed_count` seeds twice, and returns whether both runs of each are
+/// identical.
+fn meta(seed_count: u64) -> bool {
+    (1..=seed_count).all(|seed| {
+        let with_trace = true;
+        let first_run = run_seed(seed, with_trace);
+        let second_run = run_seed(seed, with_trace);
+        let is_identical =
+            first_run.trace == second_run.trace && first_run.virtual_us == second_run.virtual_us;
+        println!("seed {seed}: {}", if is_identical { "the same twice" } else { "DIFFERS" });
+        is_identical
     })
 }
 
-fn try_mutants(only: Option<&str>, threads: usize, record: bool) -> bool {
+/// Runs the simulator with each mutant, or with `only_name`, and returns whether all were caught.
+fn try_mutants(only_name: Option<&str>, threads: usize, should_record: bool) -> bool {
     let root = std::env::current_dir().expect("there is a current directory");
     let program = match mutants::build(&root) {
         Ok(program) => program,
@@ -368,36 +397,36 @@ fn try_mutants(only: Option<&str>, threads: usize, record: bool) -> bool {
             return false;
         }
     };
-    let wanted = |name: &str| only.is_none_or(|only| only == name);
-    let mut missed = 0;
-    let mut tried = 0;
-    let mut seeds = String::new();
-    for mutant in MUTANTS.iter().filter(|mutant| wanted(mutant.name)) {
-        let begin = Instant::now();
+    let is_selected = |name: &str| only_name.is_none_or(|only_name| only_name == name);
+    let mut missed_count = 0;
+    let mut tried_count = 0;
+    let mut seed_lines = String::new();
+    for mutant in MUTANTS.iter().filter(|mutant| is_selected(mutant.name)) {
+        let started_at = Instant::now();
         let verdict = mutants::try_mutant(&program, mutant, threads);
-        let text = match verdict.expect("the program was just built") {
+        let summary = match verdict.expect("the program was just built") {
             Verdict::Caught(line) => {
-                seeds += &format!("{} {}\n", mutant.name, mutants::seed_of(&line));
+                seed_lines += &format!("{} {}\n", mutant.name, mutants::seed_of(&line));
                 format!("caught: {line}")
             }
             Verdict::FailsAnyway(line) => {
-                missed += 1;
+                missed_count += 1;
                 format!("MISSED; its seed also fails without the bug: {line}")
             }
             Verdict::Missed => {
-                missed += 1;
+                missed_count += 1;
                 format!("MISSED; {} should see it", mutant.caught_by)
             }
         };
-        tried += 1;
-        let ms = begin.elapsed().as_millis();
-        println!("{} ({}), {ms} ms: {text}", mutant.name, mutant.breaks);
+        tried_count += 1;
+        let elapsed_ms = started_at.elapsed().as_millis();
+        println!("{} ({}), {elapsed_ms} ms: {summary}", mutant.name, mutant.breaks);
     }
-    println!("mutants {tried} mutants");
-    println!("mutants_missed {missed} mutants");
-    if record && let Err(error) = std::fs::write(mutants::RECORDED_SEEDS_FILE, seeds) {
+    println!("mutants {tried_count} mutants");
+    println!("mutants_missed {missed_count} mutants");
+    if should_record && let Err(error) = std::fs::write(mutants::RECORDED_SEEDS_FILE, seed_lines) {
         eprintln!("error: cannot write {}: {error}", mutants::RECORDED_SEEDS_FILE);
         return false;
     }
-    tried > 0 && missed == 0
+    tried_count > 0 && missed_count == 0
 }

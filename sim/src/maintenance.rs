@@ -1,5 +1,6 @@
-//! Maintenance of agents: they stop on purpose, and come back.
+//! Agent maintenance: an agent requests a maintenance window, stops, and later reports its return.
 
+use crate::agent_host::{AgentHost, PendingMaintenance};
 use crate::clock::MS;
 use crate::leader::{Proposal, Waiter};
 use crate::message::{Event, Fault, Message, Party};
@@ -10,74 +11,100 @@ use yard_core::command::{Actor, Command, NodeCommand};
 use yard_core::lease::times::maintenance_until_ms;
 
 impl World {
-    /// An agent is told to stop: it asks first.
-    pub fn leave(&mut self, at: usize) {
-        let for_ms = self.rng_faults.pick(&[3_000, 20_000, 60_000]);
-        let machine = &mut self.machines[at];
-        let asked_ms = machine.clock.now_ms(self.now_us);
+    /// Lets a connected agent request a maintenance window. It stops only when that is granted.
+    pub fn leave(&mut self, machine_index: usize) {
+        let duration_ms = self.rng_faults.pick(&[3_000, 20_000, 60_000]);
+        let machine = &mut self.machines[machine_index];
+        let requested_at_ms = machine.clock.now_ms(self.now_us);
         let Some(host) = machine.agent.as_mut().filter(|host| host.is_connected()) else { return };
-        // Before it asks: it may be granted, and the answer lost.
+        // Set before the request is sent: the leader may grant it even if the response is lost.
         machine.left = true;
-        host.leaves = Some((asked_ms, for_ms));
-        let (stream, to) = host.connection();
-        self.send(Party::Machine(at), to, Message::Away { stream, for_ms, ends: false });
+        host.leaves = Some(PendingMaintenance { requested_at_ms, duration_ms });
+        let (stream_id, recipient) = host.connection();
+        self.send(
+            Party::Machine(machine_index),
+            recipient,
+            Message::Away { stream: stream_id, for_ms: duration_ms, ends: false },
+        );
     }
 
-    /// An agent that had left says that it is back, until it is heard. Those of the version before
-    /// do so without a lease.
-    pub fn say_back(&mut self, at: usize) {
-        let machine = &self.machines[at];
+    /// Reports an agent's return from maintenance, at each hello until the leader confirms it.
+    /// Current agents wait for a valid lease first; those of the previous version do not.
+    pub fn say_back(&mut self, machine_index: usize) {
+        let machine = &self.machines[machine_index];
         let now_ms = machine.clock.now_ms(self.now_us);
-        let is_old = at.is_multiple_of(2);
-        let back = |host: &&crate::agent_host::AgentHost| {
+        let acts_like_old_agent = machine_index.is_multiple_of(2);
+        let should_report = |host: &&AgentHost| {
             machine.left
                 && host.is_connected()
                 && host.leaves.is_none()
-                && (is_old || host.holder.may_start(now_ms))
+                && (acts_like_old_agent || host.holder.may_start(now_ms))
         };
-        let Some(host) = machine.agent.as_ref().filter(back) else { return };
-        let ends = machine.lease.is_none_or(|lease| lease.maintenance_ms <= now_ms);
-        let (stream, to) = host.connection();
-        self.send(Party::Machine(at), to, Message::Away { stream, for_ms: 0, ends });
+        let Some(host) = machine.agent.as_ref().filter(should_report) else { return };
+        let ends_window = machine.lease.is_none_or(|lease| lease.maintenance_ms <= now_ms);
+        let (stream_id, recipient) = host.connection();
+        self.send(
+            Party::Machine(machine_index),
+            recipient,
+            Message::Away { stream: stream_id, for_ms: 0, ends: ends_window },
+        );
     }
 
-    /// The leader hears that an agent leaves, or is back.
-    pub fn on_away(&mut self, at: usize, machine: usize, stream: u64, for_ms: u64, ends: bool) {
-        let Some(lead) = self.members[at].lead() else { return };
-        if lead.sessions.get(&machine).is_none_or(|session| session.stream != stream) {
+    /// Proposes an agent's maintenance request, or with a duration of 0 its return.
+    pub fn on_away(
+        &mut self,
+        member_index: usize,
+        machine_index: usize,
+        stream_id: u64,
+        duration_ms: u64,
+        ends_window: bool,
+    ) {
+        let Some(leadership) = self.members[member_index].lead() else { return };
+        if leadership.sessions.get(&machine_index).is_none_or(|session| session.stream != stream_id)
+        {
             return;
         }
-        let node = NodeId(machine as u32);
-        let command = Command::Node(match for_ms {
-            0 if !ends => NodeCommand::Back(node),
-            for_ms => NodeCommand::Maintenance { node, for_ms },
+        let node = NodeId(machine_index as u32);
+        let command = Command::Node(match duration_ms {
+            0 if !ends_window => NodeCommand::Back(node),
+            duration_ms => NodeCommand::Maintenance { node, for_ms: duration_ms },
         });
-        let waiter = Waiter::Away(machine, stream, for_ms);
-        self.enqueue(at, Proposal { actor: Actor::Node(node), request: None, command, waiter });
+        let waiter = Waiter::Away { machine_index, stream_id, duration_ms };
+        self.enqueue(
+            member_index,
+            Proposal { actor: Actor::Node(node), request: None, command, waiter },
+        );
     }
 
-    /// It is committed.
-    pub fn on_granted(&mut self, at: usize, stream: u64, for_ms: u64) {
-        let machine = &mut self.machines[at];
-        let current = |host: &&mut crate::agent_host::AgentHost| host.connection().0 == stream;
-        let Some(host) = machine.agent.as_mut().filter(current) else { return };
-        if for_ms == 0 {
+    /// Handles the leader's confirmation of a maintenance window, which stops the agent, or of the
+    /// agent's return.
+    pub fn on_granted(&mut self, machine_index: usize, stream_id: u64, duration_ms: u64) {
+        let machine = &mut self.machines[machine_index];
+        let is_same_stream = |host: &&mut AgentHost| {
+            let (current_stream_id, _) = host.connection();
+            current_stream_id == stream_id
+        };
+        let Some(host) = machine.agent.as_mut().filter(is_same_stream) else { return };
+        if duration_ms == 0 {
             machine.left = false;
             return self.reached("agent came back from maintenance");
         }
-        let Some((asked_ms, _)) = host.leaves.filter(|(_, asked)| *asked == for_ms) else { return };
-        let maintenance_ms = maintenance_until_ms(asked_ms, for_ms);
+        let Some(request) = host.leaves.filter(|request| request.duration_ms == duration_ms) else {
+            return;
+        };
+        let window_ends_at_ms = maintenance_until_ms(request.requested_at_ms, duration_ms);
         let lease = host.holder.deadlines();
         if machine.shims.values().any(|shim| shim.has_guardian()) {
-            self.hold_lease(at, Lease { maintenance_ms, ..lease });
+            self.hold_lease(machine_index, Lease { maintenance_ms: window_ends_at_ms, ..lease });
         }
-        self.note(|_| format!("agent {at} leaves for {for_ms} ms"));
-        self.machines[at].agent = None;
-        self.machines[at].away_until_us = self.now_us + for_ms * MS;
-        self.machines[at].away_from_us = self.now_us;
-        // It may be given up at that very moment.
-        self.after(for_ms * MS, Event::Fault(Fault::LeaveOver));
+        self.note(|_| format!("agent {machine_index} leaves for {duration_ms} ms"));
+        self.machines[machine_index].agent = None;
+        self.machines[machine_index].away_until_us = self.now_us + duration_ms * MS;
+        self.machines[machine_index].away_from_us = self.now_us;
+        // The node may be marked `Lost` as soon as the window ends, so its faults must be updated
+        // then.
+        self.after(duration_ms * MS, Event::Fault(Fault::LeaveOver));
         let wait_us = self.rng.magnitude(50, 40_000) * MS;
-        self.after(wait_us, Event::Fault(Fault::AgentUp(at)));
+        self.after(wait_us, Event::Fault(Fault::AgentUp(machine_index)));
     }
 }

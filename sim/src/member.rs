@@ -1,4 +1,5 @@
-//! A member of the coordinator: its disk, its replica of the state, its part in the lease.
+//! A simulated coordinator, or Raft member: its disk, its replica of the state, and its lease
+//! grantor.
 
 use crate::clock::{Clock, Us};
 use crate::leader::Lead;
@@ -11,77 +12,78 @@ use yard_core::state::State;
 use yard_lease::LeaseGrantor;
 use yard_scheduler::Cache;
 
-/// One member, running or not.
+/// One coordinator, which may be up or down.
 #[derive(Debug)]
 pub struct Member {
-    /// Its id, never used again.
+    /// The member id, which is never reused.
     pub id: MemberId,
-    /// Rises with each start; what belongs to an earlier life is ignored.
+    /// How often the coordinator has started. Events for an earlier process are ignored.
     pub life: u32,
-    /// Whether it runs.
+    /// Whether the process is running.
     pub up: bool,
-    /// Whether it is part of the cluster: a spare one is not yet, a replaced one no more.
+    /// Whether the coordinator is part of the cluster. False for a spare, and after its
+    /// replacement.
     pub enrolled: bool,
-    /// Its clocks.
+    /// The boot clock and the wall clock.
     pub clock: Clock,
-    /// The cluster's time, as it keeps it.
+    /// The coordinator's estimate of the cluster time.
     pub time: ClusterClock,
-    /// Its disk.
+    /// The Raft log, the snapshot, the vote and the lease promises.
     pub disk: Disk,
-    /// When its disk is done with the batch that it flushes, and with the one that gathers
-    /// meanwhile.
+    /// When the latest scheduled flush starts, and when it finishes. Writes that arrive before its
+    /// start share it.
     pub disk_busy_us: (Us, Us),
-    /// By how much its disk is slower than usual.
+    /// The factor by which flushes are slower than usual.
     pub disk_factor: u64,
-    /// Whether its next flush fails.
+    /// An injected fault: whether the next flush fails.
     pub disk_fails: bool,
-    /// What it is in the consensus.
+    /// The Raft role.
     pub role: Role,
-    /// Who leads, as far as it knows.
+    /// The index of the leader, as far as this coordinator knows.
     pub hint: Option<usize>,
-    /// When it heard of a leader last.
+    /// When the last message from a leader arrived, or else when the coordinator started.
     pub heard_us: Us,
-    /// The highest term that it has heard of: a campaign goes beyond it.
+    /// The highest term in any vote response. The next campaign uses a higher one.
     pub term_seen: u64,
-    /// The last entry up to which its log was compared with that of the leader it follows. Beyond
-    /// it there may be entries of an earlier leader, which it must not acknowledge to this one.
+    /// The index up to which the log is known to match that of the current leader. Entries beyond
+    /// it may come from an earlier leader, and must not be acknowledged to this one.
     pub agreed: u64,
-    /// The last entry that it knows to be committed.
+    /// The index of the last entry that is known to be committed.
     pub commit: u64,
-    /// The last entry that it has applied.
+    /// The last applied entry.
     pub applied: Position,
-    /// Its replica.
+    /// The replica of the state.
     pub state: State,
-    /// Its part in the lease.
+    /// Renews the nodes' leases, or promises not to.
     pub grantor: LeaseGrantor,
-    /// What its scheduler remembers.
+    /// The scheduler's cache.
     pub cache: Cache,
 }
 
-/// Why a member stops, and what it forgets.
+/// Why a coordinator stops, which decides whether it loses data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// Its process dies: nothing.
+    /// The process crashes. No written data is lost.
     Crash,
-    /// A flush fails: its process ends, and the kernel may have dropped what was not flushed.
+    /// A flush fails, so the process exits. The kernel may have dropped unflushed writes.
     Disk,
-    /// Its machine loses its power: what was not flushed.
+    /// The host loses power. Unflushed writes may be lost.
     Power,
 }
 
-/// What a member is in the consensus.
+/// A coordinator's Raft role.
 #[derive(Debug)]
 pub enum Role {
-    /// It follows whoever leads.
+    /// Follows the leader, if there is one.
     Follower,
-    /// It wants to lead; these voted for it.
+    /// Campaigns, and has the votes of these members.
     Candidate(BTreeSet<MemberId>),
-    /// It leads, as far as it knows.
+    /// Considers itself the leader, although it may already be deposed.
     Leader(Box<Lead>),
 }
 
 impl Member {
-    /// A member that never ran.
+    /// A coordinator that has never run.
     #[must_use]
     pub fn new(id: MemberId, voters: &[MemberId], clock: Clock) -> Member {
         let state = State::default();
@@ -110,32 +112,32 @@ impl Member {
         }
     }
 
-    /// Its leadership, if it leads.
+    /// The leader's state, if the coordinator has that role.
     pub fn lead(&mut self) -> Option<&mut Lead> {
         match &mut self.role {
-            Role::Leader(lead) => Some(lead),
+            Role::Leader(leadership) => Some(leadership),
             Role::Follower | Role::Candidate(_) => None,
         }
     }
 
-    /// Whether it leads, and has seen its own barrier applied.
+    /// Whether the coordinator has the leader's role, and has applied its own first entry.
     #[must_use]
     pub fn leads(&self) -> bool {
-        matches!(&self.role, Role::Leader(lead) if lead.started)
+        matches!(&self.role, Role::Leader(leadership) if leadership.started)
     }
 
-    /// The cluster's time, as it keeps it.
+    /// The current cluster time, as this coordinator estimates it.
     #[must_use]
     pub fn cluster_ms(&self, now_us: Us) -> u64 {
         self.time.now_ms(self.local_ms(now_us))
     }
 
-    /// It was this late at least.
+    /// Advances the estimate of the cluster time to at least `cluster_ms`.
     pub fn hear_time(&mut self, cluster_ms: u64, now_us: Us) {
         self.time.hear(cluster_ms, self.clock.now_ms(now_us));
     }
 
-    /// Its boot clock.
+    /// The current reading of the boot clock.
     #[must_use]
     pub fn local_ms(&self, now_us: Us) -> u64 {
         self.clock.now_ms(now_us)

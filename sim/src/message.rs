@@ -1,4 +1,4 @@
-//! Events and messages between the parties.
+//! The events of the simulation, and the messages between its parties.
 
 use crate::log::{Entry, Position, Snapshot};
 use std::rc::Rc;
@@ -9,200 +9,210 @@ use yard_core::lease::{Ack, LeaseVote, Question, Receipt, Refusal, Renewal, Term
 use yard_core::locality::Kept;
 use yard_lease::Intent;
 
-/// Whoever has an address.
+/// A sender or recipient of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Party {
-    /// A member of the coordinator, by position.
+    /// A coordinator, by its index.
     Member(usize),
-    /// A machine with an agent, by position; it is the node of the same number.
+    /// A machine, by its index, which is also the id of its node.
     Machine(usize),
-    /// A client, by position.
+    /// A client, by its index.
     Client(usize),
 }
 
-/// Something that happens.
+/// An entry of the event queue.
+///
+/// A `start_count`, `boot_count` or generation is the value at the time when the event was
+/// scheduled. If the value has changed since, the event is stale.
 #[derive(Debug)]
 pub enum Event {
     /// A message arrives.
     Arrive { from: Party, to: Party, message: Box<Message> },
-    /// A disk has done what was asked of it.
+    /// A coordinator's flush finishes.
     Synced { member: usize, life: u32, done: Box<Done> },
-    /// A member looks whether somebody leads.
+    /// A coordinator checks whether its election timeout has expired.
     Election { member: usize, life: u32 },
-    /// A leader does its regular work.
+    /// A timer of a leader fires.
     Lead { member: usize, life: u32, leader: LeaderId, what: LeaderWork },
-    /// An agent does its regular work.
+    /// A timer of an agent fires.
     Agent { machine: usize, life: u32, what: AgentWork },
-    /// A machine looks at the deadlines of its shims.
+    /// A machine checks the kill deadlines of its shims.
     Deadline { machine: usize, boot: u64 },
-    /// A shim comes to the next point of its work.
+    /// A shim reaches the next step of its work.
     Shim { machine: usize, boot: u64, id: AssignmentId, nth: u64, what: ShimWork },
-    /// What a shim said reaches the agent.
+    /// A shim's event reaches the agent.
     ShimSaid { machine: usize, life: u32, id: AssignmentId, event: ShimEvent },
-    /// A client thinks of something, or waits no longer.
+    /// A client sends a new request, or retries its pending one.
     Client { client: usize, nth: u64 },
-    /// Something breaks or heals.
+    /// A fault is injected, or ends.
     Fault(Fault),
-    /// The run is looked at as a whole.
+    /// The simulator audits the state, and advances the phase of the run.
     Oversee,
 }
 
-/// Regular work of a leader.
+/// The work that a leader's timer triggers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderWork {
-    /// Tells followers that it is there.
+    /// Sends a Raft heartbeat to each follower.
     Beat,
-    /// Turns what was asked into an entry.
+    /// Appends the queued proposals to the log.
     Flush,
-    /// Lets the scheduler run.
+    /// Runs the scheduler.
     Plan,
-    /// Judges the silence of nodes.
+    /// Runs the failure detector, and advances searches.
     Sweep,
-    /// Lets due timers fire.
+    /// Fires the state's timers that are due.
     Tick,
 }
 
-/// Regular work of an agent.
+/// The work that an agent's timer triggers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AgentWork {
-    /// Renews its lease with every member.
+    /// Renews the lease with every coordinator.
     Renew,
-    /// Keeps its stream to the leader.
+    /// Sends a hello on the control stream.
     Hello,
-    /// A timer of the automaton.
+    /// Fires a timer of the automaton.
     Tick,
 }
 
-/// A point in the work of a shim.
+/// A step in the work of a shim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShimWork {
-    /// Preparing is done, or failed.
+    /// The preparation succeeds or fails.
     Prepared,
-    /// The ranks of the present task come to their own end.
+    /// The ranks of the current task exit without having been stopped.
     Finished,
-    /// The ranks obey the stop signal.
+    /// The ranks exit because of the stop signal.
     Obeyed,
-    /// The ranks save and exit with 0, because a peer that was stopped asked them to.
+    /// The ranks save and exit with 0, because a stopped peer asked them to.
     Followed,
-    /// The present task may have run for as long as it may.
+    /// The current task may have reached its time limit.
     TimeUp,
     /// The kill has reached the last process.
     Killed,
-    /// No process is left.
+    /// All processes have been reaped.
     Reaped,
 }
 
-/// What waits for a disk.
+/// A coordinator's write that waits for a flush, with the data needed to continue afterwards.
 #[derive(Debug)]
 pub enum Done {
-    /// A vote is durable.
+    /// A vote, and the reply to send once it is durable.
     Vote { vote: LeaderId, reply: Option<(Party, Message)> },
-    /// The log is durable up to here.
+    /// The log entries up to and including `last_position`.
     Log { upto: Position },
-    /// A promise is durable.
+    /// A lease promise. `promise_count` is the number of promises on the disk, including this one.
     Promise { count: usize, intent: Intent },
 }
 
-/// Something that breaks or heals, at a time that was drawn.
+/// A scheduled step of fault injection or of the recovery from a fault.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// Draw the next one.
+    /// Injects a random fault, and schedules the next one.
     Next,
-    /// Links heal again.
+    /// Heals the network partition with this id.
     Mend(u64),
-    /// A member starts again.
+    /// Restarts the coordinator with this index.
     MemberUp(usize),
-    /// A machine boots.
+    /// Boots the machine with this index.
     MachineUp(usize),
-    /// A frozen machine goes on.
+    /// Resumes the frozen machine with this index.
     Thaw(usize),
-    /// An agent starts again.
+    /// Restarts the agent of the machine with this index.
     AgentUp(usize),
-    /// A member wants to lead.
+    /// Lets the coordinator with this index start an election.
     Campaign(usize),
-    /// A disk is fast again.
+    /// Restores the normal disk speed of the coordinator with this index.
     DiskFast(usize),
-    /// The network is calm again.
+    /// Ends the random loss, duplication and extra delay of messages.
     Calm,
-    /// The leave of an agent ends. Whether it is back or not, others see to that.
+    /// An agent's maintenance window ends. The event only triggers the update of the machines'
+    /// faults that follows every fault event.
     LeaveOver,
 }
 
-/// A message.
+/// A message between two parties.
 #[derive(Clone, Debug)]
 pub enum Message {
-    /// Asks for a vote.
+    /// A candidate requests a vote.
     VoteAsk { candidate: LeaderId, last: Position },
-    /// Answers; with the vote that stands.
+    /// The response to a candidate, with the voter's current `vote`.
     VoteSay { candidate: LeaderId, granted: bool, vote: LeaderId },
-    /// Entries after `previous`; also the heartbeat.
+    /// The log entries after `previous_position`. Also serves as Raft's heartbeat.
     Append { leader: LeaderId, previous: Position, entries: Vec<Rc<Entry>>, commit: u64 },
-    /// A whole state.
+    /// A snapshot, for a follower that needs compacted entries.
     Install { leader: LeaderId, snapshot: Rc<Snapshot>, commit: u64 },
-    /// The log is durable and equal up to `index`; or, if not `ok`, it may be equal there.
+    /// A follower's response. On success, its log is durable and matches the leader's up to
+    /// `index`. Otherwise, `index` is the last one at which the logs may match.
     AppendSay { leader: LeaderId, ok: bool, index: u64, vote: LeaderId },
     /// A node renews its lease.
     Renew(Renewal),
-    /// A member answers for it.
+    /// A coordinator acknowledges a renewal.
     Ack(Ack),
-    /// A member does not.
+    /// A coordinator refuses a renewal.
     Refuse(Refusal),
-    /// The leader asks how silent nodes are, and whether some can be given up.
+    /// The leader asks a coordinator for the nodes' heartbeat ages, and for promises not to renew
+    /// these leases.
     Sweep { leader: LeaderId, asks: Vec<(NodeId, LeaseId)> },
-    /// A member answers.
+    /// A coordinator's response to a liveness query.
     Swept { leader: LeaderId, member: MemberId, silent: Vec<(NodeId, u64)>, said: Vec<LeaseVote> },
-    /// A client asks for something.
+    /// A client requests a command.
     Ask { request: RequestId, actor: Actor, command: Rc<Command> },
-    /// The answer; `None`: ask somebody else, perhaps this one.
+    /// The response to a client. A `result` of `None` means that the client must retry, at the
+    /// hinted coordinator if there is one.
     Answer { request: RequestId, answer: Option<Result<Reply, Rejection>>, hint: Option<usize> },
-    /// An agent wants to be in touch with the leader, or says that it still is.
+    /// An agent opens a control stream to the leader, or sends a heartbeat on it.
     Hello(Box<Hello>),
     /// The leader has opened a session for the stream, and waits for the agent's second message.
     Opened { stream: u64, session: u64 },
-    /// The leader's answer: the last report that it has heard, and the desired set if it has a
-    /// newer one.
+    /// The leader's answer to a hello, or its push of a new desired set.
     Welcome {
         stream: u64,
         heard: Sequence,
-        /// Taken before the set; none: it has them.
+        /// The arbiter terms, unless the agent already has them. It stores them before it obeys the
+        /// desired set.
         terms: Option<Rc<Terms>>,
+        /// The desired set, if it is newer than the agent's.
         desired: Option<Rc<Desired>>,
     },
-    /// A machine without a lease asks an arbiter.
+    /// A node without a lease polls an arbiter.
     AskArbiter { question: Question, sent_ms: u64 },
-    /// The arbiter vouches for it.
+    /// An arbiter vouches for the node that polled it at `sent_at_ms`.
     Vouch { sent_ms: u64 },
-    /// The stream is over.
+    /// A coordinator closes or refuses a control stream.
     Goodbye { stream: u64, hint: Option<usize> },
-    /// Reports, in order within a stream.
+    /// A batch of an agent's reports. Batches are numbered from 0 within a stream.
     Reports { stream: u64, nth: u64, reports: Vec<Report> },
-    /// Reports are committed.
+    /// The reports up to `last_sequence` are committed.
     Reported { stream: u64, upto: Sequence },
-    /// An agent leaves on purpose, or, with 0, is back; `ends`: no rank counts on the time.
+    /// An agent requests a maintenance window, or with a duration of 0 reports its return.
+    /// `ends_window` means that no rank relies on the rest of the window, so it can end now.
     Away { stream: u64, for_ms: u64, ends: bool },
-    /// That is committed.
+    /// The maintenance request is committed.
     Granted { stream: u64, for_ms: u64 },
-    /// Entries that a deposed leader hands to whoever leads now.
+    /// The commands that a deposed leader had queued, which it forwards to the new leader.
     Forward { commands: Vec<(yard_core::command::Envelope, Command)> },
 }
 
-/// An agent's side of its stream.
+/// An agent's status, which it sends when it opens a control stream and then periodically.
 #[derive(Clone, Debug)]
 pub struct Hello {
-    /// Batches of reports that were sent on the stream.
+    /// The number of report batches sent on the stream so far.
     pub sent: u64,
-    /// Minted anew by the agent for each connection.
+    /// The id of the stream, which is new for each connection.
     pub stream: u64,
-    /// The session whose `Opened` this hello answers, which makes it the stream's second message.
+    /// The session whose `SessionOpened` this hello answers, which makes it the stream's second
+    /// message.
     pub confirms: Option<u64>,
-    /// What the machine has.
+    /// The machine's current inventory.
     pub inventory: Rc<Inventory>,
-    /// The set that it obeys.
+    /// The fence of the desired set that the agent obeys.
     pub fence: yard_core::agent::Fence,
-    /// The lease that it renews, if it holds it.
+    /// The agent's lease, if it is valid now.
     pub held: Option<LeaseId>,
-    /// What it keeps for jobs to come.
+    /// The job inputs in the machine's cache.
     pub kept: Vec<Kept>,
-    /// For the terms that it was told last.
+    /// The receipt for the latest arbiter terms.
     pub receipt: Option<Receipt>,
 }

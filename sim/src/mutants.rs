@@ -1,5 +1,6 @@
-//! Deliberate bugs, to test the tests: each is one line of the core, or of what drives it here,
-//! behind `mutant!("name")`. The simulator must find every one of them.
+//! Mutants: deliberate bugs that test the invariants. Each is a small change behind
+//! `mutant!("name")`, in the product's decision code or in the simulator's driver of it. The
+//! simulator must catch every one.
 
 use crate::progress::FIRST_SEED;
 use crate::{cuts, pools, shared};
@@ -9,20 +10,20 @@ use std::process::Command;
 /// One deliberate bug.
 #[derive(Clone, Copy, Debug)]
 pub struct Mutant {
-    /// Its name in `mutant!("..")`.
+    /// The name in `mutant!("..")`.
     pub name: &'static str,
-    /// What it breaks.
+    /// A description of the bug.
     pub breaks: &'static str,
-    /// The invariant that should notice it first; others may be faster.
+    /// The invariant that is expected to catch the bug. Another one may catch it first.
     pub caught_by: &'static str,
 }
 
-const fn mutant(name: &'static str, breaks: &'static str, caught_by: &'static str) -> Mutant {
-    Mutant { name, breaks, caught_by }
+const fn mutant(name: &'static str, description: &'static str, caught_by: &'static str) -> Mutant {
+    Mutant { name, breaks: description, caught_by }
 }
 
-/// All of them. The weaker rules for leases are rejected by the exhaustive check of the core
-/// (`core/tests/suite/lease_model`), which reaches what takes thousands of seeds here.
+/// All mutants. Bugs in the details of the lease rules are left to the exhaustive model check in
+/// `core/tests/suite/lease_model`, because they would take thousands of seeds here.
 pub const MUTANTS: &[Mutant] = &[
     mutant("ack_one_enough", "a holder counts on the answer of one member", "strict_cut"),
     mutant("arbiter_forgets", "an arbiter vouches for what it has given up", "fenced_cut"),
@@ -160,85 +161,86 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("victims_not_spared", "every chosen victim is stopped", "victims_needed"),
 ];
 
-/// Seeds that each mutant gets at most.
+/// The maximum number of seeds to try for one mutant, as a command-line argument.
 const SEEDS: &str = "1000";
-/// The same for the mutants of managed pools, whose schedules are much shorter.
+/// The same for the subcommands `pools` and `shared`, whose runs are much shorter.
 const POOL_SEEDS: &str = "10000";
-/// The file of the recorded seeds, from the root of the repository.
+/// The file of recorded seeds, relative to the repository root.
 pub const RECORDED_SEEDS_FILE: &str = "sim/mutant-seeds.txt";
 /// Lines of `NAME SEED`: the seed that last caught each mutant. An outdated line only costs time.
 const RECORDED_SEEDS: &str = include_str!("../mutant-seeds.txt");
 
-/// What came of one mutant.
+/// The result of running the simulator with one mutant.
 #[derive(Debug)]
 pub enum Verdict {
-    /// Noticed, with the line that tells of it.
+    /// The mutant was caught. Holds the output line of the violation.
     Caught(String),
-    /// The seed that noticed it also fails without the bug, with this line.
+    /// The seed that caught the mutant also fails without it. Holds the output line of that
+    /// failure.
     FailsAnyway(String),
-    /// Not noticed.
+    /// No seed caught the mutant.
     Missed,
 }
 
-/// A simulator with all mutants: this program if it has them, or else a new build.
+/// Returns the path of a simulator that includes the mutants: this program if it does, or else one
+/// that it builds.
 ///
 /// # Errors
-/// If cargo cannot be started, or its build fails, with what it said.
+/// If cargo cannot be started, or if the build fails. The error then holds cargo's stderr.
 pub fn build(root: &Path) -> std::io::Result<PathBuf> {
     if cfg!(feature = "mutants") {
         return std::env::current_exe();
     }
-    let build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+    let build_output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["build", "--quiet", "--profile", "mutant", "-p", "yard-sim"])
         .args(["--features", "mutants", "--target-dir", "target"])
         .current_dir(root)
         .output()?;
-    if !build.status.success() {
-        let text = String::from_utf8_lossy(&build.stderr).into_owned();
-        return Err(std::io::Error::other(text));
+    if !build_output.status.success() {
+        let stderr = String::from_utf8_lossy(&build_output.stderr).into_owned();
+        return Err(std::io::Error::other(stderr));
     }
     Ok(root.join("target/mutant/yard-sim"))
 }
 
-/// Activates one bug and runs seeds until it is caught, beginning with its recorded seed.
+/// Runs `program` with one mutant until a seed catches it, beginning with its recorded seed.
 ///
 /// # Errors
 /// If the program cannot be started.
 pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::Result<Verdict> {
-    let violation = |arguments: &[&str], mutant: Option<&str>| {
-        let mutant = mutant.into_iter().flat_map(|name| ["--mutant", name]);
-        let run = Command::new(program).args(arguments).args(mutant).output()?;
-        let text = String::from_utf8_lossy(&run.stdout);
-        std::io::Result::Ok(text.lines().find(|line| line.starts_with("broken ")).map(String::from))
+    let find_violation = |arguments: &[&str], mutant_name: Option<&str>| {
+        let mutant_arguments = mutant_name.into_iter().flat_map(|name| ["--mutant", name]);
+        let output = Command::new(program).args(arguments).args(mutant_arguments).output()?;
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        std::io::Result::Ok(
+            stdout.lines().find(|line| line.starts_with("broken ")).map(String::from),
+        )
     };
     if cuts::RULES.contains(&mutant.caught_by) {
-        // `scripts/test` runs the same cuts without a bug.
-        return Ok(
-            violation(&["cuts"], Some(mutant.name))?.map_or(Verdict::Missed, Verdict::Caught)
-        );
+        // No control run is needed: `scripts/test` runs the same trials without a mutant.
+        let violation = find_violation(&["cuts"], Some(mutant.name))?;
+        return Ok(violation.map_or(Verdict::Missed, Verdict::Caught));
     }
     let threads = threads.to_string();
-    let (command, seeds) = match pools::RULES.contains(&mutant.caught_by) {
-        true => ("pools", POOL_SEEDS),
-        false if shared::RULES.contains(&mutant.caught_by) => ("shared", POOL_SEEDS),
-        false => ("run", SEEDS),
+    let (subcommand, seed_count) = if pools::RULES.contains(&mutant.caught_by) {
+        ("pools", POOL_SEEDS)
+    } else if shared::RULES.contains(&mutant.caught_by) {
+        ("shared", POOL_SEEDS)
+    } else {
+        ("run", SEEDS)
     };
-    let recorded = recorded_seed(mutant.name).map(|seed| vec![command, "--seed", seed]);
-    let is_of_search =
-        recorded_seed(mutant.name).and_then(|it| it.parse().ok()) >= Some(FIRST_SEED);
-    let from = if is_of_search { FIRST_SEED } else { 1 }.to_string();
-    for arguments in recorded.into_iter().chain([vec![
-        command,
-        "--from",
-        &from,
-        "--seeds",
-        seeds,
-        "--threads",
-        &threads,
-    ]]) {
-        let Some(line) = violation(&arguments, Some(mutant.name))? else { continue };
-        let without_bug = violation(&[command, "--seed", seed_of(&line)], None)?;
-        return Ok(without_bug.map_or(Verdict::Caught(line), Verdict::FailsAnyway));
+    let last_catching_seed = recorded_seed(mutant.name);
+    let replay_arguments = last_catching_seed.map(|seed| vec![subcommand, "--seed", seed]);
+    // Only high seeds have searches and batch scoring jobs, which some mutants need.
+    let needs_high_seeds =
+        last_catching_seed.and_then(|seed| seed.parse().ok()) >= Some(FIRST_SEED);
+    let first_seed = if needs_high_seeds { FIRST_SEED } else { 1 }.to_string();
+    let scan_arguments =
+        vec![subcommand, "--from", &first_seed, "--seeds", seed_count, "--threads", &threads];
+    for arguments in replay_arguments.into_iter().chain([scan_arguments]) {
+        let Some(line) = find_violation(&arguments, Some(mutant.name))? else { continue };
+        let control_violation = find_violation(&[subcommand, "--seed", seed_of(&line)], None)?;
+        return Ok(control_violation.map_or(Verdict::Caught(line), Verdict::FailsAnyway));
     }
     Ok(Verdict::Missed)
 }
@@ -253,18 +255,18 @@ pub fn seed_of(line: &str) -> &str {
     line.split(' ').nth(3).unwrap_or_default().trim_end_matches(':')
 }
 
-/// Wakes a bug in this process.
+/// Activates a mutant in this process.
 ///
 /// # Errors
-/// If this build has none of that name.
+/// If there is no mutant of that name, or if this build does not include the mutants.
 pub fn wake(name: &str) -> Result<(), String> {
     if !MUTANTS.iter().any(|mutant| mutant.name == name) {
         return Err(format!("--mutant: there is no '{name}'; sim/src/mutants.rs lists them"));
     }
     #[cfg(feature = "mutants")]
     yard_core::mutant::choose(name);
-    let awake = cfg!(feature = "mutants");
-    awake.then_some(()).ok_or_else(|| "--mutant: build with --features mutants".into())
+    let has_mutants = cfg!(feature = "mutants");
+    has_mutants.then_some(()).ok_or_else(|| "--mutant: build with --features mutants".into())
 }
 
 #[cfg(test)]

@@ -1,8 +1,12 @@
-//! The network between all parties: delay, loss, repeats, cuts of single directions.
+//! The network between all parties. It delays, drops and duplicates messages, and partitions block
+//! directed links.
 
 use crate::clock::{MS, Us};
 use crate::message::{Event, Message, Party};
 use crate::world::World;
+
+/// The shortest and the longest delay of a message in a healthy network.
+pub const NORMAL_DELAY_RANGE_US: (Us, Us) = (200, 2 * MS);
 
 /// The state of the network.
 #[derive(Debug)]
@@ -10,47 +14,48 @@ pub struct Net {
     parties: usize,
     members: usize,
     machines: usize,
-    /// Number of cuts on each directed link.
+    /// The number of partitions that block each directed link: a matrix with a row for each sender.
     cut: Vec<u8>,
-    /// Who is cut from whom, by the number of the cut.
+    /// The (sender, recipient) links of each partition, by its id. Empty once it has healed.
     cuts: Vec<Vec<(usize, usize)>>,
-    /// Messages lost and repeated, of a thousand.
+    /// The probability that a message is dropped, in thousandths.
     pub loss: u64,
-    /// Repeated messages, of a thousand.
+    /// The probability that a message is duplicated, in thousandths.
     pub repeat: u64,
-    /// Shortest and longest delay.
+    /// The shortest and the longest delay of a message.
     pub delay_us: (Us, Us),
 }
 
 impl Net {
-    /// A calm network.
+    /// A healthy network.
     #[must_use]
-    pub fn new(members: usize, machines: usize, clients: usize) -> Net {
-        let parties = members + machines + clients;
+    pub fn new(member_count: usize, machine_count: usize, client_count: usize) -> Net {
+        let party_count = member_count + machine_count + client_count;
         Net {
-            parties,
-            members,
-            machines,
-            cut: vec![0; parties * parties],
+            parties: party_count,
+            members: member_count,
+            machines: machine_count,
+            cut: vec![0; party_count * party_count],
             cuts: Vec::new(),
             loss: 0,
             repeat: 0,
-            delay_us: (200, 2 * MS),
+            delay_us: NORMAL_DELAY_RANGE_US,
         }
     }
 
+    /// A party's row and column in `block_counts`.
     fn index(&self, party: Party) -> usize {
         match party {
-            Party::Member(at) => at,
-            Party::Machine(at) => self.members + at,
-            Party::Client(at) => self.members + self.machines + at,
+            Party::Member(index) => index,
+            Party::Machine(index) => self.members + index,
+            Party::Client(index) => self.members + self.machines + index,
         }
     }
 
-    /// Cuts directed links; returns the number under which they heal.
+    /// Blocks directed links, and returns the id of this partition.
     pub fn cut(&mut self, links: impl IntoIterator<Item = (Party, Party)>) -> u64 {
         let links: Vec<_> =
-            links.into_iter().map(|(a, b)| (self.index(a), self.index(b))).collect();
+            links.into_iter().map(|(from, to)| (self.index(from), self.index(to))).collect();
         for (from, to) in &links {
             self.cut[from * self.parties + to] += 1;
         }
@@ -58,51 +63,54 @@ impl Net {
         self.cuts.len() as u64 - 1
     }
 
-    /// Heals a cut.
-    pub fn mend(&mut self, number: u64) {
-        for (from, to) in std::mem::take(&mut self.cuts[number as usize]) {
+    /// Heals a partition. Does nothing if it has already healed.
+    pub fn mend(&mut self, partition_id: u64) {
+        for (from, to) in std::mem::take(&mut self.cuts[partition_id as usize]) {
             self.cut[from * self.parties + to] -= 1;
         }
     }
 
-    /// Heals everything.
+    /// Heals all partitions, and ends the loss, duplication and extra delay of messages.
     pub fn calm(&mut self) {
-        for number in 0..self.cuts.len() as u64 {
-            self.mend(number);
+        for partition_id in 0..self.cuts.len() as u64 {
+            self.mend(partition_id);
         }
-        (self.loss, self.repeat, self.delay_us) = (0, 0, (200, 2 * MS));
+        self.loss = 0;
+        self.repeat = 0;
+        self.delay_us = NORMAL_DELAY_RANGE_US;
     }
 
-    /// Whether a party fails to reach another.
+    /// Whether a partition blocks the link from one party to another.
     #[must_use]
     pub fn is_cut(&self, from: Party, to: Party) -> bool {
         self.cut[self.index(from) * self.parties + self.index(to)] > 0
     }
-}
 
-impl Net {
-    /// Whether so much is lost or late that leases may run out.
+    /// Whether so many messages are dropped or delayed that leases may expire.
     #[must_use]
     pub fn is_rough(&self) -> bool {
-        self.loss > 20 || self.delay_us.1 > 300 * MS
+        let (_, delay_us_max) = self.delay_us;
+        self.loss > 20 || delay_us_max > 300 * MS
     }
 }
 
 impl World {
-    /// Sends a message, which may be lost, late, or come twice.
+    /// Sends a message, which may be dropped, delayed or duplicated.
     pub fn send(&mut self, from: Party, to: Party, message: Message) {
         if from == to {
-            return self.after(10, Event::Arrive { from, to, message: Box::new(message) });
+            let loopback_delay_us = 10;
+            return self
+                .after(loopback_delay_us, Event::Arrive { from, to, message: Box::new(message) });
         }
-        let carrier = self.carrier(from, to);
-        let is_cut = match (carrier, from, to) {
-            (Some(through), Party::Machine(machine), Party::Member(member))
-            | (Some(through), Party::Member(member), Party::Machine(machine)) => {
-                !self.carries(through, machine, member)
+        let relay = self.carrier(from, to);
+        let is_blocked = match (relay, from, to) {
+            (Some(relay_index), Party::Machine(machine_index), Party::Member(member_index))
+            | (Some(relay_index), Party::Member(member_index), Party::Machine(machine_index)) => {
+                !self.carries(relay_index, machine_index, member_index)
             }
             _ => self.net.is_cut(from, to),
         };
-        if is_cut || self.rng.chance(self.net.loss) {
+        if is_blocked || self.rng.chance(self.net.loss) {
             return;
         }
         if self.rng.chance(self.net.repeat) {
@@ -110,12 +118,12 @@ impl World {
             let message = Box::new(message.clone());
             self.after(wait_us, Event::Arrive { from, to, message });
         }
-        let wait_us = self.delay_us() + carrier.map_or(0, |_| self.delay_us());
+        let wait_us = self.delay_us() + relay.map_or(0, |_| self.delay_us());
         self.after(wait_us, Event::Arrive { from, to, message: Box::new(message) });
     }
 
     fn delay_us(&mut self) -> Us {
-        let (least, most) = self.net.delay_us;
-        self.rng.magnitude(least, most)
+        let (min_us, max_us) = self.net.delay_us;
+        self.rng.magnitude(min_us, max_us)
     }
 }

@@ -1,13 +1,13 @@
-//! Changes by operators, such as limits, holds and drains, and the work that was given out before.
+//! Queries about how a new limit, hold or drain affects allocations that were granted before it.
 
 use yard_common::state::AttemptState;
 use yard_core::command::{Command, Holder, HolderLimit, JobCommand, LimitScope, NodeCommand};
 use yard_core::state::{Allocation, HoldingKey, State};
 
-/// Whether a task of it has started, or may have: the ranks of a gang begin together.
+/// Whether a task of an allocation has started, or may have: the ranks of a gang start together.
 ///
-/// What was called back as a whole while it was being prepared never begins, also once it is being
-/// stopped.
+/// An allocation that was recalled entirely during its preparation never starts, even though it
+/// passes through `Stopping`.
 #[must_use]
 pub fn has_begun(allocation: &Allocation) -> bool {
     allocation.started > 0
@@ -18,53 +18,60 @@ pub fn has_begun(allocation: &Allocation) -> bool {
         }
 }
 
-/// The totals that a limit bounds, of jobs that hold something.
+/// The keys of the current usage totals to which a limit on this quota scope applies.
 pub fn bounded(state: &State, scope: LimitScope) -> impl Iterator<Item = HoldingKey> {
-    let totals = state.holdings.iter().map(|(key, _)| *key);
-    totals.filter(move |key| match (*key, scope) {
-        (HoldingKey::Queue(queue), LimitScope::Queue(of)) => queue == of,
-        (HoldingKey::OwnerInQueue(queue, _), LimitScope::EachOwner(of)) => queue == of,
-        (HoldingKey::Owner(owner), LimitScope::Owner(of)) => owner == of,
-        (HoldingKey::Workspace(workspace), LimitScope::Workspace(of)) => workspace == of,
+    let keys = state.holdings.iter().map(|(key, _)| *key);
+    keys.filter(move |key| match (*key, scope) {
+        (HoldingKey::Queue(queue), LimitScope::Queue(limited_id)) => queue == limited_id,
+        (HoldingKey::OwnerInQueue(queue, _), LimitScope::EachOwner(limited_id)) => {
+            queue == limited_id
+        }
+        (HoldingKey::Owner(owner), LimitScope::Owner(limited_id)) => owner == limited_id,
+        (HoldingKey::Workspace(workspace), LimitScope::Workspace(limited_id)) => {
+            workspace == limited_id
+        }
         _ => false,
     })
 }
 
 fn is_below(state: &State, scope: LimitScope, limit: &HolderLimit) -> bool {
     bounded(state, scope).any(|key| {
-        let held = state.holdings.get(key);
-        limit.tasks.is_some_and(|max| held.tasks > max)
-            || limit.gpu_parts.is_some_and(|max| held.gpu_parts > max)
+        let usage = state.holdings.get(key);
+        limit.tasks.is_some_and(|max| usage.tasks > max)
+            || limit.gpu_parts.is_some_and(|max| usage.gpu_parts > max)
     })
 }
 
-/// What a decision that was just applied came upon, if that is worth to be counted.
+/// The coverage point that a just applied command has reached, if it affects existing allocations.
 #[must_use]
 pub fn met(state: &State, command: &Command) -> Option<&'static str> {
-    let mut held = state.allocations.iter().map(|(_, one)| one);
-    let mut waits =
-        |concerns: &dyn Fn(&Allocation) -> bool| held.any(|one| !has_begun(one) && concerns(one));
-    let (is_so, point) = match command {
+    let mut allocations = state.allocations.iter().map(|(_, allocation)| allocation);
+    let mut any_unstarted = |is_affected: &dyn Fn(&Allocation) -> bool| {
+        allocations.any(|allocation| !has_begun(allocation) && is_affected(allocation))
+    };
+    let (is_reached, point) = match command {
         Command::Job(JobCommand::Hold { job, .. }) => {
-            (waits(&|one| one.job == *job), "hold met what had not started")
+            (any_unstarted(&|allocation| allocation.job == *job), "hold met what had not started")
         }
         Command::Job(JobCommand::Adjust { job, change }) => {
-            let max = change.running_max?;
-            let own = held.filter(|one| one.job == *job).count();
-            (own > max as usize, "fewer tasks at a time than ran")
+            let running_max = change.running_max?;
+            let allocation_count = allocations.filter(|allocation| allocation.job == *job).count();
+            (allocation_count > running_max as usize, "fewer tasks at a time than ran")
         }
         Command::Node(NodeCommand::Drain { node, plan }) if plan.in_ms == 0 => {
-            let is_there = |one: &Allocation| one.shares.iter().any(|share| share.node == *node);
-            (waits(&is_there), "drain met what had not started")
+            let is_on_node = |allocation: &Allocation| {
+                allocation.shares.iter().any(|assignment| assignment.node == *node)
+            };
+            (any_unstarted(&is_on_node), "drain met what had not started")
         }
-        Command::Holder(Holder::SetQueue(queue, set)) if !set.starts => {
-            let is_in = |one: &Allocation| state.jobs[one.job].queue == *queue;
-            (waits(&is_in), "closed queue met what had not started")
+        Command::Holder(Holder::SetQueue(queue, change)) if !change.starts => {
+            let is_in_queue = |allocation: &Allocation| state.jobs[allocation.job].queue == *queue;
+            (any_unstarted(&is_in_queue), "closed queue met what had not started")
         }
         Command::Holder(Holder::SetLimit(scope, Some(limit))) => {
             (is_below(state, *scope, limit), "limit set below what was held")
         }
         _ => return None,
     };
-    is_so.then_some(point)
+    is_reached.then_some(point)
 }
