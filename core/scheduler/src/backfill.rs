@@ -170,7 +170,7 @@ impl Round<'_> {
             return None;
         }
         let held_nodes = hold.nodes().collect::<BTreeSet<NodeId>>();
-        let group_index = request.group_order[0];
+        let group_index = request.hardest_group();
         let is_unheld = |(_, node_id): &(Moment, NodeId)| !held_nodes.contains(node_id);
         let nodes: Vec<_> = match starts_at_ms {
             None => self
@@ -205,7 +205,7 @@ impl Round<'_> {
         start: Moment,
         node_count: usize,
     ) -> Vec<(Moment, NodeId)> {
-        let group_index = request.group_order[0];
+        let group_index = request.hardest_group();
         let nodes_min = request.shape.groups[group_index].nodes_min as usize;
         let kind_indexes: Vec<usize> = self.kinds_for(request, option, group_index).collect();
         let unknown_end_nodes = self.cache.timelines.unlimited.iter().filter_map(|&node_id| {
@@ -282,7 +282,7 @@ impl Round<'_> {
         options: &[PoolOption<'_>],
     ) -> HoldOutcome {
         let nodes_min = request.shape.nodes_min() as usize;
-        let group_index = request.group_order[0];
+        let group_index = request.hardest_group();
         let growable_options = options.iter().filter(|option| {
             self.could_grow(request, option)
                 && self.quota_projected.excess(&request.payers, &option.least).is_none()

@@ -13,7 +13,7 @@ use yard_core::state::State;
 /// view: only the differences from the previous view are indexed again.
 #[derive(Clone, Debug, Default)]
 pub struct Cache {
-    /// The view that the indexes describe; none before the first round.
+    /// The view that the indexes describe; `None` before the first round.
     indexed: Option<Box<State>>,
     pub(crate) slots: NodeSlots,
     pub(crate) job_classes: JobClasses,

@@ -41,9 +41,9 @@ pub(crate) fn build_chains(
         job.tasks.queued().map(|(range, status)| (range, status.tries == Tries::default()));
     let mut next_range = ranges.next();
     let mut chains = Vec::new();
-    for chain_len_max in chain_lens {
+    for requested_len in chain_lens {
         let mut chain: Vec<TaskRange> = Vec::new();
-        let mut missing_count = chain_len_max;
+        let mut missing_count = requested_len;
         while let Some((range, is_first_try)) = next_range {
             if missing_count == 0 || !is_first_try && !chain.is_empty() {
                 break;

@@ -242,9 +242,10 @@ pub fn explain(
             .start
             .clone()
             .map(|estimate| dry_run.after_min_run(&estimate).unwrap_or(estimate));
-        let switched_view = result.start.as_ref().and_then(|start_estimate| {
-            what_if::with_alternative(&dry_run, start_estimate.alternative)
-        });
+        let switched_view = result
+            .start
+            .as_ref()
+            .and_then(|estimate| what_if::with_alternative(&dry_run, estimate.alternative));
         let dry_run = DryRun { view: switched_view.as_ref().unwrap_or(view), ..dry_run };
         if outlook != Outlook::Starts {
             constraints = dry_run.constraints(&result, outlook);
@@ -252,9 +253,8 @@ pub fn explain(
             machines::add(view, now_ms, job_id, &mut outlook, &mut constraints);
         }
     } else if outlook != Outlook::NotPending {
-        suggestions.extend(
-            DryRun { view, now_ms, policy: inputs, task: task_id }.own_change(&constraints),
-        );
+        let dry_run = DryRun { view, now_ms, policy: inputs, task: task_id };
+        suggestions.extend(dry_run.own_change(&constraints));
     }
     if !constraints.is_empty() {
         constraints.extend(incapable::find(view, job));

@@ -13,7 +13,7 @@ pub struct Hold {
     pub kind: HoldKind,
     /// The held resources on each node.
     pub shares: Vec<HeldShare>,
-    /// The task's expected start in `cluster_ms`; none: unknown, so the hold applies from now.
+    /// The task's expected start in `cluster_ms`; `None`: unknown, so the hold applies from now.
     pub start_ms: Option<u64>,
     /// The task's expected end in `cluster_ms`; `u64::MAX`: unknown.
     pub until_ms: u64,

@@ -159,12 +159,12 @@ impl<'a> Ledger<'a> {
 
     /// When a node's free resources reach `minimum_free`, ignoring its holds.
     pub(crate) fn released_by(&self, node_id: NodeId, minimum_free: MinimumFree) -> Moment {
-        let Some((_, mut free)) = self.free_on(node_id) else { return Moment::LAST };
+        let Some((_, mut free_key)) = self.free_on(node_id) else { return Moment::LAST };
         let mut running_releases = self.cache.timelines.releases(node_id).iter().peekable();
         let mut placement_releases =
             self.get(node_id).map_or(&[][..], |entry| &entry.placed).iter().peekable();
         let mut moment = Moment::NOW;
-        while !minimum_free.fits(&free) {
+        while !minimum_free.fits(&free_key) {
             let is_earliest = |release: &&Release| {
                 placement_releases
                     .peek()
@@ -175,8 +175,8 @@ impl<'a> Ledger<'a> {
             else {
                 break;
             };
-            free.gpu_parts += next_release.gpus.total_parts();
-            free.cpu_milli += next_release.amounts.cpu_milli;
+            free_key.gpu_parts += next_release.gpus.total_parts();
+            free_key.cpu_milli += next_release.amounts.cpu_milli;
             moment = next_release.moment;
         }
         moment
@@ -200,7 +200,7 @@ impl<'a> Ledger<'a> {
         self.room_if(
             node_id,
             |release| release.moment <= moment,
-            |held| held.until_ms > moment.at_ms,
+            |hold| hold.until_ms > moment.at_ms,
         )
     }
 
@@ -213,7 +213,7 @@ impl<'a> Ledger<'a> {
         is_stopped: impl Fn(AllocationId) -> bool,
     ) -> FreeResources {
         let is_released = |release: &Release| release.is_stopping || is_stopped(release.allocation);
-        self.room_if(node_id, is_released, |held| held.from_ms < ends_at_ms)
+        self.room_if(node_id, is_released, |hold| hold.from_ms < ends_at_ms)
     }
 
     /// A node's total resources, less the allocations that are not released and the holds that
@@ -225,13 +225,13 @@ impl<'a> Ledger<'a> {
         hold_applies: impl Fn(&HeldOnNode) -> bool,
     ) -> FreeResources {
         let mut available = FreeResources::when_empty(&self.view.nodes[node_id]);
-        for running in self.releases(node_id).filter(|release| !is_released(release)) {
-            available.subtract(&running.amounts, &running.gpus);
+        for release in self.releases(node_id).filter(|release| !is_released(release)) {
+            available.subtract(&release.amounts, &release.gpus);
         }
-        for held in
-            self.get(node_id).iter().flat_map(|entry| &entry.held).filter(|held| hold_applies(held))
+        for hold in
+            self.get(node_id).iter().flat_map(|entry| &entry.held).filter(|hold| hold_applies(hold))
         {
-            available.subtract(&held.share.amounts, &held.share.gpus);
+            available.subtract(&hold.share.amounts, &hold.share.gpus);
         }
         available
     }
@@ -300,7 +300,7 @@ impl<'a> Ledger<'a> {
     pub(crate) fn roll_back(&mut self, hold_id: HoldId) -> Vec<HeldShare> {
         let assignments = std::mem::take(&mut self.holds[hold_id].shares);
         for assignment in &assignments {
-            self.change(assignment.node, |entry| entry.held.retain(|held| held.id != hold_id));
+            self.change(assignment.node, |entry| entry.held.retain(|hold| hold.id != hold_id));
         }
         assignments
     }
@@ -352,7 +352,7 @@ impl<'a> Ledger<'a> {
 
     /// Computes [`NodeEntry::available_past_holds`].
     fn rooms_beyond(&self, node_id: NodeId, entry: &Entry) -> Vec<(u64, FreeResources)> {
-        let mut start_times_ms: Vec<u64> = entry.held.iter().map(|held| held.from_ms).collect();
+        let mut start_times_ms: Vec<u64> = entry.held.iter().map(|hold| hold.from_ms).collect();
         start_times_ms.sort_unstable();
         start_times_ms.dedup();
         let mut available_past_holds: Vec<(u64, FreeResources)> =
@@ -361,7 +361,7 @@ impl<'a> Ledger<'a> {
             let mut available = self.room_if(
                 node_id,
                 |release| at_ms > self.now_ms && release.moment.at_ms <= at_ms,
-                |held| (held.from_ms..held.until_ms).contains(&at_ms),
+                |hold| (hold.from_ms..hold.until_ms).contains(&at_ms),
             );
             let available_earlier =
                 available_past_holds.last().map_or(&entry.room, |(_, available)| available);

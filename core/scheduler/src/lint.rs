@@ -209,8 +209,8 @@ impl<'a> Linter<'a> {
         }
     }
 
-    fn report(&mut self, job: JobId, rule: Rule) {
-        self.violations.push(Violation { job, rule });
+    fn report(&mut self, job: JobId, kind: Rule) {
+        self.violations.push(Violation { job, rule: kind });
     }
 
     /// All jobs of open queues that have tasks to place, in order of precedence.
@@ -290,13 +290,8 @@ impl<'a> Linter<'a> {
         let mut usage = Holding { tasks: 1, ..Holding::default() };
         let mut gang_nodes = BTreeSet::new();
         for assignment in &placement.shares {
-            self.check_share(
-                job_id,
-                job,
-                assignment,
-                gang_nodes.insert(assignment.node),
-                &mut usage,
-            );
+            let is_first_on_node = gang_nodes.insert(assignment.node);
+            self.check_share(job_id, job, assignment, is_first_on_node, &mut usage);
         }
         self.check_gang(shape, placement);
         self.charge_quota(job_id, job, &usage);

@@ -215,6 +215,11 @@ impl<'a> PlacementRequest<'a> {
         self.excluded.contains(&(node_id, group_index as u8))
     }
 
+    /// The index of the group that is hardest to place.
+    pub(crate) fn hardest_group(&self) -> usize {
+        self.group_order[0]
+    }
+
     /// Whether the job has no order of preference among GPU models.
     pub(crate) fn accepts_any_model(&self) -> bool {
         self.shape.groups.iter().all(|group| group.gpus.models.is_empty())

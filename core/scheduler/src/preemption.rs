@@ -193,11 +193,11 @@ impl Round<'_> {
             let switches_shape =
                 self.progress.get(&job_id).is_some_and(|progress| progress.alternative.is_some());
             let revision = self.view.jobs[job_id].revision + u32::from(switches_shape);
-            let assignments = assignments.iter().map(to_choice).collect();
+            let choices = assignments.iter().map(to_choice).collect();
             self.evictions.decided.push(Preemption {
                 job: job_id,
                 revision,
-                shares: assignments,
+                shares: choices,
                 victims,
                 until_ms: None,
             });
@@ -283,7 +283,7 @@ impl Round<'_> {
         task_count: u32,
     ) -> u32 {
         let mut unserved_tasks = task_count as usize;
-        let hardest_group = request.group_order[0];
+        let hardest_group = request.hardest_group();
         for option in options {
             if unserved_tasks == 0 || !self.could_grow(request, option) {
                 continue;

@@ -7,7 +7,7 @@
 
 use crate::hold::{Hold, HoldKind};
 use crate::order::Precedence;
-use crate::placement_request::{FIRST_GROUP, PlacementRequest, PoolOption, PoolOptions};
+use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
 use crate::round::{Round, StopReason};
 use crate::select::Gang;
 use crate::timeline::Moment;
@@ -19,6 +19,9 @@ use yard_core::command::{Placement, ShareChoice};
 use yard_core::fit::Demand;
 use yard_core::job::Shape;
 use yard_core::state::{Holdings, Job, Phase, Repair, State};
+
+/// The group index to report for spares, where the caller ignores group indexes.
+const IGNORED_GROUP: u8 = 0;
 
 /// Why a repair has to wait, and which nodes it has and needs.
 #[derive(Clone, Debug)]
@@ -32,7 +35,7 @@ pub(crate) struct Shortage {
     full: Vec<(NodeId, u8)>,
     /// How many of `usable_survivors` are free only once the last attempt's processes have exited.
     pub(crate) reaping: u32,
-    /// The pool, zone and GPU model of the surviving nodes; none if the repair holds nothing.
+    /// The pool, zone and GPU model of the surviving nodes; `None` if the repair holds nothing.
     pub(crate) home: Option<HomePool>,
 }
 
@@ -102,7 +105,7 @@ impl Round<'_> {
         let mut repairs: Vec<_> =
             view.repairs.iter().filter(|(task, _)| is_queue_open(task)).collect();
         repairs.sort_by_key(|(task, _)| turn_of(view, **task));
-        let survivors = repairs.iter().flat_map(|(_, repair)| repair.nodes(FIRST_GROUP as u8));
+        let survivors = repairs.iter().flat_map(|(_, repair)| repair.nodes(IGNORED_GROUP));
         let repair_survivors: BTreeSet<NodeId> = survivors.map(|(node_id, _)| node_id).collect();
         for (task, repair) in &repairs {
             match self.repair(**task, repair, &repair_survivors) {
@@ -162,23 +165,10 @@ impl Round<'_> {
             .avoided
             .retain(|node_id| shortage.surviving.iter().all(|(survivor, _)| survivor != node_id));
         let mut options = request.options(view, &self.ledger.kinds, &self.quota_used_or_claimed);
-        let count_usable_survivors = |option: &PoolOption<'_>| {
-            let survivors = shortage.surviving.iter();
-            survivors
-                .filter(|(node_id, group_index)| {
-                    self.is_usable(*node_id, *group_index, &request, option)
-                })
-                .count()
-        };
-        options.options.sort_by_cached_key(|option| Reverse(count_usable_survivors(option)));
-        // If two gangs had shares on one node, the later repair waits with the earlier one.
-        let awaits_reaping = shortage.reaping > 0
-            || repair.nodes(FIRST_GROUP as u8).any(|(node_id, _)| {
-                self.ledger.is_held(node_id)
-                    && shortage.full.iter().any(|(full_id, _)| *full_id == node_id)
-            });
-        let must_wait =
-            !is_queued(job, task.index) || awaits_reaping && self.now_ms < repair.reaped_ms();
+        options.options.sort_by_cached_key(|option| {
+            Reverse(self.count_eligible_survivors(&shortage, &request, option))
+        });
+        let must_wait = !is_queued(job, task.index) || self.awaits_reaping(repair, &shortage);
         if !must_wait {
             request.savings = self.find_savings(task.job, job, &request, &options);
             if let Some((gang, demands)) = self.choose_repaired_gang(&mut request, &mut options) {
@@ -203,6 +193,48 @@ impl Round<'_> {
             (None, None) => {}
         }
         Some(shortage)
+    }
+
+    fn count_eligible_survivors(
+        &self,
+        shortage: &Shortage,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) -> usize {
+        let survivors = shortage.surviving.iter();
+        survivors
+            .filter(|(node_id, group_index)| {
+                self.is_usable(*node_id, *group_index, request, option)
+            })
+            .count()
+    }
+
+    /// Whether a repair still waits for the last attempt's processes to exit on its nodes.
+    fn awaits_reaping(&self, repair: &Repair, shortage: &Shortage) -> bool {
+        // If two gangs ran on one node, the later repair waits with the earlier one.
+        let is_full_and_held = |node_id: NodeId| {
+            self.ledger.is_held(node_id)
+                && shortage.full.iter().any(|(full_id, _)| *full_id == node_id)
+        };
+        let is_reaping = shortage.reaping > 0
+            || repair.nodes(IGNORED_GROUP).any(|(node_id, _)| is_full_and_held(node_id));
+        is_reaping && self.now_ms < repair.reaped_ms()
+    }
+
+    /// Whether the nodes of an option, together with the machines that its pool may still order,
+    /// could restore a group to `target_size` nodes.
+    fn could_reach_size(
+        &self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        group_index: usize,
+        target_size: usize,
+    ) -> bool {
+        let future_machines =
+            if self.could_grow(request, option) { self.machines_to_come(option.pool) } else { 0 };
+        let capable_count =
+            self.capable_nodes(request, option, group_index).take(target_size).count();
+        capable_count + future_machines >= target_size
     }
 
     /// Returns a repair's shortage, and the task shape that the repair needs now.
@@ -245,15 +277,7 @@ impl Round<'_> {
         group.nodes_max = repair.size.max(survivor_count).min(group.nodes_max);
         // Nodes that are still reaping the last attempt do not shrink the gang.
         let has_replacement = |option: &PoolOption<'_>| {
-            let future_machines = if self.could_grow(request, option) {
-                self.machines_to_come(option.pool)
-            } else {
-                0
-            };
-            let target_size = repair.size as usize;
-            self.capable_nodes(request, option, resizable_index).take(target_size).count()
-                + future_machines
-                >= target_size
+            self.could_reach_size(request, option, resizable_index, repair.size as usize)
         };
         let may_shrink = self.now_ms >= repair.smaller_ms || !options.iter().any(has_replacement);
         group.nodes_min =

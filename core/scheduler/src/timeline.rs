@@ -104,10 +104,14 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
     };
     let mut releases = Vec::with_capacity(node.allocations.len());
     for (allocation_id, ()) in node.allocations.iter() {
-        let assignments =
-            view.allocations[*allocation_id].shares.iter().filter(|share| share.node == node_id);
-        releases
-            .extend(assignments.map(|share| to_release(*allocation_id, share.amounts, share.gpus)));
+        let assignments = view.allocations[*allocation_id]
+            .shares
+            .iter()
+            .filter(|assignment| assignment.node == node_id);
+        releases.extend(
+            assignments
+                .map(|assignment| to_release(*allocation_id, assignment.amounts, assignment.gpus)),
+        );
     }
     releases.extend(
         view.spares_on(node_id)
@@ -120,7 +124,7 @@ pub(crate) fn releases_of(view: &State, node_id: NodeId) -> Vec<Release> {
         amounts: leftover.amounts,
         gpus: leftover.gpus,
     }));
-    releases.sort_by_key(|to_release| to_release.moment);
+    releases.sort_by_key(|release| release.moment);
     releases
 }
 
@@ -136,23 +140,23 @@ type Position = (usize, Moment, NodeId);
 
 impl Timeline {
     fn position(&self, threshold_index: usize) -> Position {
-        let mut free = self.slot.free;
+        let mut free_key = self.slot.free;
         let mut moment = Moment::NOW;
         for release in &self.releases {
             let is_reached = match threshold_index {
                 0 => true,
-                1..STEPS => free.cpu_milli >= SMALLEST_CPU_MILLI << (threshold_index - 1),
+                1..STEPS => free_key.cpu_milli >= SMALLEST_CPU_MILLI << (threshold_index - 1),
                 STEPS => false,
-                _ => free.gpu_parts >= SMALLEST_GPU_PARTS << (threshold_index - STEPS - 1),
+                _ => free_key.gpu_parts >= SMALLEST_GPU_PARTS << (threshold_index - STEPS - 1),
             };
             if is_reached {
                 break;
             }
-            free.gpu_parts += release.gpus.total_parts();
-            free.cpu_milli += release.amounts.cpu_milli;
+            free_key.gpu_parts += release.gpus.total_parts();
+            free_key.cpu_milli += release.amounts.cpu_milli;
             moment = release.moment;
         }
-        (self.slot.kind, moment, free.node)
+        (self.slot.kind, moment, free_key.node)
     }
 }
 

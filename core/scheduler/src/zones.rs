@@ -7,7 +7,7 @@ use yard_common::id::PoolId;
 use yard_core::job::Shape;
 use yard_core::state::{Node, State};
 
-/// The name of a zone; none: the provider's default, or a node that was installed by hand.
+/// The name of a zone; `None`: the provider's default, or a node that was installed by hand.
 pub(crate) type Zone = Option<Box<str>>;
 
 /// The zone of a node.

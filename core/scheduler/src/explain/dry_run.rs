@@ -14,6 +14,7 @@ use crate::round::Round;
 use crate::turn::TurnEnd;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{JobId, NodeId, TaskId};
+use yard_core::state::Node;
 
 impl DryRun<'_> {
     pub(super) fn run(&self) -> DryRunResult {
@@ -95,17 +96,21 @@ impl DryRun<'_> {
             let domains: BTreeSet<_> = round.domains(request, option).collect();
             let has_several_groups = option.demands.len() > 1;
             for group_index in 0..option.demands.len() {
-                let nodes = round.capable_nodes(request, option, group_index).filter(|(node_id, node)| {
-                    let free = round.ledger.get(*node_id).map(|entry| &entry.room);
-                    round.ledger.is_held(*node_id)
+                let is_blocked = |(id, node): &(NodeId, &Node)| {
+                    let free = round.ledger.get(*id).map(|entry| &entry.room);
+                    let fits_without_holds =
+                        || NodeOffer { node, room: free }.take_at(option, group_index).is_some();
+                    let fits_with_holds = || round.has_room(request, option, group_index, *id);
+                    // With several groups, the node counts even if this group still fits: the hold
+                    // may leave too little for the other groups that need the node too.
+                    round.ledger.is_held(*id)
                         && takes_tasks(node, self.now_ms)
                         && domains.contains(&request.domain_of(node))
-                        && NodeOffer { node, room: free }.take_at(option, group_index).is_some()
-                        // With several groups, the node counts even if this group still fits: the
-                        // hold may leave too little for the other groups that need the node too.
-                        && (has_several_groups || !round.has_room(request, option, group_index, *node_id))
-                });
-                blocked_nodes.extend(nodes.map(|(node_id, _)| node_id));
+                        && fits_without_holds()
+                        && (has_several_groups || !fits_with_holds())
+                };
+                let capable_nodes = round.capable_nodes(request, option, group_index);
+                blocked_nodes.extend(capable_nodes.filter(is_blocked).map(|(id, _)| id));
             }
         }
         let holds = round.ledger.holds.iter();

@@ -20,10 +20,10 @@ pub(super) fn add(
         return;
     }
     let job = &view.jobs[job_id];
-    let can_provide = could_provide(view, &job.plan.shape, &view.queues[job.queue].set.pools);
+    let supply_check = could_provide(view, &job.plan.shape, &view.queues[job.queue].set.pools);
     let mut waits = forecast(view, now_ms).waits(view, job_id);
     if waits.is_empty() && *outlook == Outlook::Waits(PendingReason::Unsatisfiable) {
-        waits = can_provide.clone().err().unwrap_or_default();
+        waits = supply_check.clone().err().unwrap_or_default();
     }
     if waits.iter().any(|wait| !wait.cause.is_permanent()) {
         waits.retain(|wait| !wait.cause.is_permanent());
@@ -43,7 +43,7 @@ pub(super) fn add(
         let Constraint::Nodes(groups) = constraint else { return false };
         groups
             .iter()
-            .any(|group| group.nodes == 0 || can_provide.is_ok() && group.ever < group.wanted)
+            .any(|group| group.nodes == 0 || supply_check.is_ok() && group.ever < group.wanted)
     };
     constraints.retain(|constraint| !is_misleading(constraint));
     // Pools that can never run the job come last, unless they are the reason.

@@ -77,7 +77,7 @@ impl DryRun<'_> {
     /// The request and the node counts of each group.
     pub(super) fn group_numbers(&self, result: &DryRunResult) -> Vec<GroupNumbers> {
         let count_group = |(group_index, group): (usize, &Group)| {
-            let pools = self.view.pools.iter().map(|(node_id, _)| node_id);
+            let pools = self.view.pools.iter().map(|(pool_id, _)| pool_id);
             let mut allowed_pools = pools.filter(|pool| {
                 self.shape().pool.is_none_or(|required_pool| required_pool == *pool)
                     && (self.queue_pools().is_empty() || self.queue_pools().contains(pool))
@@ -145,7 +145,8 @@ impl DryRun<'_> {
             return;
         }
         if could_ever_fit && counts.ever == 0 {
-            (counts.most_free, counts.most_free_gpus) = (None, 0);
+            counts.most_free = None;
+            counts.most_free_gpus = 0;
         }
         counts.ever += u32::from(could_ever_fit);
         let most_free = counts.most_free.unwrap_or(Amounts::ZERO);

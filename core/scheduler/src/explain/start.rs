@@ -2,7 +2,7 @@
 
 use super::DryRun;
 use crate::hold::{Hold, HoldKind};
-use crate::placement_request::PlacementRequest;
+use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::{Round, StopReason};
 use crate::timeline::UNKNOWN_MS;
 use std::collections::BTreeSet;
@@ -58,13 +58,7 @@ impl DryRun<'_> {
     ) -> Option<Start> {
         let view = self.view;
         let job_id = self.task.job;
-        let preemptions = view.preemptions_for(job_id).chain(&round.evictions.decided);
-        let victims = preemptions
-            .filter(|preemption| preemption.job == job_id)
-            .flat_map(|preemption| &preemption.victims)
-            .copied();
-        let victims: Vec<_> =
-            victims.filter(|allocation_id| view.allocations.contains(*allocation_id)).collect();
+        let victims = self.victims_of_job(round);
         let new_shape_index = round.progress.get(&job_id).and_then(|progress| progress.alternative);
         let shape_index = new_shape_index.or(self.job().plan.chosen).unwrap_or(0);
         let estimate = |at_ms, basis, nodes| {
@@ -83,50 +77,58 @@ impl DryRun<'_> {
             return None;
         }
         if !options.iter().any(|option| round.could_start(request, option)) {
-            // Only the end of a reservation can let the task start. Its own holds must not delay
-            // it.
-            while let Some(hold_id) = round
-                .ledger
-                .holds
-                .iter()
-                .position(|hold| hold.job == job_id && !hold.shares.is_empty())
-            {
-                round.ledger.roll_back(hold_id);
-            }
-            let fits = options
-                .iter()
-                .filter_map(|option| round.after_reservations(job_id, request, option));
-            let earliest_at_ms = fits.map(|(_, fit)| fit.moment.at_ms).min()?;
-            return estimate(
-                (earliest_at_ms < UNKNOWN_MS).then_some(earliest_at_ms),
-                Basis::Behind,
-                Vec::new(),
-            );
+            let earliest_at_ms = self.start_after_reservations(round, request, &options)?;
+            let known_at_ms = (earliest_at_ms < UNKNOWN_MS).then_some(earliest_at_ms);
+            return estimate(known_at_ms, Basis::Behind, Vec::new());
         }
         let Some(hold) = self.own_hold(round) else {
             let fits = options.iter().filter_map(|option| round.earliest(job_id, request, option));
             let earliest_at_ms = fits.map(|fit| fit.moment.at_ms.max(self.now_ms)).min();
-            return estimate(
-                earliest_at_ms.filter(|at_ms| *at_ms < UNKNOWN_MS),
-                Basis::Behind,
-                Vec::new(),
-            );
+            let known_at_ms = earliest_at_ms.filter(|at_ms| *at_ms < UNKNOWN_MS);
+            return estimate(known_at_ms, Basis::Behind, Vec::new());
         };
         let nodes = hold.nodes().collect();
         if hold.kind == HoldKind::Preemption {
             let stop_durations_ms = victims.iter().map(|allocation_id| {
                 view.jobs[view.allocations[*allocation_id].job].plan.stop_ms()
             });
-            return estimate(
-                Some(self.now_ms + stop_durations_ms.max().unwrap_or(0)),
-                Basis::Preemption,
-                nodes,
-            );
+            let freed_at_ms = self.now_ms + stop_durations_ms.max().unwrap_or(0);
+            return estimate(Some(freed_at_ms), Basis::Preemption, nodes);
         }
         match hold.start_ms {
             Some(at_ms) => estimate(Some(at_ms), Basis::TimeLimits, nodes),
             None => estimate(None, Basis::NoTimeLimit(self.unlimited_jobs(round, hold)), nodes),
         }
+    }
+
+    /// The attempts that are preempted for the job, by this round or an earlier one, and have not
+    /// finished yet.
+    fn victims_of_job(&self, round: &Round<'_>) -> Vec<AllocationId> {
+        let job_id = self.task.job;
+        let preemptions = self.view.preemptions_for(job_id).chain(&round.evictions.decided);
+        let victims = preemptions
+            .filter(|preemption| preemption.job == job_id)
+            .flat_map(|preemption| &preemption.victims)
+            .copied();
+        victims.filter(|allocation_id| self.view.allocations.contains(*allocation_id)).collect()
+    }
+
+    /// When a task that needs reserved nodes could start, in `cluster_ms`; `None` if the end of no
+    /// reservation helps. Rolls back the job's holds, which must not delay its own start.
+    fn start_after_reservations(
+        &self,
+        round: &mut Round<'_>,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+    ) -> Option<u64> {
+        let job_id = self.task.job;
+        let is_job_hold = |hold: &Hold| hold.job == job_id && !hold.shares.is_empty();
+        while let Some(hold_id) = round.ledger.holds.iter().position(is_job_hold) {
+            round.ledger.roll_back(hold_id);
+        }
+        let fits =
+            options.iter().filter_map(|option| round.after_reservations(job_id, request, option));
+        fits.map(|(_, fit)| fit.moment.at_ms).min()
     }
 
     /// An estimate that is earlier than `current`, if the task can preempt attempts once they have

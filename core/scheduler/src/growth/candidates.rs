@@ -72,7 +72,7 @@ fn fitting(view: &State, pool: PoolId, managed: &ManagedPool, task_shape: &Shape
     let names = assessments.filter_map(|assessment| match assessment {
         Ok(suitable) => Some(suitable.name.into()),
         Err(WaitCause::Undescribed(name, None)) => Some(name),
-        Err(WaitCause::Unfit(misfit)) if !misfit.why.is_for_ever() => Some(misfit.shape),
+        Err(WaitCause::Unfit(mismatch)) if !mismatch.why.is_for_ever() => Some(mismatch.shape),
         Err(_) => None,
     });
     names.collect()

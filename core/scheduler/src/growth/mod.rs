@@ -159,7 +159,7 @@ impl WaitCause {
     pub fn is_permanent(&self) -> bool {
         match self {
             WaitCause::TooLarge(_) | WaitCause::Capacity => true,
-            WaitCause::Unfit(misfit) => misfit.why.is_for_ever(),
+            WaitCause::Unfit(mismatch) => mismatch.why.is_for_ever(),
             WaitCause::Undescribed(_, error) => error.is_some(),
             WaitCause::Machines { .. }
             | WaitCause::Measuring(_)
@@ -190,7 +190,7 @@ pub fn forecast(view: &State, now_ms: u64) -> Forecast {
         let round = Round::new(&cache, &world.state, now_ms, &inputs, Budget::UNLIMITED, None);
         match Forecaster::new(round, &world).run() {
             Ok(forecast) => return forecast,
-            Err(shortfall) => world.add_stock(&shortfall),
+            Err(exhausted) => world.add_stock(&exhausted),
         }
     }
 }

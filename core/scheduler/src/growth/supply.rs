@@ -109,7 +109,7 @@ pub(crate) fn assess<'a>(
         return vec![Err(WaitCause::TooLarge(largest_group_size))];
     }
     let machine_shapes = managed.settings.shapes.iter().zip(&managed.shapes);
-    let verdicts = machine_shapes.map(|(choice, shape_info)| {
+    let primary_assessments = machine_shapes.map(|(choice, shape_info)| {
         let name = &*choice.name;
         let Some(resources) = managed.resources(name) else {
             let error = shape_info.described.clone().and_then(Result::err);
@@ -122,7 +122,8 @@ pub(crate) fn assess<'a>(
         // it.
         let newest = newest_node(view, pool, managed, name);
         let newest_mismatch = || {
-            let mismatch = find_misfit(view, name, task_shape, newest?, true);
+            let is_measured = true;
+            let mismatch = find_misfit(view, name, task_shape, newest?, is_measured);
             mismatch.filter(|mismatch| affects_new_machines(mismatch.why))
         };
         match mismatch.or_else(newest_mismatch) {
@@ -134,7 +135,7 @@ pub(crate) fn assess<'a>(
             }
         }
     });
-    let mut assessments: Vec<_> = verdicts.collect();
+    let mut assessments: Vec<_> = primary_assessments.collect();
     let fallback =
         managed.settings.fallback.filter(|capacity| fit::capacity(task_shape, *capacity).is_ok());
     if fallback.is_some() {

@@ -80,6 +80,7 @@ impl<'a> Forecaster<'a> {
             }
             self.end_turn(turn.job);
         }
+        // Flexible attempts are those that have spares or can grow.
         let mut flexible_attempts: Vec<_> =
             view.flexible.iter().map(|(allocation_id, ())| *allocation_id).collect();
         flexible_attempts.sort_by_key(|allocation_id| {
@@ -238,9 +239,10 @@ impl<'a> Forecaster<'a> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;
         let job = &view.jobs[task.job];
+        let due_until_ms = now_ms + RETRY_CLAIM_MS;
         let is_due = job.tasks.get(task.index).is_some_and(|status| {
-            !matches!(status.phase, Phase::Backoff(retry_at_ms) if retry_at_ms > now_ms + RETRY_CLAIM_MS)
-        });
+!matches!(status.phase, Phase::Backoff(retry_at_ms) if retry_at_ms > due_until_ms)
+});
         let shortage = self.round.shortages.get(&task).filter(|_| is_due).cloned();
         let Some(shortage) = shortage else { return Ok(false) };
         let Some(survivor_location) = &shortage.home else { return Ok(false) };

@@ -86,8 +86,8 @@ impl World {
     }
 
     /// Adds latent nodes to the stock of an offering.
-    pub(super) fn add_stock(&mut self, shortfall: &Shortfall) {
-        let Shortfall { pool, offering, nodes: nodes_needed } = shortfall;
+    pub(super) fn add_stock(&mut self, exhausted: &Shortfall) {
+        let Shortfall { pool, offering, nodes: nodes_needed } = exhausted;
         let managed = self.state.managed_pools.get(pool).expect("only managed pools run short");
         let node = self.expected(*pool, managed, &offering.shape);
         let node = node.expect("only described shapes run short");
@@ -188,10 +188,11 @@ fn settle(node: &mut Node) {
 
 /// Whether a machine that has joined is still starting, rebooting or running its pool's setup.
 fn is_starting(managed: &ManagedPool, machine: &Machine, node: &Node, now_ms: u64) -> bool {
-    let boot_deadline_ms =
+    let boot_deadline_at_ms =
         |rebooted_at_ms: u64| rebooted_at_ms.saturating_add(managed.settings.boot_timeout_ms);
-    let is_rebooting =
-        machine.rebooted_ms.is_some_and(|rebooted_at_ms| now_ms < boot_deadline_ms(rebooted_at_ms));
+    let is_rebooting = machine
+        .rebooted_ms
+        .is_some_and(|rebooted_at_ms| now_ms < boot_deadline_at_ms(rebooted_at_ms));
     let is_in_setup = node.setup_due && node.state != NodeState::Lost && !node.cordoned;
     machine.ready_ms.is_none() || is_in_setup || is_rebooting && !node.takes_work(now_ms)
 }

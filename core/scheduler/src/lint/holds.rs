@@ -69,12 +69,13 @@ impl Linter<'_> {
         let view = self.view;
         let shape = self.shape(job);
         let quota_keys = State::payers(job).keys();
+        let placed_gang_count = 0;
         let is_checked = shape.groups.len() == 1
             && job.tasks.counts().of(TaskState::Queued) > 0
             && job.failures.is_none()
             && view.lacking(job).is_empty()
             && view.repairs_of(job_id).next().is_none()
-            && !self.is_throttled(job, 0)
+            && !self.is_throttled(job, placed_gang_count)
             && quota_keys.iter().all(|(_, scope, _)| self.holdings.limit(*scope).is_none());
         for domain in self.domains(shape).iter().filter(|_| is_checked) {
             let demand = self.demand(shape, FIRST_GROUP, domain.pool);

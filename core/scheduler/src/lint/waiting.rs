@@ -58,28 +58,30 @@ impl<'a> Linter<'a> {
                 continue;
             }
             quota_needed.push(min_usage);
-            let usable = self.usable_nodes(job, &demands, &domain);
+            let usable_nodes = self.usable_nodes(job, &demands, &domain);
             // With exclusive nodes, the choice of nodes decides whether a quota is exceeded.
-            if usable.len() < nodes_needed
-                || shape.exclusive && exceeds_quota(&self.largest(shape, &demands, &usable))
+            if usable_nodes.len() < nodes_needed
+                || shape.exclusive && exceeds_quota(&self.largest(shape, &demands, &usable_nodes))
             {
                 continue;
             }
             let fits_now = |id: &&NodeId| {
                 demands.iter().all(|demand| self.fits_now(job, demand, &domain, **id))
             };
-            let free: Vec<NodeId> = usable.iter().filter(fits_now).copied().collect();
-            if free.len() >= nodes_needed && !exceeds_quota(&self.largest(shape, &demands, &free)) {
+            let free_nodes: Vec<NodeId> = usable_nodes.iter().filter(fits_now).copied().collect();
+            if free_nodes.len() >= nodes_needed
+                && !exceeds_quota(&self.largest(shape, &demands, &free_nodes))
+            {
                 self.report(job_id, Rule::PassedOver);
             }
             // Later jobs cannot take nodes that accept no tasks, so those need no hold.
             let is_open = |id: &NodeId| self.open(*id, &self.view.nodes[*id], job).is_ok();
-            let unheld: Vec<_> =
-                usable.into_iter().filter(|id| self.held_by(*id).is_none()).collect();
+            let unheld_nodes: Vec<_> =
+                usable_nodes.into_iter().filter(|id| self.held_by(*id).is_none()).collect();
             if held_count == 0
                 && self.holds.len() < backfill_depth
-                && unheld.len() >= nodes_needed
-                && unheld.iter().any(is_open)
+                && unheld_nodes.len() >= nodes_needed
+                && unheld_nodes.iter().any(is_open)
             {
                 self.report(job_id, Rule::Keeps(held_count));
             }
@@ -154,7 +156,9 @@ impl<'a> Linter<'a> {
             let quota_keys = State::payers(&self.view.jobs[placement.job]).keys();
             let uses_resource = match excess.what {
                 "tasks" => true,
-                "gpus" => placement.shares.iter().any(|share| share.gpus.total_parts() > 0),
+                "gpus" => {
+                    placement.shares.iter().any(|assignment| assignment.gpus.total_parts() > 0)
+                }
                 _ => false,
             };
             uses_resource

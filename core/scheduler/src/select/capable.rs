@@ -60,7 +60,7 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> bool {
-        let capable_count = || self.capable_nodes(request, option, request.group_order[0]).count();
+        let capable_count = || self.capable_nodes(request, option, request.hardest_group()).count();
         supply::could_grow(self.view, self.now_ms, request, option)
             && capable_count() + self.machines_to_come(option.pool)
                 >= request.shape.nodes_min() as usize

@@ -150,9 +150,10 @@ impl<'a> Round<'a> {
                     .take(early_count),
             );
         }
-        let assignments = nodes[nodes.len() - nodes_min..].iter().map(|(own, node_id)| {
-            let available =
-                self.ledger.room_from(*node_id, if has_known_start { moment } else { *own });
+        let assignments = nodes[nodes.len() - nodes_min..].iter().map(|(node_free_at, node_id)| {
+            let available = self
+                .ledger
+                .room_from(*node_id, if has_known_start { moment } else { *node_free_at });
             self.held_share(option, group_index, *node_id, &available, has_known_start)
         });
         Some(Slot { moment, shares: assignments.collect::<Option<_>>()? })

@@ -186,7 +186,7 @@ impl<'a> Round<'a> {
         if let Some(compact) = compact.filter(|compact| self.may_replace(request, &gang, compact)) {
             return Some(compact);
         }
-        let hardest_group_size = gang.groups[request.group_order[0]].len();
+        let hardest_group_size = gang.groups[request.hardest_group()].len();
         let mut domains = self.tightest_domains(request, search.option, hardest_group_size);
         let node_ids: Vec<NodeId> = gang.ids().collect();
         while let Some((domain, nodes)) = domains.next(self, &node_ids) {

@@ -49,7 +49,7 @@ impl<'a> Round<'a> {
         option: &PoolOption<'_>,
         node_count: usize,
     ) -> Tightest<'a> {
-        let hardest_group = request.group_order[0];
+        let hardest_group = request.hardest_group();
         let minimum_free = MinimumFree::of(&option.demands[hardest_group]);
         let kind_mask = self
             .kinds_for(request, option, hardest_group)
