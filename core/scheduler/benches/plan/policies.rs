@@ -1,8 +1,9 @@
-//! Every policy enabled: 200 shapes, 20 workspaces with guarantees, 100 users, racks and blocks,
-//! fair share, aging, preemption and a reservation. Prints medians, and the worst warm round.
+//! Rounds with every policy enabled: 200 task shapes, 20 workspaces with guarantees, 100 users,
+//! racks and blocks, fair share, aging, preemption and a reservation. Prints the median and the
+//! maximum of each measurement.
 
 use crate::support::*;
-use crate::{JOBS, NODES, commit, round, timed, users};
+use crate::{JOBS, NODES, commit, round, time_cold_round, timed, users};
 use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_core::command::*;
@@ -11,48 +12,53 @@ use yard_core::sharing::{Entitlement, NewReservation, QueuePolicy, SharingComman
 use yard_scheduler::Cache;
 
 const WORKSPACES: u32 = 20;
+/// How often each kind of event is measured.
 const EVENTS: u32 = 51;
 
 pub(crate) fn measure() {
-    let mut lab = cluster();
-    let owners = users(&mut lab, 100);
+    let mut cluster = cluster();
+    let owners = users(&mut cluster, 100);
     let mut cache = Cache::default();
-    let submit = |lab: &mut Lab, nth: u32, priority| {
-        // Each user has 10 of the shapes.
-        let user = nth / 10 % 100;
-        let kind = nth % 10;
-        let plan = JobPlan { priority, ..job(kind, user / 5) };
-        let submit =
-            Submit { workspace: WorkspaceId(1 + user % WORKSPACES), ..lab.submission(plan) };
+    let submit = |cluster: &mut Lab, index: u32, priority| {
+        // Each user has 10 of the task shapes.
+        let user = index / 10 % 100;
+        let kind = index % 10;
+        let compiled = JobPlan { priority, ..job(kind, user / 5) };
+        let submission = Submit {
+            workspace: WorkspaceId(1 + user % WORKSPACES),
+            ..cluster.submission(compiled)
+        };
         let actor = Actor::User(owners[user as usize]);
-        let request = lab.request();
-        let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-        assert!(lab.apply(actor, Some(request), command).reply.is_ok());
+        let request_id = cluster.request();
+        let command = Command::Job(JobCommand::Submit(Box::new(submission)));
+        assert!(cluster.apply(actor, Some(request_id), command).reply.is_ok());
     };
-    let cold = |lab: &Lab| (0..5).map(|_| timed(|| round(lab, &mut Cache::default())).1).collect();
-    (0..JOBS).for_each(|nth| submit(&mut lab, nth, 0));
-    print("fill_cold", cold(&lab));
-    settle(&mut lab, &mut cache);
-    (lab.state.pending.len() as u32..JOBS).for_each(|nth| submit(&mut lab, nth, 0));
-    lab.wait(11 * 60_000);
-    settle(&mut lab, &mut cache);
-    println!("plan_policies_running {} attempts", lab.state.allocations.len());
-    print("busy_cold", cold(&lab));
+    let cold_times_ms = |cluster: &Lab| (0..5).map(|_| time_cold_round(cluster)).collect();
+    (0..JOBS).for_each(|index| submit(&mut cluster, index, 0));
+    print("fill_cold", cold_times_ms(&cluster));
+    settle(&mut cluster, &mut cache);
+    (cluster.state.pending.len() as u32..JOBS).for_each(|index| submit(&mut cluster, index, 0));
+    // Let the running jobs pass their minimum run time, so that they can be preempted.
+    cluster.wait(11 * 60_000);
+    settle(&mut cluster, &mut cache);
+    println!("plan_policies_running {} attempts", cluster.state.allocations.len());
+    print("busy_cold", cold_times_ms(&cluster));
     for event in ["submit", "end", "urgent"] {
-        let times = (0..EVENTS).map(|nth| {
-            let first = lab.state.allocations.iter().next().expect("something runs").0;
+        let times_ms = (0..EVENTS).map(|index| {
+            let (first_allocation, _) =
+                cluster.state.allocations.iter().next().expect("something runs");
             match event {
-                "end" => end(&mut lab, first),
-                _ => submit(&mut lab, nth * 7, i32::from(event == "urgent")),
+                "end" => end(&mut cluster, first_allocation),
+                _ => submit(&mut cluster, index * 7, i32::from(event == "urgent")),
             }
-            let (_, ms) = timed(|| round(&lab, &mut cache));
-            settle(&mut lab, &mut cache);
-            ms
+            let (_, elapsed_ms) = timed(|| round(&cluster, &mut cache));
+            settle(&mut cluster, &mut cache);
+            elapsed_ms
         });
-        print(&format!("after_{event}"), times.collect());
+        print(&format!("after_{event}"), times_ms.collect());
     }
-    let evicted = lab.state.jobs.iter().filter(|(_, job)| job.eviction.is_some());
-    println!("plan_policies_preempted {} jobs", evicted.count());
+    let preempted_jobs = cluster.state.jobs.iter().filter(|(_, job)| job.eviction.is_some());
+    println!("plan_policies_preempted {} jobs", preempted_jobs.count());
 }
 
 fn print(name: &str, mut times_ms: Vec<f64>) {
@@ -62,67 +68,71 @@ fn print(name: &str, mut times_ms: Vec<f64>) {
 }
 
 fn cluster() -> Lab {
-    let mut lab = crate::cluster();
-    for node in 0..NODES {
+    let mut cluster = crate::cluster();
+    for index in 0..NODES {
         // Racks of 16 nodes of one kind, and blocks of 16 racks.
-        let label = |key: &str, size| (key.into(), format!("{}-{}", node % 5, node / 5 / size));
-        lab.state.nodes[NodeId(node)].facts.make_mut().labels =
+        let label = |key: &str, size| (key.into(), format!("{}-{}", index % 5, index / 5 / size));
+        cluster.state.nodes[NodeId(index)].facts.make_mut().labels =
             vec![label("block", 256), label("rack", 16)];
     }
     let policy = Some(QueuePolicy { fair_share: true, preempts: true, ..QueuePolicy::DEFAULT });
-    let queue = QueueChange { policy, preemptible: true, ..QueueChange::default() };
-    lab.ok(lab.user(), Command::Holder(Holder::SetQueue(lab.queue, queue)));
+    let queue_config = QueueChange { policy, preemptible: true, ..QueueChange::default() };
+    cluster.ok(cluster.user(), Command::Holder(Holder::SetQueue(cluster.queue, queue_config)));
     for number in 1..=WORKSPACES {
-        lab.ok(lab.user(), Command::Holder(Holder::AddWorkspace(format!("w{number}"))));
-        let share = Entitlement { weight: 1 + number % 3, gpu_parts: 1_500 * 10_000, cpu_milli: 0 };
-        lab.ok(lab.user(), Command::Sharing(SharingCommand::Entitle(WorkspaceId(number), share)));
+        cluster.ok(cluster.user(), Command::Holder(Holder::AddWorkspace(format!("w{number}"))));
+        let entitlement =
+            Entitlement { weight: 1 + number % 3, gpu_parts: 1_500 * 10_000, cpu_milli: 0 };
+        cluster.ok(
+            cluster.user(),
+            Command::Sharing(SharingCommand::Entitle(WorkspaceId(number), entitlement)),
+        );
     }
-    let request = NewReservation {
+    let reservation = NewReservation {
         name: "course".into(),
         workspace: WorkspaceId(1),
-        pool: lab.pool,
+        pool: cluster.pool,
         labels: Vec::new(),
         nodes: 100,
-        from_wall_ms: lab.state.clock.wall_ms + 6 * 3_600_000,
+        from_wall_ms: cluster.state.clock.wall_ms + 6 * 3_600_000,
         for_ms: 4 * 3_600_000,
     };
-    lab.ok(lab.user(), Command::Sharing(SharingCommand::Reserve(request.into())));
-    lab
+    cluster.ok(cluster.user(), Command::Sharing(SharingCommand::Reserve(reservation.into())));
+    cluster
 }
 
-/// Ten kinds with twenty memory sizes each. A quarter have no time limit.
+/// A job of one of ten kinds, with one of twenty memory sizes. A quarter have no time limit.
 fn job(kind: u32, variant: u32) -> JobPlan {
-    let mut plan = crate::job(kind);
-    plan.shape.groups[0].memory =
+    let mut compiled = crate::job(kind);
+    compiled.shape.groups[0].memory =
         RequestedAmount::Exactly(u64::from(100 + kind * 20 + variant) << 24);
     let hours = u64::from(1 + (kind * 7 + variant) % 24);
     JobPlan {
         prepare_ms: 3_600_000,
         time_limit_ms: (hours % 4 > 0).then_some(hours * 3_600_000),
-        ..plan
+        ..compiled
     }
 }
 
 /// Commits plans, and stops their victims, until nothing changes.
-fn settle(lab: &mut Lab, cache: &mut Cache) {
+fn settle(cluster: &mut Lab, cache: &mut Cache) {
     loop {
-        let planned = round(lab, cache);
-        if planned.plan.is_empty() {
+        let result = round(cluster, cache);
+        if result.plan.is_empty() {
             return;
         }
-        let preemptions = planned.plan.preemptions().to_vec();
-        commit(lab, planned);
+        let preemptions = result.plan.preemptions().to_vec();
+        commit(cluster, result);
         preemptions
             .into_iter()
             .flat_map(|preemption| preemption.victims)
-            .for_each(|id| end(lab, id));
+            .for_each(|id| end(cluster, id));
     }
 }
 
-fn end(lab: &mut Lab, id: AllocationId) {
-    let attempt = lab.state.allocations[id].clone();
-    for node in attempt.nodes() {
-        lab.exit(node, id, attempt.cause.unwrap_or(ExitCause::Exited(1)));
-        lab.reap(node, id);
+fn end(cluster: &mut Lab, allocation_id: AllocationId) {
+    let allocation = cluster.state.allocations[allocation_id].clone();
+    for node in allocation.nodes() {
+        cluster.exit(node, allocation_id, allocation.cause.unwrap_or(ExitCause::Exited(1)));
+        cluster.reap(node, allocation_id);
     }
 }

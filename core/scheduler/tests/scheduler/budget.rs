@@ -1,4 +1,4 @@
-//! Rounds that run out of budget.
+//! Rounds that exhaust their work budget.
 
 use crate::scenario::Script;
 use yard_common::id::JobId;
@@ -8,15 +8,16 @@ use yard_scheduler::Budget;
 fn the_next_round_continues_where_the_budget_ran_out() {
     let mut script = Script::new();
     script.run("join a cpus=8");
+    // Fifty job classes that can never fit precede the one job that does, `JobId(50)`.
     for cpus in 10..60 {
         script.run(&format!("submit huge cpus={cpus}"));
     }
     script.run("submit small");
-    let mut rounds = (0..20).map(|_| {
-        let planned = script.plan_within(Budget(5));
-        script.policy.cursor = planned.cursor;
-        planned.plan.placements.first().map(|placement| placement.job)
+    let mut first_placed_jobs = (0..20).map(|_| {
+        let result = script.plan_within(Budget(5));
+        script.policy.cursor = result.cursor;
+        result.plan.placements.first().map(|placement| placement.job)
     });
-    assert_eq!(rounds.next(), Some(None));
-    assert_eq!(rounds.flatten().next(), Some(JobId(50)));
+    assert_eq!(first_placed_jobs.next(), Some(None));
+    assert_eq!(first_placed_jobs.flatten().next(), Some(JobId(50)));
 }

@@ -1,5 +1,5 @@
-//! Measures the savings and the cost of data locality: simulates a day of a small cluster, with and
-//! without cache reports from its nodes.
+//! Measures the savings and the cost of data locality: simulates a 16-hour working day of a small
+//! cluster, with and without cache reports from its nodes.
 
 use crate::scenario::Script;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,32 +12,76 @@ const CACHE_GIB: u64 = 800;
 const GIB_PER_MINUTE: u64 = 7;
 const MINUTES: u64 = 16 * 60;
 
-/// A seeded random generator, so that both runs get the same workload.
-struct Rng(u64);
+/// A seeded linear congruential generator, so that both runs get the same workload.
+struct Rng {
+    state: u64,
+}
 
 impl Rng {
     fn below(&mut self, end: u64) -> u64 {
-        self.0 =
-            self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % end
+        self.state = self
+            .state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        (self.state >> 33) % end
     }
+}
+
+/// The properties of a job, which are encoded in its name as
+/// `DATASET-GIB-SUBMITTED_MINUTE-DURATION_MINUTES`.
+struct JobInfo {
+    dataset: String,
+    /// 0 for a whole-node job, which reads no dataset.
+    dataset_gib: u64,
+    submitted_minute: u64,
+    duration_minutes: u64,
+}
+
+impl JobInfo {
+    fn parse(name: &str) -> JobInfo {
+        let fields: Vec<&str> = name.split('-').collect();
+        let [dataset, gib, submitted, duration] = fields[..] else { panic!("{name}") };
+        let number = |text: &str| text.parse::<u64>().expect("a number");
+        JobInfo {
+            dataset: dataset.into(),
+            dataset_gib: number(gib),
+            submitted_minute: number(submitted),
+            duration_minutes: number(duration),
+        }
+    }
+}
+
+/// How long the jobs of one size have waited in the queue.
+#[derive(Debug, Default)]
+struct QueueWaits {
+    total_minutes: u64,
+    job_count: u64,
 }
 
 /// The totals of a simulated day.
 #[derive(Debug, Default)]
 struct Day {
     copied_gib: u64,
-    /// The total waiting minutes of whole-node jobs, and of all other jobs.
-    waited: [u64; 2],
-    jobs: [u64; 2],
+    whole_node_waits: QueueWaits,
+    small_job_waits: QueueWaits,
+}
+
+impl Day {
+    /// Adds a job that has waited from its submission until `until_minute`.
+    fn add_wait(&mut self, job: &JobInfo, until_minute: u64) {
+        let is_small = job.dataset_gib > 0;
+        let waits = if is_small { &mut self.small_job_waits } else { &mut self.whole_node_waits };
+        waits.total_minutes += until_minute - job.submitted_minute;
+        waits.job_count += 1;
+    }
 }
 
 struct Cluster {
     script: Script,
     reports_caches: bool,
-    /// Each node's cache, least recently used first.
+    /// The datasets in each node's cache with their GiB, least recently used first.
     kept: BTreeMap<NodeId, Vec<(String, u64)>>,
-    /// When each allocation ends.
+    /// The running allocations, each with the minute in which it finishes.
     ends: BTreeSet<(u64, AllocationId)>,
     next: AllocationId,
     day: Day,
@@ -47,113 +91,109 @@ impl Cluster {
     fn new(reports_caches: bool) -> Cluster {
         let mut script = Script::new();
         script.lab.audit = false;
-        for node in 0..NODES {
-            script.run(&format!("join n{node} cpus=64 gpus=h100:8"));
+        for index in 0..NODES {
+            script.run(&format!("join n{index} cpus=64 gpus=h100:8"));
         }
-        let kept = BTreeMap::new();
-        let ends = BTreeSet::new();
-        let next = AllocationId(0);
-        Cluster { script, reports_caches, kept, ends, next, day: Day::default() }
+        Cluster {
+            script,
+            reports_caches,
+            kept: BTreeMap::new(),
+            ends: BTreeSet::new(),
+            next: AllocationId(0),
+            day: Day::default(),
+        }
     }
 
-    /// Commits the next plan. Job names are `DATASET-GIB-SUBMITTED_MINUTE-MINUTES`.
+    /// Commits the next plan, and copies the datasets of the jobs that start.
     fn start(&mut self, minute: u64) {
         self.script.run("commit");
         let state = &self.script.lab.state;
-        let new = state.allocations.iter_from(self.next);
-        let new: Vec<_> =
-            new.map(|(id, allocation)| (id, allocation.job, allocation.shares[0].node)).collect();
-        for (id, job, node) in new {
+        let new_allocations = state.allocations.iter_from(self.next);
+        let new_allocations: Vec<_> = new_allocations
+            .map(|(id, allocation)| (id, allocation.job, allocation.shares[0].node))
+            .collect();
+        for (id, job, node) in new_allocations {
             self.next = AllocationId(id.0 + 1);
-            let name = self.script.lab.state.jobs[job].plan.name.to_string();
-            let words: Vec<&str> = name.split('-').collect();
-            let number = |index: usize| words[index].parse::<u64>().expect("a number");
-            let dataset = words[0];
-            let gib = number(1);
-            let submitted = number(2);
-            let duration = number(3);
-            let is_small = usize::from(gib > 0);
-            self.day.waited[is_small] += minute - submitted;
-            self.day.jobs[is_small] += 1;
-            let copied = if gib > 0 { self.copy(node, dataset, gib) } else { 0 };
-            self.ends.insert((minute + duration + copied / GIB_PER_MINUTE, id));
+            let info = JobInfo::parse(&self.script.lab.state.jobs[job].plan.name);
+            self.day.add_wait(&info, minute);
+            let copied_gib = if info.dataset_gib > 0 {
+                self.copy(node, &info.dataset, info.dataset_gib)
+            } else {
+                0
+            };
+            self.ends.insert((minute + info.duration_minutes + copied_gib / GIB_PER_MINUTE, id));
         }
     }
 
-    /// Counts the jobs that the day has not started.
+    /// Adds the waits of the jobs that are still pending at the end of the day to the totals.
     fn count_waiting(&mut self) {
         let state = &self.script.lab.state;
         for (key, ()) in state.pending.iter() {
-            let name = &state.jobs[key.job].plan.name;
-            let number =
-                |index| name.split('-').nth(index).and_then(|word| word.parse::<u64>().ok());
-            let gib = number(1).expect("a size");
-            let submitted = number(2).expect("a time");
-            let is_small = usize::from(gib > 0);
-            self.day.waited[is_small] += MINUTES - submitted;
-            self.day.jobs[is_small] += 1;
+            self.day.add_wait(&JobInfo::parse(&state.jobs[key.job].plan.name), MINUTES);
         }
     }
 
     /// Copies a dataset to a node unless it is cached there. Returns the GiB copied.
     fn copy(&mut self, node: NodeId, dataset: &str, gib: u64) -> u64 {
-        let kept = self.kept.entry(node).or_default();
-        let before = kept.iter().position(|(name, _)| name == dataset);
-        before.map(|index| kept.remove(index));
-        kept.push((dataset.into(), gib));
-        while kept.iter().map(|(_, gib)| gib).sum::<u64>() > CACHE_GIB {
-            kept.remove(0);
+        let cache = self.kept.entry(node).or_default();
+        let cached_index = cache.iter().position(|(name, _)| name == dataset);
+        if let Some(index) = cached_index {
+            cache.remove(index);
+        }
+        cache.push((dataset.into(), gib));
+        while cache.iter().map(|(_, gib)| gib).sum::<u64>() > CACHE_GIB {
+            cache.remove(0);
         }
         if self.reports_caches {
             let datasets: String =
-                kept.iter().map(|(name, gib)| format!(" {name}={gib}GiB")).collect();
+                cache.iter().map(|(name, gib)| format!(" {name}={gib}GiB")).collect();
             let name = self.script.lab.state.nodes[node].name.to_string();
             self.script.run(&format!("keep {name}{datasets}"));
         }
-        let copied = if before.is_some() { 0 } else { gib };
-        self.day.copied_gib += copied;
-        copied
+        let copied_gib = if cached_index.is_some() { 0 } else { gib };
+        self.day.copied_gib += copied_gib;
+        copied_gib
     }
 }
 
 /// Simulates a day with datasets of 20 to 240 GiB, some popular, and occasional whole-node jobs.
 fn day(reports_caches: bool, seed: u64) -> Day {
-    let mut cluster = Cluster::new(reports_caches);
-    let mut rng = Rng(seed);
-    let mut next = 0;
+    let mut simulation = Cluster::new(reports_caches);
+    let mut rng = Rng { state: seed };
+    let mut next_submit_minute = 0;
     for minute in 0..MINUTES {
-        while let Some(end) =
-            cluster.ends.first().copied().filter(|(end_minute, _)| *end_minute <= minute)
+        while let Some((finish_minute, allocation_id)) = simulation.ends.first().copied()
+            && finish_minute <= minute
         {
-            cluster.ends.remove(&end);
-            cluster.script.run(&format!("end {}", end.1));
+            simulation.ends.pop_first();
+            simulation.script.run(&format!("end {allocation_id}"));
         }
-        while next <= minute {
-            next += rng.below(11);
-            let duration = 20 + rng.below(100);
-            let is_whole = rng.below(8) == 0;
-            let set = rng.below(12).min(rng.below(12));
-            let gib = 20 * (1 + set);
+        while next_submit_minute <= minute {
+            next_submit_minute += rng.below(11);
+            let duration_minutes = 20 + rng.below(100);
+            let is_whole_node = rng.below(8) == 0;
+            let dataset = rng.below(12).min(rng.below(12));
+            let gib = 20 * (1 + dataset);
             let gpus = 1 + rng.below(3);
-            cluster.script.run(&if is_whole {
-                format!("submit none-0-{minute}-{} gpus=8 cpus=32", 2 * duration)
+            let command = if is_whole_node {
+                format!("submit none-0-{minute}-{} gpus=8 cpus=32", 2 * duration_minutes)
             } else {
-                format!(
-                    "submit set{set}-{gib}-{minute}-{duration} gpus={gpus} cpus=4 reads=set{set}"
-                )
-            });
+                let name = format!("set{dataset}-{gib}-{minute}-{duration_minutes}");
+                format!("submit {name} gpus={gpus} cpus=4 reads=set{dataset}")
+            };
+            simulation.script.run(&command);
         }
-        cluster.start(minute);
+        simulation.start(minute);
     }
-    cluster.count_waiting();
-    cluster.day
+    simulation.count_waiting();
+    simulation.day
 }
 
-/// Asserts that locality saves a fifth of the copying over so many days, and adds at most a minute
-/// to the mean wait of whole-node jobs.
-fn assert_locality_pays_off(days: u64) {
+/// Asserts that locality saves a fifth of the copying over `day_count` days, and adds at most a
+/// minute to the mean wait of whole-node jobs.
+fn assert_locality_pays_off(day_count: u64) {
     let simulate =
-        |reports_caches| (0..days).map(|seed| day(reports_caches, seed)).collect::<Vec<_>>();
+        |reports_caches| (0..day_count).map(|seed| day(reports_caches, seed)).collect::<Vec<_>>();
     let with_locality = simulate(true);
     let without_locality = simulate(false);
     let copied_gib = |days: &[Day]| days.iter().map(|day| day.copied_gib).sum::<u64>();
@@ -162,9 +202,9 @@ fn assert_locality_pays_off(days: u64) {
         "{with_locality:?} {without_locality:?}"
     );
     let mean_wait_minutes = |days: &[Day]| {
-        let minutes: u64 = days.iter().map(|day| day.waited[0]).sum();
-        let jobs: u64 = days.iter().map(|day| day.jobs[0]).sum();
-        minutes as f64 / jobs as f64
+        let minutes: u64 = days.iter().map(|day| day.whole_node_waits.total_minutes).sum();
+        let job_count: u64 = days.iter().map(|day| day.whole_node_waits.job_count).sum();
+        minutes as f64 / job_count as f64
     };
     assert!(
         mean_wait_minutes(&with_locality) <= mean_wait_minutes(&without_locality) + 1.0,
@@ -173,14 +213,14 @@ fn assert_locality_pays_off(days: u64) {
 }
 
 /// One different placement changes the rest of a day, so a single day saves between nothing and
-/// 42%. If this test fails after a change of the scheduler, the one over 20 days shows whether the
+/// 42%. If this test fails after a change of the scheduler, the test over 20 days shows whether the
 /// saving really fell.
 #[test]
 fn locality_saves_copying_without_delaying_whole_node_jobs() {
     assert_locality_pays_off(3);
 }
 
-/// These days save 24% in total.
+/// Over these days, locality saves 24% of the copying.
 #[test]
 #[ignore = "slow: simulates 40 days"]
 fn locality_saves_copying_over_20_days() {

@@ -20,45 +20,48 @@ fn scripts() -> Vec<PathBuf> {
 /// Runs a script, and returns its text with the actual output in place of the expected one.
 fn run(text: &str) -> String {
     let mut script = Script::new();
-    let mut out = String::new();
-    let mut block: Vec<&str> = Vec::new();
+    let mut actual_text = String::new();
+    let mut commands: Vec<&str> = Vec::new();
     let mut lines = text.lines();
     while let Some(line) = lines.next() {
-        out.push_str(line);
-        out.push('\n');
+        actual_text.push_str(line);
+        actual_text.push('\n');
         if line != "----" {
             let is_command = !line.starts_with('#') && !line.trim().is_empty();
-            block.extend(is_command.then_some(line));
+            commands.extend(is_command.then_some(line));
             continue;
         }
-        let outputs = block.drain(..).map(|command| script.run(command));
+        let outputs = commands.drain(..).map(|command| script.run(command));
         let output: String = outputs.collect();
-        out.push_str(if output.is_empty() { "ok\n" } else { &output });
+        actual_text.push_str(if output.is_empty() { "ok\n" } else { &output });
         // Skip the expected output: the caller compares the whole text.
         if lines.by_ref().find(|line| line.trim().is_empty()).is_some() {
-            out.push('\n');
+            actual_text.push('\n');
         }
     }
-    assert!(block.is_empty(), "commands at the end without ----: {block:?}");
-    out
+    assert!(commands.is_empty(), "commands at the end without ----: {commands:?}");
+    actual_text
 }
 
 #[test]
 fn scenarios_produce_their_expected_output() {
-    let update = std::env::var_os("UPDATE_SCENARIOS").is_some();
+    let should_update = std::env::var_os("UPDATE_SCENARIOS").is_some();
     let paths = scripts();
     assert!(paths.len() >= 8, "scripts are missing");
     for path in paths {
         let expected = std::fs::read_to_string(&path).unwrap();
         let actual = run(&expected);
-        if update {
+        if should_update {
             std::fs::write(&path, actual).unwrap();
             continue;
         }
-        let first = expected.lines().zip(actual.lines()).find(|(a, b)| a != b);
+        let first_difference = expected
+            .lines()
+            .zip(actual.lines())
+            .find(|(expected_line, actual_line)| expected_line != actual_line);
         assert!(
             expected == actual,
-            "{}: expected {first:?} the other way round; the whole of it:\n{actual}",
+            "{}: first difference (expected, actual): {first_difference:?}; actual text:\n{actual}",
             path.display()
         );
     }

@@ -1,4 +1,4 @@
-//! The notation of explanations in scenario files: ids, cluster times and enum names.
+//! Formats explanations for scenario files, with raw ids, cluster times and enum names.
 
 use yard_common::gpu::{GPU_PARTS, GpuCount};
 use yard_common::id::NodeId;
@@ -15,7 +15,7 @@ pub(crate) fn render(explanation: &Explanation) -> String {
     }];
     lines.extend(explanation.constraints.iter().map(constraint));
     lines.extend(
-        explanation.changes.iter().map(|suggested| format!("would start {}", change(suggested))),
+        explanation.changes.iter().map(|suggestion| format!("would start {}", change(suggestion))),
     );
     lines.join("\n  ")
 }
@@ -28,40 +28,42 @@ fn constraint(constraint: &Constraint) -> String {
             format!("waits for job {}", list(jobs.iter().map(ToString::to_string)))
         }
         Constraint::NotBefore(at_ms) => format!("not before {at_ms} ms"),
-        Constraint::Backoff(until_ms) => format!("next attempt at {until_ms} ms"),
+        Constraint::Backoff(retry_at_ms) => format!("next attempt at {retry_at_ms} ms"),
         Constraint::QueueClosed(queue) => format!("queue {queue} starts nothing"),
         Constraint::Throttle { running, max } => {
             format!("{running} of at most {max} tasks of the array hold resources")
         }
         Constraint::Limit(excess) => {
-            let [held, asked, limit] =
+            let [held, requested, limit] =
                 [excess.held, excess.asked, excess.limit].map(|value| quantity(excess.what, value));
-            let what = excess.what;
+            let resource = excess.what;
             let scope = scope(excess.scope);
-            format!("limit on {what} of {scope}: {held} held, {asked} asked, {limit} allowed")
+            format!(
+                "limit on {resource} of {scope}: {held} held, {requested} asked, {limit} allowed"
+            )
         }
         Constraint::Nodes(groups) => groups.iter().map(numbers).collect::<Vec<_>>().join("\n  "),
         Constraint::Claimed(jobs) => {
             let jobs = jobs.iter().map(|(job, nodes)| format!("{job}{}", usage(*nodes, 0)));
             format!("kept for those ahead: job {}", list(jobs))
         }
-        Constraint::HeldBy(holders) => {
-            let jobs = holders
-                .iter()
-                .map(|holder| format!("{}{}", holder.job, usage(holder.nodes, holder.gpu_parts)));
+        Constraint::HeldBy(occupying_jobs) => {
+            let jobs = occupying_jobs.iter().map(|occupant| {
+                format!("{}{}", occupant.job, usage(occupant.nodes, occupant.gpu_parts))
+            });
             format!("held by job {}", list(jobs))
         }
-        Constraint::InDoubt { silent, unreaped } => {
-            format!("in doubt: {silent} silent, {unreaped} with processes not seen gone")
+        Constraint::InDoubt { silent: unreachable, unreaped } => {
+            format!("in doubt: {unreachable} silent, {unreaped} with processes not seen gone")
         }
         Constraint::Cordoned(nodes) => format!("cordoned: {}", ids(nodes)),
         Constraint::Avoids(nodes) if nodes.iter().all(|avoided| !avoided.is_bad) => {
-            let failed = nodes.iter().map(|avoided| match avoided.attempt {
+            let descriptions = nodes.iter().map(|avoided| match avoided.attempt {
                 Some(attempt) => format!("{}, where attempt {attempt} failed", avoided.node),
                 None => format!("{}, where another task failed", avoided.node),
             });
-            let failed = failed.collect::<Vec<_>>().join("; ");
-            format!("avoids {failed}, unless nothing else is free")
+            let descriptions = descriptions.collect::<Vec<_>>().join("; ");
+            format!("avoids {descriptions}, unless nothing else is free")
         }
         Constraint::Avoids(_)
         | Constraint::Incapable(_)
@@ -69,33 +71,43 @@ fn constraint(constraint: &Constraint) -> String {
         | Constraint::Machines(_) => {
             format!("{constraint:?}")
         }
-        Constraint::Repair(numbers) => repair(numbers),
+        Constraint::Repair(status) => repair(status),
         Constraint::Reserved(reservations) => format!("reserved: {reservations:?}"),
-        Constraint::Position { queue, ahead } => format!("place {} in queue {queue}", ahead + 1),
+        Constraint::Position { queue, ahead: jobs_ahead } => {
+            format!("place {} in queue {queue}", jobs_ahead + 1)
+        }
     }
 }
 
 fn repair(repair: &RepairNumbers) -> String {
-    let RepairNumbers { cause, needed, left, reaping, smaller, until_ms } = repair;
-    let has = u32::try_from(left.len()).unwrap();
-    let needed_text = count(*needed);
-    let mut lines = vec![match needed.saturating_sub(has) {
+    let RepairNumbers {
+        cause,
+        needed: nodes_needed,
+        left: surviving_nodes,
+        reaping: reaping_count,
+        smaller: shrink_option,
+        until_ms: expires_at_ms,
+    } = repair;
+    let surviving_count = u32::try_from(surviving_nodes.len()).unwrap();
+    let needed_text = count(*nodes_needed);
+    let mut lines = vec![match nodes_needed.saturating_sub(surviving_count) {
         0 => format!("repair after {cause}: it has the {needed_text} that it needs"),
-        more => {
-            format!("repair after {cause}: it has {has} of {needed_text}, and needs {more} more")
+        missing => {
+            let progress = format!("it has {surviving_count} of {needed_text}");
+            format!("repair after {cause}: {progress}, and needs {missing} more")
         }
     }];
-    if has > 0 {
-        lines.push(format!("reserved for it: {}", ids(left)));
+    if surviving_count > 0 {
+        lines.push(format!("reserved for it: {}", ids(surviving_nodes)));
     }
-    if *reaping > 0 {
-        let nodes = count(*reaping);
+    if *reaping_count > 0 {
+        let nodes = count(*reaping_count);
         lines.push(format!("processes of the last attempt are not gone yet on {nodes}"));
     }
-    if let Some((at_ms, least)) = smaller {
-        lines.push(format!("goes on smaller, with at least {}, at {at_ms} ms", count(*least)));
+    if let Some((at_ms, nodes_min)) = shrink_option {
+        lines.push(format!("goes on smaller, with at least {}, at {at_ms} ms", count(*nodes_min)));
     }
-    lines.push(format!("goes back to its queue at {until_ms} ms"));
+    lines.push(format!("goes back to its queue at {expires_at_ms} ms"));
     lines.join("\n")
 }
 
@@ -108,11 +120,11 @@ fn scope(scope: LimitScope) -> String {
     }
 }
 
-fn usage(nodes: u32, parts: u64) -> String {
-    match (nodes, parts) {
+fn usage(node_count: u32, gpu_parts: u64) -> String {
+    match (node_count, gpu_parts) {
         (0, _) => String::new(),
-        (_, 0) => format!(" ({})", count(nodes)),
-        _ => format!(" ({}, {} GPUs)", count(nodes), gpus(parts)),
+        (_, 0) => format!(" ({})", count(node_count)),
+        _ => format!(" ({}, {} GPUs)", count(node_count), gpus(gpu_parts)),
     }
 }
 
@@ -124,18 +136,18 @@ fn change(change: &Change) -> String {
     match change {
         Change::Nodes(nodes) => format!("with {}", count(*nodes)),
         Change::Gpus(gpus) => format!("with {gpus} GPUs a node"),
-        Change::Limit { what, bound } => {
-            format!("with a limit on {what} of {}", quantity(what, *bound))
+        Change::Limit { what: resource, bound: limit } => {
+            format!("with a limit on {resource} of {}", quantity(resource, *limit))
         }
         Change::Release => "if released".into(),
-        Change::TimeLimit(ms) => format!("with a time limit of {}m", ms / 60_000),
+        Change::TimeLimit(limit_ms) => format!("with a time limit of {}m", limit_ms / 60_000),
         Change::OpenQueue => "if its queue were opened".into(),
     }
 }
 
-/// A limited amount in the unit that people use for it.
-fn quantity(what: &str, value: u64) -> String {
-    match what {
+/// An amount of a quota's resource, in the unit that people use for it.
+fn quantity(resource: &str, value: u64) -> String {
+    match resource {
         "gpus" => gpus(value),
         "cpus" => Cpus(u32::try_from(value).unwrap_or(u32::MAX)).to_string(),
         "memory" | "disk" => Bytes(value).to_string(),
@@ -153,11 +165,11 @@ fn count(nodes: u32) -> String {
 
 /// Ten-thousandths of a GPU as a number of GPUs.
 fn gpus(parts: u64) -> String {
-    let whole = u64::from(GPU_PARTS);
-    let fraction = format!("{:04}", parts % whole);
+    let parts_per_gpu = u64::from(GPU_PARTS);
+    let fraction = format!("{:04}", parts % parts_per_gpu);
     match fraction.trim_end_matches('0') {
-        "" => (parts / whole).to_string(),
-        fraction => format!("{}.{fraction}", parts / whole),
+        "" => (parts / parts_per_gpu).to_string(),
+        fraction => format!("{}.{fraction}", parts / parts_per_gpu),
     }
 }
 
@@ -172,34 +184,35 @@ fn amounts(amounts: &Amounts) -> String {
 }
 
 fn numbers(group: &GroupNumbers) -> String {
-    let asked = match group.gpus {
+    let requested_gpus = match group.gpus {
         GpuCount::None => String::new(),
         GpuCount::Whole(1) => ", 1 GPU".into(),
         GpuCount::Whole(count) => format!(", {count} GPUs"),
         GpuCount::Part(parts) => format!(", {} GPU", gpus(parts.into())),
         GpuCount::Mig(profile, count) => format!(", {count} of {profile}"),
     };
-    let unfit: Vec<_> = group.unfit.iter().map(|(why, nodes)| format!("{nodes} {why:?}")).collect();
+    let unfit: Vec<_> = group
+        .unfit
+        .iter()
+        .map(|(failed_check, nodes)| format!("{nodes} {failed_check:?}"))
+        .collect();
     let unfit = if unfit.is_empty() { String::new() } else { format!(" ({})", unfit.join(", ")) };
-    let none = if group.lacks_gpus() { "; no node has a GPU" } else { "" };
+    let no_gpus_note = if group.lacks_gpus() { "; no node has a GPU" } else { "" };
     let free_gpus = match group.gpus {
         GpuCount::None => String::new(),
         GpuCount::Whole(_) | GpuCount::Part(_) | GpuCount::Mig(..) => {
             format!(", {} GPUs", group.most_free_gpus)
         }
     };
-    let together = group.together.map(|nodes| format!(", {nodes} of them together"));
-    let together = together.unwrap_or_default();
-    let most = group.most_free.as_ref();
-    let most = most.map(|most| format!("; at most {}{free_gpus} free on one", amounts(most)));
-    format!(
-        "{}: wants {} with {}{asked}; {} of {} could ever, {} can now{together}{unfit}{none}{}",
-        group.name,
-        count(group.wanted),
-        amounts(&group.amounts),
-        group.ever,
-        group.nodes,
-        group.free,
-        most.unwrap_or_default(),
-    )
+    let in_one_domain = group.together.map(|nodes| format!(", {nodes} of them together"));
+    let in_one_domain = in_one_domain.unwrap_or_default();
+    let most_free = group.most_free.as_ref();
+    let most_free = most_free
+        .map(|most_free| format!("; at most {}{free_gpus} free on one", amounts(most_free)));
+    let name = &group.name;
+    let request =
+        format!("{} with {}{requested_gpus}", count(group.wanted), amounts(&group.amounts));
+    let counts = format!("{} of {} could ever, {} can now", group.ever, group.nodes, group.free);
+    let most_free = most_free.unwrap_or_default();
+    format!("{name}: wants {request}; {counts}{in_one_domain}{unfit}{no_gpus_note}{most_free}")
 }

@@ -1,4 +1,4 @@
-//! The commands of scenario scripts.
+//! The commands of scenario scripts, which run on a test cluster.
 //!
 //! ```text
 //! user NAME                          pool NAME
@@ -7,9 +7,9 @@
 //! join NAMES.. cpus=8 memory=64GiB gpus=h100:8,a100:2 pool=P rack=r1 labels=k:v
 //! submit NAME nodes=2..4 cpus=4 memory=1GiB gpus=h100:8 array=0-99%4 priority=5 limit=1h
 //!        queue=Q owner=U pool=P within=rack prefer=rack only=a,b exclude=c labels=k:v
-//!        after=JOB retry=2 reads=THING,.. spares=1 regrow=10m [exclusive] [hold]
+//!        after=JOB retry=2 reads=ITEM,.. spares=1 regrow=10m [exclusive] [hold]
 //!        (of a gang: NAME / ps cpus=2 / worker gpus=8)
-//! keep NODE [THING=200GiB ..]           reports the node's whole cache
+//! keep NODE [ITEM=200GiB ..]           reports the node's whole cache
 //! plan       shows the next plan                     commit     also applies it
 //! end ALLOCATION.. [code=1] [tasks=2]   runs its next tasks to completion
 //! start ALLOCATION    checkpoint ALLOCATION    starts its ranks; reports a checkpoint
@@ -21,7 +21,7 @@
 //! policy QUEUE depth=1 aging=1h min_run=1m [fair] [preempts] [shortest] [strict]
 //! workspace NAME weight=2 gpus=8        reserve WORKSPACE nodes=2 in=1h for=4h
 //! submit .. workspace=W [preemptible] | main nodes=2 gpus=a100:8     (with an alternative)
-//! estimate JOB                          unprepared ALLOCATION NODE
+//! estimate JOB    shows its start       unprepared ALLOCATION NODE    fails its preparation
 //! ```
 
 use super::show;
@@ -49,48 +49,47 @@ pub(crate) struct Script {
 
 impl Script {
     pub(crate) fn new() -> Script {
-        let policy = Policy::default();
-        Script { lab: Lab::new(), cache: Cache::default(), policy, lines: Vec::new() }
+        let inputs = Policy::default();
+        Script { lab: Lab::new(), cache: Cache::default(), policy: inputs, lines: Vec::new() }
     }
 
     /// Runs one command, and returns its output.
     pub(crate) fn run(&mut self, line: &str) -> String {
         self.lines.push(line.to_string());
-        let (name, rest) = line.trim().split_once(' ').unwrap_or((line.trim(), ""));
-        let args = Args::new(rest);
-        let first = args.plain.first().copied().unwrap_or_default();
-        match name {
-            "user" => self.user(first),
-            "pool" => self.holder(Holder::AddPool(first.into(), PoolChange::default())),
-            "queue" => self.queue(first, &args),
-            "policy" => self.queue_policy(first, &args),
-            "workspace" | "reserve" => self.sharing(name, first, &args),
-            "estimate" => return self.estimate(JobId(first.parse().expect("a number"))),
-            "unprepared" => {
-                self.unprepared(AllocationId(first.parse().expect("a number")), args.plain[1])
-            }
+        let (command, arguments) = line.trim().split_once(' ').unwrap_or((line.trim(), ""));
+        let args = Args::new(arguments);
+        let first_arg = args.positional.first().copied().unwrap_or_default();
+        match command {
+            "user" => self.user(first_arg),
+            "pool" => self.holder(Holder::AddPool(first_arg.into(), PoolChange::default())),
+            "queue" => self.queue(first_arg, &args),
+            "policy" => self.queue_policy(first_arg, &args),
+            "workspace" | "reserve" => self.sharing(command, first_arg, &args),
+            "estimate" => return self.estimate(JobId(first_arg.parse().expect("a number"))),
+            "unprepared" => self
+                .unprepared(AllocationId(first_arg.parse().expect("a number")), args.positional[1]),
             "limit" => self.limit(&args),
-            "join" => args.plain.iter().for_each(|name| self.join(name, &args)),
-            "submit" => return self.submit(rest),
+            "join" => args.positional.iter().for_each(|name| self.join(name, &args)),
+            "submit" => return self.submit(arguments),
             "keep" => {
-                let kept =
+                let cache_entries =
                     args.all_bytes().map(|(name, bytes)| Kept { key: locality_key(name), bytes });
-                self.policy.locality.tell(self.node_id(first), kept.collect());
+                self.policy.locality.tell(self.node_id(first_arg), cache_entries.collect());
             }
             "plan" => {
-                let planned = self.plan();
-                return show::plan(&self.lab.state, &planned);
+                let result = self.plan();
+                return show::plan(&self.lab.state, &result);
             }
             "commit" => return self.commit(),
             "end" => {
-                args.plain.iter().for_each(|id| self.end(id.parse().expect("a number"), &args))
+                args.positional.iter().for_each(|id| self.end(id.parse().expect("a number"), &args))
             }
-            "start" | "checkpoint" | "exit" => self.attempt(name, first, &args),
-            "reap" => self.reap(first),
-            "wait" => self.lab.wait(duration_ms(first)),
-            "drain" | "undrain" | "lose" | "return" => self.node(name, first, &args),
-            "cancel" | "hold" | "release" => self.job(name, first),
-            "close" | "open" => self.switch(first, name == "open"),
+            "start" | "checkpoint" | "exit" => self.attempt(command, first_arg, &args),
+            "reap" => self.reap(first_arg),
+            "wait" => self.lab.wait(duration_ms(first_arg)),
+            "drain" | "undrain" | "lose" | "return" => self.node(command, first_arg, &args),
+            "cancel" | "hold" | "release" => self.job(command, first_arg),
+            "close" | "open" => self.switch(first_arg, command == "open"),
             "explain" => return self.explain(&args),
             "jobs" => return show::jobs(&self.lab.state),
             "nodes" => return show::nodes(&self.lab.state),
@@ -106,8 +105,8 @@ impl Script {
 
     fn user(&mut self, name: &str) {
         let grants = vec![Grant { workspace: None, role: Role::Admin }];
-        let add = Access::AddUser { name: name.into(), unix: Some(name.into()), grants };
-        self.lab.ok(self.lab.user(), Command::Access(add));
+        let add_user = Access::AddUser { name: name.into(), unix: Some(name.into()), grants };
+        self.lab.ok(self.lab.user(), Command::Access(add_user));
     }
 
     fn queue_id(&self, name: &str) -> QueueId {
@@ -130,43 +129,45 @@ impl Script {
     fn queue(&mut self, name: &str, args: &Args<'_>) {
         let priority = args.get("priority").map_or(0, |text| text.parse().expect("a number"));
         let pools = args.list("pools").iter().map(|pool| self.pool_id(pool)).collect();
-        let starts = !args.has("stopped");
-        let change = QueueChange { priority, pools, starts, ..QueueChange::default() };
-        self.holder(Holder::AddQueue(name.into(), change));
+        let starts_tasks = !args.has("stopped");
+        let config =
+            QueueChange { priority, pools, starts: starts_tasks, ..QueueChange::default() };
+        self.holder(Holder::AddQueue(name.into(), config));
     }
 
-    fn switch(&mut self, name: &str, starts: bool) {
+    fn switch(&mut self, name: &str, starts_tasks: bool) {
         let id = self.queue_id(name);
-        let change = QueueChange { starts, ..self.lab.state.queues[id].set.clone() };
-        self.holder(Holder::SetQueue(id, change));
+        let config = QueueChange { starts: starts_tasks, ..self.lab.state.queues[id].set.clone() };
+        self.holder(Holder::SetQueue(id, config));
     }
 
     fn limit(&mut self, args: &Args<'_>) {
-        let workspace = |name| self.lab.state.workspaces.find(name).expect(name);
+        let workspace_id = |name| self.lab.state.workspaces.find(name).expect(name);
         let scope = match (args.get("queue"), args.get("each"), args.get("workspace")) {
             (Some(name), _, _) => LimitScope::Queue(self.queue_id(name)),
             (_, Some(name), _) => LimitScope::EachOwner(self.queue_id(name)),
-            (_, _, Some(name)) => LimitScope::Workspace(workspace(name)),
+            (_, _, Some(name)) => LimitScope::Workspace(workspace_id(name)),
             (None, None, None) => LimitScope::Owner(self.owner(args)),
         };
-        let count = |key: &str| args.get(key).map(|text| text.parse::<u64>().expect("a number"));
-        let limit = HolderLimit {
+        let parse_count =
+            |key: &str| args.get(key).map(|text| text.parse::<u64>().expect("a number"));
+        let quota = HolderLimit {
             amounts: Amounts { cpu_milli: args.number("cpus", 0) * 1000, ..Amounts::ZERO },
-            gpu_parts: count("gpus").map(|gpus| gpus * u64::from(GPU_PARTS)),
-            tasks: count("tasks"),
+            gpu_parts: parse_count("gpus").map(|gpus| gpus * u64::from(GPU_PARTS)),
+            tasks: parse_count("tasks"),
             jobs: None,
             job_bytes: None,
         };
-        let limit = (!args.has("none")).then_some(limit);
-        self.holder(Holder::SetLimit(scope, limit));
+        let quota = (!args.has("none")).then_some(quota);
+        self.holder(Holder::SetLimit(scope, quota));
     }
 
     fn join(&mut self, name: &str, args: &Args<'_>) {
         let token = TokenId::from_u128(9);
         let secret_sha256 = [7; 32];
         let scope = Scope::Join(args.get("pool").map_or(self.lab.pool, |name| self.pool_id(name)));
-        let add = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
-        self.lab.ok(self.lab.user(), Command::Access(add));
+        let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
+        self.lab.ok(self.lab.user(), Command::Access(add_token));
         let cpus = args.number("cpus", 8);
         let mut inventory = support::inventory(name, cpus, &[], 1);
         inventory.devices = args.list("gpus").iter().flat_map(|text| devices(name, text)).collect();
@@ -182,65 +183,70 @@ impl Script {
     }
 
     fn submit(&mut self, text: &str) -> String {
-        let mut shapes = text.split(" | ");
-        let mut parts = shapes.next().unwrap_or_default().split(" / ");
-        let head = Args::new(parts.next().unwrap_or_default());
-        let mut plan = support::single();
-        plan.name = head.plain[0].into();
-        plan.shape.groups = parts.map(|part| group(&Args::new(part))).collect();
-        if plan.shape.groups.is_empty() {
-            plan.shape.groups = vec![Group { name: "main".into(), ..group(&head) }];
+        let mut shape_texts = text.split(" | ");
+        let mut group_texts = shape_texts.next().unwrap_or_default().split(" / ");
+        let job_args = Args::new(group_texts.next().unwrap_or_default());
+        let mut compiled = support::single();
+        compiled.name = job_args.positional[0].into();
+        compiled.shape.groups =
+            group_texts.map(|group_text| group(&Args::new(group_text))).collect();
+        if compiled.shape.groups.is_empty() {
+            compiled.shape.groups = vec![Group { name: "main".into(), ..group(&job_args) }];
         }
-        self.fill(&mut plan, &head);
-        let other = |text| Shape { groups: vec![group(&Args::new(text))], ..plan.shape.clone() };
-        plan.any_of = shapes.map(other).collect();
-        let workspace = self.lab.state.workspaces.find(head.get("workspace").unwrap_or("default"));
-        let queue = head.get("queue").map_or(self.lab.queue, |name| self.queue_id(name));
-        let submit = Submit {
+        self.fill(&mut compiled, &job_args);
+        let parse_alternative =
+            |text| Shape { groups: vec![group(&Args::new(text))], ..compiled.shape.clone() };
+        compiled.any_of = shape_texts.map(parse_alternative).collect();
+        let workspace =
+            self.lab.state.workspaces.find(job_args.get("workspace").unwrap_or("default"));
+        let queue = job_args.get("queue").map_or(self.lab.queue, |name| self.queue_id(name));
+        let submission = Submit {
             queue,
             workspace: workspace.expect("the workspace exists"),
-            ..self.lab.submission(plan)
+            ..self.lab.submission(compiled)
         };
-        let owner = self.owner(&head);
-        let request = self.lab.request();
-        let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-        match self.lab.apply(Actor::User(owner), Some(request), command).reply {
+        let owner = self.owner(&job_args);
+        let request_id = self.lab.request();
+        let command = Command::Job(JobCommand::Submit(Box::new(submission)));
+        match self.lab.apply(Actor::User(owner), Some(request_id), command).reply {
             Ok(Reply::Job(job)) => format!("job {job}\n"),
             other => format!("{other:?}\n"),
         }
     }
 
-    fn fill(&self, plan: &mut JobPlan, args: &Args<'_>) {
-        plan.shape.exclusive = args.has("exclusive");
-        plan.shape.pool = args.get("pool").map(|name| self.pool_id(name));
-        plan.shape.place.within = args.get("within").map(String::from);
-        plan.shape.place.prefer = args.get("prefer").map(String::from);
-        plan.shape.place.only_nodes = args.list("only");
-        plan.shape.place.exclude_nodes = args.list("exclude");
-        plan.shape.place.labels = args.labels("labels");
-        plan.priority = args.get("priority").map_or(0, |text| text.parse().expect("a number"));
-        plan.time_limit_ms = args.duration_ms("limit");
+    /// Sets the fields of a job, other than its groups, from the arguments of `submit`.
+    fn fill(&self, compiled: &mut JobPlan, args: &Args<'_>) {
+        compiled.shape.exclusive = args.has("exclusive");
+        compiled.shape.pool = args.get("pool").map(|name| self.pool_id(name));
+        compiled.shape.place.within = args.get("within").map(String::from);
+        compiled.shape.place.prefer = args.get("prefer").map(String::from);
+        compiled.shape.place.only_nodes = args.list("only");
+        compiled.shape.place.exclude_nodes = args.list("exclude");
+        compiled.shape.place.labels = args.labels("labels");
+        compiled.priority = args.get("priority").map_or(0, |text| text.parse().expect("a number"));
+        compiled.time_limit_ms = args.duration_ms("limit");
         if args.get("spares").or(args.get("regrow")).is_some() {
             let spares = args.number("spares", 0) as u32;
             let regrow_after_ms = args.duration_ms("regrow").unwrap_or(0);
-            let (index, group) = (0..).zip(&mut plan.shape.groups).last().expect("it has a group");
+            let (group_index, group) =
+                (0..).zip(&mut compiled.shape.groups).last().expect("it has a group");
             group.nodes_min += spares;
             group.nodes_max += spares;
-            plan.sizing = Some(Sizing { group: index, spares, regrow_after_ms });
-            plan.checkpoint = Some(CheckpointPolicy { notice_ms: 60_000, max_grace_ms: 0 });
+            compiled.sizing = Some(Sizing { group: group_index, spares, regrow_after_ms });
+            compiled.checkpoint = Some(CheckpointPolicy { notice_ms: 60_000, max_grace_ms: 0 });
         }
         if args.has("preemptible") {
-            plan.preemptible = Some(true);
-            plan.checkpoint = Some(CheckpointPolicy { notice_ms: 60_000, max_grace_ms: 0 });
+            compiled.preemptible = Some(true);
+            compiled.checkpoint = Some(CheckpointPolicy { notice_ms: 60_000, max_grace_ms: 0 });
         }
-        plan.hold = args.has("hold");
-        plan.retry.user = args.number("retry", 0) as u16;
-        plan.after.ok =
+        compiled.hold = args.has("hold");
+        compiled.retry.user = args.number("retry", 0) as u16;
+        compiled.after.ok =
             args.list("after").iter().map(|id| JobId(id.parse().expect("a number"))).collect();
         let inputs: Vec<_> = args.list("reads").iter().map(|name| locality_key(name)).collect();
         let keys = LocalityKeys { inputs, packages: None, image: None };
-        plan.locality = (!keys.inputs.is_empty()).then(|| keys.into());
-        plan.array = args.get("array").map(|text| {
+        compiled.locality = (!keys.inputs.is_empty()).then(|| keys.into());
+        compiled.array = args.get("array").map(|text| {
             let (tasks, running_max) = array(text);
             Array { tasks, running_max, failures_max: None, shown: Vec::new() }
         });
@@ -255,42 +261,44 @@ impl Script {
     pub(crate) fn plan_within(&mut self, budget: Budget) -> Planned {
         let state = &self.lab.state;
         let now_ms = self.lab.now_ms;
-        let planned = yard_scheduler::plan(&mut self.cache, state, now_ms, &self.policy, budget);
+        let result = yard_scheduler::plan(&mut self.cache, state, now_ms, &self.policy, budget);
         let mut empty_cache = Cache::default();
-        let fresh = yard_scheduler::plan(&mut empty_cache, state, now_ms, &self.policy, budget);
-        assert_eq!(planned, fresh, "a plan with the cache equals a plan without it");
-        let violations = yard_scheduler::lint(state, now_ms, &self.policy, &planned);
-        assert!(violations.is_empty(), "{}\n{planned:#?}\n{violations:#?}", self.lines.join("\n"));
+        let without_cache =
+            yard_scheduler::plan(&mut empty_cache, state, now_ms, &self.policy, budget);
+        assert_eq!(result, without_cache, "a plan with the cache equals a plan without it");
+        let violations = yard_scheduler::lint(state, now_ms, &self.policy, &result);
+        assert!(violations.is_empty(), "{}\n{result:#?}\n{violations:#?}", self.lines.join("\n"));
         // Only the first placement of a round sees the same free nodes with and without locality.
         if budget == Budget::UNLIMITED && !self.policy.locality.is_empty() {
-            let without_locality = Policy { locality: Locality::default(), ..self.policy.clone() };
-            let fresh = yard_scheduler::plan(
-                &mut Cache::default(),
-                state,
-                now_ms,
-                &without_locality,
-                budget,
-            );
-            let first =
-                |planned: &Planned| planned.plan.placements.first().map(|placement| placement.job);
-            assert_eq!(first(&planned), first(&fresh), "locality delays no job");
+            let inputs = Policy { locality: Locality::default(), ..self.policy.clone() };
+            let without_locality =
+                yard_scheduler::plan(&mut Cache::default(), state, now_ms, &inputs, budget);
+            let first_job =
+                |result: &Planned| result.plan.placements.first().map(|placement| placement.job);
+            assert_eq!(first_job(&result), first_job(&without_locality), "locality delays no job");
         }
-        planned
+        result
     }
 
+    /// Plans and commits, and asserts that apply added all spares and stopped all victims.
     fn commit(&mut self) -> String {
-        let planned = self.plan();
-        match self.lab.ok(Actor::Leader, Command::Plan(planned.plan.clone())) {
+        let result = self.plan();
+        match self.lab.ok(Actor::Leader, Command::Plan(result.plan.clone())) {
             Reply::Planned { placements } => {
                 let state = &self.lab.state;
-                for more in planned.plan.more_nodes.iter().flatten() {
-                    let spares = state.allocations[more.allocation].spares();
-                    let has =
-                        |share: &ShareChoice| spares.iter().any(|spare| spare.node == share.node);
-                    assert!(more.shares.iter().all(has), "{}\n{more:?}", self.lines.join("\n"));
+                for addition in result.plan.more_nodes.iter().flatten() {
+                    let spares = state.allocations[addition.allocation].spares();
+                    let is_spare = |assignment: &ShareChoice| {
+                        spares.iter().any(|spare| spare.node == assignment.node)
+                    };
+                    assert!(
+                        addition.shares.iter().all(is_spare),
+                        "{}\n{addition:?}",
+                        self.lines.join("\n")
+                    );
                 }
                 for victim in
-                    planned.plan.preemptions().iter().flat_map(|preemption| &preemption.victims)
+                    result.plan.preemptions().iter().flat_map(|preemption| &preemption.victims)
                 {
                     assert!(
                         state.allocations[*victim].cause.is_some(),
@@ -298,68 +306,84 @@ impl Script {
                         self.lines.join("\n")
                     );
                 }
-                show::committed(state, &planned, &placements)
+                show::committed(state, &result, &placements)
             }
             other => panic!("{other:?}"),
         }
     }
 
     /// Runs the next tasks of an allocation to completion, and releases it after the last one.
-    fn end(&mut self, id: u64, args: &Args<'_>) {
-        let id = AllocationId(id);
-        let code = args.number("code", 0) as i32;
-        let allocation = self.lab.state.allocations[id].clone();
-        let tasks = args.number("tasks", allocation.left().len().into()) as u32;
-        let chain = allocation.chain.slice(allocation.ended, allocation.ended + tasks);
-        let exit = |link: &ChainLink| Exit {
+    fn end(&mut self, allocation_id: u64, args: &Args<'_>) {
+        let allocation_id = AllocationId(allocation_id);
+        let exit_code = args.number("code", 0) as i32;
+        let allocation = self.lab.state.allocations[allocation_id].clone();
+        let task_count = args.number("tasks", allocation.left().len().into()) as u32;
+        let chain = allocation.chain.slice(allocation.ended, allocation.ended + task_count);
+        let exit_of = |link: &ChainLink| Exit {
             link: *link,
-            cause: ExitCause::Exited(code),
+            cause: ExitCause::Exited(exit_code),
             status: None,
             rank: None,
         };
-        let exits: Vec<_> = chain.0.iter().map(exit).collect();
-        let last = allocation.left().len() == tasks;
-        let gang = allocation.shares.len() > 1;
-        let steps = [
-            gang.then_some(ReportKind::Ready),
+        let exits: Vec<_> = chain.0.iter().map(exit_of).collect();
+        let is_last = allocation.left().len() == task_count;
+        let is_gang = allocation.shares.len() > 1;
+        let report_kinds = [
+            is_gang.then_some(ReportKind::Ready),
             Some(ReportKind::Started(chain)),
             Some(ReportKind::Exited(exits)),
-            last.then_some(ReportKind::Reaped),
+            is_last.then_some(ReportKind::Reaped),
         ];
-        for what in steps.into_iter().flatten() {
-            for share in &allocation.shares {
-                self.report(share.node, Allocation::assignment(id, share), what.clone());
+        for kind in report_kinds.into_iter().flatten() {
+            for assignment in &allocation.shares {
+                self.report(
+                    assignment.node,
+                    Allocation::assignment(allocation_id, assignment),
+                    kind.clone(),
+                );
             }
         }
     }
 
-    fn report(&mut self, node: NodeId, assignment: AssignmentId, what: ReportKind) {
-        let reports = vec![Report { sequence: self.lab.next_sequence(node), assignment, what }];
+    fn report(&mut self, node: NodeId, assignment_id: AssignmentId, kind: ReportKind) {
+        let reports = vec![Report {
+            sequence: self.lab.next_sequence(node),
+            assignment: assignment_id,
+            what: kind,
+        }];
         self.lab.ok(Actor::Node(node), Command::Report(NodeReport { node, reports }));
     }
 
-    /// Sends an attempt's reports from the named nodes, or from all that are up.
-    fn attempt(&mut self, action: &str, id: &str, args: &Args<'_>) {
-        let id = AllocationId(id.parse().expect("a number"));
-        let allocation = self.lab.state.allocations[id].clone();
+    /// Runs `start`, `checkpoint` or `exit`: sends an attempt's reports from the named nodes, or
+    /// from all that are up.
+    fn attempt(&mut self, action: &str, allocation_id: &str, args: &Args<'_>) {
+        let allocation_id = AllocationId(allocation_id.parse().expect("a number"));
+        let allocation = self.lab.state.allocations[allocation_id].clone();
         let chain = allocation.chain.slice(0, 1);
         // The exit cause of a stopped attempt is the cause of the stop.
-        let own = ExitCause::Exited(args.number("code", 1) as i32);
-        let cause = allocation.cause.filter(|_| args.get("code").is_none()).unwrap_or(own);
+        let own_cause = ExitCause::Exited(args.number("code", 1) as i32);
+        let cause = allocation.cause.filter(|_| args.get("code").is_none()).unwrap_or(own_cause);
         let exit = Exit { link: chain.0[0], cause, status: None, rank: None };
-        let steps = match action {
+        let report_kinds = match action {
             "start" => vec![ReportKind::Ready, ReportKind::Started(chain)],
-            "checkpoint" => vec![support::checkpoint(self.lab.now_ms, false)],
+            "checkpoint" => {
+                let answers_stop = false;
+                vec![support::checkpoint(self.lab.now_ms, answers_stop)]
+            }
             _ if args.has("stuck") => vec![ReportKind::Exited(vec![exit])],
             _ => vec![ReportKind::Exited(vec![exit]), ReportKind::Reaped],
         };
-        let named = args.plain[1..].iter().filter(|word| **word != "stuck");
-        let named: Vec<NodeId> = named.map(|name| self.node_id(name)).collect();
-        for what in steps {
-            for share in allocation.shares.iter().filter(|share| !share.is_over()) {
-                let is_up = self.lab.state.nodes[share.node].state == NodeState::Up;
-                if is_up && (named.is_empty() || named.contains(&share.node)) {
-                    self.report(share.node, Allocation::assignment(id, share), what.clone());
+        let named_nodes = args.positional[1..].iter().filter(|word| **word != "stuck");
+        let named_nodes: Vec<NodeId> = named_nodes.map(|name| self.node_id(name)).collect();
+        for kind in report_kinds {
+            for assignment in allocation.shares.iter().filter(|assignment| !assignment.is_over()) {
+                let is_up = self.lab.state.nodes[assignment.node].state == NodeState::Up;
+                if is_up && (named_nodes.is_empty() || named_nodes.contains(&assignment.node)) {
+                    self.report(
+                        assignment.node,
+                        Allocation::assignment(allocation_id, assignment),
+                        kind.clone(),
+                    );
                 }
             }
         }
@@ -368,8 +392,8 @@ impl Script {
     fn reap(&mut self, name: &str) {
         let node = self.node_id(name);
         let leftovers = self.lab.state.nodes[node].leftovers.clone();
-        for (assignment, _) in leftovers.iter() {
-            self.report(node, *assignment, ReportKind::Reaped);
+        for (assignment_id, _) in leftovers.iter() {
+            self.report(node, *assignment_id, ReportKind::Reaped);
         }
     }
 
@@ -377,10 +401,10 @@ impl Script {
         let node = self.node_id(name);
         let command = match action {
             "drain" => {
-                let in_ms = args.duration_ms("in").unwrap_or(0);
+                let delay_ms = args.duration_ms("in").unwrap_or(0);
                 let deadline_ms = args.duration_ms("deadline");
-                let plan = DrainPlan { in_ms, deadline_ms, reason: "repair".into() };
-                NodeCommand::Drain { node, plan }
+                let schedule = DrainPlan { in_ms: delay_ms, deadline_ms, reason: "repair".into() };
+                NodeCommand::Drain { node, plan: schedule }
             }
             "undrain" => NodeCommand::Undrain(node),
             "lose" => return self.lab.lose(node),
@@ -400,8 +424,9 @@ impl Script {
     }
 
     fn explain(&self, args: &Args<'_>) -> String {
-        let number =
-            |index: usize| args.plain.get(index).map_or(0, |text| text.parse().expect("a number"));
+        let number = |index: usize| {
+            args.positional.get(index).map_or(0, |text| text.parse().expect("a number"))
+        };
         let job = JobId(number(0));
         let task = number(1) as TaskIndex;
         let state = &self.lab.state;
@@ -420,7 +445,7 @@ fn group(args: &Args<'_>) -> Group {
     let (nodes_min, nodes_max) = span(args.get("nodes").unwrap_or("1"));
     let cpus: u64 = args.number("cpus", 1);
     Group {
-        name: args.plain[0].into(),
+        name: args.positional[0].into(),
         nodes_min,
         nodes_max,
         cpus: RequestedAmount::Exactly(cpus * 1000),
@@ -430,13 +455,13 @@ fn group(args: &Args<'_>) -> Group {
     }
 }
 
-/// `h100:8` or `mig-1g.10gb:4`
+/// Parses a node's GPUs of one model, such as `h100:8` or `mig-1g.10gb:4`.
 fn devices(node: &str, text: &str) -> Vec<GpuDevice> {
     let (model, count) = text.split_once(':').expect("devices are model:count");
     let mig = model.strip_prefix("mig-").map(|profile| profile.parse().expect("a MIG profile"));
     let model = if mig.is_some() { "a100" } else { model };
-    let device = |position| GpuDevice {
-        uuid: format!("GPU-{node}-{text}-{position}"),
+    let device = |index| GpuDevice {
+        uuid: format!("GPU-{node}-{text}-{index}"),
         model: model.into(),
         memory: Bytes(80 << 30),
         mig,

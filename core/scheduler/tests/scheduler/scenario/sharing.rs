@@ -23,17 +23,18 @@ impl Script {
             min_run_ms: args.duration_ms("min_run").unwrap_or(0),
             ..QueuePolicy::DEFAULT
         });
-        let id = self.lab.state.queues.find(name).expect(name);
-        let change = QueueChange { policy, ..self.lab.state.queues[id].set.clone() };
-        self.lab.ok(self.lab.user(), Command::Holder(Holder::SetQueue(id, change)));
+        let queue_id = self.lab.state.queues.find(name).expect(name);
+        let config = QueueChange { policy, ..self.lab.state.queues[queue_id].set.clone() };
+        self.lab.ok(self.lab.user(), Command::Holder(Holder::SetQueue(queue_id, config)));
     }
 
+    /// Runs `workspace`, which creates one with a weight and a guarantee, or `reserve`.
     pub(super) fn sharing(&mut self, action: &str, name: &str, args: &Args<'_>) {
-        let lab = &mut self.lab;
+        let cluster = &mut self.lab;
         if action == "workspace" {
-            lab.ok(lab.user(), Command::Holder(Holder::AddWorkspace(name.into())));
+            cluster.ok(cluster.user(), Command::Holder(Holder::AddWorkspace(name.into())));
         }
-        let workspace = lab.state.workspaces.find(name).expect(name);
+        let workspace = cluster.state.workspaces.find(name).expect(name);
         let weight = args.number("weight", 1) as u32;
         let gpu_parts = args.number("gpus", 0) * 10_000;
         let command = match action {
@@ -43,40 +44,44 @@ impl Script {
             _ => SharingCommand::Reserve(Box::new(NewReservation {
                 name: name.into(),
                 workspace,
-                pool: lab.pool,
+                pool: cluster.pool,
                 labels: Vec::new(),
                 nodes: args.number("nodes", 1) as u32,
-                from_wall_ms: lab.state.clock.wall_ms + args.duration_ms("in").unwrap_or(0),
+                from_wall_ms: cluster.state.clock.wall_ms + args.duration_ms("in").unwrap_or(0),
                 for_ms: args.duration_ms("for").expect("a length"),
             })),
         };
-        lab.ok(lab.user(), Command::Sharing(command));
+        cluster.ok(cluster.user(), Command::Sharing(command));
     }
 
+    /// The estimated start of a job's first task, as text.
     pub(super) fn estimate(&self, job: JobId) -> String {
         let state = &self.lab.state;
         let now_ms = self.lab.now_ms;
-        let start = yard_scheduler::explain(state, now_ms, &self.policy, job, 0)
+        let estimate = yard_scheduler::explain(state, now_ms, &self.policy, job, 0)
             .and_then(|explanation| explanation.start);
-        let start = start.expect("the job waits for resources");
-        let nodes: Vec<_> = start.nodes.iter().map(|id| &*state.nodes[*id].name).collect();
-        let when = start.at_ms.map_or("?".into(), |ms| ((ms - now_ms) / 60_000).to_string());
-        format!("starts in {when}m on [{}]: {:?}\n", nodes.join(" "), start.basis)
+        let estimate = estimate.expect("the job waits for resources");
+        let nodes: Vec<_> = estimate.nodes.iter().map(|id| &*state.nodes[*id].name).collect();
+        let minutes_until_start = estimate
+            .at_ms
+            .map_or("?".into(), |starts_at_ms| ((starts_at_ms - now_ms) / 60_000).to_string());
+        format!("starts in {minutes_until_start}m on [{}]: {:?}\n", nodes.join(" "), estimate.basis)
     }
 
-    /// One node of a gang fails to prepare, and the others stop.
-    pub(super) fn unprepared(&mut self, id: AllocationId, name: &str) {
-        let failing = self.lab.state.nodes.find(name).expect(name);
-        let mut nodes: Vec<_> = self.lab.state.allocations[id].nodes().collect();
-        nodes.sort_by_key(|node| *node != failing);
+    /// Reports that the node `name` failed to prepare an attempt, and that the gang's other nodes
+    /// stopped.
+    pub(super) fn unprepared(&mut self, allocation_id: AllocationId, name: &str) {
+        let failing_node = self.lab.state.nodes.find(name).expect(name);
+        let mut nodes: Vec<_> = self.lab.state.allocations[allocation_id].nodes().collect();
+        nodes.sort_by_key(|node| *node != failing_node);
         for node in nodes {
-            let cause = if node == failing {
+            let cause = if node == failing_node {
                 ExitCause::PrepareFailed(PrepareStep::Setup)
             } else {
                 ExitCause::StoppedWithGang
             };
-            self.lab.exit(node, id, cause);
-            self.lab.reap(node, id);
+            self.lab.exit(node, allocation_id, cause);
+            self.lab.reap(node, allocation_id);
         }
     }
 }

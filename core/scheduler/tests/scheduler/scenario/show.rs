@@ -11,10 +11,10 @@ fn grant(gpus: &GpuGrant) -> String {
     if gpus.devices.is_empty() {
         return String::new();
     }
-    let positions: Vec<_> = gpus.devices.positions().map(|position| position.to_string()).collect();
+    let device_indexes: Vec<_> = gpus.devices.positions().map(|index| index.to_string()).collect();
     match gpus.parts {
-        GPU_PARTS => format!("[gpu {}]", positions.join(" ")),
-        parts => format!("[{parts} parts of gpu {}]", positions.join(" ")),
+        GPU_PARTS => format!("[gpu {}]", device_indexes.join(" ")),
+        parts => format!("[{parts} parts of gpu {}]", device_indexes.join(" ")),
     }
 }
 
@@ -22,32 +22,33 @@ fn placement(state: &State, placement: &Placement) -> String {
     let job = &state.jobs[placement.job];
     let tasks: Vec<_> = placement.tasks.iter().map(|range| range.to_string()).collect();
     let shape = state.shapes.get(job.shape);
-    let shares = placement.shares.iter().map(|share| {
-        let role = match shape.groups.len() {
+    let assignments = placement.shares.iter().map(|assignment| {
+        let group_prefix = match shape.groups.len() {
             1 => String::new(),
-            _ => format!("{}@", shape.groups[usize::from(share.group)].name),
+            _ => format!("{}@", shape.groups[usize::from(assignment.group)].name),
         };
-        format!("{role}{}{}", state.nodes[share.node].name, grant(&share.gpus))
+        format!("{group_prefix}{}{}", state.nodes[assignment.node].name, grant(&assignment.gpus))
     });
-    let shares: Vec<_> = shares.collect();
-    format!("{} {}[{}] on {}", placement.job, job.plan.name, tasks.join(","), shares.join(" "))
+    let assignments: Vec<_> = assignments.collect();
+    format!("{} {}[{}] on {}", placement.job, job.plan.name, tasks.join(","), assignments.join(" "))
 }
 
-pub(crate) fn plan(state: &State, planned: &Planned) -> String {
-    if planned.plan.is_empty() {
+pub(crate) fn plan(state: &State, result: &Planned) -> String {
+    if result.plan.is_empty() {
         return "nothing\n".into();
     }
     let placements =
-        planned.plan.placements.iter().map(|placed| format!("{}\n", placement(state, placed)));
-    placements.chain(other_decisions(state, planned)).collect()
+        result.plan.placements.iter().map(|placed| format!("{}\n", placement(state, placed)));
+    placements.chain(other_decisions(state, result)).collect()
 }
 
 fn names(state: &State, nodes: impl Iterator<Item = NodeId>) -> String {
     nodes.map(|id| &*state.nodes[id].name).collect::<Vec<_>>().join(" ")
 }
 
-fn other_decisions(state: &State, planned: &Planned) -> impl Iterator<Item = String> {
-    let preemptions = planned.plan.preemptions().iter().map(|preemption| {
+/// One line for each preemption, and for each addition of nodes to a running attempt.
+fn other_decisions(state: &State, result: &Planned) -> impl Iterator<Item = String> {
+    let preemptions = result.plan.preemptions().iter().map(|preemption| {
         let victims =
             preemption.victims.iter().map(|id| &*state.jobs[state.allocations[*id].job].plan.name);
         format!(
@@ -56,13 +57,13 @@ fn other_decisions(state: &State, planned: &Planned) -> impl Iterator<Item = Str
             victims.collect::<Vec<_>>().join(" ")
         )
     });
-    preemptions.chain(planned.plan.more_nodes.iter().flatten().map(|more| {
-        let nodes = names(state, more.shares.iter().map(|share| share.node));
-        format!("#{} gets {nodes}\n", more.allocation)
+    preemptions.chain(result.plan.more_nodes.iter().flatten().map(|addition| {
+        let nodes = names(state, addition.shares.iter().map(|assignment| assignment.node));
+        format!("#{} gets {nodes}\n", addition.allocation)
     }))
 }
 
-/// Which nodes of a new allocation are spares.
+/// The spares of a new allocation; empty if it has none.
 fn spares(state: &State, id: AllocationId) -> String {
     match state.allocations[id].spares() {
         [] => String::new(),
@@ -70,28 +71,30 @@ fn spares(state: &State, id: AllocationId) -> String {
     }
 }
 
+/// A committed plan: each placement with its new allocation, or with why it was rejected.
 pub(crate) fn committed(
     state: &State,
-    planned: &Planned,
+    result: &Planned,
     replies: &[Result<AllocationId, Rejection>],
 ) -> String {
-    if planned.plan.is_empty() {
+    if result.plan.is_empty() {
         return "nothing\n".into();
     }
-    let pairs = planned.plan.placements.iter().zip(replies);
+    let pairs = result.plan.placements.iter().zip(replies);
     let line = |(placed, reply): (&Placement, &Result<AllocationId, Rejection>)| match reply {
         Ok(id) => format!("#{id}: {}{}\n", placement(state, placed), spares(state, *id)),
-        Err(why) => format!("refused ({why}): {}\n", placement(state, placed)),
+        Err(rejection) => format!("refused ({rejection}): {}\n", placement(state, placed)),
     };
-    pairs.map(line).chain(other_decisions(state, planned)).collect()
+    pairs.map(line).chain(other_decisions(state, result)).collect()
 }
 
 /// Every job with the states of its tasks.
 pub(crate) fn jobs(state: &State) -> String {
     let line = |(id, job): (_, &yard_core::state::Job)| {
-        let runs = job.tasks.iter().map(|(run, status)| format!("{run}:{}", status.phase.state()));
-        let runs: Vec<_> = runs.collect();
-        format!("{id} {} {} {}\n", job.plan.name, job.state, runs.join(" "))
+        let task_states =
+            job.tasks.iter().map(|(range, status)| format!("{range}:{}", status.phase.state()));
+        let task_states: Vec<_> = task_states.collect();
+        format!("{id} {} {} {}\n", job.plan.name, job.state, task_states.join(" "))
     };
     state.jobs.iter().map(line).collect()
 }
@@ -99,12 +102,12 @@ pub(crate) fn jobs(state: &State) -> String {
 /// Every node with its free resources.
 pub(crate) fn nodes(state: &State) -> String {
     let line = |(_, node): (_, &yard_core::state::Node)| {
-        let parts: Vec<_> = (0..node.facts.devices.len())
-            .map(|position| node.free_parts(position).to_string())
+        let free_parts: Vec<_> = (0..node.facts.devices.len())
+            .map(|device_index| node.free_parts(device_index).to_string())
             .collect();
-        let gpus = match parts.len() {
+        let gpus = match free_parts.len() {
             0 => String::new(),
-            _ => format!(", gpu parts {}", parts.join(" ")),
+            _ => format!(", gpu parts {}", free_parts.join(" ")),
         };
         let cpus = yard_common::Cpus(node.free().cpu_milli as u32);
         let idle = if node.is_idle() { " idle" } else { "" };

@@ -6,19 +6,19 @@ use yard_common::gpu::{GPU_PARTS, GpuCount, GpuRequest};
 use yard_common::id::TaskRange;
 
 pub(crate) struct Args<'t> {
-    pub(crate) plain: Vec<&'t str>,
+    pub(crate) positional: Vec<&'t str>,
     pairs: BTreeMap<&'t str, &'t str>,
 }
 
 impl<'t> Args<'t> {
     pub(crate) fn new(text: &'t str) -> Args<'t> {
-        let mut args = Args { plain: Vec::new(), pairs: BTreeMap::new() };
+        let mut args = Args { positional: Vec::new(), pairs: BTreeMap::new() };
         for word in text.split_whitespace() {
             match word.split_once('=') {
                 Some((key, value)) => {
                     args.pairs.insert(key, value);
                 }
-                None => args.plain.push(word),
+                None => args.positional.push(word),
             }
         }
         args
@@ -29,7 +29,7 @@ impl<'t> Args<'t> {
     }
 
     pub(crate) fn has(&self, word: &str) -> bool {
-        self.plain.contains(&word)
+        self.positional.contains(&word)
     }
 
     pub(crate) fn number(&self, key: &str, default: u64) -> u64 {
@@ -53,33 +53,34 @@ impl<'t> Args<'t> {
         self.get(key).map(duration_ms)
     }
 
-    /// `rack:r1,zone:z2`
+    /// Parses labels such as `rack:r1,zone:z2`, and sorts them.
     pub(crate) fn labels(&self, key: &str) -> Vec<(String, String)> {
-        let pair = |text: &String| {
+        let parse_label = |text: &String| {
             let (key, value) = text.split_once(':').expect("a label is key:value");
             (key.to_string(), value.to_string())
         };
-        let mut labels: Vec<_> = self.list(key).iter().map(pair).collect();
+        let mut labels: Vec<_> = self.list(key).iter().map(parse_label).collect();
         labels.sort();
         labels
     }
 }
 
-/// `500ms`, `10s`, `5m`, `2h`
+/// Parses a duration such as `500ms`, `10s`, `5m` or `2h`.
 pub(crate) fn duration_ms(text: &str) -> u64 {
-    let split = text.find(|c: char| !c.is_ascii_digit()).expect("a unit of time");
-    let count: u64 = text[..split].parse().expect(text);
-    count
-        * match &text[split..] {
-            "ms" => 1,
-            "s" => 1_000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            unit => panic!("unit {unit}"),
-        }
+    let unit_start =
+        text.find(|character: char| !character.is_ascii_digit()).expect("a unit of time");
+    let count: u64 = text[..unit_start].parse().expect(text);
+    let unit_ms = match &text[unit_start..] {
+        "ms" => 1,
+        "s" => 1_000,
+        "m" => 60_000,
+        "h" => 3_600_000,
+        unit => panic!("unit {unit}"),
+    };
+    count * unit_ms
 }
 
-/// `8`, `0.5`, `h100:8`, `h100/a100:0.5`, `mig-1g.10gb:2`
+/// Parses a GPU request such as `8`, `0.5`, `h100:8`, `h100/a100:0.5` or `mig-1g.10gb:2`.
 pub(crate) fn gpus(text: &str) -> GpuRequest {
     let (models, count) = text.split_once(':').unwrap_or(("", text));
     if let Some(profile) = models.strip_prefix("mig-") {
@@ -101,7 +102,7 @@ pub(crate) fn gpus(text: &str) -> GpuRequest {
     GpuRequest { count, models, ..GpuRequest::NONE }
 }
 
-/// `4` or `2..8`
+/// Parses a node count such as `4` or `2..8` into its minimum and maximum.
 pub(crate) fn span(text: &str) -> (u32, u32) {
     match text.split_once("..") {
         Some((min, max)) => (min.parse().expect(text), max.parse().expect(text)),
@@ -109,13 +110,14 @@ pub(crate) fn span(text: &str) -> (u32, u32) {
     }
 }
 
-/// `0-99` or `0-99%8`
+/// Parses an array such as `0-99` or `0-99%8` into its tasks and its throttle.
 pub(crate) fn array(text: &str) -> (TaskRange, Option<u32>) {
-    let (range, max) = match text.split_once('%') {
-        Some((range, max)) => (range, Some(max.parse().expect(text))),
+    let (range, running_max) = match text.split_once('%') {
+        Some((range, running_max)) => (range, Some(running_max.parse().expect(text))),
         None => (text, None),
     };
     let (first, last) = range.split_once('-').expect("a range of tasks");
-    let (first, last): (u32, u32) = (first.parse().expect(text), last.parse().expect(text));
-    (TaskRange::between(first, last + 1), max)
+    let first: u32 = first.parse().expect(text);
+    let last: u32 = last.parse().expect(text);
+    (TaskRange::between(first, last + 1), running_max)
 }
