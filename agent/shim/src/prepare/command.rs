@@ -16,13 +16,13 @@ impl Step for Command {
     fn program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let Some(process) = sandbox.preparation()? else { return Ok(None) };
         let timeout_ms = sandbox.launch.prepare.as_ref().map_or(0, |prepare| prepare.timeout_ms);
-        let limit = format_duration(timeout_ms);
+        let timeout = format_duration(timeout_ms);
         Ok(Some(StepProgram {
             process,
             name: "the prepare command",
             timeout_ms,
             timeout_message: format!(
-                "the prepare command took longer than its prepare_timeout of {limit}"
+                "the prepare command took longer than its prepare_timeout of {timeout}"
             ),
             step: PrepareStep::Setup,
             prints_own_error: false,
