@@ -162,10 +162,12 @@ impl PeerReports {
         while !is_done(self) {
             let timeout = deadline.saturating_duration_since(Instant::now());
             match self.messages.recv_timeout(timeout) {
-                Ok(PeerMessage::Hello(node_rank)) => drop(self.connected_peers.insert(node_rank)),
+                Ok(PeerMessage::Hello(node_rank)) => {
+                    self.connected_peers.insert(node_rank);
+                }
                 Ok(PeerMessage::Data) => self.has_data = true,
                 Ok(PeerMessage::Rate(node_rank, bytes_per_s)) => {
-                    drop(self.rates.insert(node_rank, bytes_per_s))
+                    self.rates.insert(node_rank, bytes_per_s);
                 }
                 Err(_) => return,
             }
