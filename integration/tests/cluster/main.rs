@@ -1,9 +1,8 @@
-//! End to end: the real `yard`, real processes, real disks, one module per theme.
+//! End-to-end tests with the real `yard`, real processes and real disks, in one module per topic.
 //!
-//! Every test has a cluster of its own, made by `yard dev` below a folder of its own, and speaks
-//! to it as people do: by the command line. [`world`] has the fixture. Nothing here waits for time
-//! to pass: tests wait for what must become true, and give up after a bound that a good run never
-//! meets.
+//! Every test has its own cluster in its own directory, usually started by `yard dev`, and uses it
+//! through the command line, as users do. [`world`] has the fixtures. Tests do not sleep for a
+//! fixed time: they poll for a condition, with a timeout that a passing run never reaches.
 //!
 //! A missing prerequisite fails a test. Tests that need root end in `_as_root`, or are in the
 //! modules [`faults`], [`images`], [`multi_host`], [`training`] and [`volumes`].
@@ -87,3 +86,17 @@ mod user;
 mod volumes;
 mod wire;
 mod world;
+
+/// The special exit codes of `yard`; see docs/cli.md. Most other failures exit with 1.
+mod exit_code {
+    /// The command line or the job file is invalid.
+    pub(crate) const USAGE: i32 = 64;
+    pub(crate) const NOT_FOUND: i32 = 66;
+    /// No coordinator is reachable, or the requested data is only on an unreachable node.
+    pub(crate) const UNREACHABLE: i32 = 69;
+    pub(crate) const DENIED: i32 = 77;
+    /// The job reached its time limit, or `wait --timeout` expired.
+    pub(crate) const TIMED_OUT: i32 = 124;
+    /// The job ended without an exit code of its own, for example because it was cancelled.
+    pub(crate) const NO_STATUS: i32 = 125;
+}

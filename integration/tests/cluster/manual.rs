@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// The `PATH` of the examples after `yard`: the system's Python is the one that jobs find too.
+/// The examples' `PATH`, after the directory of `yard`. It has the same system Python that jobs
+/// use.
 const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
 /// The deadline for one block, which may run several training jobs.
@@ -87,7 +88,7 @@ impl Reader {
         Reader { cluster, environment: None }
     }
 
-    /// Two nodes with a long lease, so that a busy machine does not cause a second attempt.
+    /// Starts two nodes with a long lease, so that a busy machine does not cause a second attempt.
     fn with_two_nodes() -> Reader {
         Reader::new(Cluster::start(2))
     }
@@ -104,10 +105,12 @@ impl Reader {
         self
     }
 
+    /// Writes the files and runs the examples of a page, in order.
     fn follow(&self, page: &str) {
         self.follow_text(page, &read(page));
     }
 
+    /// Like [`Self::follow`], for the given Markdown. `page` only names it in failure messages.
     fn follow_text(&self, page: &str, text: &str) {
         let steps = page::steps(text);
         assert!(steps.iter().any(|step| matches!(step, Step::Run(_))), "{page} runs nothing");
@@ -124,40 +127,42 @@ impl Reader {
 
     fn run(&self, page: &str, script: &Script) {
         let home = &self.cluster.home;
-        let mut path = format!("{}:{SYSTEM_PATH}", home.programs().display());
+        let mut search_path = format!("{}:{SYSTEM_PATH}", home.programs().display());
         let mut prelude = String::from("set -euo pipefail\nunset VIRTUAL_ENV CONDA_PREFIX\n");
         if let Some(environment) = &self.environment {
-            path = format!("{}/bin:{path}", environment.display());
+            search_path = format!("{}/bin:{search_path}", environment.display());
             prelude += &format!("export VIRTUAL_ENV='{}'\n", environment.display());
         }
-        // The file is outside the working directory, which `--code .` uploads.
-        let file = home.path("example.sh");
-        fs::write(&file, prelude + &script.text).expect("a file can be written");
-        let file = file.display().to_string();
+        // Keep the script out of the working directory, which `--code .` uploads.
+        let script_file = home.path("example.sh");
+        fs::write(&script_file, prelude + &script.text).expect("a file can be written");
+        let script_file = script_file.display().to_string();
 
-        let shell = home.yard::<&str>(&[]).env("PATH", Path::new(&path));
+        let shell = home.yard::<&str>(&[]).env("PATH", Path::new(&search_path));
         let shell = match &script.typed {
             Some(line) => shell
-                .replaced(&["script", "-qec", &format!("bash '{file}'"), "/dev/null"])
+                .replaced(&["script", "-qec", &format!("bash '{script_file}'"), "/dev/null"])
                 .input(&format!("{line}\n")),
-            None => shell.replaced(&["bash", &file]),
+            None => shell.replaced(&["bash", &script_file]),
         };
-        let place = format!("{page}:{}", script.line);
+        let location = format!("{page}:{}", script.line);
         // A timeout panics without naming the block.
-        eprintln!("running {place}");
-        let ran = shell.timeout(BLOCK_TIMEOUT).run();
-        assert!(ran.code == 0, "{place} failed:\n{}{ran}", script.text);
+        eprintln!("running {location}");
+        let result = shell.timeout(BLOCK_TIMEOUT).run();
+        assert!(result.code == 0, "{location} failed:\n{}{result}", script.text);
         for line in &script.expected {
-            let printed = ran.out.contains(line.as_str()) || ran.err.contains(line.as_str());
-            assert!(printed, "{place} did not print {line:?}: {ran}");
+            let is_printed =
+                result.out.contains(line.as_str()) || result.err.contains(line.as_str());
+            assert!(is_printed, "{location} did not print {line:?}: {result}");
         }
     }
 }
 
-/// The error of the argument parser for a command. `--help` keeps the command from running.
+/// Returns the argument parser's error for a command, if any. `--help` keeps the command from
+/// running.
 fn usage_error(home: &Home, arguments: &[String]) -> Option<String> {
-    let ran = home.yard(&[arguments, &["--help".to_string()]].concat()).run();
-    (ran.code != 0).then(|| ran.to_string())
+    let result = home.yard(&[arguments, &["--help".to_string()]].concat()).run();
+    (result.code != 0).then(|| result.to_string())
 }
 
 #[test]
@@ -184,8 +189,8 @@ fn pytorch() {
 #[test]
 #[ignore = "slow: needs PyTorch 2, transformers and Lightning"]
 fn huggingface_and_lightning() {
-    let named = std::env::var_os("YARD_TRAINING");
-    let environment = named.map_or_else(|| installed("training"), PathBuf::from);
+    let configured_environment = std::env::var_os("YARD_TRAINING");
+    let environment = configured_environment.map_or_else(|| installed("training"), PathBuf::from);
     let reader = Reader::with_two_nodes().with_examples().activate(&environment);
     reader.follow("docs/huggingface-lightning.md");
 }
@@ -239,17 +244,19 @@ guides! {
 #[test]
 fn the_argument_parser_accepts_every_command() {
     let home = Home::new();
-    let mut seen = BTreeSet::new();
+    let mut seen_commands = BTreeSet::new();
     let mut errors = Vec::new();
-    for name in PAGES {
-        for arguments in page::commands(&read(name)) {
-            if seen.insert(arguments.clone()) {
-                errors.extend(usage_error(&home, &arguments).map(|text| format!("{name}: {text}")));
+    for page_path in PAGES {
+        for arguments in page::commands(&read(page_path)) {
+            if seen_commands.insert(arguments.clone()) {
+                errors.extend(
+                    usage_error(&home, &arguments).map(|error| format!("{page_path}: {error}")),
+                );
             }
         }
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
-    assert!(seen.len() >= 100, "only {} commands were found", seen.len());
+    assert!(seen_commands.len() >= 100, "only {} commands were found", seen_commands.len());
 }
 
 #[test]

@@ -1,5 +1,6 @@
-//! Several coordinators: from tokens to removal, with leaders that die and leaders that stop.
+//! Clusters of several coordinators: joining, removal, and leaders that are killed or restarted.
 
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::yard::Running;
 use crate::world::{COORDINATOR, Cluster, Port, await_some, await_true};
@@ -8,9 +9,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A cluster of `yard dev` with three coordinators.
+/// A `yard dev` cluster with three coordinators.
 pub(crate) struct Trio {
     pub(crate) cluster: Cluster,
+    /// The ports of coordinators 2 and 3.
     ports: [Port; 2],
 }
 
@@ -19,35 +21,37 @@ impl Trio {
         Trio::around(Cluster::start_with_short_lease(nodes), "")
     }
 
-    /// Adds two coordinators with these settings.
+    /// Adds two coordinators to `cluster`, with the extra configuration lines in `settings`.
     pub(crate) fn around(cluster: Cluster, settings: &str) -> Trio {
-        let trio = Trio::prepare(cluster, settings);
-        trio.cluster.yard(&["dev", "--coordinators", "3", "--detach"]).ok();
-        trio
+        let replicated = Trio::prepare(cluster, settings);
+        replicated.cluster.yard(&["dev", "--coordinators", "3", "--detach"]).ok();
+        replicated
     }
 
-    /// One coordinator, and the settings of two more.
+    /// Writes the configuration files of coordinators 2 and 3, without starting them.
     fn prepare(cluster: Cluster, settings: &str) -> Trio {
         let ports = [Port::reserve(), Port::reserve()];
-        for (port, part) in ports.iter().zip(["coordinator-2", "coordinator-3"]) {
-            let folder = cluster.dev(part);
+        for (port, process_name) in ports.iter().zip(["coordinator-2", "coordinator-3"]) {
+            let data_directory = cluster.dev(process_name);
             let address = port.address();
-            let text = format!("folder = {folder:?}\nlisten = {address:?}\n{settings}");
-            fs::write(cluster.dev(&format!("{part}.toml")), text).expect("a file can be written");
+            let config = format!("folder = {data_directory:?}\nlisten = {address:?}\n{settings}");
+            fs::write(cluster.dev(&format!("{process_name}.toml")), config)
+                .expect("a file can be written");
         }
         Trio { cluster, ports }
     }
 
-    /// The number of the leader, once there is one.
+    /// Waits until there is a leader, and returns its id.
     pub(crate) fn leader(&self) -> u64 {
         await_some("a leader", || {
-            let ran = self.cluster.yard(&["cluster", "status", "-o", "json"]).run();
-            if ran.code == 0 { ran.json()["leader"].as_u64() } else { None }
+            let result = self.cluster.yard(&["cluster", "status", "-o", "json"]).run();
+            if result.code == 0 { result.json()["leader"].as_u64() } else { None }
         })
     }
 }
 
-/// What `yard dev` calls the process of a member: they joined in the order of their numbers.
+/// Returns the name that `yard dev` gives to a coordinator's process. It assumes that the
+/// coordinators joined in the order of those names.
 pub(crate) fn part(member: u64) -> String {
     match member {
         1 => COORDINATOR.into(),
@@ -55,7 +59,7 @@ pub(crate) fn part(member: u64) -> String {
     }
 }
 
-/// The member of this number, as the status shows it.
+/// Returns a coordinator's entry in `yard cluster status`, if it is listed.
 pub(crate) fn member(cluster: &Cluster, id: u64) -> Option<Value> {
     let status = cluster.json(&["cluster", "status"]);
     let members = status["members"].as_array().cloned().unwrap_or_default();
@@ -64,169 +68,178 @@ pub(crate) fn member(cluster: &Cluster, id: u64) -> Option<Value> {
 
 #[test]
 fn leaders_are_killed_and_nobody_notices() {
-    let trio = Trio::start(1);
-    let cluster = &trio.cluster;
+    let replicated = Trio::start(1);
+    let cluster = &replicated.cluster;
     let gate = Gate::new(cluster, "long");
     let script = format!("echo before; {}; ", gate.script());
-    let words = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
-    let watching = cluster.yard(&words).spawn();
+    let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
+    let attached_run = cluster.yard(&args).spawn();
     let rank =
         await_some("the job runs", || (gate.starts(0, 1).len() == 1).then(|| gate.only_process(0)));
-    let mut acked: Vec<u64> = (0..5).map(|_| cluster.submit(&["--", "true"])).collect();
-    let mut killed = Vec::new();
-    // As if the context were from the time of one coordinator: the others are known by what was
-    // learnt.
-    let config = cluster.home.path("config/yard/config.toml");
-    let text = fs::read_to_string(&config).expect("there is a context");
-    let known: Vec<&str> = text.lines().filter(|line| line.starts_with("addresses")).collect();
-    let first = format!("addresses = [{:?}]", cluster.port.address());
-    fs::write(&config, text.replace(known[0], &first)).expect("a file can be written");
+    let mut acked_jobs: Vec<u64> = (0..5).map(|_| cluster.submit(&["--", "true"])).collect();
+    let mut killed_leaders = Vec::new();
+    // Keep only the first address in the context, as if it dated from when there was one
+    // coordinator. The client must then use the addresses that it has discovered.
+    let config_file = cluster.home.path("config/yard/config.toml");
+    let config = fs::read_to_string(&config_file).expect("there is a context");
+    let address_lines: Vec<&str> =
+        config.lines().filter(|line| line.starts_with("addresses")).collect();
+    let first_address_only = format!("addresses = [{:?}]", cluster.port.address());
+    fs::write(&config_file, config.replace(address_lines[0], &first_address_only))
+        .expect("a file can be written");
     for _ in 0..3 {
-        let leader = trio.leader();
+        let leader = replicated.leader();
         cluster.kill(&part(leader));
-        // The next command of all: whoever is asked first may be the one that is gone.
-        acked.push(cluster.submit(&["--", "true"]));
-        let next = trio.leader();
-        assert_ne!(next, leader);
-        assert!(rank.lives(), "a leader took a rank with it");
+        // Submit immediately: the client may try the killed coordinator first.
+        acked_jobs.push(cluster.submit(&["--", "true"]));
+        let new_leader = replicated.leader();
+        assert_ne!(new_leader, leader);
+        assert!(rank.lives(), "the rank died with the leader");
         cluster.start_again();
-        let back = || member(cluster, leader).is_some_and(|it| it["lag_entries"] == 0);
-        await_true("the one that was killed is up to date", back);
-        killed.push(leader);
+        let has_caught_up =
+            || member(cluster, leader).is_some_and(|status| status["lag_entries"] == 0);
+        await_true("the killed coordinator is up to date", has_caught_up);
+        killed_leaders.push(leader);
     }
-    for job in &acked {
+    for job in &acked_jobs {
         assert_eq!(cluster.wait(*job), 0);
         assert_eq!(cluster.job(*job)["attempt"], 1);
     }
-    acked.sort_unstable();
-    acked.dedup();
-    assert_eq!(acked.len(), 8, "jobs with one number: {acked:?}, {killed:?}");
-    assert_eq!(gate.only_process(0), rank, "another process");
+    acked_jobs.sort_unstable();
+    acked_jobs.dedup();
+    assert_eq!(acked_jobs.len(), 8, "duplicate job ids: {acked_jobs:?}, {killed_leaders:?}");
+    assert_eq!(gate.only_process(0), rank, "the rank was restarted");
     gate.open(3);
-    let ran = watching.end();
-    assert_eq!((ran.code, ran.out.as_str()), (3, "before\n"), "{ran}");
+    let result = attached_run.end();
+    assert_eq!((result.code, result.out.as_str()), (3, "before\n"), "{result}");
 }
 
 #[test]
 fn a_rolling_restart_fails_no_command() {
-    let trio = Trio::start(1);
-    let cluster = &trio.cluster;
-    let over = AtomicBool::new(false);
-    let acked = std::thread::scope(|scope| {
+    let replicated = Trio::start(1);
+    let cluster = &replicated.cluster;
+    let is_restart_done = AtomicBool::new(false);
+    let acked_jobs = std::thread::scope(|scope| {
         let client = scope.spawn(|| {
-            let mut acked = Vec::new();
-            while !over.load(Ordering::Relaxed) {
-                // Ends with another code than 0 if nobody answered in all of its patience.
-                acked.push(cluster.submit(&["--", "true"]));
-                // A steady load, which leaves the CPU to the cluster.
+            let mut acked_jobs = Vec::new();
+            while !is_restart_done.load(Ordering::Relaxed) {
+                // This panics if no coordinator answers before the client's retry deadline.
+                acked_jobs.push(cluster.submit(&["--", "true"]));
+                // Keep the load steady, and leave most of the CPU to the cluster.
                 std::thread::sleep(std::time::Duration::from_millis(100));
             }
-            acked
+            acked_jobs
         });
-        for member in [1, 2, 3] {
-            let process = cluster.part(&part(member));
+        for id in [1, 2, 3] {
+            let process = cluster.part(&part(id));
             process.terminate();
             process.await_end();
             cluster.start_again();
-            await_true("it is up to date", || {
-                self::member(cluster, member).is_some_and(|it| it["lag_entries"] == 0)
+            await_true("the coordinator is up to date", || {
+                member(cluster, id).is_some_and(|status| status["lag_entries"] == 0)
             });
         }
-        over.store(true, Ordering::Relaxed);
+        is_restart_done.store(true, Ordering::Relaxed);
         client.join().expect("every command is answered")
     });
-    let distinct: BTreeSet<u64> = acked.iter().copied().collect();
-    assert_eq!(distinct.len(), acked.len(), "two jobs with one number: {acked:?}");
-    for job in acked {
+    let distinct_jobs: BTreeSet<u64> = acked_jobs.iter().copied().collect();
+    assert_eq!(distinct_jobs.len(), acked_jobs.len(), "duplicate job ids: {acked_jobs:?}");
+    for job in acked_jobs {
         assert_eq!(cluster.wait(job), 0);
     }
-    let text = fs::read_to_string(cluster.dev("coordinator.log")).expect("there is a log");
-    assert!(text.contains("before shutdown"), "the first leader handed over: {text}");
+    let log = fs::read_to_string(cluster.dev("coordinator.log")).expect("there is a log");
+    assert!(log.contains("before shutdown"), "the first leader handed over: {log}");
 }
 
 #[test]
 fn the_members_are_learnt_and_a_removed_leader_hands_over() {
-    let trio = Trio::start(1);
-    let cluster = &trio.cluster;
+    let replicated = Trio::start(1);
+    let cluster = &replicated.cluster;
     let status = cluster.yard(&["cluster", "status"]).ok().out;
     assert!(status.contains("FLUSH P99") && status.contains("CERTIFICATE"), "{status}");
-    let learnt = cluster.home.path("config/yard/contexts/dev/members.toml");
-    let text = fs::read_to_string(&learnt).expect("the list was kept");
-    assert_eq!(text.matches("127.0.0.1:").count(), 3, "{text}");
-    // The agent joined when there was one; it renews its lease with all of them.
-    await_true("the agent knows all members", || {
+    let discovered_file = cluster.home.path("config/yard/contexts/dev/members.toml");
+    let discovered = fs::read_to_string(&discovered_file).expect("the list was saved");
+    assert_eq!(discovered.matches("127.0.0.1:").count(), 3, "{discovered}");
+    // The agent joined when there was one coordinator, but renews its lease with all three.
+    await_true("the agent knows all coordinators", || {
         let log = fs::read_to_string(cluster.dev("n1.log")).unwrap_or_default();
-        let answered =
+        let has_responded =
             |member| log.contains(&format!("responds to lease renewals member={member}"));
-        (1..=3).all(answered)
+        (1..=3).all(has_responded)
     });
     cluster
         .yard(&["cluster", "transfer-leader", "2"])
         .ok()
         .says(&["coordinator 2 is now the leader"]);
-    assert_eq!(trio.leader(), 2);
+    assert_eq!(replicated.leader(), 2);
     cluster.yard(&["cluster", "transfer-leader"]).ok();
-    let leader = trio.leader();
+    let leader = replicated.leader();
     assert_ne!(leader, 2);
     cluster.yard(&["cluster", "transfer-leader", "9"]).exits(1);
 
     let gate = Gate::new(cluster, "held");
     let job = gate.submit(cluster, &[]);
     let rank = gate.only_process(0);
-    let id = leader.to_string();
-    let removed = cluster.part(&part(leader));
-    cluster.yard(&["cluster", "remove", &id]).exits(64).says(&["--yes"]);
-    cluster.yard(&["cluster", "remove", &id, "--yes"]).ok().says(&["YARD_ADDR"]);
-    assert_ne!(trio.leader(), leader);
+    let leader_id = leader.to_string();
+    let removed_process = cluster.part(&part(leader));
+    cluster.yard(&["cluster", "remove", &leader_id]).exits(exit_code::USAGE).says(&["--yes"]);
+    cluster.yard(&["cluster", "remove", &leader_id, "--yes"]).ok().says(&["YARD_ADDR"]);
+    assert_ne!(replicated.leader(), leader);
     assert_eq!(member(cluster, leader), None);
-    // Two are left, and each of them knows of the other alone.
-    let text = fs::read_to_string(&learnt).expect("the list was kept");
-    assert_eq!(text.matches("127.0.0.1:").count(), 2, "{text}");
-    // The one that was removed hears of it.
-    removed.await_end();
+    // The client's list of discovered coordinators shrinks to the remaining two.
+    let discovered = fs::read_to_string(&discovered_file).expect("the list was saved");
+    assert_eq!(discovered.matches("127.0.0.1:").count(), 2, "{discovered}");
+    // The removed coordinator detects its removal, and exits.
+    removed_process.await_end();
     let log = fs::read_to_string(cluster.dev(&format!("{}.log", part(leader))));
     let log = log.expect("there is a log");
     assert!(log.contains("was removed from the cluster") && log.contains("Y3008"), "{log}");
     assert!(rank.lives());
     gate.open(4);
     assert_eq!(cluster.wait(job), 4);
-    // Done twice it is as done once; who never was there is another matter.
-    cluster.yard(&["cluster", "remove", &id, "--yes"]).ok();
-    cluster.yard(&["cluster", "remove", "9", "--yes"]).exits(66);
-    cluster.yard(&["cluster", "remove", "9"]).exits(66).says(&["there is no coordinator 9"]);
+    // Removal is idempotent, but an id that never existed is an error.
+    cluster.yard(&["cluster", "remove", &leader_id, "--yes"]).ok();
+    cluster.yard(&["cluster", "remove", "9", "--yes"]).exits(exit_code::NOT_FOUND);
+    cluster
+        .yard(&["cluster", "remove", "9"])
+        .exits(exit_code::NOT_FOUND)
+        .says(&["there is no coordinator 9"]);
 
-    // A credential cannot discover coordinators, and the error says so.
+    // A client with a credential cannot discover coordinators, so the error suggests `YARD_ADDR`.
     cluster.yard(&["user", "add", "ci"]).ok().says(&["ci has no Unix account"]);
     cluster.yard(&["user", "credential", "ci", "--file", "ci.credential"]).ok();
-    let gone = Port::reserve();
-    let ls = cluster.yard(&["--address", &gone.address(), "ls"]);
-    ls.env("YARD_CREDENTIAL_FILE", "ci.credential".as_ref()).exits(69).says(&["YARD_ADDR"]);
+    let unused_port = Port::reserve();
+    let ls = cluster.yard(&["--address", &unused_port.address(), "ls"]);
+    ls.env("YARD_CREDENTIAL_FILE", "ci.credential".as_ref())
+        .exits(exit_code::UNREACHABLE)
+        .says(&["YARD_ADDR"]);
 }
 
 #[test]
 fn a_join_that_was_cut_off_does_not_stop_a_development_cluster() {
-    let trio = Trio::prepare(Cluster::start_with_short_lease(1), "");
-    let cluster = &trio.cluster;
-    // Let in, and killed before it wrote down as whom.
-    let first = cluster.port.address();
-    let address = trio.ports[0].address();
-    let folder = cluster.home.path("lost");
-    let lost = folder.display().to_string();
+    let replicated = Trio::prepare(Cluster::start_with_short_lease(1), "");
+    let cluster = &replicated.cluster;
+    // Simulate a coordinator that was admitted, and killed before it stored its identity.
+    let first_address = cluster.port.address();
+    let address = replicated.ports[0].address();
+    let lost_directory = cluster.home.path("lost");
+    let lost_path = lost_directory.display().to_string();
     let token = cluster.yard(&["cluster", "token"]).ok().out;
-    let join = ["coordinator", "join", &first, "-", "--address", &address, "--folder", &lost];
+    let join =
+        ["coordinator", "join", &first_address, "-", "--address", &address, "--folder", &lost_path];
     cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 2"]);
-    fs::remove_dir_all(&folder).expect("a folder can be removed");
+    fs::remove_dir_all(&lost_directory).expect("a directory can be removed");
     cluster.yard(&["dev", "--coordinators", "3", "--detach"]).ok();
     assert_eq!(member(cluster, 2), None);
     for id in [1, 3, 4] {
-        let role = member(cluster, id).map(|it| it["role"].clone());
+        let role = member(cluster, id).map(|status| status["role"].clone());
         assert!(role == Some("Leader".into()) || role == Some("Follower".into()), "{id}: {role:?}");
     }
 }
 
-/// Runs a coordinator that joined by hand.
-fn run(cluster: &Cluster, folder: &str, address: &str) -> Running {
-    cluster.yard(&["coordinator", "run", "--folder", folder, "--listen", address]).spawn()
+/// Starts a coordinator that was joined manually, without `yard dev`.
+fn run(cluster: &Cluster, data_directory: &str, address: &str) -> Running {
+    cluster.yard(&["coordinator", "run", "--folder", data_directory, "--listen", address]).spawn()
 }
 
 #[test]
@@ -234,56 +247,65 @@ fn a_second_machine_joins_a_cluster_with_jobs_and_leaves() {
     let cluster = Cluster::start_with_short_lease(1);
     let jobs: Vec<u64> = (0..3).map(|_| cluster.submit(&["--", "true"])).collect();
     assert!(jobs.iter().all(|job| cluster.wait(*job) == 0));
-    let first = cluster.port.address();
+    let first_address = cluster.port.address();
     let port = Port::reserve();
     let address = port.address();
-    let folder = cluster.home.path("second").display().to_string();
+    let data_directory = cluster.home.path("second").display().to_string();
     let token = cluster.yard(&["cluster", "token"]).ok().out.trim().to_string();
     assert!(token.starts_with("yard-member-"), "{token}");
-    let join = ["coordinator", "join", &first, "-", "--address", &address, "--folder", &folder];
+    let join_command = ["coordinator", "join", &first_address, "-"];
+    let join = [&join_command[..], &["--address", &address, "--folder", &data_directory]].concat();
 
-    // Of another cluster: the secret is not sent.
-    let (rest, cas) = token.rsplit_once('.').expect("three parts");
-    let other: String = cas.chars().rev().collect();
-    let foreign = cluster.yard(&join).input(&format!("{rest}.{other}")).exits(77);
-    foreign.says(&["the secret was not sent"]);
-    let wrong = cluster.yard(&["node", "invite"]).ok().out;
-    cluster.yard(&join).input(&wrong).exits(64);
+    // If the token names another cluster's certificate authority, its secret is not sent.
+    let (token_prefix, ca_hash) = token.rsplit_once('.').expect("a token has three parts");
+    let foreign_ca_hash: String = ca_hash.chars().rev().collect();
+    let foreign_join = cluster
+        .yard(&join)
+        .input(&format!("{token_prefix}.{foreign_ca_hash}"))
+        .exits(exit_code::DENIED);
+    foreign_join.says(&["the secret was not sent"]);
+    let node_token = cluster.yard(&["node", "invite"]).ok().out;
+    cluster.yard(&join).input(&node_token).exits(exit_code::USAGE);
     assert!(!cluster.home.path("second").exists());
 
     cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 2"]);
-    // Again it finds out that it has joined; nobody else gets in with it.
+    // The same coordinator can repeat its join, but no other can use the token.
     cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 2"]);
-    let third = cluster.home.path("third").display().to_string();
-    let again =
-        ["coordinator", "join", &first, "-", "--address", "127.0.0.1:1", "--folder", &third];
-    cluster.yard(&again).input(&token).exits(77);
+    let third_directory = cluster.home.path("third").display().to_string();
+    let third_flags = ["--address", "127.0.0.1:1", "--folder", &third_directory];
+    let third_join = [join_command, third_flags].concat();
+    cluster.yard(&third_join).input(&token).exits(exit_code::DENIED);
     assert!(!cluster.home.path("third").exists());
 
-    let second = run(&cluster, &folder, &address);
-    await_true("it has the whole log", || {
-        member(&cluster, 2).is_some_and(|it| it["reachable"] == true && it["lag_entries"] == 0)
+    let second_coordinator = run(&cluster, &data_directory, &address);
+    await_true("coordinator 2 has the whole log", || {
+        member(&cluster, 2).is_some_and(|coordinator| {
+            coordinator["reachable"] == true && coordinator["lag_entries"] == 0
+        })
     });
-    assert_eq!(member(&cluster, 2).map(|it| it["role"].clone()), Some("Learner".into()));
-    let list = cluster.json(&["--address", &address, "ls", "--all"]);
-    assert_eq!(list["items"].as_array().map(Vec::len), Some(3), "{list}");
+    assert_eq!(
+        member(&cluster, 2).map(|coordinator| coordinator["role"].clone()),
+        Some("Learner".into())
+    );
+    let job_list = cluster.json(&["--address", &address, "ls", "--all"]);
+    assert_eq!(job_list["items"].as_array().map(Vec::len), Some(3), "{job_list}");
     cluster.yard(&["cluster", "add", "2"]).ok().says(&["coordinator 2 is now a voter"]);
     let status = cluster.yard(&["cluster", "status"]).ok().out;
     assert!(status.contains("2 voters tolerate the loss of 0"), "{status}");
 
-    let reset = ["coordinator", "reset", "--folder", &folder];
+    let reset = ["coordinator", "reset", "--folder", &data_directory];
     cluster.yard(&[&reset[..], &["--yes"]].concat()).exits(1).says(&["stop it first"]);
     cluster.yard(&["cluster", "remove", "2", "--yes"]).ok();
-    // One alone works on.
+    // The remaining coordinator keeps working alone.
     let job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.wait(job), 0);
-    drop(second);
-    let asked = cluster.yard(&reset).exits(64);
-    asked.says(&["coordinator 2 of cluster", "all jobs are lost", "--yes"]);
+    drop(second_coordinator);
+    let unconfirmed_reset = cluster.yard(&reset).exits(exit_code::USAGE);
+    unconfirmed_reset.says(&["coordinator 2 of cluster", "all jobs are lost", "--yes"]);
     cluster.yard(&[&reset[..], &["--yes"]].concat()).ok();
     assert!(!cluster.home.path("second").exists());
 
-    // It comes back as another member.
+    // After a reset, the machine joins with a new id.
     let token = cluster.yard(&["cluster", "token"]).ok().out;
     cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 3"]);
 }

@@ -1,6 +1,8 @@
-//! Volumes of jobs, whatever is killed: nothing of them is left. Only root mounts.
+//! Mounting and cleanup of volumes, even if processes are killed or a server hangs. Mounting needs
+//! root.
 
 use crate::chance::Chance;
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::process::{Process, started_with};
 use crate::world::ssh_server::SshServer;
@@ -10,14 +12,21 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use yard_agent_base::paths::Paths;
 
-/// Tasks of a run, and how often something is killed meanwhile.
-const FEW: (u32, u32) = (24, 12);
-const MANY: (u32, u32) = (200, 120);
-/// How long all of them may take.
+/// The size of the test that kills processes at random.
+struct Workload {
+    tasks: u32,
+    kills: u32,
+}
+
+const DEFAULT_WORKLOAD: Workload = Workload { tasks: 24, kills: 12 };
+/// Used if `YARD_ALL_MOMENTS` is set.
+const LARGE_WORKLOAD: Workload = Workload { tasks: 200, kills: 120 };
+/// The time within which all tasks must finish.
 const PATIENCE: Duration = Duration::from_secs(1_200);
-/// Between two kills, in milliseconds.
-const PAUSE_MS: (u64, u64) = (100, 700);
-/// What each task does: it is seen while it runs, and finds all of its volumes.
+const KILL_INTERVAL_MS_MIN: u64 = 100;
+const KILL_INTERVAL_MS_MAX: u64 = 700;
+/// The command of each task. It lists its process id in `$RANKS` while it runs, and uses all of its
+/// volumes.
 const SCRIPT: &str = r#"
 set -e
 cd "$YARD_JOB_MOUNT_ROOT"
@@ -30,7 +39,7 @@ sleep 0.3
 [ "$(cat "share/$YARD_TASK_INDEX")" = "$YARD_TASK_INDEX" ]
 "#;
 
-/// What a node has of volumes, in memory and on disk.
+/// The node `n1`, with the directories in which jobs and volumes can leave files behind.
 struct Node<'a> {
     cluster: &'a Cluster,
     directory: PathBuf,
@@ -40,45 +49,50 @@ struct Node<'a> {
 impl Node<'_> {
     fn new(cluster: &Cluster) -> Node<'_> {
         let directory = cluster.dev("n1");
-        // Where all volumes of this agent are.
+        // The parent directory holds all volumes of this agent.
         let volumes = Paths::new(&directory).volumes();
-        let volumes = volumes.parent().expect("it has one").to_path_buf();
+        let volumes = volumes.parent().expect("the path has a parent").to_path_buf();
         Node { cluster, directory, volumes }
     }
 
-    /// Everything that is there for a job and must not stay.
+    /// Lists the mounts, volume client processes and files that must be gone once all jobs have
+    /// ended.
     fn left(&self) -> Vec<String> {
-        let own = [&self.directory, &self.volumes].map(|at| at.display().to_string());
-        let table = fs::read_to_string("/proc/self/mountinfo").expect("mounts can be read");
-        let of_node = |line: &&str| own.iter().any(|at| line.contains(at.as_str()));
-        let mut left: Vec<String> = table.lines().filter(of_node).map(String::from).collect();
+        let node_paths = [&self.directory, &self.volumes].map(|path| path.display().to_string());
+        let mount_table = fs::read_to_string("/proc/self/mountinfo").expect("mounts can be read");
+        let is_node_mount =
+            |line: &&str| node_paths.iter().any(|path| line.contains(path.as_str()));
+        let mut leftovers: Vec<String> =
+            mount_table.lines().filter(is_node_mount).map(String::from).collect();
         let clients = started_with(&self.volumes).into_iter();
-        left.extend(clients.map(|client| format!("{}: {}", client.pid, client.words())));
-        left.extend(self.volumes.exists().then(|| self.volumes.display().to_string()));
-        for part in ["shims", "jobs", "trash"] {
-            let entries = fs::read_dir(self.directory.join(part)).into_iter().flatten().flatten();
+        leftovers.extend(clients.map(|client| format!("{}: {}", client.pid, client.words())));
+        leftovers.extend(self.volumes.exists().then(|| self.volumes.display().to_string()));
+        for subdirectory in ["shims", "jobs", "trash"] {
+            let entries =
+                fs::read_dir(self.directory.join(subdirectory)).into_iter().flatten().flatten();
             let entries = entries.filter(|entry| !is_mark(&entry.path()));
-            left.extend(entries.map(|entry| entry.path().display().to_string()));
+            leftovers.extend(entries.map(|entry| entry.path().display().to_string()));
         }
-        left
+        leftovers
     }
 
-    /// Waits until nothing is left.
+    /// Waits until there are no leftovers.
     fn await_clean(&self) {
-        let end = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while !self.left().is_empty() {
-            assert!(Instant::now() < end, "this is left: {:#?}", self.left());
+            assert!(Instant::now() < deadline, "leftovers: {:#?}", self.left());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// Kills something that a job needs. Returns what it was.
-    fn kill(&self, what: u64, ranks: &Path, chance: &mut Chance) -> &'static str {
-        let entries = fs::read_dir(ranks).into_iter().flatten().flatten();
+    /// Kills a process that a job needs, and returns its description. The random `victim_choice`
+    /// selects the kind of process.
+    fn kill(&self, victim_choice: u64, pid_directory: &Path, rng: &mut Chance) -> &'static str {
+        let entries = fs::read_dir(pid_directory).into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         let ranks: Vec<Process> = pids.filter_map(Process::find).collect();
-        let rank = chance.of(&ranks);
-        match what {
+        let rank = rng.of(&ranks);
+        match victim_choice {
             0 => {
                 self.cluster.kill("n1");
                 self.cluster.start_again();
@@ -90,7 +104,7 @@ impl Node<'_> {
             }
             3 => {
                 let clients = started_with(&self.volumes);
-                chance.of(&clients).into_iter().for_each(Process::kill);
+                rng.of(&clients).into_iter().for_each(Process::kill);
                 "the client of a volume"
             }
             _ => {
@@ -101,69 +115,73 @@ impl Node<'_> {
     }
 }
 
-/// Whether it is a file that stays beside what is being removed.
+/// Whether `path` is a hidden marker file, which the agent keeps next to the entries that it
+/// removes.
 fn is_mark(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
 #[test]
 fn nothing_is_left_of_volumes_whatever_is_killed_as_root() {
-    let (tasks, kills) = match std::env::var_os("YARD_ALL_MOMENTS") {
-        Some(_) => MANY,
-        None => FEW,
-    };
+    let is_large = std::env::var_os("YARD_ALL_MOMENTS").is_some();
+    let Workload { tasks, kills } = if is_large { LARGE_WORKLOAD } else { DEFAULT_WORKLOAD };
     let seed = std::env::var("YARD_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
-    let mut chance = Chance::new(seed, "kills of volumes");
+    let mut rng = Chance::new(seed, "kills of volumes");
     let cluster = Cluster::start(1);
     let node = Node::new(&cluster);
     let server = SshServer::start(&cluster);
-    let [share, sets, ranks] = ["share", "sets", "ranks"].map(|name| cluster.home.path(name));
-    [&share, &sets, &ranks].into_iter().for_each(|at| fs::create_dir(at).expect("one's own"));
-    fs::write(sets.join("one"), "1").expect("one's own");
+    let [share, datasets, pid_directory] =
+        ["share", "sets", "ranks"].map(|name| cluster.home.path(name));
+    [&share, &datasets, &pid_directory]
+        .into_iter()
+        .for_each(|path| fs::create_dir(path).expect("the path is writable"));
+    fs::write(datasets.join("one"), "1").expect("the path is writable");
     server.volume(&cluster, "share", &share, &[]);
-    server.volume(&cluster, "sets", &sets, &["--read-only"]);
-    let local = sets.display().to_string();
-    cluster.yard(&["mount", "create", "local", "local", &local]).ok();
+    server.volume(&cluster, "sets", &datasets, &["--read-only"]);
+    let local_source = datasets.display().to_string();
+    cluster.yard(&["mount", "create", "local", "local", &local_source]).ok();
     cluster.yard(&["mount", "create", "fast", "tmpfs", "-O", "size=1MiB"]).ok();
     cluster.yard(&["mount", "create", "memory", "tmpfs"]).ok();
     let mounts = ["share", "sets", "local", "fast", "memory"];
     let mounts = mounts.map(|name| format!("{{name: {name}, path: {name}}}")).join(", ");
     let script: String = SCRIPT.lines().map(|line| format!("  {line}\n")).collect();
-    let text = format!(
+    let job_yaml = format!(
         "mounts: [{mounts}]\nenv: {{RANKS: '{}'}}\nretry: {{infra: 500, user: 500, backoff: \
          100ms..200ms}}\ncommand: |\n{script}",
-        ranks.display()
+        pid_directory.display()
     );
-    fs::write(cluster.home.work().join("job.yaml"), text).expect("one's own");
+    fs::write(cluster.home.work().join("job.yaml"), job_yaml).expect("the path is writable");
     let job = cluster.submit(&["--array", &format!("0-{}", tasks - 1), "job.yaml"]);
-    let mut waits = cluster.yard(&["wait", &job.to_string()]).spawn();
-    let end = Instant::now() + PATIENCE;
-    let mut killed = 0;
+    let mut wait_command = cluster.yard(&["wait", &job.to_string()]).spawn();
+    let deadline = Instant::now() + PATIENCE;
+    let mut kill_count = 0;
     let code = loop {
-        if let Some(code) = waits.has_ended() {
+        if let Some(code) = wait_command.has_ended() {
             break code;
         }
-        assert!(Instant::now() < end, "{}", cluster.yard(&["why", &job.to_string()]).run());
-        if killed < kills {
-            let what = node.kill(chance.within(0, 8), &ranks, &mut chance);
-            println!("killed: {what}");
-            killed += 1;
+        assert!(Instant::now() < deadline, "{}", cluster.yard(&["why", &job.to_string()]).run());
+        if kill_count < kills {
+            let victim = node.kill(rng.within(0, 8), &pid_directory, &mut rng);
+            println!("killed: {victim}");
+            kill_count += 1;
         }
-        std::thread::sleep(Duration::from_millis(chance.within(PAUSE_MS.0, PAUSE_MS.1)));
+        std::thread::sleep(Duration::from_millis(
+            rng.within(KILL_INTERVAL_MS_MIN, KILL_INTERVAL_MS_MAX),
+        ));
     };
     assert_eq!(code, 0, "{}", cluster.yard(&["why", &job.to_string()]).run());
-    let written = fs::read_dir(&share).expect("one's own").count();
-    assert_eq!(written, tasks as usize);
+    let written_file_count = fs::read_dir(&share).expect("the path is writable").count();
+    assert_eq!(written_file_count, tasks as usize);
     node.await_clean();
 }
 
-/// Submits a job that has the volume `share`, and is in its directory.
+/// Submits a job that mounts the volume `share`, and runs `command` in it.
 fn with_share(cluster: &Cluster, command: &str, flags: &[&str]) -> u64 {
-    let text = format!(
+    let job_yaml = format!(
         "mounts: [{{name: share, path: share}}]\nstop: {{grace: 1s}}\n\
          command: 'cd $YARD_JOB_MOUNT_ROOT/share; {command}'"
     );
-    fs::write(cluster.home.work().join("job.yaml"), text).expect("one's own");
+    fs::write(cluster.home.work().join("job.yaml"), job_yaml).expect("the path is writable");
     cluster.submit(&[&["job.yaml"], flags].concat())
 }
 
@@ -173,45 +191,48 @@ fn a_server_that_hangs_is_told_and_holds_up_nobody_else_as_root() {
     let node = Node::new(&cluster);
     let server = SshServer::start(&cluster);
     let share = cluster.home.path("share");
-    fs::create_dir(&share).expect("one's own");
+    fs::create_dir(&share).expect("the path is writable");
     server.volume(&cluster, "share", &share, &[]);
-    let hangs = with_share(&cluster, "touch began; while ls >/dev/null; do sleep 0.05; done", &[]);
-    let neighbour = Gate::new(&cluster, "neighbour");
-    let other = neighbour.submit(&cluster, &[]);
-    await_true("it uses the share", || share.join("began").exists());
-    let rank = neighbour.only_process(0);
+    let hanging_job =
+        with_share(&cluster, "touch began; while ls >/dev/null; do sleep 0.05; done", &[]);
+    let neighbor_gate = Gate::new(&cluster, "neighbour");
+    let neighbor_job = neighbor_gate.submit(&cluster, &[]);
+    await_true("the job uses the share", || share.join("began").exists());
+    let rank = neighbor_gate.only_process(0);
     server.freeze();
-    let mut silent_ms = 0;
-    let shown = await_some("the node says that it does not answer", || {
-        let shown = cluster.json(&["node", "show", "n1"]);
-        silent_ms = silent_ms.max(shown["silent_ms"].as_u64().unwrap_or(u64::MAX));
-        (shown["facts"]["mounts"][0]["problem"] == "does not answer").then_some(shown)
+    let mut heartbeat_age_ms_max = 0;
+    let node_details = await_some("the node reports the unresponsive server", || {
+        let node_details = cluster.json(&["node", "show", "n1"]);
+        heartbeat_age_ms_max =
+            heartbeat_age_ms_max.max(node_details["silent_ms"].as_u64().unwrap_or(u64::MAX));
+        (node_details["facts"]["mounts"][0]["problem"] == "does not answer").then_some(node_details)
     });
-    // Its lease is of 3 seconds, and was never late meanwhile.
+    // The hung mount never delayed a heartbeat by as much as the lease of 3 seconds.
     assert!(
-        silent_ms < yard_common::limits::LEASE_MS && shown["state"] == "Up",
-        "silent for {silent_ms} ms: {shown}"
+        heartbeat_age_ms_max < yard_common::limits::LEASE_MS && node_details["state"] == "Up",
+        "silent for {heartbeat_age_ms_max} ms: {node_details}"
     );
-    println!("the node was silent for {silent_ms} ms at most");
+    println!("the node was silent for {heartbeat_age_ms_max} ms at most");
     let source = format!("root@127.0.0.1:{}", share.display());
-    let why = cluster.yard(&["why", &hangs.to_string()]).ok().out;
+    let why = cluster.yard(&["why", &hanging_job.to_string()]).ok().out;
     assert!(why.contains(&format!("share: {source} does not answer on n1, for ")), "{why}");
-    // What needs it waits once that has lasted for a while, and the rest does not.
-    let waits = with_share(&cluster, "rm began", &["--hold"]);
-    await_true("it is known why the next one waits", || {
-        let why = cluster.yard(&["why", &waits.to_string()]).ok().out;
+    // Once the hang has lasted for a while, new jobs that need the volume wait. Other jobs still
+    // run.
+    let waiting_job = with_share(&cluster, "rm began", &["--hold"]);
+    await_true("`yard why` names the unresponsive server", || {
+        let why = cluster.yard(&["why", &waiting_job.to_string()]).ok().out;
         why.contains(&format!("on n1, {source} does not answer"))
     });
-    cluster.yard(&["release", &waits.to_string()]).ok();
+    cluster.yard(&["release", &waiting_job.to_string()]).ok();
     assert_eq!(cluster.wait(cluster.submit(&["--", "true"])), 0);
-    cluster.yard(&["cancel", &hangs.to_string()]).ok();
-    assert_eq!(cluster.wait(hangs), 125);
-    assert_eq!(cluster.job(waits)["state"], "Queued");
+    cluster.yard(&["cancel", &hanging_job.to_string()]).ok();
+    assert_eq!(cluster.wait(hanging_job), exit_code::NO_STATUS);
+    assert_eq!(cluster.job(waiting_job)["state"], "Queued");
     server.thaw();
-    assert_eq!(cluster.wait(waits), 0);
+    assert_eq!(cluster.wait(waiting_job), 0);
     assert!(rank.lives() && !share.join("began").exists());
-    neighbour.open(0);
-    assert_eq!(cluster.wait(other), 0);
+    neighbor_gate.open(0);
+    assert_eq!(cluster.wait(neighbor_job), 0);
     node.await_clean();
 }
 
@@ -220,43 +241,49 @@ fn each_job_of_a_pool_finds_its_volumes_as_root() {
     let cluster = Cluster::start(1);
     let node = Node::new(&cluster);
     let server = SshServer::start(&cluster);
-    let [tools, own, place] = ["tools", "own", "place"].map(|name| cluster.home.path(name));
-    for at in [&tools, &own, &place] {
-        fs::create_dir(at).expect("one's own");
-        fs::write(at.join("name"), format!("{}\n", at.display())).expect("one's own");
+    let [tools, job_volume, mount_point] =
+        ["tools", "own", "place"].map(|name| cluster.home.path(name));
+    for directory in [&tools, &job_volume, &mount_point] {
+        fs::create_dir(directory).expect("the path is writable");
+        fs::write(directory.join("name"), format!("{}\n", directory.display()))
+            .expect("the path is writable");
     }
     cluster.yard(&["workspace", "create", "team"]).ok();
     server.give_key(&cluster, "team");
     server.volume(&cluster, "tools", &tools, &["--workspace", "team", "--read-only"]);
-    let place = place.display().to_string();
-    cluster.yard(&["pool", "set", "default", "--mount", &format!("team/tools:{place}")]).ok();
-    let name = format!("{place}/name");
-    let read = |flags: &[&str]| {
-        let words = [&["run"][..], flags, &["--", "cat", &name]].concat();
-        cluster.yard(&words).ok().out
+    let mount_point = mount_point.display().to_string();
+    cluster.yard(&["pool", "set", "default", "--mount", &format!("team/tools:{mount_point}")]).ok();
+    let name_file = format!("{mount_point}/name");
+    let read_name_file = |flags: &[&str]| {
+        let args = [&["run"][..], flags, &["--", "cat", &name_file]].concat();
+        cluster.yard(&args).ok().out
     };
-    assert_eq!(read(&[]), format!("{}\n", tools.display()));
-    cluster.yard(&["mount", "create", "own", "local", &own.display().to_string()]).ok();
-    let mounts = format!("mounts=[{{name: own, path: '{place}'}}]");
-    assert_eq!(read(&["--set", &mounts]), format!("{}\n", own.display()));
-    // Without its client it is of no use to whoever has it; the next job mounts it anew.
-    let neighbour = Gate::new(&cluster, "neighbour");
-    let other = neighbour.submit(&cluster, &[]);
-    neighbour.only_process(0);
+    assert_eq!(read_name_file(&[]), format!("{}\n", tools.display()));
+    cluster.yard(&["mount", "create", "own", "local", &job_volume.display().to_string()]).ok();
+    let mounts = format!("mounts=[{{name: own, path: '{mount_point}'}}]");
+    assert_eq!(read_name_file(&["--set", &mounts]), format!("{}\n", job_volume.display()));
+    // Killing the volume's client process breaks the mount for running jobs. The next job mounts
+    // the volume again.
+    let neighbor_gate = Gate::new(&cluster, "neighbour");
+    let neighbor_job = neighbor_gate.submit(&cluster, &[]);
+    neighbor_gate.only_process(0);
     started_with(&node.volumes).into_iter().for_each(Process::kill);
-    await_true("the node says that its client is gone", || {
-        let shown = cluster.json(&["node", "show", "n1"]);
-        shown["facts"]["mounts"][0]["problem"] == "has lost its client"
+    await_true("the node reports the lost client", || {
+        let node_details = cluster.json(&["node", "show", "n1"]);
+        node_details["facts"]["mounts"][0]["problem"] == "has lost its client"
     });
-    assert_eq!(read(&[]), format!("{}\n", tools.display()));
-    neighbour.open(0);
-    assert_eq!(cluster.wait(other), 0);
-    let refused = cluster.yard(&["secret", "rm", "ssh-key", "--workspace", "team"]).run();
-    assert!(refused.code != 0 && refused.err.contains("a volume of pool default"), "{refused}");
-    let refused = cluster.yard(&["mount", "rm", "tools", "--workspace", "team"]).run();
-    assert!(refused.code != 0 && refused.err.contains("pool default mounts it"), "{refused}");
+    assert_eq!(read_name_file(&[]), format!("{}\n", tools.display()));
+    neighbor_gate.open(0);
+    assert_eq!(cluster.wait(neighbor_job), 0);
+    let rejection = cluster.yard(&["secret", "rm", "ssh-key", "--workspace", "team"]).run();
+    assert!(
+        rejection.code != 0 && rejection.err.contains("a volume of pool default"),
+        "{rejection}"
+    );
+    let rejection = cluster.yard(&["mount", "rm", "tools", "--workspace", "team"]).run();
+    assert!(rejection.code != 0 && rejection.err.contains("pool default mounts it"), "{rejection}");
     cluster.yard(&["pool", "set", "default", "--mount="]).ok();
     cluster.yard(&["mount", "rm", "tools", "--workspace", "team"]).ok();
-    assert_eq!(read(&[]), format!("{place}\n"));
+    assert_eq!(read_name_file(&[]), format!("{mount_point}\n"));
     node.await_clean();
 }

@@ -1,4 +1,4 @@
-//! MPI over the nodes of one machine, with a real `mpirun`.
+//! MPI with a real `mpirun`, across nodes that share one machine.
 
 use crate::world::Cluster;
 use std::fs;
@@ -12,12 +12,13 @@ fn one_mpirun_starts_all_ranks_on_all_nodes() {
         "mpirun is missing, and this test runs it: apt-get install openmpi-bin"
     );
     let cluster = Cluster::start(2);
-    let text = "nodes: 2\nranks_per_node: 2\nresources: {cpus: 0.5, memory: 256MiB}\nlaunch: mpi\n\
-                command: echo mpi $OMPI_COMM_WORLD_RANK of $OMPI_COMM_WORLD_SIZE is $YARD_RANK on \
-                $YARD_NODE_NAME\n";
-    fs::write(cluster.home.work().join("mpi.yaml"), text).expect("a file can be written");
-    let ran = cluster.yard(&["run", "mpi.yaml"]).ok();
-    let mut lines: Vec<&str> = ran.out.lines().collect();
+    let job_yaml = "nodes: 2\nranks_per_node: 2\nresources: {cpus: 0.5, memory: 256MiB}\n\
+                    launch: mpi\n\
+                    command: echo mpi $OMPI_COMM_WORLD_RANK of $OMPI_COMM_WORLD_SIZE \
+                    is $YARD_RANK on $YARD_NODE_NAME\n";
+    fs::write(cluster.home.work().join("mpi.yaml"), job_yaml).expect("a file can be written");
+    let result = cluster.yard(&["run", "mpi.yaml"]).ok();
+    let mut lines: Vec<&str> = result.out.lines().collect();
     lines.sort_unstable();
     assert_eq!(
         lines,
@@ -27,13 +28,14 @@ fn one_mpirun_starts_all_ranks_on_all_nodes() {
             "[r2] mpi 2 of 4 is 2 on n2",
             "[r3] mpi 3 of 4 is 3 on n2",
         ],
-        "{ran}"
+        "{result}"
     );
 
-    // A rank on the other node that fails.
-    let failing =
-        text.replace("echo", "test $OMPI_COMM_WORLD_RANK = 3 && exit 11; sleep 100; echo");
-    fs::write(cluster.home.work().join("bad.yaml"), failing).expect("a file can be written");
-    let ran = cluster.yard(&["run", "bad.yaml"]).exits(11);
-    ran.says(&["Failed (Exited(11))"]);
+    // If a rank on the second node fails, the job fails with that rank's exit code.
+    let failing_job_yaml =
+        job_yaml.replace("echo", "test $OMPI_COMM_WORLD_RANK = 3 && exit 11; sleep 100; echo");
+    fs::write(cluster.home.work().join("bad.yaml"), failing_job_yaml)
+        .expect("a file can be written");
+    let result = cluster.yard(&["run", "bad.yaml"]).exits(11);
+    result.says(&["Failed (Exited(11))"]);
 }

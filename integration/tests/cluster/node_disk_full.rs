@@ -1,5 +1,5 @@
-//! A node whose disk is full, of bytes or of inodes: what runs there goes on to its own end, and
-//! what is new runs elsewhere.
+//! A node whose disk runs out of bytes or inodes. Its running jobs finish normally, and new jobs
+//! run on another node.
 
 use crate::world::gate::Gate;
 use crate::world::guard::Guard;
@@ -10,40 +10,40 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// The node that has the small disk; the other one is `n1`.
+/// The name of the node with the small disk. The other node is `n1`.
 const NODE: &str = "small";
-/// Jobs that run there all the time.
+/// The number of jobs that run on the small node throughout the test.
 const RUNNING: usize = 10;
 
-/// What there is none of.
+/// The resource that the disk runs out of.
 #[derive(Clone, Copy, Debug)]
 enum Lack {
     Bytes,
     Inodes,
 }
 
-/// When the disk is filled, and what happens then.
+/// The event that coincides with the full disk.
 #[derive(Clone, Copy, Debug)]
 enum Moment {
-    /// As a job comes, before it has a process.
+    /// The disk fills while a new job is being prepared, before it has a process.
     Prepares,
-    /// Beside one that then ends by itself.
+    /// A running job exits normally.
     Ends,
-    /// One is cancelled then.
+    /// A running job is cancelled.
     Cancelled,
-    /// The time limit of one is over then.
+    /// A running job reaches its time limit.
     TimedOut,
-    /// The agent is killed then, and starts again.
+    /// The agent is killed, and restarts.
     AgentKilled,
-    /// While there is no agent.
+    /// The disk fills while the agent is down.
     AgentAway,
-    /// The agent leaves then in order, and comes back.
+    /// The agent shuts down gracefully, and restarts.
     AgentLeaves,
-    /// The coordinator is killed then, and starts again.
+    /// The coordinator is killed, and restarts.
     CoordinatorKilled,
-    /// Twice in a row, with room for a moment.
+    /// The disk is freed briefly, and fills again.
     Twice,
-    /// Just as there is room again, something new comes.
+    /// A new job is submitted immediately after the disk is freed.
     Again,
 }
 
@@ -60,16 +60,17 @@ const MOMENTS: [Moment; 10] = [
     Moment::Again,
 ];
 
-/// A cluster of two nodes, one of which has a small disk of its own.
+/// A cluster of two nodes, one of which has its own small disk.
 struct Small {
     cluster: Cluster,
     agent: Option<Running>,
     _guard: Guard,
 }
 
-fn run(words: &[&str]) -> bool {
-    let ran = Command::new(words[0]).args(&words[1..]).output();
-    ran.is_ok_and(|ran| ran.status.success())
+/// Runs a command, and returns whether it succeeded.
+fn run(args: &[&str]) -> bool {
+    let output = Command::new(args[0]).args(&args[1..]).output();
+    output.is_ok_and(|output| output.status.success())
 }
 
 impl Small {
@@ -78,33 +79,35 @@ impl Small {
         let disks = cluster.home.path("disks");
         private_folder(&disks.join(NODE));
         let guard = Guard::of_mounts(disks.as_os_str());
-        let small = Small { cluster, agent: None, _guard: guard };
-        small.mount();
-        let address = small.cluster.port.address();
-        let text = format!(
+        let fixture = Small { cluster, agent: None, _guard: guard };
+        fixture.mount();
+        let address = fixture.cluster.port.address();
+        let config = format!(
             "directory = {:?}\naddress = \"127.0.0.1\"\ncgroup = \"none\"\ngpus = false\n\
              jobs_as_agent = true\nlisten = \"none\"\n",
-            small.disk().join("agent")
+            fixture.disk().join("agent")
         );
-        fs::write(small.settings(), text).expect("a file can be written");
-        let token = small.cluster.yard(&["node", "invite"]).ok().out;
-        let settings = small.settings().display().to_string();
-        let join = ["agent", "join", &address, "-", "--name", NODE, "--config", &settings];
-        small.cluster.yard(&join).input(&token).ok();
-        small
+        fs::write(fixture.settings(), config).expect("a file can be written");
+        let token = fixture.cluster.yard(&["node", "invite"]).ok().out;
+        let config_file = fixture.settings().display().to_string();
+        let join = ["agent", "join", &address, "-", "--name", NODE, "--config", &config_file];
+        fixture.cluster.yard(&join).input(&token).ok();
+        fixture
     }
 
-    /// An ext4 of which nothing is reserved for root.
+    /// Creates and mounts the small disk: an ext4 file system without blocks reserved for root.
     fn mount(&self) {
         let image = self.cluster.home.path("image");
         let disk = self.disk();
         let image = image.display().to_string();
         let disk = disk.display().to_string();
-        File::create(&image).and_then(|file| file.set_len(64 << 20)).expect("an image");
-        let made = run(&["mkfs.ext4", "-q", "-m", "0", "-N", "2000", &image]);
-        assert!(made, "this test needs mkfs.ext4: apt-get install e2fsprogs");
-        let mounted = run(&["mount", "-o", "loop", &image, &disk]);
-        assert!(mounted, "this test needs a loop device: modprobe loop");
+        File::create(&image)
+            .and_then(|file| file.set_len(64 << 20))
+            .expect("the image file can be created");
+        let is_formatted = run(&["mkfs.ext4", "-q", "-m", "0", "-N", "2000", &image]);
+        assert!(is_formatted, "this test needs mkfs.ext4: apt-get install e2fsprogs");
+        let is_mounted = run(&["mount", "-o", "loop", &image, &disk]);
+        assert!(is_mounted, "this test needs a loop device: modprobe loop");
     }
 
     fn disk(&self) -> PathBuf {
@@ -116,60 +119,68 @@ impl Small {
     }
 
     fn start_agent(&mut self) {
-        let settings = self.settings().display().to_string();
-        let words = ["agent", "run", "--config", &settings];
-        self.agent = Some(self.cluster.yard(&words).spawn());
+        let config_file = self.settings().display().to_string();
+        let args = ["agent", "run", "--config", &config_file];
+        self.agent = Some(self.cluster.yard(&args).spawn());
         await_true("the node is up", || {
             let node = self.cluster.json(&["node", "show", NODE]);
-            node["state"] == "Up" && node["silent_ms"].as_u64().is_some_and(|ms| ms < 2_000)
+            node["state"] == "Up"
+                && node["silent_ms"]
+                    .as_u64()
+                    .is_some_and(|heartbeat_age_ms| heartbeat_age_ms < 2_000)
         });
     }
 
-    /// Stops the agent as a service manager does, or kills it.
-    fn stop_agent(&mut self, in_order: bool) {
+    /// Stops the agent with SIGTERM, as a service manager does, and asserts that it exits cleanly.
+    fn terminate_agent(&mut self) {
         let Some(agent) = self.agent.take() else { return };
-        if in_order {
-            assert!(run(&["kill", &agent.id().to_string()]));
-            let ended = agent.end();
-            assert_eq!(ended.code, 0, "{ended}");
-        }
+        assert!(run(&["kill", &agent.id().to_string()]));
+        let result = agent.end();
+        assert_eq!(result.code, 0, "{result}");
     }
 
-    /// Takes all that is left of the disk.
-    fn fill(&self, lack: Lack) {
+    fn kill_agent(&mut self) {
+        // Dropping the handle sends SIGKILL.
+        drop(self.agent.take());
+    }
+
+    /// Uses up the remaining bytes or inodes of the disk.
+    fn fill(&self, shortage: Lack) {
         let filler = self.disk().join("filler");
-        fs::create_dir(&filler).expect("there is room for a folder");
-        if let Lack::Inodes = lack {
-            let mut names = (0..).map(|nth: u32| filler.join(nth.to_string()));
-            while names.next().is_some_and(|name| File::create(name).is_ok()) {}
+        fs::create_dir(&filler).expect("the disk is not yet full");
+        if let Lack::Inodes = shortage {
+            let mut paths = (0..).map(|index: u32| filler.join(index.to_string()));
+            while paths.next().is_some_and(|path| File::create(path).is_ok()) {}
             return;
         }
-        let mut file = File::create(filler.join("zeros")).expect("there is room for a file");
-        for len in [1 << 20, 4_096, 512] {
-            while file.write_all(&vec![0; len]).is_ok() {}
+        let mut file = File::create(filler.join("zeros")).expect("the disk is not yet full");
+        for chunk_bytes in [1 << 20, 4_096, 512] {
+            while file.write_all(&vec![0; chunk_bytes]).is_ok() {}
         }
     }
 
     fn free(&self) {
-        fs::remove_dir_all(self.disk().join("filler")).expect("it can be removed");
+        fs::remove_dir_all(self.disk().join("filler")).expect("the filler can be removed");
     }
 
     /// Submits a job that only the small node may run.
     fn submit_there(&self, flags: &[&str], gate: &Gate) -> u64 {
-        let only = format!("place.only_nodes=[{NODE}]");
-        gate.submit(&self.cluster, &[&["--set", &only], flags].concat())
+        let placement = format!("place.only_nodes=[{NODE}]");
+        gate.submit(&self.cluster, &[&["--set", &placement], flags].concat())
     }
 
-    /// Submits a job as only the small node is in use; it may then run where it likes.
+    /// Submits a job while `n1` is drained, so that the small node is tried first. Afterwards the
+    /// job may run on either node.
     fn submit_new(&self) -> u64 {
         self.cluster.yard(&["node", "drain", "n1"]).ok();
-        let new = self.cluster.submit(&["--set", "retry.backoff=1s..1s", "--", "true"]);
-        // Placed there, unless the node has said that it takes nothing.
-        await_true("it is placed, or waits", || {
-            end_of(&self.cluster, new).1 > 0 || self.is_short()
+        let job = self.cluster.submit(&["--set", "retry.backoff=1s..1s", "--", "true"]);
+        // The job is placed on the small node, unless that node has reported `DiskPressure`.
+        await_true("the job is placed, or the node reports DiskPressure", || {
+            let (_, attempt_count) = end_of(&self.cluster, job);
+            attempt_count > 0 || self.is_short()
         });
         self.cluster.yard(&["node", "undrain", "n1"]).ok();
-        new
+        job
     }
 
     fn is_short(&self) -> bool {
@@ -180,38 +191,44 @@ impl Small {
 
 impl Drop for Small {
     fn drop(&mut self) {
-        drop(self.agent.take());
+        self.kill_agent();
         run(&["umount", "-l", &self.disk().display().to_string()]);
     }
 }
 
-/// The last cause of a job's end, and how many attempts it had.
+/// Returns the exit cause of a job's last attempt, or an empty string, and the number of attempts.
 fn end_of(cluster: &Cluster, job: u64) -> (String, usize) {
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
     let items = attempts["items"].as_array().cloned().unwrap_or_default();
-    let kind = items.first().map(|last| last["cause"]["kind"].as_str().unwrap_or("").to_string());
+    let kind = items
+        .first()
+        .map(|last_attempt| last_attempt["cause"]["kind"].as_str().unwrap_or("").to_string());
     (kind.unwrap_or_default(), items.len())
 }
 
 impl Small {
-    /// One moment. All that happens in it must come out as if there were room.
-    fn live(&mut self, nth: usize, moment: Moment, lack: Lack) {
-        let what = format!("{nth}: {moment:?}, no {lack:?}");
-        let gate = Gate::new(&self.cluster, &format!("moment-{nth}"));
+    /// Runs one scenario, and asserts that all jobs end as they would with free disk space.
+    fn live(&mut self, case_index: usize, scenario: Moment, shortage: Lack) {
+        let case = format!("{case_index}: {scenario:?}, no {shortage:?}");
+        let gate = Gate::new(&self.cluster, &format!("moment-{case_index}"));
         let flags: &[&str] =
-            if let Moment::TimedOut = moment { &["--time-limit", "4s"] } else { &[] };
-        let beside = self.submit_there(flags, &gate);
+            if let Moment::TimedOut = scenario { &["--time-limit", "4s"] } else { &[] };
+        let running_job = self.submit_there(flags, &gate);
         gate.starts(0, 1);
-        let mut new = Vec::new();
-        match moment {
-            Moment::AgentAway => self.stop_agent(false),
-            Moment::Prepares => new.push(self.submit_new()),
+        let mut new_jobs = Vec::new();
+        match scenario {
+            Moment::AgentAway => self.kill_agent(),
+            Moment::Prepares => new_jobs.push(self.submit_new()),
             _ => {}
         }
-        self.fill(lack);
-        match moment {
-            Moment::AgentKilled | Moment::AgentLeaves => {
-                self.stop_agent(matches!(moment, Moment::AgentLeaves));
+        self.fill(shortage);
+        match scenario {
+            Moment::AgentKilled => {
+                self.kill_agent();
+                self.start_agent();
+            }
+            Moment::AgentLeaves => {
+                self.terminate_agent();
                 self.start_agent();
             }
             Moment::AgentAway => self.start_agent(),
@@ -221,7 +238,7 @@ impl Small {
             }
             Moment::Twice => {
                 self.free();
-                self.fill(lack);
+                self.fill(shortage);
             }
             Moment::Prepares
             | Moment::Ends
@@ -229,10 +246,10 @@ impl Small {
             | Moment::TimedOut
             | Moment::Again => {}
         }
-        new.push(self.submit_new());
-        let expected = match moment {
+        new_jobs.push(self.submit_new());
+        let expected_cause = match scenario {
             Moment::Cancelled => {
-                self.cluster.yard(&["cancel", &beside.to_string()]).ok();
+                self.cluster.yard(&["cancel", &running_job.to_string()]).ok();
                 "Cancelled"
             }
             Moment::TimedOut => "TimedOut",
@@ -241,48 +258,53 @@ impl Small {
                 "Exited"
             }
         };
-        self.cluster.wait(beside);
-        assert_eq!(end_of(&self.cluster, beside), (expected.to_string(), 1), "{what}");
-        await_true(&format!("the node says so ({what})"), || self.is_short());
-        for job in &new {
-            assert_eq!(self.cluster.wait(*job), 0, "{what}");
+        self.cluster.wait(running_job);
+        assert_eq!(end_of(&self.cluster, running_job), (expected_cause.to_string(), 1), "{case}");
+        await_true(&format!("the node reports DiskPressure ({case})"), || self.is_short());
+        for job in &new_jobs {
+            assert_eq!(self.cluster.wait(*job), 0, "{case}");
         }
         self.free();
-        if let Moment::Again = moment {
-            assert_eq!(self.cluster.wait(self.submit_new()), 0, "{what}");
+        if let Moment::Again = scenario {
+            assert_eq!(self.cluster.wait(self.submit_new()), 0, "{case}");
         }
-        await_true(&format!("there is room again ({what})"), || !self.is_short());
-        // What failed there may have taken it out of use.
+        await_true(&format!("DiskPressure is cleared ({case})"), || !self.is_short());
+        // Failed attempts on the small node may have cordoned it.
         self.cluster.yard(&["node", "undrain", NODE]).run();
     }
 }
 
-/// `YARD_ALL_MOMENTS=1`: all of them, by bytes and by inodes.
+/// Runs every seventh combination of scenario and shortage, or all with `YARD_ALL_MOMENTS=1`.
 #[test]
 fn whenever_a_disk_is_full_nothing_is_lost_as_root() {
     need_root();
-    let mut small = Small::start();
-    small.start_agent();
-    let long = Gate::new(&small.cluster, "long");
-    let jobs: Vec<u64> = (0..RUNNING).map(|_| small.submit_there(&[], &long)).collect();
-    let pids = long.starts(0, RUNNING);
-    let lacks = [Lack::Bytes, Lack::Inodes];
-    let all = MOMENTS.iter().flat_map(|moment| lacks.map(|lack| (*moment, lack)));
+    let mut fixture = Small::start();
+    fixture.start_agent();
+    let long_gate = Gate::new(&fixture.cluster, "long");
+    let jobs: Vec<u64> = (0..RUNNING).map(|_| fixture.submit_there(&[], &long_gate)).collect();
+    let pids = long_gate.starts(0, RUNNING);
+    let shortages = [Lack::Bytes, Lack::Inodes];
+    let cases = MOMENTS.iter().flat_map(|scenario| shortages.map(|shortage| (*scenario, shortage)));
     let step = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 1 } else { 7 };
-    for (nth, (moment, lack)) in all.enumerate().step_by(step) {
-        small.live(nth, moment, lack);
+    for (case_index, (scenario, shortage)) in cases.enumerate().step_by(step) {
+        fixture.live(case_index, scenario, shortage);
         for job in &jobs {
-            assert_eq!(small.cluster.job(*job)["state"], "Running", "{nth}: {moment:?} {lack:?}");
+            assert_eq!(
+                fixture.cluster.job(*job)["state"],
+                "Running",
+                "{case_index}: {scenario:?} {shortage:?}"
+            );
         }
     }
-    assert_eq!(long.starts(0, RUNNING), pids, "none was started again");
-    long.open(7);
+    assert_eq!(long_gate.starts(0, RUNNING), pids, "no job was restarted");
+    long_gate.open(7);
     for job in jobs {
-        small.cluster.wait(job);
-        assert_eq!(end_of(&small.cluster, job), ("Exited".into(), 1));
+        fixture.cluster.wait(job);
+        assert_eq!(end_of(&fixture.cluster, job), ("Exited".into(), 1));
     }
-    await_true("nothing is left there", || {
-        fs::read_dir(small.disk().join("agent/shims")).is_ok_and(|mut left| left.next().is_none())
+    await_true("no shim directory remains", || {
+        fs::read_dir(fixture.disk().join("agent/shims"))
+            .is_ok_and(|mut entries| entries.next().is_none())
     });
-    small.stop_agent(true);
+    fixture.terminate_agent();
 }

@@ -1,4 +1,4 @@
-//! Machines on which jobs fail.
+//! Placement of a retry after a job has failed on a node.
 
 use crate::world::Cluster;
 
@@ -6,8 +6,8 @@ use crate::world::Cluster;
 fn what_fails_on_one_machine_is_tried_on_another() {
     let cluster = Cluster::start(2);
     let flags = ["--set", "retry.user=1", "--set", "retry.backoff=1s..1s"];
-    let words = [&flags[..], &["--", "bash", "-c", "exit $((YARD_ATTEMPT == 1))"]].concat();
-    let job = cluster.submit(&words);
+    let args = [&flags[..], &["--", "bash", "-c", "exit $((YARD_ATTEMPT == 1))"]].concat();
+    let job = cluster.submit(&args);
     assert_eq!(cluster.wait(job), 0);
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
     let items = attempts["items"].as_array().expect("attempts").iter();

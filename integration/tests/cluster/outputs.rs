@@ -9,17 +9,18 @@ use crate::world::{COORDINATOR, Cluster, SMALL, await_true};
 use serde_json::{Value, json};
 use std::fs;
 
-/// `yard VERB` of a small job with these lines of a job file and this script.
-fn job(cluster: &Cluster, verb: &str, fields: &str, script: &str) -> Yard {
-    let file = format!("shell: [/bin/sh, -ec]\ncommand: {}\n{fields}\n", Value::from(script));
-    fs::write(cluster.home.work().join("job.yaml"), file).expect("a file can be written");
-    cluster.yard(&[&[verb, "job.yaml"][..], &SMALL].concat())
+/// Writes a small job file with `fields` and `script`, and builds `yard SUBCOMMAND` for it.
+fn job(cluster: &Cluster, subcommand: &str, fields: &str, script: &str) -> Yard {
+    let job_yaml = format!("shell: [/bin/sh, -ec]\ncommand: {}\n{fields}\n", Value::from(script));
+    fs::write(cluster.home.work().join("job.yaml"), job_yaml).expect("a file can be written");
+    cluster.yard(&[&[subcommand, "job.yaml"][..], &SMALL].concat())
 }
 
-fn cat(cluster: &Cluster, place: &str) -> String {
-    cluster.yard(&["files", "cat", place]).ok().out
+fn cat(cluster: &Cluster, remote_path: &str) -> String {
+    cluster.yard(&["files", "cat", remote_path]).ok().out
 }
 
+/// Returns the number of coordinator copies of the last job's first output.
 fn copies(cluster: &Cluster) -> Value {
     cluster.json(&["show", "last"])["outputs"][0]["copies"].clone()
 }
@@ -27,65 +28,72 @@ fn copies(cluster: &Cluster) -> Value {
 #[test]
 fn paths_below_the_working_directory_are_outputs() {
     let cluster = Cluster::start(1);
-    let work = cluster.home.work();
-    fs::write(work.join("old.bin"), "old").expect("a file can be written");
+    let workdir = cluster.home.work();
+    fs::write(workdir.join("old.bin"), "old").expect("a file can be written");
     let fields = "code: .\noutputs: {model: {path: ./out/}, best: {path: out/best}, \
                   score: {path: a/score.txt}, last: {path: latest}, old: {path: old.bin}, \
                   none: {path: missing}}";
     let script = "test ! -e out; test $YARD_OUTPUT_MODEL = $PWD/out; mkdir -p tmp/best a runs/7; \
                   echo w > tmp/best/w; mv tmp out; echo 9 > a/score.txt; \
                   echo 7 > runs/7/w; ln -s runs/7 latest; exit 3";
-    let ran = job(&cluster, "run", fields, script).exits(3);
-    ran.says(&["output none: empty: the job wrote nothing to missing"]);
-    ran.says(&["outputs.old: files in old.bin are uploaded with the code"]);
-    ran.says(&["output old: on n1: the job did not write to old.bin"]);
-    assert!(!ran.err.contains("output model") && !ran.err.contains("workdir"), "{ran}");
-    let places = ["model/best/w", "best/w", "score/score.txt", "last/w"];
-    let found = places.map(|path| cat(&cluster, &format!("last:{path}")));
-    assert_eq!(found, ["w\n", "w\n", "9\n", "7\n"]);
+    let result = job(&cluster, "run", fields, script).exits(3);
+    result.says(&["output none: empty: the job wrote nothing to missing"]);
+    result.says(&["outputs.old: files in old.bin are uploaded with the code"]);
+    result.says(&["output old: on n1: the job did not write to old.bin"]);
+    assert!(!result.err.contains("output model") && !result.err.contains("workdir"), "{result}");
+    let paths = ["model/best/w", "best/w", "score/score.txt", "last/w"];
+    let contents = paths.map(|path| cat(&cluster, &format!("last:{path}")));
+    assert_eq!(contents, ["w\n", "w\n", "9\n", "7\n"]);
 
-    // Without `code`, the working directory is the user's own, and keeps its files.
+    // Without `code`, the working directory is the user's own, so its files stay in place.
     job(&cluster, "run", "outputs: {model: {path: out}}", "mkdir out; echo w > out/w").ok();
-    assert_eq!((cat(&cluster, "last:model/w"), work.join("out/w").exists()), ("w\n".into(), true));
+    assert_eq!(
+        (cat(&cluster, "last:model/w"), workdir.join("out/w").exists()),
+        ("w\n".into(), true)
+    );
     job(&cluster, "run", "outputs: {model: out}", "true").run().says(&["{path: out}"]);
 
-    let fields = format!("outputs: {{model: {{path: {}}}}}", work.join("old.bin/m").display());
-    let refused = job(&cluster, "run", &fields, "true").run();
-    refused.says(&["PrepareFailed(Setup)", "outputs.model: cannot create", "old.bin/m"]);
+    let fields = format!("outputs: {{model: {{path: {}}}}}", workdir.join("old.bin/m").display());
+    let failure = job(&cluster, "run", &fields, "true").run();
+    failure.says(&["PrepareFailed(Setup)", "outputs.model: cannot create", "old.bin/m"]);
 }
 
 #[test]
 fn undeclared_files_and_empty_outputs_are_reported() {
     let cluster = Cluster::start(1);
     let script = "mkdir out __pycache__; head -c 5242880 /dev/zero > out/w; echo > __pycache__/a";
-    let ran = job(&cluster, "run", "code: .\noutputs: [out]", script).ok();
-    let wrote = "the job wrote 5MiB in out/, which is not an output";
-    let expected = ["empty: the job wrote nothing to $YARD_OUTPUT_OUT", wrote, "get 0:workdir"];
-    ran.says(&expected);
-    let waited = cluster.yard(&["wait", "last"]).ok();
-    waited.says(&expected);
-    assert_eq!(waited.out, "");
-    let shown = cluster.yard(&["show", "last"]).ok();
-    assert!(expected.iter().all(|text| shown.out.contains(text)), "{shown}");
+    let result = job(&cluster, "run", "code: .\noutputs: [out]", script).ok();
+    let undeclared_warning = "the job wrote 5MiB in out/, which is not an output";
+    let expected_warnings =
+        ["empty: the job wrote nothing to $YARD_OUTPUT_OUT", undeclared_warning, "get 0:workdir"];
+    result.says(&expected_warnings);
+    let wait_result = cluster.yard(&["wait", "last"]).ok();
+    wait_result.says(&expected_warnings);
+    assert_eq!(wait_result.out, "");
+    let show_result = cluster.yard(&["show", "last"]).ok();
+    assert!(expected_warnings.iter().all(|text| show_result.out.contains(text)), "{show_result}");
     cluster.yard(&["files", "get", "0:workdir", "../got"]).ok();
-    let size = cluster.home.work().join("../got/out/w").metadata().map(|found| found.len());
+    let size = cluster.home.work().join("../got/out/w").metadata().map(|metadata| metadata.len());
     assert_eq!(size.ok(), Some(5 << 20));
 
-    let clean = job(&cluster, "run", "code: .\nprepare: touch built; sleep 0.05", "touch *.yaml");
-    assert!(!clean.ok().err.contains("warning"));
+    let job_without_new_files =
+        job(&cluster, "run", "code: .\nprepare: touch built; sleep 0.05", "touch *.yaml");
+    assert!(!job_without_new_files.ok().err.contains("warning"));
     assert!(!cluster.dev("n1").join("logs/1/0.1/outputs").exists());
 
     // The files of an attempt that failed are reported after a later one succeeds.
     let fields = "code: .\nretry: {user: 1, backoff: 10ms}";
-    let ran =
+    let result =
         job(&cluster, "run", fields, "[ $YARD_ATTEMPT = 2 ] || { echo x > dump; exit 1; }").ok();
-    ran.says(&["attempt 1 wrote 2B in dump", "yard files get 2:workdir --attempt 1"]);
+    result.says(&["attempt 1 wrote 2B in dump", "yard files get 2:workdir --attempt 1"]);
 
     let flags = SMALL.join(" ");
     let program = crate::world::yard::program();
-    let line = format!("{} run --pty --code . {flags} -- cp job.yaml notes", program.display());
-    let ran = cluster.yard::<&str>(&[]).replaced(&["script", "-qec", &line, "/dev/null"]).ok();
-    assert!(ran.out.contains("in notes, which is not an output"), "{ran}");
+    let command_line =
+        format!("{} run --pty --code . {flags} -- cp job.yaml notes", program.display());
+    let result =
+        cluster.yard::<&str>(&[]).replaced(&["script", "-qec", &command_line, "/dev/null"]).ok();
+    assert!(result.out.contains("in notes, which is not an output"), "{result}");
 }
 
 #[test]
@@ -93,16 +101,17 @@ fn each_task_and_each_node_has_its_own_path_output() {
     let cluster = Cluster::start(2);
     let fields = "code: .\noutputs: {model: {path: w}}\narray: {indices: '3,5,8'}";
     let script = "if [ $YARD_TASK_INDEX = 5 ]; then echo x > v; else echo $YARD_TASK_INDEX > w; fi";
-    let ran = job(&cluster, "run", fields, script).ok();
-    ran.says(&["output model: empty in task 5:", "2B in v", "yard files get '0[5]:workdir'"]);
+    let result = job(&cluster, "run", fields, script).ok();
+    result.says(&["output model: empty in task 5:", "2B in v", "yard files get '0[5]:workdir'"]);
     assert_eq!([cat(&cluster, "0[8]:model/w"), cat(&cluster, "0[5]:workdir/v")], ["8\n", "x\n"]);
 
     let fields = "code: .\noutputs: {model: {path: w}}\nnodes: 2";
-    let ran = job(&cluster, "run", fields, "[ $YARD_NODE_RANK = 0 ] || echo 1 | tee w v").ok();
-    assert!(!ran.err.contains("output model"), "{ran}");
-    let shown = cluster.json(&["show", "last"]);
-    let files = shown["outputs"].as_array().into_iter().flatten().map(|row| &row["files"]);
-    assert_eq!(files.collect::<Vec<_>>(), [0, 1]);
+    let result = job(&cluster, "run", fields, "[ $YARD_NODE_RANK = 0 ] || echo 1 | tee w v").ok();
+    assert!(!result.err.contains("output model"), "{result}");
+    let job_details = cluster.json(&["show", "last"]);
+    let file_counts =
+        job_details["outputs"].as_array().into_iter().flatten().map(|row| &row["files"]);
+    assert_eq!(file_counts.collect::<Vec<_>>(), [0, 1]);
     cluster.yard(&["files", "get", "last:workdir", "../got"]).ok();
     assert!(cluster.home.work().join("../got/v").exists());
 }
@@ -114,8 +123,8 @@ fn files_in_the_working_directory_of_an_image_are_kept_as_root() {
     let image = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
     for code in ["", "code: ."] {
         let fields = format!("{image}\n{code}\noutputs: {{model: {{path: out}}}}");
-        let ran = job(&cluster, "run", &fields, "mkdir out; echo w > out/w; echo l > log").ok();
-        ran.says(&["the job wrote 2B in log, which is not an output"]);
+        let result = job(&cluster, "run", &fields, "mkdir out; echo w > out/w; echo l > log").ok();
+        result.says(&["the job wrote 2B in log, which is not an output"]);
         assert_eq!(cat(&cluster, "last:model/w") + &cat(&cluster, "last:workdir/log"), "w\nl\n");
     }
 }
@@ -125,13 +134,13 @@ fn a_cancelled_job_keeps_an_output_that_is_too_large_to_copy() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "gate");
     let script = format!("truncate -s 300M w; {}", gate.script());
-    let run = job(&cluster, "run", "code: .\noutputs: {model: {path: w}}", &script).spawn();
+    let run_command = job(&cluster, "run", "code: .\noutputs: {model: {path: w}}", &script).spawn();
     gate.starts(0, 1);
     cluster.yard(&["cancel", "last"]).ok();
-    let ran = run.end();
-    ran.says(&["output model is only on node n1 until", "outputs over 256MiB are not copied"]);
-    assert!(!ran.err.contains("cannot be read"), "{ran}");
-    assert!(!ran.err.contains("cannot read"), "{ran}");
+    let result = run_command.end();
+    result.says(&["output model is only on node n1 until", "outputs over 256MiB are not copied"]);
+    assert!(!result.err.contains("cannot be read"), "{result}");
+    assert!(!result.err.contains("cannot read"), "{result}");
 }
 
 #[test]
@@ -143,9 +152,9 @@ fn a_job_that_ends_while_the_coordinator_is_down_gets_its_copy() {
     gate.starts(0, 1);
     cluster.kill(COORDINATOR);
     gate.open(0);
-    let record = cluster.dev("n1").join("logs/0/0.1/.outputs");
-    await_true("the first try has failed", || {
-        fs::read(&record)
+    let outputs_record = cluster.dev("n1").join("logs/0/0.1/.outputs");
+    await_true("the first upload has failed", || {
+        fs::read(&outputs_record)
             .is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains("cannot reach"))
     });
     cluster.start_again();
@@ -156,19 +165,19 @@ fn a_job_that_ends_while_the_coordinator_is_down_gets_its_copy() {
 fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
     let cluster = Cluster::start(1);
     // The coordinator cannot store copies while a file is in the place of their directory.
-    let blocked = cluster.dev(COORDINATOR).join("outputs");
+    let copies_directory = cluster.dev(COORDINATOR).join("outputs");
     cluster.kill(COORDINATOR);
-    let _ = fs::remove_dir_all(&blocked);
-    fs::write(&blocked, "").expect("a file can be written");
+    let _ = fs::remove_dir_all(&copies_directory);
+    fs::write(&copies_directory, "").expect("a file can be written");
     cluster.start_again();
-    let ran = job(&cluster, "run", "outputs: [model]", "echo w > $YARD_OUTPUT_MODEL/w").ok();
-    ran.says(&["output model is only on node n1", "the node keeps trying"]);
+    let result = job(&cluster, "run", "outputs: [model]", "echo w > $YARD_OUTPUT_MODEL/w").ok();
+    result.says(&["output model is only on node n1", "the node keeps trying"]);
     cluster.kill("n1");
-    fs::remove_file(&blocked).expect("it is there");
+    fs::remove_file(&copies_directory).expect("the path exists");
     cluster.start_again();
     await_true("the copy exists", || copies(&cluster) == 1);
     let queue = cluster.dev("n1").join("copy-queue");
-    await_true("the queue is empty", || queue.read_dir().is_ok_and(|all| all.count() == 0));
+    await_true("the queue is empty", || queue.read_dir().is_ok_and(|entries| entries.count() == 0));
 }
 
 #[test]
@@ -195,8 +204,8 @@ fn a_retry_of_some_tasks_does_not_silently_stand_for_the_whole_array() {
     let script =
         format!("echo 1 > $YARD_OUTPUT_R/r; test $YARD_TASK_INDEX = 0 || ! mkdir {marker:?}");
     job(&cluster, "run", "name: sweep\narray: 0-1\noutputs: [r]", &script).run();
-    let retried = cluster.yard(&["retry", "sweep", "--failed"]).ok();
-    retried.says(&["the outputs of the others stay in job 0"]);
-    let refused = job(&cluster, "submit", "inputs: {all: 'sweep:r'}", "true").run();
-    refused.says(&["has only 1 of the 2 tasks of job 0"]);
+    let retry_result = cluster.yard(&["retry", "sweep", "--failed"]).ok();
+    retry_result.says(&["the outputs of the others stay in job 0"]);
+    let rejection = job(&cluster, "submit", "inputs: {all: 'sweep:r'}", "true").run();
+    rejection.says(&["has only 1 of the 2 tasks of job 0"]);
 }

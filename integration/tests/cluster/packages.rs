@@ -1,14 +1,16 @@
-//! Python packages of jobs: an environment for each list, made once.
+//! Python packages of jobs. A node builds one environment for each list of requirements, and reuses
+//! it.
 
 mod projects;
 
+use crate::exit_code;
 use crate::multi_host::hosts::Hosts;
 use crate::world::{Cluster, installed};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Writes wheels of a module that says its version.
+/// A Python script that writes versions 1.0 and 2.0 of the wheel `greet`, which prints its version.
 const WHEELS: &str = r#"
 import sys, zipfile
 for version in "1.0", "2.0":
@@ -23,15 +25,15 @@ for version in "1.0", "2.0":
         wheel.writestr(info + "RECORD", "")
 "#;
 
-fn write(cluster: &Cluster, name: &str, text: &[u8]) {
-    fs::write(cluster.home.work().join(name), text).expect("there is room");
+fn write(cluster: &Cluster, name: &str, content: &[u8]) {
+    fs::write(cluster.home.work().join(name), content).expect("the disk has space");
 }
 
-/// A cluster whose jobs take packages from a directory that travels with them.
+/// Starts a cluster whose jobs install from a directory of wheels that is uploaded with their code.
 fn start() -> Cluster {
     let cluster = Cluster::start(1);
     let wheels = cluster.home.work().join("wheels");
-    fs::create_dir(&wheels).expect("there is room");
+    fs::create_dir(&wheels).expect("the disk has space");
     make_wheels(&wheels);
     cluster
 }
@@ -41,11 +43,13 @@ fn make_wheels(directory: &Path) {
     assert!(python.args(["-c", WHEELS]).arg(directory).status().expect("Python runs").success());
 }
 
-fn list(greet: &str) -> String {
-    format!("--no-index\r\n--find-links=wheels\r\n{greet}\r\n")
+/// Returns a `requirements.txt`, with CRLF line ends, that installs from the directory of wheels.
+fn list(requirement: &str) -> String {
+    format!("--no-index\r\n--find-links=wheels\r\n{requirement}\r\n")
 }
 
-/// Installing takes more than other small jobs have. The `PATH` has pip, and no uv.
+/// The flags of a job that installs `requirements.txt`. Installing needs more resources than other
+/// test jobs have. The `PATH` has pip, but no uv.
 const RUN: [&str; 10] = [
     "--cpus",
     "1",
@@ -65,15 +69,24 @@ fn a_job_finds_its_packages_and_the_next_one_the_same_ones() {
     write(&cluster, "requirements.txt", &utf16(&list("greet<2")));
     let command =
         ["--", "sh", "-c", "greet; python -c 'import greet; greet.main()'; echo $VIRTUAL_ENV"];
-    let run = || cluster.yard(&[&["run"][..], &RUN, &command].concat()).ok().out;
-    let first = run();
-    let place = first.strip_prefix("greet 1.0\ngreet 1.0\n").expect("both find it");
-    assert!(place.contains("/cache/packages/"), "{place}");
-    let made = fs::metadata(place.trim()).expect("it stays").modified().expect("a time");
-    assert_eq!(run(), first);
-    assert_eq!(fs::metadata(place.trim()).unwrap().modified().unwrap(), made, "it is made once");
-    let plain = cluster.submit(&["--hold", "--", "true"]).to_string();
-    let differences = cluster.yard(&["diff", "@2", &plain, "-o", "csv"]).ok().out;
+    let run_job = || cluster.yard(&[&["run"][..], &RUN, &command].concat()).ok().out;
+    let first_stdout = run_job();
+    let environment_path = first_stdout
+        .strip_prefix("greet 1.0\ngreet 1.0\n")
+        .expect("both the script and the import work");
+    assert!(environment_path.contains("/cache/packages/"), "{environment_path}");
+    let built_at = fs::metadata(environment_path.trim())
+        .expect("the environment remains cached")
+        .modified()
+        .expect("a directory has a modification time");
+    assert_eq!(run_job(), first_stdout);
+    assert_eq!(
+        fs::metadata(environment_path.trim()).unwrap().modified().unwrap(),
+        built_at,
+        "the environment is built once"
+    );
+    let job_without_packages = cluster.submit(&["--hold", "--", "true"]).to_string();
+    let differences = cluster.yard(&["diff", "@2", &job_without_packages, "-o", "csv"]).ok().out;
     assert!(differences.contains("\npackages.greet,1.0,\n"), "{differences}");
 }
 
@@ -81,33 +94,33 @@ fn a_job_finds_its_packages_and_the_next_one_the_same_ones() {
 fn a_package_that_nobody_has_is_the_jobs_mistake_and_named() {
     let cluster = start();
     write(&cluster, "requirements.txt", list("gret==1.0").as_bytes());
-    let ran = cluster.yard(&[&["run"][..], &RUN, &["--", "greet"]].concat()).run();
-    assert_ne!(ran.code, 0);
+    let result = cluster.yard(&[&["run"][..], &RUN, &["--", "greet"]].concat()).run();
+    assert_ne!(result.code, 0);
     let why = cluster.yard(&["why", "last"]).ok().out;
-    let line = "python: requirements.txt: No matching distribution found for gret==1.0";
-    assert!(why.contains(line) && why.contains("PrepareFailed(Setup)"), "{why}");
-    let installer = cluster.yard(&["logs", "last", "--prepare"]).ok();
-    assert!(installer.out.contains("Looking in links: "), "{installer}");
+    let expected_error = "python: requirements.txt: No matching distribution found for gret==1.0";
+    assert!(why.contains(expected_error) && why.contains("PrepareFailed(Setup)"), "{why}");
+    let installer_logs = cluster.yard(&["logs", "last", "--prepare"]).ok();
+    assert!(installer_logs.out.contains("Looking in links: "), "{installer_logs}");
 }
 
 #[test]
 fn packages_that_take_too_long_are_told_with_what_to_raise_and_not_tried_again() {
     let cluster = start();
     write(&cluster, "requirements.txt", list("greet").as_bytes());
-    let short = ["--set", "prepare_timeout=1s", "--", "greet"];
-    let ran = cluster.yard(&[&["run"][..], &RUN, &short].concat()).run();
-    assert_ne!(ran.code, 0);
+    let short_timeout_args = ["--set", "prepare_timeout=1s", "--", "greet"];
+    let result = cluster.yard(&[&["run"][..], &RUN, &short_timeout_args].concat()).run();
+    assert_ne!(result.code, 0);
     let why = cluster.yard(&["why", "last"]).ok().out;
-    let line = "not installed within the job's prepare_timeout of 1s; raise it";
-    assert!(why.contains(line) && why.contains("PrepareFailed(Setup)"), "{why}");
+    let expected_error = "not installed within the job's prepare_timeout of 1s; raise it";
+    assert!(why.contains(expected_error) && why.contains("PrepareFailed(Setup)"), "{why}");
 }
 
-/// `uv`, where `scripts/test` puts it.
+/// Returns the path of the `uv` that `scripts/test` installs.
 fn uv() -> PathBuf {
     installed("uv/bin/uv")
 }
 
-/// As people write it, with a module of their own beside it.
+/// A typical `pyproject.toml`, with a dependency on a local wheel.
 const PROJECT: &str = r#"
 [project]
 name = "hello"
@@ -121,30 +134,34 @@ greet = { path = "wheels/greet-1.0-py3-none-any.whl" }
 #[test]
 fn a_lock_file_is_installed_as_it_says_and_once_as_root() {
     let uv = uv();
-    let path = uv.parent().expect("it is in a directory").display();
-    let hosts = Hosts::start_with(1, &format!("job_path = \"{path}:/usr/bin:/bin\"\n"));
-    let work = hosts.home.work();
-    fs::create_dir(work.join("wheels")).expect("there is room");
-    make_wheels(&work.join("wheels"));
-    fs::write(work.join("pyproject.toml"), PROJECT).expect("there is room");
-    let mut lock = Command::new(&uv);
-    lock.args(["lock", "--offline", "--no-cache", "--quiet"]).current_dir(&work);
-    assert!(lock.status().expect("uv runs").success());
-    fs::write(work.join("own.py"), "import greet; greet.main()\n").expect("there is room");
-    let job = "python: uv.lock\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
+    let uv_directory = uv.parent().expect("the path has a parent").display();
+    let hosts = Hosts::start_with(1, &format!("job_path = \"{uv_directory}:/usr/bin:/bin\"\n"));
+    let workdir = hosts.home.work();
+    fs::create_dir(workdir.join("wheels")).expect("the disk has space");
+    make_wheels(&workdir.join("wheels"));
+    fs::write(workdir.join("pyproject.toml"), PROJECT).expect("the disk has space");
+    let mut uv_lock = Command::new(&uv);
+    uv_lock.args(["lock", "--offline", "--no-cache", "--quiet"]).current_dir(&workdir);
+    assert!(uv_lock.status().expect("uv runs").success());
+    fs::write(workdir.join("own.py"), "import greet; greet.main()\n").expect("the disk has space");
+    let job_yaml = "python: uv.lock\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
                command: python own.py && echo $VIRTUAL_ENV\n";
-    let run = || hosts.run(job).ok().out;
-    let first = run();
-    assert!(first.starts_with("greet 1.0\n/") && first.contains("/cache/packages/"), "{first}");
-    assert_eq!(run(), first);
-    let newer = PROJECT.replace("[\"greet\"]", "[\"greet\", \"six\"]");
-    fs::write(work.join("pyproject.toml"), newer).expect("there is room");
-    hosts.run(job).exits(125);
+    let run_job = || hosts.run(job_yaml).ok().out;
+    let first_stdout = run_job();
+    assert!(
+        first_stdout.starts_with("greet 1.0\n/") && first_stdout.contains("/cache/packages/"),
+        "{first_stdout}"
+    );
+    assert_eq!(run_job(), first_stdout);
+    let pyproject_with_new_dependency = PROJECT.replace("[\"greet\"]", "[\"greet\", \"six\"]");
+    fs::write(workdir.join("pyproject.toml"), pyproject_with_new_dependency)
+        .expect("the disk has space");
+    hosts.run(job_yaml).exits(exit_code::NO_STATUS);
     let why = hosts.yard(&["why", "last"]).ok().out;
     assert!(why.contains("it has no six; run: uv lock"), "{why}");
 }
 
-/// As PowerShell writes files.
+/// Encodes text as PowerShell writes files: UTF-16LE with a byte order mark.
 fn utf16(text: &str) -> Vec<u8> {
     let units = std::iter::once(0xfeff).chain(text.encode_utf16());
     units.flat_map(u16::to_le_bytes).collect()

@@ -1,17 +1,18 @@
-//! Jobs that cannot run: too big, wrong, or ahead of their time.
+//! Jobs that are rejected or cannot run, and the explanations that users get.
 
+use crate::exit_code;
 use crate::world::{Cluster, Home};
 use std::fs;
 
 #[test]
 fn a_job_that_is_too_big_waits_and_says_why() {
     let cluster = Cluster::start(2);
-    let ran = cluster.yard(&["submit", "--cpus", "1000", "--", "hostname"]).ok();
-    assert_eq!(ran.out, "0\n", "{ran}");
-    ran.says(&["warning: the job will stay queued: it needs 1 node with 1000 CPUs, and"]);
+    let result = cluster.yard(&["submit", "--cpus", "1000", "--", "hostname"]).ok();
+    assert_eq!(result.out, "0\n", "{result}");
+    result.says(&["warning: the job will stay queued: it needs 1 node with 1000 CPUs, and"]);
 
     let why = cluster.yard(&["why", "last"]).ok();
-    assert!(!why.out.contains("at most 0 CPUs"), "both machines are idle: {why}");
+    assert!(!why.out.contains("at most 0 CPUs"), "both nodes are idle: {why}");
     for part in [
         "job 0 (hostname) is Queued\n",
         "pending reason: Unsatisfiable\n",
@@ -23,34 +24,34 @@ fn a_job_that_is_too_big_waits_and_says_why() {
         assert!(why.out.contains(part), "{part:?} is not in {why}");
     }
 
-    // More nodes than there are, each of which would do.
-    let ran = cluster.yard(&["submit", "--nodes", "3", "--cpus", "0.1", "--", "hostname"]).ok();
-    ran.says(&["it needs 3 nodes with 0.1 CPUs", "only 2 nodes could ever run it"]);
+    // Each node would fit, but the job needs more nodes than the cluster has.
+    let result = cluster.yard(&["submit", "--nodes", "3", "--cpus", "0.1", "--", "hostname"]).ok();
+    result.says(&["it needs 3 nodes with 0.1 CPUs", "only 2 nodes could ever run it"]);
     let why = cluster.json(&["why", "last"]);
     assert_eq!(why["reason"], "Unsatisfiable", "{why}");
 
-    // Neither stands in the way of what fits.
+    // Neither oversized job blocks a job that fits.
     cluster.yard(&["run", "--cpus", "0.1", "--", "true"]).ok();
     for job in [0, 1] {
         assert_eq!(cluster.job(job)["state"], "Queued");
         cluster.yard(&["cancel", &job.to_string()]).ok();
         assert_eq!(cluster.job(job)["state"], "Cancelled");
-        assert_eq!(cluster.wait(job), 125);
+        assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
     }
 
-    let words = ["submit", "--strict", "--cpus", "1000", "--", "hostname"];
-    cluster.yard(&words).exits(64);
+    let args = ["submit", "--strict", "--cpus", "1000", "--", "hostname"];
+    cluster.yard(&args).exits(exit_code::USAGE);
     assert_eq!(cluster.yard(&["ls", "--all", "-o", "name"]).ok().out, "0\n1\n2\n");
 }
 
 #[test]
 fn what_did_not_run_says_why_in_words() {
     let cluster = Cluster::start(1);
-    let submit = |words: &[&str], program: &str| {
-        let words = [&["submit", "--cpus", "0.1"], words, &["--", program]].concat();
-        cluster.yard(&words).ok();
+    let submit = |flags: &[&str], program: &str| {
+        let args = [&["submit", "--cpus", "0.1"], flags, &["--", program]].concat();
+        cluster.yard(&args).ok();
     };
-    let why = |job: &str, parts: &[&str]| {
+    let assert_why_contains = |job: &str, parts: &[&str]| {
         let why = cluster.yard(&["why", job]).ok();
         for part in parts {
             assert!(why.out.contains(part), "{part:?} is not in {why}");
@@ -58,54 +59,63 @@ fn what_did_not_run_says_why_in_words() {
     };
     submit(&[], "/nonexistent/program");
     cluster.wait(0);
-    let start = "attempt 1 ended: StartFailed(not found), first at rank 0 on n1, ";
-    let program = "  the program /nonexistent/program: not found\n";
-    let tail = "    | yard: /nonexistent/program did not start: not found\n";
-    why("0", &[start, program, tail, "  next: nothing; the task is not retried\n"]);
+    let summary_line = "attempt 1 ended: StartFailed(not found), first at rank 0 on n1, ";
+    let program_line = "  the program /nonexistent/program: not found\n";
+    let log_line = "    | yard: /nonexistent/program did not start: not found\n";
+    assert_why_contains(
+        "0",
+        &[summary_line, program_line, log_line, "  next: nothing; the task is not retried\n"],
+    );
 
     submit(&["--workdir", "/nonexistent/place"], "true");
     cluster.wait(1);
-    let tail =
+    let log_line =
         "    | the working directory /nonexistent/place does not exist on node n1; set workdir";
-    why(
+    assert_why_contains(
         "1",
         &[
             "PrepareFailed(Workdir)",
-            tail,
+            log_line,
             "  try: read the preparation log: yard logs 1 --prepare\n",
         ],
     );
 
     let file = cluster.home.work().join("after.yaml");
-    let text = "after: { ok: [0] }\nresources: { cpus: 0.1 }\ncommand: 'true'\n";
-    fs::write(&file, text).expect("a file can be written");
+    let job_yaml = "after: { ok: [0] }\nresources: { cpus: 0.1 }\ncommand: 'true'\n";
+    fs::write(&file, job_yaml).expect("a file can be written");
     cluster.yard(&["submit", "after.yaml"]).ok();
     cluster.wait(2);
-    let waited = "  the job depends on the success of job 0, which is Failed\n";
-    why("2", &["the task never started: DependencyFailed\n", waited, "  try: yard why 0\n"]);
+    let dependency_line = "  the job depends on the success of job 0, which is Failed\n";
+    assert_why_contains(
+        "2",
+        &["the task never started: DependencyFailed\n", dependency_line, "  try: yard why 0\n"],
+    );
 
     submit(&["--hold"], "true");
     cluster.yard(&["cancel", "3", "--reason", "no more"]).ok();
     cluster.wait(3);
-    why("3", &["the task never started: Cancelled\n", "  cancelled by ", ": no more\n"]);
+    assert_why_contains(
+        "3",
+        &["the task never started: Cancelled\n", "  cancelled by ", ": no more\n"],
+    );
     let show = cluster.yard(&["show", "3"]).ok();
     assert!(show.out.contains("cancelled  by ") && show.out.contains(": no more\n"), "{show}");
 
-    let refused = cluster.yard(&["node", "undrain", "n1"]).run();
-    refused.says(&["node n1 is neither drained nor cordoned"]);
+    let rejection = cluster.yard(&["node", "undrain", "n1"]).run();
+    rejection.says(&["node n1 is neither drained nor cordoned"]);
 }
 
 #[test]
 fn a_bad_file_gets_every_error_and_nothing_is_submitted() {
     let cluster = Cluster::start(1);
     let file = cluster.home.work().join("job.yaml");
-    let text =
+    let job_yaml =
         "name: Not A Name\nndoes: 4\nresources:\n  memory: 64\ntime_limit: 10:30\ncommand: x\n";
-    fs::write(&file, text).expect("a file can be written");
-    for verb in ["submit", "run"] {
-        let ran = cluster.yard(&[verb, "job.yaml"]).exits(64);
-        assert_eq!(ran.out, "", "{ran}");
-        ran.says(&[
+    fs::write(&file, job_yaml).expect("a file can be written");
+    for subcommand in ["submit", "run"] {
+        let result = cluster.yard(&[subcommand, "job.yaml"]).exits(exit_code::USAGE);
+        assert_eq!(result.out, "", "{result}");
+        result.says(&[
             "error: 4 problems in the job\n",
             "job.yaml:1:7  name",
             "job.yaml:2:1  ndoes = 4  [Y1002]\n",
@@ -115,14 +125,14 @@ fn a_bad_file_gets_every_error_and_nothing_is_submitted() {
             "nothing was submitted",
         ]);
     }
-    let empty = cluster.yard(&["ls", "--all", "-o", "name"]).ok();
-    assert_eq!(empty.out, "", "something was submitted: {empty}");
+    let job_list = cluster.yard(&["ls", "--all", "-o", "name"]).ok();
+    assert_eq!(job_list.out, "", "something was submitted: {job_list}");
 }
 
 #[test]
 fn what_does_not_exist_is_not_found() {
     let cluster = Cluster::start(1);
-    for words in [
+    for args in [
         &["show", "99"][..],
         &["why", "99"],
         &["logs", "99"],
@@ -134,22 +144,26 @@ fn what_does_not_exist_is_not_found() {
         &["queue", "show", "none"],
         &["user", "show", "nobody"],
     ] {
-        let ran = cluster.yard(words).run();
-        assert!(ran.code == 66, "{ran}");
+        let result = cluster.yard(args).run();
+        assert!(result.code == exit_code::NOT_FOUND, "{result}");
     }
-    // In a job it is a mistake like any other.
-    cluster.yard(&["submit", "--queue", "none", "--", "true"]).exits(64).says(&["[Y2001]"]);
-    cluster.yard(&["show", "a[b"]).exits(64);
-    cluster.yard(&["no-such-verb"]).exits(64);
+    // In a job, an unknown queue is a usage error, like any other invalid field.
+    cluster
+        .yard(&["submit", "--queue", "none", "--", "true"])
+        .exits(exit_code::USAGE)
+        .says(&["[Y2001]"]);
+    cluster.yard(&["show", "a[b"]).exits(exit_code::USAGE);
+    cluster.yard(&["no-such-verb"]).exits(exit_code::USAGE);
 }
 
 #[test]
 fn a_file_that_is_no_job_is_told_so() {
     let home = Home::new();
-    let deep = format!("command: x\nenv: {}1{}\n", "{a: ".repeat(5_000), "}".repeat(5_000));
-    let long = format!("command: x\nlabels: {{ a: {} }}\n", "b".repeat(2 << 20));
-    let bomb = "a: &a [x, x]\nb: &b [*a, *a]\nc: &c [*b, *b]\ncommand: *c\n";
-    for (what, bytes) in [
+    let deeply_nested =
+        format!("command: x\nenv: {}1{}\n", "{a: ".repeat(5_000), "}".repeat(5_000));
+    let oversized = format!("command: x\nlabels: {{ a: {} }}\n", "b".repeat(2 << 20));
+    let alias_bomb = "a: &a [x, x]\nb: &b [*a, *a]\nc: &c [*b, *b]\ncommand: *c\n";
+    for (case, bytes) in [
         ("nothing", &b""[..]),
         ("a list", b"[1, 2]\n"),
         ("not closed", b"command: [x\n"),
@@ -157,14 +171,14 @@ fn a_file_that_is_no_job_is_told_so() {
         ("zero", b"command: \"a\\0b\"\n"),
         ("a wrong type", b"command: {}\nnodes: [1]\n"),
         ("twice", b"command: x\ncommand: y\n"),
-        ("deep", deep.as_bytes()),
-        ("long", long.as_bytes()),
-        ("a bomb", bomb.as_bytes()),
+        ("deep", deeply_nested.as_bytes()),
+        ("long", oversized.as_bytes()),
+        ("a bomb", alias_bomb.as_bytes()),
     ] {
         fs::write(home.work().join("job.yaml"), bytes).expect("a file can be written");
-        let ran = home.yard(&["submit", "job.yaml"]).run();
-        assert_eq!(ran.code, 64, "{what}: {ran}");
-        assert!(ran.err.starts_with("error") && ran.err.len() < 10_000, "{what}: {ran}");
+        let result = home.yard(&["submit", "job.yaml"]).run();
+        assert_eq!(result.code, exit_code::USAGE, "{case}: {result}");
+        assert!(result.err.starts_with("error") && result.err.len() < 10_000, "{case}: {result}");
     }
 }
 
@@ -178,22 +192,22 @@ fn a_command_that_leaves_its_work_behind_hears_of_it() {
     }
 }
 
-/// A node mounts as root, so who submits does not choose the server.
+/// A node mounts as root, so the submitting user must not be free to choose any server.
 #[test]
 fn jobs_mount_from_servers_that_an_operator_allows() {
     let cluster = Cluster::start_with_short_lease(1);
     let file = cluster.home.path("job.yaml");
-    let text = "command: 'true'\nworkdir: /\nmounts: [{nfs: '127.0.0.1:/data', path: data}]\n";
-    fs::write(&file, text).expect("a file can be written");
+    let job_yaml = "command: 'true'\nworkdir: /\nmounts: [{nfs: '127.0.0.1:/data', path: data}]\n";
+    fs::write(&file, job_yaml).expect("a file can be written");
     let file = file.display().to_string();
-    // Nothing of it runs: the test has no such server.
+    // Use a dry run, because the test has no NFS server.
     let submit = || cluster.yard(&["submit", "--dry-run", &file]);
-    let refused = submit().exits(1);
-    refused.says(&["mounts[0].nfs: jobs may not mount from 127.0.0.1", "inline_mounts = ["]);
-    let settings = cluster.dev("coordinator.toml");
-    let mut text = fs::read_to_string(&settings).expect("there are settings");
-    text.push_str("inline_mounts = [\"nfs:127.0.0.0/8\"]\n");
-    fs::write(&settings, text).expect("a file can be written");
+    let rejection = submit().exits(1);
+    rejection.says(&["mounts[0].nfs: jobs may not mount from 127.0.0.1", "inline_mounts = ["]);
+    let config_file = cluster.dev("coordinator.toml");
+    let mut config = fs::read_to_string(&config_file).expect("the coordinator has a configuration");
+    config.push_str("inline_mounts = [\"nfs:127.0.0.0/8\"]\n");
+    fs::write(&config_file, config).expect("a file can be written");
     cluster.kill("coordinator");
     cluster.start_again();
     submit().ok();

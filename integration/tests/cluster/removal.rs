@@ -1,24 +1,28 @@
-//! `yard rm`: a job goes with all that the cluster keeps of it, and nothing else does.
+//! `yard rm` removes a job and everything that the cluster stores for it, and nothing else.
 
+use crate::exit_code;
 use crate::world::{COORDINATOR, Cluster, await_true};
 use std::fs;
 use std::path::Path;
 
-/// Files of copies that a coordinator has.
+/// Returns the file names of the coordinator's log replicas and output copies.
 fn copies(cluster: &Cluster) -> Vec<String> {
-    let folder = cluster.dev(COORDINATOR);
-    let names = |part: &str| fs::read_dir(folder.join(part)).into_iter().flatten().flatten();
-    let all = names("copies").chain(names("outputs")).map(|entry| entry.file_name());
-    all.map(|name| name.to_string_lossy().into_owned()).collect()
+    let data_directory = cluster.dev(COORDINATOR);
+    let entries_of = |subdirectory: &str| {
+        fs::read_dir(data_directory.join(subdirectory)).into_iter().flatten().flatten()
+    };
+    let names = entries_of("copies").chain(entries_of("outputs")).map(|entry| entry.file_name());
+    names.map(|name| name.to_string_lossy().into_owned()).collect()
 }
 
-fn leaves(cluster: &Cluster, place: &Path) -> u64 {
-    let job = format!(
+/// Runs a job that writes a log, an output that the node stores, and an output in `user_directory`.
+fn leaves(cluster: &Cluster, user_directory: &Path) -> u64 {
+    let job_yaml = format!(
         "outputs: {{model: , own: {{path: {}}}}}\nresources: {{cpus: 0.1, memory: 32MiB}}\n\
          command: echo said; echo w > $YARD_OUTPUT_MODEL/w; echo o > $YARD_OUTPUT_OWN/o\n",
-        place.display()
+        user_directory.display()
     );
-    fs::write(cluster.home.work().join("job.yaml"), job).expect("there is room");
+    fs::write(cluster.home.work().join("job.yaml"), job_yaml).expect("the disk has space");
     let job = cluster.submit(&["job.yaml"]);
     assert_eq!(cluster.wait(job), 0);
     job
@@ -27,45 +31,59 @@ fn leaves(cluster: &Cluster, place: &Path) -> u64 {
 #[test]
 fn a_job_that_has_ended_goes_with_what_is_kept_of_it() {
     let cluster = Cluster::start_with_short_lease(1);
-    let own = cluster.home.path("own");
-    let first = leaves(&cluster, &own);
-    let second = leaves(&cluster, &own);
-    let logs = |job: u64| cluster.dev("n1").join(format!("logs/{job}"));
-    assert!(logs(first).join("0.1/outputs/model/w").exists());
+    let user_directory = cluster.home.path("own");
+    let first_job = leaves(&cluster, &user_directory);
+    let second_job = leaves(&cluster, &user_directory);
+    let log_directory = |job: u64| cluster.dev("n1").join(format!("logs/{job}"));
+    assert!(log_directory(first_job).join("0.1/outputs/model/w").exists());
     await_true("its output is copied", || {
-        copies(&cluster).iter().any(|name| name.starts_with(&format!("{first}.")))
+        copies(&cluster).iter().any(|name| name.starts_with(&format!("{first_job}.")))
     });
-    let shown = cluster.yard(&["show", &first.to_string()]).ok();
-    let get = format!("yard files get {first}:model");
-    assert!(shown.out.contains("on n1 and 1 coordinator") && shown.out.contains(&get), "{shown}");
+    let show_result = cluster.yard(&["show", &first_job.to_string()]).ok();
+    let download_hint = format!("yard files get {first_job}:model");
+    assert!(
+        show_result.out.contains("on n1 and 1 coordinator")
+            && show_result.out.contains(&download_hint),
+        "{show_result}"
+    );
 
-    let id = first.to_string();
-    cluster.yard(&["rm", &id]).exits(64).says(&["and its outputs: model?", "add --yes"]);
-    let ran = cluster.yard(&["rm", &id, "--yes"]).ok();
-    ran.says(&[&format!("{id}: removed"), "own are not deleted"]);
-    assert!(!logs(first).exists() && logs(second).exists());
-    assert_eq!(fs::read_to_string(own.join("o")).expect("it is the user's"), "o\n");
-    cluster.yard(&["show", &id]).exits(66);
-    cluster.yard(&["rm", &id, "--yes"]).exits(66);
+    let first_job_id = first_job.to_string();
+    cluster
+        .yard(&["rm", &first_job_id])
+        .exits(exit_code::USAGE)
+        .says(&["and its outputs: model?", "add --yes"]);
+    let result = cluster.yard(&["rm", &first_job_id, "--yes"]).ok();
+    result.says(&[&format!("{first_job_id}: removed"), "own are not deleted"]);
+    assert!(!log_directory(first_job).exists() && log_directory(second_job).exists());
+    assert_eq!(
+        fs::read_to_string(user_directory.join("o")).expect("the user's own file remains"),
+        "o\n"
+    );
+    cluster.yard(&["show", &first_job_id]).exits(exit_code::NOT_FOUND);
+    cluster.yard(&["rm", &first_job_id, "--yes"]).exits(exit_code::NOT_FOUND);
     await_true("its copies are gone", || {
-        let left = copies(&cluster);
-        let is_of = |job: u64| left.iter().any(|name| name.starts_with(&format!("{job}.")));
-        !is_of(first) && left.iter().filter(|name| name.ends_with(".pack")).count() == 1
+        let remaining_copies = copies(&cluster);
+        let has_copies_of =
+            |job: u64| remaining_copies.iter().any(|name| name.starts_with(&format!("{job}.")));
+        !has_copies_of(first_job)
+            && remaining_copies.iter().filter(|name| name.ends_with(".pack")).count() == 1
     });
-    let cat = ["files", "cat", &format!("{second}:model/w")];
+    let cat = ["files", "cat", &format!("{second_job}:model/w")];
     assert_eq!(cluster.yard(&cat).ok().out, "w\n");
 
-    let running = cluster.submit(&["--", "sleep", "600"]).to_string();
-    let both = [second.to_string(), running.clone()];
-    let ran = cluster.yard(&["rm", "-y", &both[0], &both[1]]).exits(1);
-    ran.says(&[&format!("{second}: removed"), &format!("cancel it first: yard cancel {running}")]);
-    cluster.yard(&["cancel", &running]).ok();
-    cluster.yard(&["wait", &running]).exits(125);
-    // The machine that ran it is away.
+    let running_job = cluster.submit(&["--", "sleep", "600"]).to_string();
+    let result = cluster.yard(&["rm", "-y", &second_job.to_string(), &running_job]).exits(1);
+    result.says(&[
+        &format!("{second_job}: removed"),
+        &format!("cancel it first: yard cancel {running_job}"),
+    ]);
+    cluster.yard(&["cancel", &running_job]).ok();
+    cluster.yard(&["wait", &running_job]).exits(exit_code::NO_STATUS);
+    // A job can be removed even while its node is down.
     cluster.kill("n1");
-    await_true("the job goes all the same", || {
-        let ran = cluster.yard(&["rm", &running]).run();
-        ran.code == 0 && ran.err.contains("its logs remain on n1 until they expire")
+    await_true("the job is removed", || {
+        let result = cluster.yard(&["rm", &running_job]).run();
+        result.code == 0 && result.err.contains("its logs remain on n1 until they expire")
     });
 }
 

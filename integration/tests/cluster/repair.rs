@@ -1,4 +1,4 @@
-//! Gangs that lose machines, with real agents: the repair, spares, and sizes.
+//! Gangs that lose nodes, with real agents: repair, spare nodes, and elastic resizing.
 
 use crate::world::process::{Process, await_pids};
 use crate::world::{Cluster, await_some, await_true};
@@ -6,8 +6,9 @@ use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Each rank writes down its process and the size of its world. Rank 0 fails when the file `peer`
-/// is there, as one does that misses a peer; the others hang, and heed no signal.
+/// The script of each rank. It writes its process id and the world size into `$AT`, and ignores
+/// SIGTERM. Rank 0 fails once the file `peer` exists, like a rank that has lost a peer, and reports
+/// checkpoints while the file `save` exists. The other ranks hang.
 const RANK: &str = r#"trap '' TERM
 echo $WORLD_SIZE > $AT/world.$YARD_ATTEMPT.$RANK; echo $$ > $AT/pid.$YARD_ATTEMPT.$RANK
 while sleep 0.05; do
@@ -15,45 +16,49 @@ while sleep 0.05; do
   if [ $RANK = 0 ] && [ -e $AT/save ]; then yard report --checkpoint $AT --step 1; fi
 done"#;
 
-/// A job, and where its ranks write.
+/// Submits the test job. Returns its id, and the directory that its ranks use.
 fn submit(cluster: &Cluster, flags: &[&str]) -> (String, PathBuf) {
-    let at = cluster.home.path("at");
-    fs::create_dir(&at).expect("there is room");
-    let place = format!("AT={}", at.display());
-    let common = ["--set", "launch=torch", "--env", &place];
-    let job = cluster.submit(&[flags, &common, &["--", "bash", "-c", RANK]].concat());
-    (job.to_string(), at)
+    let rank_directory = cluster.home.path("at");
+    fs::create_dir(&rank_directory).expect("the disk has space");
+    let directory_variable = format!("AT={}", rank_directory.display());
+    let common_flags = ["--set", "launch=torch", "--env", &directory_variable];
+    let job = cluster.submit(&[flags, &common_flags, &["--", "bash", "-c", RANK]].concat());
+    (job.to_string(), rank_directory)
 }
 
-/// The ranks of an attempt, once all run and know how many they are.
-fn ranks(at: &Path, attempt: u32, count: u32) -> Vec<Process> {
-    let rank = |rank| {
-        let pid = await_pids(&at.join(format!("pid.{attempt}.{rank}")), 1)[0];
-        let world = fs::read_to_string(at.join(format!("world.{attempt}.{rank}")));
-        assert_eq!(world.expect("it was written first").trim(), count.to_string());
-        Process::find(pid).expect("it runs")
+/// Waits until `count` ranks of an attempt run, checks their world size, and returns their
+/// processes.
+fn ranks(rank_directory: &Path, attempt: u32, count: u32) -> Vec<Process> {
+    let await_rank = |rank| {
+        let pid = await_pids(&rank_directory.join(format!("pid.{attempt}.{rank}")), 1)[0];
+        let world_size = fs::read_to_string(rank_directory.join(format!("world.{attempt}.{rank}")));
+        assert_eq!(
+            world_size.expect("the size is written before the pid").trim(),
+            count.to_string()
+        );
+        Process::find(pid).expect("the rank runs")
     };
-    (0..count).map(rank).collect()
+    (0..count).map(await_rank).collect()
 }
 
 fn attempt(cluster: &Cluster, job: &str, number: u32) -> Value {
     await_some("the attempt is known", || {
-        let all = cluster.json(&["show", job, "--attempts"]);
-        all["items"].as_array()?.iter().find(|one| one["attempt"] == number).cloned()
+        let attempts = cluster.json(&["show", job, "--attempts"]);
+        attempts["items"].as_array()?.iter().find(|item| item["attempt"] == number).cloned()
     })
 }
 
 fn nodes(attempt: &Value) -> Vec<String> {
-    let shares = attempt["shares"].as_array().expect("it has shares").iter();
-    shares.map(|share| share["node"].as_str().expect("a name").to_string()).collect()
+    let assignments = attempt["shares"].as_array().expect("an attempt has assignments").iter();
+    assignments.map(|assignment| assignment["node"].as_str().expect("a name").to_string()).collect()
 }
 
-fn shows(cluster: &Cluster, words: &[&str], part: &str) {
-    let ran = cluster.yard(words).ok();
-    assert!(ran.out.contains(part), "{ran}");
+fn shows(cluster: &Cluster, args: &[&str], part: &str) {
+    let result = cluster.yard(args).ok();
+    assert!(result.out.contains(part), "{result}");
 }
 
-/// Nothing of a machine says another word.
+/// Simulates a power failure of a node: kills its agent first, so that nothing is reported.
 fn switch_off(cluster: &Cluster, node: &str, rank: Process) {
     let shim = rank.shim();
     cluster.kill(node);
@@ -64,54 +69,60 @@ fn switch_off(cluster: &Cluster, node: &str, rank: Process) {
 #[test]
 fn a_gang_of_four_loses_two_and_runs_again_on_the_rest_a_spare_and_another() {
     let cluster = Cluster::start_with_short_lease(6);
-    let whole = ["--nodes", "4", "--set", "spares=1", "--set", "exclusive=true"];
-    // The ranks ignore TERM: a repair that waited for this grace would time the test out.
-    let (job, at) = submit(&cluster, &[&whole[..], &["--set", "stop.grace=90s"]].concat());
-    let first = ranks(&at, 1, 4);
-    let before = attempt(&cluster, &job, 1);
-    let spare = before["spares"][0].as_str().expect("it has a spare");
+    let gang_flags = ["--nodes", "4", "--set", "spares=1", "--set", "exclusive=true"];
+    // The ranks ignore SIGTERM, so a repair that waited for this grace period would take too long.
+    let (job, rank_directory) =
+        submit(&cluster, &[&gang_flags[..], &["--set", "stop.grace=90s"]].concat());
+    let first_ranks = ranks(&rank_directory, 1, 4);
+    let first_attempt = attempt(&cluster, &job, 1);
+    let spare = first_attempt["spares"][0].as_str().expect("the attempt has a spare");
     shows(&cluster, &["node", "show", spare], &format!("spare of job {job}"));
     shows(&cluster, &["why", &job], &format!("spares: {spare}"));
-    let urgent = ["--nodes", "2", "--priority", "5", "--set", "exclusive=true", "--", "true"];
-    let urgent = cluster.submit(&urgent);
-    let had = nodes(&before);
-    for lost in [1, 2] {
-        switch_off(&cluster, &had[lost], first[lost]);
+    let urgent_args = ["--nodes", "2", "--priority", "5", "--set", "exclusive=true", "--", "true"];
+    let urgent_job = cluster.submit(&urgent_args);
+    let old_nodes = nodes(&first_attempt);
+    for node_index in [1, 2] {
+        switch_off(&cluster, &old_nodes[node_index], first_ranks[node_index]);
     }
-    fs::write(at.join("peer"), "").expect("there is room");
-    ranks(&at, 2, 4);
-    assert!(!first[3].lives(), "what hung is gone before the next attempt begins");
-    let has = nodes(&attempt(&cluster, &job, 2));
-    assert_eq!([&has[0], &has[1], &has[3]], [&had[0], spare, &had[3]]);
-    let ended = attempt(&cluster, &job, 1);
-    assert!(ended["cause"].to_string().contains("NodeLost"), "{ended}");
-    assert_eq!(nodes(&ended), had, "a spare ran no rank");
-    assert_eq!(cluster.job(urgent)["state"], "Queued");
+    fs::write(rank_directory.join("peer"), "").expect("the disk has space");
+    ranks(&rank_directory, 2, 4);
+    assert!(!first_ranks[3].lives(), "the hung rank is killed before the next attempt begins");
+    let new_nodes = nodes(&attempt(&cluster, &job, 2));
+    assert_eq!(
+        [&new_nodes[0], &new_nodes[1], &new_nodes[3]],
+        [&old_nodes[0], spare, &old_nodes[3]]
+    );
+    let ended_attempt = attempt(&cluster, &job, 1);
+    assert!(ended_attempt["cause"].to_string().contains("NodeLost"), "{ended_attempt}");
+    assert_eq!(nodes(&ended_attempt), old_nodes, "a spare ran no rank");
+    assert_eq!(cluster.job(urgent_job)["state"], "Queued");
 }
 
 #[test]
 fn an_elastic_gang_goes_on_smaller_and_grows_at_a_checkpoint() {
     let cluster = Cluster::start_with_short_lease(3);
-    let elastic = ["--nodes", "2..4", "--set", "regrow_after=3s", "--set", "stop.grace=0s"];
-    let dir = format!("checkpoint.dir={}", cluster.home.path("at").display());
-    let saves = ["--set", &dir, "--set", "checkpoint.notice=0s"];
-    // It takes the nodes that there are: all have to be ready for such a job.
-    let all = [&saves[..], &["--nodes", "3", "--set", "launch=torch", "--", "true"]].concat();
-    assert_eq!(cluster.wait(cluster.submit(&all)), 0);
-    let (job, at) = submit(&cluster, &[&elastic[..], &saves].concat());
-    ranks(&at, 1, 3);
-    let had = nodes(&attempt(&cluster, &job, 1));
-    cluster.yard(&["node", "drain", &had[1], "--deadline", "0s", "--reason", "fan"]).ok();
-    let waits = "it has 2 of 3 nodes, and needs 1 more";
-    // On a busy machine the wait may be over before anybody has asked.
-    await_true("it says what it waits for", || {
-        cluster.yard(&["why", &job]).ok().out.contains(waits) || at.join("pid.2.0").exists()
+    let elastic_flags = ["--nodes", "2..4", "--set", "regrow_after=3s", "--set", "stop.grace=0s"];
+    let checkpoint_dir_field = format!("checkpoint.dir={}", cluster.home.path("at").display());
+    let checkpoint_flags = ["--set", &checkpoint_dir_field, "--set", "checkpoint.notice=0s"];
+    // An elastic job starts on whichever nodes are ready, so first run a job that needs all three.
+    let warm_up_args =
+        [&checkpoint_flags[..], &["--nodes", "3", "--set", "launch=torch", "--", "true"]].concat();
+    assert_eq!(cluster.wait(cluster.submit(&warm_up_args)), 0);
+    let (job, rank_directory) = submit(&cluster, &[&elastic_flags[..], &checkpoint_flags].concat());
+    ranks(&rank_directory, 1, 3);
+    let old_nodes = nodes(&attempt(&cluster, &job, 1));
+    cluster.yard(&["node", "drain", &old_nodes[1], "--deadline", "0s", "--reason", "fan"]).ok();
+    let waiting_message = "it has 2 of 3 nodes, and needs 1 more";
+    // On a busy machine, the job may stop waiting before the first `yard why`.
+    await_true("`yard why` explains the wait", || {
+        cluster.yard(&["why", &job]).ok().out.contains(waiting_message)
+            || rank_directory.join("pid.2.0").exists()
     });
-    ranks(&at, 2, 2);
-    assert_eq!(nodes(&attempt(&cluster, &job, 2)), [had[0].clone(), had[2].clone()]);
-    cluster.yard(&["node", "undrain", &had[1]]).ok();
-    fs::write(at.join("save"), "").expect("there is room");
-    ranks(&at, 3, 3);
+    ranks(&rank_directory, 2, 2);
+    assert_eq!(nodes(&attempt(&cluster, &job, 2)), [old_nodes[0].clone(), old_nodes[2].clone()]);
+    cluster.yard(&["node", "undrain", &old_nodes[1]]).ok();
+    fs::write(rank_directory.join("save"), "").expect("the disk has space");
+    ranks(&rank_directory, 3, 3);
     assert!(attempt(&cluster, &job, 2)["cause"].to_string().contains("Resized"));
     shows(&cluster, &["show", &job, "--attempts"], "NODES");
 }

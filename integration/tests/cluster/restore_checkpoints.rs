@@ -3,8 +3,8 @@
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use std::fs;
 
-/// Saves whenever the test changes `$AT/step`, and keeps only the newest checkpoint. Its name does
-/// not show its step.
+/// A job that saves a checkpoint whenever the test changes `$AT/step`, and keeps only the newest. A
+/// checkpoint's file name does not reveal its step.
 const JOB: &str = r#"
 resources: { cpus: 0.1, memory: 64MiB }
 stop: { grace: 0s }
@@ -29,51 +29,60 @@ command: |
 #[test]
 fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     let cluster = Cluster::start(2);
-    let at = cluster.home.path("at");
-    fs::create_dir(&at).unwrap();
-    fs::write(at.join("step"), "0\n").unwrap();
+    let control_directory = cluster.home.path("at");
+    fs::create_dir(&control_directory).unwrap();
+    fs::write(control_directory.join("step"), "0\n").unwrap();
     fs::write(cluster.home.work().join("job.yaml"), JOB).unwrap();
     let submit = |mode: &str, flags: &[&str]| {
-        let checkpoint = format!("checkpoint={{dir: {}, mode: {mode}, notice: 0s}}", at.display());
-        let variable = format!("AT={}", at.display());
+        let checkpoint = format!(
+            "checkpoint={{dir: {}, mode: {mode}, notice: 0s}}",
+            control_directory.display()
+        );
+        let variable = format!("AT={}", control_directory.display());
         cluster.submit(&[&["job.yaml", "--set", &checkpoint, "--env", &variable], flags].concat())
     };
     let gang = submit("published", &["--nodes", "2"]);
     let array = submit("simple", &["--set", "array=0-1"]);
-    // Job, task and rank.
+    // Each entry is (job, task index, rank).
     let ranks = [(gang, 0, 0), (gang, 0, 1), (array, 0, 0), (array, 1, 0)];
-    let save = |step: u32| {
-        fs::write(at.join("step"), format!("{step}\n")).unwrap();
+    let save_at_step = |step: u32| {
+        fs::write(control_directory.join("step"), format!("{step}\n")).unwrap();
         for (job, task, _) in ranks {
-            await_true("it has saved", || at.join(format!("{job}-{task}-saved-{step}")).exists());
+            await_true("the task has saved a checkpoint", || {
+                control_directory.join(format!("{job}-{task}-saved-{step}")).exists()
+            });
         }
     };
-    // The step from which a rank resumed, once an attempt above this number has started.
-    let resumed = |(job, task, rank): (u64, u32, u32), above: u32| {
+    // Waits until a rank runs in an attempt after `after_attempt`, and returns the step from which
+    // it resumed.
+    let await_resumed_step = |(job, task, rank): (u64, u32, u32), after_attempt: u32| {
         await_some("a later attempt has started", || {
-            let text = fs::read_to_string(at.join(format!("{job}-{task}-began-{rank}"))).ok()?;
+            let text =
+                fs::read_to_string(control_directory.join(format!("{job}-{task}-began-{rank}")))
+                    .ok()?;
             let (attempt, step) = text.strip_suffix('\n')?.split_once(' ')?;
-            (attempt.parse::<u32>().ok()? > above).then(|| step.to_string())
+            (attempt.parse::<u32>().ok()? > after_attempt).then(|| step.to_string())
         })
     };
-    save(10);
+    save_at_step(10);
     let backup = cluster.home.path("backup").display().to_string();
     cluster.yard(&["cluster", "snapshot", "save", &backup]).ok();
     // The backup does not know the gang's second attempt.
     cluster.yard(&["requeue", &gang.to_string()]).ok();
-    assert_eq!([resumed(ranks[0], 1), resumed(ranks[1], 1)], ["10", "10"]);
-    save(20);
+    assert_eq!([await_resumed_step(ranks[0], 1), await_resumed_step(ranks[1], 1)], ["10", "10"]);
+    save_at_step(20);
 
     cluster.kill(COORDINATOR);
     fs::rename(cluster.dev(COORDINATOR), cluster.dev("former")).unwrap();
     let address = cluster.port.address();
-    let folder = cluster.dev(COORDINATOR);
-    let folder = folder.display().to_string();
-    let restore = ["coordinator", "restore", &backup, "--folder", &folder, "--address", &address];
+    let data_directory = cluster.dev(COORDINATOR);
+    let data_directory = data_directory.display().to_string();
+    let restore =
+        ["coordinator", "restore", &backup, "--folder", &data_directory, "--address", &address];
     cluster.yard(&[&restore[..], &["--yes"]].concat()).ok();
     cluster.start_again();
     for rank in ranks {
-        assert_eq!(resumed(rank, 2), "20", "{rank:?}");
+        assert_eq!(await_resumed_step(rank, 2), "20", "{rank:?}");
     }
-    save(30);
+    save_at_step(30);
 }

@@ -1,4 +1,4 @@
-//! The example of the Rust SDK, built from its own source file, against a real cluster.
+//! Runs the Rust SDK's example program, built from its own source file, against a real cluster.
 
 use crate::world::yard::Yard;
 use crate::world::{Cluster, Home};
@@ -12,24 +12,28 @@ fn example(home: &Home) -> Yard {
 #[test]
 fn the_example_uploads_code_prints_logs_and_downloads_the_output() {
     let cluster = Cluster::start(1);
-    let work = cluster.home.work();
-    let write = |name: &str, text: &str| fs::write(work.join(name), text).expect("there is room");
+    let workdir = cluster.home.work();
+    let write =
+        |name: &str, text: &str| fs::write(workdir.join(name), text).expect("the disk has space");
 
     write("train.py", "print('diverged')\nraise SystemExit(3)\n");
-    let failed = example(&cluster.home).exits(1);
-    assert_eq!(failed.out, "diverged\n");
-    failed.says(&["JobFailed", "Exited(3)"]);
-    assert!(!work.join("model").exists());
+    let failed_run = example(&cluster.home).exits(1);
+    assert_eq!(failed_run.out, "diverged\n");
+    failed_run.says(&["JobFailed", "Exited(3)"]);
+    assert!(!workdir.join("model").exists());
 
     let script = "import os, pathlib\n\
                   pathlib.Path(os.environ['YARD_OUTPUT_MODEL'], 'weights').write_text('42')\n\
                   print('trained in', os.getcwd())\n";
     write("train.py", script);
-    let ran = example(&cluster.home).ok();
-    let directory = ran.out.strip_prefix("trained in ").expect("the logs are printed");
-    assert_ne!(Path::new(directory.trim_end()), work, "the job runs the uploaded copy");
-    assert_eq!(ran.err, "", "the SDK prints nothing");
-    assert_eq!(fs::read_to_string(work.join("model/weights")).expect("it is downloaded"), "42");
+    let result = example(&cluster.home).ok();
+    let directory = result.out.strip_prefix("trained in ").expect("the logs are printed");
+    assert_ne!(Path::new(directory.trim_end()), workdir, "the job runs the uploaded copy");
+    assert_eq!(result.err, "", "the SDK prints nothing");
+    assert_eq!(
+        fs::read_to_string(workdir.join("model/weights")).expect("the output is downloaded"),
+        "42"
+    );
 }
 
 #[test]

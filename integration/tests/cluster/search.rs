@@ -1,20 +1,23 @@
 //! Hyperparameter searches.
 #![allow(clippy::unwrap_used)]
 
+use crate::exit_code;
 use crate::metrics::{items, run, submit};
 use crate::world::{Cluster, await_true};
 use std::fs;
 
-/// A search for the lowest loss. `$X` is the parameter `x`.
-fn start(cluster: &Cluster, search: &str, fields: &str, script: &str) -> String {
-    let fields = format!("search: {{metric: loss, goal: min, {search}}}\n{fields}");
+/// Submits a search for the lowest `loss`, and returns its job id. In `script`, `$X` is the
+/// parameter `x`.
+fn start(cluster: &Cluster, search_fields: &str, fields: &str, script: &str) -> String {
+    let fields = format!("search: {{metric: loss, goal: min, {search_fields}}}\n{fields}");
     submit(cluster, &fields, &format!("X=$YARD_PARAM_X\n{script}"))
 }
 
-/// The trials from best to worst, as `X:STATE@STEP`.
+/// Returns the trials from best to worst, as `X:STATE@STEP`, separated by spaces.
 fn ranking(cluster: &Cluster, job: &str) -> String {
     let rows = items(cluster, &["results", job]).into_iter();
-    let rows = rows.map(|it| format!("{}:{}@{}", it["parameters"]["x"], it["state"], it["step"]));
+    let rows = rows
+        .map(|trial| format!("{}:{}@{}", trial["parameters"]["x"], trial["state"], trial["step"]));
     rows.collect::<Vec<_>>().join(" ").replace('"', "")
 }
 
@@ -32,18 +35,20 @@ fn losing_gangs_stop_at_their_rung_and_a_later_job_gets_the_winner() {
                   echo model $X | tee $YARD_OUTPUT_MODEL/m";
     let search = "x: [5, nan, 7, 0, 1, 3], max_running: 1, early_stop: {min_steps: 2}";
     let job = start(&cluster, search, "name: tune\nnodes: 2\noutputs: [model]\nhold: true", script);
-    let later = submit(&cluster, "inputs: {m: 'tune:best:model'}", "cat $YARD_INPUT_M/m");
-    cluster.yard(&["logs", "tune:best"]).exits(66).says(&["no trial of job"]);
+    let consumer_job = submit(&cluster, "inputs: {m: 'tune:best:model'}", "cat $YARD_INPUT_M/m");
+    cluster.yard(&["logs", "tune:best"]).exits(exit_code::NOT_FOUND).says(&["no trial of job"]);
     cluster.yard(&["release", &job]).ok();
     let warnings = ["1 trial failed", "1 trial never reported loss", "NaN", "empty in task 4:"];
-    cluster.yard(&["wait", &job, &later]).ok().says(&warnings);
+    cluster.yard(&["wait", &job, &consumer_job]).ok().says(&warnings);
     assert_eq!(read(&cluster, "steps"), "5555nannan773333");
     let expected =
         "3:Succeeded@4 5:Succeeded@4 7:Stopped@2 nan:Stopped@2 0:Failed@null 1:Succeeded@null";
     assert_eq!(ranking(&cluster, &job), expected);
-    for command in
-        [&["logs", &later][..], &["logs", "tune[best]"], &["files", "cat", "tune:best:model/m"]]
-    {
+    for command in [
+        &["logs", &consumer_job][..],
+        &["logs", "tune[best]"],
+        &["files", "cat", "tune:best:model/m"],
+    ] {
         assert!(cluster.yard(command).ok().out.contains("model 3"), "{command:?}");
     }
     assert!(
@@ -53,10 +58,11 @@ fn losing_gangs_stop_at_their_rung_and_a_later_job_gets_the_winner() {
             .out
             .contains("at rung 1; its last loss was 7, at step 2")
     );
-    cluster.yard(&["logs", "last:best"]).exits(64).says(&["is not a search"]);
+    cluster.yard(&["logs", "last:best"]).exits(exit_code::USAGE).says(&["is not a search"]);
 }
 
-/// Trains for three steps, logs each to a file of its trial, and saves on request.
+/// A script that trains for three steps, and logs each to its trial's file. It saves a checkpoint
+/// on request, and resumes from it.
 const RESUMABLE: &str = "for step in $(seq $((YARD_RESUME_STEP + 1)) 3); do
       echo $X $step >> trial-$YARD_TASK_INDEX
       yard report loss=$X --step $step
@@ -77,11 +83,11 @@ fn a_promoted_trial_repeats_no_step() {
         ("2 1\n2 2\n2 3\n".into(), "3 1\n3 2\n".into())
     );
     assert_eq!(cluster.json(&["show", &job])["attempt"], 2);
-    let unsaved = "checkpoint: {dir: saved, notice: 0s}";
+    let checkpoint_without_notice = "checkpoint: {dir: saved, notice: 0s}";
     let job = start(
         &cluster,
         &format!("x: 1..2, max_running: 1, {PAUSE}"),
-        unsaved,
+        checkpoint_without_notice,
         "yard report loss=$X --step 2",
     );
     cluster.yard(&["wait", &job]).ok().says(&["1 trial had no checkpoint when paused"]);
@@ -109,6 +115,7 @@ fn searches_do_not_share_checkpoints() {
         let script = "mkdir $YARD_CHECKPOINT_DIR/model && yard report loss=$X";
         let job = start(&cluster, values, "checkpoint: {dir: saved}", script);
         cluster.yard(&["wait", &job]).ok();
+        // A replacement character would mean that `yard show` printed invalid UTF-8.
         assert!(!cluster.yard(&["show", &job]).ok().out.contains('\u{fffd}'));
     }
 }
@@ -116,11 +123,12 @@ fn searches_do_not_share_checkpoints() {
 #[test]
 fn parameters_are_arguments_that_no_shell_reads() {
     let cluster = Cluster::start(1);
-    for (pass, expected) in
+    for (argument_style, expected) in
         [("flags", "<--a-b=$(x) ${y}><--model.lr=1>"), ("hydra", "<a-b=$(x) ${y}><model.lr=1>")]
     {
         let fields = format!(
-            "search: {{model.lr: [1], a-b: ['$(x) ${{y}}'], metric: m, goal: max, pass: {pass}}}"
+            "search: {{model.lr: [1], a-b: ['$(x) ${{y}}'], metric: m, goal: max, \
+             pass: {argument_style}}}"
         );
         let fields = format!("{fields}\nmetrics: {{patterns: ['m=(?P<m>.)']}}");
         let job = run(&cluster, &fields, "echo m=$YARD_PARAM_MODEL_LR; printf '<%s>'");
@@ -139,7 +147,7 @@ fn csv_columns_have_distinct_names() {
 #[test]
 fn added_trials_continue_the_sequence_and_compete_with_the_earlier_ones() {
     let cluster = Cluster::start(1);
-    let [whole, part] = [5, 3].map(|samples| {
+    let [complete_search, extended_search] = [5, 3].map(|samples| {
         let job = start(
             &cluster,
             &format!("x: 0.0..1, seed: 7, samples: {samples}"),
@@ -149,14 +157,27 @@ fn added_trials_continue_the_sequence_and_compete_with_the_earlier_ones() {
         cluster.yard(&["wait", &job]).ok();
         job
     });
-    cluster.yard(&["retry", &part, "--trials", "1998"]).run().says(&["search.samples", "2000"]);
-    cluster.yard(&["retry", &part, "--trials", "2"]).ok();
+    cluster
+        .yard(&["retry", &extended_search, "--trials", "1998"])
+        .run()
+        .says(&["search.samples", "2000"]);
+    cluster.yard(&["retry", &extended_search, "--trials", "2"]).ok();
     cluster.yard(&["wait", "last"]).ok();
-    assert_eq!(ranking(&cluster, "last"), ranking(&cluster, &whole));
-    assert_eq!(cluster.yard(&["logs", "last:best"]).ok().out.trim(), format!("job {part}"));
-    let other =
-        ["submit", "job.yaml", "--set=search.goal=max", &format!("--set=search.extends={part}")];
-    cluster.yard(&other).run().says(&["with the same parameter names, metric, goal"]);
+    assert_eq!(ranking(&cluster, "last"), ranking(&cluster, &complete_search));
+    assert_eq!(
+        cluster.yard(&["logs", "last:best"]).ok().out.trim(),
+        format!("job {extended_search}")
+    );
+    let submit_with_other_goal = [
+        "submit",
+        "job.yaml",
+        "--set=search.goal=max",
+        &format!("--set=search.extends={extended_search}"),
+    ];
+    cluster
+        .yard(&submit_with_other_goal)
+        .run()
+        .says(&["with the same parameter names, metric, goal"]);
 }
 
 #[test]
@@ -173,7 +194,8 @@ fn a_misspelled_metric_or_a_spent_budget_ends_the_search() {
     assert!(cluster.json(&["show", &job])["search"]["gpu_hours"].as_f64().unwrap() >= 0.0002);
 }
 
-/// Kills a coordinator and an agent three times during a search. The trials' files show what ran.
+/// Runs a search, and kills a coordinator and an agent three times during it. Then checks in the
+/// trials' files that each step ran exactly once.
 fn survive_kills(cluster: &Cluster, seed: usize) {
     let search = format!("x: 0.0..1, samples: 16, method: tpe, seed: {seed}, {PAUSE}");
     let job = start(
@@ -194,17 +216,27 @@ fn survive_kills(cluster: &Cluster, seed: usize) {
     let attempts = items(cluster, &["show", &job, "--attempts"]);
     assert_eq!(trials.len(), 16);
     for trial in &trials {
-        let x = trial["parameters"]["x"].as_str().unwrap();
+        let parameter = trial["parameters"]["x"].as_str().unwrap();
         let task = &trial["task"];
-        let steps: String =
-            (1..=trial["step"].as_u64().unwrap()).map(|step| format!("{x} {step}\n")).collect();
-        assert_eq!(read(cluster, &format!("{seed}/trial-{task}")), steps, "{trial} {attempts:?}");
-        assert_eq!(trial["value"], x.parse::<f64>().unwrap());
+        let expected_steps: String = (1..=trial["step"].as_u64().unwrap())
+            .map(|step| format!("{parameter} {step}\n"))
+            .collect();
+        assert_eq!(
+            read(cluster, &format!("{seed}/trial-{task}")),
+            expected_steps,
+            "{trial} {attempts:?}"
+        );
+        assert_eq!(trial["value"], parameter.parse::<f64>().unwrap());
     }
-    let mut by_value = trials.clone();
-    by_value.sort_by(|a, b| a["value"].as_f64().partial_cmp(&b["value"].as_f64()).unwrap());
+    let mut trials_by_loss = trials.clone();
+    trials_by_loss.sort_by(|left, right| {
+        left["value"].as_f64().partial_cmp(&right["value"].as_f64()).unwrap()
+    });
+    // With a reduction factor of 2, the better half of the trials is promoted.
     assert!(
-        by_value[..8].iter().all(|it| it["state"] == "Succeeded" && it["rungs_passed"] == 1),
+        trials_by_loss[..8]
+            .iter()
+            .all(|trial| trial["state"] == "Succeeded" && trial["rungs_passed"] == 1),
         "{trials:?}"
     );
 }
@@ -212,7 +244,8 @@ fn survive_kills(cluster: &Cluster, seed: usize) {
 #[test]
 fn killed_daemons_lose_and_repeat_no_trial() {
     let cluster = Cluster::start_with(2, &["--coordinators=3"]);
-    // With a shorter limit than the first coordinator's, it would refuse the nodes' next leases.
+    // Added coordinators must inherit this limit. With a shorter one, they would refuse to renew
+    // the nodes' leases.
     assert!(
         fs::read_to_string(cluster.dev("coordinator-3.toml"))
             .unwrap()

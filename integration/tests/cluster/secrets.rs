@@ -1,5 +1,6 @@
-//! Secrets: a job gets them, and nothing else on the way shows them.
+//! Secrets: a job receives them, and they appear in no file, response or command line.
 
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::{COORDINATOR, Cluster, process};
 use std::fs;
@@ -10,101 +11,67 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Files below a folder that hold one of these texts.
-pub(crate) fn hits(folder: &Path, texts: &[String]) -> Vec<String> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+/// Returns the paths of all files under `directory` that contain one of `texts`.
+pub(crate) fn hits(directory: &Path, texts: &[String]) -> Vec<String> {
+    let mut matching_files = Vec::new();
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
         let kind = entry.file_type();
         match kind {
-            Ok(kind) if kind.is_dir() => found.extend(hits(&path, texts)),
+            Ok(kind) if kind.is_dir() => matching_files.extend(hits(&path, texts)),
             Ok(kind) if kind.is_file() => {
                 let bytes = fs::read(&path).unwrap_or_default();
-                let holds = |text: &String| {
+                let is_in_file = |text: &String| {
                     bytes.windows(text.len()).any(|window| window == text.as_bytes())
                 };
-                found.extend(texts.iter().any(holds).then(|| path.display().to_string()));
+                matching_files
+                    .extend(texts.iter().any(is_in_file).then(|| path.display().to_string()));
             }
             _ => {}
         }
     }
-    found
+    matching_files
 }
 
 /// Saves a backup that cannot restore secrets, and returns its path.
 fn save_without_keys(cluster: &Cluster) -> String {
-    let saved = cluster.home.path("backup").display().to_string();
+    let backup = cluster.home.path("backup").display().to_string();
     for command in ["save", "show"] {
-        let ran = cluster.yard(&["cluster", "snapshot", command, &saved]).ok();
-        ran.says(&["without the encryption keys, so it cannot restore secrets", "--keys"]);
+        let result = cluster.yard(&["cluster", "snapshot", command, &backup]).ok();
+        result.says(&["without the encryption keys, so it cannot restore secrets", "--keys"]);
     }
-    saved
+    backup
 }
 
-#[test]
-fn a_job_has_its_secrets_and_no_file_answer_or_command_line_shows_them() {
-    let cluster = Cluster::start_with_short_lease(1);
-    // In every run another one, so that nothing is found that was left by an earlier one.
-    let canary = format!("canary-{}-of-{}", std::process::id(), cluster.home.path("").display());
-    let canary = canary.replace('/', "_");
-    let texts = [canary.clone(), hex(canary.as_bytes())];
-    cluster.yard(&["secret", "set", "hub"]).input(&format!("{canary}\n")).ok();
-    let listed = cluster.yard(&["secret", "ls", "-o", "json"]).ok();
-    assert!(listed.out.contains("hub"), "{listed}");
-
-    let gate = Gate::new(&cluster, "held");
-    let told = cluster.home.path("told");
-    let script = format!(
-        "{{ stat -c %a \"$KEY\"; sha256sum < \"$KEY\"; printf %s \"$TOKEN\" | sha256sum; }} \
-         > {}\n{}",
-        told.display(),
-        gate.script()
-    );
-    let file = cluster.home.work().join("job.yaml");
-    let lines: String = script.lines().map(|line| format!("  {line}\n")).collect();
-    let secrets = "secrets: { KEY: hub, TOKEN: { secret: hub, as: env } }";
-    fs::write(&file, format!("{secrets}\nname: held\ncommand: |\n{lines}")).unwrap();
-    let job = cluster.submit(&["job.yaml"]);
-    gate.only_process(0);
-    let mut hash = Sha256::default();
-    hash.update(canary.as_bytes());
-    let hash = hex(&hash.finish());
-    let told = fs::read_to_string(told).unwrap();
-    assert_eq!(told, format!("400\n{hash}  -\n{hash}  -\n"));
-
-    let saved = save_without_keys(&cluster);
-    let with_keys = cluster.home.path("with-keys").display().to_string();
-    let words = ["cluster", "snapshot", "save", &with_keys, "--keys", "--passphrase-file", "-"];
-    cluster.yard(&words).input("correct horse\n").ok();
-    cluster.yard(&words).input("short\n").exits(64);
-    for words in [&["show"][..], &["why"], &["logs"]] {
-        let answer = cluster.yard(&[words, &[&job.to_string()]].concat()).ok();
-        assert!(!answer.out.contains(&canary), "{answer}");
-    }
-    assert_eq!(hits(&cluster.home.path(""), &texts), Vec::<String>::new());
-    for process in process::started_with(&cluster.home.path("")) {
-        assert!(!process.words().contains(&canary));
-    }
-    gate.open(0);
-    assert_eq!(cluster.wait(job), 0);
-
-    cluster.yard(&["secret", "rm", "hub"]).ok();
-    let refused = cluster.yard(&["submit", "job.yaml"]).exits(66);
-    assert!(refused.err.contains("yard secret set hub"), "{refused}");
-
-    // All is lost but the backup. With its passphrase the secret is there again.
+/// Deletes the coordinator's data and keys, and checks that only the backup with keys, together
+/// with its passphrase, restores them.
+fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_keys: &str) {
     let address = cluster.port.address();
-    let folder = cluster.dev(COORDINATOR);
-    let keys = cluster.dev("coordinator-keys");
+    let data_directory = cluster.dev(COORDINATOR);
+    let keys_directory = cluster.dev("coordinator-keys");
     cluster.kill(COORDINATOR);
-    fs::remove_dir_all(&folder).expect("it can be removed");
-    fs::remove_dir_all(&keys).expect("the keys lie beside it");
-    let folder = folder.display().to_string();
-    let keyless = cluster.yard(&["coordinator", "restore", &saved, "--folder", &folder]).exits(64);
-    keyless.says(&["without the encryption keys, and", "cannot decrypt", "saved with --keys"]);
-    let restore =
-        ["coordinator", "restore", &with_keys, "--folder", &folder, "--address", &address, "--yes"];
-    cluster.yard(&restore).exits(64).says(&["--passphrase-file", "--no-keys"]);
+    fs::remove_dir_all(&data_directory).expect("the directory can be removed");
+    fs::remove_dir_all(&keys_directory).expect("the keys are next to the data directory");
+    let data_directory = data_directory.display().to_string();
+    let keyless_restore = cluster
+        .yard(&["coordinator", "restore", keyless_backup, "--folder", &data_directory])
+        .exits(exit_code::USAGE);
+    keyless_restore.says(&[
+        "without the encryption keys, and",
+        "cannot decrypt",
+        "saved with --keys",
+    ]);
+    let restore = [
+        "coordinator",
+        "restore",
+        backup_with_keys,
+        "--folder",
+        &data_directory,
+        "--address",
+        &address,
+        "--yes",
+    ];
+    cluster.yard(&restore).exits(exit_code::USAGE).says(&["--passphrase-file", "--no-keys"]);
     let restore = [&restore[..], &["--passphrase-file", "-"]].concat();
     cluster.yard(&restore).input("correct house\n").exits(1).says(&["not the passphrase"]);
     cluster
@@ -113,28 +80,85 @@ fn a_job_has_its_secrets_and_no_file_answer_or_command_line_shows_them() {
         .ok()
         .says(&["the secret encryption keys are in"]);
     cluster.start_again();
-    let script = "secrets: { KEY: hub }\nresources: {cpus: 0.1, memory: 32MiB}\n\
-                  command: sha256sum < $KEY\n";
-    fs::write(&file, script).expect("there is room");
+}
+
+#[test]
+fn a_job_has_its_secrets_and_no_file_answer_or_command_line_shows_them() {
+    let cluster = Cluster::start_with_short_lease(1);
+    // The value is unique to this run, so that leftover files of earlier runs cannot match.
+    let canary = format!("canary-{}-of-{}", std::process::id(), cluster.home.path("").display());
+    let canary = canary.replace('/', "_");
+    let encodings = [canary.clone(), hex(canary.as_bytes())];
+    cluster.yard(&["secret", "set", "hub"]).input(&format!("{canary}\n")).ok();
+    let secret_list = cluster.yard(&["secret", "ls", "-o", "json"]).ok();
+    assert!(secret_list.out.contains("hub"), "{secret_list}");
+
+    let gate = Gate::new(&cluster, "held");
+    let report_file = cluster.home.path("told");
+    let script = format!(
+        "{{ stat -c %a \"$KEY\"; sha256sum < \"$KEY\"; printf %s \"$TOKEN\" | sha256sum; }} \
+         > {}\n{}",
+        report_file.display(),
+        gate.script()
+    );
+    let job_file = cluster.home.work().join("job.yaml");
+    let lines: String = script.lines().map(|line| format!("  {line}\n")).collect();
+    let secrets = "secrets: { KEY: hub, TOKEN: { secret: hub, as: env } }";
+    fs::write(&job_file, format!("{secrets}\nname: held\ncommand: |\n{lines}")).unwrap();
+    let job = cluster.submit(&["job.yaml"]);
+    gate.only_process(0);
+    let mut hasher = Sha256::default();
+    hasher.update(canary.as_bytes());
+    let hash = hex(&hasher.finish());
+    let report = fs::read_to_string(report_file).unwrap();
+    assert_eq!(report, format!("400\n{hash}  -\n{hash}  -\n"));
+
+    let keyless_backup = save_without_keys(&cluster);
+    let backup_with_keys = cluster.home.path("with-keys").display().to_string();
+    let save_args =
+        ["cluster", "snapshot", "save", &backup_with_keys, "--keys", "--passphrase-file", "-"];
+    cluster.yard(&save_args).input("correct horse\n").ok();
+    cluster.yard(&save_args).input("short\n").exits(exit_code::USAGE);
+    for subcommand in [&["show"][..], &["why"], &["logs"]] {
+        let response = cluster.yard(&[subcommand, &[&job.to_string()]].concat()).ok();
+        assert!(!response.out.contains(&canary), "{response}");
+    }
+    assert_eq!(hits(&cluster.home.path(""), &encodings), Vec::<String>::new());
+    for process in process::started_with(&cluster.home.path("")) {
+        assert!(!process.words().contains(&canary));
+    }
+    gate.open(0);
+    assert_eq!(cluster.wait(job), 0);
+
+    cluster.yard(&["secret", "rm", "hub"]).ok();
+    let rejection = cluster.yard(&["submit", "job.yaml"]).exits(exit_code::NOT_FOUND);
+    assert!(rejection.err.contains("yard secret set hub"), "{rejection}");
+
+    restore_with_passphrase(&cluster, &keyless_backup, &backup_with_keys);
+    let job_yaml = "secrets: { KEY: hub }\nresources: {cpus: 0.1, memory: 32MiB}\n\
+                    command: sha256sum < $KEY\n";
+    fs::write(&job_file, job_yaml).expect("the disk has space");
     assert_eq!(cluster.yard(&["run", "job.yaml"]).ok().out, format!("{hash}  -\n"));
 }
 
 #[test]
 fn a_secret_that_a_job_prints_is_masked_in_why_and_on_request_in_logs() {
     let cluster = Cluster::start(1);
-    let set = cluster.yard(&["secret", "set", "hub"]).input("\u{feff}canary-value \r\n").ok();
-    set.says(&["byte-order mark", "white space"]);
-    let fail = |logs: &str| {
+    let set_result =
+        cluster.yard(&["secret", "set", "hub"]).input("\u{feff}canary-value \r\n").ok();
+    set_result.says(&["byte-order mark", "white space"]);
+    let run_failing_job = |logs_field: &str| {
         let script = "printf '[%s' ${KEY:0:4} >&2; printf '%s] canary' ${KEY:4} >&2; exit 1";
         let secrets = "secrets={KEY: {secret: hub, as: env}}";
-        let job = cluster.submit(&["--set", secrets, "--set", logs, "--", "bash", "-c", script]);
+        let job =
+            cluster.submit(&["--set", secrets, "--set", logs_field, "--", "bash", "-c", script]);
         assert_eq!(cluster.wait(job), 1);
         job.to_string()
     };
-    let job = fail("logs.mask_secrets=true");
+    let job = run_failing_job("logs.mask_secrets=true");
     cluster.yard(&["logs", &job]).ok().says(&["[***] canary"]);
     assert_eq!(hits(&cluster.home.path(""), &["canary-value".into()]), Vec::<String>::new());
-    let job = fail("logs.mask_secrets=false");
+    let job = run_failing_job("logs.mask_secrets=false");
     cluster.yard(&["logs", &job]).ok().says(&["[canary-value] canary"]);
     let why = cluster.yard(&["why", &job]).ok();
     assert!(why.out.contains("[***] canary") && !why.out.contains("canary-value"), "{why}");

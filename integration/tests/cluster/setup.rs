@@ -1,4 +1,4 @@
-//! The setup of a pool: machines that do something before they take work.
+//! A pool's setup script, which each node runs before it accepts jobs.
 
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_some, await_true};
@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
 
-/// A cluster of one node, and what its setup leaves.
+/// A cluster of one node, with helpers that set and observe the pool's setup.
 struct Lab {
     cluster: Cluster,
 }
@@ -20,14 +20,15 @@ impl Lab {
         self.cluster.home.path(name)
     }
 
-    /// Gives the pool a script, which leaves a line in `ran` each time.
-    fn set(&self, rest: &str, flags: &[&str]) {
+    /// Sets the pool's setup script. Each run appends a line to the file `ran`, and then runs
+    /// `script`.
+    fn set(&self, script: &str, flags: &[&str]) {
         let file = self.path("setup.sh");
-        let text = format!("echo x >> {}\n{rest}\n", self.path("ran").display());
+        let text = format!("echo x >> {}\n{script}\n", self.path("ran").display());
         fs::write(&file, text).expect("a file can be written");
         let file = file.display().to_string();
-        let words = [&["pool", "set", "default", "--setup", &file][..], flags].concat();
-        self.cluster.yard(&words).ok();
+        let args = [&["pool", "set", "default", "--setup", &file][..], flags].concat();
+        self.cluster.yard(&args).ok();
     }
 
     fn runs(&self) -> usize {
@@ -52,58 +53,61 @@ impl Lab {
 
 #[test]
 fn a_machine_takes_work_when_the_setup_of_its_pool_is_done() {
-    let lab = Lab::new();
-    let cluster = &lab.cluster;
-    let gate = lab.path("gate");
-    let before = Gate::new(cluster, "before");
-    let held = before.submit(cluster, &[]);
-    let rank = before.only_process(0);
-    let wait = format!("echo waits for $WHAT\nuntil [ -e {} ]; do sleep 0.1; done", gate.display());
-    lab.set(&wait, &["--setup-env", "WHAT=a gate", "--setup-timeout", "5m"]);
-    lab.await_stage(1, "Running");
-    let waits = cluster.submit(&["--", "true"]);
-    let why = cluster.yard(&["why", &waits.to_string()]).ok();
+    let fixture = Lab::new();
+    let cluster = &fixture.cluster;
+    let release_file = fixture.path("gate");
+    let job_gate = Gate::new(cluster, "before");
+    let running_job = job_gate.submit(cluster, &[]);
+    let rank = job_gate.only_process(0);
+    let waiting_script = format!(
+        "echo waits for $WHAT\nuntil [ -e {} ]; do sleep 0.1; done",
+        release_file.display()
+    );
+    fixture.set(&waiting_script, &["--setup-env", "WHAT=a gate", "--setup-timeout", "5m"]);
+    fixture.await_stage(1, "Running");
+    let waiting_job = cluster.submit(&["--", "true"]);
+    let why = cluster.yard(&["why", &waiting_job.to_string()]).ok();
     assert!(why.out.contains("1 with unfinished pool setup"), "{why}");
-    let shown = cluster.yard(&["node", "show", "n1"]).ok();
+    let node_details = cluster.yard(&["node", "show", "n1"]).ok();
     for part in ["reason   Setup\n", "setup    revision 1 running, since ", "Setup since "] {
-        assert!(shown.out.contains(part), "{part:?} is not in {shown}");
+        assert!(node_details.out.contains(part), "{part:?} is not in {node_details}");
     }
-    await_true("what it writes is shown", || lab.log(&[]) == "waits for a gate\n");
-    assert!(rank.lives(), "what runs there goes on");
-    fs::write(&gate, "").expect("a file can be written");
-    assert_eq!(cluster.wait(waits), 0);
-    before.open(0);
-    assert_eq!(cluster.wait(held), 0);
+    await_true("the setup's log is shown", || fixture.log(&[]) == "waits for a gate\n");
+    assert!(rank.lives(), "running jobs are unaffected");
+    fs::write(&release_file, "").expect("a file can be written");
+    assert_eq!(cluster.wait(waiting_job), 0);
+    job_gate.open(0);
+    assert_eq!(cluster.wait(running_job), 0);
     let pool = cluster.json(&["pool", "show", "default"]);
     assert_eq!(pool["setup"]["nodes_done"], 1, "{pool}");
     assert_eq!(pool["setup"]["variables"]["WHAT"], "a gate", "{pool}");
 
-    // An agent that comes back does not do it again.
+    // A restarted agent does not repeat the setup.
     cluster.kill("n1");
     cluster.start_again();
     assert_eq!(cluster.wait(cluster.submit(&["--", "true"])), 0);
-    assert_eq!((lab.setup()["stage"].as_str(), lab.runs()), (Some("Done"), 1));
+    assert_eq!((fixture.setup()["stage"].as_str(), fixture.runs()), (Some("Done"), 1));
 
-    lab.set("echo no mirror; exit 3", &[]);
-    lab.await_stage(2, "Failed");
-    let waits = cluster.submit(&["--", "true"]);
-    let shown = cluster.yard(&["node", "show", "n1"]).ok();
-    let told = "revision 2 failed with exit code 3: no mirror, accepts no new jobs";
-    assert!(shown.out.contains(told), "{shown}");
-    let listed = cluster.yard(&["pool", "show", "default"]).ok();
-    assert!(listed.out.contains("0 done, 1 failed"), "{listed}");
+    fixture.set("echo no mirror; exit 3", &[]);
+    fixture.await_stage(2, "Failed");
+    let waiting_job = cluster.submit(&["--", "true"]);
+    let node_details = cluster.yard(&["node", "show", "n1"]).ok();
+    let expected_failure = "revision 2 failed with exit code 3: no mirror, accepts no new jobs";
+    assert!(node_details.out.contains(expected_failure), "{node_details}");
+    let pool_details = cluster.yard(&["pool", "show", "default"]).ok();
+    assert!(pool_details.out.contains("0 done, 1 failed"), "{pool_details}");
     assert_eq!(
-        (lab.log(&[]), lab.log(&["--previous"])),
+        (fixture.log(&[]), fixture.log(&["--previous"])),
         ("no mirror\n".to_string(), "waits for a gate\n".to_string())
     );
-    let runs = lab.runs();
+    let previous_run_count = fixture.runs();
     cluster.yard(&["node", "check", "n1"]).ok();
-    await_true("it is tried again", || lab.runs() > runs);
-    assert_eq!(cluster.job(waits)["state"], "Queued");
+    await_true("the setup is retried", || fixture.runs() > previous_run_count);
+    assert_eq!(cluster.job(waiting_job)["state"], "Queued");
 
-    lab.set("", &[]);
-    assert_eq!(cluster.wait(waits), 0, "what is mended is picked up");
-    let conditions = await_some("the node is well", || {
+    fixture.set("", &[]);
+    assert_eq!(cluster.wait(waiting_job), 0, "the fixed script is applied");
+    let conditions = await_some("the node is healthy", || {
         let node = cluster.json(&["node", "show", "n1"]);
         (node["health"] == Value::Array(Vec::new())).then(|| node["conditions"].clone())
     });
@@ -115,20 +119,21 @@ fn a_machine_takes_work_when_the_setup_of_its_pool_is_done() {
 
 #[test]
 fn a_machine_whose_owner_refuses_the_setup_takes_no_work() {
-    let lab = Lab::new();
-    let cluster = &lab.cluster;
-    let file = cluster.dev("n1.toml");
-    let text = fs::read_to_string(&file).expect("there are settings");
-    fs::write(&file, text + "\n[setup]\nallowed = false\n").expect("a file can be written");
+    let fixture = Lab::new();
+    let cluster = &fixture.cluster;
+    let config_file = cluster.dev("n1.toml");
+    let config = fs::read_to_string(&config_file).expect("the agent has a configuration");
+    fs::write(&config_file, config + "\n[setup]\nallowed = false\n")
+        .expect("a file can be written");
     cluster.kill("n1");
     cluster.start_again();
-    lab.set("", &[]);
-    lab.await_stage(1, "Refused");
-    assert_eq!(lab.runs(), 0);
+    fixture.set("", &[]);
+    fixture.await_stage(1, "Refused");
+    assert_eq!(fixture.runs(), 0);
     let job = cluster.submit(&["--", "true"]);
     assert_eq!(cluster.job(job)["state"], "Queued");
-    let none = cluster.yard(&["node", "logs", "n1"]).run();
-    assert!(none.code != 0 && none.err.contains("no such setup run"), "{none}");
+    let setup_logs = cluster.yard(&["node", "logs", "n1"]).run();
+    assert!(setup_logs.code != 0 && setup_logs.err.contains("no such setup run"), "{setup_logs}");
     cluster.yard(&["pool", "set", "default", "--no-setup"]).ok();
     assert_eq!(cluster.wait(job), 0);
 }

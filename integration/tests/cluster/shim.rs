@@ -1,4 +1,4 @@
-//! A shim that dies: it takes its ranks along, and the job is tried again at nobody's cost.
+//! When a shim dies, its ranks die too, and the job is retried without using the user's retries.
 
 use crate::world::Cluster;
 use crate::world::gate::Gate;
@@ -7,7 +7,7 @@ use crate::world::gate::Gate;
 fn a_killed_shim_is_a_failure_of_the_machine() {
     let cluster = Cluster::start(2);
     let gate = Gate::new(&cluster, "gang");
-    // A try of the user's own would end the job.
+    // With no user retries, the job would fail if the shim's death counted as the user's fault.
     let flags = ["--nodes", "2", "--set", "retry.user=0"];
     let job = gate.submit(&cluster, &flags);
     let ranks = [0, 1].map(|rank| gate.only_process(rank));
@@ -22,7 +22,7 @@ fn a_killed_shim_is_a_failure_of_the_machine() {
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(cluster.job(job)["attempt"], 2);
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
-    let first = &attempts["items"][1];
-    assert_eq!(first["attempt"], 1, "newest first: {attempts}");
-    assert_eq!(first["cause"]["fault"], "Infra", "{attempts}");
+    let first_attempt = &attempts["items"][1];
+    assert_eq!(first_attempt["attempt"], 1, "newest first: {attempts}");
+    assert_eq!(first_attempt["cause"]["fault"], "Infra", "{attempts}");
 }

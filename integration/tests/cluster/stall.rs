@@ -1,150 +1,162 @@
-//! Jobs that do nothing: they are marked, the odd rank is named, and some end for it.
+//! Stall detection: an inactive job is flagged, a rank that differs from the others is named, and a
+//! job can ask to be killed when it stalls.
 
+use crate::exit_code;
 use crate::world::process::await_pids;
 use crate::world::{Cluster, await_some, await_true};
 use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
 
-/// Submits a job from a file, small as all of them.
-fn submit(cluster: &Cluster, text: &str) -> u64 {
+/// Submits a job file with small resources and the given fields.
+fn submit(cluster: &Cluster, job_yaml: &str) -> u64 {
     let file = cluster.home.work().join("job.yaml");
-    let text = format!("resources: {{ cpus: 0.1, memory: 32MiB }}\n{text}");
-    fs::write(&file, text).expect("a file can be written");
-    let ran = cluster.yard(&["submit", &file.display().to_string()]).ok();
-    ran.out.trim().parse().unwrap_or_else(|_| panic!("no id: {ran}"))
+    let job_yaml = format!("resources: {{ cpus: 0.1, memory: 32MiB }}\n{job_yaml}");
+    fs::write(&file, job_yaml).expect("a file can be written");
+    let result = cluster.yard(&["submit", &file.display().to_string()]).ok();
+    result.out.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))
 }
 
-/// A folder that ranks share: each writes down who it is, and then reads from a pipe that nobody
-/// writes to, which takes nothing of anything.
-struct Hush(PathBuf);
+/// A directory that the ranks share with the test. A rank stalls by reading from its FIFO there,
+/// which uses no CPU and does no I/O.
+struct Hush {
+    directory: PathBuf,
+}
 
 impl Hush {
     fn new(cluster: &Cluster) -> Hush {
-        let folder = cluster.home.path("hush");
-        fs::create_dir(&folder).expect("a folder can be made");
-        Hush(folder)
+        let directory = cluster.home.path("hush");
+        fs::create_dir(&directory).expect("a directory can be created");
+        Hush { directory }
     }
 
     fn pipe(&self, rank: u32) -> PathBuf {
-        self.0.join(format!("pipe-{rank}"))
+        self.directory.join(format!("pipe-{rank}"))
     }
 
     fn file(&self, name: &str) -> PathBuf {
-        self.0.join(name)
+        self.directory.join(name)
     }
 
-    /// Lets a rank go on.
+    /// Unblocks a rank that is reading from its FIFO.
     fn wake(&self, rank: u32) {
-        fs::write(self.pipe(rank), "x").expect("somebody reads");
+        fs::write(self.pipe(rank), "x").expect("the rank reads the FIFO");
     }
 }
 
-/// How far the attempt of a job is, as `why` has it.
+/// Returns the `progress` section of `yard why`.
 fn progress(cluster: &Cluster, job: u64) -> Value {
     cluster.json(&["why", &job.to_string()])["progress"].clone()
 }
 
-/// Whether it was told that the job does nothing, and since when: each time.
+/// Returns one value for each stall event of a job's first attempt: true if it stalled, false if it
+/// became active again.
 fn told(cluster: &Cluster, job: u64) -> Vec<bool> {
-    let out = cluster.yard(&["events", "-o", "json"]).ok().out;
-    let lines = out.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let of = format!("{job}[0] attempt 1 ");
-    let texts = lines.filter(|event| event["event"] == "silence");
-    let texts = texts.filter_map(|event| event["text"].as_str().map(str::to_string));
-    texts.filter(|text| text.starts_with(&of)).map(|text| text.contains("nothing")).collect()
+    let stdout = cluster.yard(&["events", "-o", "json"]).ok().out;
+    let events = stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let attempt_prefix = format!("{job}[0] attempt 1 ");
+    let stall_events = events.filter(|event| event["event"] == "silence");
+    let texts = stall_events.filter_map(|event| event["text"].as_str().map(str::to_string));
+    texts
+        .filter(|text| text.starts_with(&attempt_prefix))
+        .map(|text| text.contains("nothing"))
+        .collect()
 }
 
 #[test]
 fn a_gang_that_does_nothing_is_marked_and_its_odd_rank_named() {
     let cluster = Cluster::start(2);
-    let hush = Hush::new(&cluster);
-    let quiet = hush.file("quiet");
-    let again = hush.file("again");
-    let folder = hush.0.display();
-    // Rank 0 writes a line now and then, falls silent when told, and writes again when woken.
+    let control = Hush::new(&cluster);
+    let stall_trigger = control.file("quiet");
+    let exit_trigger = control.file("again");
+    let directory = control.directory.display();
+    // Rank 1 stalls immediately. Rank 0 prints lines until the stall trigger exists, then blocks
+    // until it is woken, and then prints until the exit trigger exists.
     let script = format!(
-        "mkfifo {folder}/pipe-$YARD_RANK; echo $$ >> {folder}/$YARD_RANK; \
-         [ $YARD_RANK = 1 ] && exec cat {folder}/pipe-1; \
-         until [ -e {quiet} ]; do echo line; sleep 0.3; done; cat {folder}/pipe-0; \
-         until [ -e {again} ]; do echo line; sleep 0.3; done",
-        quiet = quiet.display(),
-        again = again.display(),
+        "mkfifo {directory}/pipe-$YARD_RANK; echo $$ >> {directory}/$YARD_RANK; \
+         [ $YARD_RANK = 1 ] && exec cat {directory}/pipe-1; \
+         until [ -e {stall_trigger} ]; do echo line; sleep 0.3; done; cat {directory}/pipe-0; \
+         until [ -e {exit_trigger} ]; do echo line; sleep 0.3; done",
+        stall_trigger = stall_trigger.display(),
+        exit_trigger = exit_trigger.display(),
     );
-    let text = format!("nodes: 2\nstall: {{ warn: 2s }}\ncommand: [bash, -c, {script:?}]\n");
-    let job = submit(&cluster, &text);
-    let ranks = [0, 1].map(|rank| await_pids(&hush.file(&rank.to_string()), 1));
+    let job_yaml = format!("nodes: 2\nstall: {{ warn: 2s }}\ncommand: [bash, -c, {script:?}]\n");
+    let job = submit(&cluster, &job_yaml);
+    let rank_pids = [0, 1].map(|rank| await_pids(&control.file(&rank.to_string()), 1));
 
-    // One of two ranks does nothing, which is no silence of the job.
-    let contrast = await_some("the odd rank is named", || {
+    // One inactive rank of two does not make the job stalled.
+    let contrast = await_some("the outlier rank is named", || {
         let contrast = progress(&cluster, job)["contrast"].clone();
         (contrast["kind"] == "Silent").then_some(contrast)
     });
     assert_eq!((&contrast["ranks"][0]["rank"], &contrast["ranks_known"]), (&1.into(), &2.into()));
     assert_eq!(contrast["ranks"][0]["node"], "n2", "{contrast}");
-    await_true("its machine tells of it", || {
+    await_true("the rank's node is reported as stalled", || {
         progress(&cluster, job)["silent_nodes"] == serde_json::json!(["n2"])
     });
     assert_eq!(cluster.job(job)["silent_attempts"], 0);
 
-    // Now none of them does.
-    fs::write(&quiet, "").expect("a file can be written");
-    await_true("the job is silent", || cluster.job(job)["silent_attempts"] == 1);
-    let said = |words: &[&str], what: &str| {
-        let ran = cluster.yard(words).ok();
-        assert!(ran.out.contains(what), "{what:?} is not in {ran}");
+    // Now both ranks are inactive.
+    fs::write(&stall_trigger, "").expect("a file can be written");
+    await_true("the job is stalled", || cluster.job(job)["silent_attempts"] == 1);
+    let assert_prints = |args: &[&str], expected: &str| {
+        let result = cluster.yard(args).ok();
+        assert!(result.out.contains(expected), "{expected:?} is not in {result}");
     };
-    said(&["ls"], "  silent ");
-    said(&["why", &job.to_string()], "no rank wrote, computed or moved anything for");
+    assert_prints(&["ls"], "  silent ");
+    assert_prints(&["why", &job.to_string()], "no rank wrote, computed or moved anything for");
 
-    // It stays so, whoever of the cluster is replaced, and is told of once.
-    for part in ["coordinator", "n1"] {
-        cluster.kill(part);
+    // The flag survives restarts of the coordinator and an agent, and its event is not repeated.
+    for process_name in ["coordinator", "n1"] {
+        cluster.kill(process_name);
         cluster.start_again();
     }
-    await_true("both machines answer", || progress(&cluster, job)["silent_ms"].is_number());
+    await_true("both nodes report", || progress(&cluster, job)["silent_ms"].is_number());
     assert_eq!(cluster.job(job)["silent_attempts"], 1);
 
-    hush.wake(0);
-    await_true("it does something again", || cluster.job(job)["silent_attempts"] == 0);
+    control.wake(0);
+    await_true("the job is active again", || cluster.job(job)["silent_attempts"] == 0);
     assert_eq!(told(&cluster, job).last(), Some(&false));
-    assert!(told(&cluster, job).iter().filter(|silent| **silent).count() <= 1);
-    assert_eq!([0, 1].map(|rank| await_pids(&hush.file(&rank.to_string()), 1)), ranks);
-    fs::write(&again, "").expect("a file can be written");
-    hush.wake(1);
+    assert!(told(&cluster, job).iter().filter(|is_stalled| **is_stalled).count() <= 1);
+    assert_eq!([0, 1].map(|rank| await_pids(&control.file(&rank.to_string()), 1)), rank_pids);
+    fs::write(&exit_trigger, "").expect("a file can be written");
+    control.wake(1);
     assert_eq!(cluster.wait(job), 0);
 }
 
 #[test]
 fn a_job_that_does_nothing_ends_for_it_if_it_wants_to() {
     let cluster = Cluster::start(1);
-    let hush = Hush::new(&cluster);
-    // The first attempt reads what never comes; the next one has read enough.
-    let pipe = hush.pipe(0).display().to_string();
-    let script = format!("[ $YARD_ATTEMPT = 2 ] || {{ mkfifo {pipe}; cat {pipe}; }}");
-    let text = format!(
+    let control = Hush::new(&cluster);
+    // The first attempt blocks on its FIFO forever. The second exits immediately.
+    let fifo = control.pipe(0).display().to_string();
+    let script = format!("[ $YARD_ATTEMPT = 2 ] || {{ mkfifo {fifo}; cat {fifo}; }}");
+    let job_yaml = format!(
         "stall: {{ warn: 2s, kill: 3s }}\nstop: {{ grace: 1s }}\n\
          retry: {{ backoff: 1s..1s, on: {{ stalled: 1 }} }}\ncommand: [bash, -c, {script:?}]\n"
     );
-    let job = submit(&cluster, &text);
-    await_true("it is said when it ends", || {
+    let job = submit(&cluster, &job_yaml);
+    await_true("`yard why` shows when the job will be killed", || {
         progress(&cluster, job)["stall_cluster_ms"].is_number()
     });
     assert_eq!(cluster.wait(job), 0);
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
-    let causes = attempts["items"].as_array().cloned().unwrap_or_default();
-    let stalled = causes.iter().filter(|attempt| attempt["cause"]["kind"] == "Stalled").count();
-    assert_eq!(stalled, 1, "{attempts}");
+    let attempt_list = attempts["items"].as_array().cloned().unwrap_or_default();
+    let stalled_count =
+        attempt_list.iter().filter(|attempt| attempt["cause"]["kind"] == "Stalled").count();
+    assert_eq!(stalled_count, 1, "{attempts}");
 
-    // Nothing warns whoever does not want to know.
-    let text = "stall: { warn: none }\ncommand: [sleep, '1000']\n";
-    let calm = submit(&cluster, text);
-    await_true("it is silent for long", || {
-        let told = cluster.json(&["top"]);
-        let items = told["items"].as_array().cloned().unwrap_or_default();
-        items.iter().any(|item| item["silent_ms"].as_u64().is_some_and(|ms| ms > 4_000))
+    // With `warn: none`, an inactive job is never flagged.
+    let job_yaml = "stall: { warn: none }\ncommand: [sleep, '1000']\n";
+    let unmonitored_job = submit(&cluster, job_yaml);
+    await_true("the job has been inactive for 4 s", || {
+        let top = cluster.json(&["top"]);
+        let items = top["items"].as_array().cloned().unwrap_or_default();
+        items
+            .iter()
+            .any(|item| item["silent_ms"].as_u64().is_some_and(|inactive_ms| inactive_ms > 4_000))
     });
-    assert_eq!(cluster.job(calm)["silent_attempts"], 0);
-    cluster.yard(&["cancel", &calm.to_string()]).ok();
-    assert_eq!(cluster.wait(calm), 125);
+    assert_eq!(cluster.job(unmonitored_job)["silent_attempts"], 0);
+    cluster.yard(&["cancel", &unmonitored_job.to_string()]).ok();
+    assert_eq!(cluster.wait(unmonitored_job), exit_code::NO_STATUS);
 }

@@ -10,16 +10,16 @@ pub(super) enum Step {
 /// An `sh` block that runs in a test.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Script {
-    /// The line of the opening fence, from 1.
+    /// The line number of the opening code fence, counted from 1.
     pub(super) line: usize,
     pub(super) text: String,
     /// The line to type, if the block needs a terminal.
     pub(super) typed: Option<String>,
-    /// Texts that the block must print.
+    /// The lines that the block must print.
     pub(super) expected: Vec<String>,
 }
 
-/// A fenced block.
+/// A fenced code block.
 struct Block<'a> {
     line: usize,
     language: &'a str,
@@ -56,7 +56,7 @@ fn split(page: &str) -> Parts<'_> {
     parts
 }
 
-/// The name in a first line such as `# train.py`.
+/// Returns the file name from a first line such as `# train.py`.
 fn file_name(text: &str) -> Option<&str> {
     let name = text.lines().next()?.strip_prefix("# ")?;
     (name.contains('.') && !name.contains(' ')).then_some(name)
@@ -65,18 +65,25 @@ fn file_name(text: &str) -> Option<&str> {
 /// The steps of a page, in order.
 pub(super) fn steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    for Block { line, language, marker, text } in split(page).blocks {
-        let typed = marker.and_then(|marker| marker.strip_prefix("terminal: "));
+    for Block { line: line_number, language, marker, text } in split(page).blocks {
+        let terminal_input = marker.and_then(|marker| marker.strip_prefix("terminal: "));
         match marker {
             Some("expect") => match steps.last_mut() {
                 Some(Step::Run(script)) => script.expected.extend(text.lines().map(String::from)),
-                _ => panic!("line {line}: expected output must follow a block that runs"),
+                _ => panic!("line {line_number}: expected output must follow a block that runs"),
             },
             Some(marker) if marker.starts_with("not run: ") => {}
-            Some(marker) if typed.is_none() => panic!("line {line}: unknown marker {marker:?}"),
+            Some(marker) if terminal_input.is_none() => {
+                panic!("line {line_number}: unknown marker {marker:?}")
+            }
             _ if language == "sh" => {
-                let typed = typed.map(String::from);
-                steps.push(Step::Run(Script { line, text, typed, expected: Vec::new() }));
+                let terminal_input = terminal_input.map(String::from);
+                steps.push(Step::Run(Script {
+                    line: line_number,
+                    text,
+                    typed: terminal_input,
+                    expected: Vec::new(),
+                }));
             }
             _ => {
                 if let Some(name) = file_name(&text).map(String::from) {
@@ -91,16 +98,18 @@ pub(super) fn steps(page: &str) -> Vec<Step> {
 /// The arguments, up to `--`, of each `yard` command in `sh` blocks and in inline code.
 pub(super) fn commands(page: &str) -> Vec<Vec<String>> {
     let Parts { blocks, prose } = split(page);
-    let scripts = blocks.iter().filter(|block| block.language == "sh");
-    let scripts: String = scripts.map(|block| block.text.replace("\\\n", " ")).collect();
-    let inline = prose.split('`').skip(1).step_by(2).filter(|code| code.starts_with("yard "));
+    let shell_blocks = blocks.iter().filter(|block| block.language == "sh");
+    let scripts: String = shell_blocks.map(|block| block.text.replace("\\\n", " ")).collect();
+    // Every second piece between backticks is inline code.
+    let inline_commands =
+        prose.split('`').skip(1).step_by(2).filter(|code| code.starts_with("yard "));
 
     let mut commands = Vec::new();
-    for line in scripts.lines().chain(inline) {
+    for line in scripts.lines().chain(inline_commands) {
         let tokens = tokens(line);
         for command in tokens.split(|token| token == ";") {
-            if let Some(start) = command.iter().position(|token| token == "yard") {
-                let arguments = command[start + 1..].iter().take_while(|token| *token != "--");
+            if let Some(yard_index) = command.iter().position(|token| token == "yard") {
+                let arguments = command[yard_index + 1..].iter().take_while(|token| *token != "--");
                 commands.push(arguments.cloned().collect());
             }
         }
@@ -112,12 +121,12 @@ pub(super) fn commands(page: &str) -> Vec<Vec<String>> {
 fn tokens(line: &str) -> Vec<String> {
     let mut tokens = Vec::new();
     let mut token = String::new();
-    let mut quote: Option<char> = None;
+    let mut open_quote: Option<char> = None;
     for character in line.chars() {
-        match (quote, character) {
-            (Some(open), _) if character == open => quote = None,
+        match (open_quote, character) {
+            (Some(quote), _) if character == quote => open_quote = None,
             (Some(_), _) => token.push(character),
-            (None, '\'' | '"') => quote = Some(character),
+            (None, '\'' | '"') => open_quote = Some(character),
             (None, '#') if token.is_empty() => break,
             (None, ' ') => tokens.push(std::mem::take(&mut token)),
             (None, ';' | '|' | '&' | '<' | '>' | '(' | ')') => {
@@ -136,14 +145,14 @@ fn markers_select_the_steps() {
     let page = "```python\n# a.py\n```\n```yaml\n# job: not a file.\n```\n\
                 <!-- not run: needs GPUs -->\n```sh\nskipped\n```\n\
                 <!-- terminal: exit -->\n```sh\nbash\n```\n<!-- expect -->\n```text\nexit\n```\n";
-    let file = Step::Write { name: "a.py".into(), text: "# a.py\n".into() };
+    let write_step = Step::Write { name: "a.py".into(), text: "# a.py\n".into() };
     let script = Script {
         line: 12,
         text: "bash\n".into(),
         typed: Some("exit".into()),
         expected: vec!["exit".into()],
     };
-    assert_eq!(steps(page), [file, Step::Run(script)]);
+    assert_eq!(steps(page), [write_step, Step::Run(script)]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
-//! Jobs that have left the state, usage, and who may see them.
+//! The history database: archived jobs, usage, audit records, and who may see them.
 
 use super::{items, points, run, submit};
+use crate::exit_code;
 use crate::user::{User, invite};
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
@@ -12,18 +13,22 @@ use yard_coordinator_history::Database;
 use yard_proto::v1::SubmitRequest;
 use yard_runtime::identity::Identity;
 
+/// Builds a `yard` command from arguments that are separated by spaces.
 fn yard(cluster: &Cluster, line: &str) -> crate::world::yard::Yard {
     cluster.yard(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn user<'a>(cluster: &'a Cluster, name: &str, role: &str) -> User<'a> {
-    yard(cluster, &format!("user add {name} {role}")).ok();
+fn user<'a>(cluster: &'a Cluster, name: &str, role_flags: &str) -> User<'a> {
+    yard(cluster, &format!("user add {name} {role_flags}")).ok();
     let user = User::new(cluster, name);
     user.login(&invite(cluster, name)).ok();
     user
 }
 
-/// A job leaves the state after 30 days. Restoring an earlier backup has that effect immediately.
+/// Calls `run_jobs`, and archives the jobs that it ran.
+///
+/// A job normally leaves the state after 30 days. Restoring an earlier backup has that effect
+/// immediately.
 fn archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
     yard(cluster, "cluster snapshot save backup").ok();
     let jobs = run_jobs();
@@ -31,8 +36,9 @@ fn archive<T>(cluster: &Cluster, run_jobs: impl FnOnce() -> T) -> T {
     fs::rename(cluster.dev("coordinator"), cluster.home.work().join("old")).unwrap();
     let config = cluster.dev("coordinator.toml");
     let address = cluster.port.address();
-    let place = format!("--config {} --address {address}", config.display());
-    yard(cluster, &format!("coordinator restore backup --copies-from old {place} --yes")).ok();
+    let location_flags = format!("--config {} --address {address}", config.display());
+    yard(cluster, &format!("coordinator restore backup --copies-from old {location_flags} --yes"))
+        .ok();
     cluster.start_again();
     jobs
 }
@@ -43,55 +49,71 @@ fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
     yard(&cluster, "workspace create other").ok();
     let colleague = user(&cluster, "ann", "--role user");
     let outsider = user(&cluster, "bo", "--role user --workspace other");
-    let first = run(&cluster, "labels: {size: 1}", "true");
+    let first_job = run(&cluster, "labels: {size: 1}", "true");
     let fields = "name: old\nexperiment: e\nlabels: {size: 1, m: a}\n\
                   env: {API_TOKEN: abc123}\nsweep: {x: [7, 5]}";
-    let old = archive(&cluster, || run(&cluster, fields, "yard report loss=$YARD_PARAM_X"));
-    let new = submit(&cluster, "experiment: e\nhold: true", "true");
+    let archived_job =
+        archive(&cluster, || run(&cluster, fields, "yard report loss=$YARD_PARAM_X"));
+    let held_job = submit(&cluster, "experiment: e\nhold: true", "true");
 
     for (flags, expected) in [
-        ("--limit 9", vec![&first, &new]),
-        ("--all", vec![&first, &old, &new]),
-        ("--all --limit 2", vec![&old, &new]),
-        ("--all --label size=1", vec![&first, &old]),
-        ("--all --label size=1 --label m=a", vec![&old]),
-        ("--since 2020-01-01 --experiment e --state succeeded", vec![&old]),
+        ("--limit 9", vec![&first_job, &held_job]),
+        ("--all", vec![&first_job, &archived_job, &held_job]),
+        ("--all --limit 2", vec![&archived_job, &held_job]),
+        ("--all --label size=1", vec![&first_job, &archived_job]),
+        ("--all --label size=1 --label m=a", vec![&archived_job]),
+        ("--since 2020-01-01 --experiment e --state succeeded", vec![&archived_job]),
         ("--until 1d", vec![]),
     ] {
-        let listed = yard(&cluster, &format!("ls -o name {flags}")).ok().out;
-        assert_eq!(listed.lines().collect::<Vec<_>>(), expected, "{flags}");
+        let listed_ids = yard(&cluster, &format!("ls -o name {flags}")).ok().out;
+        assert_eq!(listed_ids.lines().collect::<Vec<_>>(), expected, "{flags}");
     }
-    let shown = cluster.json(&["show", "old"]);
+    let job_details = cluster.json(&["show", "old"]);
     assert_eq!(
-        (&shown["archived"], &shown["spec"]["env"]["API_TOKEN"]),
+        (&job_details["archived"], &job_details["spec"]["env"]["API_TOKEN"]),
         (&json!(true), &json!("abc123"))
     );
-    let best = &items(&cluster, &["results", &old, "--sort", "loss"])[0];
-    assert!(best["parameters"]["x"] == "5" && best["duration_ms"].is_u64(), "{best}");
-    assert_eq!(points(&cluster, &[&old]), "loss@0=7.0 loss@0=5.0");
+    let best_result = &items(&cluster, &["results", &archived_job, "--sort", "loss"])[0];
+    assert!(
+        best_result["parameters"]["x"] == "5" && best_result["duration_ms"].is_u64(),
+        "{best_result}"
+    );
+    assert_eq!(points(&cluster, &[&archived_job]), "loss@0=7.0 loss@0=5.0");
     let experiment = &items(&cluster, &["experiment", "ls"])[0];
     assert_eq!((&experiment["jobs"], &experiment["unfinished_jobs"]), (&json!(2), &json!(1)));
     assert_eq!(items(&cluster, &["audit", "job", "old"]).len(), 1);
-    cluster.yard(&["logs", &old]).exits(66).says(&["only in the history"]);
+    cluster
+        .yard(&["logs", &archived_job])
+        .exits(exit_code::NOT_FOUND)
+        .says(&["only in the history"]);
 
-    assert!(!colleague.yard(&["show", &old, "-o", "json"]).ok().out.contains("abc123"));
-    colleague.yard(&["rm", &old]).exits(77);
-    colleague.yard(&["audit", "--user", "admin"]).exits(77);
+    assert!(!colleague.yard(&["show", &archived_job, "-o", "json"]).ok().out.contains("abc123"));
+    colleague.yard(&["rm", &archived_job]).exits(exit_code::DENIED);
+    colleague.yard(&["audit", "--user", "admin"]).exits(exit_code::DENIED);
     for command in ["show", "metrics", "results"] {
-        outsider.yard(&[command, &old]).exits(66);
+        outsider.yard(&[command, &archived_job]).exits(exit_code::NOT_FOUND);
     }
-    for list in
-        [&["ls", "--all", "-a"][..], &["usage"], &["experiment", "ls"], &["audit", "job", &old]]
-    {
-        assert_eq!(outsider.yard(&[list, &["-o", "name"]].concat()).ok().out, "", "{list:?}");
+    for list_command in [
+        &["ls", "--all", "-a"][..],
+        &["usage"],
+        &["experiment", "ls"],
+        &["audit", "job", &archived_job],
+    ] {
+        assert_eq!(
+            outsider.yard(&[list_command, &["-o", "name"]].concat()).ok().out,
+            "",
+            "{list_command:?}"
+        );
     }
 
     yard(&cluster, "experiment rm e --yes").exits(1).says(&["has not finished"]);
-    cluster.yard(&["cancel", &new]).ok();
+    cluster.yard(&["cancel", &held_job]).ok();
     yard(&cluster, "experiment rm e --yes").ok();
-    assert_eq!(yard(&cluster, "ls --all -o name").ok().out.trim(), first);
-    let actions: Vec<Value> =
-        items(&cluster, &["audit", "job", &old]).iter().map(|it| it["action"].clone()).collect();
+    assert_eq!(yard(&cluster, "ls --all -o name").ok().out.trim(), first_job);
+    let actions: Vec<Value> = items(&cluster, &["audit", "job", &archived_job])
+        .iter()
+        .map(|record| record["action"].clone())
+        .collect();
     assert_eq!(actions, ["submit", "remove"]);
 }
 
@@ -99,48 +121,50 @@ fn an_archived_job_is_listed_shown_and_removed_by_those_who_may() {
 fn an_archived_job_lists_its_attempts_in_the_same_order_as_before() {
     let cluster = Cluster::start(1);
     let attempt_numbers = |job: &str| -> Vec<Value> {
-        let shown = cluster.json(&["show", job]);
-        let attempts = shown["attempts"].as_array().unwrap();
+        let job_details = cluster.json(&["show", job]);
+        let attempts = job_details["attempts"].as_array().unwrap();
         attempts.iter().map(|attempt| attempt["attempt"].clone()).collect()
     };
-    let (job, order_before) = archive(&cluster, || {
+    let (job, order_before_archiving) = archive(&cluster, || {
         let job = run(&cluster, "retry: {user: 1, backoff: 0s..0s}", "test $YARD_ATTEMPT = 2");
         let order = attempt_numbers(&job);
         (job, order)
     });
-    assert_eq!(order_before, [2, 1]);
-    assert_eq!(attempt_numbers(&job), order_before);
+    assert_eq!(order_before_archiving, [2, 1]);
+    assert_eq!(attempt_numbers(&job), order_before_archiving);
 }
 
 #[test]
 fn a_full_database_evicts_jobs_and_metrics_and_keeps_auditing() {
     let cluster = Cluster::start(1);
     cluster.kill("coordinator");
-    let config = cluster.dev("coordinator.toml");
-    fs::write(&config, fs::read_to_string(&config).unwrap() + "\nhistory_mib = 1\n").unwrap();
+    let config_file = cluster.dev("coordinator.toml");
+    fs::write(&config_file, fs::read_to_string(&config_file).unwrap() + "\nhistory_mib = 1\n")
+        .unwrap();
     cluster.start_again();
-    let oldest = archive(&cluster, || {
-        let oldest = run(&cluster, "name: oldest", "yard report loss=1");
-        let value = "x".repeat(55_000);
-        let fields = format!("hold: true\nenv: {{A: {value}, B: {value}, C: {value}, D: {value}}}");
+    let oldest_job = archive(&cluster, || {
+        let oldest_job = run(&cluster, "name: oldest", "yard report loss=1");
+        let padding = "x".repeat(55_000);
+        let fields =
+            format!("hold: true\nenv: {{A: {padding}, B: {padding}, C: {padding}, D: {padding}}}");
         for _ in 0..6 {
             cluster.yard(&["cancel", &submit(&cluster, &fields, "true")]).ok();
         }
         yard(&cluster, "user add eve --role admin").ok();
         assert_eq!(items(&cluster, &["audit", "user", "eve"]).len(), 1);
-        cluster.yard(&["metrics", &oldest]).run().says(&["evicted", "history_mib"]);
+        cluster.yard(&["metrics", &oldest_job]).run().says(&["evicted", "history_mib"]);
         assert_eq!(points(&cluster, &[&run(&cluster, "", "yard report loss=2")]), "loss@0=2.0");
         for command in ["cluster status", "doctor"] {
-            let shown = yard(&cluster, command).run();
-            assert!(shown.out.contains("limit of 1MiB, and has evicted"), "{shown}");
+            let result = yard(&cluster, command).run();
+            assert!(result.out.contains("limit of 1MiB, and has evicted"), "{result}");
         }
-        oldest
+        oldest_job
     });
-    for job in [oldest.as_str(), "oldest"] {
-        cluster.yard(&["show", job]).exits(66).says(&["evicted"]);
+    for job in [oldest_job.as_str(), "oldest"] {
+        cluster.yard(&["show", job]).exits(exit_code::NOT_FOUND).says(&["evicted"]);
     }
     yard(&cluster, "ls --all").ok().says(&["evicted"]);
-    let audit = cluster.yard(&["audit", "job", &oldest]).ok();
+    let audit = cluster.yard(&["audit", "job", &oldest_job]).ok();
     assert!(audit.out.contains("submit") && !audit.err.contains("warning"), "{audit}");
 }
 
@@ -150,19 +174,21 @@ fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
     let gate = Gate::new(&cluster, "held");
     let job = submit(&cluster, "experiment: e", &gate.script());
     gate.only_process(0);
-    let hours =
+    let usage_hours =
         |key: &str| items(&cluster, &["usage", "--by", "experiment"])[0][key].as_f64().unwrap();
-    assert!(hours("cpu_hours") > 0.0 && hours("lost_cpu_hours") == 0.0);
+    assert!(usage_hours("cpu_hours") > 0.0 && usage_hours("lost_cpu_hours") == 0.0);
     gate.open(3);
     cluster.yard(&["wait", &job]).exits(3);
     for _ in 0..2 {
         cluster.kill("coordinator");
         cluster.start_again();
-        let shown = cluster.json(&["show", &job]);
-        let ms = |key: &str| shown[key]["cluster_ms"].as_f64().unwrap();
-        let most = 0.1 * (ms("ended") - ms("submitted") + 1.0) / 3.6e6;
-        assert!(0.0 < hours("cpu_hours") && hours("cpu_hours") <= most);
-        assert_eq!(hours("cpu_hours"), hours("lost_cpu_hours"));
+        let job_details = cluster.json(&["show", &job]);
+        let cluster_time_ms = |key: &str| job_details[key]["cluster_ms"].as_f64().unwrap();
+        // The job holds 0.1 CPUs for at most its whole lifetime. An hour has 3.6e6 ms.
+        let cpu_hours_max =
+            0.1 * (cluster_time_ms("ended") - cluster_time_ms("submitted") + 1.0) / 3.6e6;
+        assert!(0.0 < usage_hours("cpu_hours") && usage_hours("cpu_hours") <= cpu_hours_max);
+        assert_eq!(usage_hours("cpu_hours"), usage_hours("lost_cpu_hours"));
         assert_eq!(items(&cluster, &["audit", "job", &job]).len(), 1);
     }
 }
@@ -172,18 +198,22 @@ async fn a_crash_loses_no_record_before_or_after_the_checkpoint() {
     let cluster = Cluster::start(1);
     let identity = Identity::load(&cluster.home.path("config/yard/contexts/dev")).unwrap();
     let client = Client::connect(&Options::new(vec![cluster.port.address()], identity)).unwrap();
-    let submit = async |count| {
+    let submit_held_jobs = async |count| {
         for _ in 0..count {
             let spec = "{command: [/bin/true], hold: true, workdir: /}".into();
             client.submit(SubmitRequest { spec, ..SubmitRequest::default() }).await.unwrap();
         }
     };
-    submit(260).await;
+    // Submit enough jobs for the recorder to store its checkpoint: its position in the Raft log.
+    submit_held_jobs(260).await;
     await_true("the database has a checkpoint", || {
         let database = Database::open_existing(&cluster.dev("coordinator/history")).unwrap();
-        database.is_some_and(|it| it.read(|db| db.checkpoint(Incarnation(1))).unwrap().0 > 0)
+        database.is_some_and(|database| {
+            let log_index = database.read(|reader| reader.checkpoint(Incarnation(1))).unwrap();
+            log_index.0 > 0
+        })
     });
-    submit(10).await;
+    submit_held_jobs(10).await;
     cluster.kill("coordinator");
     cluster.start_again();
     let records = items(&cluster, &["audit", "--limit", "1000"]);
@@ -206,5 +236,5 @@ fn a_damaged_database_is_reported_and_stops_no_job() {
     cluster.kill("coordinator");
     fs::remove_dir_all(&directory).unwrap();
     cluster.start_again();
-    await_true("the node has uploaded what it kept", || points(&cluster, &[&job]) == "a@0=1.0");
+    await_true("the node has uploaded its spool", || points(&cluster, &[&job]) == "a@0=1.0");
 }

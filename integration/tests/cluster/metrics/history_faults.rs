@@ -1,4 +1,4 @@
-//! The history of real coordinators whose database stalls, is damaged or is lost.
+//! Tests of real coordinators whose history database stalls, is damaged or is lost.
 
 use super::{items, run};
 use crate::world::trio::{MEMBERS, Setup, Trio};
@@ -22,7 +22,7 @@ fn stall(data_directory: &Path) -> Connection {
     connection
 }
 
-/// Flips one bit in each record that meets a condition. Returns their number.
+/// Flips one bit in each record that matches the SQL `condition`. Returns the number of records.
 fn flip_bits(data_directory: &Path, condition: &str) -> usize {
     let connection = open(data_directory);
     let mut query =
@@ -36,36 +36,38 @@ fn flip_bits(data_directory: &Path, condition: &str) -> usize {
     rows.len()
 }
 
-/// Submits held jobs with specs of this size, from a few clients.
+/// Submits `count` held jobs from two concurrent clients, each spec padded by `padding_bytes`.
+/// Returns the jobs as the audit log names them: `job ID`.
 fn submit_held(trio: &Trio, count: usize, padding_bytes: usize) -> BTreeSet<String> {
-    let value = "x".repeat(padding_bytes / 4 + 1);
-    let env = format!("{{A: {value}, B: {value}, C: {value}, D: {value}}}");
+    let padding = "x".repeat(padding_bytes / 4 + 1);
+    let env = format!("{{A: {padding}, B: {padding}, C: {padding}, D: {padding}}}");
     let spec = format!("{{command: [/bin/true], hold: true, workdir: /, env: {env}}}");
-    let submit = async |first: usize| {
-        let client = trio.client_from(first);
-        let mut objects = Vec::new();
-        for _ in (first..count).step_by(2) {
+    let submit_half = async |client_index: usize| {
+        let client = trio.client_from(client_index);
+        let mut audit_objects = Vec::new();
+        for _ in (client_index..count).step_by(2) {
             let request = SubmitRequest { spec: spec.clone(), ..SubmitRequest::default() };
-            objects.push(format!("job {}", client.submit(request).await.unwrap().job_id));
+            audit_objects.push(format!("job {}", client.submit(request).await.unwrap().job_id));
         }
-        objects
+        audit_objects
     };
-    trio.runtime().block_on(join_all([0, 1].map(submit))).into_iter().flatten().collect()
+    trio.runtime().block_on(join_all([0, 1].map(submit_half))).into_iter().flatten().collect()
 }
 
-/// Waits until a coordinator's audit log has no warning, and compares its submissions.
-fn assert_audited(trio: &Trio, member: u8, submitted: &BTreeSet<String>) {
-    let audit = || trio.ask(member, "audit --limit 100000 -o json").run();
+/// Waits until a coordinator's audit log has no warning, and asserts that it lists each job in
+/// `submitted_jobs` exactly once, and no other.
+fn assert_audited(trio: &Trio, member: u8, submitted_jobs: &BTreeSet<String>) {
+    let read_audit_log = || trio.ask(member, "audit --limit 100000 -o json").run();
     await_true("the audit log has no warning", || {
-        let shown = audit();
-        shown.code == 0 && !shown.err.contains("warning")
+        let result = read_audit_log();
+        result.code == 0 && !result.err.contains("warning")
     });
-    let records = audit().json();
+    let records = read_audit_log().json();
     let submissions = records["items"].as_array().unwrap().iter();
     let submissions = submissions.filter(|record| record["action"] == "submit");
     let objects: Vec<&str> = submissions.map(|record| record["object"].as_str().unwrap()).collect();
-    assert_eq!(objects.len(), submitted.len(), "coordinator {member}");
-    assert!(BTreeSet::from_iter(objects).iter().eq(submitted), "coordinator {member}");
+    assert_eq!(objects.len(), submitted_jobs.len(), "coordinator {member}");
+    assert!(BTreeSet::from_iter(objects).iter().eq(submitted_jobs), "coordinator {member}");
 }
 
 fn has_snapshot(trio: &Trio, member: u8) -> bool {
@@ -77,6 +79,7 @@ fn small_history() -> Trio {
     Trio::start(Setup { settings: "history_mib = 1\n", ..Setup::default() })
 }
 
+/// Stalls the history recorders of all coordinators until the connections are dropped.
 fn stall_all(trio: &Trio) -> [Connection; 3] {
     MEMBERS.map(|member| {
         trio.ask(member, "audit").ok();
@@ -88,12 +91,12 @@ fn stall_all(trio: &Trio) -> [Connection; 3] {
 fn a_stall_of_all_recorders_is_reported_and_loses_nothing_as_root() {
     let mut trio = small_history();
     let locks = stall_all(&trio);
-    let submitted = submit_held(&trio, 100, 0);
+    let submitted_jobs = submit_held(&trio, 100, 0);
     trio.kill(3);
     trio.start_again(3);
     trio.ask(1, "audit").ok().says(&["lacks the latest changes"]);
     drop(locks);
-    MEMBERS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted));
+    MEMBERS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
 }
 
 #[test]
@@ -103,22 +106,22 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
     let locks = stall_all(&trio);
     // The third coordinator will need the leader's snapshot.
     trio.kill(3);
-    let mut submitted = submit_held(&trio, 9_600, 0);
-    submitted.extend(submit_held(&trio, 350, 220_000));
+    let mut submitted_jobs = submit_held(&trio, 9_600, 0);
+    submitted_jobs.extend(submit_held(&trio, 350, 220_000));
     trio.kill(2);
     trio.start_again(2);
-    submitted.extend(submit_held(&trio, 50, 0));
-    assert_eq!(submitted.len(), 10_000);
+    submitted_jobs.extend(submit_held(&trio, 50, 0));
+    assert_eq!(submitted_jobs.len(), 10_000);
 
     // The second coordinator is unlocked alone, so it has only its own log to recover from.
-    let [first, second, third] = locks;
-    drop(second);
-    assert_audited(&trio, 2, &submitted);
-    drop((first, third));
-    assert_audited(&trio, 1, &submitted);
+    let [first_lock, second_lock, third_lock] = locks;
+    drop(second_lock);
+    assert_audited(&trio, 2, &submitted_jobs);
+    drop((first_lock, third_lock));
+    assert_audited(&trio, 1, &submitted_jobs);
     await_true("the logs are compacted", || has_snapshot(&trio, 1) && has_snapshot(&trio, 2));
     trio.start_again(3);
-    assert_audited(&trio, 3, &submitted);
+    assert_audited(&trio, 3, &submitted_jobs);
     assert!(has_snapshot(&trio, 3));
     await_true("the status reports the size", || {
         trio.ask(1, "cluster status").ok().out.contains("audit and usage records are never evicted")
@@ -129,7 +132,7 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
 #[ignore = "slow: submits enough bytes for a snapshot"]
 fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
     let mut trio = Trio::start(Setup::default());
-    let submitted = submit_held(&trio, 350, 220_000);
+    let submitted_jobs = submit_held(&trio, 350, 220_000);
     await_true("the logs are compacted", || MEMBERS.iter().all(|id| has_snapshot(&trio, *id)));
     MEMBERS.into_iter().for_each(|member| trio.kill(member));
     for member in [1, 2] {
@@ -146,8 +149,8 @@ fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
     trio.start_again(1);
     await_true("the gap is known after a restart", || has_gap(&trio));
     trio.start_again(3);
-    assert_audited(&trio, 1, &submitted);
-    assert_audited(&trio, 2, &submitted);
+    assert_audited(&trio, 1, &submitted_jobs);
+    assert_audited(&trio, 2, &submitted_jobs);
 }
 
 #[test]
@@ -155,30 +158,30 @@ fn a_gap_stays_until_a_coordinator_with_its_records_returns_as_root() {
 fn records_wait_in_the_log_while_the_disks_are_full_as_root() {
     let settings = "disk_floor_mib = 2\ndisk_reserve_mib = 2\n";
     let trio = Trio::start(Setup { disk_mib: Some(96), settings, ..Setup::default() });
-    let mut submitted = submit_held(&trio, 10, 0);
-    assert_audited(&trio, 1, &submitted);
-    let fillers = MEMBERS.map(|member| trio.disk(member).join("filler"));
-    fillers.iter().for_each(|path| fs::write(path, vec![1; 64 << 20]).unwrap());
-    submitted.extend(submit_held(&trio, 300, 0));
+    let mut submitted_jobs = submit_held(&trio, 10, 0);
+    assert_audited(&trio, 1, &submitted_jobs);
+    let filler_files = MEMBERS.map(|member| trio.disk(member).join("filler"));
+    filler_files.iter().for_each(|path| fs::write(path, vec![1; 64 << 20]).unwrap());
+    submitted_jobs.extend(submit_held(&trio, 300, 0));
     trio.ask(1, "audit").ok().says(&["MiB of the disk are free"]);
-    fillers.iter().for_each(|path| fs::remove_file(path).unwrap());
-    MEMBERS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted));
+    filler_files.iter().for_each(|path| fs::remove_file(path).unwrap());
+    MEMBERS.into_iter().for_each(|member| assert_audited(&trio, member, &submitted_jobs));
 }
 
 #[test]
 fn a_damaged_record_without_another_copy_is_skipped_and_reported() {
     let cluster = Cluster::start(1);
     let job = run(&cluster, "", "true");
-    let before = items(&cluster, &["audit"]).len();
-    let first_audit = "seq = (SELECT min(seq) FROM audit)";
-    assert_eq!(flip_bits(&cluster.dev("coordinator"), first_audit), 1);
+    let record_count_before = items(&cluster, &["audit"]).len();
+    let first_audit_condition = "seq = (SELECT min(seq) FROM audit)";
+    assert_eq!(flip_bits(&cluster.dev("coordinator"), first_audit_condition), 1);
 
     let audit = cluster.yard(&["audit", "-o", "json"]).ok();
-    let listed = audit.says(&["1 damaged record"]).json();
-    assert_eq!(listed["items"].as_array().unwrap().len(), before - 1);
+    let records = audit.says(&["1 damaged record"]).json();
+    assert_eq!(records["items"].as_array().unwrap().len(), record_count_before - 1);
     for command in [&["cluster", "status"][..], &["doctor"]] {
-        let shown = cluster.yard(command).run();
-        assert!(shown.out.contains("1 damaged record"), "{shown}");
+        let result = cluster.yard(command).run();
+        assert!(result.out.contains("1 damaged record"), "{result}");
     }
     cluster.yard(&["cluster", "snapshot", "save", "backup"]).ok().says(&["1 damaged record"]);
     assert_eq!(items(&cluster, &["audit", "job", &job]).len(), 1);
@@ -190,19 +193,22 @@ fn damaged_records_are_fetched_from_another_coordinator_as_root() {
     let command = [&["run"][..], &SMALL, &["--", "yard", "report", "loss=1"]].concat();
     trio.yard(&command).ok();
     let follower = trio.leader() % 3 + 1;
-    let read = |trio: &Trio| -> [Ran; 3] {
+    let query_history = |trio: &Trio| -> [Ran; 3] {
         ["audit -o csv", "metrics last -o csv", "usage -o csv"]
             .map(|line| trio.ask(follower, line).run())
     };
-    await_true("the follower has the metrics", || read(&trio)[1].out.contains("loss"));
-    let intact = read(&trio).map(|shown| shown.out);
+    await_true("the follower has the metrics", || {
+        let [_audit, metrics, _usage] = query_history(&trio);
+        metrics.out.contains("loss")
+    });
+    let intact_stdouts = query_history(&trio).map(|result| result.out);
     trio.kill(follower);
     assert!(flip_bits(&trio.folder(follower), "true") >= 4);
     trio.start_again(follower);
     await_true("the records are repaired", || {
-        let shown = read(&trio);
-        shown.iter().all(|shown| !shown.err.contains("warning"))
-            && shown.map(|shown| shown.out) == intact
+        let results = query_history(&trio);
+        results.iter().all(|result| !result.err.contains("warning"))
+            && results.map(|result| result.out) == intact_stdouts
     });
     assert!(!trio.ask(follower, "cluster status").ok().out.contains("damaged"));
 }

@@ -7,39 +7,48 @@ mod monitoring;
 mod sources;
 mod third_party;
 
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::{Cluster, SMALL, await_true};
 use serde_json::{Value, json};
 use std::fs;
 
-/// Submits a job file with these fields and this script.
+/// Submits a job file with the YAML `fields` and with `script` as its command. Returns the job id.
 pub(crate) fn submit(cluster: &Cluster, fields: &str, script: &str) -> String {
     fs::write(
         cluster.home.work().join("job.yaml"),
         format!("{fields}\ncommand: {}\n", json!(script)),
     )
     .unwrap();
-    let size: &[&str] = if fields.contains("resources") { &[] } else { &SMALL };
-    cluster.yard(&[&["submit", "job.yaml"], size].concat()).ok().out.trim().into()
+    let resource_flags: &[&str] = if fields.contains("resources") { &[] } else { &SMALL };
+    cluster.yard(&[&["submit", "job.yaml"], resource_flags].concat()).ok().out.trim().into()
 }
 
-/// Runs such a job, which must succeed.
+/// Like [`submit`], but also waits for the job, and asserts that it succeeds.
 pub(crate) fn run(cluster: &Cluster, fields: &str, script: &str) -> String {
     let job = submit(cluster, fields, script);
-    let waited = cluster.yard(&["wait", &job]).timeout(std::time::Duration::from_secs(300)).run();
-    assert_eq!(waited.code, 0, "{}", cluster.yard(&["logs", &job]).run());
+    let wait_result =
+        cluster.yard(&["wait", &job]).timeout(std::time::Duration::from_secs(300)).run();
+    assert_eq!(wait_result.code, 0, "{}", cluster.yard(&["logs", &job]).run());
     job
 }
 
+/// Returns the `items` array of a list command's JSON.
 pub(crate) fn items(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
     cluster.json(arguments)["items"].as_array().unwrap().clone()
 }
 
-/// The points of `yard metrics`, as `NAME@STEP=VALUE`.
+/// Returns the data points that `yard metrics` prints, as `NAME@STEP=VALUE`, separated by spaces.
 fn points(cluster: &Cluster, arguments: &[&str]) -> String {
     let csv = cluster.yard(&[&["metrics"], arguments].concat()).ok().out;
     let rows = csv.lines().skip(1).map(|line| line.split(',').collect::<Vec<_>>());
-    rows.map(|row| format!("{}@{}={}", row[3], row[4], row[6])).collect::<Vec<_>>().join(" ")
+    let format_point = |row: Vec<&str>| {
+        let name = row[3];
+        let step = row[4];
+        let value = row[6];
+        format!("{name}@{step}={value}")
+    };
+    rows.map(format_point).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -59,9 +68,9 @@ fn attempts_and_ranks_form_one_series() {
     );
     assert_eq!(points(&cluster, &[&job, "lo*", "--rank=1", "--from=2", "--to=2"]), "loss@2=2.1");
     assert_eq!(cluster.json(&["show", &job])["metrics"], json!({"late": "-Infinity", "loss": 2.0}));
-    let wide = cluster.yard(&["ls", "-o", "wide"]).ok().out;
-    assert!(wide.contains("3/6 (50%)  loss=2 late=-Infinity"), "{wide}");
-    cluster.yard(&["metrics", &job, "los"]).exits(66).says(&["-o name"]);
+    let wide_listing = cluster.yard(&["ls", "-o", "wide"]).ok().out;
+    assert!(wide_listing.contains("3/6 (50%)  loss=2 late=-Infinity"), "{wide_listing}");
+    cluster.yard(&["metrics", &job, "los"]).exits(exit_code::NOT_FOUND).says(&["-o name"]);
 }
 
 #[test]
@@ -74,7 +83,10 @@ fn each_task_of_an_array_has_its_own_values_as_soon_as_it_finishes() {
     let tasks: Vec<u64> = rows.iter().map(|row| row["task"].as_u64().unwrap()).collect();
     assert_eq!(tasks, (12..40).rev().chain([10, 11]).collect::<Vec<_>>());
     assert_eq!(points(&cluster, &[&format!("{job}[13,20]")]), "score@0=13.0 score@0=20.0");
-    cluster.yard(&["results", &job, "--sort", "loss"]).exits(64).says(&["use one of: score"]);
+    cluster
+        .yard(&["results", &job, "--sort", "loss"])
+        .exits(exit_code::USAGE)
+        .says(&["use one of: score"]);
 }
 
 #[test]
@@ -86,8 +98,9 @@ fn an_experiment_lists_every_task_with_its_parameters() {
         "[ $YARD_PARAM_LR = 5 ] || yard report lr=3",
     );
     let csv = cluster.yard(&["experiment", "show", "e", "-o", "csv"]).ok().out;
-    let ends: Vec<_> = csv.lines().filter_map(|line| line.splitn(6, ',').last()).collect();
-    assert_eq!(ends, ["lr,metrics.lr", "7,3.0", "5,"]);
+    let trailing_columns: Vec<_> =
+        csv.lines().filter_map(|line| line.splitn(6, ',').last()).collect();
+    assert_eq!(trailing_columns, ["lr,metrics.lr", "7,3.0", "5,"]);
 }
 
 #[test]
@@ -100,6 +113,7 @@ fn values_of_mixed_ranks_or_of_abandoned_steps_cause_warnings() {
     cluster.yard(&["results", &job]).ok().says(&["without a rank", "from step 30 of attempt 1"]);
 }
 
+/// Python code that connects the socket `s` to the job's metrics socket.
 const CONNECT: &str = "import os, socket
 s = socket.socket(socket.AF_UNIX)
 directory, name = os.path.split(os.environ['YARD_METRICS_SOCKET'])
@@ -118,18 +132,18 @@ print(s.makefile().read())"#;
         "python3 bad.py; yard report a=0,5 || echo exit $?; yard report system/a=1 || echo exit $?";
     let job = run(&cluster, "", script);
     let logs = cluster.yard(&["logs", &job]).ok().to_string();
-    for part in [
+    for expected in [
         "error: a report exceeds",
         "error: cannot parse",
         "yard: metrics: \"b\" is not",
         "exit 64\n",
         "exit 1\n",
     ] {
-        assert!(logs.contains(part), "{part}: {logs}");
+        assert!(logs.contains(expected), "{expected}: {logs}");
     }
     assert_eq!(points(&cluster, &[&job]), "a@0=1.0 a@1=2.0");
     assert_eq!(cluster.json(&["show", &job])["warnings"].as_array().unwrap().len(), 4);
-    cluster.yard(&["report", "a=1"]).exits(64).says(&["inside a job"]);
+    cluster.yard(&["report", "a=1"]).exits(exit_code::USAGE).says(&["inside a job"]);
 }
 
 #[test]
@@ -142,16 +156,22 @@ fn a_job_reports_while_its_agent_and_the_coordinator_are_down() {
     let job =
         submit(&cluster, "", &format!("yard report a=1; ({}); python3 many.py", gate.script()));
     await_true("the first value is visible", || points(&cluster, &[&job]) == "a@0=1.0");
-    let follower = cluster.yard(&["metrics", &job, "a", "--follow"]).spawn();
-    ["n1", "coordinator"].iter().for_each(|part| cluster.kill(part));
+    let follow_command = cluster.yard(&["metrics", &job, "a", "--follow"]).spawn();
+    ["n1", "coordinator"].iter().for_each(|process_name| cluster.kill(process_name));
     gate.open(0);
-    let spool = || fs::read_dir(cluster.dev("n1/metrics")).unwrap().flatten().map(|it| it.path());
-    await_true("the task has finished", || spool().any(|it| it.extension().unwrap() == "last"));
+    let spool_files =
+        || fs::read_dir(cluster.dev("n1/metrics")).unwrap().flatten().map(|entry| entry.path());
+    await_true("the task has finished", || {
+        spool_files().any(|path| path.extension().unwrap() == "last")
+    });
     cluster.start_again();
-    await_true("the spool is uploaded", || spool().count() == 0);
-    let kept = points(&cluster, &[&job, "loss"]);
-    assert!(kept.contains(" loss@777=-5.0 ") && kept.ends_with("@19999=19999.0"), "{kept}");
+    await_true("the spool is uploaded", || spool_files().count() == 0);
+    let stored_points = points(&cluster, &[&job, "loss"]);
+    assert!(
+        stored_points.contains(" loss@777=-5.0 ") && stored_points.ends_with("@19999=19999.0"),
+        "{stored_points}"
+    );
     cluster.yard(&["metrics", &job]).ok().says(&["downsampled"]);
-    let followed = follower.end();
-    assert_eq!((followed.code, followed.out.lines().count()), (0, 2), "{followed}");
+    let follow_result = follow_command.end();
+    assert_eq!((follow_result.code, follow_result.out.lines().count()), (0, 2), "{follow_result}");
 }

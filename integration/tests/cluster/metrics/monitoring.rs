@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// The `data` of an answer of the HTTP API. Null: the request has failed.
+/// Calls the HTTP API of Prometheus, and returns the response's `data`, or null if the call failed.
 fn api(port: &Port, path: &str, query: &str) -> Value {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--noproxy", "*", "--max-time", "20", "--get", "--data-urlencode"]);
@@ -24,9 +24,9 @@ fn prometheus_evaluates_every_rule_and_panel() {
         .yard(&["pool", "create", "vms", "--provider=local", "--shape=1cpu-512mb", "--max=1"])
         .ok();
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/monitoring");
-    let login = cluster.home.path("config/yard/contexts/dev");
-    let ca = login.join("ca.pem");
-    let identity = login.join("identity.pem");
+    let context_directory = cluster.home.path("config/yard/contexts/dev");
+    let ca = context_directory.join("ca.pem");
+    let identity = context_directory.join("identity.pem");
     let config = json!({
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": [examples.join("alerts.yaml")],
@@ -40,11 +40,11 @@ fn prometheus_evaluates_every_rule_and_panel() {
     });
     fs::write(cluster.home.work().join("prometheus.yml"), config.to_string()).unwrap();
     let port = Port::reserve();
-    let listen = format!("--web.listen-address={}", port.address());
-    let server =
-        ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", &listen];
-    let _server = cluster.yard::<&str>(&[]).replaced(&server).spawn();
-    let await_data =
+    let listen_flag = format!("--web.listen-address={}", port.address());
+    let server_command =
+        ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", &listen_flag];
+    let _server = cluster.yard::<&str>(&[]).replaced(&server_command).spawn();
+    let await_query_result =
         |query: &str| await_true(query, || !api(&port, "query", query)["result"][0].is_null());
 
     let dashboard: Value =
@@ -54,17 +54,18 @@ fn prometheus_evaluates_every_rule_and_panel() {
             .as_array()
             .unwrap()
             .iter()
-            .for_each(|it| await_data(it["expr"].as_str().unwrap()));
+            .for_each(|target| await_query_result(target["expr"].as_str().unwrap()));
     }
     for rule in api(&port, "rules", "")["groups"][0]["rules"].as_array().unwrap() {
         assert!(rule["health"] == "ok" && rule["state"] != "firing", "{rule}");
-        // A rule over a misspelled metric would never fire.
-        let words =
-            rule["query"].as_str().unwrap().split(|c: char| !c.is_alphanumeric() && c != '_');
-        words.filter(|word| word.starts_with("yard_")).for_each(await_data);
+        // Check that each metric exists: a rule with a misspelled metric would never fire.
+        let query = rule["query"].as_str().unwrap();
+        let identifiers =
+            query.split(|character: char| !character.is_alphanumeric() && character != '_');
+        identifiers.filter(|name| name.starts_with("yard_")).for_each(await_query_result);
     }
-    await_data("absent(ALERTS)");
+    await_query_result("absent(ALERTS)");
     cluster.kill("coordinator");
-    await_data("ALERTS{alertname='YardCoordinatorDown'}");
-    await_data("ALERTS{alertname='YardNoLeader'}");
+    await_query_result("ALERTS{alertname='YardCoordinatorDown'}");
+    await_query_result("ALERTS{alertname='YardNoLeader'}");
 }

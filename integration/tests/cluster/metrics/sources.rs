@@ -1,6 +1,7 @@
-//! Metrics from the logs and files of programs that know nothing about Trainyard.
+//! Metrics that are extracted from the logs and files of programs without Trainyard support.
 
 use super::{points, run, submit};
+use crate::exit_code;
 use crate::world::Cluster;
 use crate::world::gate::Gate;
 use std::fs;
@@ -32,12 +33,17 @@ fn a_source_without_values_is_reported() {
     let cluster = Cluster::start(1);
     let job =
         run(&cluster, "metrics: {format: huggingface, file: m, tensorboard: runs}", "mkfifo m");
-    let expected =
+    let expected_warnings =
         ["no log line of rank 0 matched", "check metrics.file", "check metrics.tensorboard"];
-    cluster.yard(&["metrics", &job]).ok().says(&expected);
-    for (pattern, problem) in [("loss (.*)", "no named group"), ("(?P<a>", "invalid regular")] {
+    cluster.yard(&["metrics", &job]).ok().says(&expected_warnings);
+    for (pattern, expected_error) in
+        [("loss (.*)", "no named group"), ("(?P<a>", "invalid regular")]
+    {
         let field = format!("metrics.patterns=['{pattern}']");
-        cluster.yard(&["submit", "--set", &field, "--", "true"]).exits(64).says(&[problem]);
+        cluster
+            .yard(&["submit", "--set", &field, "--", "true"])
+            .exits(exit_code::USAGE)
+            .says(&[expected_error]);
     }
 }
 
@@ -45,17 +51,20 @@ fn a_source_without_values_is_reported() {
 fn the_event_files_of_others_are_ignored_with_a_warning() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "other");
-    let work = cluster.home.work();
+    let workdir = cluster.home.work();
     submit(&cluster, "", &format!("echo $$ > pid; {}", gate.script()));
     gate.only_process(0);
-    fs::write(work.join("data"), [file_header(), scalar_record("a", 3, 0, 1.0)].concat()).unwrap();
-    fs::write(work.join("events.out.tfevents.1.old"), "").unwrap();
+    fs::write(workdir.join("data"), [file_header(), scalar_record("a", 3, 0, 1.0)].concat())
+        .unwrap();
+    fs::write(workdir.join("events.out.tfevents.1.old"), "").unwrap();
+    // An event file's name ends in its writer's host and process id. Only the last two of these
+    // five files appear to be this job's.
     let script = "h=$(uname -n); for end in old far.1.0 $h.$(cat pid).0 $h.$$.0 $h.$$.1; do
                     cat data >> events.out.tfevents.1.$end
                   done";
     let job = run(&cluster, "metrics: {tensorboard: .}", script);
     assert_eq!(points(&cluster, &[&job]), "a@3=1.0 a@3=1.0");
-    let expected =
+    let expected_warnings =
         ["earlier attempt writes", "another host writes", "another job writes", "same steps"];
-    cluster.yard(&["metrics", &job]).ok().says(&expected);
+    cluster.yard(&["metrics", &job]).ok().says(&expected_warnings);
 }

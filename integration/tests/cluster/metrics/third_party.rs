@@ -50,16 +50,17 @@ json.dump(trainer.state.log_history, open('history.json', 'w'))";
 /// Runs a program as a job, in one of the Python environments of `scripts/test`.
 fn run_python(
     cluster: &Cluster,
-    environment: &str,
+    python_environment: &str,
     fields: &str,
-    mut env: Value,
+    mut env_vars: Value,
     program: &str,
 ) -> String {
     fs::write(cluster.home.work().join("main.py"), program).unwrap();
-    env["PATH"] = format!("{}/bin:/usr/bin:/bin", installed(environment).display()).into();
+    env_vars["PATH"] =
+        format!("{}/bin:/usr/bin:/bin", installed(python_environment).display()).into();
     run(
         cluster,
-        &format!("{fields}\nenv: {env}\nresources: {{cpus: 1, memory: 2GiB}}"),
+        &format!("{fields}\nenv: {env_vars}\nresources: {{cpus: 1, memory: 2GiB}}"),
         "python3 main.py",
     )
 }
@@ -81,17 +82,18 @@ fn event_files_give_the_values_that_tensorboard_reads() {
             json!({}),
             program,
         );
-        let ours: Vec<Value> = items(&cluster, &["metrics", &job])
+        let yard_points: Vec<Value> = items(&cluster, &["metrics", &job])
             .iter()
-            .map(|it| json!([it["name"], it["step"], it["value"]]))
+            .map(|point| json!([point["name"], point["step"], point["value"]]))
             .collect();
-        assert_eq!((ours.len(), json!(ours)), (250, read_events(&cluster, "runs")));
+        assert_eq!((yard_points.len(), json!(yard_points)), (250, read_events(&cluster, "runs")));
         assert_eq!(cluster.json(&["show", &job])["warnings"], json!([]));
 
         cluster.yard(&["tensorboard", &job, "--export", "export"]).ok();
-        // The export has 32-bit floats, and the series `double` comes first.
-        let exported = read_events(&cluster, &format!("export/{job}-a"));
-        assert_eq!(exported.as_array().unwrap()[50..], ours[50..]);
+        // The export has 32-bit floats, so skip the 50 points of the 64-bit series `double`, which
+        // sorts first.
+        let exported_points = read_events(&cluster, &format!("export/{job}-a"));
+        assert_eq!(exported_points.as_array().unwrap()[50..], yard_points[50..]);
     }
 }
 
@@ -105,21 +107,22 @@ fn the_trainer_logs_give_the_steps_and_values_of_its_own_history() {
         serde_json::from_slice(&fs::read(cluster.home.work().join("history.json")).unwrap())
             .unwrap();
     for (name, count) in [("loss", 8), ("eval_loss", 3), ("train_loss", 1)] {
-        let ours = items(&cluster, &["metrics", &job, name]);
-        assert_eq!(ours.len(), count, "{name}");
-        for (ours, theirs) in ours.iter().zip(history.iter().filter(|it| it[name].is_number())) {
-            let error = ours["value"].as_f64().unwrap() - theirs[name].as_f64().unwrap();
-            assert!(ours["step"] == theirs["step"] && error.abs() < 1e-3, "{ours} {theirs}");
+        let yard_points = items(&cluster, &["metrics", &job, name]);
+        assert_eq!(yard_points.len(), count, "{name}");
+        let history_entries = history.iter().filter(|entry| entry[name].is_number());
+        for (point, entry) in yard_points.iter().zip(history_entries) {
+            let difference = point["value"].as_f64().unwrap() - entry[name].as_f64().unwrap();
+            assert!(point["step"] == entry["step"] && difference.abs() < 1e-3, "{point} {entry}");
         }
     }
-    let shown = cluster.json(&["show", &job]);
+    let job_details = cluster.json(&["show", &job]);
     assert_eq!(
-        (&shown["progress"], &shown["warnings"]),
+        (&job_details["progress"], &job_details["warnings"]),
         (&json!({"step": 60, "total_steps": 60}), &json!([]))
     );
 }
 
-/// Two tasks, whose programs fail in their first attempts.
+/// Job fields for two tasks that run in turn, and are each retried once.
 const RETRIED: &str = "experiment: e\narray: 0-1%1\nretry: {user: 1, backoff: 1s..1s}";
 
 #[test]
@@ -128,18 +131,18 @@ fn all_attempts_of_a_task_continue_one_mlflow_run() {
     let cluster = Cluster::start(1);
     let port = Port::reserve();
     let address = port.address();
-    let serve = format!(
+    let server_command = format!(
         "MLFLOW_DISABLE_TELEMETRY=true DO_NOT_TRACK=true MLFLOW_SERVER_ENABLE_JOB_EXECUTION=false \
          exec {} server --backend-store-uri sqlite:///mlflow.db --workers 1 --host {}",
         installed("trackers/bin/mlflow").display(),
         address.replace(':', " --port ")
     );
-    // As a job, the server is stopped with all of its processes.
-    super::submit(&cluster, "resources: {cpus: 1, memory: 2GiB}", &serve);
+    // Run the server as a job, so that all of its processes are stopped with the cluster.
+    super::submit(&cluster, "resources: {cpus: 1, memory: 2GiB}", &server_command);
     await_true("the server listens", || TcpStream::connect(&address).is_ok());
     let uri = format!("http://{address}");
     let env = json!({"MLFLOW_TRACKING_URI": uri, "MLFLOW_DISABLE_TELEMETRY": "true"});
-    let train = "import mlflow, os
+    let train_script = "import mlflow, os
 with mlflow.start_run():
     attempt = int(os.environ['YARD_ATTEMPT'])
     mlflow.log_metric('loss', 1 / attempt, step=attempt)
@@ -149,14 +152,15 @@ with mlflow.start_run():
         "trackers",
         &format!("{RETRIED}\nname: a\ntracker: mlflow"),
         env.clone(),
-        train,
+        train_script,
     );
-    let list = "import mlflow
+    let list_script = "import mlflow
 for run in reversed(mlflow.search_runs(search_all_experiments=True, output_format='list')):
     history = mlflow.MlflowClient().get_metric_history(run.info.run_id, 'loss')
     print(run.info.run_name, run.info.status, [point.step for point in history])";
-    let listed = cluster.yard(&["logs", &run_python(&cluster, "trackers", "", env, list)]).ok().out;
-    assert_eq!(listed, format!("a-{job}-0 FINISHED [1, 2]\na-{job}-1 FINISHED [1, 2]\n"));
+    let listed_runs =
+        cluster.yard(&["logs", &run_python(&cluster, "trackers", "", env, list_script)]).ok().out;
+    assert_eq!(listed_runs, format!("a-{job}-0 FINISHED [1, 2]\na-{job}-1 FINISHED [1, 2]\n"));
 }
 
 /// Weights & Biases has no server that runs here, so this checks the client in offline mode.
@@ -164,15 +168,16 @@ for run in reversed(mlflow.search_runs(search_all_experiments=True, output_forma
 #[ignore = "slow: needs wandb"]
 fn all_attempts_of_a_task_have_one_wandb_run_id() {
     let cluster = Cluster::start(1);
-    let train = "import os, wandb
+    let train_script = "import os, wandb
 with wandb.init() as run:
     print(run.id, run.group, run.settings.resume, file=open('runs', 'a'), flush=True)
 assert os.environ['YARD_ATTEMPT'] == '2'";
     let env = json!({"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_DIR": "."});
-    run_python(&cluster, "trackers", &format!("{RETRIED}\ntracker: wandb"), env, train);
+    run_python(&cluster, "trackers", &format!("{RETRIED}\ntracker: wandb"), env, train_script);
     let text = fs::read_to_string(cluster.home.work().join("runs")).unwrap();
     let mut runs: Vec<&str> = text.lines().collect();
     runs.sort_unstable();
+    // Each attempt wrote one line: expect two pairs of equal lines, one pair per task.
     assert!(runs[0] == runs[1] && runs[1] != runs[2] && runs[2] == runs[3], "{text}");
     assert!(runs[0].starts_with("yard-") && runs[0].ends_with(" e allow"), "{text}");
 }

@@ -8,7 +8,7 @@ fn a_backup_names_a_gang_whose_other_node_may_have_a_part_of_an_output() {
     let mut hosts = Hosts::start_with_short_lease(2);
     let command = "if [ $YARD_NODE_NAME = n1 ]; then echo a >$YARD_OUTPUT_M/a; fi";
     hosts.run(&format!("nodes: 2\noutputs: [m]\ncommand: {command}")).ok();
-    await_true("the part of n1 is copied", || {
+    await_true("n1's part of the output is copied", || {
         hosts.yard(&["show", "last", "-o", "json"]).ok().json()["outputs"][0]["copies"] == 1
     });
     hosts.switch_off(2);

@@ -1,4 +1,4 @@
-//! Files of a job that several machines need at once.
+//! Distribution of a job's code to several nodes that need it at the same time.
 
 use super::hosts::{COORDINATOR, Hosts};
 use crate::world::await_some;
@@ -7,39 +7,45 @@ use yard_runtime::archive::hash_file;
 use yard_runtime::digest::hex;
 
 const HOSTS: u8 = 6;
-/// Where agents listen, as `/proc` writes it, with the state of open connections.
-const OPEN: (&str, &str) = (":1BBD", "01");
+/// The agents' port, 7101, as `/proc/net/tcp` prints it.
+const AGENT_PORT_SUFFIX: &str = ":1BBD";
+/// The state of an open connection in `/proc/net/tcp`.
+const TCP_ESTABLISHED: &str = "01";
 const JOB: &str = "nodes: 6\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\ncode: .\n\
                    command: sha256sum data\n";
 
-/// Writes a file that is new to the cluster; the last word is for what all ranks say of it.
+/// Writes a file of pseudo-random bytes into the job's code, and returns its SHA-256 hash.
 fn write(hosts: &Hosts, seed: u64) -> String {
-    let mut number = seed;
-    let next = |_| {
-        number = number.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        (number >> 56) as u8
+    let mut rng_state = seed;
+    let next_byte = |_| {
+        rng_state = rng_state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
+        (rng_state >> 56) as u8
     };
     let path = hosts.home.work().join("data");
-    fs::write(&path, (0..3_000_000).map(next).collect::<Vec<u8>>()).expect("there is room");
-    hex(&hash_file(&path).expect("it can be read").sha256)
+    fs::write(&path, (0..3_000_000).map(next_byte).collect::<Vec<u8>>())
+        .expect("the disk has space");
+    hex(&hash_file(&path).expect("the file can be read").sha256)
 }
 
+/// Returns how many code downloads a coordinator has served, and how many another node has served.
 fn reads(hosts: &Hosts) -> [u64; 2] {
     ["coordinator", "node"]
-        .map(|from| hosts.metric(&format!("yard_code_reads_total{{from=\"{from}\"}}")))
+        .map(|source| hosts.metric(&format!("yard_code_reads_total{{from=\"{source}\"}}")))
 }
 
-/// A host from which another one reads.
+/// Waits until a host serves code to another, and returns the number of the serving host.
 fn giver(hosts: &Hosts) -> u8 {
-    let agents: Vec<i32> = hosts.numbers().map(|number| hosts.agent(number).pid).collect();
+    let agent_pids: Vec<i32> = hosts.numbers().map(|host| hosts.agent(host).pid).collect();
     await_some("a node reads from another one", || {
-        (1..=HOSTS).find(|number| {
-            let pid = agents[usize::from(*number) - 1];
-            let open = fs::read_to_string(format!("/proc/{pid}/net/tcp")).unwrap_or_default();
-            open.lines().any(|line| {
-                let mut words = line.split_whitespace().skip(1);
-                let own = words.next().is_some_and(|own| own.ends_with(OPEN.0));
-                own && words.nth(1) == Some(OPEN.1)
+        (1..=HOSTS).find(|host| {
+            let pid = agent_pids[usize::from(*host) - 1];
+            let tcp_table = fs::read_to_string(format!("/proc/{pid}/net/tcp")).unwrap_or_default();
+            tcp_table.lines().any(|line| {
+                let mut columns = line.split_whitespace().skip(1);
+                let local_address = columns.next();
+                let state = columns.nth(1);
+                local_address.is_some_and(|address| address.ends_with(AGENT_PORT_SUFFIX))
+                    && state == Some(TCP_ESTABLISHED)
             })
         })
     })
@@ -48,21 +54,26 @@ fn giver(hosts: &Hosts) -> u8 {
 #[test]
 fn nodes_get_the_files_of_a_job_from_each_other_also_when_one_of_them_dies() {
     let hosts = Hosts::start(HOSTS);
-    // As slow as needed for all to ask before the first has it.
+    // Throttle the coordinator to 24 Mbit/s, so that all nodes request the code before any has it.
     hosts.network.limit(COORDINATOR, 24);
-    let data = write(&hosts, 1);
-    let ran = hosts.run(JOB).ok();
-    assert_eq!(ran.out.matches(&data).count(), usize::from(HOSTS), "{ran}");
+    let checksum = write(&hosts, 1);
+    let result = hosts.run(JOB).ok();
+    assert_eq!(result.out.matches(&checksum).count(), usize::from(HOSTS), "{result}");
     assert_eq!(reads(&hosts), [2, 4]);
 
-    let data = write(&hosts, 2);
+    let checksum = write(&hosts, 2);
     fs::write(hosts.home.work().join("job.yaml"), JOB).expect("a file can be written");
-    let running = hosts.yard(&["run", "job.yaml"]).spawn();
+    let run_command = hosts.yard(&["run", "job.yaml"]).spawn();
     let agent = hosts.agent(giver(&hosts));
     agent.kill();
-    let ran = running.end();
-    assert_eq!((ran.code, ran.out.matches(&data).count()), (0, usize::from(HOSTS)), "{ran}");
-    let [by_coordinator, by_node] = reads(&hosts);
-    // How many turn to the coordinator depends on who had begun to read when the giver died.
-    assert!(by_coordinator > 4 && by_node > 4, "{by_coordinator} {by_node}");
+    let result = run_command.end();
+    assert_eq!(
+        (result.code, result.out.matches(&checksum).count()),
+        (0, usize::from(HOSTS)),
+        "{result}"
+    );
+    let [from_coordinator, from_nodes] = reads(&hosts);
+    // The number of nodes that fall back to the coordinator depends on how many had begun to
+    // download when the serving agent died.
+    assert!(from_coordinator > 4 && from_nodes > 4, "{from_coordinator} {from_nodes}");
 }

@@ -1,7 +1,7 @@
-//! Frameworks over several machines: whoever goes by what a launcher sets finds the others.
+//! Training frameworks on several hosts: ranks find each other through the launcher's variables.
 //!
-//! A stand-in does what frameworks do with it: listens, and connects. One test trains with the
-//! real PyTorch; the ignored ones run the examples with the other frameworks.
+//! A fake framework uses those variables as real ones do: it listens and connects. One test trains
+//! with the real PyTorch; the ignored tests run the examples with the other frameworks.
 
 use super::hosts::Hosts;
 use crate::world::{await_true, installed, need_python};
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// How long a job may take: importing a framework is slow on a busy machine.
 const JOB_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// The stand-in. With TensorFlow every rank listens, with the others the first one does.
+/// The fake framework. With TensorFlow's variables, every rank listens; otherwise only rank 0 does.
 const MEET: &str = r#"
 import json, os, socket, sys, time
 
@@ -48,16 +48,16 @@ for _ in range((int(os.environ["YARD_WORLD_SIZE"]) - 1) * CONNECTIONS if server 
 print("met on", place(own or leader)[0].rsplit(".", 1)[0])
 "#;
 
-/// Runs a job on two machines, and gives what its ranks say, sorted.
+/// Runs a job on two hosts, and returns the lines of its stdout, sorted.
 fn said(hosts: &Hosts, launch: &str, command: &str) -> Vec<String> {
-    let job = format!(
+    let job_yaml = format!(
         "nodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nretry: none\nlaunch: {launch}\n\
          command: {command}\n"
     );
-    let ran = hosts.run(&job).timeout(JOB_TIMEOUT).ok();
-    // However short their connections are, ranks that have met get no warning.
-    assert!(!(ran.out.contains("met on") && ran.err.contains("never connected")), "{ran}");
-    let mut lines: Vec<String> = ran.out.lines().map(str::to_string).collect();
+    let result = hosts.run(&job_yaml).timeout(JOB_TIMEOUT).ok();
+    // Ranks that connected to each other must get no warning, however short the connections were.
+    assert!(!(result.out.contains("met on") && result.err.contains("never connected")), "{result}");
+    let mut lines: Vec<String> = result.out.lines().map(str::to_string).collect();
     lines.sort_unstable();
     lines
 }
@@ -67,52 +67,58 @@ fn whoever_goes_by_what_a_launcher_sets_finds_the_others() {
     let hosts = Hosts::start(2);
     std::fs::write(hosts.home.work().join("meet.py"), MEET).expect("a file can be written");
     for launch in ["torch", "jax", "tensorflow"] {
-        let met = said(&hosts, launch, "python3 meet.py");
-        assert_eq!(met, ["[r0] met on 10.77.0", "[r1] met on 10.77.0"], "{launch}");
+        let lines = said(&hosts, launch, "python3 meet.py");
+        assert_eq!(lines, ["[r0] met on 10.77.0", "[r1] met on 10.77.0"], "{launch}");
     }
 }
 
-/// What Horovod, ChainerMN, CNTK and Caffe ask of MPI, by a program that stands in for them.
+/// Uses a fake program that makes the MPI calls which Horovod, ChainerMN, CNTK and Caffe need.
 #[test]
 fn frameworks_over_mpi_find_their_words_and_their_places() {
     let hosts = Hosts::start_with(2, "");
     let program = hosts.home.path("framework");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../agent/tests/support/framework.c");
     let mut compiler = Command::new("mpicc.openmpi");
-    let built = compiler.arg(source).arg("-o").arg(&program).output();
-    assert!(built.as_ref().is_ok_and(|built| built.status.success()), "{built:?}");
+    let build = compiler.arg(source).arg("-o").arg(&program).output();
+    assert!(build.as_ref().is_ok_and(|output| output.status.success()), "{build:?}");
     let program = program.display();
-    for (launch, words) in [
+    for (launch, args) in [
         ("horovod", "--batch-size=32 'a b'"),
         ("chainer", "-g"),
         ("cntk", "configFile=a.cntk parallelTrain=true"),
         ("caffe", "train --solver=s.prototxt"),
     ] {
-        let command = format!("{program} {words}; cat $AZ_BATCHAI_MPI_HOST_FILE");
-        let told = said(&hosts, &format!("{launch}\nranks_per_node: 2"), &command);
-        let words = words.replace("'a b'", "a\u{a0}b").replace(' ', "> <").replace('\u{a0}', " ");
+        let command = format!("{program} {args}; cat $AZ_BATCHAI_MPI_HOST_FILE");
+        let lines = said(&hosts, &format!("{launch}\nranks_per_node: 2"), &command);
+        // The program prints each argument in angle brackets. A no-break space temporarily protects
+        // the space inside the quoted argument.
+        let args = args.replace("'a b'", "a\u{a0}b").replace(' ', "> <").replace('\u{a0}', " ");
         let mut expected = Vec::new();
         for rank in 0..4 {
-            let local = rank % 2;
+            let local_rank = rank % 2;
             let host = 1 + rank / 2;
-            expected.push(format!("[r{rank}] {rank}/4, {local}/2 on n{host}: <{words}>"));
+            expected.push(format!("[r{rank}] {rank}/4, {local_rank}/2 on n{host}: <{args}>"));
             expected.extend([1, 2].map(|host| format!("[r{rank}] n{host} slots=2")));
         }
-        assert_eq!(told, expected, "{launch}");
+        assert_eq!(lines, expected, "{launch}");
     }
 }
 
-/// Shards of Caffe2 meet by files, and are told their number.
+/// Caffe2 shards rendezvous through files, and get their index from the environment.
 #[test]
 fn shards_of_caffe2_meet_in_a_directory_that_they_share() {
-    let shared = tempfile::tempdir().expect("there is room");
-    let hosts = Hosts::start_with(2, &format!("shared_dir = {:?}\n", shared.path()));
-    let meet = "touch $YARD_SHARED_TEMP/$AZ_BATCHAI_TASK_INDEX; \
+    let shared_directory = tempfile::tempdir().expect("the disk has space");
+    let hosts = Hosts::start_with(2, &format!("shared_dir = {:?}\n", shared_directory.path()));
+    let rendezvous_command = "touch $YARD_SHARED_TEMP/$AZ_BATCHAI_TASK_INDEX; \
                 until [ $(ls $AZ_BATCHAI_SHARED_JOB_TEMP | wc -l) = 2 ]; do sleep 0.1; done; \
                 echo shard $AZ_BATCHAI_TASK_INDEX of $YARD_NUM_NODES";
-    assert_eq!(said(&hosts, "caffe2", meet), ["[r0] shard 0 of 2", "[r1] shard 1 of 2"]);
-    let is_empty = || shared.path().read_dir().is_ok_and(|mut files| files.next().is_none());
-    await_true("nothing stays on the share", is_empty);
+    assert_eq!(
+        said(&hosts, "caffe2", rendezvous_command),
+        ["[r0] shard 0 of 2", "[r1] shard 1 of 2"]
+    );
+    let is_empty =
+        || shared_directory.path().read_dir().is_ok_and(|mut files| files.next().is_none());
+    await_true("the shared directory is cleaned up", is_empty);
 }
 
 fn examples() -> String {
@@ -123,21 +129,23 @@ fn examples() -> String {
 #[ignore = "slow: needs JAX, TensorFlow and ChainerMN"]
 fn ranks_of_each_framework_add_up_their_numbers() {
     need_python(&["torch", "mpi4py"]);
-    let python = |name| installed(&format!("frameworks/{name}/bin/python")).display().to_string();
-    let (python, chainer) = (python("today"), python("chainer"));
+    let python_of =
+        |name| installed(&format!("frameworks/{name}/bin/python")).display().to_string();
+    let current_python = python_of("today");
+    let chainer_python = python_of("chainer");
     let hosts = Hosts::start(2);
     for (launch, python, script) in [
         ("torch", "/usr/bin/python3", "with_torch"),
-        ("jax", &python, "with_jax"),
-        ("tensorflow", &python, "with_tensorflow"),
+        ("jax", &current_python, "with_jax"),
+        ("tensorflow", &current_python, "with_tensorflow"),
         ("mpi", "/usr/bin/python3", "with_mpi"),
-        ("chainer", &chainer, "with_chainermn"),
+        ("chainer", &chainer_python, "with_chainermn"),
     ] {
         let command = format!("{python} {}/allreduce/{script}.py", examples());
-        let told = said(&hosts, launch, &command);
+        let lines = said(&hosts, launch, &command);
         for rank in 0..2 {
             let line = format!("[r{rank}] rank {rank} of 2: the sum is 3");
-            assert!(told.contains(&line), "{launch}: {told:?}");
+            assert!(lines.contains(&line), "{launch}: {lines:?}");
         }
     }
 }
@@ -148,29 +156,30 @@ fn nodes_tell_how_fast_they_add_up_numbers() {
     need_python(&["torch"]);
     let hosts = Hosts::start(2);
     said(&hosts, "torch\npreflight: true", "'true'");
-    let told = hosts.yard(&["logs", "0", "--prepare"]).ok().out;
-    assert!(told.contains("all-reduce over 2 nodes with gloo: "), "{told}");
+    let prepare_logs = hosts.yard(&["logs", "0", "--prepare"]).ok().out;
+    assert!(prepare_logs.contains("all-reduce over 2 nodes with gloo: "), "{prepare_logs}");
 }
 
-/// Runs a job of `examples/digits` on two hosts, and downloads its model. Returns its output.
+/// Runs a job of `examples/digits` on two new hosts, and downloads its model. Returns its stdout.
 fn train_digits(file: &str, flags: &[&str]) -> String {
     train_digits_on(&Hosts::start(2), file, flags)
 }
 
+/// Like [`train_digits`], on existing hosts.
 pub(super) fn train_digits_on(hosts: &Hosts, file: &str, flags: &[&str]) -> String {
-    let job = format!("{}/digits/{file}", examples());
-    let words = [&["run", &job, "--cpus", "0.5", "--fetch=result"], flags].concat();
-    let ran = hosts.yard(&words).timeout(JOB_TIMEOUT).ok();
-    assert!(ran.out.contains("test accuracy 98."), "{ran}");
-    assert!(hosts.home.work().join("result/model/digits.npz").exists(), "{ran}");
-    ran.out
+    let job_file = format!("{}/digits/{file}", examples());
+    let args = [&["run", &job_file, "--cpus", "0.5", "--fetch=result"], flags].concat();
+    let result = hosts.yard(&args).timeout(JOB_TIMEOUT).ok();
+    assert!(result.out.contains("test accuracy 98."), "{result}");
+    assert!(hosts.home.work().join("result/model/digits.npz").exists(), "{result}");
+    result.out
 }
 
 #[test]
 fn pytorch_ddp_trains_on_two_hosts() {
     need_python(&["torch", "sklearn"]);
-    let out = train_digits("job-torch.yaml", &["--ranks-per-node", "1"]);
-    assert_eq!(out.matches("replica is the same as on all 2").count(), 2, "{out}");
+    let stdout = train_digits("job-torch.yaml", &["--ranks-per-node", "1"]);
+    assert_eq!(stdout.matches("replica is the same as on all 2").count(), 2, "{stdout}");
 }
 
 #[test]

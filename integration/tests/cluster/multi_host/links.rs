@@ -1,26 +1,28 @@
-//! Gangs whose nodes speak to each other through their agents.
+//! Starting a gang whose nodes communicate through their agents, despite network and process
+//! faults.
 
 use super::hosts::Hosts;
+use crate::exit_code;
 use crate::world::await_true;
 use std::process::Command;
 
-/// Each rank says where it is. `mpirun` starts its daemons on other hosts through the gang.
+/// Each rank prints its host. `mpirun` starts its daemons on the other hosts through the agents.
 const JOB: &str = "nodes: 4\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\n\
                    launch: mpi\ncommand: echo rank $YARD_RANK on $(hostname)\n";
 
-/// A test that cannot run here fails, and says what to do: passing in silence proves nothing.
+/// Fails the test with installation advice if `mpirun` is missing, rather than passing silently.
 fn need_mpi() {
-    let version = Command::new("mpirun").arg("--version").output();
-    let is_there = version.is_ok_and(|version| version.status.success());
-    assert!(is_there, "mpirun is missing, and this test runs it: apt-get install openmpi-bin");
+    let version_output = Command::new("mpirun").arg("--version").output();
+    let is_installed = version_output.is_ok_and(|version_output| version_output.status.success());
+    assert!(is_installed, "mpirun is missing, and this test runs it: apt-get install openmpi-bin");
 }
 
 fn all_ranks_run(hosts: &Hosts) {
-    let ran = hosts.run(JOB).ok();
-    let mut lines: Vec<&str> = ran.out.lines().collect();
+    let result = hosts.run(JOB).ok();
+    let mut lines: Vec<&str> = result.out.lines().collect();
     lines.sort_unstable();
     let expected = (0..4).map(|rank| format!("[r{rank}] rank {rank} on n{}", rank + 1));
-    assert_eq!(lines, expected.collect::<Vec<String>>(), "{ran}");
+    assert_eq!(lines, expected.collect::<Vec<String>>(), "{result}");
 }
 
 #[test]
@@ -46,35 +48,38 @@ fn a_gang_starts_through_the_coordinator_where_the_port_of_agents_is_closed() {
 fn a_pair_that_cannot_talk_is_named_before_the_start() {
     let hosts = Hosts::start(4);
     // Without a Python on its PATH, the preflight is the same whether or not PyTorch is installed.
-    let job = "nodes: 4\nresources: {cpus: 0.1, memory: 64MiB}\nlaunch: torch\npreflight: true\n\
-               retry: {infra: 0}\nenv: {PATH: /nonexistent}\ncommand: [/bin/echo, ran]\n";
-    assert_eq!(hosts.run(job).ok().out.matches("ran").count(), 4);
+    let job_yaml = "nodes: 4\nresources: {cpus: 0.1, memory: 64MiB}\nlaunch: torch\n\
+                    preflight: true\nretry: {infra: 0}\nenv: {PATH: /nonexistent}\n\
+                    command: [/bin/echo, ran]\n";
+    assert_eq!(hosts.run(job_yaml).ok().out.matches("ran").count(), 4);
+    // 10.77.0.4 is the address of n2.
     hosts.throws_away(3, "from 10.77.0.4 ipproto tcp dport 20000-65000");
-    let ran = hosts.run(job).exits(125);
-    ran.says(&["PrepareFailed(Barrier)"]);
+    let result = hosts.run(job_yaml).exits(exit_code::NO_STATUS);
+    result.says(&["PrepareFailed(Barrier)"]);
     // The rule also drops n2's replies to n3, so both fail, and either may report first.
-    let reports = ["n2 cannot reach n3 at 10.77.0.5:", "n3 cannot reach n2 at 10.77.0.4:"];
-    assert!(reports.iter().any(|report| ran.err.contains(report)), "{ran}");
+    let possible_errors = ["n2 cannot reach n3 at 10.77.0.5:", "n3 cannot reach n2 at 10.77.0.4:"];
+    assert!(possible_errors.iter().any(|error| result.err.contains(error)), "{result}");
 }
 
 #[test]
 fn a_gang_starts_although_its_coordinator_is_killed_meanwhile() {
     need_mpi();
     let mut hosts = Hosts::start(2);
-    let work = hosts.home.work().to_path_buf();
-    let job = "nodes: 2\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\nlaunch: mpi\n\
-               prepare: touch on-$(hostname); while [ ! -e go ]; do sleep 0.1; done\n\
-               command: echo rank $YARD_RANK on $(hostname)\n";
-    std::fs::write(work.join("job.yaml"), job).expect("a file can be written");
+    let workdir = hosts.home.work().to_path_buf();
+    let job_yaml = "nodes: 2\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 64MiB}\n\
+                    launch: mpi\n\
+                    prepare: touch on-$(hostname); while [ ! -e go ]; do sleep 0.1; done\n\
+                    command: echo rank $YARD_RANK on $(hostname)\n";
+    std::fs::write(workdir.join("job.yaml"), job_yaml).expect("a file can be written");
     let job = hosts.yard(&["submit", "job.yaml"]).ok().out.trim().to_string();
     await_true("both nodes prepare", || {
-        ["on-n1", "on-n2"].iter().all(|name| work.join(name).exists())
+        ["on-n1", "on-n2"].iter().all(|name| workdir.join(name).exists())
     });
     hosts.kill_coordinator(1);
-    std::fs::write(work.join("go"), "").expect("a file can be written");
+    std::fs::write(workdir.join("go"), "").expect("a file can be written");
     hosts.start_coordinator(1);
     await_true("the coordinator leads", || hosts.yard(&["cluster", "status"]).run().code == 0);
     hosts.yard(&["wait", &job]).ok();
-    let out = hosts.yard(&["logs", &job]).ok().out;
-    assert!(out.contains("rank 0 on n1") && out.contains("rank 1 on n2"), "{out}");
+    let stdout = hosts.yard(&["logs", &job]).ok().out;
+    assert!(stdout.contains("rank 0 on n1") && stdout.contains("rank 1 on n2"), "{stdout}");
 }

@@ -1,5 +1,5 @@
-//! Jobs over several machines: each has its own address, host name, processes and shared memory,
-//! and there is no `ssh` between them. [`hosts`] makes them.
+//! Jobs on several simulated machines. Each has its own address, host name, processes and shared
+//! memory, and there is no `ssh` between them. [`hosts`] creates them.
 
 mod backup;
 mod code;

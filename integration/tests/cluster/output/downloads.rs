@@ -1,5 +1,6 @@
 //! Downloads from all nodes and tasks, and outputs as inputs of other jobs.
 
+use crate::exit_code;
 use crate::user::{User, invite};
 use crate::world::{Cluster, await_true};
 use std::fs;
@@ -8,7 +9,8 @@ use std::path::Path;
 
 const SMALL: &str = "resources: {cpus: 0.1, memory: 32MiB}\n";
 
-/// Each node writes a shard, an equal file and a different one. The first also writes links.
+/// A job in which each node writes its own shard, a file that is equal on both nodes (`config`),
+/// and one that differs (`log`). The first node also writes symlinks, a script and a second output.
 const SHARDED: &str = r#"name: train
 nodes: 2
 outputs: [model, first]
@@ -21,28 +23,38 @@ command: |
 "#;
 
 fn write_job(cluster: &Cluster, name: &str, text: &str) {
-    fs::write(cluster.home.work().join(name), format!("{SMALL}{text}")).expect("there is space");
+    fs::write(cluster.home.work().join(name), format!("{SMALL}{text}"))
+        .expect("the disk has space");
 }
 
 fn read(cluster: &Cluster, path: &str) -> String {
     fs::read_to_string(cluster.home.work().join(path)).unwrap_or_default()
 }
 
-/// The nodes of the job `train`, in rank order.
+/// Returns the names of the nodes of the job `train`, in rank order.
 fn nodes_of_train(cluster: &Cluster) -> [String; 2] {
-    let first = cluster.yard(&["files", "cat", "train:model/log", "--node", "n1"]).ok().out;
-    if first == "0\n" { ["n1", "n2"] } else { ["n2", "n1"] }.map(String::from)
+    let rank_on_n1 = cluster.yard(&["files", "cat", "train:model/log", "--node", "n1"]).ok().out;
+    if rank_on_n1 == "0\n" { ["n1", "n2"] } else { ["n2", "n1"] }.map(String::from)
 }
 
-fn assert_merged(cluster: &Cluster, at: &str, second: &str) {
-    let of = |path: &str| read(cluster, &format!("{at}/{path}"));
-    let found = ["ckpt/shard0", "ckpt/shard1", "config", "log", "last"].map(of);
-    assert_eq!(found, ["s0\n", "s1\n", "same\n", "0\n", "s0\n"], "{at}");
-    assert_eq!([of(&format!("{second}/log")), of(&format!("{second}/config"))], ["1\n", ""]);
-    let at = cluster.home.work().join(at);
-    assert_eq!(at.join("ckpt/absolute").read_link().ok().as_deref(), Some(Path::new("../config")));
-    assert!(at.join("last").is_symlink() && !at.join("outside").is_symlink());
-    let mode = |name| at.join(name).metadata().expect("it was downloaded").permissions().mode();
+/// Asserts that `directory` holds the merged output `model` of both nodes. The second node's
+/// version of a differing file must be in a subdirectory named after that node.
+fn assert_merged(cluster: &Cluster, directory: &str, second_node: &str) {
+    let content_of = |path: &str| read(cluster, &format!("{directory}/{path}"));
+    let contents = ["ckpt/shard0", "ckpt/shard1", "config", "log", "last"].map(content_of);
+    assert_eq!(contents, ["s0\n", "s1\n", "same\n", "0\n", "s0\n"], "{directory}");
+    assert_eq!(
+        [content_of(&format!("{second_node}/log")), content_of(&format!("{second_node}/config"))],
+        ["1\n", ""]
+    );
+    let root = cluster.home.work().join(directory);
+    assert_eq!(
+        root.join("ckpt/absolute").read_link().ok().as_deref(),
+        Some(Path::new("../config"))
+    );
+    assert!(root.join("last").is_symlink() && !root.join("outside").is_symlink());
+    let mode =
+        |name| root.join(name).metadata().expect("the file was downloaded").permissions().mode();
     let is_executable = |name| mode(name) & 0o100 != 0;
     assert!(is_executable("run.sh") && !is_executable("config"));
 }
@@ -51,35 +63,37 @@ fn assert_merged(cluster: &Cluster, at: &str, second: &str) {
 fn a_download_merges_all_nodes_with_links_and_modes_even_from_copies() {
     let cluster = Cluster::start_with_short_lease(2);
     write_job(&cluster, "job.yaml", SHARDED);
-    let ran = cluster.yard(&["run", "job.yaml", "--fetch=got"]).ok();
-    ran.says(&["log differs between nodes", "/etc/passwd"]);
-    let [first, second] = nodes_of_train(&cluster);
-    assert_merged(&cluster, "got/model", &second);
-    // The counts are those of `yard show`.
-    let shown = cluster.json(&["show", "train"]);
-    let rows = shown["outputs"].as_array().expect("it lists outputs");
-    let counts = rows.iter().filter(|row| row["name"] == "model");
-    let counts: Vec<String> = counts
+    let result = cluster.yard(&["run", "job.yaml", "--fetch=got"]).ok();
+    result.says(&["log differs between nodes", "/etc/passwd"]);
+    let [first_node, second_node] = nodes_of_train(&cluster);
+    assert_merged(&cluster, "got/model", &second_node);
+    // The download prints the same file counts per node as `yard show`.
+    let job_details = cluster.json(&["show", "train"]);
+    let rows = job_details["outputs"].as_array().expect("the job has outputs");
+    let model_rows = rows.iter().filter(|row| row["name"] == "model");
+    let counts: Vec<String> = model_rows
         .map(|row| format!("{} on {}", row["files"], row["node"].as_str().unwrap()))
         .collect();
-    assert_eq!(counts, [format!("7 on {first}"), format!("3 on {second}")]);
-    ran.says(&[&counts.join(", ")]);
+    assert_eq!(counts, [format!("7 on {first_node}"), format!("3 on {second_node}")]);
+    result.says(&[&counts.join(", ")]);
 
-    let files = |words: &[&str]| cluster.yard(&[&["files"], words].concat());
-    assert_eq!(files(&["cat", "train:model/ckpt/shard1"]).ok().out, "s1\n");
-    assert_eq!(files(&["cat", "train:model/last"]).ok().out, "s0\n");
+    let yard_files = |args: &[&str]| cluster.yard(&[&["files"], args].concat());
+    assert_eq!(yard_files(&["cat", "train:model/ckpt/shard1"]).ok().out, "s1\n");
+    assert_eq!(yard_files(&["cat", "train:model/last"]).ok().out, "s0\n");
     assert_eq!(
-        files(&["ls", "train:model/ckpt", "-o", "name"]).ok().out,
+        yard_files(&["ls", "train:model/ckpt", "-o", "name"]).ok().out,
         "absolute\nshard0\nshard1\n"
     );
-    files(&["get", "train:model", "split", "--per-node"]).ok();
-    assert_eq!(read(&cluster, &format!("split/{second}/config")), "same\n");
+    yard_files(&["get", "train:model", "split", "--per-node"]).ok();
+    assert_eq!(read(&cluster, &format!("split/{second_node}/config")), "same\n");
     assert_eq!(read(&cluster, "split/config"), "");
 
     cluster.kill("n1");
     cluster.kill("n2");
-    await_true("the copies are read", || files(&["get", "train:model", "copy"]).run().code == 0);
-    assert_merged(&cluster, "copy", &second);
+    await_true("the copies are read", || {
+        yard_files(&["get", "train:model", "copy"]).run().code == 0
+    });
+    assert_merged(&cluster, "copy", &second_node);
 }
 
 #[test]
@@ -88,35 +102,40 @@ fn a_lost_node_without_a_copy_fails_the_download_and_the_next_job() {
     // The second node's part is too large to be copied.
     let command = "cd $YARD_OUTPUT_MODEL; echo $YARD_RANK > log; touch $'bad\\xff'; \
                    [ $YARD_RANK = 0 ] || truncate -s 300M big";
-    let job = format!("name: train\nnodes: 2\noutputs: [model]\ncommand: |\n  {command}\n");
-    write_job(&cluster, "job.yaml", &job);
+    let job_yaml = format!("name: train\nnodes: 2\noutputs: [model]\ncommand: |\n  {command}\n");
+    write_job(&cluster, "job.yaml", &job_yaml);
     cluster.yard(&["run", "job.yaml"]).ok();
-    let [_, second] = nodes_of_train(&cluster);
-    cluster.kill(&second);
-    await_true("it is lost", || cluster.json(&["node", "show", &second])["state"] == "Lost");
-    let lost = format!("node {second} is lost");
-    cluster.yard(&["files", "get", "train:model"]).exits(1).says(&[&lost, "bad\\xff"]);
+    let [_, second_node] = nodes_of_train(&cluster);
+    cluster.kill(&second_node);
+    await_true("the node is Lost", || {
+        cluster.json(&["node", "show", &second_node])["state"] == "Lost"
+    });
+    let lost_message = format!("node {second_node} is lost");
+    cluster.yard(&["files", "get", "train:model"]).exits(1).says(&[&lost_message, "bad\\xff"]);
     assert_eq!(read(&cluster, "model/log"), "0\n");
-    cluster.yard(&["files", "ls", "train:model"]).exits(1).says(&[&lost]);
+    cluster.yard(&["files", "ls", "train:model"]).exits(1).says(&[&lost_message]);
     // `optional` allows an output that was never written, not one that was lost.
-    let next = "inputs: {m: {path: 'train:model', optional: true}}\ncommand: echo started\n";
-    write_job(&cluster, "next.yaml", next);
-    let ran = cluster.yard(&["run", "next.yaml"]).exits(125);
-    ran.says(&["inputs.m", "incomplete", &lost]);
-    assert!(!ran.out.contains("started"), "{ran}");
+    let consumer_yaml =
+        "inputs: {m: {path: 'train:model', optional: true}}\ncommand: echo started\n";
+    write_job(&cluster, "next.yaml", consumer_yaml);
+    let result = cluster.yard(&["run", "next.yaml"]).exits(exit_code::NO_STATUS);
+    result.says(&["inputs.m", "incomplete", &lost_message]);
+    assert!(!result.out.contains("started"), "{result}");
 }
 
 #[test]
 fn one_command_reads_all_tasks_of_a_sweep() {
     let cluster = Cluster::start(1);
     let command = "command: echo $YARD_PARAM_LR | tee $YARD_OUTPUT_RUN/lr\n";
-    let job = format!("name: trials\noutputs: [run]\nsweep: {{lr: [5, 6, 7]}}\n{command}");
-    write_job(&cluster, "job.yaml", &job);
+    let job_yaml = format!("name: trials\noutputs: [run]\nsweep: {{lr: [5, 6, 7]}}\n{command}");
+    write_job(&cluster, "job.yaml", &job_yaml);
     cluster.yard(&["run", "job.yaml", "--fetch"]).ok();
-    let of = |at: &str| [0, 1, 2].map(|task| read(&cluster, &format!("{at}/{task}/lr"))).concat();
-    assert_eq!(of("run"), "5\n6\n7\n");
+    let lr_values_in = |directory: &str| {
+        [0, 1, 2].map(|task| read(&cluster, &format!("{directory}/{task}/lr"))).concat()
+    };
+    assert_eq!(lr_values_in("run"), "5\n6\n7\n");
     cluster.yard(&["files", "get", "trials[0,2]:run", "some"]).ok();
-    assert_eq!(of("some"), "5\n7\n");
+    assert_eq!(lr_values_in("some"), "5\n7\n");
     assert_eq!(cluster.yard(&["files", "cat", "trials[1-2]:run/lr"]).ok().out, "6\n7\n");
     let logs = cluster.yard(&["logs", "trials[0-1]"]).ok();
     assert_eq!(logs.out, "5\n6\n");
@@ -138,31 +157,41 @@ fn one_command_reads_all_tasks_of_a_sweep() {
 fn an_output_is_the_input_of_a_job_that_waits_for_it() {
     let cluster = Cluster::start(2);
     write_job(&cluster, "job.yaml", SHARDED);
-    let train = cluster.submit(&["job.yaml", "--hold"]).to_string();
+    let train_job = cluster.submit(&["job.yaml", "--hold"]).to_string();
     let inputs = "inputs: {m: 'train:model', no: {path: 'train:model/none', optional: true}}\n";
     let command =
         "command: cd $YARD_INPUT_M; cat ckpt/shard* last; sh run.sh; echo \"[$YARD_INPUT_NO]\"";
     write_job(&cluster, "next.yaml", &format!("{inputs}{command}"));
-    let next = cluster.submit(&["next.yaml"]);
-    for (input, cause) in [
+    let consumer_job = cluster.submit(&["next.yaml"]);
+    for (input, expected_error) in [
         ("'nobody:model'", "no job nobody"),
         ("'train:modle'", "its outputs: first, model"),
         ("'train[4]:model'", "no task 4"),
         ("{path: 'train:model', cache: true}", "remove cache"),
         ("'s3://bucket/model'", "JOB:OUTPUT"),
     ] {
-        let set = format!("inputs={{m: {input}}}");
-        let ran = cluster.yard(&["submit", "--code", ".", "--set", &set, "--", "true"]).run();
-        assert_ne!(ran.code, 0, "{ran}");
-        ran.says(&["inputs.m", cause]);
+        let inputs_field = format!("inputs={{m: {input}}}");
+        let result =
+            cluster.yard(&["submit", "--code", ".", "--set", &inputs_field, "--", "true"]).run();
+        assert_ne!(result.code, 0, "{result}");
+        result.says(&["inputs.m", expected_error]);
     }
-    cluster.yard(&["release", &train]).ok();
-    assert_eq!(cluster.wait(next), 0, "{}", cluster.yard(&["why", &next.to_string()]).run());
-    assert_eq!(cluster.yard(&["logs", &next.to_string()]).ok().out, "s0\ns1\ns0\nran\n[]\n");
-    cluster.yard(&["logs", &next.to_string(), "--prepare"]).ok().says(&["log differs"]);
+    cluster.yard(&["release", &train_job]).ok();
+    assert_eq!(
+        cluster.wait(consumer_job),
+        0,
+        "{}",
+        cluster.yard(&["why", &consumer_job.to_string()]).run()
+    );
+    assert_eq!(
+        cluster.yard(&["logs", &consumer_job.to_string()]).ok().out,
+        "s0\ns1\ns0\nran\n[]\n"
+    );
+    cluster.yard(&["logs", &consumer_job.to_string(), "--prepare"]).ok().says(&["log differs"]);
 
-    // A file of the code keeps its meaning, even if it is named like an output.
-    fs::write(cluster.home.work().join("train:model"), "file\n").expect("there is space");
+    // If the job's code has a file whose name looks like `JOB:OUTPUT`, the input refers to that
+    // file.
+    fs::write(cluster.home.work().join("train:model"), "file\n").expect("the disk has space");
     write_job(
         &cluster,
         "old.yaml",
@@ -176,11 +205,11 @@ fn only_the_owner_downloads_the_code_of_a_finished_job_or_uses_its_output() {
     let cluster = Cluster::start(1);
     let source = cluster.home.work().join("project");
     fs::create_dir_all(source.join("lib")).expect("a directory can be made");
-    fs::write(source.join("lib/a.py"), "first").expect("there is space");
+    fs::write(source.join("lib/a.py"), "first").expect("the disk has space");
     cluster
         .yard(&["run", "--name", "mine", "--code", "project", "--set", "outputs=[m]", "--", "true"])
         .ok();
-    fs::write(source.join("lib/a.py"), "second").expect("there is space");
+    fs::write(source.join("lib/a.py"), "second").expect("the disk has space");
     assert!(cluster.yard(&["files", "ls", "last", "-o", "name"]).ok().out.contains("code\n"));
     cluster.yard(&["files", "get", "last:code", "then"]).ok();
     assert_eq!(read(&cluster, "then/lib/a.py"), "first");
@@ -188,7 +217,9 @@ fn only_the_owner_downloads_the_code_of_a_finished_job_or_uses_its_output() {
     cluster.yard(&["user", "add", "ann", "--role", "user"]).ok();
     let ann = User::new(&cluster, "ann");
     ann.login(&invite(&cluster, "ann")).ok();
-    ann.yard(&["files", "cat", "mine:code/lib/a.py"]).exits(77).says(&["only the owner"]);
+    ann.yard(&["files", "cat", "mine:code/lib/a.py"])
+        .exits(exit_code::DENIED)
+        .says(&["only the owner"]);
     let submit = ["submit", "--set", "inputs={m: 'mine:m'}", "--", "true"];
-    ann.yard(&submit).exits(77).says(&["inputs.m", "only the owner"]);
+    ann.yard(&submit).exits(exit_code::DENIED).says(&["inputs.m", "only the owner"]);
 }

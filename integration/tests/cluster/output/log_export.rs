@@ -1,6 +1,7 @@
-//! Log export to a directory of the user's, `logs.dir`.
+//! Log export to the user's own directory, `logs.dir`.
 
 use super::{assert_counted, counting, stream};
+use crate::exit_code;
 use crate::world::{Cluster, await_true};
 use serde_json::Value;
 use std::fs;
@@ -11,109 +12,142 @@ const MAX: u64 = 1 << 20;
 #[test]
 fn all_of_it_is_there_though_its_node_keeps_less_and_its_agent_dies() {
     let cluster = Cluster::start(1);
-    let share = cluster.home.path("share");
-    let dir = format!("logs.dir={}", share.display());
-    let there = |job: u64, name: &str| {
-        fs::read_to_string(share.join(format!("{job}/attempt-1/{name}"))).unwrap_or_default()
+    let export_directory = cluster.home.path("share");
+    let logs_dir_field = format!("logs.dir={}", export_directory.display());
+    let read_export = |job: u64, name: &str| {
+        fs::read_to_string(export_directory.join(format!("{job}/attempt-1/{name}")))
+            .unwrap_or_default()
     };
-    let stop = cluster.home.path("stop");
-    let counted = cluster.submit(&["--set", &dir, "--", "bash", "-c", &counting(&stop)]);
-    await_true("its output arrives", || !there(counted, "0.out").is_empty());
-    let file = stream(&cluster, "n1", counted, "0.out");
-    let on_node = || file.metadata().expect("it is there").len();
+    let stop_file = cluster.home.path("stop");
+    let counting_job =
+        cluster.submit(&["--set", &logs_dir_field, "--", "bash", "-c", &counting(&stop_file)]);
+    await_true("the export has started", || !read_export(counting_job, "0.out").is_empty());
+    let log_file = stream(&cluster, "n1", counting_job, "0.out");
+    let size_on_node = || log_file.metadata().expect("the path exists").len();
     cluster.kill("n1");
-    let before = on_node();
-    await_true("the rank writes on", || on_node() > before + 100_000);
+    let size_at_crash = size_on_node();
+    await_true("the rank keeps writing", || size_on_node() > size_at_crash + 100_000);
     cluster.start_again();
 
-    // 3,000,000 lines have 23 MB.
-    let bound = "logs.max_per_rank=1MiB";
+    // The 3,000,000 lines take 23 MB.
+    let size_limit = "logs.max_per_rank=1MiB";
     let script = "seq 3000000; echo told >&2";
-    let flood = cluster.submit(&["--set", &dir, "--set", bound, "--", "bash", "-c", script]);
-    assert_eq!(cluster.wait(flood), 0);
-    fs::write(&stop, "").expect("a file can be written");
-    assert_eq!(cluster.wait(counted), 0);
-    let text: String = (1..=3_000_000).map(|line| format!("{line}\n")).collect();
-    await_true("all of the flood is there", || there(flood, "0.out").len() >= text.len());
-    assert!(there(flood, "0.out") == text, "it is what the rank wrote");
-    await_true("and what it wrote last", || there(flood, "0.err") == "told\n");
-    await_true("the count is there", || {
-        there(counted, "0.out").lines().last().is_some_and(|line| line.starts_with("end "))
+    let flood_job = cluster.submit(&[
+        "--set",
+        &logs_dir_field,
+        "--set",
+        size_limit,
+        "--",
+        "bash",
+        "-c",
+        script,
+    ]);
+    assert_eq!(cluster.wait(flood_job), 0);
+    fs::write(&stop_file, "").expect("a file can be written");
+    assert_eq!(cluster.wait(counting_job), 0);
+    let full_log: String = (1..=3_000_000).map(|line| format!("{line}\n")).collect();
+    await_true("stdout is exported completely", || {
+        read_export(flood_job, "0.out").len() >= full_log.len()
     });
-    assert_counted(&there(counted, "0.out"));
-    // The node keeps its own bound, and shows what it has.
-    let kept = stream(&cluster, "n1", flood, "0.out");
-    let blocks = || kept.metadata().expect("it is there").blocks();
-    await_true("the node has no more than it may", || blocks() * 512 <= MAX);
-    let shown = cluster.yard(&["logs", &flood.to_string(), "--tail", "1"]).ok();
-    assert_eq!(shown.out, "3000000\n");
+    assert!(
+        read_export(flood_job, "0.out") == full_log,
+        "the export differs from the rank's stdout"
+    );
+    await_true("stderr is exported", || read_export(flood_job, "0.err") == "told\n");
+    await_true("the last line is exported", || {
+        read_export(counting_job, "0.out")
+            .lines()
+            .last()
+            .is_some_and(|line| line.starts_with("end "))
+    });
+    assert_counted(&read_export(counting_job, "0.out"));
+    // The node's own copy still obeys the size limit, and `yard logs` reads that copy.
+    let flood_log_file = stream(&cluster, "n1", flood_job, "0.out");
+    let allocated_bytes = || flood_log_file.metadata().expect("the log file exists").blocks() * 512;
+    await_true("the log's disk usage is within the limit", || allocated_bytes() <= MAX);
+    let last_line = cluster.yard(&["logs", &flood_job.to_string(), "--tail", "1"]).ok();
+    assert_eq!(last_line.out, "3000000\n");
 }
 
 #[test]
 fn a_directory_that_is_gone_is_told_of_and_gets_all_when_it_is_back() {
     let cluster = Cluster::start(1);
-    let [share, away, go, end] = ["share", "away", "go", "end"].map(|name| cluster.home.path(name));
-    let dir = format!("logs.dir={}", share.display());
-    let until =
+    let [export_directory, moved_directory, print_trigger, exit_trigger] =
+        ["share", "away", "go", "end"].map(|name| cluster.home.path(name));
+    let logs_dir_field = format!("logs.dir={}", export_directory.display());
+    let wait_for_file =
         |path: &std::path::Path| format!("until [ -e {} ]; do sleep 0.1; done", path.display());
-    let script = format!("{}; echo said; {}", until(&go), until(&end));
-    let job = cluster.submit(&["--set", &dir, "--", "bash", "-c", &script]);
-    await_true("it runs", || cluster.job(job)["state"] == "Running");
-    fs::rename(&share, &away).expect("a folder can be renamed");
-    fs::write(&share, "something else").expect("a file can be written");
-    fs::write(&go, "").expect("a file can be written");
-    let name = job.to_string();
-    await_true("people are told", || {
-        let ran = cluster.yard(&["logs", &name, "--prepare"]).run();
-        ran.code == 0 && ran.err.contains("cannot write logs to")
+    let script =
+        format!("{}; echo said; {}", wait_for_file(&print_trigger), wait_for_file(&exit_trigger));
+    let job = cluster.submit(&["--set", &logs_dir_field, "--", "bash", "-c", &script]);
+    await_true("the job runs", || cluster.job(job)["state"] == "Running");
+    fs::rename(&export_directory, &moved_directory).expect("a directory can be renamed");
+    fs::write(&export_directory, "something else").expect("a file can be written");
+    fs::write(&print_trigger, "").expect("a file can be written");
+    let job_id = job.to_string();
+    await_true("the export error is reported", || {
+        let result = cluster.yard(&["logs", &job_id, "--prepare"]).run();
+        result.code == 0 && result.err.contains("cannot write logs to")
     });
-    // The rank notices nothing, and its output is read from the node.
-    assert_eq!(cluster.yard(&["logs", &name]).ok().out, "said\n");
-    fs::write(&end, "").expect("a file can be written");
+    // The rank is unaffected, and its logs are read from the node.
+    assert_eq!(cluster.yard(&["logs", &job_id]).ok().out, "said\n");
+    fs::write(&exit_trigger, "").expect("a file can be written");
     assert_eq!(cluster.wait(job), 0);
-    fs::remove_file(&share).expect("a file can be removed");
-    fs::rename(&away, &share).expect("a folder can be renamed");
-    let there = share.join(format!("{name}/attempt-1/0.out"));
-    await_true("it arrives", || fs::read(&there).is_ok_and(|text| text == b"said\n"));
-    let noted = share.join(format!("{name}/attempt-1/prepare-n1.err"));
-    await_true("so does what was told", || noted.exists());
+    fs::remove_file(&export_directory).expect("a file can be removed");
+    fs::rename(&moved_directory, &export_directory).expect("a directory can be renamed");
+    let exported_stdout = export_directory.join(format!("{job_id}/attempt-1/0.out"));
+    await_true("stdout is exported", || {
+        fs::read(&exported_stdout).is_ok_and(|text| text == b"said\n")
+    });
+    let exported_warnings = export_directory.join(format!("{job_id}/attempt-1/prepare-n1.err"));
+    await_true("the warning is exported too", || exported_warnings.exists());
 }
 
 #[test]
 fn what_a_job_puts_in_the_place_of_its_files_leads_nowhere() {
     let cluster = Cluster::start(1);
-    let [share, outside] = ["share", "outside"].map(|name| cluster.home.path(name));
-    fs::write(&outside, "kept").expect("a file can be written");
-    let dir = format!("logs.dir={}", share.display());
-    let folder = format!("{}/$YARD_JOB_ID/attempt-1", share.display());
-    let script =
-        format!("cd {folder}; ln -s {} 0.out; mkfifo 1.out; mkdir 2.out", outside.display());
+    let [export_directory, outside_file] = ["share", "outside"].map(|name| cluster.home.path(name));
+    fs::write(&outside_file, "kept").expect("a file can be written");
+    let logs_dir_field = format!("logs.dir={}", export_directory.display());
+    let attempt_pattern = format!("{}/$YARD_JOB_ID/attempt-1", export_directory.display());
+    let script = format!(
+        "cd {attempt_pattern}; ln -s {} 0.out; mkfifo 1.out; mkdir 2.out",
+        outside_file.display()
+    );
     let prepare = format!("prepare={script}");
-    let ranks = "ranks_per_node=4";
-    let sets = ["--set", &dir, "--set", &prepare, "--set", ranks];
+    let ranks_field = "ranks_per_node=4";
+    let flags = ["--set", &logs_dir_field, "--set", &prepare, "--set", ranks_field];
     let echo = ["--", "bash", "-c", "echo rank $YARD_RANK"];
-    let job = cluster.submit(&[&sets[..], &echo[..]].concat());
+    let job = cluster.submit(&[&flags[..], &echo[..]].concat());
     assert_eq!(cluster.wait(job), 0);
-    let attempt = share.join(format!("{job}/attempt-1"));
-    let read = |name: &str| fs::read_to_string(attempt.join(name)).unwrap_or_default();
-    await_true("the others arrive", || read("3.out") == "rank 3\n");
-    let name = job.to_string();
-    let why = format!("{}/0.out: the file or its directory was replaced", attempt.display());
-    await_true("people are told", || {
-        cluster.yard(&["logs", &name, "--prepare"]).run().err.contains(&why)
+    let attempt_directory = export_directory.join(format!("{job}/attempt-1"));
+    let read_export =
+        |name: &str| fs::read_to_string(attempt_directory.join(name)).unwrap_or_default();
+    await_true("the unobstructed log is exported", || read_export("3.out") == "rank 3\n");
+    let job_id = job.to_string();
+    let expected_warning =
+        format!("{}/0.out: the file or its directory was replaced", attempt_directory.display());
+    await_true("the export error is reported", || {
+        cluster.yard(&["logs", &job_id, "--prepare"]).run().err.contains(&expected_warning)
     });
-    let shown = || cluster.json(&["node", "show", "n1"]);
-    await_true("it is shown with the node", || shown()["facts"]["late"][0]["job_id"] == job);
-    assert_eq!(fs::read(&outside).expect("it is there"), b"kept");
+    let node_details = || cluster.json(&["node", "show", "n1"]);
+    await_true("the node lists the delayed export", || {
+        node_details()["facts"]["late"][0]["job_id"] == job
+    });
+    assert_eq!(fs::read(&outside_file).expect("the path exists"), b"kept");
     for name in ["0.out", "1.out"] {
-        fs::remove_file(attempt.join(name)).expect("it is there");
+        fs::remove_file(attempt_directory.join(name)).expect("the path exists");
     }
-    fs::remove_dir(attempt.join("2.out")).expect("it is there, and empty");
+    fs::remove_dir(attempt_directory.join("2.out")).expect("the directory is empty");
     for rank in 0..3 {
         let text = format!("rank {rank}\n");
-        await_true("the rest arrives", || read(&format!("{rank}.out")) == text);
+        await_true("the remaining logs are exported", || {
+            read_export(&format!("{rank}.out")) == text
+        });
     }
-    await_true("nothing is late any more", || shown()["facts"]["late"] == Value::Array(Vec::new()));
+    await_true("no export is delayed", || {
+        node_details()["facts"]["late"] == Value::Array(Vec::new())
+    });
 }
 
 #[test]
@@ -122,16 +156,16 @@ fn what_was_written_before_the_ranks_is_shown() {
     let prepare = "prepare=echo prepares; echo loudly >&2";
     let job = cluster.submit(&["--set", prepare, "--", "echo", "ran"]).to_string();
     cluster.yard(&["wait", &job, "--timeout", "1m"]).ok();
-    let ran = cluster.yard(&["logs", &job, "--prepare"]).ok();
-    assert_eq!((ran.out.as_str(), ran.err.as_str()), ("prepares\n", "loudly\n"));
+    let result = cluster.yard(&["logs", &job, "--prepare"]).ok();
+    assert_eq!((result.out.as_str(), result.err.as_str()), ("prepares\n", "loudly\n"));
     assert_eq!(cluster.yard(&["logs", &job]).ok().out, "ran\n");
-    // A directory that cannot be made is why there is nothing else.
+    // If the export directory cannot be created, the job fails, and `yard logs` prints the reason.
     let file = cluster.home.path("file");
     fs::write(&file, "").expect("a file can be written");
-    let dir = format!("logs.dir={}/logs", file.display());
-    let job = cluster.submit(&["--set", &dir, "--", "echo", "ran"]).to_string();
-    cluster.yard(&["wait", &job, "--timeout", "1m"]).exits(125);
-    let shown = cluster.json(&["show", &job]);
-    assert_eq!(shown["cause"]["text"], "PrepareFailed(LogDir)", "{shown}");
+    let logs_dir_field = format!("logs.dir={}/logs", file.display());
+    let job = cluster.submit(&["--set", &logs_dir_field, "--", "echo", "ran"]).to_string();
+    cluster.yard(&["wait", &job, "--timeout", "1m"]).exits(exit_code::NO_STATUS);
+    let job_details = cluster.json(&["show", &job]);
+    assert_eq!(job_details["cause"]["text"], "PrepareFailed(LogDir)", "{job_details}");
     cluster.yard(&["logs", &job]).ok().says(&["on node n1: Not a directory", "writable by user"]);
 }

@@ -1,4 +1,4 @@
-//! What ranks write: followed while everything but them dies, bounded, copied, and read as files.
+//! The logs and files of jobs: following, size limits, export, replicas, downloads and uploads.
 
 mod bounds;
 mod downloads;
@@ -11,28 +11,31 @@ mod whole;
 use crate::world::{Cluster, await_true};
 use std::path::PathBuf;
 
-/// Lines that are counted up until a file is there, and then their number.
-fn counting(stop: &std::path::Path) -> String {
+/// Returns a script that prints 0, 1, 2, ... until `stop_file` exists, and then `end COUNT`.
+fn counting(stop_file: &std::path::Path) -> String {
     format!(
         "i=0; until [ -e {} ]; do for k in {{1..500}}; do echo $i; i=$((i+1)); done; sleep 0.02; \
          done; echo end $i",
-        stop.display()
+        stop_file.display()
     )
 }
 
-/// Each line comes once and in order, and the last one says that they are all.
+/// Asserts that the stdout of a counting script has each line once and in order, and is complete.
 fn assert_counted(text: &str) {
     let lines: Vec<&str> = text.lines().collect();
-    let (last, lines) = lines.split_last().expect("there are lines");
-    for (at, line) in lines.iter().enumerate() {
-        assert_eq!(*line, at.to_string(), "line {at}");
+    let (last_line, lines) = lines.split_last().expect("there are lines");
+    for (index, line) in lines.iter().enumerate() {
+        assert_eq!(*line, index.to_string(), "line {index}");
     }
-    assert_eq!(*last, format!("end {}", lines.len()));
+    assert_eq!(*last_line, format!("end {}", lines.len()));
 }
 
-/// The file of a stream of the first attempt of a job on a node.
+/// Waits until the log file `name` of a job's first attempt on a node is not empty, and returns its
+/// path.
 fn stream(cluster: &Cluster, node: &str, job: u64, name: &str) -> PathBuf {
     let path = cluster.dev(node).join(format!("logs/{job}/0.1/{name}"));
-    await_true("the rank wrote something", || path.metadata().is_ok_and(|found| found.len() > 0));
+    await_true("the rank wrote something", || {
+        path.metadata().is_ok_and(|metadata| metadata.len() > 0)
+    });
     path
 }

@@ -1,7 +1,7 @@
 //! Real processes killed between a provider call and its reply.
 //!
-//! `fake_cloud.py` kills the provider service, the coordinator or itself, before or after the
-//! effect of a call. All checks use the cloud's own ledger and directories.
+//! `fake_cloud.py` kills the provider service, the coordinator or itself, before or after a call
+//! takes effect. All checks use the fake cloud's own log of calls, and its VM directories.
 
 use super::providers::{add_command_service, start_command_service};
 use super::{await_machines, machines, subdirectories};
@@ -16,10 +16,12 @@ use std::fs;
 use std::ops::Range;
 use std::path::PathBuf;
 
+/// The process that a fault kills.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Victim {
     Provider,
     Coordinator,
+    /// `fake_cloud.py` itself, which the provider service runs for each call.
     Program,
 }
 
@@ -40,19 +42,19 @@ struct Schedule {
 
 impl Schedule {
     fn new(seed: u64) -> Schedule {
-        let mut chance = Chance::new(seed, "provider crashes");
+        let mut rng = Chance::new(seed, "provider crashes");
         let call = ["create", "delete", "reboot"][(seed % 3) as usize];
         let victims = [Victim::Provider, Victim::Coordinator, Victim::Program];
         let victim = victims[((seed + seed / 3) % 3) as usize];
-        let before = seed % 18 >= 9;
+        let dies_before_effect = seed % 18 >= 9;
         Schedule {
             seed,
             call,
             victim,
-            before,
-            late: victim == Victim::Provider && before && seed % 36 < 18,
-            delay_ms: chance.within(0, 600),
-            machines: if call == "reboot" { 1 } else { chance.within(1, 3) as usize },
+            before: dies_before_effect,
+            late: victim == Victim::Provider && dies_before_effect && seed % 36 < 18,
+            delay_ms: rng.within(0, 600),
+            machines: if call == "reboot" { 1 } else { rng.within(1, 3) as usize },
         }
     }
 }
@@ -72,6 +74,7 @@ impl Lab {
         Lab { provider: start_command_service(&cluster), cluster }
     }
 
+    /// Returns a path in the fake cloud's directory.
     fn path(&self, name: &str) -> PathBuf {
         self.cluster.home.path("vms").join(name)
     }
@@ -81,108 +84,115 @@ impl Lab {
         self.cluster.yard(&[&["pool", "create", pool], &provider[..], flags].concat()).ok();
     }
 
-    fn run(&mut self, schedule: Schedule) {
-        println!("{schedule:?}");
-        let pool = format!("p{}", schedule.seed);
-        let count = schedule.machines.to_string();
-        match schedule.call {
+    fn run(&mut self, crash: Schedule) {
+        println!("{crash:?}");
+        let pool = format!("p{}", crash.seed);
+        let count = crash.machines.to_string();
+        match crash.call {
             "create" => {
                 self.create_pool(&pool, &[]);
-                assert!(self.inject(schedule, &["pool", "scale", &pool, &count]));
-                await_machines(&self.cluster, &pool, schedule.machines, "Idle");
+                assert!(self.inject(crash, &["pool", "scale", &pool, &count]));
+                await_machines(&self.cluster, &pool, crash.machines, "Idle");
             }
             "delete" => {
                 self.create_pool(&pool, &["--min", &count]);
-                await_machines(&self.cluster, &pool, schedule.machines, "Idle");
-                assert!(self.inject(schedule, &["pool", "scale", &pool, "0"]));
+                await_machines(&self.cluster, &pool, crash.machines, "Idle");
+                assert!(self.inject(crash, &["pool", "scale", &pool, "0"]));
             }
-            _ => return self.run_reboot(schedule, 3),
+            _ => {
+                let boot_timeout_s = 3;
+                return self.run_reboot(crash, boot_timeout_s);
+            }
         }
-        self.finish(schedule, &pool);
+        self.finish(crash, &pool);
     }
 
-    /// The machine hangs, and is rebooted when its boot timeout is shortened.
-    fn run_reboot(&mut self, schedule: Schedule, timeout_s: u64) {
-        let pool = format!("hang{}t{timeout_s}", schedule.seed);
+    /// Causes a reboot call: the machine hangs while booting, and its boot timeout is then
+    /// shortened.
+    fn run_reboot(&mut self, crash: Schedule, boot_timeout_s: u64) {
+        let pool = format!("hang{}t{boot_timeout_s}", crash.seed);
         self.create_pool(&pool, &["--initial", "1"]);
         await_machines(&self.cluster, &pool, 1, "Booting");
-        let shorten = ["pool", "set", &pool, "--boot-timeout", &format!("{timeout_s}s")];
-        if !self.inject(schedule, &shorten) {
-            // On a busy host, the timeout can pass a second time before the reboot call.
-            return self.run_reboot(schedule, 2 * timeout_s);
+        let shorten_timeout =
+            ["pool", "set", &pool, "--boot-timeout", &format!("{boot_timeout_s}s")];
+        if !self.inject(crash, &shorten_timeout) {
+            // On a busy host, the timeout can expire again before the reboot call, so that the
+            // machine is deleted instead. Retry with a longer timeout.
+            return self.run_reboot(crash, 2 * boot_timeout_s);
         }
         self.cluster.yard(&["pool", "set", &pool, "--boot-timeout", "10m"]).ok();
         await_true("the machine is ready, or was deleted", || {
             machines(&self.cluster, &pool).iter().all(|machine| machine["state"] == "Idle")
         });
-        self.finish(schedule, &pool);
+        self.finish(crash, &pool);
     }
 
-    /// Runs the command that causes the call, and restarts the victim. Returns false if the call
-    /// will not come.
-    fn inject(&mut self, it: Schedule, command: &[&str]) -> bool {
-        let victim = match it.victim {
+    /// Arms the fault, runs the command that causes the provider call, and restarts the victim.
+    /// Returns false if the call never happens, because the VM was deleted first.
+    fn inject(&mut self, crash: Schedule, command: &[&str]) -> bool {
+        let victim = match crash.victim {
             Victim::Provider => Process::find(self.provider.id().cast_signed()),
             Victim::Coordinator => Some(self.cluster.part(COORDINATOR)),
             Victim::Program => None,
         };
-        assert_eq!(victim.is_none(), it.victim == Victim::Program, "the provider has exited");
+        assert_eq!(victim.is_none(), crash.victim == Victim::Program, "the provider has exited");
         for name in ["fault.struck", "fault.done", "fault.release"] {
             let _ = fs::remove_file(self.path(name));
         }
         let fault = json!({
-            "call": it.call, "before": it.before, "late": it.late, "delay_ms": it.delay_ms,
-            "pid": victim.map(|victim| victim.pid),
+            "call": crash.call, "before": crash.before, "late": crash.late,
+            "delay_ms": crash.delay_ms, "pid": victim.map(|victim| victim.pid),
         });
         fs::write(self.path("fault.new"), fault.to_string()).expect("a file can be written");
-        fs::rename(self.path("fault.new"), self.path("fault.json")).expect("it can be renamed");
+        fs::rename(self.path("fault.new"), self.path("fault.json")).expect("a file can be renamed");
         // The coordinator may die before it has answered.
-        let command = self.cluster.yard(command).spawn();
-        let is_gone = || it.call == "reboot" && self.live_vms().is_empty();
-        await_true("the fault strikes", || self.path("fault.struck").exists() || is_gone());
+        let running_command = self.cluster.yard(command).spawn();
+        let is_vm_deleted = || crash.call == "reboot" && self.live_vms().is_empty();
+        await_true("the fault strikes", || self.path("fault.struck").exists() || is_vm_deleted());
+        // The fake cloud consumes `fault.json` when the fault strikes.
         if fs::remove_file(self.path("fault.json")).is_ok() {
             return false;
         }
         victim.into_iter().for_each(Process::await_end);
-        match it.victim {
+        match crash.victim {
             Victim::Provider => self.provider = start_command_service(&self.cluster),
             Victim::Coordinator => self.cluster.start_again(),
             Victim::Program => {}
         }
-        command.end();
+        running_command.end();
         true
     }
 
-    /// Empties the pool, and checks what happened to its VMs.
-    fn finish(&self, schedule: Schedule, pool: &str) {
+    /// Empties the pool, and checks that no VM was leaked or created twice.
+    fn finish(&self, crash: Schedule, pool: &str) {
         self.cluster.yard(&["pool", "scale", pool, "0"]).ok();
         await_true("the pool is empty", || machines(&self.cluster, pool).is_empty());
-        if schedule.late || self.path("fault.done").exists() {
+        if crash.late || self.path("fault.done").exists() {
             assert_eq!(self.live_vms(), [] as [String; 0], "reported as deleted, but they exist");
         }
         fs::write(self.path("fault.release"), "").expect("a file can be written");
         await_true("the interrupted call has finished", || self.path("fault.done").exists());
         await_true("no VM is leaked", || self.live_vms().is_empty());
         await_true("no agent is leaked", || {
-            let found = process::started_with(&self.path(""));
-            found.iter().all(|process| !process.words().contains("agent.toml"))
+            let processes = process::started_with(&self.path(""));
+            processes.iter().all(|process| !process.words().contains("agent.toml"))
         });
 
-        let ledger = self.ledger();
-        let creates: Vec<&Value> = ledger.iter().filter(|entry| entry["pool"] == pool).collect();
-        let distinct = |key: &str| -> BTreeSet<String> {
+        let calls = self.ledger();
+        let creates: Vec<&Value> = calls.iter().filter(|entry| entry["pool"] == pool).collect();
+        let distinct_values = |key: &str| -> BTreeSet<String> {
             creates.iter().map(|entry| entry[key].to_string()).collect()
         };
-        assert_eq!(distinct("name").len(), schedule.machines, "duplicates: {creates:#?}");
-        assert_eq!(distinct("digest").len(), schedule.machines, "a repeated request differs");
+        assert_eq!(distinct_values("name").len(), crash.machines, "duplicates: {creates:#?}");
+        assert_eq!(distinct_values("digest").len(), crash.machines, "a repeated request differs");
         let is_new = |entry: &&&Value| entry["existed"] == false && entry["late"] == false;
-        assert_eq!(creates.iter().filter(is_new).count(), schedule.machines, "{creates:#?}");
-        if schedule.late && schedule.call == "create" {
+        assert_eq!(creates.iter().filter(is_new).count(), crash.machines, "{creates:#?}");
+        if crash.late && crash.call == "create" {
             assert!(creates.iter().any(|entry| entry["late"] == true && entry["exists"] == true));
         }
     }
 
-    /// The create, delete and reboot calls so far.
+    /// Returns the create, delete and reboot calls that the fake cloud has logged.
     fn ledger(&self) -> Vec<Value> {
         let text = fs::read_to_string(self.path("ledger.jsonl")).unwrap_or_default();
         let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
@@ -195,16 +205,16 @@ impl Lab {
         vms.filter(|vm| vm.join("token").exists()).map(|vm| vm.display().to_string()).collect()
     }
 
-    /// A VM with the cluster's tag but no intent is reported. Neither it nor the VMs of another
-    /// cluster, which have the same names as this cluster's, were touched.
+    /// Checks that a VM with the cluster's tag but without a machine record is reported. Neither
+    /// that VM nor the VMs of another cluster, which have the same names as ours, may be touched.
     fn check_foreign_vms(&self) {
         await_true("the unknown VM is reported", || {
             let services = self.cluster.json(&["service", "ls"]);
             services["items"][0]["unknown_machines"] == json!(["stranger"])
         });
-        let ledger = self.ledger();
-        let tag = ledger[0]["cluster"].as_str().expect("a tag");
-        for entry in &ledger {
+        let calls = self.ledger();
+        let tag = calls[0]["cluster"].as_str().expect("a tag");
+        for entry in &calls {
             let name = entry["name"].as_str().expect("a name");
             assert!(entry["cluster"] == tag && name != "stranger", "{entry}");
             assert!(self.path("other-cluster").join(name).exists(), "{entry}");
@@ -213,9 +223,9 @@ impl Lab {
 }
 
 fn run_schedules(seeds: Range<u64>) {
-    let mut lab = Lab::start();
-    seeds.map(Schedule::new).for_each(|schedule| lab.run(schedule));
-    lab.check_foreign_vms();
+    let mut fixture = Lab::start();
+    seeds.map(Schedule::new).for_each(|crash| fixture.run(crash));
+    fixture.check_foreign_vms();
 }
 
 #[test]

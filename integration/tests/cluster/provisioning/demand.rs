@@ -5,32 +5,35 @@ use crate::world::gate::Gate;
 use crate::world::yard::Yard;
 use crate::world::{Cluster, await_true};
 
-/// A command line without quotes.
+/// Builds a `yard` command from arguments that are separated by spaces.
 fn yard(cluster: &Cluster, line: &str) -> Yard {
     cluster.yard(&line.split_whitespace().collect::<Vec<_>>())
 }
 
-/// Checks that a command prints each of these on stdout.
+/// Asserts that a command prints each of `parts` on stdout.
 #[track_caller]
 fn prints(cluster: &Cluster, line: &str, parts: &[&str]) {
-    let ran = yard(cluster, line).ok();
-    assert!(parts.iter().all(|part| ran.out.contains(part)), "not all of {parts:?} are in {ran}");
+    let result = yard(cluster, line).ok();
+    assert!(
+        parts.iter().all(|part| result.out.contains(part)),
+        "not all of {parts:?} are in {result}"
+    );
 }
 
 #[test]
 fn submission_why_and_ls_report_what_a_job_waits_for_in_a_managed_pool() {
     let cluster = Cluster::start(1);
-    // The setup script keeps the machine from accepting jobs until the gate opens.
+    // The setup script keeps the machine from accepting jobs until the file `ready` exists.
     let gate = Gate::new(&cluster, "setup");
-    let setup = gate.folder().join("setup.sh");
-    let ready = gate.folder().join("ready");
-    let script = format!("#!/bin/sh\nuntil [ -e {} ]; do sleep 0.1; done\n", ready.display());
-    std::fs::write(&setup, script).unwrap();
-    let flags = ["--spot", "--max", "1", "--setup", setup.to_str().unwrap()];
+    let setup_file = gate.folder().join("setup.sh");
+    let ready_file = gate.folder().join("ready");
+    let script = format!("#!/bin/sh\nuntil [ -e {} ]; do sleep 0.1; done\n", ready_file.display());
+    std::fs::write(&setup_file, script).unwrap();
+    let flags = ["--spot", "--max", "1", "--setup", setup_file.to_str().unwrap()];
     create_local_pool(&cluster, "cheap", &flags);
 
-    let fits = yard(&cluster, "submit --dry-run --spot -- true").ok();
-    assert!(!fits.to_string().contains("stay queued"), "{fits}");
+    let fitting_dry_run = yard(&cluster, "submit --dry-run --spot -- true").ok();
+    assert!(!fitting_dry_run.to_string().contains("stay queued"), "{fitting_dry_run}");
     for (flags, warning) in [
         ("--spot --cpus 2", "it needs 2 CPUs per node, and a VM has 1 CPU"),
         ("--spot --gpus 1", "it needs 1 GPU per node, and a VM has 0 GPUs"),
@@ -44,13 +47,14 @@ fn submission_why_and_ls_report_what_a_job_waits_for_in_a_managed_pool() {
     prints(&cluster, "why last", &["Unsatisfiable", "does not fit shape"]);
     assert_eq!(machines(&cluster, "cheap").len(), 0);
 
-    // The cluster's own node is free, and is no spot VM.
-    let [first, second] = [(); 2].map(|()| submit("").out.trim().parse::<u64>().unwrap());
+    // The cluster's static node is free, but `--spot` jobs cannot use it.
+    let [first_job, second_job] = [(); 2].map(|()| submit("").out.trim().parse::<u64>().unwrap());
     await_true("a machine is ordered", || machines(&cluster, "cheap").len() == 1);
-    let waiting = ["pending reason: Resources", "waiting for 1 VM of pool cheap, requested"];
-    prints(&cluster, &format!("why {first}"), &waiting);
-    prints(&cluster, &format!("why {second}"), &["pool cheap is at its maximum of 1 VM"]);
+    let waiting_messages =
+        ["pending reason: Resources", "waiting for 1 VM of pool cheap, requested"];
+    prints(&cluster, &format!("why {first_job}"), &waiting_messages);
+    prints(&cluster, &format!("why {second_job}"), &["pool cheap is at its maximum of 1 VM"]);
     prints(&cluster, "ls", &["Unsatisfiable", "waiting for 1 VM", "pool at maximum"]);
-    std::fs::write(ready, "").unwrap();
-    assert_eq!((cluster.wait(first), cluster.wait(second)), (0, 0));
+    std::fs::write(ready_file, "").unwrap();
+    assert_eq!((cluster.wait(first_job), cluster.wait(second_job)), (0, 0));
 }

@@ -1,4 +1,4 @@
-//! Outputs and logs outlive the machines that a pool removes.
+//! Evacuation: outputs and logs outlive the machines that a pool deletes.
 
 use super::{await_machines, create_local_pool, local_agent, local_vms, machines};
 use crate::world::yard::Ran;
@@ -7,21 +7,21 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The text of `seq COUNT`.
+/// Returns the stdout of `seq COUNT`.
 fn sequence(count: u32) -> String {
     (1..=count).map(|number| format!("{number}\n")).collect()
 }
 
-/// Submits a script to the pool `p`, and waits for this exit code.
-fn run(cluster: &Cluster, flags: &[&str], script: &str, code: i32) -> String {
+/// Runs a script in the pool `p`, asserts its exit code, and returns the job id.
+fn run(cluster: &Cluster, flags: &[&str], script: &str, expected_code: i32) -> String {
     let job = cluster.submit(&[&["--pool", "p"], flags, &["--", "bash", "-ec", script]].concat());
-    assert_eq!(cluster.wait(job), code, "{script}");
+    assert_eq!(cluster.wait(job), expected_code, "{script}");
     job.to_string()
 }
 
-fn assert_prints(ran: &Ran, parts: &[&str]) {
+fn assert_prints(result: &Ran, parts: &[&str]) {
     for part in parts {
-        assert!(ran.out.contains(part), "{part:?} is not on the standard output of {ran}");
+        assert!(result.out.contains(part), "{part:?} is not on the standard output of {result}");
     }
 }
 
@@ -30,24 +30,28 @@ fn await_empty_pool(cluster: &Cluster) {
     assert!(local_vms(cluster).is_empty());
 }
 
-/// The files of a coordinator's output store with this extension.
+/// Lists the files of a coordinator's output store with this extension: `pack` for complete copies,
+/// `new` for partial ones.
 fn copies(cluster: &Cluster, coordinator: &str, extension: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(cluster.dev(coordinator).join("outputs")).into_iter().flatten();
     let files = files.flatten().map(|file| file.path());
-    files.filter(|file| file.extension().is_some_and(|end| end == extension)).collect()
+    files.filter(|file| file.extension().is_some_and(|actual| actual == extension)).collect()
 }
 
-/// Waits for the copies of one output and its logs. A busy host is slow, so only a stall fails.
+/// Waits until one output and its logs are copied. The timeout restarts whenever bytes arrive,
+/// because a busy host is slow.
 fn await_large_copy(cluster: &Cluster) {
     let is_done = || copies(cluster, COORDINATOR, "pack").len() == 2;
-    let received = || -> u64 {
-        let partial = copies(cluster, COORDINATOR, "new");
-        partial.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+    let received_bytes = || -> u64 {
+        let partial_copies = copies(cluster, COORDINATOR, "new");
+        partial_copies.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
     };
-    let mut most = 0;
+    let mut received_bytes_max = 0;
     while !is_done() {
-        await_true("the copy makes progress", || is_done() || received() > most);
-        most = most.max(received());
+        await_true("the copy makes progress", || {
+            is_done() || received_bytes() > received_bytes_max
+        });
+        received_bytes_max = received_bytes_max.max(received_bytes());
     }
 }
 
@@ -56,8 +60,8 @@ fn results_outlive_their_machines() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "2", "--idle", "1s"]);
     fs::write(cluster.home.work().join("README"), "code").expect("a file can be written");
-    // The links make the output exceed 256 MiB. Equal files are stored once, so it stays cheap.
-    // The log has 4.8 MB, which is more than a replica holds.
+    // The hard links make the output exceed 256 MiB. Equal files are stored once, so the test stays
+    // fast. The log has 4.8 MB, which is more than a log replica holds.
     let script = "cd $YARD_OUTPUT_MODEL
         if [ $YARD_NODE_RANK = 0 ]; then
             mkdir shards; seq 700000 | tee weights
@@ -76,63 +80,72 @@ fn results_outlive_their_machines() {
     );
     assert_eq!(cluster.yard(&["logs", &job, "--raw", "--rank", "1"]).ok().out, "second\n");
     cluster.yard(&["files", "get", &format!("{job}:model/shards/7"), "shard"]).ok();
-    assert!(fs::read(cluster.home.work().join("shard")).is_ok_and(|it| it == expected.as_bytes()));
+    assert!(
+        fs::read(cluster.home.work().join("shard")).is_ok_and(|bytes| bytes == expected.as_bytes())
+    );
     let notes = cluster.yard(&["files", "cat", &format!("{job}:workdir/notes.txt")]).ok();
     assert_eq!(notes.out, "notes\n");
     // The second node wrote no undeclared files, which is not a loss.
-    let get = cluster.yard(&["files", "get", &format!("{job}:workdir")]).ok();
-    assert!(!get.err.contains("missing") && !notes.err.contains("not searched"), "{get}\n{notes}");
-    let shown = cluster.yard(&["show", &job]).ok();
+    let download = cluster.yard(&["files", "get", &format!("{job}:workdir")]).ok();
+    assert!(
+        !download.err.contains("missing") && !notes.err.contains("not searched"),
+        "{download}\n{notes}"
+    );
+    let show_result = cluster.yard(&["show", &job]).ok();
     assert_prints(
-        &shown,
+        &show_result,
         &["61 files, on 1 coordinator until", "moved from p-", "empty on p-", "notes.txt"],
     );
-    assert!(!shown.out.contains("unknown") && !shown.out.contains("unreachable"), "{shown}");
+    assert!(
+        !show_result.out.contains("unknown") && !show_result.out.contains("unreachable"),
+        "{show_result}"
+    );
 
     let input = format!("inputs={{weights: \"{job}:model/weights\"}}");
     let script = "echo last line: $(tail -1 $YARD_INPUT_WEIGHTS) >&2; exit 3";
-    let failed = run(&cluster, &["--set", &input], script, 3);
+    let failed_job = run(&cluster, &["--set", &input], script, 3);
     await_empty_pool(&cluster);
     // Neither the copies nor the names of the nodes depend on the coordinator's memory.
     cluster.kill(COORDINATOR);
     cluster.start_again();
-    assert_prints(&cluster.yard(&["why", &failed]).ok(), &["last line: 700000", " p-"]);
+    assert_prints(&cluster.yard(&["why", &failed_job]).ok(), &["last line: 700000", " p-"]);
 
-    cluster.yard(&["rm", &job, &failed, "--yes"]).ok();
+    cluster.yard(&["rm", &job, &failed_job, "--yes"]).ok();
     await_true("the copies are deleted", || copies(&cluster, COORDINATOR, "pack").is_empty());
 }
 
 #[test]
 fn a_machine_is_kept_while_its_results_do_not_fit() {
     let cluster = Cluster::start(1);
-    let settings = fs::read_to_string(cluster.dev("coordinator.toml")).expect("it exists");
+    let settings = fs::read_to_string(cluster.dev("coordinator.toml")).expect("the path exists");
     let settings = format!("{settings}evacuated_mib = 1\n");
     fs::write(cluster.dev("coordinator.toml"), settings).expect("a file can be written");
     cluster.kill(COORDINATOR);
     cluster.start_again();
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
-    let await_kept = || {
+    let await_kept_machine = || {
         await_some("the machine is kept", || {
-            let machine = machines(&cluster, "p").pop().filter(|it| it["unsaved"].is_object())?;
+            let machine =
+                machines(&cluster, "p").pop().filter(|machine| machine["unsaved"].is_object())?;
             machine["name"].as_str().map(String::from)
         })
     };
     let job = run(&cluster, &[], "seq 300000", 0);
-    await_kept();
-    let why = format!("cannot copy the logs of job {job}");
-    let shown = cluster.yard(&["pool", "show", "p"]).ok();
-    assert_prints(&shown, &["is kept", &why, "evacuated_mib = 1"]);
+    await_kept_machine();
+    let expected_reason = format!("cannot copy the logs of job {job}");
+    let pool_details = cluster.yard(&["pool", "show", "p"]).ok();
+    assert_prints(&pool_details, &["is kept", &expected_reason, "evacuated_mib = 1"]);
     assert_eq!(cluster.yard(&["logs", &job, "--tail", "1"]).ok().out, "300000\n");
     cluster.yard(&["rm", &job, "--yes"]).ok();
     await_empty_pool(&cluster);
 
-    // What an operator gives up is reported as lost.
+    // If an operator forces the deletion, the results are reported as lost.
     let script = "truncate -s 300M $YARD_OUTPUT_MODEL/weights; seq 300000";
     let job = run(&cluster, &["--outputs", "model"], script, 0);
-    let machine = await_kept();
+    let machine = await_kept_machine();
     cluster.yard(&["machine", "rm", &machine, "--force", "--yes", "--wait"]).ok();
-    let get = cluster.yard(&["files", "get", &format!("{job}:model")]).run();
-    assert_ne!(get.says(&[&format!("node {machine} was removed")]).code, 0);
+    let download = cluster.yard(&["files", "get", &format!("{job}:model")]).run();
+    assert_ne!(download.says(&[&format!("node {machine} was removed")]).code, 0);
     assert_prints(&cluster.yard(&["show", &job]).ok(), &[&machine, "the node was removed"]);
     cluster.yard(&["logs", &job, "--tail", "1"]).ok().says(&["the node was removed"]);
 }
@@ -145,20 +158,21 @@ fn an_agent_that_is_killed_during_the_copy_starts_it_again() {
     let script = "cd $YARD_OUTPUT_MODEL; head -c 300M /dev/urandom > weights; sha256sum weights";
     let job = run(&cluster, &["--outputs", "model"], script, 0);
     await_true("the copy has begun", || !copies(&cluster, COORDINATOR, "new").is_empty());
-    // Otherwise the provider would find the machine stopped, and have it deleted.
+    // Freeze the provider, which would otherwise find the machine stopped and have it deleted.
     let provider = cluster.part("provider-local");
     provider.freeze();
     let machine = await_machines(&cluster, "p", 1, "Draining").remove(0);
     let agent = local_agent(&cluster, &machine);
-    let words = agent.words();
+    let command_line = agent.words();
     agent.kill();
     agent.await_end();
     await_true("the partial copy is deleted", || copies(&cluster, COORDINATOR, "new").is_empty());
     assert_eq!(copies(&cluster, COORDINATOR, "pack"), [] as [PathBuf; 0]);
-    let restarted = cluster.yard(&words.split_whitespace().skip(1).collect::<Vec<_>>()).spawn();
+    let restarted_agent =
+        cluster.yard(&command_line.split_whitespace().skip(1).collect::<Vec<_>>()).spawn();
     await_large_copy(&cluster);
     await_machines(&cluster, "p", 1, "Deleting");
-    drop(restarted);
+    drop(restarted_agent);
     provider.thaw();
     await_empty_pool(&cluster);
     assert_download_matches_log(&cluster, &job);
@@ -187,20 +201,21 @@ fn evacuated_copies_outlive_the_coordinator_that_received_them() {
     await_empty_pool(&cluster);
     cluster.yard(&["dev", "--coordinators", "3", "--detach"]).ok();
     await_true("the new coordinators have a copy", || {
-        let all = ["coordinator-2", "coordinator-3"].map(|it| copies(&cluster, it, "pack").len());
-        all.contains(&2)
+        let copy_counts = ["coordinator-2", "coordinator-3"]
+            .map(|coordinator| copies(&cluster, coordinator, "pack").len());
+        copy_counts.contains(&2)
     });
     cluster.kill(COORDINATOR);
     assert_download_matches_log(&cluster, &job);
     assert_prints(&cluster.yard(&["show", &job]).ok(), &["moved from p-"]);
 }
 
-/// The job has printed the checksum of its output.
+/// Downloads a job's output, and compares it with the checksum that the job printed.
 fn assert_download_matches_log(cluster: &Cluster, job: &str) {
     let download = cluster.yard(&["files", "get", &format!("{job}:model")]);
     download.timeout(Duration::from_secs(600)).ok();
     let file = cluster.home.work().join("model/weights");
-    let content = yard_runtime::archive::hash_file(&file).expect("it was downloaded");
-    let expected = format!("{}  weights\n", yard_runtime::digest::hex(&content.sha256));
+    let digest = yard_runtime::archive::hash_file(&file).expect("the file was downloaded");
+    let expected = format!("{}  weights\n", yard_runtime::digest::hex(&digest.sha256));
     assert_eq!(cluster.yard(&["logs", job]).ok().out, expected);
 }

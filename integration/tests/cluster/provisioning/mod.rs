@@ -19,13 +19,14 @@ use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
 
-/// Creates a pool of `local` machines. Its lease is long, so that a busy host loses no node.
+/// Creates a pool of `local` machines. Its lease is long, so that no node is marked `Lost` on a
+/// busy host.
 fn create_local_pool(cluster: &Cluster, name: &str, flags: &[&str]) {
-    let provider = ["--provider", "local", "--shape", "1cpu-512mb", "--lease", "1m"];
-    cluster.yard(&[&["pool", "create", name], &provider[..], flags].concat()).ok();
+    let provider_flags = ["--provider", "local", "--shape", "1cpu-512mb", "--lease", "1m"];
+    cluster.yard(&[&["pool", "create", name], &provider_flags[..], flags].concat()).ok();
 }
 
-/// The machines of a pool that are not deleted, according to the cluster.
+/// Returns a pool's machines that are not deleted, as `yard machine ls` lists them.
 fn machines(cluster: &Cluster, pool: &str) -> Vec<Value> {
     let listing = cluster.json(&["machine", "ls", "--pool", pool]);
     listing["items"].as_array().cloned().unwrap_or_default()
@@ -34,19 +35,21 @@ fn machines(cluster: &Cluster, pool: &str) -> Vec<Value> {
 /// Waits until a pool has exactly `count` machines, all in this state. Returns their names.
 fn await_machines(cluster: &Cluster, pool: &str, count: usize, state: &str) -> Vec<String> {
     await_some(&format!("pool {pool} has {count} machines that are {state}"), || {
-        let found = machines(cluster, pool);
-        let name = |machine: &Value| machine["name"].as_str().expect("a name").to_string();
-        (found.len() == count && found.iter().all(|machine| machine["state"] == state))
-            .then(|| found.iter().map(name).collect())
+        let pool_machines = machines(cluster, pool);
+        let name_of =
+            |machine: &Value| machine["name"].as_str().expect("a machine has a name").to_string();
+        let is_ready = pool_machines.len() == count
+            && pool_machines.iter().all(|machine| machine["state"] == state);
+        is_ready.then(|| pool_machines.iter().map(name_of).collect())
     })
 }
 
-/// The directories of the `local` machines that exist, according to the disk.
+/// Returns the directories of the `local` VMs that exist on disk, whatever the cluster lists.
 fn local_vms(cluster: &Cluster) -> Vec<PathBuf> {
     subdirectories(cluster.dev("provider-local/vms")).into_iter().flat_map(subdirectories).collect()
 }
 
-/// The agent of a `local` machine.
+/// Returns the agent process of a `local` machine.
 fn local_agent(cluster: &Cluster, machine: &str) -> Process {
     let directory = local_vms(cluster).into_iter().find(|vm| vm.ends_with(machine));
     let agent = directory.and_then(|vm| process::of_file(&vm.join("process")));

@@ -1,4 +1,5 @@
-//! What the agent of a pool's VM does on its own: dropped groups, power-off, and shutdown.
+//! The agent on a managed pool's VM: dropping privileged groups, powering off, keeping unsaved
+//! data, and shutdown.
 
 use super::providers::{add_command_service, start_command_service};
 use super::{await_machines, create_local_pool, local_vms, machines};
@@ -13,8 +14,8 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 
-/// The example provider, with its VMs in `HERE/vms`. Their agents get the settings in `HERE/extra`,
-/// and see the account database in `HERE` if it has one.
+/// The example provider, with its VMs in `HERE/vms`. `HERE` stands for [`Cloud::directory`]. The
+/// VMs' agents get the additional settings in `HERE/extra`, and start through `HERE/run`.
 const PROVIDER: &str = r#"import sys
 sys.path.insert(0, "EXAMPLE")
 import provider
@@ -23,12 +24,14 @@ provider.BOOT = "umask 022; cat HERE/extra >>$3; chmod 755 . .. ../..\n" + provi
 sys.argv[1] = "HERE/vms"
 provider.main()
 "#;
+/// Runs an agent with the files `HERE/passwd` and `HERE/group` as its account database, if they
+/// exist.
 const RUN: &str = r#"[ -e HERE/group ] || exec "$@"
 exec unshare --mount sh -c \
   'mount --bind HERE/passwd /etc/passwd && mount --bind HERE/group /etc/group && exec "$@"' sh "$@"
 "#;
 
-/// A cluster with the pool `p`, whose machines are processes.
+/// A cluster with the pool `p`, whose machines are local processes.
 struct Cloud {
     _provider: Running,
     cluster: Cluster,
@@ -36,12 +39,13 @@ struct Cloud {
 }
 
 impl Cloud {
-    /// `HERE` in the files stands for the cloud's directory.
+    /// Writes `files`, with `HERE` replaced by the cloud's directory, and creates the pool with
+    /// `flags`.
     fn start(files: &[(&str, &str)], flags: &[&str]) -> Cloud {
         let cluster = Cluster::start(1);
         let directory = tempfile::tempdir().expect("a directory can be created");
-        let public = fs::Permissions::from_mode(0o755);
-        fs::set_permissions(directory.path(), public).expect("it is ours");
+        let world_readable = fs::Permissions::from_mode(0o755);
+        fs::set_permissions(directory.path(), world_readable).expect("the test owns the path");
         let here = directory.path().display().to_string();
         let example = root().join("examples/provider").display().to_string();
         for (name, text) in
@@ -61,7 +65,7 @@ impl Cloud {
         self.directory.path().join(name)
     }
 
-    /// The directory of the only VM.
+    /// Returns the directory of the only VM.
     fn vm(&self) -> PathBuf {
         let mut vms =
             super::subdirectories(self.path("vms")).into_iter().flat_map(super::subdirectories);
@@ -69,8 +73,8 @@ impl Cloud {
     }
 
     fn submit(&self, flags: &[&str], script: &str) -> u64 {
-        let head = ["--pool", "p", "--workdir", "/"];
-        self.cluster.submit(&[&head[..], flags, &["--", "sh", "-ec", script]].concat())
+        let pool_flags = ["--pool", "p", "--workdir", "/"];
+        self.cluster.submit(&[&pool_flags[..], flags, &["--", "sh", "-ec", script]].concat())
     }
 
     fn await_console(&self, text: &str) {
@@ -88,6 +92,8 @@ impl Drop for Cloud {
     }
 }
 
+/// Waits until the pool's machine is kept because of unsaved data that satisfies `is_expected`.
+/// Returns the JSON that describes the data.
 fn await_kept(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) -> Value {
     await_some("the machine is kept", || {
         let machine = machines(cluster, "p").pop()?;
@@ -105,21 +111,24 @@ fn jobs_on_a_pool_vm_lose_groups_that_are_equivalent_to_root() {
     cluster.yard(&["user", "set", "admin", "--unix", "ann"]).ok();
     let job = cloud.submit(&["--set", "prepare=id -G"], "id -G; exec sleep 600").to_string();
     let logs = await_some("the rank has started", || {
-        Some(cluster.yard(&["logs", &job]).run().out).filter(|out| !out.is_empty())
+        Some(cluster.yard(&["logs", &job]).run().out).filter(|stdout| !stdout.is_empty())
     });
     assert_eq!(logs, "65534 44\n");
     assert_eq!(cluster.yard(&["exec", &job, "--", "id", "-G"]).ok().out, "65534 44\n");
-    let prepare = cluster.yard(&["logs", &job, "--prepare"]).ok();
-    assert!(prepare.out.contains("65534 44\n"), "{prepare}");
-    assert!(prepare.to_string().contains("groups of ann: docker, lxd, root;"), "{prepare}");
+    let prepare_logs = cluster.yard(&["logs", &job, "--prepare"]).ok();
+    assert!(prepare_logs.out.contains("65534 44\n"), "{prepare_logs}");
+    assert!(
+        prepare_logs.to_string().contains("groups of ann: docker, lxd, root;"),
+        "{prepare_logs}"
+    );
     cluster.yard(&["cancel", &job]).ok();
     cluster.wait(job.parse().expect("an id"));
 }
 
 #[test]
 fn an_idle_vm_without_coordinators_powers_off_unless_it_has_an_only_copy() {
-    let extra = "power_off_command = ['touch', 'HERE/off']\npower_off_after_ms = 1000\n";
-    let cloud = Cloud::start(&[("extra", extra)], &["--min", "1", "--lease", "3s"]);
+    let agent_settings = "power_off_command = ['touch', 'HERE/off']\npower_off_after_ms = 1000\n";
+    let cloud = Cloud::start(&[("extra", agent_settings)], &["--min", "1", "--lease", "3s"]);
     let checkpoints = cloud.path("ckpt").display().to_string();
     let script = format!("mkdir -p {checkpoints}; echo weights | tee {checkpoints}/step-1");
     let job = cloud.submit(&["--set", &format!("checkpoint.dir={checkpoints}")], &script);
@@ -132,15 +141,17 @@ fn an_idle_vm_without_coordinators_powers_off_unless_it_has_an_only_copy() {
 
     cloud.cluster.kill(COORDINATOR);
     cloud.await_console(&format!("only copy of the files of job {job} in {checkpoints}"));
-    // An agent that starts during the outage knows the same.
-    let agent = process::started_with(&cloud.vm().join("agent.toml")).pop().expect("it runs");
-    let words = agent.words();
+    // An agent that restarts during the outage still powers the VM off, once the checkpoint is
+    // deleted.
+    let agent =
+        process::started_with(&cloud.vm().join("agent.toml")).pop().expect("the agent runs");
+    let command_line = agent.words();
     agent.kill();
     agent.await_end();
     assert!(!cloud.path("off").exists());
-    fs::remove_dir_all(checkpoints).expect("it exists");
-    let arguments: Vec<&str> = words.split_whitespace().skip(1).collect();
-    let _restarted = cloud.cluster.yard(&arguments).spawn();
+    fs::remove_dir_all(checkpoints).expect("the path exists");
+    let arguments: Vec<&str> = command_line.split_whitespace().skip(1).collect();
+    let _restarted_agent = cloud.cluster.yard(&arguments).spawn();
     await_true("the VM powers off", || cloud.path("off").exists());
 }
 
@@ -152,16 +163,17 @@ fn a_suspended_job_with_a_local_checkpoint_explains_why_its_vm_is_kept() {
     let script = "mkdir -p $YARD_CHECKPOINT_DIR; touch $YARD_CHECKPOINT_DIR/w
         yard report --checkpoint w --step 1; exec sleep 600";
     let job = cloud.submit(&["--set", &field], script);
-    await_true("it has a checkpoint", || cluster.job(job)["checkpoint"].is_object());
-    let suspended = cluster.yard(&["suspend", &job.to_string()]).ok();
-    suspended.says(&["warning: checkpoint.dir", "is kept, and billed, while the job is suspended"]);
+    await_true("the job has a checkpoint", || cluster.job(job)["checkpoint"].is_object());
+    let suspend_result = cluster.yard(&["suspend", &job.to_string()]).ok();
+    suspend_result
+        .says(&["warning: checkpoint.dir", "is kept, and billed, while the job is suspended"]);
     await_kept(cluster, |_| true);
-    let shown = cluster.yard(&["pool", "show", "p"]).ok().out;
+    let pool_details = cluster.yard(&["pool", "show", "p"]).ok().out;
     assert!(
-        shown.contains(&format!("only copy of data of job {job}: job {job} has not")),
-        "{shown}"
+        pool_details.contains(&format!("only copy of data of job {job}: job {job} has not")),
+        "{pool_details}"
     );
-    assert!(!shown.contains("0B of") && !shown.contains("yard rm"), "{shown}");
+    assert!(!pool_details.contains("0B of") && !pool_details.contains("yard rm"), "{pool_details}");
     cluster.yard(&["cancel", &job.to_string()]).ok();
     await_true("the pool is empty", || machines(cluster, "p").is_empty());
 }
@@ -169,25 +181,31 @@ fn a_suspended_job_with_a_local_checkpoint_explains_why_its_vm_is_kept() {
 #[test]
 fn one_user_gets_all_space_and_a_kept_machine_shows_its_current_reason() {
     let cluster = Cluster::start(1);
-    let settings = fs::read_to_string(cluster.dev("coordinator.toml")).expect("it exists");
+    let settings = fs::read_to_string(cluster.dev("coordinator.toml")).expect("the path exists");
     fs::write(cluster.dev("coordinator.toml"), settings + "evacuated_mib = 2\n")
-        .expect("it is ours");
+        .expect("the test owns the path");
     cluster.kill(COORDINATOR);
     cluster.start_again();
     cluster.yard(&["user", "add", "auditor", "--role", "viewer"]).ok();
     create_local_pool(&cluster, "p", &["--min", "1", "--max", "1"]);
-    // The logs have 1.3 MB, which is more than half of the space, then 4.1 MB and 2.7 MB.
-    let jobs = ["200000", "600000", "400000"].map(|lines| {
+    // The first log has 1.3 MB, which is more than half of the evacuation space. The other two, of
+    // 4.1 MB and 2.7 MB, do not fit.
+    let [_, large_job, medium_job] = ["200000", "600000", "400000"].map(|lines| {
         let job = cluster.submit(&["--pool", "p", "--", "seq", lines]);
         assert_eq!(cluster.wait(job), 0);
         job
     });
     cluster.yard(&["pool", "set", "p", "--min", "0", "--idle", "1s"]).ok();
-    let first = await_kept(&cluster, |_| true);
-    assert_eq!(first["job_ids"], serde_json::json!([jobs[1], jobs[2]]), "{first}");
-    cluster.yard(&["rm", &jobs[1].to_string(), "--yes"]).ok();
-    let second = await_kept(&cluster, |data| data["job_ids"] == serde_json::json!([jobs[2]]));
-    assert!(second["bytes"].as_u64() < first["bytes"].as_u64(), "{second}");
+    let unsaved_before = await_kept(&cluster, |_| true);
+    assert_eq!(
+        unsaved_before["job_ids"],
+        serde_json::json!([large_job, medium_job]),
+        "{unsaved_before}"
+    );
+    cluster.yard(&["rm", &large_job.to_string(), "--yes"]).ok();
+    let unsaved_after =
+        await_kept(&cluster, |data| data["job_ids"] == serde_json::json!([medium_job]));
+    assert!(unsaved_after["bytes"].as_u64() < unsaved_before["bytes"].as_u64(), "{unsaved_after}");
 }
 
 #[test]
@@ -199,13 +217,15 @@ fn unsent_metrics_keep_a_machine_only_for_a_limited_time() {
     assert_eq!(cluster.wait(job), 0);
     await_machines(&cluster, "p", 1, "Idle");
     // The agent cannot read a directory, so it never uploads this entry of its spool.
-    let unsent = local_vms(&cluster)[0].join(format!("agent/metrics/{job}.0.1.0.99.last"));
-    fs::create_dir(&unsent).expect("the spool exists");
+    let unsent_entry = local_vms(&cluster)[0].join(format!("agent/metrics/{job}.0.1.0.99.last"));
+    fs::create_dir(&unsent_entry).expect("the spool exists");
     cluster.yard(&["pool", "set", "p", "--min", "0", "--idle", "1s"]).ok();
-    let kept = await_kept(&cluster, |_| true);
-    assert!(kept["why"].as_str().is_some_and(|why| why.contains("metrics")), "{kept}");
+    let unsaved = await_kept(&cluster, |_| true);
+    assert!(unsaved["why"].as_str().is_some_and(|why| why.contains("metrics")), "{unsaved}");
     let an_hour_ago = SystemTime::now() - Duration::from_secs(3_600);
-    fs::File::open(unsent).and_then(|file| file.set_modified(an_hour_ago)).expect("it is ours");
+    fs::File::open(unsent_entry)
+        .and_then(|file| file.set_modified(an_hour_ago))
+        .expect("the test owns the path");
     await_true("the pool is empty", || machines(&cluster, "p").is_empty());
     let log = cluster.yard(&["logs", &job.to_string(), "--prepare"]).ok();
     assert!(log.to_string().contains("metrics of this attempt are lost"), "{log}");
@@ -221,7 +241,7 @@ fn ranks_that_a_shutdown_terminates_are_neither_blamed_nor_successful() {
         (cluster.submit(&submit), gate.only_process(0))
     });
     for (job, rank) in jobs {
-        // Without systemd, init signals all processes.
+        // Simulate a shutdown without systemd, in which init signals all processes.
         rank.shim().tree().into_iter().for_each(process::Process::terminate);
         assert_ne!(cluster.wait(job), 0);
         let why = cluster.yard(&["why", &job.to_string()]).ok().out;
@@ -234,23 +254,25 @@ fn a_notebook_gets_an_idle_limit_only_in_a_managed_pool() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--min", "1", "--max", "1"]);
     let machine = await_machines(&cluster, "p", 1, "Idle").remove(0);
-    let fake = cluster.home.work().join("jupyter-lab");
+    let fake_jupyter = cluster.home.work().join("jupyter-lab");
     let script = "#!/bin/sh\necho limit=$NOTEBOOK_IDLE_LIMIT_S.\nexec sleep 600\n";
-    fs::write(&fake, script).expect("a file can be written");
-    fs::set_permissions(fake, fs::Permissions::from_mode(0o755)).expect("it is ours");
+    fs::write(&fake_jupyter, script).expect("a file can be written");
+    fs::set_permissions(fake_jupyter, fs::Permissions::from_mode(0o755))
+        .expect("the test owns the path");
     let path = format!("PATH={}:/usr/bin:/bin", cluster.home.work().display());
     for (node, expected) in [(&*machine, "limit=3600.\n"), ("n1", "limit=.\n")] {
-        let place = format!("place.only_nodes=[{node}]");
-        let flags = ["notebook", "--no-browser", "--name", node, "--env", &path, "--set", &place];
+        let placement = format!("place.only_nodes=[{node}]");
+        let flags =
+            ["notebook", "--no-browser", "--name", node, "--env", &path, "--set", &placement];
         let client = cluster.yard(&[&flags[..], &SMALL].concat()).spawn();
         let logs = await_some("the fake JupyterLab runs", || {
-            Some(cluster.yard(&["logs", node]).run().out).filter(|out| !out.is_empty())
+            Some(cluster.yard(&["logs", node]).run().out).filter(|stdout| !stdout.is_empty())
         });
         assert_eq!(logs, expected);
         cluster.yard(&["cancel", node]).ok();
-        let ran = client.end();
-        ran.says(&["idle limit: in a managed pool, the notebook stops after 1h"]);
-        assert!(!ran.err.contains("warning: command"), "{ran}");
+        let result = client.end();
+        result.says(&["idle limit: in a managed pool, the notebook stops after 1h"]);
+        assert!(!result.err.contains("warning: command"), "{result}");
     }
 }
 
@@ -264,6 +286,6 @@ fn a_typo_in_the_agent_settings_of_a_provider_is_refused() {
         home.path("provider")
     );
     fs::write(&file, text).expect("a file can be written");
-    let ran = home.yard(&["provider", "--config", &file.display().to_string()]).run();
-    ran.says(&["first_boot.agent_toml", "lables", "did you mean labels?"]);
+    let result = home.yard(&["provider", "--config", &file.display().to_string()]).run();
+    result.says(&["first_boot.agent_toml", "lables", "did you mean labels?"]);
 }

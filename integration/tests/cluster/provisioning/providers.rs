@@ -8,27 +8,32 @@ use crate::world::{Cluster, SMALL, await_true, process};
 use std::fs;
 use std::path::Path;
 
-/// Adds the service `cloud`, whose driver runs a Python script with the arguments of the example.
+/// Adds the provider service `cloud`. Its `command` driver runs `script`, with the arguments that
+/// the example provider takes.
 pub(super) fn add_command_service(cluster: &Cluster, script: &Path) {
     let directory = cluster.dev("cloud");
-    let vms = cluster.home.path("vms");
-    let yard = program();
-    let token = cluster.home.path("token");
+    let vms_directory = cluster.home.path("vms");
+    let yard_program = program();
+    let token_file = cluster.home.path("token");
     let server = cluster.port.address();
-    let text = format!(
-        "driver = 'command'\ndirectory = {directory:?}\ntoken_file = {token:?}\n\
+    let config = format!(
+        "driver = 'command'\ndirectory = {directory:?}\ntoken_file = {token_file:?}\n\
          coordinators = [{server:?}]\n\
-         [command]\nprogram = '/usr/bin/python3'\nargs = ['-BS', {script:?}, {vms:?}, {yard:?}]\n\
+         [command]\nprogram = '/usr/bin/python3'\n\
+         args = ['-BS', {script:?}, {vms_directory:?}, {yard_program:?}]\n\
          account = 'test'\nvisibility_ms = 0\nlist_interval_ms = 2000\n"
     );
-    fs::write(cluster.dev("cloud.toml"), text).expect("a file can be written");
-    let token = token.display().to_string();
-    cluster.yard(&["service", "add", "cloud", "--kind", "provider", "--token-file", &token]).ok();
+    fs::write(cluster.dev("cloud.toml"), config).expect("a file can be written");
+    let token_file = token_file.display().to_string();
+    cluster
+        .yard(&["service", "add", "cloud", "--kind", "provider", "--token-file", &token_file])
+        .ok();
 }
 
-/// Starts an instance of that service. A failing test prints its log.
+/// Starts an instance of the service `cloud`. A failing test prints its log.
 pub(super) fn start_command_service(cluster: &Cluster) -> Running {
-    let [config, log] = ["cloud.toml", "cloud.log"].map(|it| cluster.dev(it).display().to_string());
+    let [config, log] =
+        ["cloud.toml", "cloud.log"].map(|name| cluster.dev(name).display().to_string());
     let provider = cluster.yard(&["provider", "--config", &config]);
     provider.within(&["sh", "-c", "exec \"$@\" 2>>\"$0\"", &log]).spawn()
 }
@@ -41,30 +46,33 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
     let gate = Gate::new(&cluster, "job");
     let job = gate.submit(&cluster, &["--pool", "p"]);
     let rank = gate.only_process(0);
-    let first = await_machines(&cluster, "p", 1, "Busy").remove(0);
-    let node = &cluster.json(&["node", "show", &first])["amounts"];
-    assert_eq!((&node["cpu_milli"], &node["memory_bytes"]), (&1_000.into(), &(512 << 20).into()));
+    let first_machine = await_machines(&cluster, "p", 1, "Busy").remove(0);
+    let node_resources = &cluster.json(&["node", "show", &first_machine])["amounts"];
+    assert_eq!(
+        (&node_resources["cpu_milli"], &node_resources["memory_bytes"]),
+        (&1_000.into(), &(512 << 20).into())
+    );
     assert!(!local_vms(&cluster)[0].join("token").exists());
 
-    // The machine outlives its provider, and the next provider notices its death.
-    let agent = local_agent(&cluster, &first);
+    // The machine outlives its provider, and the restarted provider detects when the machine dies.
+    let agent = local_agent(&cluster, &first_machine);
     cluster.kill("provider-local");
     cluster.start_again();
     assert!(agent.lives() && rank.lives());
     agent.kill();
     gate.starts(0, 2);
     assert!(!rank.lives(), "a rank outlived its machine");
-    let second = await_machines(&cluster, "p", 1, "Busy").remove(0);
-    assert_ne!(first, second);
+    let second_machine = await_machines(&cluster, "p", 1, "Busy").remove(0);
+    assert_ne!(first_machine, second_machine);
 
     cluster.yard(&["dev", "stop"]).ok().says(&["stopped 1 machine of"]);
     assert_eq!(process::started_with(&cluster.home.path("")), [], "processes are left");
     cluster.start_again();
     let rank = process::Process::find(gate.starts(0, 3)[2]).expect("the job runs again");
-    assert_eq!(await_machines(&cluster, "p", 1, "Busy"), std::slice::from_ref(&second));
+    assert_eq!(await_machines(&cluster, "p", 1, "Busy"), std::slice::from_ref(&second_machine));
 
     cluster.yard(&["hold", &job.to_string()]).ok();
-    cluster.yard(&["machine", "rm", &second, "--force", "--yes", "--wait"]).ok();
+    cluster.yard(&["machine", "rm", &second_machine, "--force", "--yes", "--wait"]).ok();
     assert!(!rank.lives(), "a rank outlived its machine");
     assert_eq!(local_vms(&cluster), [] as [&Path; 0]);
     assert_eq!(process::started_with(&cluster.dev("provider-local/vms")), []);
@@ -81,14 +89,16 @@ fn the_example_program_provides_a_pool() {
     let run = [&["run", "--pool", "p"], &SMALL[..], &["--", "echo", "hello"]].concat();
     assert_eq!(cluster.yard(&run).ok().out, "hello\n");
     await_true("the pool is empty", || machines(&cluster, "p").is_empty());
-    let tags = subdirectories(cluster.home.path("vms"));
-    let mut tags = tags.into_iter().filter(|tag| !tag.ends_with("gang"));
-    assert_eq!(tags.next().map(subdirectories), Some(Vec::new()));
+    // The example keeps each cluster's VMs in a directory that is named after the cluster's tag.
+    let tag_directories = subdirectories(cluster.home.path("vms"));
+    let mut tag_directories =
+        tag_directories.into_iter().filter(|directory| !directory.ends_with("gang"));
+    assert_eq!(tag_directories.next().map(subdirectories), Some(Vec::new()));
     let log = fs::read_to_string(cluster.dev("cloud.log")).expect("there is a log");
     assert!(log.contains("deletion confirmed") && !log.contains("yard-join-"), "{log}");
 
     let config = cluster.dev("cloud.toml").display().to_string();
     cluster.yard(&["provider", "--config", &config]).exits(1).says(&["in use by another process"]);
-    process::Process::find(provider.id().cast_signed()).expect("it runs").terminate();
+    process::Process::find(provider.id().cast_signed()).expect("the provider runs").terminate();
     await_true("the provider has exited", || provider.has_ended() == Some(0));
 }

@@ -1,8 +1,9 @@
-//! Services: their permissions and failover, and the download of the program by new machines.
+//! Services: their permissions, their failover, and how new machines download the `yard` program.
 //!
-//! The provider's program never manages to create a VM, so each order stays in flight, and every
-//! active instance repeats its create call.
+//! The fake cloud fails every create call, so each order stays in flight, and every active instance
+//! repeats the call.
 
+use crate::exit_code;
 use crate::world::process::Process;
 use crate::world::trio::{Setup, Trio};
 use crate::world::yard::{Running, program};
@@ -12,7 +13,7 @@ use std::fs;
 use std::path::Path;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use yard_proto::internal::instance_message::What as Sent;
+use yard_proto::internal::instance_message::What as MessageBody;
 use yard_proto::internal::instance_reply::What as Reply;
 use yard_proto::internal::instance_service_client::InstanceServiceClient;
 use yard_proto::internal::{InstanceHello, InstanceMessage};
@@ -24,7 +25,8 @@ use yard_proto::v1::user_service_client::UserServiceClient;
 use yard_runtime::identity::{Identity, KeyRequest, PrincipalKind};
 use yard_runtime::tls::{self, ClientTls, Expect};
 
-/// A provider program that appends its create requests to the file `$0`, and lists a stray VM.
+/// A fake cloud for the `command` driver. It appends create requests to the file `$0`, and lists
+/// one VM that the cluster does not know.
 const CLOUD: &str = r#"read -r request
 case $request in
 *'"call":"create"'*) printf '%s\n' "$request" >>"$0"
@@ -36,7 +38,8 @@ case $request in
 esac
 echo "{\"version\":1,$answer}""#;
 
-/// Downloads a URL as first boot does. Prints the status, and whether the body equals a file.
+/// Downloads a URL as the first-boot script does. Prints the HTTP status, and whether the body
+/// equals a file.
 const DOWNLOAD: &str = "
 import ssl, sys, urllib.error, urllib.request
 try:
@@ -46,28 +49,43 @@ except urllib.error.HTTPError as error:
     print(error.code)
 ";
 
+/// The exit code of a service instance that the cluster has refused.
+const EXIT_REFUSED: i32 = 78;
+
 const POOL: [&str; 11] =
     ["pool", "create", "gpu", "--provider", "cloud", "--shape", "big", "--min", "1", "--max", "1"];
 
 /// Starts an instance of the service `cloud`, with a new token.
 fn start_instance(home: &Home, server: &str, name: &str, account: &str) -> Running {
     let path = |suffix: &str| home.path(&format!("{name}.{suffix}")).display().to_string();
-    let config = path("toml");
-    let token = path("token");
-    let text = format!(
+    let config_file = path("toml");
+    let token_file = path("token");
+    let config = format!(
         "driver = 'command'\ndirectory = {:?}\n[command]\nprogram = '/bin/sh'\n\
          args = ['-c', {CLOUD:?}, {:?}]\naccount = {account:?}\nlist_interval_ms = 1000\n",
         path("data"),
         path("creates"),
     );
-    fs::write(&config, text).expect("a file can be written");
-    let created = home.yard(&["service", "token", "cloud", "--token-file", &token]).ok();
-    assert_eq!(created.says(&["yard provider", server, &token]).out, "", "the token is printed");
-    home.yard(&["provider", "--config", &config, "--server", server, "--token-file", &token])
-        .spawn()
+    fs::write(&config_file, config).expect("a file can be written");
+    let token_result = home.yard(&["service", "token", "cloud", "--token-file", &token_file]).ok();
+    assert_eq!(
+        token_result.says(&["yard provider", server, &token_file]).out,
+        "",
+        "the token is printed"
+    );
+    home.yard(&[
+        "provider",
+        "--config",
+        &config_file,
+        "--server",
+        server,
+        "--token-file",
+        &token_file,
+    ])
+    .spawn()
 }
 
-/// The create requests that an instance has made.
+/// Returns the create requests that an instance has made.
 fn creates(home: &Home, name: &str) -> Vec<Value> {
     let text = fs::read_to_string(home.path(&format!("{name}.creates"))).unwrap_or_default();
     text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
@@ -77,11 +95,11 @@ fn first_create(home: &Home, name: &str) -> Value {
     await_some(&format!("instance {name} calls create"), || creates(home, name).into_iter().next())
 }
 
-fn await_standby(home: &Home, count: usize) {
-    await_true(&format!("an instance is active, and {count} stand by"), || {
+fn await_standby(home: &Home, standby_count: usize) {
+    await_true(&format!("an instance is active, and {standby_count} stand by"), || {
         let service = &home.yard(&["service", "ls", "-o", "json"]).ok().json()["items"][0];
         service["state"] == "Active"
-            && service["standby"].as_array().expect("a list").len() == count
+            && service["standby"].as_array().expect("a list").len() == standby_count
     });
 }
 
@@ -95,31 +113,40 @@ fn process(instance: &Running) -> Process {
     Process::find(instance.id().cast_signed()).expect("the instance runs")
 }
 
-/// The name and the token id of the machine of a create request.
-fn machine(create: &Value) -> (&str, &str) {
-    let token = create["token"]
+/// Returns the machine name and the id of the join token in a create request.
+fn machine(create_request: &Value) -> (&str, &str) {
+    let token = create_request["token"]
         .as_str()
         .expect("a string")
         .strip_prefix("yard-join-")
         .expect("a join token");
-    (create["name"].as_str().expect("a string"), token.split('.').next().expect("an id"))
+    (create_request["name"].as_str().expect("a string"), token.split('.').next().expect("an id"))
 }
 
-fn download(home: &Home, server: &str, (name, token): (&str, &str)) -> String {
-    let url = format!("https://{server}/boot/{name}/{token}/yard");
-    let expected = program();
-    let python = ["python3", "-c", DOWNLOAD, &url, expected.to_str().expect("UTF-8")];
+/// Downloads the `yard` program as a new machine does, and returns what [`DOWNLOAD`] prints.
+fn download(home: &Home, server: &str, (name, token_id): (&str, &str)) -> String {
+    let url = format!("https://{server}/boot/{name}/{token_id}/yard");
+    let expected_program = program();
+    let python = ["python3", "-c", DOWNLOAD, &url, expected_program.to_str().expect("UTF-8")];
     home.yard(&["unused"]).replaced(&python).ok().out.trim().to_string()
 }
 
-/// Joins with the token of a create request, and returns the exit code.
-fn join(home: &Home, server: &str, create: &Value, name: &str) -> i32 {
-    let config = home.path(&format!("{name}.toml"));
-    let text = format!("directory = {:?}\ngpus = false\n", home.path(name));
-    fs::write(&config, text).expect("a file can be written");
-    let words =
-        ["agent", "join", server, "-", "--name", name, "--config", config.to_str().expect("UTF-8")];
-    home.yard(&words).input(create["token"].as_str().expect("a string")).run().code
+/// Runs `yard agent join` with the token of a create request, and returns its exit code.
+fn join(home: &Home, server: &str, create_request: &Value, name: &str) -> i32 {
+    let config_file = home.path(&format!("{name}.toml"));
+    let config = format!("directory = {:?}\ngpus = false\n", home.path(name));
+    fs::write(&config_file, config).expect("a file can be written");
+    let args = [
+        "agent",
+        "join",
+        server,
+        "-",
+        "--name",
+        name,
+        "--config",
+        config_file.to_str().expect("UTF-8"),
+    ];
+    home.yard(&args).input(create_request["token"].as_str().expect("a string")).run().code
 }
 
 fn channel(server: &str, identity: &Identity) -> Channel {
@@ -127,34 +154,44 @@ fn channel(server: &str, identity: &Identity) -> Channel {
     tls::channel(server, &tls, Expect::Any(PrincipalKind::Member)).expect("the address is valid")
 }
 
-/// The first reply to a hello that has no payload and claims a later incarnation.
+/// Attaches as a service instance that claims a later cluster incarnation. Returns the first reply.
 async fn attach(channel: Channel) -> Result<Option<Reply>, Status> {
     let hello = InstanceHello { incarnation: 2, ..InstanceHello::default() };
-    let sent = tokio_stream::once(InstanceMessage { what: Some(Sent::Hello(hello)) });
-    let mut replies = InstanceServiceClient::new(channel).attach(sent).await?.into_inner();
+    let requests = tokio_stream::once(InstanceMessage { what: Some(MessageBody::Hello(hello)) });
+    let mut replies = InstanceServiceClient::new(channel).attach(requests).await?.into_inner();
     Ok(replies.message().await?.and_then(|reply| reply.what))
 }
 
+/// Checks that a service may only renew its certificate and attach, and that a user may not attach.
 async fn check_permissions(cluster: &Cluster, token: &str) {
     let server = cluster.port.address();
-    let service =
+    let service_channel =
         channel(&server, &yard_client::login(&server, token).await.expect("login").identity);
-    let mut users = UserServiceClient::new(service.clone());
-    let denied = [
+    let mut users = UserServiceClient::new(service_channel.clone());
+    let denied_calls = [
         users.who_am_i(v1::WhoAmIRequest {}).await.map(drop),
-        ClusterServiceClient::new(service.clone())
+        ClusterServiceClient::new(service_channel.clone())
             .status(v1::StatusRequest::default())
             .await
             .map(drop),
-        JobServiceClient::new(service.clone()).list(v1::ListJobsRequest::default()).await.map(drop),
-        ServiceServiceClient::new(service.clone()).list(v1::ListServicesRequest {}).await.map(drop),
+        JobServiceClient::new(service_channel.clone())
+            .list(v1::ListJobsRequest::default())
+            .await
+            .map(drop),
+        ServiceServiceClient::new(service_channel.clone())
+            .list(v1::ListServicesRequest {})
+            .await
+            .map(drop),
     ];
-    assert_eq!(denied.map(|call| call.expect_err("denied").code()), [Code::PermissionDenied; 4]);
+    assert_eq!(
+        denied_calls.map(|call| call.expect_err("denied").code()),
+        [Code::PermissionDenied; 4]
+    );
     let csr_der = KeyRequest::new().expect("a key").der().to_vec().into();
     users.renew_certificate(v1::RenewCertificateRequest { csr_der }).await.expect("renewal");
-    let reply = attach(service).await.expect("a service may attach");
+    let reply = attach(service_channel).await.expect("a service may attach");
     assert!(
-        matches!(&reply, Some(Reply::Redirect(to)) if to.reason.contains("restored")),
+        matches!(&reply, Some(Reply::Redirect(redirect)) if redirect.reason.contains("restored")),
         "{reply:?}"
     );
     let admin = Identity::load(&cluster.home.path("config/yard/contexts/dev")).expect("a login");
@@ -167,20 +204,20 @@ async fn check_permissions(cluster: &Cluster, token: &str) {
 #[test]
 fn a_service_has_no_other_permission_and_is_disconnected_when_removed() {
     let cluster = Cluster::start(1);
-    let added = cluster.json(&["service", "add", "cloud", "--kind", "provider"]);
+    let new_service = cluster.json(&["service", "add", "cloud", "--kind", "provider"]);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(check_permissions(&cluster, added["token"].as_str().unwrap()));
+    runtime.block_on(check_permissions(&cluster, new_service["token"].as_str().unwrap()));
     assert!(!cluster.yard(&["user", "ls"]).ok().out.contains("cloud"));
     assert_ne!(cluster.yard(&["user", "invite", "cloud"]).run().says(&["is a service"]).code, 0);
     for command in ["revoke", "rm"] {
         let instance = start_instance(&cluster.home, &cluster.port.address(), command, "a");
         await_standby(&cluster.home, 0);
-        // The provider lists a stray VM.
+        // `rm` needs `--force`, because the provider lists a VM that the cluster does not know.
         let force = if command == "rm" { &["--force"][..] } else { &[] };
         cluster.yard(&[&["service", command, "cloud"], force].concat()).ok();
-        assert_eq!(instance.end().says(&["was removed, or", "was revoked"]).code, 78);
+        assert_eq!(instance.end().says(&["was removed, or", "was revoked"]).code, EXIT_REFUSED);
     }
-    cluster.yard(&["service", "token", "cloud"]).exits(66);
+    cluster.yard(&["service", "token", "cloud"]).exits(exit_code::NOT_FOUND);
 }
 
 #[test]
@@ -189,40 +226,43 @@ fn standby_instances_take_over_an_order_and_its_machine_downloads_the_program() 
     let home = &cluster.home;
     let server = &cluster.port.address();
     cluster.yard(&["service", "add", "cloud", "--kind", "provider"]).ok();
-    // An upgrade replaces the file before the coordinator first reads its program.
+    // Simulate an upgrade that replaces the `yard` file before the coordinator first reads it.
     home.install(Path::new("/bin/true"));
     home.yard_of(&program(), &POOL).ok();
     let doctor = home.yard_of(&program(), &["doctor"]).exits(1);
     assert!(doctor.out.contains("Y3010"), "{doctor}");
     home.install(&program());
 
-    let first = start_instance(home, server, "first", "a");
-    let create = first_create(home, "first");
+    let first_instance = start_instance(home, server, "first", "a");
+    let create_request = first_create(home, "first");
     await_alarm(&cluster, "Y3011");
     cluster.yard(&["service", "ls"]).ok().says(&["unknown VMs: stray"]);
-    let other = start_instance(home, server, "other", "b").end();
-    assert_eq!(other.says(&["has machines in the account \"a\""]).code, 78);
-    let second = start_instance(home, server, "second", "a");
+    let other_account_result = start_instance(home, server, "other", "b").end();
+    assert_eq!(
+        other_account_result.says(&["has machines in the account \"a\""]).code,
+        EXIT_REFUSED
+    );
+    let second_instance = start_instance(home, server, "second", "a");
     await_standby(home, 1);
-    let third = start_instance(home, server, "third", "a");
+    let third_instance = start_instance(home, server, "third", "a");
     await_standby(home, 2);
-    assert!(creates(home, "second").is_empty(), "a standby instance works");
-    process(&first).kill();
-    assert_eq!(first_create(home, "second"), create);
-    assert!(creates(home, "third").is_empty(), "a standby instance works");
-    process(&second).freeze();
-    assert_eq!(first_create(home, "third"), create);
-    process(&second).thaw();
+    assert!(creates(home, "second").is_empty(), "a standby instance made a call");
+    process(&first_instance).kill();
+    assert_eq!(first_create(home, "second"), create_request);
+    assert!(creates(home, "third").is_empty(), "a standby instance made a call");
+    process(&second_instance).freeze();
+    assert_eq!(first_create(home, "third"), create_request);
+    process(&second_instance).thaw();
     await_standby(home, 1);
-    drop((second, third));
+    drop((second_instance, third_instance));
     await_alarm(&cluster, "Y3010");
 
-    let (name, token) = machine(&create);
-    assert_eq!(download(home, server, (name, token)), "200 True");
+    let (name, token_id) = machine(&create_request);
+    assert_eq!(download(home, server, (name, token_id)), "200 True");
     assert_eq!(download(home, server, (name, &"0".repeat(32))), "404");
-    assert_ne!(join(home, server, &create, "another-name"), 0);
-    assert_eq!(join(home, server, &create, name), 0);
-    assert_eq!(download(home, server, (name, token)), "404", "the machine has joined");
+    assert_ne!(join(home, server, &create_request, "another-name"), 0);
+    assert_eq!(join(home, server, &create_request, name), 0);
+    assert_eq!(download(home, server, (name, token_id)), "404", "the machine has joined");
 }
 
 #[test]
@@ -230,20 +270,26 @@ fn standby_instances_take_over_an_order_and_its_machine_downloads_the_program() 
 fn a_new_leader_repeats_an_order_unchanged_as_root() {
     need_root();
     let mut trio = Trio::start(Setup::default());
-    let added = trio.yard(&["service", "add", "cloud", "--kind", "provider", "-o", "json"]).ok();
-    let servers = added.json()["server"].as_str().unwrap().to_string();
+    let add_result =
+        trio.yard(&["service", "add", "cloud", "--kind", "provider", "-o", "json"]).ok();
+    let servers = add_result.json()["server"].as_str().unwrap().to_string();
     let _instance = start_instance(&trio.home, &servers, "only", "a");
     trio.yard(&POOL).ok();
-    let create = first_create(&trio.home, "only");
+    let create_request = first_create(&trio.home, "only");
     let leader = trio.leader();
     trio.kill(leader);
-    await_true("another coordinator leads", || trio.leader_now().is_some_and(|now| now != leader));
+    await_true("another coordinator leads", || {
+        trio.leader_now().is_some_and(|new_leader| new_leader != leader)
+    });
     await_standby(&trio.home, 0);
-    let before = creates(&trio.home, "only").len();
-    await_true("the new leader's work is done", || creates(&trio.home, "only").len() > before);
-    assert!(creates(&trio.home, "only").iter().all(|again| *again == create));
-    // The leader that made the order is named first.
-    let survivor = create["servers"][1].as_str().unwrap();
-    assert_eq!(download(&trio.home, survivor, machine(&create)), "200 True");
-    assert_eq!(join(&trio.home, survivor, &create, machine(&create).0), 0);
+    let request_count = creates(&trio.home, "only").len();
+    await_true("the new leader repeats the order", || {
+        creates(&trio.home, "only").len() > request_count
+    });
+    assert!(creates(&trio.home, "only").iter().all(|request| *request == create_request));
+    // The order lists its own leader first, so the second server is still alive.
+    let survivor = create_request["servers"][1].as_str().unwrap();
+    let (name, token_id) = machine(&create_request);
+    assert_eq!(download(&trio.home, survivor, (name, token_id)), "200 True");
+    assert_eq!(join(&trio.home, survivor, &create_request, name), 0);
 }

@@ -1,28 +1,30 @@
-//! What a node from a stock image needs, without a VM: accounts, a driver from the pool's setup,
-//! and uploaded code.
+//! A node that boots from a stock VM image needs accounts, a GPU driver from the pool's setup, and
+//! uploaded code. These tests check that without starting a VM.
 
 use crate::world::{Cluster, SMALL, await_true, need_root};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use yard_fake_nvml::Script;
 
-/// Runs a program with private, writable copies of `/etc` and `/home`, kept below `$0`.
+/// Runs a program with private, writable overlays of `/etc` and `/home`, which are stored under
+/// `$0`.
 const PRIVATE: &str = r#"set -e; mount -t tmpfs tmpfs "$0"
 for top in etc home; do
   mkdir "$0/$top" "$0/$top.work"
   mount -t overlay -o "lowerdir=/$top,upperdir=$0/$top,workdir=$0/$top.work" overlay "/$top"
 done
 exec "$@""#;
-/// Prints the account, its uid, its groups, and the mode of its writable home.
+/// Checks that the home directory is writable. Prints the account, its uid, its groups, and the
+/// directory's mode.
 const WHO: &str = "touch ~/file && echo $(id -un) $(id -u) $(id -G) $(stat -c %a ~)";
 
-/// Runs `WHO` in a pool until its logs contain `expected`.
+/// Runs [`WHO`] in a pool, and waits until the job's logs contain `expected`.
 fn run_until(cluster: &Cluster, pool: &str, expected: &str) {
     let job = cluster.submit(&["--pool", pool, "--workdir", "/", "--", "bash", "-c", WHO]);
     let job = job.to_string();
     await_true(&format!("the logs of job {job} contain {expected:?}"), || {
-        let ran = cluster.yard(&["logs", &job, "--attempt", "1"]).run();
-        ran.out.contains(expected) || ran.err.contains(expected)
+        let result = cluster.yard(&["logs", &job, "--attempt", "1"]).run();
+        result.out.contains(expected) || result.err.contains(expected)
     });
     cluster.yard(&["cancel", &job]).run();
 }
@@ -32,36 +34,41 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
     need_root();
     let cluster = Cluster::start(1);
     // Jobs of other accounts must reach their scratch directories.
-    let node = tempfile::tempdir().expect("a directory can be created");
-    fs::set_permissions(node.path(), fs::Permissions::from_mode(0o755)).expect("it is ours");
-    let path = |name: &str| node.path().join(name).display().to_string();
-    let config = path("agent.toml");
+    let node_directory = tempfile::tempdir().expect("a directory can be created");
+    fs::set_permissions(node_directory.path(), fs::Permissions::from_mode(0o755))
+        .expect("the test owns the path");
+    let path = |name: &str| node_directory.path().join(name).display().to_string();
+    let config_file = path("agent.toml");
     let driver = path("libnvidia-ml.so.1");
     let layers = path("layers");
     fs::create_dir(&layers).expect("a directory can be created");
-    let gpus = node.path().join("gpus");
-    Script::new(&gpus, 2).expect("a file can be written");
-    // No periodic probe finds the GPUs within this test.
-    let text = format!(
+    let fake_gpus = node_directory.path().join("gpus");
+    Script::new(&fake_gpus, 2).expect("a file can be written");
+    // Make the health interval so long that only the probe after the setup can find the GPUs.
+    let config = format!(
         "directory = {:?}\naddress = \"127.0.0.1\"\ncgroup = \"none\"\nlisten = \"none\"\n\
          create_accounts = true\naccount_ids = [\"pinned=43210\"]\n\
          [health]\nevery_ms = 600000\nnvml = {driver:?}\n",
         path("agent")
     );
-    fs::write(&config, text).expect("a file can be written");
-    let tests = std::env::current_exe().expect("a process knows its program");
-    let install = format!("cp {:?} {driver:?}", tests.with_file_name("libyard_fake_nvml.so"));
+    fs::write(&config_file, config).expect("a file can be written");
+    let test_binary = std::env::current_exe().expect("a process knows its program");
+    let install = format!("cp {:?} {driver:?}", test_binary.with_file_name("libyard_fake_nvml.so"));
     cluster.yard(&["pool", "create", "fresh", "--lease", "1m", "--setup-command", &install]).ok();
     let token = cluster.yard(&["node", "invite", "--pool", "fresh"]).ok().out;
     let address = cluster.port.address();
-    let join = ["agent", "join", &address, "-", "--name", "fresh", "--config", &config];
+    let join = ["agent", "join", &address, "-", "--name", "fresh", "--config", &config_file];
     cluster.yard(&join).input(&token).ok();
-    let agent = cluster.yard(&["agent", "run", "--config", &config]).env("YARD_FAKE_NVML", &gpus);
+    let agent =
+        cluster.yard(&["agent", "run", "--config", &config_file]).env("YARD_FAKE_NVML", &fake_gpus);
     let _agent = agent.within(&["unshare", "--mount", "sh", "-c", PRIVATE, &layers]).spawn();
     await_true("the setup is done", || {
-        let shown = cluster.json(&["node", "show", "fresh"]);
-        let is_done = shown["setup"]["stage"] == "Done";
-        assert!(!is_done || shown["gpus"].as_array().map(Vec::len) == Some(2), "{shown}");
+        let node_details = cluster.json(&["node", "show", "fresh"]);
+        let is_done = node_details["setup"]["stage"] == "Done";
+        assert!(
+            !is_done || node_details["gpus"].as_array().map(Vec::len) == Some(2),
+            "{node_details}"
+        );
         is_done
     });
 
@@ -79,24 +86,28 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
 #[test]
 fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
     let cluster = Cluster::start(1);
-    let warns = |flags: &[&str]| {
-        let words = [&["submit", "--hold"][..], &SMALL, flags, &["--", "true"]].concat();
-        cluster.yard(&words).ok().err.contains("--code")
+    let suggests_code = |flags: &[&str]| {
+        let args = [&["submit", "--hold"][..], &SMALL, flags, &["--", "true"]].concat();
+        cluster.yard(&args).ok().err.contains("--code")
     };
-    let create = |pool: &str, provider: &str| {
+    let create_pool = |pool: &str, provider: &str| {
         let flags = ["--provider", provider, "--shape", "1cpu-1gb", "--max", "1"];
         cluster.yard(&[&["pool", "create", pool][..], &flags].concat()).ok();
     };
-    create("here", "local");
-    assert!(!warns(&[]) && !warns(&["--pool", "here"]));
+    create_pool("here", "local");
+    assert!(!suggests_code(&[]) && !suggests_code(&["--pool", "here"]));
     cluster.yard(&["service", "add", "cloud", "--kind", "provider"]).ok();
-    create("vms", "cloud");
-    assert!(warns(&[]) && warns(&["--pool", "vms"]) && warns(&["--workdir", "/home/ann"]));
-    assert!(!warns(&["--pool", "default"]) && !warns(&["--workdir", "/opt/app"]));
+    create_pool("vms", "cloud");
+    assert!(
+        suggests_code(&[])
+            && suggests_code(&["--pool", "vms"])
+            && suggests_code(&["--workdir", "/home/ann"])
+    );
+    assert!(!suggests_code(&["--pool", "default"]) && !suggests_code(&["--workdir", "/opt/app"]));
     fs::write(cluster.home.work().join("train.py"), "").expect("a file can be written");
-    assert!(!warns(&["--pool", "vms", "--code", "."]));
+    assert!(!suggests_code(&["--pool", "vms", "--code", "."]));
     cluster.yard(&["pool", "set", "vms", "--needs", "/home"]).ok();
-    assert!(!warns(&["--workdir", "/home/ann"]));
+    assert!(!suggests_code(&["--workdir", "/home/ann"]));
 
     for (pool, field, is_lost) in [
         ("vms", "outputs={m: {path: /data/m}}", true),
@@ -108,7 +119,7 @@ fn submit_warns_about_paths_that_a_vm_lacks_or_loses() {
         ("here", "outputs={m: {path: /data/m}}", false),
     ] {
         let submit = ["submit", "--dry-run", "--pool", pool, "--set", field, "--", "true"];
-        let ran = cluster.yard(&submit).ok();
-        assert_eq!(ran.err.contains("deleted with the VMs"), is_lost, "{ran}");
+        let result = cluster.yard(&submit).ok();
+        assert_eq!(result.err.contains("deleted with the VMs"), is_lost, "{result}");
     }
 }

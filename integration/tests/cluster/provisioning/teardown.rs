@@ -3,16 +3,18 @@
 use super::providers::{add_command_service, start_command_service};
 use super::{await_machines, create_local_pool, local_vms, machines};
 use crate::documents::root;
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::yard::Yard;
 use crate::world::{COORDINATOR, Cluster, await_true, private_folder};
 use serde_json::json;
 use std::fs;
 
-/// The name of a VM that the cluster could have ordered.
+/// The name of a VM that the cluster does not know, in the format of the names that it orders.
 const ORPHAN: &str = "gpu-3f9k2m0c7tq1x";
 
-/// The example's cloud. It lists two unknown VMs at first, and cannot delete while `locked` exists.
+/// The example provider, changed to start with two unknown VMs, and to fail deletions while the
+/// file `locked` exists.
 const CLOUD: &str = r#"
 import sys
 sys.path.insert(0, EXAMPLE)
@@ -35,6 +37,7 @@ provider.Cloud = Cloud
 provider.main()
 "#;
 
+/// Builds a `yard` command from arguments that are separated by spaces.
 fn yard(cluster: &Cluster, line: &str) -> Yard {
     cluster.yard(&line.split(' ').collect::<Vec<_>>())
 }
@@ -62,28 +65,37 @@ fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
     await_true("the provider is connected", || {
         cluster.json(&["service", "ls"])["items"][0]["state"] == "Active"
     });
-    // The provider reports unknown VMs only after some seconds, so these commands must ask it.
-    let stopped = yard(&cluster, "pool stop --all --yes -o json").exits(1).json();
-    assert_eq!(stopped["vms"][1]["name"], ORPHAN, "{stopped}");
+    // The provider's periodic report of unknown VMs takes a few seconds, so these commands only
+    // know of them if they query the provider.
+    let stop_report = yard(&cluster, "pool stop --all --yes -o json").exits(1).json();
+    assert_eq!(stop_report["vms"][1]["name"], ORPHAN, "{stop_report}");
     yard(&cluster, "pool rm gpu").ok().says(&[&format!("yard machine rm {ORPHAN} --force")]);
     yard(&cluster, "service rm cloud").exits(1).says(&[ORPHAN, "database", "--force"]);
 
     yard(&cluster, "machine rm database --force --yes").exits(1).says(&["did not create it"]);
-    yard(&cluster, &format!("machine rm {ORPHAN} --force")).exits(64).says(&["--yes"]);
-    yard(&cluster, &format!("machine rm {ORPHAN}")).exits(66).says(&["no record", "--force"]);
-    let lock = cluster.home.path("vms/locked");
-    fs::write(&lock, "").expect("a file can be written");
+    yard(&cluster, &format!("machine rm {ORPHAN} --force"))
+        .exits(exit_code::USAGE)
+        .says(&["--yes"]);
+    yard(&cluster, &format!("machine rm {ORPHAN}"))
+        .exits(exit_code::NOT_FOUND)
+        .says(&["no record", "--force"]);
+    let lock_file = cluster.home.path("vms/locked");
+    fs::write(&lock_file, "").expect("a file can be written");
     yard(&cluster, &format!("machine rm {ORPHAN} --force --yes")).ok();
     await_true("the failed deletion is reported", || {
-        yard(&cluster, "pool stop --all --timeout 0s").exits(124).out.contains("the VM is locked")
+        yard(&cluster, "pool stop --all --timeout 0s")
+            .exits(exit_code::TIMED_OUT)
+            .out
+            .contains("the VM is locked")
     });
 
-    // The request and the record outlast both the provider and the leader.
+    // The deletion request and the list of unknown VMs survive the loss of the provider and the
+    // leader.
     drop(provider);
     cluster.kill(COORDINATOR);
     cluster.start_again();
     yard(&cluster, "service rm cloud").exits(1).says(&[ORPHAN, "no instance is connected"]);
-    fs::remove_file(lock).expect("it exists");
+    fs::remove_file(lock_file).expect("the path exists");
     let _provider = start_command_service(&cluster);
     await_unknown(&cluster, &["database"]);
     assert!(yard(&cluster, "audit").ok().out.contains(ORPHAN));
@@ -93,7 +105,7 @@ fn removing_a_pool_or_its_provider_does_not_hide_unknown_vms() {
 #[test]
 fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
     let cluster = Cluster::start(1);
-    let settings = fs::read_to_string(cluster.dev("coordinator.toml")).expect("it exists");
+    let settings = fs::read_to_string(cluster.dev("coordinator.toml")).expect("the path exists");
     fs::write(cluster.dev("coordinator.toml"), settings + "evacuated_mib = 1\n")
         .expect("a file can be written");
     cluster.kill(COORDINATOR);
@@ -101,26 +113,36 @@ fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
     create_local_pool(&cluster, "busy", &["--min", "1", "--max", "3"]);
     create_local_pool(&cluster, "full", &["--max", "1"]);
     let gate = Gate::new(&cluster, "job");
-    let running = gate.submit(&cluster, &["--pool", "busy"]);
+    let running_job = gate.submit(&cluster, &["--pool", "busy"]);
     assert_eq!(cluster.wait(cluster.submit(&["--pool", "full", "--", "seq", "300000"])), 0);
     gate.starts(0, 1);
-    let full = await_machines(&cluster, "full", 1, "Idle").remove(0);
+    let full_machine = await_machines(&cluster, "full", 1, "Idle").remove(0);
 
-    yard(&cluster, "pool stop busy typo --yes").exits(66);
-    yard(&cluster, "pool stop --all").exits(64).says(&["stopped and requeued", "--yes"]);
+    yard(&cluster, "pool stop busy typo --yes").exits(exit_code::NOT_FOUND);
+    yard(&cluster, "pool stop --all")
+        .exits(exit_code::USAGE)
+        .says(&["stopped and requeued", "--yes"]);
     assert_eq!(cluster.json(&["pool", "show", "busy"])["managed"]["max"], 3);
-    let stopped = yard(&cluster, "pool stop --all --yes -o json").exits(1);
-    let report = stopped.says(&["to undo: yard pool set busy --min 1 --max 3"]).json();
-    let kept = &report["vms"][0];
-    assert_eq!((&kept["name"], &kept["status"]), (&json!(full), &json!("Kept")), "{report}");
+    let stop_result = yard(&cluster, "pool stop --all --yes -o json").exits(1);
+    let report = stop_result.says(&["to undo: yard pool set busy --min 1 --max 3"]).json();
+    let kept_vm = &report["vms"][0];
+    assert_eq!(
+        (&kept_vm["name"], &kept_vm["status"]),
+        (&json!(full_machine), &json!("Kept")),
+        "{report}"
+    );
     assert_eq!(local_vms(&cluster).len(), 1);
 
-    let forced = yard(&cluster, "pool stop --all --force --yes").ok();
-    assert_eq!(forced.says(&[&full, "will be lost"]).out, "no VM is left\n");
+    let forced_stop = yard(&cluster, "pool stop --all --force --yes").ok();
+    assert_eq!(forced_stop.says(&[&full_machine, "will be lost"]).out, "no VM is left\n");
     assert!(local_vms(&cluster).is_empty() && machines(&cluster, "").is_empty());
-    assert_eq!(cluster.job(running)["state"], "Queued");
+    assert_eq!(cluster.job(running_job)["state"], "Queued");
 
     cluster.kill("provider-local");
-    let unchecked = yard(&cluster, "pool stop --all --timeout 0s").exits(124);
-    assert!(unchecked.out.starts_with("cannot confirm that no VM is left"), "{unchecked}");
+    let unconfirmed_stop =
+        yard(&cluster, "pool stop --all --timeout 0s").exits(exit_code::TIMED_OUT);
+    assert!(
+        unconfirmed_stop.out.starts_with("cannot confirm that no VM is left"),
+        "{unconfirmed_stop}"
+    );
 }

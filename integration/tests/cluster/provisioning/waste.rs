@@ -1,4 +1,5 @@
-//! Clouds that would make a pool spend without end, with real daemons and `troubled_cloud.py`.
+//! Cloud failures that could make a pool spend without limit. The tests use real daemons and
+//! `troubled_cloud.py`.
 
 use super::providers::{add_command_service, start_command_service};
 use super::{await_machines, machines};
@@ -13,10 +14,11 @@ use yard_client::{Client, Options};
 use yard_proto::v1;
 use yard_runtime::identity::Identity;
 
-/// No trouble may make a pool order more VMs before it runs the job or raises an alarm.
+/// The most VMs that a pool may order, under any failure, before it runs the job or raises an
+/// alarm.
 const VMS_MAX: usize = 10;
 
-/// A cluster with one pool, whose name selects the trouble.
+/// A cluster with one pool, whose name selects the failure that `troubled_cloud.py` simulates.
 struct Lab {
     _provider: Running,
     cluster: Cluster,
@@ -28,27 +30,29 @@ impl Lab {
         private_folder(&cluster.home.path("vms"));
         let script = root().join("integration/tests/cluster/provisioning/troubled_cloud.py");
         add_command_service(&cluster, &script);
-        let lab = Lab { _provider: start_command_service(&cluster), cluster };
-        lab.yard(&format!("pool create {pool} --provider cloud --price 3600 {flags}"), 0);
-        lab
+        let fixture = Lab { _provider: start_command_service(&cluster), cluster };
+        fixture.yard(&format!("pool create {pool} --provider cloud --price 3600 {flags}"), 0);
+        fixture
     }
 
-    fn yard(&self, line: &str, code: i32) -> Ran {
-        self.cluster.yard(&line.split_whitespace().collect::<Vec<_>>()).exits(code)
+    /// Runs `yard` with arguments that are separated by spaces, and asserts its exit code.
+    fn yard(&self, line: &str, expected_code: i32) -> Ran {
+        self.cluster.yard(&line.split_whitespace().collect::<Vec<_>>()).exits(expected_code)
     }
 
-    /// The VMs that the cloud has created, as `SHAPE ZONE CAPACITY`.
+    /// Returns the VMs that the cloud has created, as `SHAPE ZONE CAPACITY`. Panics if there are
+    /// more than [`VMS_MAX`].
     fn orders(&self) -> Vec<String> {
         let text = fs::read_to_string(self.cluster.home.path("vms/orders")).unwrap_or_default();
         let without_pool = |line: &str| line.split_once(' ').map(|(_, rest)| rest.to_string());
-        let orders: Vec<String> = text.lines().filter_map(without_pool).collect();
-        assert!(orders.len() <= VMS_MAX, "{orders:?}");
-        orders
+        let vms: Vec<String> = text.lines().filter_map(without_pool).collect();
+        assert!(vms.len() <= VMS_MAX, "{vms:?}");
+        vms
     }
 
-    /// Waits until a condition holds, and fails as soon as there are too many VMs.
-    fn await_true(&self, what: &str, condition: impl Fn() -> bool) {
-        await_true(what, || !self.orders().is_empty() && condition());
+    /// Waits until a VM exists and `condition` holds. Fails as soon as there are too many VMs.
+    fn await_true(&self, description: &str, condition: impl Fn() -> bool) {
+        await_true(description, || !self.orders().is_empty() && condition());
     }
 
     fn doctor(&self) -> String {
@@ -64,10 +68,10 @@ impl Drop for Lab {
     }
 }
 
-/// The processes whose working directory is below `folder`.
-fn working_in(folder: &Path) -> Vec<Process> {
+/// Returns the processes whose working directory is under `directory`.
+fn working_in(directory: &Path) -> Vec<Process> {
     let is_inside = |entry: &fs::DirEntry| {
-        fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd.starts_with(folder))
+        fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd.starts_with(directory))
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten().filter(is_inside);
     entries.filter_map(|entry| Process::find(entry.file_name().to_str()?.parse().ok()?)).collect()
@@ -76,63 +80,71 @@ fn working_in(folder: &Path) -> Vec<Process> {
 #[test]
 #[ignore = "slow: needs a boot timeout"]
 fn a_gang_with_one_bad_vm_runs_on_its_healthy_vms_and_one_replacement() {
-    let lab = Lab::start("hangs", "--shape small --zone a,b --max 8 --boot-timeout 10s --lease 1m");
-    let job = lab.cluster.submit(&["--pool", "hangs", "--nodes", "4", "--", "true"]);
-    lab.await_true("the gang has run", || lab.cluster.job(job)["state"] == "Succeeded");
-    assert_eq!(lab.orders(), ["small a dedicated"; 5]);
+    let fixture =
+        Lab::start("hangs", "--shape small --zone a,b --max 8 --boot-timeout 10s --lease 1m");
+    let job = fixture.cluster.submit(&["--pool", "hangs", "--nodes", "4", "--", "true"]);
+    fixture.await_true("the gang has run", || fixture.cluster.job(job)["state"] == "Succeeded");
+    assert_eq!(fixture.orders(), ["small a dedicated"; 5]);
 }
 
 #[test]
 #[ignore = "slow: loses four VMs, one after the other"]
 fn early_reclaims_lead_to_the_other_choices_and_the_fallback() {
-    let lab = Lab::start("reclaims", "--spot --shape A,B --zone a,b --on-demand-fallback");
-    Gate::new(&lab.cluster, "job").submit(&lab.cluster, &["--pool", "reclaims"]);
-    let has_fallback = || lab.orders().last().is_some_and(|order| order.ends_with("dedicated"));
-    lab.await_true("an on-demand VM is ordered", has_fallback);
-    let mut tried = lab.orders();
-    tried.dedup();
-    assert_eq!(tried, ["A a spot", "A b spot", "B a spot", "B b spot", "A a dedicated"]);
-    await_machines(&lab.cluster, "reclaims", 1, "Busy");
-    lab.yard("pool show reclaims", 0).prints(&["avoiding", "A in zone a, A in zone b"]);
+    let fixture = Lab::start("reclaims", "--spot --shape A,B --zone a,b --on-demand-fallback");
+    Gate::new(&fixture.cluster, "job").submit(&fixture.cluster, &["--pool", "reclaims"]);
+    let has_fallback = || fixture.orders().last().is_some_and(|vm| vm.ends_with("dedicated"));
+    fixture.await_true("an on-demand VM is ordered", has_fallback);
+    let mut tried_offerings = fixture.orders();
+    tried_offerings.dedup();
+    assert_eq!(tried_offerings, ["A a spot", "A b spot", "B a spot", "B b spot", "A a dedicated"]);
+    await_machines(&fixture.cluster, "reclaims", 1, "Busy");
+    fixture.yard("pool show reclaims", 0).prints(&["avoiding", "A in zone a, A in zone b"]);
 }
 
 #[test]
 #[ignore = "slow: loses three VMs, one after the other"]
 fn a_pool_whose_vms_are_stopped_early_raises_an_alarm_with_the_cause_and_the_cost() {
-    let lab = Lab::start("stops", "--shape small --min 1");
-    lab.await_true("the alarm is raised", || lab.doctor().contains("circuit breaker is open"));
+    let fixture = Lab::start("stops", "--shape small --min 1");
+    fixture
+        .await_true("the alarm is raised", || fixture.doctor().contains("circuit breaker is open"));
     let cause = "lost 3 times in a row soon after their boot (last: stopped or deleted";
-    lab.yard("doctor", 1).prints(&[cause, "at a cost of", "--reset-backoff", "Y3014"]);
-    let job = lab.cluster.submit(&["--pool", "stops", "--", "true"]);
-    lab.yard(&format!("why {job}"), 0).prints(&[cause, "next try in"]);
-    assert_eq!(lab.orders().len(), 3);
+    fixture.yard("doctor", 1).prints(&[cause, "at a cost of", "--reset-backoff", "Y3014"]);
+    let job = fixture.cluster.submit(&["--pool", "stops", "--", "true"]);
+    fixture.yard(&format!("why {job}"), 0).prints(&[cause, "next try in"]);
+    assert_eq!(fixture.orders().len(), 3);
 }
 
 #[test]
 fn a_vm_at_risk_runs_the_job() {
-    let lab = Lab::start("risky", "--shape small --spot --min 1 --lease 1m");
-    let node = await_machines(&lab.cluster, "risky", 1, "Idle").remove(0);
-    let identity = Identity::load(&lab.cluster.home.path("config/yard/contexts/dev")).unwrap();
-    let options = Options::new(vec![lab.cluster.port.address()], identity);
+    let fixture = Lab::start("risky", "--shape small --spot --min 1 --lease 1m");
+    let node = await_machines(&fixture.cluster, "risky", 1, "Idle").remove(0);
+    let identity = Identity::load(&fixture.cluster.home.path("config/yard/contexts/dev")).unwrap();
+    let options = Options::new(vec![fixture.cluster.port.address()], identity);
     let kind = v1::NoticeKind::AtRisk.into();
     let notice = v1::SetNoticeRequest { node: node.clone(), kind, ..Default::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime
         .block_on(async { Client::connect(&options).unwrap().set_notice(notice).await.unwrap() });
-    lab.yard("run --pool risky --cpus 0.1 --memory 32MiB -- printenv YARD_NODE_NAME", 0)
+    fixture
+        .yard("run --pool risky --cpus 0.1 --memory 32MiB -- printenv YARD_NODE_NAME", 0)
         .prints(&[&node]);
-    assert_eq!(lab.orders().len(), 1);
+    assert_eq!(fixture.orders().len(), 1);
 }
 
 #[test]
 fn an_image_without_gpus_is_named_until_its_measurement_is_discarded() {
-    let lab = Lab::start("gpus", "--shape gpu --idle 1h --max 2 --lease 1m");
-    let job = lab.cluster.submit(&["--pool", "gpus", "--gpus", "2", "--", "true"]);
-    let machine = await_machines(&lab.cluster, "gpus", 1, "Idle").remove(0);
-    let fault = format!("shape gpu is described with 2 GPUs, and machine {machine} has none");
-    lab.yard("doctor", 1).prints(&[&fault, "check the GPU driver of the VM image"]);
-    lab.yard(&format!("why {job}"), 0).prints(&[&fault, "yard pool set gpus --reset-backoff"]);
-    lab.yard("pool show gpus", 0).prints(&[&fault, &format!("measured on {machine}")]);
-    lab.yard("pool set gpus --reset-backoff", 0);
-    await_some("a new VM is ordered", || machines(&lab.cluster, "gpus").into_iter().nth(1));
+    let fixture = Lab::start("gpus", "--shape gpu --idle 1h --max 2 --lease 1m");
+    let job = fixture.cluster.submit(&["--pool", "gpus", "--gpus", "2", "--", "true"]);
+    let machine = await_machines(&fixture.cluster, "gpus", 1, "Idle").remove(0);
+    let expected_problem =
+        format!("shape gpu is described with 2 GPUs, and machine {machine} has none");
+    fixture.yard("doctor", 1).prints(&[&expected_problem, "check the GPU driver of the VM image"]);
+    fixture
+        .yard(&format!("why {job}"), 0)
+        .prints(&[&expected_problem, "yard pool set gpus --reset-backoff"]);
+    fixture
+        .yard("pool show gpus", 0)
+        .prints(&[&expected_problem, &format!("measured on {machine}")]);
+    fixture.yard("pool set gpus --reset-backoff", 0);
+    await_some("a new VM is ordered", || machines(&fixture.cluster, "gpus").into_iter().nth(1));
 }

@@ -1,4 +1,4 @@
-//! Makes every public call as an admin of `vision`, aimed at the workspace `speech`.
+//! Checks workspace isolation: an admin of `vision` calls every public RPC on objects of `speech`.
 
 use super::raw_client::{RawClient, event};
 use super::rpcs::{Case, Expected, Target, cases};
@@ -9,68 +9,76 @@ use tonic::{Code, Status};
 use yard_proto::convert::error::Refused;
 use yard_proto::v1;
 
-/// Every name of the other team contains one of these.
+/// Every object name of the other team contains one of these strings.
 const FOREIGN: [&str; 2] = ["speech", "ben"];
 
-/// `job` is a running job of Ben, with code and outputs.
+/// Checks that Ann, an admin of `vision`, can neither see nor change anything in `speech`.
+///
+/// `job` is a running job of Ben in `speech`, with code and outputs.
 pub(super) fn check(cluster: &Cluster, job: u64) {
-    // A guest may view `speech`. Their answers show that a request does aim at something.
+    // The guest is the control: as a viewer of `speech`, the guest gets different answers from Ann,
+    // which proves that a request names an existing object.
     cluster.yard(&["user", "add", "guest", "--workspace", "vision", "--role", "admin"]).ok();
     cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "viewer"]).ok();
     cluster.yard(&["user", "credential", "guest", "--file", "guest.credential"]).ok();
-    let shared = cluster.yard(&["pool", "create", "shared", "--mount", "speech/speech-sets:/data"]);
-    shared.ok().says(&["jobs of all workspaces"]);
-    let blocked = submit(cluster, "ann", &["--set", "exclusive=true", "--", "true"]);
+    let create_shared_pool =
+        cluster.yard(&["pool", "create", "shared", "--mount", "speech/speech-sets:/data"]);
+    create_shared_pool.ok().says(&["jobs of all workspaces"]);
+    let blocked_job = submit(cluster, "ann", &["--set", "exclusive=true", "--", "true"]);
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let checks = async {
-        let client = |user| RawClient::new(&cluster.home.work().join(format!("{user}.credential")));
-        let ann = client("ann");
-        let guest = client("guest");
+        let client_for =
+            |user| RawClient::new(&cluster.home.work().join(format!("{user}.credential")));
+        let ann = client_for("ann");
+        let guest = client_for("guest");
         check_every_rpc(&ann, &guest, job).await;
         for (client, is_visible) in [(&ann, false), (&guest, true)] {
-            assert_eq!(places_with_id(client, job, blocked).await, [is_visible; 4]);
+            assert_eq!(places_with_id(client, job, blocked_job).await, [is_visible; 4]);
         }
     };
-    let in_time = async { tokio::time::timeout(PATIENCE, checks).await };
-    runtime.expect("a runtime can be built").block_on(in_time).expect("no call hangs");
+    let checks_with_timeout = async { tokio::time::timeout(PATIENCE, checks).await };
+    runtime.expect("a runtime can be built").block_on(checks_with_timeout).expect("no call hangs");
     assert_eq!(cluster.job(job)["state"], "Running", "a call changed the job");
 }
 
 async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
-    let found: v1::GetJobResponse =
+    let response: v1::GetJobResponse =
         guest.get("JobService/Get", v1::GetJobRequest { job_id: job }).await;
-    let code = found.code.expect("the job has code");
-    let no_code = v1::CodeRef { tree: vec![7; code.tree.len()].into(), ..code.clone() };
-    let foreign = Target { workspace: "speech".into(), owner: "ben".into(), job, code };
-    let missing =
-        Target { workspace: "unknown".into(), owner: "zoe".into(), job: 9_999, code: no_code };
+    let code = response.code.expect("the job has code");
+    let missing_code = v1::CodeRef { tree: vec![7; code.tree.len()].into(), ..code.clone() };
+    let foreign_target = Target { workspace: "speech".into(), owner: "ben".into(), job, code };
+    let missing_target =
+        Target { workspace: "unknown".into(), owner: "zoe".into(), job: 9_999, code: missing_code };
     let mut failures = Vec::new();
-    for (case, other) in cases(&foreign).into_iter().zip(cases(&missing)) {
+    for (case, missing_case) in cases(&foreign_target).into_iter().zip(cases(&missing_target)) {
         let Case { method, expected, request } = case;
         let outcome = ann.call(&method, request.clone()).await;
-        let shown = describe(&outcome);
-        let names_nothing = !FOREIGN.iter().any(|name| shown.contains(name));
-        let holds = match expected {
-            Expected::Denied => outcome.is_err_and(|it| it.code() == Code::PermissionDenied),
-            Expected::Filtered => outcome.is_ok() && names_nothing,
-            Expected::Unrelated => names_nothing,
+        let description = describe(&outcome);
+        let has_no_foreign_name = !FOREIGN.iter().any(|name| description.contains(name));
+        let is_as_expected = match expected {
+            Expected::Denied => {
+                outcome.is_err_and(|status| status.code() == Code::PermissionDenied)
+            }
+            Expected::Filtered => outcome.is_ok() && has_no_foreign_name,
+            Expected::Unrelated => has_no_foreign_name,
             Expected::Hidden | Expected::Unusable => {
-                let if_missing = describe(&ann.call(&method, other.request).await);
-                let for_viewer = describe(&guest.call(&method, request).await);
+                let description_if_missing =
+                    describe(&ann.call(&method, missing_case.request).await);
+                let description_for_viewer = describe(&guest.call(&method, request).await);
                 outcome.is_err()
-                    && without_target(&shown) == without_target(&if_missing)
-                    && (expected == Expected::Unusable || shown != for_viewer)
+                    && without_target(&description) == without_target(&description_if_missing)
+                    && (expected == Expected::Unusable || description != description_for_viewer)
             }
         };
-        if !holds {
-            failures.push(format!("{method} is not {expected:?}: {shown}"));
+        if !is_as_expected {
+            failures.push(format!("{method} is not {expected:?}: {description}"));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// Everything that the caller learns from a call.
+/// Returns, as text, everything that the caller learns from a call.
 fn describe(outcome: &Result<Vec<Vec<u8>>, Status>) -> String {
     match outcome {
         Ok(responses) => String::from_utf8_lossy(&responses.concat()).into_owned(),
@@ -78,43 +86,51 @@ fn describe(outcome: &Result<Vec<Vec<u8>>, Status>) -> String {
     }
 }
 
-/// An error without the names and ids that the request contained.
+/// Normalizes the names and ids that an error repeats from its request, so that errors for
+/// different targets can be compared.
 fn without_target(error: &str) -> String {
     let error = error.replace("speech", "unknown").replace("ben", "zoe");
-    error.replace(|c: char| c.is_ascii_digit(), "")
+    error.replace(|character: char| character.is_ascii_digit(), "")
 }
 
-/// Whether the id of a running job is in the details of its node, in the list of nodes, in the
-/// explanation of the job that it blocks, and in the events of all jobs.
-async fn places_with_id(client: &RawClient, job: u64, blocked: u64) -> [bool; 4] {
+/// Returns whether `client` sees the id of the running `job` in each of four places: the details of
+/// its node, the list of nodes, the explanation of `blocked_job`, and the events of all jobs.
+async fn places_with_id(client: &RawClient, job: u64, blocked_job: u64) -> [bool; 4] {
     let request = v1::GetNodeRequest { node: "n1".into() };
     let node: v1::GetNodeResponse = client.get("NodeService/Get", request).await;
     let node = node.node.expect("the node exists");
     let nodes: v1::ListNodesResponse =
         client.get("NodeService/List", v1::ListNodesRequest::default()).await;
-    let request = v1::ExplainRequest { job_id: blocked, task_index: None };
+    let request = v1::ExplainRequest { job_id: blocked_job, task_index: None };
     let why: v1::ExplainResponse = client.get("JobService/Explain", request).await;
-    let is_holder = |constraint: v1::Constraint| match constraint.what {
-        Some(v1::constraint::What::HeldBy(held)) => held.holders.iter().any(|it| it.job_id == job),
+    let is_held_by_job = |constraint: v1::Constraint| match constraint.what {
+        Some(v1::constraint::What::HeldBy(held_by)) => {
+            held_by.holders.iter().any(|holder| holder.job_id == job)
+        }
         _ => false,
     };
     let events = format!("{:?}", retained_events(client).await);
     [
-        node.job_ids.contains(&job) || node.shares.iter().any(|share| share.job_id == job),
+        node.job_ids.contains(&job)
+            || node.shares.iter().any(|assignment| assignment.job_id == job),
         nodes.nodes.iter().any(|node| node.job_ids.contains(&job)),
-        why.explanation.expect("it is explained").constraints.into_iter().any(is_holder),
+        why.explanation
+            .expect("a waiting job has an explanation")
+            .constraints
+            .into_iter()
+            .any(is_held_by_job),
         events.contains(&format!("job_id: {job},")),
     ]
 }
 
-/// All job events that the coordinator has. It may lack those from before its start.
+/// Returns all job events that the coordinator has. Events from before its start may be missing.
 async fn retained_events(client: &RawClient) -> Vec<v1::Event> {
-    let from = |from_index| v1::WatchJobsRequest { from_index, ..Default::default() };
-    let first: v1::WatchResponse = client.get("JobService/Watch", from(1)).await;
-    let oldest = match first.what {
+    let watch_from = |from_index| v1::WatchJobsRequest { from_index, ..Default::default() };
+    let first_response: v1::WatchResponse = client.get("JobService/Watch", watch_from(1)).await;
+    let oldest_index = match first_response.what {
         Some(v1::watch_response::What::Compacted(compacted)) => compacted.first_index,
         _ => 1,
     };
-    let responses = client.call("JobService/Watch", from(oldest).encode_to_vec()).await;
-    responses.expect("anyone may watch").iter().filter_map(|it| event(it)).collect()
+    let responses = client.call("JobService/Watch", watch_from(oldest_index).encode_to_vec()).await;
+    responses.expect("anyone may watch").iter().filter_map(|response| event(response)).collect()
 }

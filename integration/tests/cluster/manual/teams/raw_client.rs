@@ -1,4 +1,4 @@
-//! A gRPC client that makes any call by its path, with encoded messages.
+//! A gRPC client that calls any method by its path, with messages that are already encoded.
 
 use bytes::{Buf, BufMut};
 use prost::Message;
@@ -16,7 +16,8 @@ pub(super) struct RawClient(Channel);
 impl RawClient {
     /// Connects with the credential in a file.
     pub(super) fn new(file: &Path) -> RawClient {
-        let Credential { addresses, identity } = Credential::load(file).expect("it was created");
+        let Credential { addresses, identity } =
+            Credential::load(file).expect("the credential file exists");
         let tls = ClientTls::new(&identity).expect("the certificate is valid");
         let channel = tls::channel(&addresses[0], &tls, Expect::Any(PrincipalKind::Member));
         RawClient(channel.expect("the address is valid"))
@@ -36,9 +37,9 @@ impl RawClient {
         let mut stream = grpc.streaming(request, path, Encoded).await?.into_inner();
         let mut responses = Vec::new();
         while let Some(response) = stream.message().await? {
-            let continues = method == "JobService/Watch" && event(&response).is_some();
+            let should_continue = method == "JobService/Watch" && event(&response).is_some();
             responses.push(response);
-            if !continues {
+            if !should_continue {
                 break;
             }
         }
@@ -52,15 +53,15 @@ impl RawClient {
     }
 }
 
-/// The event in a response of a watch.
+/// Decodes a response of `JobService/Watch`, and returns its event, if it has one.
 pub(super) fn event(response: &[u8]) -> Option<v1::Event> {
-    match v1::WatchResponse::decode(response).expect("a watch sends these").what? {
+    match v1::WatchResponse::decode(response).expect("a watch sends WatchResponse").what? {
         v1::watch_response::What::Event(event) => Some(event),
         _ => None,
     }
 }
 
-/// The codec for messages that are already encoded.
+/// A codec that passes encoded messages through unchanged.
 struct Encoded;
 
 impl Codec for Encoded {
@@ -82,8 +83,8 @@ impl Encoder for Encoded {
     type Item = Vec<u8>;
     type Error = Status;
 
-    fn encode(&mut self, item: Vec<u8>, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put_slice(&item);
+    fn encode(&mut self, item: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&item);
         Ok(())
     }
 }
@@ -92,7 +93,7 @@ impl Decoder for Encoded {
     type Item = Vec<u8>;
     type Error = Status;
 
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining()).to_vec()))
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining()).to_vec()))
     }
 }

@@ -1,4 +1,4 @@
-//! What every public RPC does when an admin of one workspace aims it at another workspace.
+//! The expected outcome of every public RPC when an admin of one workspace targets another.
 
 use bytes::Bytes;
 use prost::Message;
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use yard_proto::convert::request_id_bytes;
 use yard_proto::v1::{self, get_references_request};
 
-/// Objects that the caller has no role for: those of the other team, or some that do not exist.
+/// Objects for which the caller has no role: either the other team's, or nonexistent ones.
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) workspace: String,
@@ -18,22 +18,26 @@ pub(super) struct Target {
 /// The expected outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Expected {
-    /// The call needs a cluster-wide role.
+    /// The call is denied, because it needs a cluster-wide role.
     Denied,
-    /// It fails exactly as if the target did not exist, and differently for the target's viewers.
+    /// The call fails exactly as if the target did not exist. A viewer of the target's workspace
+    /// gets a different answer.
     Hidden,
-    /// It fails exactly as if the target did not exist, even for the target's viewers.
+    /// The call fails exactly as if the target did not exist. The answer to a viewer of the
+    /// target's workspace is not checked.
     Unusable,
-    /// It succeeds, and the response names nothing of the other team.
+    /// The call succeeds, and the response names nothing of the other team.
     Filtered,
-    /// It concerns no workspace, or a managed pool, of which the cluster has none. Whatever its
-    /// outcome is, it names nothing of the other team.
+    /// The call concerns no workspace, or a managed pool, of which this cluster has none. Any
+    /// outcome is accepted that names nothing of the other team.
     Unrelated,
 }
 
+/// One RPC call, and its expected outcome.
 pub(super) struct Case {
     pub(super) method: String,
     pub(super) expected: Expected,
+    /// The encoded request message.
     pub(super) request: Vec<u8>,
 }
 
@@ -66,7 +70,7 @@ const DENIED: &[(&str, &str)] = &[
     ("VolumeService", "Create Remove Set"),
 ];
 
-/// A case for a method, with a request that has these fields and defaults for the others.
+/// Builds a [`Case`] whose request has the given fields, and defaults for the others.
 macro_rules! case {
     ($expected:ident $method:literal $request:ident { $($field:ident: $value:expr),* $(,)? }) => {{
         #[allow(clippy::needless_update, reason = "some requests have no other field")]
@@ -85,15 +89,16 @@ fn id() -> Bytes {
 
 /// All cases, in the same order for every target.
 pub(super) fn cases(target: &Target) -> Vec<Case> {
-    let denied = DENIED.iter().flat_map(|(service, methods)| {
+    let denied_cases = DENIED.iter().flat_map(|(service, methods)| {
         methods.split(' ').map(move |method| Case {
             method: format!("{service}/{method}"),
             expected: Expected::Denied,
             request: Vec::new(),
         })
     });
-    let others = [jobs(target), files(target), submissions(target), workspaces(target), lists()];
-    denied.chain(others.into_iter().flatten()).collect()
+    let other_cases =
+        [jobs(target), files(target), submissions(target), workspaces(target), lists()];
+    denied_cases.chain(other_cases.into_iter().flatten()).collect()
 }
 
 fn jobs(&Target { job, .. }: &Target) -> Vec<Case> {
@@ -129,10 +134,11 @@ fn jobs(&Target { job, .. }: &Target) -> Vec<Case> {
 
 fn files(target: &Target) -> Vec<Case> {
     let Target { workspace, job, .. } = target.clone();
-    let of_job =
+    let job_place =
         |root: v1::FileRoot| v1::FilePlace { job_id: job, root: root.into(), ..Default::default() };
-    let volume = v1::FilePlace { volume: "speech-sets".into(), workspace, ..Default::default() };
-    let cases = |place: v1::FilePlace| {
+    let volume_place =
+        v1::FilePlace { volume: "speech-sets".into(), workspace, ..Default::default() };
+    let cases_for_place = |place: v1::FilePlace| {
         let directory = Some(v1::write_files_request::What::Directory(place.clone()));
         [
             case!(Hidden "JobService/ListFiles" ListFilesRequest { place: Some(place.clone()) }),
@@ -140,65 +146,77 @@ fn files(target: &Target) -> Vec<Case> {
             case!(Hidden "JobService/WriteFiles" WriteFilesRequest { what: directory }),
         ]
     };
-    let places = [of_job(v1::FileRoot::Output), of_job(v1::FileRoot::Code), volume];
-    places.into_iter().flat_map(cases).collect()
+    let places = [job_place(v1::FileRoot::Output), job_place(v1::FileRoot::Code), volume_place];
+    places.into_iter().flat_map(cases_for_place).collect()
 }
 
 fn submissions(target: &Target) -> Vec<Case> {
     let Target { workspace, job, code, .. } = target.clone();
     let spec = |fields: &str| format!("{{command: x, hold: true, {fields}}}");
-    let submit = |fields: &str| {
-        let text = spec(fields);
-        case!(Unusable "JobService/Submit" SubmitRequest { request_id: id(), spec: text })
+    let unusable_submission = |fields: &str| {
+        let spec_text = spec(fields);
+        case!(Unusable "JobService/Submit" SubmitRequest { request_id: id(), spec: spec_text })
     };
-    let new = v1::SubmitRequest { request_id: id(), spec: spec("nodes: 1"), ..Default::default() };
+    let replacement =
+        v1::SubmitRequest { request_id: id(), spec: spec("nodes: 1"), ..Default::default() };
     vec![
         case!(Hidden "JobService/Submit" SubmitRequest {
             request_id: id(), spec: spec(&format!("workspace: {workspace}"))
         }),
-        case!(Hidden "JobService/Replace" ReplaceRequest { job_id: job, new: Some(new) }),
+        case!(Hidden "JobService/Replace" ReplaceRequest { job_id: job, new: Some(replacement) }),
         case!(Unusable "JobService/Submit" SubmitRequest {
             request_id: id(), spec: spec("code: ."), code: Some(code)
         }),
-        submit(&format!("after: {{ok: [{job}]}}")),
-        submit(&format!("inputs: {{m: '{job}:model'}}")),
-        submit(&format!("inputs: {{m: '{workspace}-train:model'}}")),
-        submit(&format!("secrets: {{T: {workspace}-hub}}")),
-        submit(&format!("mounts: [{{name: {workspace}-sets, path: /data}}]")),
+        unusable_submission(&format!("after: {{ok: [{job}]}}")),
+        unusable_submission(&format!("inputs: {{m: '{job}:model'}}")),
+        unusable_submission(&format!("inputs: {{m: '{workspace}-train:model'}}")),
+        unusable_submission(&format!("secrets: {{T: {workspace}-hub}}")),
+        unusable_submission(&format!("mounts: [{{name: {workspace}-sets, path: /data}}]")),
     ]
 }
 
 fn workspaces(target: &Target) -> Vec<Case> {
-    let name = || target.workspace.clone();
-    let secret = || "speech-hub".to_string();
-    let data = Some(v1::SecretValue { data: Bytes::from_static(b"value") });
-    let referenced = Some(get_references_request::Target::Secret(secret()));
+    let workspace_name = || target.workspace.clone();
+    let secret_name = || "speech-hub".to_string();
+    let secret_value = Some(v1::SecretValue { data: Bytes::from_static(b"value") });
+    let reference_target = Some(get_references_request::Target::Secret(secret_name()));
     vec![
-        case!(Hidden "SpendingService/GetCosts" GetCostsRequest { workspace: name() }),
-        case!(Hidden "HolderService/GetWorkspace" GetWorkspaceRequest { workspace: name() }),
-        case!(Hidden "HolderService/ListExperiments" ListExperimentsRequest { workspace: name() }),
-        case!(Hidden "HolderService/GetReferences" GetReferencesRequest {
-            workspace: name(), target: referenced
+        case!(Hidden "SpendingService/GetCosts" GetCostsRequest { workspace: workspace_name() }),
+        case!(Hidden "HolderService/GetWorkspace" GetWorkspaceRequest {
+            workspace: workspace_name()
         }),
-        case!(Hidden "HistoryService/ListExperiments" ExperimentsRequest { workspace: name() }),
-        case!(Hidden "HistoryService/Usage" UsageReportRequest { workspace: name(), group: 1 }),
-        case!(Hidden "JobService/List" ListJobsRequest { workspace: name() }),
-        case!(Hidden "JobService/Watch" WatchJobsRequest { workspace: name() }),
-        case!(Hidden "SecretService/List" ListSecretsRequest { workspace: name() }),
+        case!(Hidden "HolderService/ListExperiments" ListExperimentsRequest {
+            workspace: workspace_name()
+        }),
+        case!(Hidden "HolderService/GetReferences" GetReferencesRequest {
+            workspace: workspace_name(), target: reference_target
+        }),
+        case!(Hidden "HistoryService/ListExperiments" ExperimentsRequest {
+            workspace: workspace_name()
+        }),
+        case!(Hidden "HistoryService/Usage" UsageReportRequest {
+            workspace: workspace_name(), group: 1
+        }),
+        case!(Hidden "JobService/List" ListJobsRequest { workspace: workspace_name() }),
+        case!(Hidden "JobService/Watch" WatchJobsRequest { workspace: workspace_name() }),
+        case!(Hidden "SecretService/List" ListSecretsRequest { workspace: workspace_name() }),
         case!(Hidden "SecretService/Set" SetSecretRequest {
-            request_id: id(), workspace: name(), name: secret(), value: data
+            request_id: id(), workspace: workspace_name(), name: secret_name(), value: secret_value
         }),
         case!(Hidden "SecretService/Remove" RemoveSecretRequest {
-            request_id: id(), workspace: name(), name: secret()
+            request_id: id(), workspace: workspace_name(), name: secret_name()
         }),
-        case!(Hidden "VolumeService/List" ListVolumesRequest { workspace: name() }),
-        case!(Hidden "VolumeService/ListFileServers" ListFileServersRequest { workspace: name() }),
+        case!(Hidden "VolumeService/List" ListVolumesRequest { workspace: workspace_name() }),
+        case!(Hidden "VolumeService/ListFileServers" ListFileServersRequest {
+            workspace: workspace_name()
+        }),
         case!(Unusable "UserService/Get" GetUserRequest { user: target.owner.clone() }),
         case!(Filtered "JobService/List" ListJobsRequest { owner: target.owner.clone() }),
         case!(Filtered "ClusterService/Usage" UsageRequest { owner: target.owner.clone() }),
     ]
 }
 
+/// Cases whose requests do not depend on the target.
 fn lists() -> Vec<Case> {
     let list_end = Some(v1::upload_request::What::ListEnd(v1::UploadListEnd {}));
     vec![
@@ -236,9 +254,14 @@ fn every_public_rpc_has_a_case() {
     let target =
         Target { workspace: "w".into(), owner: "o".into(), job: 0, code: v1::CodeRef::default() };
     let paths = cases(&target).into_iter().map(|case| format!("/yard.v1.{}", case.method));
-    let covered: BTreeSet<String> = paths.collect();
-    let public = yard_proto::rpcs().into_iter().filter(yard_proto::Rpc::is_public);
-    let public: BTreeSet<String> = public.map(|rpc| rpc.path).collect();
-    let different: Vec<&String> = covered.symmetric_difference(&public).collect();
-    assert!(different.is_empty(), "add or remove the cases for {different:?} in {}", file!());
+    let covered_paths: BTreeSet<String> = paths.collect();
+    let public_rpcs = yard_proto::rpcs().into_iter().filter(yard_proto::Rpc::is_public);
+    let public_paths: BTreeSet<String> = public_rpcs.map(|rpc| rpc.path).collect();
+    let mismatched_paths: Vec<&String> =
+        covered_paths.symmetric_difference(&public_paths).collect();
+    assert!(
+        mismatched_paths.is_empty(),
+        "add or remove the cases for {mismatched_paths:?} in {}",
+        file!()
+    );
 }

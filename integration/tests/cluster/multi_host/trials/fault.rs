@@ -1,4 +1,5 @@
-//! One trial: jobs run, a fault strikes their hosts, the jobs run again, and the fault is mended.
+//! One fault trial: jobs start, a fault hits their hosts, the jobs resume, and the fault is
+//! repaired.
 
 use super::Fleet;
 use super::witness::{Life, now_ms, overlap_ms};
@@ -6,211 +7,265 @@ use crate::world::await_true;
 use crate::world::process::Process;
 use std::time::Duration;
 
-/// The code with which the attempt that counts ends. One that was replaced ends with 0.
+/// The exit code of the current attempt. A replaced attempt exits with 0, so the job's code shows
+/// which attempt the cluster believed.
 const CODE: i32 = 7;
 
-/// What happens to a host.
+/// The fault that hits a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// It is switched off.
+    /// The host is switched off.
     Off,
-    /// It is switched off and on.
+    /// The host is switched off, and immediately on again.
     Reboot,
-    /// It stands still until its job runs elsewhere.
+    /// The host is frozen until its job runs elsewhere.
     Freeze,
-    /// Nothing comes to it, and nothing from it.
+    /// All packets to and from the host are dropped.
     Cut,
-    /// Nothing comes to it.
+    /// All packets to the host are dropped.
     Deaf,
-    /// Nothing comes from it.
+    /// All packets from the host are dropped.
     Mute,
-    /// It reaches other hosts, and no coordinator.
+    /// The host reaches the other hosts, but no coordinator.
     Unled,
 }
 
-/// What else dies at that moment.
+/// A second failure, at the same time as the [`Fault`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Also {
     Nothing,
-    /// The agent of the host, which is started again.
+    /// The host's agent is killed, and restarts.
     Agent,
-    /// The shims of the host.
+    /// The host's shims are killed.
     Shim,
-    /// The process of the leader.
+    /// The leader's process is killed.
     Leader,
-    /// The machine of the leader.
+    /// The leader's machine is switched off.
     LeaderOff,
 }
 
-/// What becomes of an attempt that is cut off, once the next one runs and it has reported another
+/// What happens to a partitioned attempt once its successor runs, and it has reported one more
 /// checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Old {
-    /// It runs until its machine ends it.
+    /// The attempt runs until its node kills it.
     Stays,
-    /// It succeeds.
+    /// The attempt exits with code 0.
     Exits,
-    /// The network comes back while it runs.
+    /// The partition heals while the attempt still runs.
     Returns,
 }
 
-/// A plan.
+/// The parameters of one fault trial.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Trial {
     pub(crate) fault: Fault,
     pub(crate) also: Also,
     pub(crate) old: Old,
     pub(crate) isolation: &'static str,
-    /// Jobs that are struck at once.
+    /// The number of jobs that the fault hits at the same time.
     pub(crate) jobs: usize,
-    /// Nodes of each, and how many of them are struck.
+    /// The number of nodes of each job, and how many of them the fault hits.
     pub(crate) gang: (usize, usize),
-    /// The wait before the fault: it decides how old the last renewal is.
+    /// The delay before the fault. It varies the age of the last lease renewal.
     pub(crate) phase_ms: u64,
 }
 
-/// What became of one job.
+/// The outcome of a trial for one job.
 #[derive(Clone, Debug)]
 pub(crate) struct Outcome {
+    /// The ranks of the attempt that the fault hit.
     pub(crate) old: Vec<Life>,
+    /// The ranks of the attempt that replaced it.
     pub(crate) new: Vec<Life>,
-    /// The hosts that were struck.
+    /// The job's hosts that the fault hit.
     pub(crate) struck: Vec<u8>,
-    /// From just before the fault until all ranks of the next attempt had begun.
+    /// The time from just before the fault until all ranks of the new attempt had started.
     pub(crate) resumed_ms: f64,
-    /// From just after the fault until the last stamp of the old attempt.
+    /// The time from just after the fault until the last timestamp of the old attempt.
     pub(crate) lingered_ms: f64,
+    /// How long both attempts ran at the same time.
     pub(crate) overlap_ms: f64,
-    /// What the cluster took from the old attempt, or did to the new one, that it should not have.
+    /// Describes each effect that the old attempt wrongly had on the job or on the new attempt.
     pub(crate) wrongs: Vec<String>,
 }
 
 impl Outcome {
-    /// How many hosts of the old attempt that were not struck the new one has.
+    /// Counts the old attempt's surviving hosts that the new attempt uses again.
     pub(crate) fn survivors_kept(&self) -> usize {
-        let survivors = self.old.iter().filter(|old| !self.struck.contains(&old.host));
-        survivors.filter(|old| self.new.iter().any(|new| new.host == old.host)).count()
+        let survivors = self.old.iter().filter(|old_rank| !self.struck.contains(&old_rank.host));
+        survivors
+            .filter(|old_rank| self.new.iter().any(|new_rank| new_rank.host == old_rank.host))
+            .count()
     }
 }
 
 impl Trial {
-    /// Of one `fenced` job on one host.
-    pub(crate) fn of(fault: Fault, also: Also) -> Trial {
-        let old = Old::Stays;
+    /// Returns a trial of one `fenced` job on one host.
+    pub(crate) fn of(fault: Fault, extra_failure: Also) -> Trial {
+        let old_attempt_fate = Old::Stays;
         let isolation = "fenced";
-        Trial { fault, also, old, isolation, jobs: 1, gang: (1, 1), phase_ms: 0 }
+        Trial {
+            fault,
+            also: extra_failure,
+            old: old_attempt_fate,
+            isolation,
+            jobs: 1,
+            gang: (1, 1),
+            phase_ms: 0,
+        }
     }
 
-    /// Runs it on a fleet without jobs, and leaves it so.
+    /// Runs the trial, and returns one outcome per job. The fleet has no jobs before and
+    /// afterwards.
     pub(crate) fn run(&self, fleet: &mut Fleet) -> Vec<Outcome> {
         let leader = fleet.await_whole();
-        let (nodes, lost) = self.gang;
+        let (node_count, failed_node_count) = self.gang;
         let jobs = self.start(fleet);
-        let hosts_of = |job: &u64| {
-            fleet.witness.attempt(*job, 1).iter().take(lost).map(|life| life.host).collect()
+        let choose_hosts_to_fail = |job: &u64| {
+            fleet
+                .witness
+                .attempt(*job, 1)
+                .iter()
+                .take(failed_node_count)
+                .map(|rank| rank.host)
+                .collect()
         };
-        let struck: Vec<Vec<u8>> = jobs.iter().map(hosts_of).collect();
-        let publish = |job: &u64| {
+        let failed_hosts_by_job: Vec<Vec<u8>> = jobs.iter().map(choose_hosts_to_fail).collect();
+        let failed_hosts = failed_hosts_by_job.concat();
+        let publish_checkpoint = |job: &u64| {
             let step = fleet.witness.save(*job, 1);
-            await_true("it is published", || fleet.job(*job)["checkpoint"]["step"] == step);
+            await_true("the checkpoint is published", || {
+                fleet.job(*job)["checkpoint"]["step"] == step
+            });
             step
         };
-        let published: Vec<u64> = jobs.iter().map(publish).collect();
-        let victims = self.victims(fleet, &struck.concat());
+        let published_steps: Vec<u64> = jobs.iter().map(publish_checkpoint).collect();
+        let victims = self.victims(fleet, &failed_hosts);
         std::thread::sleep(Duration::from_millis(self.phase_ms));
 
-        let before_ms = now_ms();
-        self.strike(fleet, &struck.concat(), leader, &victims);
-        let after_ms = now_ms();
-        let next = |job: &u64| fleet.witness.await_after(*job, 1, nodes)[0].attempt;
-        let next: Vec<u32> = jobs.iter().map(next).collect();
+        let injection_started_at_ms = now_ms();
+        self.strike(fleet, &failed_hosts, leader, &victims);
+        let injection_ended_at_ms = now_ms();
+        let await_new_attempt =
+            |job: &u64| fleet.witness.await_after(*job, 1, node_count)[0].attempt;
+        let new_attempts: Vec<u32> = jobs.iter().map(await_new_attempt).collect();
         self.see_off(fleet, &jobs);
-        self.mend(fleet, &struck.concat(), leader);
-        // Until the hosts have told all that they know. One that booted may have got work again.
-        let new = jobs.iter().zip(&next).flat_map(|(job, new)| fleet.witness.attempt(*job, *new));
-        let busy: Vec<u8> = new.map(|life| life.host).collect();
-        let idle: Vec<u8> = struck.concat().into_iter().filter(|it| !busy.contains(it)).collect();
-        fleet.await_free(&idle);
+        self.mend(fleet, &failed_hosts, leader);
+        // Once the failed hosts are free, they have sent all reports about the old attempts. A
+        // rebooted host may already run a new attempt, so it is not awaited.
+        let new_ranks = jobs
+            .iter()
+            .zip(&new_attempts)
+            .flat_map(|(job, attempt)| fleet.witness.attempt(*job, *attempt));
+        let busy_hosts: Vec<u8> = new_ranks.map(|rank| rank.host).collect();
+        let idle_hosts: Vec<u8> =
+            failed_hosts.into_iter().filter(|host| !busy_hosts.contains(host)).collect();
+        fleet.await_free(&idle_hosts);
 
-        let outcome = |nth: usize| {
-            let job = jobs[nth];
-            let attempt = next[nth];
-            let struck = struck[nth].clone();
-            let old = fleet.witness.await_end(job, 1);
-            let wrongs = wrongs(fleet, job, attempt, published[nth]);
-            let new = fleet.witness.await_end(job, attempt);
-            let latest = |times: Vec<f64>| times.into_iter().fold(f64::MIN, f64::max);
-            let resumed_ms = latest(new.iter().map(|life| life.first_ms).collect()) - before_ms;
-            let lingered_ms = latest(old.iter().map(|life| life.last_ms).collect()) - after_ms;
-            let overlap_ms = overlap_ms(&old, &new);
-            Outcome { old, new, struck, resumed_ms, lingered_ms, overlap_ms, wrongs }
+        let finish_job = |job_index: usize| {
+            let job = jobs[job_index];
+            let attempt = new_attempts[job_index];
+            let old_ranks = fleet.witness.await_end(job, 1);
+            let violations = wrongs(fleet, job, attempt, published_steps[job_index]);
+            let new_ranks = fleet.witness.await_end(job, attempt);
+            let resumed_at_ms = new_ranks.iter().map(|rank| rank.first_ms).fold(f64::MIN, f64::max);
+            let old_ended_at_ms =
+                old_ranks.iter().map(|rank| rank.last_ms).fold(f64::MIN, f64::max);
+            Outcome {
+                struck: failed_hosts_by_job[job_index].clone(),
+                resumed_ms: resumed_at_ms - injection_started_at_ms,
+                lingered_ms: old_ended_at_ms - injection_ended_at_ms,
+                overlap_ms: overlap_ms(&old_ranks, &new_ranks),
+                old: old_ranks,
+                new: new_ranks,
+                wrongs: violations,
+            }
         };
-        (0..jobs.len()).map(outcome).collect()
+        (0..jobs.len()).map(finish_job).collect()
     }
 
     /// Starts the jobs, and waits until they run.
     fn start(&self, fleet: &Fleet) -> Vec<u64> {
-        let nodes = self.gang.0;
-        // A gang gets the last hosts. The first ones it would get again without any repair.
-        let spare = if nodes > 1 { fleet.hosts.numbers().len() - nodes * self.jobs } else { 0 };
-        let of_spare = |verb: &str| {
-            for host in 1..=spare {
-                fleet.hosts.yard(&["node", verb, &format!("n{host}")]).ok();
+        let (nodes, _) = self.gang;
+        // Drain the first hosts, so that a gang starts on the last ones. The scheduler prefers the
+        // first hosts anyway, so reusing those would not show that a repair keeps the survivors.
+        let unused_host_count =
+            if nodes > 1 { fleet.hosts.numbers().len() - nodes * self.jobs } else { 0 };
+        let run_on_unused_hosts = |subcommand: &str| {
+            for host in 1..=unused_host_count {
+                fleet.hosts.yard(&["node", subcommand, &format!("n{host}")]).ok();
             }
         };
-        of_spare("drain");
-        let lines = format!("nodes: {nodes}\nisolation: {}\n", self.isolation);
-        // The worst that a rank can do where it is cut off is to go on.
-        let stubborn = !matches!(self.fault, Fault::Off | Fault::Reboot);
-        let jobs: Vec<u64> = (0..self.jobs).map(|_| fleet.submit(&lines, stubborn)).collect();
+        run_on_unused_hosts("drain");
+        let job_fields = format!("nodes: {nodes}\nisolation: {}\n", self.isolation);
+        // The worst case for a partitioned or frozen rank is that it keeps running.
+        let ignores_sigterm = !matches!(self.fault, Fault::Off | Fault::Reboot);
+        let jobs: Vec<u64> =
+            (0..self.jobs).map(|_| fleet.submit(&job_fields, ignores_sigterm)).collect();
         jobs.iter().for_each(|job| drop(fleet.await_running(*job, nodes)));
-        of_spare("undrain");
+        run_on_unused_hosts("undrain");
         jobs
     }
 
-    /// The processes that die with the fault: looking for them takes time.
-    fn victims(&self, fleet: &Fleet, struck: &[u8]) -> Vec<Process> {
-        let hosts = struck.iter();
+    /// Finds the processes that the extra failure kills. This is slow, so it precedes the fault.
+    fn victims(&self, fleet: &Fleet, failed_hosts: &[u8]) -> Vec<Process> {
+        let hosts = failed_hosts.iter();
         match self.also {
             Also::Agent => hosts.map(|host| fleet.hosts.agent(*host)).collect(),
             Also::Shim => {
-                let all = hosts.flat_map(|host| fleet.hosts.processes(*host));
-                let shims: Vec<Process> = all.filter(|it| it.words().contains(" shim ")).collect();
-                assert!(shims.len() >= struck.len(), "each rank has a shim");
+                let processes = hosts.flat_map(|host| fleet.hosts.processes(*host));
+                let shims: Vec<Process> =
+                    processes.filter(|process| process.words().contains(" shim ")).collect();
+                assert!(shims.len() >= failed_hosts.len(), "each rank has a shim");
                 shims
             }
             Also::Nothing | Also::Leader | Also::LeaderOff => Vec::new(),
         }
     }
 
-    fn strike(&self, fleet: &mut Fleet, struck: &[u8], leader: u8, victims: &[Process]) {
+    fn strike(&self, fleet: &mut Fleet, failed_hosts: &[u8], leader: u8, victims: &[Process]) {
         let hosts = &mut fleet.hosts;
-        let these: Vec<u8> = struck.iter().map(|host| hosts.machine(*host)).collect();
-        let members: Vec<u8> = hosts.members().map(|member| hosts.member_machine(member)).collect();
-        let all = hosts.network.machines();
+        let failed_machines: Vec<u8> =
+            failed_hosts.iter().map(|host| hosts.machine(*host)).collect();
+        let coordinator_machines: Vec<u8> =
+            hosts.members().map(|coordinator| hosts.member_machine(coordinator)).collect();
+        let all_machines = hosts.network.machines();
         match self.fault {
-            Fault::Off | Fault::Reboot => struck.iter().for_each(|host| hosts.switch_off(*host)),
-            Fault::Freeze => these.iter().for_each(|machine| hosts.freeze(*machine)),
-            Fault::Cut => hosts.network.switch_cuts(&[(&these, &all), (&all, &these)]),
-            Fault::Deaf => hosts.network.switch_cuts(&[(&all, &these)]),
-            Fault::Mute => hosts.network.switch_cuts(&[(&these, &all)]),
-            Fault::Unled => hosts.network.switch_cuts(&[(&these, &members), (&members, &these)]),
+            Fault::Off | Fault::Reboot => {
+                failed_hosts.iter().for_each(|host| hosts.switch_off(*host))
+            }
+            Fault::Freeze => failed_machines.iter().for_each(|machine| hosts.freeze(*machine)),
+            Fault::Cut => hosts.network.switch_cuts(&[
+                (&failed_machines, &all_machines),
+                (&all_machines, &failed_machines),
+            ]),
+            Fault::Deaf => hosts.network.switch_cuts(&[(&all_machines, &failed_machines)]),
+            Fault::Mute => hosts.network.switch_cuts(&[(&failed_machines, &all_machines)]),
+            Fault::Unled => hosts.network.switch_cuts(&[
+                (&failed_machines, &coordinator_machines),
+                (&coordinator_machines, &failed_machines),
+            ]),
         }
         match self.also {
             Also::Leader => hosts.kill_coordinator(leader),
             Also::LeaderOff => hosts.switch_coordinator_off(leader),
-            Also::Nothing | Also::Agent | Also::Shim => victims.iter().for_each(|it| it.kill()),
+            Also::Nothing | Also::Agent | Also::Shim => {
+                victims.iter().for_each(|process| process.kill())
+            }
         }
         if self.fault == Fault::Reboot {
-            struck.iter().for_each(|host| hosts.switch_on(*host));
+            failed_hosts.iter().for_each(|host| hosts.switch_on(*host));
         }
     }
 
-    /// Lets the old attempts do their worst.
+    /// Lets the old attempts try to affect their jobs, and waits for those that end before the
+    /// repair.
     fn see_off(&self, fleet: &Fleet, jobs: &[u64]) {
-        let is_cut = !matches!(self.fault, Fault::Off | Fault::Reboot | Fault::Freeze);
-        let lives_on = is_cut && self.isolation == "fenced" && self.also != Also::Shim;
-        for job in jobs.iter().filter(|_| lives_on) {
+        let is_partition = !matches!(self.fault, Fault::Off | Fault::Reboot | Fault::Freeze);
+        let is_old_attempt_running =
+            is_partition && self.isolation == "fenced" && self.also != Also::Shim;
+        for job in jobs.iter().filter(|_| is_old_attempt_running) {
             fleet.witness.save(*job, 1);
         }
         for job in jobs.iter().filter(|_| self.old == Old::Exits) {
@@ -221,12 +276,13 @@ impl Trial {
         }
     }
 
-    fn mend(&self, fleet: &mut Fleet, struck: &[u8], leader: u8) {
+    /// Reverts the fault and the extra failure.
+    fn mend(&self, fleet: &mut Fleet, failed_hosts: &[u8], leader: u8) {
         let hosts = &mut fleet.hosts;
         match self.fault {
-            Fault::Off => struck.iter().for_each(|host| hosts.switch_on(*host)),
+            Fault::Off => failed_hosts.iter().for_each(|host| hosts.switch_on(*host)),
             Fault::Reboot => {}
-            Fault::Freeze => struck.iter().for_each(|host| hosts.thaw(hosts.machine(*host))),
+            Fault::Freeze => failed_hosts.iter().for_each(|host| hosts.thaw(hosts.machine(*host))),
             Fault::Cut | Fault::Deaf | Fault::Mute | Fault::Unled => hosts.network.switch_cuts(&[]),
         }
         match self.also {
@@ -237,25 +293,30 @@ impl Trial {
     }
 }
 
-/// Looks whether anything was believed of the old attempt, and ends the job.
-fn wrongs(fleet: &Fleet, job: u64, attempt: u32, published: u64) -> Vec<String> {
-    let new = fleet.witness.attempt(job, attempt);
-    let mut wrongs = Vec::new();
-    let shown = fleet.job(job);
-    if shown["state"] != "Running" || shown["attempt"] != attempt {
-        wrongs.push(format!("attempt {attempt} should run: {shown}"));
+/// Checks that the old attempt had no effect, and lets the job finish. Returns the violations.
+fn wrongs(fleet: &Fleet, job: u64, attempt: u32, published_step: u64) -> Vec<String> {
+    let new_ranks = fleet.witness.attempt(job, attempt);
+    let mut violations = Vec::new();
+    let job_details = fleet.job(job);
+    if job_details["state"] != "Running" || job_details["attempt"] != attempt {
+        violations.push(format!("attempt {attempt} should run: {job_details}"));
     }
-    if shown["checkpoint"]["step"] != published || new.iter().any(|it| it.resumed != published) {
-        wrongs.push(format!("step {published} should be the last checkpoint: {shown} {new:?}"));
+    if job_details["checkpoint"]["step"] != published_step
+        || new_ranks.iter().any(|rank| rank.resumed != published_step)
+    {
+        violations.push(format!(
+            "step {published_step} should be the last checkpoint: {job_details} {new_ranks:?}"
+        ));
     }
-    let lives = fleet.witness.lives(job);
-    if lives.iter().filter(|life| life.lives).count() != new.len() {
-        wrongs.push(format!("attempt {attempt} alone should live: {lives:?}"));
+    let all_ranks = fleet.witness.lives(job);
+    if all_ranks.iter().filter(|rank| rank.lives).count() != new_ranks.len() {
+        violations.push(format!("attempt {attempt} alone should live: {all_ranks:?}"));
     }
-    let latest = lives.last().map_or(attempt, |life| life.attempt);
-    let code = fleet.finish(job, latest, CODE);
-    if code != CODE {
-        wrongs.push(format!("the job ended with {code}, its last attempt with {CODE}"));
+    let latest_attempt = all_ranks.last().map_or(attempt, |rank| rank.attempt);
+    let job_exit_code = fleet.finish(job, latest_attempt, CODE);
+    if job_exit_code != CODE {
+        violations
+            .push(format!("the job ended with {job_exit_code}, its last attempt with {CODE}"));
     }
-    wrongs
+    violations
 }

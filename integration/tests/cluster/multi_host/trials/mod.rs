@@ -1,6 +1,8 @@
-//! Jobs that meet faults on hosts of their own, under three coordinators, and what a witness saw of
-//! it. Tests assert order and outcome of these trials; `scripts/bench resume` repeats and times
-//! them.
+//! Fault trials: experiments that inject faults under running jobs, in a cluster with three
+//! coordinators. They are unrelated to the trials of a search.
+//!
+//! The jobs run `yard-witness`, which records when each rank ran. Tests assert the order and the
+//! outcome; `scripts/bench resume` repeats the trials and times them.
 
 pub(crate) mod calm;
 pub(crate) mod fault;
@@ -12,90 +14,104 @@ use crate::world::await_true;
 use serde_json::Value;
 use witness::{Life, Witness};
 
-/// How long `fenced` ranks of a fleet outlive their last renewal, in seconds.
+/// The fence time of [`Fleet::start_with_short_fence`], in seconds.
 pub(crate) const FENCE_S: u32 = 10;
-/// How long before its time limit a job is asked for a checkpoint, and how long stops wait for one.
+/// How long before its time limit a job gets a checkpoint request, and how long a planned stop
+/// waits for the checkpoint, in seconds.
 const NOTICE_S: u32 = 3;
 
-/// Hosts with one GPU each, so that a job has its machines to itself.
+/// Hosts with one GPU each, so that no two jobs share a host.
 pub(crate) struct Fleet {
     pub(crate) hosts: Hosts,
     pub(crate) witness: Witness,
 }
 
 impl Fleet {
-    /// Starts so many, with all settings as they come.
-    pub(crate) fn start(count: u8) -> Fleet {
-        let hosts = Hosts::start_under(3, count, "gpus_fake = 1\n");
+    /// Starts the hosts and three coordinators, with default settings.
+    pub(crate) fn start(host_count: u8) -> Fleet {
+        let hosts = Hosts::start_under(3, host_count, "gpus_fake = 1\n");
         Fleet { witness: Witness::new(hosts.home.path("witness")), hosts }
     }
 
-    /// Starts so many, with a fence that a test can wait out.
-    pub(crate) fn start_with_short_fence(count: u8) -> Fleet {
-        let fleet = Fleet::start(count);
+    /// Like [`Fleet::start`], with a fence time that is short enough for a test to wait for.
+    pub(crate) fn start_with_short_fence(host_count: u8) -> Fleet {
+        let fleet = Fleet::start(host_count);
         fleet.hosts.yard(&["pool", "set", "default", "--fence", &format!("{FENCE_S}s")]).ok();
         fleet
     }
 
-    /// Submits a witness, with further lines of its job file. One that is `stubborn` ignores TERM.
-    pub(crate) fn submit(&self, lines: &str, stubborn: bool) -> u64 {
-        let shell = ["sh", "-c", "trap '' TERM; exec \"$0\" \"$1\""].map(String::from);
-        let words = [if stubborn { &shell[..] } else { &[] }, &self.witness.words()].concat();
-        let job = format!(
-            "resources: {{gpus: 1, cpus: 0.1, memory: 64MiB}}\ncommand: {words:?}\n{lines}\
+    /// Submits a job that runs `yard-witness`, with `extra_fields` in its job file. Returns its id.
+    pub(crate) fn submit(&self, extra_fields: &str, ignores_sigterm: bool) -> u64 {
+        let ignore_sigterm = ["sh", "-c", "trap '' TERM; exec \"$0\" \"$1\""].map(String::from);
+        let wrapper = if ignores_sigterm { &ignore_sigterm[..] } else { &[] };
+        let command = [wrapper, &self.witness.words()].concat();
+        let job_yaml = format!(
+            "resources: {{gpus: 1, cpus: 0.1, memory: 64MiB}}\ncommand: {command:?}\n{extra_fields}\
              checkpoint: {{dir: {:?}, mode: published, notice: {NOTICE_S}s}}\n",
             self.hosts.home.path("checkpoints")
         );
-        std::fs::write(self.hosts.home.work().join("job.yaml"), job).expect("there is room");
-        self.hosts.yard(&["submit", "job.yaml"]).ok().out.trim().parse().expect("it tells the id")
+        std::fs::write(self.hosts.home.work().join("job.yaml"), job_yaml)
+            .expect("the disk has space");
+        self.hosts
+            .yard(&["submit", "job.yaml"])
+            .ok()
+            .out
+            .trim()
+            .parse()
+            .expect("submit prints the job id")
     }
 
-    /// Waits until so many ranks of a new job run, and the cluster knows it.
-    pub(crate) fn await_running(&self, job: u64, ranks: usize) -> Vec<Life> {
-        let lives = self.witness.await_after(job, 0, ranks);
-        await_true("the cluster knows that it runs", || self.job(job)["state"] == "Running");
-        lives
+    /// Waits until `rank_count` ranks of a new job have started and the job is `Running`. Returns
+    /// the ranks.
+    pub(crate) fn await_running(&self, job: u64, rank_count: usize) -> Vec<Life> {
+        let ranks = self.witness.await_after(job, 0, rank_count);
+        await_true("the job is Running", || self.job(job)["state"] == "Running");
+        ranks
     }
 
-    /// What a verb says as JSON; null while nobody leads.
-    pub(crate) fn json(&self, words: &[&str]) -> Value {
-        let ran = self.hosts.yard(&[words, &["-o", "json"]].concat()).run();
-        if ran.code == 0 { ran.json() } else { Value::Null }
+    /// Returns the JSON of a `yard` command, or null if it fails, as it does while there is no
+    /// leader.
+    pub(crate) fn json(&self, args: &[&str]) -> Value {
+        let result = self.hosts.yard(&[args, &["-o", "json"]].concat()).run();
+        if result.code == 0 { result.json() } else { Value::Null }
     }
 
+    /// Returns the JSON of `yard show`, or null if the command fails.
     pub(crate) fn job(&self, job: u64) -> Value {
         self.json(&["show", &job.to_string()])
     }
 
-    /// Has an attempt exit with a code; the code with which the job ends.
+    /// Makes an attempt exit with `code`, waits for the job, and returns the job's exit code.
     pub(crate) fn finish(&self, job: u64, attempt: u32, code: i32) -> i32 {
         self.witness.order(job, attempt, &format!("exit {code}"));
         self.hosts.yard(&["wait", &job.to_string()]).run().code
     }
 
-    /// Waits until all hosts are free, and the coordinators up to date; the one that leads.
+    /// Waits until all hosts are free and all coordinators are up to date. Returns the leader's id.
     pub(crate) fn await_whole(&self) -> u8 {
         self.await_free(&self.hosts.numbers().collect::<Vec<u8>>());
         self.hosts.await_coordinators()
     }
 
-    /// Waits until these hosts take work, and hold nothing: what a lost attempt held is free only
-    /// once its machine has told of its end. One that was cordoned for being lost again and again
-    /// is let in, as by an operator.
+    /// Waits until these hosts accept jobs and hold no allocation. The allocation of a lost attempt
+    /// is freed only once its node has reported the attempt's end.
+    ///
+    /// A node that was cordoned for being lost repeatedly is undrained, as an operator would do.
     pub(crate) fn await_free(&self, hosts: &[u8]) {
         let names: Vec<String> = hosts.iter().map(|host| format!("n{host}")).collect();
         await_true(&format!("{names:?} are up and free"), || {
-            let list = self.json(&["node", "ls"]);
-            let is_free = |name: &String| {
-                let mut nodes = list["items"].as_array().into_iter().flatten();
+            let node_list = self.json(&["node", "ls"]);
+            let undrain_and_check_free = |name: &String| {
+                let mut nodes = node_list["items"].as_array().into_iter().flatten();
                 let Some(node) = nodes.find(|node| node["name"] == **name) else { return false };
                 if node["cordoned"] == true {
                     self.hosts.yard(&["node", "undrain", name]).run();
                 }
-                let lacks = |field: &str| node[field].as_array().is_some_and(Vec::is_empty);
-                node["state"] == "Up" && node["gpus_free"] == 1 && lacks("conditions")
+                let is_empty_list = |field: &str| node[field].as_array().is_some_and(Vec::is_empty);
+                node["state"] == "Up" && node["gpus_free"] == 1 && is_empty_list("conditions")
             };
-            names.iter().filter(|name| is_free(name)).count() == names.len()
+            // Unlike `all`, counting visits every node, so that each cordoned one is undrained.
+            names.iter().filter(|name| undrain_and_check_free(name)).count() == names.len()
         });
     }
 }

@@ -1,37 +1,43 @@
-//! A trial in which the cluster itself stops a job that is well, and lets it go on.
+//! A trial of a planned stop: the cluster stops a healthy job, which then resumes from its
+//! checkpoint.
 
 use super::{Fleet, NOTICE_S};
 use std::time::Duration;
 
-/// Why it is stopped.
+/// The reason for the planned stop.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Stop {
-    /// Its host is drained.
+    /// The job's host is drained.
     Drain,
-    /// It reaches its time limit, after which it is to be tried once more.
+    /// The job reaches its time limit, and is retried once.
     TimeLimit,
 }
 
-/// Stops a job after so long, on a fleet without jobs; how many whole steps it has to make again.
-pub(crate) fn steps_lost(fleet: &Fleet, stop: Stop, after: Duration) -> u64 {
+/// Runs a job on an idle fleet, and stops it after about `run_time`. Returns the number of training
+/// steps that the next attempt has to repeat.
+pub(crate) fn steps_lost(fleet: &Fleet, reason: Stop, run_time: Duration) -> u64 {
     fleet.await_whole();
-    let lines = match stop {
+    let job_fields = match reason {
         Stop::Drain => String::new(),
         Stop::TimeLimit => {
-            let limit_ms = u128::from(NOTICE_S + 1) * 1_000 + after.as_millis();
+            let limit_ms = u128::from(NOTICE_S + 1) * 1_000 + run_time.as_millis();
             format!("time_limit: {limit_ms}ms\nretry: {{on: {{timed_out: 1}}, backoff: 1s..1s}}\n")
         }
     };
-    let job = fleet.submit(&lines, false);
+    let ignores_sigterm = false;
+    let job = fleet.submit(&job_fields, ignores_sigterm);
     let node = format!("n{}", fleet.await_running(job, 1)[0].host);
-    if let Stop::Drain = stop {
-        std::thread::sleep(after);
+    if let Stop::Drain = reason {
+        std::thread::sleep(run_time);
         fleet.hosts.yard(&["node", "drain", &node, "--evict"]).ok();
     }
-    let new = fleet.witness.await_after(job, 1, 1).remove(0);
-    let old = fleet.witness.await_end(job, 1).remove(0);
-    assert!(old.last_ms < new.first_ms && new.resumed > 0, "{stop:?}: {old:?} {new:?}");
-    fleet.finish(job, new.attempt, 0);
+    let new_rank = fleet.witness.await_after(job, 1, 1).remove(0);
+    let old_rank = fleet.witness.await_end(job, 1).remove(0);
+    assert!(
+        old_rank.last_ms < new_rank.first_ms && new_rank.resumed > 0,
+        "{reason:?}: {old_rank:?} {new_rank:?}"
+    );
+    fleet.finish(job, new_rank.attempt, 0);
     fleet.hosts.yard(&["node", "undrain", &node]).run();
-    old.step - new.resumed
+    old_rank.step - new_rank.resumed
 }

@@ -1,4 +1,5 @@
-//! What the ranks of `yard-witness` have stamped: who ran when, by no word of the cluster.
+//! Reads the timestamps that the ranks of `yard-witness` write. They show when each rank ran,
+//! independently of what the cluster reports.
 
 use crate::world::{await_some, private_folder};
 use rustix::time::{ClockId, clock_gettime};
@@ -6,13 +7,13 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::PathBuf;
 
-/// The clock of all stamps, in milliseconds.
+/// Reads the monotonic clock of all timestamps, in milliseconds.
 pub(crate) fn now_ms() -> f64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec as f64 * 1e3 + now.tv_nsec as f64 / 1e6
 }
 
-/// One process of a job, as far as it has come.
+/// What one rank of one attempt has recorded so far.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Life {
     pub(crate) attempt: u32,
@@ -20,99 +21,119 @@ pub(crate) struct Life {
     pub(crate) host: u8,
     pub(crate) first_ms: f64,
     pub(crate) last_ms: f64,
-    /// The longest time between two stamps.
+    /// The longest time between two consecutive timestamps.
     pub(crate) pause_ms: f64,
-    /// The step that it began with, the last one that it made, and the last one that it saved.
+    /// The training step from which the rank resumed, or 0.
     pub(crate) resumed: u64,
     pub(crate) step: u64,
     pub(crate) saved: u64,
     pub(crate) lives: bool,
 }
 
-/// For how long a process of one attempt ran after the first of another had begun.
-pub(crate) fn overlap_ms(old: &[Life], new: &[Life]) -> f64 {
-    let last_ms = old.iter().map(|life| life.last_ms).fold(f64::MIN, f64::max);
-    let first_ms = new.iter().map(|life| life.first_ms).fold(f64::MAX, f64::min);
-    (last_ms - first_ms).max(0.0)
+/// Returns how long a rank of the old attempt still ran after the first rank of the new one
+/// started.
+pub(crate) fn overlap_ms(old_ranks: &[Life], new_ranks: &[Life]) -> f64 {
+    let old_ended_at_ms = old_ranks.iter().map(|record| record.last_ms).fold(f64::MIN, f64::max);
+    let new_started_at_ms = new_ranks.iter().map(|record| record.first_ms).fold(f64::MAX, f64::min);
+    (old_ended_at_ms - new_started_at_ms).max(0.0)
 }
 
-/// The folder of the stamps.
-pub(crate) struct Witness(PathBuf);
+/// Observes and controls the ranks of `yard-witness`, through the files in their directory.
+pub(crate) struct Witness {
+    directory: PathBuf,
+}
 
 impl Witness {
-    pub(crate) fn new(folder: PathBuf) -> Witness {
-        private_folder(&folder);
-        Witness(folder)
+    pub(crate) fn new(directory: PathBuf) -> Witness {
+        private_folder(&directory);
+        Witness { directory }
     }
 
-    /// The command line of a witness.
+    /// Returns the command line that a job must run.
     pub(crate) fn words(&self) -> [String; 2] {
         let program = PathBuf::from(env!("CARGO_BIN_EXE_yard-witness"));
-        [&program, &self.0].map(|path| path.display().to_string())
+        [&program, &self.directory].map(|path| path.display().to_string())
     }
 
-    /// All processes that a job ever had, by attempt and rank.
+    /// Returns the records of all ranks that a job ever had, sorted by attempt and rank.
     pub(crate) fn lives(&self, job: u64) -> Vec<Life> {
-        let files = fs::read_dir(&self.0).expect("the folder was made").flatten();
+        let files = fs::read_dir(&self.directory).expect("the directory exists").flatten();
         let names = files.filter_map(|file| file.file_name().into_string().ok());
-        let mut lives: Vec<Life> = names.filter_map(|name| self.read(job, &name)).collect();
-        lives.sort_by_key(|life| (life.attempt, life.rank));
-        lives
+        let mut records: Vec<Life> = names.filter_map(|name| self.read(job, &name)).collect();
+        records.sort_by_key(|record| (record.attempt, record.rank));
+        records
     }
 
+    /// Reads the record in the file `name`. Returns `None` if that is not a record of `job`.
     fn read(&self, job: u64, name: &str) -> Option<Life> {
         let parts: Vec<&str> = name.strip_prefix(&format!("{job}."))?.split('.').collect();
-        let [attempt, rank, node, first_us] = parts[..] else { return None };
-        let mut file = File::open(self.0.join(name)).ok()?;
-        // Before the stamp is read: that of one that is found dead is its last.
-        let lives = file.try_lock_shared().is_err();
-        let first_ms = first_us.parse::<f64>().ok()? / 1e3;
+        let [attempt, rank, node, started_at_us] = parts[..] else { return None };
+        let mut file = File::open(self.directory.join(name)).ok()?;
+        // A running rank holds the lock. Test it before reading, so that a dead rank's timestamp is
+        // final.
+        let is_alive = file.try_lock_shared().is_err();
+        let started_at_ms = started_at_us.parse::<f64>().ok()? / 1e3;
         let mut bytes = [[0; 8]; 5];
         file.read_exact(bytes.as_flattened_mut()).ok()?;
-        let [last_us, pause_us, resumed, step, saved] = bytes.map(u64::from_le_bytes);
-        let last_ms = last_us as f64 / 1e3;
-        let pause_ms = pause_us as f64 / 1e3;
+        let [last_seen_at_us, pause_us_max, resumed_step, last_step, saved_step] =
+            bytes.map(u64::from_le_bytes);
+        let last_seen_at_ms = last_seen_at_us as f64 / 1e3;
+        let pause_ms_max = pause_us_max as f64 / 1e3;
         let attempt = attempt.parse().ok()?;
         let rank = rank.parse().ok()?;
         let host = node.strip_prefix('n')?.parse().ok()?;
-        Some(Life { attempt, rank, host, first_ms, last_ms, pause_ms, resumed, step, saved, lives })
-    }
-
-    /// The processes of one attempt.
-    pub(crate) fn attempt(&self, job: u64, attempt: u32) -> Vec<Life> {
-        self.lives(job).into_iter().filter(|life| life.attempt == attempt).collect()
-    }
-
-    /// Waits until so many ranks of an attempt after this one have begun. Attempts in between may
-    /// have been placed on a machine that was not yet known to be gone.
-    pub(crate) fn await_after(&self, job: u64, attempt: u32, ranks: usize) -> Vec<Life> {
-        await_some(&format!("job {job} runs {ranks} ranks after attempt {attempt}"), || {
-            let latest = self.lives(job).last()?.attempt;
-            let lives = self.attempt(job, latest);
-            (latest > attempt && lives.len() >= ranks).then_some(lives)
+        Some(Life {
+            attempt,
+            rank,
+            host,
+            first_ms: started_at_ms,
+            last_ms: last_seen_at_ms,
+            pause_ms: pause_ms_max,
+            resumed: resumed_step,
+            step: last_step,
+            saved: saved_step,
+            lives: is_alive,
         })
     }
 
-    /// Waits until nothing of an attempt lives.
+    /// Returns the records of one attempt's ranks.
+    pub(crate) fn attempt(&self, job: u64, attempt: u32) -> Vec<Life> {
+        self.lives(job).into_iter().filter(|record| record.attempt == attempt).collect()
+    }
+
+    /// Waits until `rank_count` ranks of an attempt after `attempt` have started, and returns them.
+    /// Attempts in between may have been placed on a host whose failure was not yet detected.
+    pub(crate) fn await_after(&self, job: u64, attempt: u32, rank_count: usize) -> Vec<Life> {
+        await_some(&format!("job {job} runs {rank_count} ranks after attempt {attempt}"), || {
+            let latest_attempt = self.lives(job).last()?.attempt;
+            let records = self.attempt(job, latest_attempt);
+            (latest_attempt > attempt && records.len() >= rank_count).then_some(records)
+        })
+    }
+
+    /// Waits until no rank of an attempt is alive, and returns their records.
     pub(crate) fn await_end(&self, job: u64, attempt: u32) -> Vec<Life> {
         await_some(&format!("attempt {attempt} of job {job} has ended"), || {
-            Some(self.attempt(job, attempt)).filter(|all| all.iter().all(|life| !life.lives))
+            Some(self.attempt(job, attempt))
+                .filter(|records| records.iter().all(|record| !record.lives))
         })
     }
 
-    /// Has an attempt save a checkpoint, and waits until its machine has the report; the step.
+    /// Makes an attempt save a checkpoint, and waits until its node has accepted the report.
+    /// Returns the checkpoint's step.
     pub(crate) fn save(&self, job: u64, attempt: u32) -> u64 {
-        let saved = || self.attempt(job, attempt)[0].saved;
-        let before = saved();
+        let saved_step = || self.attempt(job, attempt)[0].saved;
+        let previous_step = saved_step();
         self.order(job, attempt, "save");
-        let what = format!("attempt {attempt} of job {job} has saved a checkpoint");
-        await_some(&what, || Some(saved()).filter(|step| *step > before))
+        let description = format!("attempt {attempt} of job {job} has saved a checkpoint");
+        await_some(&description, || Some(saved_step()).filter(|step| *step > previous_step))
     }
 
-    /// Tells the ranks of an attempt what to do.
-    pub(crate) fn order(&self, job: u64, attempt: u32, order: &str) {
-        let part = self.0.join("part-order");
-        fs::write(&part, order).expect("a file can be written");
-        fs::rename(part, self.0.join(format!("{job}.{attempt}.order"))).expect("it is there");
+    /// Sends an instruction to the ranks of an attempt: `save` or `exit CODE`.
+    pub(crate) fn order(&self, job: u64, attempt: u32, instruction: &str) {
+        let temporary_file = self.directory.join("part-order");
+        fs::write(&temporary_file, instruction).expect("a file can be written");
+        fs::rename(temporary_file, self.directory.join(format!("{job}.{attempt}.order")))
+            .expect("the path exists");
     }
 }
