@@ -1,45 +1,47 @@
-//! What clients asked, when, and what they were told.
+//! A history of client calls: their arguments, their start and end times, and their outcomes.
 //!
-//! Each begin and each end of a call has a place in one order, which is the real one: all clients
-//! of a test share a process. A call without an answer may have taken effect or not, and may yet.
+//! All clients of a test share one process, so the starts and ends of calls have a total order,
+//! which is their real-time order. A call without an answer may already have taken effect, may take
+//! effect later, or may never do so.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Number of a job.
+/// A job's id.
 pub type JobNumber = u64;
-/// Who calls. Never two calls at a time: who has no answer goes on under another number.
+/// Identifies a client, which makes one call at a time. After a call without an answer, the client
+/// continues under a new number.
 pub type ClientNumber = u32;
-/// Made by a client; the same one again is the same request.
+/// A request id, chosen by the client. A retry uses the same id.
 pub type RequestNumber = u128;
 
-/// When something happened.
+/// A point in time in a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment {
-    /// Its place in the order of all moments of a history.
+    /// The position in the total order of the history's moments.
     pub order: u64,
-    /// For people: milliseconds of the test's time.
+    /// Milliseconds since the test started. It is not used for ordering.
     pub at_ms: u64,
 }
 
-/// What is asked.
+/// An API call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Call {
-    /// A new job; bodies that differ have different numbers.
+    /// Submits a job. The number stands for the job file: different files have different numbers.
     Submit(u64),
-    /// End it.
+    /// Cancels the job.
     Cancel(JobNumber),
-    /// Do not start it.
+    /// Prevents the job from starting.
     Hold(JobNumber),
-    /// It may start again.
+    /// Removes the job's hold.
     Release(JobNumber),
-    /// How is it?
+    /// Reads the job's status.
     Show(JobNumber),
 }
 
 impl Call {
-    /// The job that it names.
+    /// The job that the call refers to. A submit has none.
     #[must_use]
     pub fn job(self) -> Option<JobNumber> {
         match self {
@@ -48,106 +50,106 @@ impl Call {
         }
     }
 
-    /// Whether it changes nothing.
+    /// Whether the call is read-only.
     #[must_use]
     pub fn is_read(self) -> bool {
         matches!(self, Call::Show(_))
     }
 }
 
-/// How far a job is, as far as its owner cares.
+/// A job's state, simplified to what its owner can observe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
-    /// It holds nothing.
+    /// The job has no allocation.
     Waiting,
-    /// It holds resources.
+    /// The job has an allocation.
     Active,
-    /// It holds resources, and its end was asked for.
+    /// The job was cancelled, but its attempt has not exited yet.
     Stopping,
-    /// It ended well.
+    /// The job finished successfully.
     Succeeded,
-    /// It ended badly.
+    /// The job finished with an error.
     Failed,
-    /// Its owner ended it.
+    /// The job finished because its owner cancelled it.
     Cancelled,
 }
 
 impl Phase {
-    /// Whether it is never left.
+    /// Whether a job never leaves this phase.
     #[must_use]
     pub fn is_over(self) -> bool {
         matches!(self, Phase::Succeeded | Phase::Failed | Phase::Cancelled)
     }
 }
 
-/// How a job is.
+/// The status of a job, as [`Call::Show`] returns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Shown {
-    /// How far.
+    /// The job's phase.
     pub phase: Phase,
-    /// Whether it may not start.
+    /// Whether a hold prevents the job from starting.
     pub held: bool,
 }
 
-/// Why the state says no.
+/// Why the cluster rejected a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Refusal {
     /// There is no such job.
     NotFound,
-    /// The request was used with another body.
+    /// The request id was already used for a different call.
     Exists,
-    /// The job is over, or not held.
+    /// The job has finished, or a release found it not held.
     WrongState,
 }
 
-/// What is answered.
+/// The cluster's answer to a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Answer {
-    /// The job, new or found again.
+    /// The job that a submit created. A retry returns the same job.
     Job(JobNumber),
-    /// Tasks that it took effect on.
+    /// The number of tasks that a cancel, hold or release affected.
     Tasks(u32),
-    /// How the job is.
+    /// The job's status.
     Shown(Shown),
-    /// Nothing was changed.
+    /// The call was rejected, and changed nothing.
     Refused(Refusal),
 }
 
-/// What came of a call.
+/// The outcome of a call, as its client knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Nobody knows: it may have taken effect, or may yet.
+    /// No answer arrived: the call may have taken effect, or may do so later.
     Unknown,
-    /// For sure it had no effect and never will.
+    /// The call certainly had no effect, and never will.
     Failed,
-    /// It was answered.
+    /// The client received an answer.
     Answered {
-        /// What.
+        /// The answer.
         answer: Answer,
-        /// Everybody who has applied this entry of the log knows it. A refusal names none.
+        /// A Raft log index at which the state reflects the answer. A refusal has none.
         index: Option<u64>,
     },
 }
 
-/// A call with what came of it.
+/// A call with its timing and outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Who called.
+    /// The client that made the call.
     pub client: ClientNumber,
-    /// As which request; none for a read.
+    /// The request id. A read has none.
     pub request: Option<RequestNumber>,
-    /// What.
+    /// The call.
     pub call: Call,
-    /// When it began.
+    /// When the client sent the call.
     pub began: Moment,
-    /// When it ended; none: it has not.
+    /// When the client learned the outcome; `None` if the outcome is unknown.
     pub ended: Option<Moment>,
-    /// What came of it.
+    /// The outcome.
     pub outcome: Outcome,
 }
 
 impl Operation {
-    /// The answer, and the entry that it named.
+    /// The answer and its log index, if the call was answered.
     #[must_use]
     pub fn answered(&self) -> Option<(Answer, Option<u64>)> {
         match self.outcome {
@@ -159,13 +161,17 @@ impl Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Operation { client, request, call, began, ended, outcome } = self;
-        write!(f, "[{:>4} {:>6} ms] client {client}: {call:?}", began.order, began.at_ms)?;
+        let Operation { client, request, call, began: started_at, ended: ended_at, outcome } = self;
+        write!(
+            f,
+            "[{:>4} {:>6} ms] client {client}: {call:?}",
+            started_at.order, started_at.at_ms
+        )?;
         if let Some(request) = request {
             write!(f, " as {request:x}")?;
         }
-        match ended {
-            Some(ended) => write!(f, " -> [{:>4} {:>6} ms] ", ended.order, ended.at_ms)?,
+        match ended_at {
+            Some(ended_at) => write!(f, " -> [{:>4} {:>6} ms] ", ended_at.order, ended_at.at_ms)?,
             None => write!(f, " -> ")?,
         }
         match outcome {
@@ -177,7 +183,7 @@ impl fmt::Display for Operation {
     }
 }
 
-/// All calls of a test, in the order in which they began.
+/// All calls of a test, ordered by their start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     /// The calls.
@@ -191,43 +197,49 @@ impl History {
         self.operations.iter().filter(|operation| operation.answered().is_some()).count()
     }
 
-    /// How many calls have an outcome that nobody knows.
+    /// How many calls have an unknown outcome.
     #[must_use]
     pub fn unknown(&self) -> usize {
-        let unknown = |operation: &&Operation| operation.outcome == Outcome::Unknown;
-        self.operations.iter().filter(unknown).count()
+        let is_unknown = |operation: &&Operation| operation.outcome == Outcome::Unknown;
+        self.operations.iter().filter(is_unknown).count()
     }
 
-    /// What is wrong with the history itself: then it proves nothing, whatever a checker says.
+    /// Checks that the history is well-formed. A malformed history proves nothing, whatever result
+    /// a checker gives for it.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// A description of the first defect.
     pub fn check(&self) -> Result<(), String> {
-        let mut moments = BTreeMap::new();
-        let mut busy: BTreeMap<ClientNumber, Option<u64>> = BTreeMap::new();
-        let mut last = None;
+        let mut used_sequences = BTreeSet::new();
+        // The sequence number at which each client's latest call ended; `None` if it never did.
+        let mut last_end_by_client: BTreeMap<ClientNumber, Option<u64>> = BTreeMap::new();
+        let mut previous_start = None;
         for operation in &self.operations {
-            let Operation { client, request, call, began, ended, outcome } = operation;
-            for moment in std::iter::once(began).chain(ended) {
-                if moments.insert(moment.order, ()).is_some() {
+            let Operation { client, request, call, began: started_at, ended: ended_at, outcome } =
+                operation;
+            for moment in std::iter::once(started_at).chain(ended_at) {
+                if !used_sequences.insert(moment.order) {
                     return Err(format!("two moments in one place: {operation}"));
                 }
             }
-            if last.is_some_and(|last| last > began.order) {
+            if previous_start.is_some_and(|previous_start| previous_start > started_at.order) {
                 return Err(format!("it began before the one in front of it: {operation}"));
             }
-            last = Some(began.order);
-            if ended.is_some_and(|ended| ended.order < began.order) {
+            previous_start = Some(started_at.order);
+            if ended_at.is_some_and(|ended_at| ended_at.order < started_at.order) {
                 return Err(format!("it ended before it began: {operation}"));
             }
-            if ended.is_none() != (*outcome == Outcome::Unknown) {
+            if ended_at.is_none() != (*outcome == Outcome::Unknown) {
                 return Err(format!("only what has no end has no outcome: {operation}"));
             }
             if request.is_none() != call.is_read() {
                 return Err(format!("a change has a request, a read has none: {operation}"));
             }
-            let before = busy.insert(*client, ended.map(|ended| ended.order));
-            if before.is_some_and(|free| free.is_none_or(|free| free > began.order)) {
+            let previous_end =
+                last_end_by_client.insert(*client, ended_at.map(|moment| moment.order));
+            if previous_end
+                .is_some_and(|end| end.is_none_or(|sequence| sequence > started_at.order))
+            {
                 return Err(format!("its client was busy: {operation}"));
             }
         }
@@ -235,7 +247,7 @@ impl History {
     }
 }
 
-/// Writes a history down while it happens. Clones write the same one.
+/// Records a history while a test runs. Clones append to the same history.
 #[derive(Clone, Debug, Default)]
 pub struct Recorder(Arc<Mutex<Recording>>);
 
@@ -245,17 +257,17 @@ struct Recording {
     moments: u64,
 }
 
-/// A call under way.
+/// A handle to a call that has started but not ended. It holds the call's index in the history.
 #[derive(Debug)]
 #[must_use]
 pub struct Begun(usize);
 
 impl Recorder {
-    fn with<T>(&self, work: impl FnOnce(&mut Recording) -> T) -> T {
-        work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with<T>(&self, action: impl FnOnce(&mut Recording) -> T) -> T {
+        action(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// A call begins. Its outcome is unknown until it is told.
+    /// Records the start of a call. Its outcome is unknown until [`Recorder::end`] is called.
     pub fn begin(
         &self,
         client: ClientNumber,
@@ -263,38 +275,47 @@ impl Recorder {
         call: Call,
         at_ms: u64,
     ) -> Begun {
-        self.with(|recording| {
-            let began = recording.moment(at_ms);
-            let ended = None;
+        self.with(|state| {
+            let started_at = state.moment(at_ms);
+            let ended_at = None;
             let outcome = Outcome::Unknown;
-            recording.operations.push(Operation { client, request, call, began, ended, outcome });
-            Begun(recording.operations.len() - 1)
+            state.operations.push(Operation {
+                client,
+                request,
+                call,
+                began: started_at,
+                ended: ended_at,
+                outcome,
+            });
+            Begun(state.operations.len() - 1)
         })
     }
 
-    /// A call ends. One with an unknown outcome never does.
+    /// Records the end of a call. A call whose outcome is unknown must never be ended.
     ///
     /// # Panics
-    /// If the outcome is unknown.
-    pub fn end(&self, begun: Begun, outcome: Outcome, at_ms: u64) {
+    /// If `outcome` is [`Outcome::Unknown`].
+    pub fn end(&self, pending: Begun, outcome: Outcome, at_ms: u64) {
         assert_ne!(outcome, Outcome::Unknown, "what is unknown has not ended");
-        self.with(|recording| {
-            let ended = recording.moment(at_ms);
-            let operation = &mut recording.operations[begun.0];
-            (operation.ended, operation.outcome) = (Some(ended), outcome);
+        self.with(|state| {
+            let ended_at = state.moment(at_ms);
+            let Begun(operation_index) = pending;
+            let operation = &mut state.operations[operation_index];
+            operation.ended = Some(ended_at);
+            operation.outcome = outcome;
         });
     }
 
-    /// Something happens that is no call.
+    /// Allocates a moment for an event that is not a call.
     #[must_use]
     pub fn moment(&self, at_ms: u64) -> Moment {
-        self.with(|recording| recording.moment(at_ms))
+        self.with(|state| state.moment(at_ms))
     }
 
-    /// What was written so far.
+    /// A copy of the history recorded so far.
     #[must_use]
     pub fn history(&self) -> History {
-        self.with(|recording| History { operations: recording.operations.clone() })
+        self.with(|state| History { operations: state.operations.clone() })
     }
 }
 

@@ -1,29 +1,30 @@
-//! Harness for tests that span crates: what clients saw, and whether a cluster can have done that.
+//! Checkers for tests that span crates: they record what clients observed, and verify that a
+//! correct cluster could have produced it.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | [`history`] | calls of clients, with when they began and ended and what was told |
-//! | [`model`] | the words that a log is told in, and a small model of what they do |
-//! | [`replay`] | whether the answers are those of the model, in the order of the log |
-//! | [`linearizability`] | whether answers fit any order at all, without looking at the log |
-//! | [`objects`] | what a job, a request and a GPU do, one by one, for the latter |
+//! | [`history`] | client calls, with their start and end times and their outcomes |
+//! | [`model`] | a simplified form of the Raft log, and a small model that applies it |
+//! | [`replay`] | the checker that compares answers with the model, in log order |
+//! | [`linearizability`] | the checker that searches for any valid order, without the log |
+//! | [`objects`] | the sequential specifications of jobs and GPUs, for that search |
 //!
-//! The tests beside it, in `integration/tests`:
+//! The tests of this package:
 //!
-//! - `tidy`: rules that can be read off the sources and pages
-//! - `checkers`: the checkers above, on legal histories and on planted violations
-//! - `turmoil`: three coordinators with clients and agents in one thread, over a network, disks and
-//!   clocks that fail as a seed says; both checkers see every run
-//! - `cluster`: the real program, with real processes, disks and signals, and machines on a network
-//!   whose links are cut; in `faults` under load, with a history for both checkers
-//! - `vm`: an emulated machine with systemd, by `scripts/test-vm`
+//! - `tidy`: static checks of the sources and the documentation
+//! - `checkers`: the checkers above, on valid histories and on injected violations
+//! - `turmoil`: three coordinators with clients and agents in one thread. A seed determines the
+//!   faults of the network, disks and clocks. Both checkers verify every run.
+//! - `cluster`: the real program, with real processes, disks, signals and network partitions. Its
+//!   `faults` module injects faults under load, and runs both checkers.
+//! - `vm`: an emulated machine with systemd, run by `scripts/test-vm`
 //!
-//! `yard-under-test` is the program that tests run, and also its next version (docs/adr/0014);
-//! `yard-echo` is a server that jobs of tests run, and `yard-witness` a job that stamps when it
-//! runs. `integration/benches` measures what a cluster can do.
+//! `yard-under-test` is the program that the tests run, and can also act as its next version
+//! (docs/adr/0014). `yard-echo` is a server for test jobs, and `yard-witness` is a job that records
+//! when it runs. The benchmarks are in `integration/benches`.
 //!
-//! **Invariant:** nothing here uses the code that is checked, so that a mistake has to be made
-//! twice to go unnoticed.
+//! **Invariant:** this library uses none of the code that it checks, so a bug goes unnoticed only
+//! if it is made twice.
 #![forbid(unsafe_code)]
 
 pub mod history;
@@ -32,5 +33,5 @@ pub mod model;
 pub mod objects;
 pub mod replay;
 
-/// Appended to a copy of `yard-under-test`, it makes the copy act as the next version.
+/// Appending this text to a copy of `yard-under-test` makes the copy act as the next version.
 pub const NEXT_VERSION_MARK: &str = "yard-next-version";

@@ -1,47 +1,50 @@
-//! Linearizability: whether answers fit some order of the calls, without looking at the log.
+//! A linearizability checker: whether some sequential order of the calls explains their answers. It
+//! does not use the Raft log.
 //!
-//! The search is that of Wing and Gong (1993), with two things by Lowe ("Testing for
-//! linearizability", 2017): calls take effect just in time, that is, only when one of them ends
-//! and must have; and no combination of state and calls in effect is looked at twice. Histories
-//! are to be split by object first, which is sound (Herlihy and Wing 1990) and far cheaper.
+//! The search is that of Wing and Gong (1993), with two optimizations by Lowe ("Testing for
+//! linearizability", 2017). Calls are linearized just in time, only when the end of a call forces
+//! it. And each configuration (a state, and the open calls that have taken effect) is visited once.
+//! Callers should first split a history by object, which is sound (Herlihy and Wing 1990) and makes
+//! the search far cheaper.
 //!
-//! A call that never ended may take effect at any later moment, or never. Steps and memory are
-//! bounded; to run out of them is an error of its own, and no pass.
+//! A call that never ended may take effect at any later moment, or never. The search has limits on
+//! steps and memory; exceeding them is a separate error, never a pass.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
-/// What one object does, one call after the other.
+/// The sequential specification of one object.
 pub trait Object {
-    /// What it remembers.
+    /// The object's state between calls.
     type State: Clone + Ord + Debug;
     /// A call, with its answer if it has one.
     type Step: Debug;
 
-    /// Before the first call.
+    /// The state before the first call.
     fn begin(&self) -> Self::State;
 
-    /// The state after a call; none if it cannot have been answered like this in that state.
+    /// The state after `step`, or `None` if the step's answer is impossible in `state`.
     fn step(&self, state: &Self::State, step: &Self::Step) -> Option<Self::State>;
 }
 
-/// A call about one object.
+/// A call on one object, with the interval in which it can take effect.
 #[derive(Clone, Debug)]
 pub struct Interval<S> {
     /// The call.
     pub step: S,
-    /// Its place in the order of all moments.
+    /// The sequence number of the call's start.
     pub began: u64,
-    /// That of its end; none: it may take effect at any time from its begin on, or never.
+    /// The sequence number of the call's end. With `None`, the call may take effect at any time
+    /// after its start, or never.
     pub ended: Option<u64>,
 }
 
-/// What a search may cost.
+/// Limits on the cost of a search.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Steps of the object that are tried.
+    /// The maximum number of steps that the search tries.
     pub steps_max: u64,
-    /// Combinations that are remembered at a time.
+    /// The maximum number of configurations that the search stores at a time.
     pub configurations_max: usize,
 }
 
@@ -54,113 +57,124 @@ impl Default for Bounds {
 /// Why a history is not known to be linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotLinear {
-    /// It is not: no order explains this answer, after all that ended before it.
+    /// No order of the calls explains this call's answer.
     Violation {
-        /// Position of the call in the list.
+        /// The call's index in the checked list.
         at: usize,
-        /// The call, and the states that the object could be in just before its end.
+        /// The call, and some of the states that were possible just before its end.
         what: String,
     },
-    /// The search was too large.
+    /// The search exceeded a limit.
     OutOfBounds(&'static str),
 }
 
-/// More calls than this are not open at the same time.
+/// The maximum number of concurrently open calls: one for each bit of a `u64`.
 const OPEN_MAX: usize = 64;
 
-/// A state, and which of the open calls have taken effect in it.
+/// A state, and a bit mask of the slots whose open calls have already taken effect.
 type Configuration<O> = (<O as Object>::State, u64);
 
-/// What is open, and what may be.
+/// A search in progress: the open calls, and the configurations that are still possible.
 struct Search<'a, O: Object> {
     object: &'a O,
     calls: &'a [Interval<O::Step>],
     bounds: Bounds,
-    /// Which call each place holds.
+    /// The index of the open call in each slot.
     places: [Option<usize>; OPEN_MAX],
     configurations: BTreeSet<Configuration<O>>,
     steps: u64,
 }
 
-/// Looks for an order of the calls that explains all answers.
+/// Searches for an order of the calls that explains all answers.
 ///
 /// # Errors
-/// If there is none, or none was found within the bounds.
+/// If no such order exists, or the search exceeds `limits`.
 ///
 /// # Panics
-/// If two moments have the same place in the order.
+/// If two starts or ends have the same sequence number.
 pub fn check<O: Object>(
     object: &O,
     calls: &[Interval<O::Step>],
-    bounds: Bounds,
+    limits: Bounds,
 ) -> Result<(), NotLinear> {
-    let mut moments: Vec<(u64, usize, bool)> = Vec::with_capacity(2 * calls.len());
-    for (at, call) in calls.iter().enumerate() {
-        moments.push((call.began, at, false));
-        moments.extend(call.ended.map(|ended| (ended, at, true)));
+    let mut events = Vec::with_capacity(2 * calls.len());
+    for (call_index, call) in calls.iter().enumerate() {
+        events.push(CallEvent { sequence: call.began, call_index, is_end: false });
+        events.extend(call.ended.map(|sequence| CallEvent { sequence, call_index, is_end: true }));
     }
-    moments.sort_unstable();
-    assert!(moments.windows(2).all(|pair| pair[0].0 < pair[1].0), "moments have an order");
+    events.sort_unstable_by_key(|event| event.sequence);
+    let is_strictly_ordered = events.windows(2).all(|pair| pair[0].sequence < pair[1].sequence);
+    assert!(is_strictly_ordered, "moments have an order");
     let configurations = BTreeSet::from([(object.begin(), 0)]);
-    let places = [None; OPEN_MAX];
-    let mut search = Search { object, calls, bounds, places, configurations, steps: 0 };
-    for (_, at, ends) in moments {
-        if ends { search.close(at)? } else { search.open(at)? }
+    let slots = [None; OPEN_MAX];
+    let mut search =
+        Search { object, calls, bounds: limits, places: slots, configurations, steps: 0 };
+    for CallEvent { call_index, is_end, .. } in events {
+        if is_end { search.close(call_index)? } else { search.open(call_index)? }
     }
     Ok(())
 }
 
+/// The start or the end of a call.
+struct CallEvent {
+    sequence: u64,
+    call_index: usize,
+    is_end: bool,
+}
+
 impl<O: Object> Search<'_, O> {
-    fn open(&mut self, at: usize) -> Result<(), NotLinear> {
-        let free = self.places.iter().position(Option::is_none);
-        let free = free.ok_or(NotLinear::OutOfBounds("too many calls are open"))?;
-        self.places[free] = Some(at);
+    fn open(&mut self, call_index: usize) -> Result<(), NotLinear> {
+        let free_slot = self.places.iter().position(Option::is_none);
+        let free_slot = free_slot.ok_or(NotLinear::OutOfBounds("too many calls are open"))?;
+        self.places[free_slot] = Some(call_index);
         Ok(())
     }
 
-    /// A call ends: in every configuration that is left it has taken effect.
-    fn close(&mut self, at: usize) -> Result<(), NotLinear> {
-        let place = self.places.iter().position(|held| *held == Some(at));
-        let place = place.expect("what ends was opened");
-        let bit = 1u64 << place;
-        let before = std::mem::take(&mut self.configurations);
-        let mut seen = before.clone();
-        let mut waiting: Vec<Configuration<O>> = before.iter().cloned().collect();
-        let mut after = BTreeSet::new();
-        while let Some((state, effective)) = waiting.pop() {
-            if effective & bit != 0 {
-                after.insert((state, effective & !bit));
+    /// Ends a call. Only the configurations in which the call can have taken effect remain.
+    fn close(&mut self, call_index: usize) -> Result<(), NotLinear> {
+        let slot = self.places.iter().position(|occupant| *occupant == Some(call_index));
+        let slot = slot.expect("what ends was opened");
+        let closing_bit = 1u64 << slot;
+        let initial_configurations = std::mem::take(&mut self.configurations);
+        let mut visited = initial_configurations.clone();
+        let mut worklist: Vec<Configuration<O>> = initial_configurations.iter().cloned().collect();
+        let mut surviving_configurations = BTreeSet::new();
+        while let Some((state, applied_mask)) = worklist.pop() {
+            if applied_mask & closing_bit != 0 {
+                surviving_configurations.insert((state, applied_mask & !closing_bit));
                 continue;
             }
-            for (other, held) in self.places.iter().enumerate() {
-                let Some(call) = held else { continue };
-                let flag = 1u64 << other;
-                if effective & flag != 0 {
+            for (other_slot, occupant) in self.places.iter().enumerate() {
+                let Some(other_call) = occupant else { continue };
+                let other_bit = 1u64 << other_slot;
+                if applied_mask & other_bit != 0 {
                     continue;
                 }
                 self.steps += 1;
                 if self.steps > self.bounds.steps_max {
                     return Err(NotLinear::OutOfBounds("too many steps"));
                 }
-                let Some(next) = self.object.step(&state, &self.calls[*call].step) else {
+                let Some(next_state) = self.object.step(&state, &self.calls[*other_call].step)
+                else {
                     continue;
                 };
-                let next = (next, effective | flag);
-                if seen.insert(next.clone()) {
-                    if seen.len() > self.bounds.configurations_max {
+                let successor = (next_state, applied_mask | other_bit);
+                if visited.insert(successor.clone()) {
+                    if visited.len() > self.bounds.configurations_max {
                         return Err(NotLinear::OutOfBounds("too many combinations"));
                     }
-                    waiting.push(next);
+                    worklist.push(successor);
                 }
             }
         }
-        if after.is_empty() {
-            let states: Vec<_> = before.iter().map(|(state, _)| state).take(8).collect();
-            let what = format!("{:?} cannot follow {states:?}", self.calls[at].step);
-            return Err(NotLinear::Violation { at, what });
+        if surviving_configurations.is_empty() {
+            let states: Vec<_> =
+                initial_configurations.iter().map(|(state, _)| state).take(8).collect();
+            let description = format!("{:?} cannot follow {states:?}", self.calls[call_index].step);
+            return Err(NotLinear::Violation { at: call_index, what: description });
         }
-        self.places[place] = None;
-        self.configurations = after;
+        self.places[slot] = None;
+        self.configurations = surviving_configurations;
         Ok(())
     }
 }

@@ -1,72 +1,73 @@
-//! A small model of what a cluster does with jobs and GPUs, and the words that its log is told in.
+//! A small model of how a cluster treats jobs and GPUs, and the simplified form of the Raft log
+//! that it replays.
 //!
-//! Written from what is promised, not from the code that keeps it: jobs of one task on one node,
-//! requests that are answered once, GPUs with one holder.
+//! The model follows the documented guarantees, not the implementation. Each job has one task on
+//! one node, each request takes effect once, and each GPU is allocated to one attempt at a time.
 
 use crate::history::{Answer, Call, JobNumber, Phase, Refusal, RequestNumber, Shown};
 use std::collections::BTreeMap;
 
-/// What holds GPUs: an attempt. Its number is never used again.
+/// Identifies an attempt among those of all jobs. A value is never reused.
 pub type HolderNumber = u64;
 
-/// A GPU: its node, and its place there.
+/// Identifies a GPU in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Gpu {
-    /// The node.
+    /// The node's id.
     pub node: u32,
-    /// Its place.
+    /// The GPU's index on its node.
     pub device: u32,
 }
 
 /// How an attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// Its job is done.
+    /// The job succeeded.
     Well,
-    /// Its job has failed.
+    /// The job failed.
     Badly,
-    /// It is nobody's fault: its job gets another one.
+    /// The attempt was interrupted, and the job gets another one.
     Again,
 }
 
-/// One thing that the log says, in the words of the model.
+/// An event in the Raft log, reduced to what the model needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// A client asked, and the state said this.
+    /// The state machine applied a client's request.
     Asked {
-        /// As which request.
+        /// The request id.
         request: RequestNumber,
-        /// What.
+        /// The call.
         call: Call,
-        /// What the state said.
+        /// The state machine's answer.
         said: Answer,
     },
-    /// An attempt holds these now.
+    /// An attempt was allocated GPUs.
     Granted {
-        /// Its job.
+        /// The attempt's job.
         job: JobNumber,
         /// The attempt.
         holder: HolderNumber,
-        /// All that it holds.
+        /// All GPUs of the allocation.
         gpus: Vec<Gpu>,
     },
-    /// The ranks of an attempt have ended, or never started because its end was asked for.
+    /// An attempt's ranks have exited, or never started because the attempt was stopped first.
     Exited {
         /// The attempt.
         holder: HolderNumber,
-        /// How.
+        /// How the attempt ended.
         end: End,
     },
-    /// Nothing of an attempt is left: what it held is free.
+    /// An attempt was cleaned up, so its GPUs are free.
     Reaped(HolderNumber),
 }
 
-/// One thing in the log.
+/// An event with its position in the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Its entry; one entry can have many.
+    /// The index of the log entry. One entry can contain many events.
     pub index: u64,
-    /// What it says.
+    /// The event.
     pub input: Input,
 }
 
@@ -85,37 +86,39 @@ struct Attempt {
     ended: bool,
 }
 
-/// The model: what is known after some part of the log.
+/// The model's state after a prefix of the log.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
     jobs: Vec<Job>,
-    /// Requests that had an effect, with what was asked and answered.
+    /// The call and the answer of each request that took effect.
     answers: BTreeMap<RequestNumber, (Call, Answer)>,
     attempts: BTreeMap<HolderNumber, Attempt>,
     holders: BTreeMap<Gpu, HolderNumber>,
 }
 
 impl Model {
-    /// Takes the next thing of the log.
+    /// Applies the next event of the log.
     ///
     /// # Errors
-    /// If the model would never do this, or says something else.
-    pub fn take(&mut self, input: &Input) -> Result<(), String> {
-        match input {
-            Input::Asked { request, call, said } => {
+    /// If the model does not allow the event, or gives a different answer.
+    pub fn take(&mut self, event: &Input) -> Result<(), String> {
+        match event {
+            Input::Asked { request, call, said: answer } => {
                 let expected = self.ask(*request, *call);
-                if expected != *said {
-                    return Err(format!("{call:?} was told {said:?} instead of {expected:?}"));
+                if expected != *answer {
+                    return Err(format!("{call:?} was told {answer:?} instead of {expected:?}"));
                 }
                 Ok(())
             }
-            Input::Granted { job, holder, gpus } => self.grant(*job, *holder, gpus),
-            Input::Exited { holder, end } => self.exit(*holder, *end),
-            Input::Reaped(holder) => self.reap(*holder),
+            Input::Granted { job, holder: attempt_key, gpus } => {
+                self.grant(*job, *attempt_key, gpus)
+            }
+            Input::Exited { holder: attempt_key, end: result } => self.exit(*attempt_key, *result),
+            Input::Reaped(attempt_key) => self.reap(*attempt_key),
         }
     }
 
-    /// How a job is; none: there is no such job.
+    /// The answer to a read of the job: its status, or `NotFound`.
     #[must_use]
     pub fn show(&self, job: JobNumber) -> Answer {
         match self.job(job) {
@@ -124,16 +127,16 @@ impl Model {
         }
     }
 
-    /// Whether a request has had an effect.
+    /// Whether a request has taken effect.
     #[must_use]
     pub fn knows(&self, request: RequestNumber) -> bool {
         self.answers.contains_key(&request)
     }
 
-    /// Answers a change: as before, if its request has had an effect.
+    /// Applies a request. A retry of a request that took effect gets the original answer.
     fn ask(&mut self, request: RequestNumber, call: Call) -> Answer {
-        if let Some((first, answer)) = self.answers.get(&request) {
-            return if *first == call { *answer } else { Answer::Refused(Refusal::Exists) };
+        if let Some((original_call, answer)) = self.answers.get(&request) {
+            return if *original_call == call { *answer } else { Answer::Refused(Refusal::Exists) };
         }
         let answer = match call {
             Call::Submit(_) => {
@@ -151,67 +154,75 @@ impl Model {
         answer
     }
 
-    fn change(&mut self, job: JobNumber, change: fn(&mut Job) -> Option<u32>) -> Answer {
-        let Some(job) = self.job_mut(job) else { return Answer::Refused(Refusal::NotFound) };
+    /// Runs `update` on an unfinished job. `update` returns the number of affected tasks, or `None`
+    /// to refuse the call.
+    fn change(&mut self, number: JobNumber, update: fn(&mut Job) -> Option<u32>) -> Answer {
+        let Some(job) = self.job_mut(number) else { return Answer::Refused(Refusal::NotFound) };
         if job.phase.is_over() {
             return Answer::Refused(Refusal::WrongState);
         }
-        change(job).map_or(Answer::Refused(Refusal::WrongState), Answer::Tasks)
+        update(job).map_or(Answer::Refused(Refusal::WrongState), Answer::Tasks)
     }
 
-    fn grant(&mut self, job: JobNumber, holder: HolderNumber, gpus: &[Gpu]) -> Result<(), String> {
-        if let Some((gpu, other)) =
-            gpus.iter().find_map(|gpu| self.holders.get(gpu).map(|other| (gpu, other)))
+    fn grant(
+        &mut self,
+        job: JobNumber,
+        attempt_key: HolderNumber,
+        gpus: &[Gpu],
+    ) -> Result<(), String> {
+        if let Some((gpu, owner)) =
+            gpus.iter().find_map(|gpu| self.holders.get(gpu).map(|owner| (gpu, owner)))
         {
-            return Err(format!("{gpu:?} goes to attempt {holder}, and {other} has it"));
+            return Err(format!("{gpu:?} goes to attempt {attempt_key}, and {owner} has it"));
         }
-        if self.attempts.contains_key(&holder) {
-            return Err(format!("attempt {holder} was granted before"));
+        if self.attempts.contains_key(&attempt_key) {
+            return Err(format!("attempt {attempt_key} was granted before"));
         }
-        let found = self.job_mut(job).ok_or(format!("job {job} is granted and does not exist"))?;
-        if found.phase != Phase::Waiting || found.held {
-            return Err(format!("job {job} is granted and is {found:?}"));
+        let job_state =
+            self.job_mut(job).ok_or(format!("job {job} is granted and does not exist"))?;
+        if job_state.phase != Phase::Waiting || job_state.held {
+            return Err(format!("job {job} is granted and is {job_state:?}"));
         }
-        found.phase = Phase::Active;
+        job_state.phase = Phase::Active;
         for gpu in gpus {
-            self.holders.insert(*gpu, holder);
+            self.holders.insert(*gpu, attempt_key);
         }
-        self.attempts.insert(holder, Attempt { job, gpus: gpus.to_vec(), ended: false });
+        self.attempts.insert(attempt_key, Attempt { job, gpus: gpus.to_vec(), ended: false });
         Ok(())
     }
 
-    fn exit(&mut self, holder: HolderNumber, end: End) -> Result<(), String> {
-        let attempt = self.attempts.get_mut(&holder);
-        let attempt = attempt.ok_or(format!("attempt {holder} ends and was never granted"))?;
+    fn exit(&mut self, attempt_key: HolderNumber, result: End) -> Result<(), String> {
+        let attempt = self.attempts.get_mut(&attempt_key);
+        let attempt = attempt.ok_or(format!("attempt {attempt_key} ends and was never granted"))?;
         if std::mem::replace(&mut attempt.ended, true) {
-            return Err(format!("attempt {holder} ends twice"));
+            return Err(format!("attempt {attempt_key} ends twice"));
         }
         let number = attempt.job;
         let job = self.job_mut(number).ok_or(format!("job {number} is gone"))?;
-        // A cancel that was answered stands, however the ranks ended.
-        job.phase = match (job.phase, end) {
+        // An acknowledged cancel is final, however the ranks exited.
+        job.phase = match (job.phase, result) {
             (Phase::Stopping, _) => Phase::Cancelled,
             (Phase::Active, End::Well) => Phase::Succeeded,
             (Phase::Active, End::Badly) => Phase::Failed,
             (Phase::Active, End::Again) => Phase::Waiting,
             (phase, _) => {
-                return Err(format!("attempt {holder} of job {number} ends at {phase:?}"));
+                return Err(format!("attempt {attempt_key} of job {number} ends at {phase:?}"));
             }
         };
         job.held &= !job.phase.is_over();
         Ok(())
     }
 
-    fn reap(&mut self, holder: HolderNumber) -> Result<(), String> {
-        match self.attempts.get(&holder) {
+    fn reap(&mut self, attempt_key: HolderNumber) -> Result<(), String> {
+        match self.attempts.get(&attempt_key) {
             Some(attempt) if attempt.ended => {
                 for gpu in &attempt.gpus {
                     self.holders.remove(gpu);
                 }
                 Ok(())
             }
-            Some(_) => Err(format!("attempt {holder} is reaped before it ended")),
-            None => Err(format!("attempt {holder} is reaped and was never granted")),
+            Some(_) => Err(format!("attempt {attempt_key} is reaped before it ended")),
+            None => Err(format!("attempt {attempt_key} is reaped and was never granted")),
         }
     }
 
@@ -224,7 +235,7 @@ impl Model {
     }
 }
 
-/// Ends a job. What runs is stopped first.
+/// Cancels a job. A running job must stop first.
 fn cancel(job: &mut Job) -> Option<u32> {
     match job.phase {
         Phase::Waiting => *job = Job { phase: Phase::Cancelled, held: false },
@@ -233,14 +244,14 @@ fn cancel(job: &mut Job) -> Option<u32> {
     Some(1)
 }
 
-/// Keeps a job from starting; of one that runs only the next attempt.
+/// Prevents a job from starting. For a running job, this affects only the next attempt.
 fn hold(job: &mut Job) -> Option<u32> {
-    let waited = job.phase == Phase::Waiting && !job.held;
+    let was_runnable = job.phase == Phase::Waiting && !job.held;
     job.held = true;
-    Some(u32::from(waited))
+    Some(u32::from(was_runnable))
 }
 
-/// Lets a job start again.
+/// Removes a job's hold.
 fn release(job: &mut Job) -> Option<u32> {
     if !job.held {
         return None;

@@ -1,7 +1,8 @@
-//! What a job, a request and a GPU do, one by one: histories are split by them.
+//! Splits a history by job and by GPU, and checks each part for linearizability against the
+//! sequential specification of that object. Also checks that each request takes effect once.
 //!
-//! A job also moves by itself, when it is started or ends. So its state here is the set of all
-//! that it could be in: an answer keeps those that it fits.
+//! A job also changes without any call, when it starts or finishes. So its state here is the set of
+//! all statuses that it could have, and each answer narrows that set.
 
 use crate::history::{Answer, Call, History, JobNumber, Operation, Phase, Refusal};
 use crate::history::{RequestNumber, Shown};
@@ -10,47 +11,47 @@ use crate::model::{Gpu, HolderNumber};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// What was seen of a GPU, and between which moments it was so.
+/// An observed allocation or release of a GPU, with the interval in which it happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sight {
     /// The GPU.
     pub gpu: Gpu,
-    /// What.
+    /// The event.
     pub step: GpuStep,
-    /// Not before this place in the order of moments.
+    /// The sequence number of the interval's start.
     pub began: u64,
-    /// Not after this one; none: perhaps never.
+    /// The sequence number of the interval's end. With `None`, the event may never have happened.
     pub ended: Option<u64>,
 }
 
-/// What can be seen of a GPU.
+/// An event of one GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GpuStep {
-    /// An attempt got it.
+    /// The GPU was allocated to this attempt.
     Granted(HolderNumber),
-    /// An attempt gave it back.
+    /// This attempt released the GPU.
     Freed(HolderNumber),
 }
 
-/// What was checked.
+/// How much a successful check covered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checked {
-    /// Jobs.
+    /// The number of jobs.
     pub jobs: usize,
-    /// GPUs.
+    /// The number of GPUs.
     pub gpus: usize,
-    /// Calls and sights.
+    /// The number of calls and GPU observations.
     pub steps: usize,
 }
 
-/// What is wrong, and with what.
+/// An object that failed the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The object.
+    /// The object's name.
     pub object: String,
-    /// What is wrong with it.
+    /// Why the check failed.
     pub why: NotLinear,
-    /// All calls about it, as people read them.
+    /// All calls on the object, formatted for the failure message.
     pub calls: Vec<String>,
 }
 
@@ -61,219 +62,226 @@ impl fmt::Display for Found {
     }
 }
 
-/// Checks jobs, requests and GPUs one by one. `moves`: whether a job of this body can start and
-/// end by itself.
+/// Checks each job, request and GPU separately. `is_schedulable` gets the number in a
+/// [`Call::Submit`], and returns whether that job can start and finish without any call.
 ///
 /// # Errors
-/// The first object whose calls fit no order.
+/// The first object that fails the check.
 pub fn check(
     history: &History,
-    sights: &[Sight],
-    moves: impl Fn(u64) -> bool,
-    bounds: Bounds,
+    observations: &[Sight],
+    is_schedulable: impl Fn(u64) -> bool,
+    limits: Bounds,
 ) -> Result<Checked, Found> {
-    let merged = merge(history)?;
-    let mut checked = Checked::default();
-    for (number, calls) in by_job(&merged) {
-        checked.jobs += 1;
-        checked.steps += calls.len();
-        let body = calls.iter().find_map(|call| match call.step.call {
-            Call::Submit(body) => Some(body),
+    let merged_calls = merge(history)?;
+    let mut counts = Checked::default();
+    for (number, calls) in by_job(&merged_calls) {
+        counts.jobs += 1;
+        counts.steps += calls.len();
+        let job_file = calls.iter().find_map(|call| match call.step.call {
+            Call::Submit(job_file) => Some(job_file),
             _ => None,
         });
-        let job = Job { moves: body.is_none_or(&moves) };
-        linearizability::check(&job, &calls, bounds).map_err(|why| {
-            let told = calls.iter().map(|call| format!("{call:?}")).collect();
-            Found { object: format!("job {number}"), why, calls: told }
+        let job = Job { moves: job_file.is_none_or(&is_schedulable) };
+        linearizability::check(&job, &calls, limits).map_err(|error| {
+            let descriptions = calls.iter().map(|call| format!("{call:?}")).collect();
+            Found { object: format!("job {number}"), why: error, calls: descriptions }
         })?;
     }
-    let mut gpus: BTreeMap<Gpu, Vec<Interval<GpuStep>>> = BTreeMap::new();
-    for Sight { gpu, step, began, ended } in sights {
-        let interval = Interval { step: *step, began: *began, ended: *ended };
-        gpus.entry(*gpu).or_default().push(interval);
+    let mut steps_by_gpu: BTreeMap<Gpu, Vec<Interval<GpuStep>>> = BTreeMap::new();
+    for Sight { gpu, step, began: start, ended: end } in observations {
+        let interval = Interval { step: *step, began: *start, ended: *end };
+        steps_by_gpu.entry(*gpu).or_default().push(interval);
     }
-    for (gpu, steps) in gpus {
-        checked.gpus += 1;
-        checked.steps += steps.len();
-        linearizability::check(&Device, &steps, bounds).map_err(|why| {
-            let told = steps.iter().map(|step| format!("{step:?}")).collect();
-            Found { object: format!("{gpu:?}"), why, calls: told }
+    for (gpu, steps) in steps_by_gpu {
+        counts.gpus += 1;
+        counts.steps += steps.len();
+        linearizability::check(&Device, &steps, limits).map_err(|error| {
+            let descriptions = steps.iter().map(|step| format!("{step:?}")).collect();
+            Found { object: format!("{gpu:?}"), why: error, calls: descriptions }
         })?;
     }
-    Ok(checked)
+    Ok(counts)
 }
 
-/// A call about a job.
+/// A call on a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobStep {
-    /// As which request.
+    /// The request id. A read has none.
     pub request: Option<RequestNumber>,
-    /// What was asked.
+    /// The call.
     pub call: Call,
-    /// What was answered, if anything.
+    /// The answer, if one arrived.
     pub answer: Option<Answer>,
 }
 
-/// Makes one call of all calls of a request: they take effect once. Refusals stay calls of their
-/// own, as they change nothing and are not remembered.
+/// Merges all retries of a request into one call, since a request takes effect once. Refused calls
+/// stay separate, because they change nothing and the cluster does not remember them.
 ///
 /// # Errors
-/// If a request was answered in two ways, or two requests made one job.
+/// If one request got two different answers, or two requests created the same job.
 fn merge(history: &History) -> Result<Vec<Interval<JobStep>>, Found> {
-    let mut effects: BTreeMap<RequestNumber, (Interval<JobStep>, &Operation)> = BTreeMap::new();
-    let mut makers: BTreeMap<JobNumber, RequestNumber> = BTreeMap::new();
-    let mut rest = Vec::new();
+    let mut merged_requests: BTreeMap<RequestNumber, (Interval<JobStep>, &Operation)> =
+        BTreeMap::new();
+    let mut request_by_job: BTreeMap<JobNumber, RequestNumber> = BTreeMap::new();
+    let mut intervals = Vec::new();
     for operation in &history.operations {
-        let Operation { request, call, began, ended, outcome: _, client: _ } = *operation;
+        let Operation { request, call, began: started_at, ended: ended_at, outcome: _, client: _ } =
+            *operation;
         let answer = operation.answered().map(|(answer, _)| answer);
-        let failed = ended.is_some() && answer.is_none();
+        let has_failed = ended_at.is_some() && answer.is_none();
         let interval = Interval {
             step: JobStep { request, call, answer },
-            began: began.order,
-            ended: ended.map(|ended| ended.order),
+            began: started_at.order,
+            ended: ended_at.map(|ended_at| ended_at.order),
         };
         let Some(request) = request else {
-            rest.push(interval);
+            intervals.push(interval);
             continue;
         };
         match answer {
-            Some(Answer::Refused(_)) => rest.push(interval),
-            _ if failed => (),
+            Some(Answer::Refused(_)) => intervals.push(interval),
+            _ if has_failed => (),
             Some(_) | None => {
                 if let Some(Answer::Job(job)) = answer
-                    && *makers.entry(job).or_insert(request) != request
+                    && *request_by_job.entry(job).or_insert(request) != request
                 {
-                    return Err(twice(format!("job {job}"), makers[&job], operation));
+                    return Err(twice(format!("job {job}"), request_by_job[&job], operation));
                 }
-                join(&mut effects, request, interval, operation)?;
+                join(&mut merged_requests, request, interval, operation)?;
             }
         }
     }
-    rest.extend(effects.into_values().map(|(interval, _)| interval));
-    rest.sort_by_key(|interval| interval.began);
-    Ok(rest)
+    intervals.extend(merged_requests.into_values().map(|(interval, _)| interval));
+    intervals.sort_by_key(|interval| interval.began);
+    Ok(intervals)
 }
 
+/// Merges one call into the earlier calls of its request.
 fn join<'a>(
-    effects: &mut BTreeMap<RequestNumber, (Interval<JobStep>, &'a Operation)>,
+    merged_requests: &mut BTreeMap<RequestNumber, (Interval<JobStep>, &'a Operation)>,
     request: RequestNumber,
     interval: Interval<JobStep>,
     operation: &'a Operation,
 ) -> Result<(), Found> {
-    let Some((known, first)) = effects.get_mut(&request) else {
-        effects.insert(request, (interval, operation));
+    let Some((merged, first_operation)) = merged_requests.get_mut(&request) else {
+        merged_requests.insert(request, (interval, operation));
         return Ok(());
     };
-    match (known.step.answer, interval.step.answer) {
-        (Some(one), Some(other)) if one != other || known.step.call != interval.step.call => {
-            let mut found = twice(format!("request {request:x}"), request, operation);
-            found.calls.push(first.to_string());
-            return Err(found);
+    match (merged.step.answer, interval.step.answer) {
+        (Some(earlier_answer), Some(later_answer))
+            if earlier_answer != later_answer || merged.step.call != interval.step.call =>
+        {
+            let mut failure = twice(format!("request {request:x}"), request, operation);
+            failure.calls.push(first_operation.to_string());
+            return Err(failure);
         }
-        (None, Some(_)) => known.step = interval.step,
+        (None, Some(_)) => merged.step = interval.step,
         _ => (),
     }
-    known.began = known.began.min(interval.began);
-    // In effect at the first answer at the latest.
-    known.ended = [known.ended, interval.ended].into_iter().flatten().min();
+    merged.began = merged.began.min(interval.began);
+    // The request took effect no later than its first answer.
+    merged.ended = [merged.ended, interval.ended].into_iter().flatten().min();
     Ok(())
 }
 
 fn twice(object: String, request: RequestNumber, operation: &Operation) -> Found {
-    let what = format!("answered twice in two ways; first to {request:x}");
-    let why = NotLinear::Violation { at: 0, what };
-    Found { object, why, calls: vec![operation.to_string()] }
+    let description = format!("answered twice in two ways; first to {request:x}");
+    let error = NotLinear::Violation { at: 0, what: description };
+    Found { object, why: error, calls: vec![operation.to_string()] }
 }
 
-/// The calls about each job. A submit without an answer may have made any job that nobody was told
-/// of as new: of those that are known by number alone, the first such submit.
+/// Groups the calls by job. If no answered submit created a job, an unanswered one may have: the
+/// job then gets the earliest unanswered submit.
 fn by_job(calls: &[Interval<JobStep>]) -> BTreeMap<JobNumber, Vec<Interval<JobStep>>> {
-    let mut jobs: BTreeMap<JobNumber, Vec<Interval<JobStep>>> = BTreeMap::new();
-    let mut made = BTreeSet::new();
-    let submits = |call: &&Interval<JobStep>| matches!(call.step.call, Call::Submit(_));
+    let mut calls_by_job: BTreeMap<JobNumber, Vec<Interval<JobStep>>> = BTreeMap::new();
+    let mut acknowledged_jobs = BTreeSet::new();
+    let is_submit = |call: &&Interval<JobStep>| matches!(call.step.call, Call::Submit(_));
     for call in calls {
         let job = match call.step.answer {
             Some(Answer::Job(job)) => {
-                made.insert(job);
+                acknowledged_jobs.insert(job);
                 Some(job)
             }
             _ => call.step.call.job(),
         };
         if let Some(job) = job {
-            jobs.entry(job).or_default().push(call.clone());
+            calls_by_job.entry(job).or_default().push(call.clone());
         }
     }
-    let unknown = calls.iter().filter(submits).find(|call| call.step.answer.is_none());
-    for (job, about) in &mut jobs {
-        if !made.contains(job) {
-            about.extend(unknown.cloned());
+    let unanswered_submit = calls.iter().filter(is_submit).find(|call| call.step.answer.is_none());
+    for (job, job_calls) in &mut calls_by_job {
+        if !acknowledged_jobs.contains(job) {
+            job_calls.extend(unanswered_submit.cloned());
         }
     }
-    jobs
+    calls_by_job
 }
 
-/// A job.
+/// The sequential specification of a job.
 #[derive(Clone, Copy, Debug)]
 pub struct Job {
-    /// Whether it can start and end by itself.
+    /// Whether the job can start and finish without any call.
     pub moves: bool,
 }
 
-/// What a job could be now; none: it does not exist.
+/// The statuses that a job could have now. `None` means that the job does not exist.
 type Could = BTreeSet<Option<Shown>>;
 
 impl Job {
-    /// What it could become by itself.
-    fn settle(self, could: &Could) -> Could {
-        let mut all = could.clone();
-        let mut waiting: Vec<Option<Shown>> = all.iter().copied().collect();
-        while let Some(now) = waiting.pop() {
-            let Some(now) = now.filter(|_| self.moves) else { continue };
-            for phase in Job::successors(now).iter().copied() {
-                let next = Some(Shown { phase, held: now.held && !phase.is_over() });
-                if all.insert(next) {
-                    waiting.push(next);
+    /// All statuses that the job can reach from `statuses` without any call.
+    fn settle(self, statuses: &Could) -> Could {
+        let mut reachable = statuses.clone();
+        let mut worklist: Vec<Option<Shown>> = reachable.iter().copied().collect();
+        while let Some(status) = worklist.pop() {
+            let Some(status) = status.filter(|_| self.moves) else { continue };
+            for phase in Job::successors(status).iter().copied() {
+                let successor = Some(Shown { phase, held: status.held && !phase.is_over() });
+                if reachable.insert(successor) {
+                    worklist.push(successor);
                 }
             }
         }
-        all
+        reachable
     }
 
-    fn successors(now: Shown) -> &'static [Phase] {
-        match now.phase {
-            Phase::Waiting if now.held => &[],
+    fn successors(status: Shown) -> &'static [Phase] {
+        match status.phase {
+            Phase::Waiting if status.held => &[],
             Phase::Waiting => &[Phase::Active],
             Phase::Active => &[Phase::Waiting, Phase::Succeeded, Phase::Failed],
-            // What was cancelled ends as cancelled.
+            // A cancelled job finishes as `Cancelled`, however its ranks exit.
             Phase::Stopping => &[Phase::Cancelled],
             Phase::Succeeded | Phase::Failed | Phase::Cancelled => &[],
         }
     }
 
-    /// What it is after a call, if the call can be answered like this.
-    fn after(now: Option<Shown>, step: &JobStep) -> Option<Option<Shown>> {
-        let fits = |answer| step.answer.is_none_or(|told| told == answer);
-        let wrong = || fits(Answer::Refused(Refusal::WrongState)).then_some(now);
-        let Some(shown) = now else {
+    /// The job's status after a call, or `None` if the call's answer is impossible. In `current`
+    /// and in the inner option, `None` means that the job does not exist.
+    fn after(current: Option<Shown>, step: &JobStep) -> Option<Option<Shown>> {
+        let matches_answer = |answer| step.answer.is_none_or(|actual| actual == answer);
+        let refuse_wrong_state =
+            || matches_answer(Answer::Refused(Refusal::WrongState)).then_some(current);
+        let Some(status) = current else {
             return match step.call {
                 Call::Submit(_) => Some(Some(Shown { phase: Phase::Waiting, held: false })),
-                _ => fits(Answer::Refused(Refusal::NotFound)).then_some(None),
+                _ => matches_answer(Answer::Refused(Refusal::NotFound)).then_some(None),
             };
         };
-        let Shown { phase, held } = shown;
-        let waits = phase == Phase::Waiting;
-        let (next, tasks) = match step.call {
-            // A job is made once; the request found it again before it came here.
+        let Shown { phase, held: is_held } = status;
+        let is_waiting = phase == Phase::Waiting;
+        let (next_status, affected_tasks) = match step.call {
+            // A job is created only once, and the retries of its submit were merged into one call.
             Call::Submit(_) => return None,
-            Call::Show(_) => return fits(Answer::Shown(shown)).then_some(now),
-            _ if phase.is_over() => return wrong(),
-            Call::Cancel(_) if waits => (Shown { phase: Phase::Cancelled, held: false }, 1),
-            Call::Cancel(_) => (Shown { phase: Phase::Stopping, held }, 1),
-            Call::Hold(_) => (Shown { phase, held: true }, u32::from(waits && !held)),
-            Call::Release(_) if !held => return wrong(),
-            Call::Release(_) => (Shown { phase, held: false }, u32::from(waits)),
+            Call::Show(_) => return matches_answer(Answer::Shown(status)).then_some(current),
+            _ if phase.is_over() => return refuse_wrong_state(),
+            Call::Cancel(_) if is_waiting => (Shown { phase: Phase::Cancelled, held: false }, 1),
+            Call::Cancel(_) => (Shown { phase: Phase::Stopping, held: is_held }, 1),
+            Call::Hold(_) => (Shown { phase, held: true }, u32::from(is_waiting && !is_held)),
+            Call::Release(_) if !is_held => return refuse_wrong_state(),
+            Call::Release(_) => (Shown { phase, held: false }, u32::from(is_waiting)),
         };
-        fits(Answer::Tasks(tasks)).then_some(Some(next))
+        matches_answer(Answer::Tasks(affected_tasks)).then_some(Some(next_status))
     }
 }
 
@@ -286,13 +294,14 @@ impl Object for Job {
     }
 
     fn step(&self, state: &Could, step: &JobStep) -> Option<Could> {
-        let all = self.settle(state);
-        let after: Could = all.iter().filter_map(|now| Job::after(*now, step)).collect();
-        (!after.is_empty()).then_some(after)
+        let reachable = self.settle(state);
+        let remaining: Could =
+            reachable.iter().filter_map(|status| Job::after(*status, step)).collect();
+        (!remaining.is_empty()).then_some(remaining)
     }
 }
 
-/// A GPU: one holder at a time.
+/// The sequential specification of a GPU: it is allocated to at most one attempt at a time.
 #[derive(Clone, Copy, Debug)]
 pub struct Device;
 
@@ -306,8 +315,8 @@ impl Object for Device {
 
     fn step(&self, state: &Option<HolderNumber>, step: &GpuStep) -> Option<Option<HolderNumber>> {
         match (state, step) {
-            (None, GpuStep::Granted(holder)) => Some(Some(*holder)),
-            (Some(now), GpuStep::Freed(holder)) if now == holder => Some(None),
+            (None, GpuStep::Granted(attempt_key)) => Some(Some(*attempt_key)),
+            (Some(owner), GpuStep::Freed(attempt_key)) if owner == attempt_key => Some(None),
             (_, GpuStep::Granted(_) | GpuStep::Freed(_)) => None,
         }
     }

@@ -1,42 +1,47 @@
-//! Whether the answers of a history are those of the model, in the order of the log.
+//! Checks a history by replaying the Raft log on the model.
 //!
-//! The log tells the order, so this costs little. What it shows: the state answers what the model
-//! answers; what a client was told is what the state said, or the model at that entry; an effect
-//! that was told is in the log, once, and every later read has it; entries come in the order of
-//! real time; and nothing is in the log that nobody asked for. What it cannot show is a lie about
-//! indices that hides a stale answer: that is for [`crate::linearizability`].
+//! The log gives the order of the calls, so this check is cheap. It verifies that:
+//!
+//! - the state machine gave the same answers as the model;
+//! - each client received the state machine's answer or, for a read, the model's at that log index;
+//! - each acknowledged change is in the log exactly once, and every later read reflects it;
+//! - the order of the log agrees with real time;
+//! - the log contains no request that no client sent.
+//!
+//! This check trusts the log indexes in answers, so a wrong index can hide a stale answer.
+//! [`crate::linearizability`] catches that case.
 
 use crate::history::{Answer, Call, History, Operation, Outcome, RequestNumber};
 use crate::model::{Input, Model, Record};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// What a history must have in it to prove anything.
+/// The minimum content that a history needs for its check to be meaningful.
 #[derive(Clone, Copy, Debug)]
 pub struct Needs {
-    /// Calls that were answered, at least.
+    /// The minimum number of answered calls.
     pub answered_min: usize,
-    /// Calls whose outcome nobody knows, at most.
+    /// The maximum number of calls with an unknown outcome.
     pub unknown_max: usize,
 }
 
-/// What is wrong.
+/// Why a history failed the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wrong {
-    /// The history itself, or too little is in it.
+    /// The history is malformed, or does not meet its requirements.
     History(String),
-    /// The log, as the model sees it.
+    /// The log contradicts the model, or contains a request that no client sent.
     Log {
-        /// The entry.
+        /// The index of the offending entry.
         index: u64,
-        /// Why.
+        /// The explanation.
         why: String,
     },
-    /// What a client was told.
+    /// The outcome that a client observed contradicts the log.
     Told {
-        /// The call, as people read it.
+        /// The call, formatted for the failure message.
         operation: String,
-        /// Why.
+        /// The explanation.
         why: String,
     },
 }
@@ -44,14 +49,14 @@ pub enum Wrong {
 impl fmt::Display for Wrong {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Wrong::History(why) => write!(f, "the history proves nothing: {why}"),
-            Wrong::Log { index, why } => write!(f, "entry {index} of the log: {why}"),
-            Wrong::Told { operation, why } => write!(f, "{why}\n  {operation}"),
+            Wrong::History(reason) => write!(f, "the history proves nothing: {reason}"),
+            Wrong::Log { index, why: reason } => write!(f, "entry {index} of the log: {reason}"),
+            Wrong::Told { operation, why: reason } => write!(f, "{reason}\n  {operation}"),
         }
     }
 }
 
-/// A request in the log.
+/// One occurrence of a request in the log, with the state machine's answer.
 #[derive(Clone, Copy, Debug)]
 struct Said {
     index: u64,
@@ -59,182 +64,192 @@ struct Said {
     answer: Answer,
 }
 
-/// Checks a history against the log that all members agree on.
+/// Checks a history against the log that all coordinators agree on.
 ///
 /// # Errors
-/// The first thing that is wrong.
-pub fn check(history: &History, log: &[Record], needs: Needs) -> Result<(), Wrong> {
+/// The first violation.
+pub fn check(history: &History, log: &[Record], requirements: Needs) -> Result<(), Wrong> {
     history.check().map_err(Wrong::History)?;
-    enough(history, needs)?;
+    enough(history, requirements)?;
     replay(log)?;
-    let said = requests(log);
-    everything_was_asked_for(history, &said)?;
-    let firsts = firsts(history);
-    let floors = floors(history, log, &said);
-    let views = views(history, log, &floors);
-    for (at, operation) in history.operations.iter().enumerate() {
-        let why = match operation.request {
+    let logged_requests = requests(log);
+    everything_was_asked_for(history, &logged_requests)?;
+    let first_calls = firsts(history);
+    let index_floors = floors(history, log, &logged_requests);
+    let expected_answers = views(history, log, &index_floors);
+    for (position, operation) in history.operations.iter().enumerate() {
+        let floor = index_floors[position];
+        let result = match operation.request {
             Some(request) => {
-                let said = said.get(&request).map_or(&[][..], Vec::as_slice);
-                let first = firsts.get(&request) == Some(&at);
-                in_time(said, first, floors[at]).and_then(|()| {
-                    let stale = settled_below(operation, floors[at], log);
-                    changed(operation, said).and(stale)
+                let occurrences = logged_requests.get(&request).map_or(&[][..], Vec::as_slice);
+                let is_first_call = first_calls.get(&request) == Some(&position);
+                in_time(occurrences, is_first_call, floor).and_then(|()| {
+                    let freshness = settled_below(operation, floor, log);
+                    changed(operation, occurrences).and(freshness)
                 })
             }
-            None => settled_below(operation, floors[at], log)
-                .and_then(|()| shown(operation, views.get(&at))),
+            None => settled_below(operation, floor, log)
+                .and_then(|()| shown(operation, expected_answers.get(&position))),
         };
-        why.map_err(|why| Wrong::Told { operation: operation.to_string(), why })?;
+        result.map_err(|reason| Wrong::Told { operation: operation.to_string(), why: reason })?;
     }
     Ok(())
 }
 
-fn enough(history: &History, needs: Needs) -> Result<(), Wrong> {
+fn enough(history: &History, requirements: Needs) -> Result<(), Wrong> {
     let answered = history.answered();
     let unknown = history.unknown();
-    if answered < needs.answered_min {
-        let why = format!("{answered} calls were answered, {} are needed", needs.answered_min);
-        return Err(Wrong::History(why));
+    if answered < requirements.answered_min {
+        let reason =
+            format!("{answered} calls were answered, {} are needed", requirements.answered_min);
+        return Err(Wrong::History(reason));
     }
-    if unknown > needs.unknown_max {
-        let why = format!("of {unknown} calls nobody knows what came, {} may", needs.unknown_max);
-        return Err(Wrong::History(why));
+    if unknown > requirements.unknown_max {
+        let reason =
+            format!("of {unknown} calls nobody knows what came, {} may", requirements.unknown_max);
+        return Err(Wrong::History(reason));
     }
     Ok(())
 }
 
-/// The state said what the model says.
+/// Checks that the model allows every event of the log, and gives the same answers.
 fn replay(log: &[Record]) -> Result<(), Wrong> {
     let mut model = Model::default();
-    let mut last = 0;
-    for Record { index, input } in log {
-        let wrong = |why| Wrong::Log { index: *index, why };
-        if *index < last {
-            return Err(wrong(format!("it comes after entry {last}")));
+    let mut previous_index = 0;
+    for Record { index, input: event } in log {
+        let to_error = |reason| Wrong::Log { index: *index, why: reason };
+        if *index < previous_index {
+            return Err(to_error(format!("it comes after entry {previous_index}")));
         }
-        last = *index;
-        model.take(input).map_err(wrong)?;
+        previous_index = *index;
+        model.take(event).map_err(to_error)?;
     }
     Ok(())
 }
 
-/// What the log says of each request, in its order.
+/// The occurrences of each request, in log order.
 fn requests(log: &[Record]) -> BTreeMap<RequestNumber, Vec<Said>> {
-    let mut said: BTreeMap<RequestNumber, Vec<Said>> = BTreeMap::new();
-    for Record { index, input } in log {
-        if let Input::Asked { request, call, said: answer } = input {
-            let one = Said { index: *index, call: *call, answer: *answer };
-            said.entry(*request).or_default().push(one);
+    let mut logged_requests: BTreeMap<RequestNumber, Vec<Said>> = BTreeMap::new();
+    for Record { index, input: event } in log {
+        if let Input::Asked { request, call, said: answer } = event {
+            let logged = Said { index: *index, call: *call, answer: *answer };
+            logged_requests.entry(*request).or_default().push(logged);
         }
     }
-    said
+    logged_requests
 }
 
+/// Checks that a client sent each request in the log.
 fn everything_was_asked_for(
     history: &History,
-    said: &BTreeMap<RequestNumber, Vec<Said>>,
+    logged_requests: &BTreeMap<RequestNumber, Vec<Said>>,
 ) -> Result<(), Wrong> {
-    let mut asked: BTreeMap<RequestNumber, Vec<Call>> = BTreeMap::new();
+    let mut sent_calls: BTreeMap<RequestNumber, Vec<Call>> = BTreeMap::new();
     for operation in &history.operations {
         if let Some(request) = operation.request {
-            asked.entry(request).or_default().push(operation.call);
+            sent_calls.entry(request).or_default().push(operation.call);
         }
     }
-    for (request, all) in said {
-        for one in all {
-            if !asked.get(request).is_some_and(|calls| calls.contains(&one.call)) {
-                let why = format!("nobody asked for {:?} as {request:x}", one.call);
-                return Err(Wrong::Log { index: one.index, why });
+    for (request, occurrences) in logged_requests {
+        for logged in occurrences {
+            if !sent_calls.get(request).is_some_and(|calls| calls.contains(&logged.call)) {
+                let reason = format!("nobody asked for {:?} as {request:x}", logged.call);
+                return Err(Wrong::Log { index: logged.index, why: reason });
             }
         }
     }
     Ok(())
 }
 
-/// The last entry with something in it, up to an index: entries without commands leave no trace.
+/// The highest index up to `index` that has a record. Entries without a relevant command have none.
 fn settle(log: &[Record], index: u64) -> u64 {
-    let behind = log.partition_point(|record| record.index <= index);
-    behind.checked_sub(1).map_or(0, |last| log[last].index)
+    let record_count = log.partition_point(|record| record.index <= index);
+    record_count.checked_sub(1).map_or(0, |last| log[last].index)
 }
 
-/// For each call, how far the log was known to be when it began: everything that was told before.
+/// Each call's floor: the highest log index that any client had observed before the call started.
 fn floors(
     history: &History,
     log: &[Record],
-    said: &BTreeMap<RequestNumber, Vec<Said>>,
+    logged_requests: &BTreeMap<RequestNumber, Vec<Said>>,
 ) -> Vec<u64> {
-    let mut ends: Vec<(u64, u64)> = Vec::new();
+    // For each answer: the sequence number of its arrival, and the log index that it reveals.
+    let mut observations: Vec<(u64, u64)> = Vec::new();
     for operation in &history.operations {
-        let (Some(ended), Some((answer, index))) = (operation.ended, operation.answered()) else {
+        let (Some(ended_at), Some((answer, index))) = (operation.ended, operation.answered())
+        else {
             continue;
         };
-        // An answer that names no entry comes of one of these, and not of an earlier one.
-        let said = operation.request.and_then(|request| said.get(&request));
-        let first = || said?.iter().find(|one| one.answer == answer).map(|one| one.index);
-        ends.extend(index.or_else(first).map(|index| (ended.order, settle(log, index))));
+        // An answer without an index is at least as recent as its first occurrence in the log.
+        let occurrences = operation.request.and_then(|request| logged_requests.get(&request));
+        let first_index = || {
+            occurrences?.iter().find(|logged| logged.answer == answer).map(|logged| logged.index)
+        };
+        observations
+            .extend(index.or_else(first_index).map(|index| (ended_at.order, settle(log, index))));
     }
-    ends.sort_unstable();
-    let mut next = 0;
+    observations.sort_unstable();
+    let mut remaining = observations.into_iter().peekable();
     let mut floor = 0;
-    let operations = history.operations.iter();
     let floor_of = |operation: &Operation| {
-        while next < ends.len() && ends[next].0 < operation.began.order {
-            floor = floor.max(ends[next].1);
-            next += 1;
+        while let Some((_, index)) =
+            remaining.next_if(|(arrival, _)| *arrival < operation.began.order)
+        {
+            floor = floor.max(index);
         }
         floor
     };
-    operations.map(floor_of).collect()
+    history.operations.iter().map(floor_of).collect()
 }
 
-/// The first call of each request, by position.
+/// The position in the history of each request's first call.
 fn firsts(history: &History) -> BTreeMap<RequestNumber, usize> {
-    let mut firsts = BTreeMap::new();
-    for (at, operation) in history.operations.iter().enumerate() {
+    let mut positions = BTreeMap::new();
+    for (position, operation) in history.operations.iter().enumerate() {
         if let Some(request) = operation.request {
-            firsts.entry(request).or_insert(at);
+            positions.entry(request).or_insert(position);
         }
     }
-    firsts
+    positions
 }
 
-/// What the model shows to each read that was answered, at the entry that it named. One that found
-/// no job names none: then there was none at the least that it had to know.
-fn views(history: &History, log: &[Record], floors: &[u64]) -> BTreeMap<usize, Answer> {
+/// The model's answer to each answered read, at the read's log index, keyed by the read's position
+/// in the history. A `NotFound` answer has no index, so the job must be absent at the read's floor.
+fn views(history: &History, log: &[Record], index_floors: &[u64]) -> BTreeMap<usize, Answer> {
     let mut reads = Vec::new();
-    for (at, operation) in history.operations.iter().enumerate() {
-        if let (Some(job), true, Some((_, index))) =
-            (operation.call.job(), operation.call.is_read(), operation.answered())
+    for (position, operation) in history.operations.iter().enumerate() {
+        if operation.call.is_read()
+            && let Some(job) = operation.call.job()
+            && let Some((_, index)) = operation.answered()
         {
-            reads.push((index.unwrap_or(floors[at]), at, job));
+            reads.push((index.unwrap_or(index_floors[position]), position, job));
         }
     }
     reads.sort_unstable();
     let mut model = Model::default();
-    let mut next = 0;
-    let mut views = BTreeMap::new();
-    for (index, at, job) in reads {
-        while next < log.len() && log[next].index <= index {
-            model.take(&log[next].input).expect("it was replayed before");
-            next += 1;
+    let mut next_record = 0;
+    let mut expected_answers = BTreeMap::new();
+    for (index, position, job) in reads {
+        while next_record < log.len() && log[next_record].index <= index {
+            model.take(&log[next_record].input).expect("it was replayed before");
+            next_record += 1;
         }
-        views.insert(at, model.show(job));
+        expected_answers.insert(position, model.show(job));
     }
-    views
+    expected_answers
 }
 
-/// Nothing of a request is in the log up to what was told before its first call began.
-fn in_time(said: &[Said], first: bool, floor: u64) -> Result<(), String> {
-    match said.iter().find(|one| first && one.index <= floor) {
-        Some(early) => {
-            Err(format!("entry {} has it, and entry {floor} was told before", early.index))
+/// Checks real-time order: a request cannot be in the log at or below the floor of its first call.
+fn in_time(occurrences: &[Said], is_first_call: bool, floor: u64) -> Result<(), String> {
+    match occurrences.iter().find(|logged| is_first_call && logged.index <= floor) {
+        Some(too_early) => {
+            Err(format!("entry {} has it, and entry {floor} was told before", too_early.index))
         }
         None => Ok(()),
     }
 }
 
-/// What is told comes of an entry that is not older than what was told before.
+/// Checks that an answer's log index is not below the call's floor.
 fn settled_below(operation: &Operation, floor: u64, log: &[Record]) -> Result<(), String> {
     match operation.answered() {
         Some((_, Some(index))) if settle(log, index) < floor => {
@@ -244,26 +259,30 @@ fn settled_below(operation: &Operation, floor: u64, log: &[Record]) -> Result<()
     }
 }
 
-/// A change: what was told is what the state said to this very request.
-fn changed(operation: &Operation, said: &[Said]) -> Result<(), String> {
-    let mut own = said.iter().filter(|one| one.call == operation.call);
+/// Checks that the outcome of a write matches the state machine's answer to that request.
+fn changed(operation: &Operation, occurrences: &[Said]) -> Result<(), String> {
+    let mut same_call = occurrences.iter().filter(|logged| logged.call == operation.call);
     match operation.outcome {
         Outcome::Unknown => Ok(()),
-        Outcome::Failed => match own.find(|one| !matches!(one.answer, Answer::Refused(_))) {
+        Outcome::Failed => match same_call
+            .find(|logged| !matches!(logged.answer, Answer::Refused(_)))
+        {
             Some(effect) => Err(format!("it failed for sure, and entry {} has it", effect.index)),
             None => Ok(()),
         },
-        Outcome::Answered { answer, index } => match own.find(|one| one.answer == answer) {
-            Some(found) if index.is_some_and(|index| found.index > index) => {
-                Err(format!("it was told of entry {index:?}, and it is entry {}", found.index))
+        Outcome::Answered { answer, index } => {
+            match same_call.find(|logged| logged.answer == answer) {
+                Some(occurrence) if index.is_some_and(|index| occurrence.index > index) => Err(
+                    format!("it was told of entry {index:?}, and it is entry {}", occurrence.index),
+                ),
+                Some(_) => Ok(()),
+                None => Err(format!("the state never said so; it said {occurrences:?}")),
             }
-            Some(_) => Ok(()),
-            None => Err(format!("the state never said so; it said {said:?}")),
-        },
+        }
     }
 }
 
-/// A read: the model shows the same at that entry.
+/// Checks that the answer to a read matches the model's.
 fn shown(operation: &Operation, expected: Option<&Answer>) -> Result<(), String> {
     match (operation.answered(), expected) {
         (Some((answer, index)), Some(expected)) if answer != *expected => {

@@ -1,5 +1,5 @@
-//! A process with many simulated agents. It reads a name and a token for each from stdin, prints a
-//! line when that agent has joined, and exits when stdin is closed.
+//! A process with many simulated agents. It reads each agent's name and join token from stdin,
+//! prints a line when an agent has joined, and exits when stdin is closed.
 
 use crate::world::World;
 use futures_util::{StreamExt, stream};
@@ -12,56 +12,66 @@ use tokio::sync::Semaphore;
 use yard_agent::simulated::SimulatedAgent;
 use yard_proto::v1;
 
-/// Concurrent joins. A coordinator limits the connections without a certificate from one address.
+/// A coordinator limits how many connections without a certificate one address may open.
 const JOINS: usize = 4;
 
-/// Dropping it kills the process.
-pub(crate) struct Agents(Child);
+/// A child process that runs simulated agents. Dropping the value kills the process.
+pub(crate) struct Agents {
+    child: Child,
+}
 
 impl Agents {
-    /// Returns when all have joined.
-    pub(crate) async fn start(world: &World, numbers: Range<usize>) -> Agents {
+    /// Starts one agent for each of `node_numbers`, and returns when all have joined.
+    pub(crate) async fn start(cluster: &World, node_numbers: Range<usize>) -> Agents {
         let mut command = Command::new(std::env::current_exe().expect("this program has a path"));
-        command.args(["agents", &world.addresses()[0]]).arg(world.scratch().join("agents"));
-        let mut agents = Agents(
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts"),
-        );
-        let client = world.client();
+        command.args(["agents", &cluster.addresses()[0]]).arg(cluster.scratch().join("agents"));
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut agents = Agents { child: child.expect("the process starts") };
+        let client = cluster.client();
         let request = v1::CreateJoinTokenRequest { pool: "default".into(), ..Default::default() };
-        let tokens = stream::iter(numbers.clone()).map(|_| client.join_token(request.clone()));
-        for (number, token) in numbers.clone().zip(tokens.buffered(64).collect::<Vec<_>>().await) {
-            let token = token.expect("the administrator may invite").token.unwrap_or_default().text;
-            writeln!(agents.0.stdin.as_ref().expect("a pipe"), "sim{number} {token}")
-                .expect("it runs");
+        let calls = stream::iter(node_numbers.clone()).map(|_| client.join_token(request.clone()));
+        let responses: Vec<_> = calls.buffered(64).collect().await;
+        for (number, response) in node_numbers.clone().zip(responses) {
+            let token = response
+                .expect("the administrator may create tokens")
+                .token
+                .unwrap_or_default()
+                .text;
+            let mut stdin = agents.child.stdin.as_ref().expect("stdin is a pipe");
+            writeln!(stdin, "sim{number} {token}").expect("the process is running");
         }
-        let joined = BufReader::new(agents.0.stdout.as_mut().expect("a pipe")).lines();
-        assert_eq!(joined.take(numbers.len()).count(), numbers.len(), "agents have failed");
+        let stdout = agents.child.stdout.as_mut().expect("stdout is a pipe");
+        let joined_count = BufReader::new(stdout).lines().take(node_numbers.len()).count();
+        assert_eq!(joined_count, node_numbers.len(), "some agents failed to join");
         agents
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.0.id()
+        self.child.id()
     }
 }
 
 impl Drop for Agents {
     fn drop(&mut self) {
-        // Both fail only if it has exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        // Both calls fail only if the process has already exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
+/// The main function of the child process.
 pub(crate) fn serve(address: &str, directory: &Path) {
     yard_runtime::fd_limit::raise();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a thread can be started");
-    // The first agent writes the list of coordinators for all.
-    let joins = Arc::new(Semaphore::new(1));
-    for (nth, line) in std::io::stdin().lines().map_while(Result::ok).enumerate() {
-        let permit = runtime.block_on(joins.clone().acquire_owned());
-        joins.add_permits(if nth == 1 { JOINS - 1 } else { 0 });
+    // The first agent joins alone, because it writes the list of coordinators that all share.
+    let join_slots = Arc::new(Semaphore::new(1));
+    for (agent_index, line) in std::io::stdin().lines().map_while(Result::ok).enumerate() {
+        let permit = runtime.block_on(join_slots.clone().acquire_owned());
+        if agent_index == 1 {
+            join_slots.add_permits(JOINS - 1);
+        }
         let address = address.to_string();
         let directory = directory.to_path_buf();
         runtime.spawn(async move {

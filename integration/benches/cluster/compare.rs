@@ -1,11 +1,14 @@
-//! The headline benchmarks for two programs, in turns, so that a noisy machine affects both alike.
+//! Runs the main benchmarks on an old and a new `yard` binary. The two alternate, so that noise on
+//! the machine affects both equally.
 
 use crate::world::{World, percentiles, rate, runtime};
 use crate::{latency, throughput};
 use std::path::Path;
 use std::time::Instant;
 
+/// How many times each of the two binaries is measured.
 const PAIRS: usize = 3;
+/// The name and unit of each measurement, in the order in which `measure` returns them.
 const FIGURES: [(&str, &str); 4] = [
     ("array_tasks", "per_second"),
     ("command_submit_wait", "ms"),
@@ -15,10 +18,10 @@ const FIGURES: [(&str, &str); 4] = [
 
 pub(crate) fn run(programs: [&Path; 2]) {
     throughput::best_starts();
-    let pairs = [(); PAIRS].map(|()| programs.map(measure));
-    for (at, (name, unit)) in FIGURES.into_iter().enumerate() {
-        let median = |value: fn(f64, f64) -> f64| {
-            let mut values = pairs.map(|[old, new]| value(old[at], new[at]));
+    let rounds = [(); PAIRS].map(|()| programs.map(measure));
+    for (index, (name, unit)) in FIGURES.into_iter().enumerate() {
+        let median = |combine: fn(f64, f64) -> f64| {
+            let mut values = rounds.map(|[old, new]| combine(old[index], new[index]));
             values.sort_by(f64::total_cmp);
             values[PAIRS / 2]
         };
@@ -29,11 +32,14 @@ pub(crate) fn run(programs: [&Path; 2]) {
 }
 
 fn measure(program: &Path) -> [f64; FIGURES.len()] {
-    let world = World::start_program(program.into(), 1, 1);
+    let cluster = World::start_program(program.into(), 1, 1);
     let runtime = runtime();
-    let (wait_ms, _) = percentiles(&latency::commands(&world, &["submit", "--wait", "--", "true"]));
-    let (tasks, _) = runtime.block_on(throughput::array(&world, 10_000));
-    let began = Instant::now();
-    let commands = rate(latency::commands(&world, &["submit", "--", "true"]).len(), began);
-    [tasks, wait_ms, commands, runtime.block_on(throughput::submits(&world, 64))]
+    let (submit_wait_ms, _) =
+        percentiles(&latency::commands(&cluster, &["submit", "--wait", "--", "true"]));
+    let (tasks_per_second, _) = runtime.block_on(throughput::array(&cluster, 10_000));
+    let started_at = Instant::now();
+    let command_count = latency::commands(&cluster, &["submit", "--", "true"]).len();
+    let commands_per_second = rate(command_count, started_at);
+    let submits_per_second = runtime.block_on(throughput::submits(&cluster, 64));
+    [tasks_per_second, submit_wait_ms, commands_per_second, submits_per_second]
 }

@@ -1,5 +1,5 @@
-//! An etcd of three members on this machine, to compare with: `etcd` of the distribution, TLS with
-//! certificates of both ends, and the very TLS of our own client.
+//! A local three-member etcd cluster, as a baseline. It runs the distribution's `etcd` with mutual
+//! TLS, and its clients use the same TLS code as Trainyard's client.
 
 use std::io;
 use std::net::TcpListener;
@@ -24,7 +24,7 @@ const MEMBERS: usize = 3;
 const READY: Duration = Duration::from_secs(30);
 const DAY_MS: u64 = 86_400_000;
 
-/// A running etcd. Dropping it stops and removes it.
+/// A running etcd cluster. Dropping it kills the members and deletes their data.
 pub(crate) struct Etcd {
     processes: Vec<Child>,
     _root: TempDir,
@@ -32,11 +32,11 @@ pub(crate) struct Etcd {
     addresses: Vec<String>,
 }
 
-/// A connection.
+/// A connection to one etcd member.
 #[derive(Clone)]
 pub(crate) struct EtcdClient(Channel);
 
-/// See `rpc.proto` of etcd, of which this is what is needed.
+/// The fields that this benchmark needs of the message in etcd's `rpc.proto`.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -49,42 +49,46 @@ struct PutRequest {
 struct PutResponse {}
 
 impl Etcd {
-    /// Starts it, and waits until it has a leader.
+    /// Starts the cluster, and waits until it has a leader.
     pub(crate) async fn start() -> io::Result<Etcd> {
         let root = tempfile::tempdir()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(io::Error::other)?;
         let now_ms = u64::try_from(now.as_millis()).map_err(io::Error::other)?;
         let authority = Authority::create(ClusterId::from_u128(1), now_ms);
         let authority = authority.map_err(io::Error::other)?;
-        let certify = |principal, names: &[String]| -> Result<Identity, _> {
+        let issue_identity = |principal, names: &[String]| -> Result<Identity, _> {
             let key = KeyRequest::new()?;
             let issued = authority.issue(key.der(), principal, names, now_ms, DAY_MS)?;
             key.complete(&issued.certificate, authority.trust().clone())
         };
-        let folder = root.path().join("server");
+        let identity_dir = root.path().join("server");
         let names = ["127.0.0.1".to_string(), "localhost".to_string()];
-        let server = certify(Principal::Member(MemberId(1)), &names).map_err(io::Error::other)?;
-        files::private_folder(&folder).map_err(io::Error::other)?;
-        server.save(&folder).map_err(io::Error::other)?;
-        let user = certify(Principal::User(PrincipalId(0)), &[]).map_err(io::Error::other)?;
+        let server =
+            issue_identity(Principal::Member(MemberId(1)), &names).map_err(io::Error::other)?;
+        files::private_folder(&identity_dir).map_err(io::Error::other)?;
+        server.save(&identity_dir).map_err(io::Error::other)?;
+        let user =
+            issue_identity(Principal::User(PrincipalId(0)), &[]).map_err(io::Error::other)?;
         let tls = ClientTls::new(&user).map_err(io::Error::other)?;
-        let ports = ports(2 * MEMBERS)?;
-        let (clients, peers) = ports.split_at(MEMBERS);
-        let started = (0..MEMBERS).map(|at| member(root.path(), &folder, at, clients, peers));
-        let processes = started.collect::<io::Result<Vec<Child>>>()?;
-        let addresses = clients.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let all_ports = ports(2 * MEMBERS)?;
+        let (client_ports, peer_ports) = all_ports.split_at(MEMBERS);
+        let spawn_results = (0..MEMBERS).map(|member_index| {
+            member(root.path(), &identity_dir, member_index, client_ports, peer_ports)
+        });
+        let processes = spawn_results.collect::<io::Result<Vec<Child>>>()?;
+        let addresses = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let etcd = Etcd { processes, _root: root, tls, addresses };
         etcd.ready().await?;
         Ok(etcd)
     }
 
-    /// Waits until each member takes something.
+    /// Waits until each member has accepted a put.
     async fn ready(&self) -> io::Result<()> {
-        let until = Instant::now() + READY;
-        for at in 0..MEMBERS {
-            let client = self.client_from(at);
+        let deadline = Instant::now() + READY;
+        for member_index in 0..MEMBERS {
+            let client = self.client_from(member_index);
             while let Err(error) = client.try_put(b"ready".to_vec()).await {
-                if Instant::now() > until {
+                if Instant::now() > deadline {
                     return Err(io::Error::other(error));
                 }
                 sleep(Duration::from_millis(100)).await;
@@ -93,11 +97,11 @@ impl Etcd {
         Ok(())
     }
 
-    /// A client of this member, counted from 0 and around, with a connection of its own.
-    pub(crate) fn client_from(&self, member: usize) -> EtcdClient {
-        let expect = Expect::Only(Principal::Member(MemberId(1)));
-        let address = &self.addresses[member % MEMBERS];
-        EtcdClient(channel(address, &self.tls, expect).expect("the address is legal"))
+    /// A client with its own connection to the member at `member_index`, modulo the member count.
+    pub(crate) fn client_from(&self, member_index: usize) -> EtcdClient {
+        let expected_peer = Expect::Only(Principal::Member(MemberId(1)));
+        let address = &self.addresses[member_index % MEMBERS];
+        EtcdClient(channel(address, &self.tls, expected_peer).expect("the address is valid"))
     }
 }
 
@@ -111,15 +115,15 @@ impl Drop for Etcd {
 }
 
 impl EtcdClient {
-    /// Puts a value under a key of its own.
+    /// Puts a value under a new key.
     pub(crate) async fn put(&self, value: Vec<u8>) {
-        self.try_put(value).await.expect("it is put");
+        self.try_put(value).await.expect("the put succeeds");
     }
 
     async fn try_put(&self, value: Vec<u8>) -> Result<(), tonic::Status> {
         let mut client = tonic::client::Grpc::new(self.0.clone());
-        let unknown = |error| tonic::Status::unavailable(format!("{error}"));
-        client.ready().await.map_err(unknown)?;
+        let to_unavailable = |error| tonic::Status::unavailable(format!("{error}"));
+        client.ready().await.map_err(to_unavailable)?;
         let request = Request::new(PutRequest { key: next_key(), value });
         let codec = tonic_prost::ProstCodec::<PutRequest, PutResponse>::default();
         let path = PathAndQuery::from_static("/etcdserverpb.KV/Put");
@@ -127,13 +131,13 @@ impl EtcdClient {
     }
 }
 
-/// As long as an id of a request.
+/// A new key, with the same length as a Trainyard request id.
 fn next_key() -> Vec<u8> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     format!("{:016x}", NEXT.fetch_add(1, Ordering::Relaxed)).into_bytes()
 }
 
-/// Ports that are free now.
+/// Finds ports that are currently free.
 fn ports(count: usize) -> io::Result<Vec<u16>> {
     let listeners: io::Result<Vec<TcpListener>> =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
@@ -143,27 +147,32 @@ fn ports(count: usize) -> io::Result<Vec<u16>> {
 /// Starts one member.
 fn member(
     root: &Path,
-    folder: &Path,
-    at: usize,
-    clients: &[u16],
-    peers: &[u16],
+    identity_dir: &Path,
+    index: usize,
+    client_ports: &[u16],
+    peer_ports: &[u16],
 ) -> io::Result<Child> {
-    let peer = |at: usize| format!("https://127.0.0.1:{}", peers[at]);
-    let client = format!("https://127.0.0.1:{}", clients[at]);
-    let members = (0..MEMBERS).map(|at| format!("m{at}={}", peer(at)));
+    let peer_url = |index: usize| format!("https://127.0.0.1:{}", peer_ports[index]);
+    let client_url = format!("https://127.0.0.1:{}", client_ports[index]);
+    let members = (0..MEMBERS).map(|index| format!("m{index}={}", peer_url(index)));
     let members = members.collect::<Vec<_>>().join(",");
-    let pem = folder.join(IDENTITY_FILE);
-    let log = std::fs::File::create(root.join(format!("m{at}.log")))?;
+    let pem = identity_dir.join(IDENTITY_FILE);
+    let log = std::fs::File::create(root.join(format!("m{index}.log")))?;
     let mut command = Command::new("etcd");
-    command.arg("--data-dir").arg(root.join(format!("m{at}")));
-    command.args(["--name", &format!("m{at}"), "--initial-cluster", &members]);
-    command.args(["--listen-peer-urls", &peer(at), "--initial-advertise-peer-urls", &peer(at)]);
-    command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-    for end in ["", "peer-"] {
-        command.arg(format!("--{end}cert-file")).arg(&pem);
-        command.arg(format!("--{end}key-file")).arg(&pem);
-        command.arg(format!("--{end}trusted-ca-file")).arg(folder.join(TRUST_FILE));
-        command.arg(format!("--{end}client-cert-auth"));
+    command.arg("--data-dir").arg(root.join(format!("m{index}")));
+    command.args(["--name", &format!("m{index}"), "--initial-cluster", &members]);
+    command.args([
+        "--listen-peer-urls",
+        &peer_url(index),
+        "--initial-advertise-peer-urls",
+        &peer_url(index),
+    ]);
+    command.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
+    for flag_prefix in ["", "peer-"] {
+        command.arg(format!("--{flag_prefix}cert-file")).arg(&pem);
+        command.arg(format!("--{flag_prefix}key-file")).arg(&pem);
+        command.arg(format!("--{flag_prefix}trusted-ca-file")).arg(identity_dir.join(TRUST_FILE));
+        command.arg(format!("--{flag_prefix}client-cert-auth"));
     }
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn()
 }

@@ -1,5 +1,5 @@
-//! Flushes of processes, counted by the kernel while they run: unlike `strace`, its tracing does
-//! not slow down what is measured.
+//! Counts the disk flushes (`fsync`, `fdatasync`) of running processes with ftrace. Unlike
+//! `strace`, ftrace does not slow the processes down.
 
 use crate::latency::wall;
 use std::fs;
@@ -10,52 +10,55 @@ use std::time::Duration;
 
 const TRACING: &str = "/sys/kernel/tracing";
 
-/// Counts the flushes of processes, of those that they have started, and of those that they will.
+/// Records the flushes of some processes, and of their current and future descendants.
 pub(crate) struct Flushes {
-    /// A buffer of our own: others may trace, too.
+    /// A private ftrace instance, because other programs may be tracing too.
     instance: PathBuf,
 }
 
 impl Flushes {
-    /// Begins to count.
+    /// Starts tracing.
     ///
     /// # Errors
-    /// If the kernel does not trace, or does not let us.
+    /// If the kernel does not support tracing, or this process may not use it.
     pub(crate) fn count(pids: &[u32]) -> io::Result<Flushes> {
-        let tracing = Path::new(TRACING);
-        if !tracing.join("instances").exists() {
-            let mounted =
+        let tracefs = Path::new(TRACING);
+        if !tracefs.join("instances").exists() {
+            let mount_status =
                 Command::new("mount").args(["-t", "tracefs", "none", TRACING]).status()?;
-            if !mounted.success() {
+            if !mount_status.success() {
                 return Err(io::Error::other("tracefs cannot be mounted"));
             }
         }
-        let instance = tracing.join(format!("instances/yard-{}", std::process::id()));
-        fs::create_dir(&instance)?;
-        let flushes = Flushes { instance };
-        flushes.set("trace_clock", "mono")?;
-        flushes.set("options/event-fork", "1")?;
-        let threads: Vec<String> = pids.iter().flat_map(|pid| threads(*pid)).collect();
-        flushes.set("set_event_pid", &threads.join(" "))?;
-        flushes.set("events/syscalls/sys_enter_fsync/enable", "1")?;
-        flushes.set("events/syscalls/sys_enter_fdatasync/enable", "1")?;
-        Ok(flushes)
+        let instance_dir = tracefs.join(format!("instances/yard-{}", std::process::id()));
+        fs::create_dir(&instance_dir)?;
+        let tracer = Flushes { instance: instance_dir };
+        tracer.set("trace_clock", "mono")?;
+        tracer.set("options/event-fork", "1")?;
+        let traced_ids: Vec<String> = pids.iter().flat_map(|pid| threads(*pid)).collect();
+        tracer.set("set_event_pid", &traced_ids.join(" "))?;
+        tracer.set("events/syscalls/sys_enter_fsync/enable", "1")?;
+        tracer.set("events/syscalls/sys_enter_fdatasync/enable", "1")?;
+        Ok(tracer)
     }
 
     fn set(&self, file: &str, value: &str) -> io::Result<()> {
         fs::write(self.instance.join(file), value)
     }
 
-    /// When each flush began, as time since 1970.
+    /// Stops tracing, and returns the start time of each flush, since the Unix epoch.
     pub(crate) fn times(self) -> io::Result<Vec<Duration>> {
-        // The tracer's clock beside ours.
-        let now = wall();
+        // A marker written at a known wall time relates the trace clock to the wall clock.
+        let marker_wall_time = wall();
         self.set("trace_marker", "now")?;
-        let text = fs::read_to_string(self.instance.join("trace"))?;
-        let marker = text.lines().rev().find(|line| line.contains("tracing_mark_write"));
-        let marker = marker.and_then(time).ok_or_else(|| io::Error::other("the mark is lost"))?;
-        let flushes = text.lines().filter(|line| line.contains("sys_f")).filter_map(time);
-        Ok(flushes.filter_map(|at| (now + at).checked_sub(marker)).collect())
+        let trace = fs::read_to_string(self.instance.join("trace"))?;
+        let marker_line = trace.lines().rev().find(|line| line.contains("tracing_mark_write"));
+        let marker_trace_time =
+            marker_line.and_then(time).ok_or_else(|| io::Error::other("the mark is lost"))?;
+        let trace_times = trace.lines().filter(|line| line.contains("sys_f")).filter_map(time);
+        let to_wall_time =
+            |trace_time: Duration| (marker_wall_time + trace_time).checked_sub(marker_trace_time);
+        Ok(trace_times.filter_map(to_wall_time).collect())
     }
 }
 
@@ -65,21 +68,22 @@ impl Drop for Flushes {
     }
 }
 
-/// The threads of a process, and of all that it has started.
+/// The thread ids of a process and of all its descendants.
 fn threads(pid: u32) -> Vec<String> {
-    let mut all = Vec::new();
-    for task in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
-        all.push(task.file_name().to_string_lossy().into_owned());
-        let children = fs::read_to_string(task.path().join("children")).unwrap_or_default();
+    let mut ids = Vec::new();
+    for thread_dir in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
+        ids.push(thread_dir.file_name().to_string_lossy().into_owned());
+        let children = fs::read_to_string(thread_dir.path().join("children")).unwrap_or_default();
         let children = children.split_whitespace().filter_map(|child| child.parse().ok());
-        all.extend(children.flat_map(threads));
+        ids.extend(children.flat_map(threads));
     }
-    all
+    ids
 }
 
-/// The time of a line: `NAME-PID [CPU] FLAGS SECONDS.MICROSECONDS: sys_fdatasync(fd: 9)`.
+/// Parses the timestamp of a trace line, which has this form:
+/// `NAME-PID [CPU] FLAGS SECONDS.MICROSECONDS: sys_fdatasync(fd: 9)`.
 fn time(line: &str) -> Option<Duration> {
-    let (at, _) = line.split_once(": ")?;
-    let (seconds, micros) = at.split_whitespace().last()?.split_once('.')?;
+    let (header, _) = line.split_once(": ")?;
+    let (seconds, micros) = header.split_whitespace().last()?.split_once('.')?;
     Some(Duration::from_secs(seconds.parse().ok()?) + Duration::from_micros(micros.parse().ok()?))
 }

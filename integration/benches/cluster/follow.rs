@@ -1,11 +1,11 @@
-//! What following output costs the ranks that write it: 4 ranks of one job, each at 50 MB/s, beside
-//! the same program writing to files without a cluster.
+//! How much following the logs slows down the ranks that write them: 4 ranks of one job write 50
+//! MB/s each, compared with the same program writing to files without a cluster. A slowed rank
+//! shows a lower write rate, or a long single write.
 //!
-//! Then how long it takes to read 3,000,000 lines that are there already: by `yard logs`, by `yard
-//! logs --raw`, and by `cat` from the file of the node.
+//! Also the time to read 3,000,000 stored lines with `yard logs`, with `yard logs --raw`, and with
+//! `cat` on the node's log files.
 //!
-//! Prints figures, one per line: `name value unit`. A rank that is slowed writes less than it
-//! wanted to, or one of its writes takes long.
+//! Prints one measurement per line: `name value unit`.
 
 use crate::world::{World, has_ended, submit};
 use std::io::{Read, Write};
@@ -17,127 +17,129 @@ use yard_proto::v1;
 
 /// Ranks of the job.
 const RANKS: usize = 4;
-/// How long each writes.
+/// How long each rank writes.
 const LONG: Duration = Duration::from_secs(10);
-/// Bytes of one write, and how many writes a second make 50 MB/s.
+/// The size of one write. With `BLOCKS_PER_SECOND`, it gives 50 MB/s.
 const BLOCK_BYTES: usize = 50_000;
 const BLOCKS_PER_S: u32 = 1_000;
-/// Lines that are read, of one rank and of two.
+/// The lines in the read benchmark, divided among its one or two ranks.
 const LINES: u32 = 3_000_000;
-/// What a rank keeps of its output: less than it writes, so that holes are made meanwhile.
+/// Less than a rank writes, so that the node discards parts of the log while it is followed.
 const KEPT: &str = "128MiB";
 
-/// Measures, and prints.
+/// Runs the benchmark and prints its results.
 pub(crate) fn run() {
-    let world = World::start(1);
-    let scratch = world.scratch();
+    let cluster = World::start(1);
+    let scratch = cluster.scratch();
     // The first run warms the disk up.
-    for (name, shown) in [("warm", false), ("alone", true)] {
-        let folder = scratch.join(name);
-        std::fs::create_dir_all(&folder).expect("there is room");
-        alone(&folder);
-        if shown {
-            print(name, &folder);
+    for (name, should_print) in [("warm", false), ("alone", true)] {
+        let directory = scratch.join(name);
+        std::fs::create_dir_all(&directory).expect("there is room");
+        alone(&directory);
+        if should_print {
+            print(name, &directory);
         }
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be made");
-    let client = world.client();
-    for (name, follow) in [("unfollowed", false), ("followed", true)] {
-        let folder = scratch.join(name);
-        std::fs::create_dir_all(&folder).expect("there is room");
-        let read = runtime.block_on(job(&client, &folder, follow));
-        print(name, &folder);
-        if follow {
-            println!("follow_bytes {:.1} MB", read.bytes as f64 / 1e6);
-            println!("follow_missing {:.1} MB", read.missing as f64 / 1e6);
-            println!("follow_lag {:.0} ms", read.lag.as_secs_f64() * 1e3);
+    let client = cluster.client();
+    for (name, should_follow) in [("unfollowed", false), ("followed", true)] {
+        let directory = scratch.join(name);
+        std::fs::create_dir_all(&directory).expect("there is room");
+        let stats = runtime.block_on(job(&client, &directory, should_follow));
+        print(name, &directory);
+        if should_follow {
+            println!("follow_bytes {:.1} MB", stats.bytes as f64 / 1e6);
+            println!("follow_missing {:.1} MB", stats.missing as f64 / 1e6);
+            println!("follow_lag {:.0} ms", stats.lag.as_secs_f64() * 1e3);
         }
     }
-    read(&world, &client, &runtime);
+    read(&cluster, &client, &runtime);
 }
 
-/// Reads what is there already.
-fn read(world: &World, client: &Client, runtime: &tokio::runtime::Runtime) {
+/// Times the ways to read the logs of a finished job.
+fn read(cluster: &World, client: &Client, runtime: &tokio::runtime::Runtime) {
     for ranks in [1, 2] {
         let lines = (LINES / ranks).to_string();
         let spec = format!(
             r#"{{"command":["seq","{lines}"],"ranks_per_node":{ranks},"resources":{{"cpus":1}}}}"#
         );
         let id = runtime.block_on(async {
-            let answer = client.submit(submit(spec, &world.scratch())).await;
-            let job_id = answer.expect("it is taken").job_id;
+            let response = client.submit(submit(spec, &cluster.scratch())).await;
+            let job_id = response.expect("it is taken").job_id;
             loop {
-                let job = client.job(v1::GetJobRequest { job_id }).await.expect("it is there").job;
+                let job =
+                    client.job(v1::GetJobRequest { job_id }).await.expect("the job exists").job;
                 if has_ended(job.unwrap_or_default().state) {
                     return job_id.to_string();
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        let folder = world.dev().join(format!("n1/logs/{id}/0.1"));
-        let files = (0..ranks).map(|rank| folder.join(format!("{rank}.out")));
+        let directory = cluster.dev().join(format!("n1/logs/{id}/0.1"));
+        let files = (0..ranks).map(|rank| directory.join(format!("{rank}.out")));
         let mut cat = Command::new("cat");
-        let ways = [
+        let readers = [
             ("cat", cat.args(files)),
-            ("logs_raw", &mut world.command(&["logs", &id, "--raw"])),
-            ("logs", &mut world.command(&["logs", &id])),
+            ("logs_raw", &mut cluster.command(&["logs", &id, "--raw"])),
+            ("logs", &mut cluster.command(&["logs", &id])),
         ];
-        for (name, command) in ways {
-            let took = (0..5).map(|_| {
-                let to = std::fs::File::create(world.scratch().join("read"));
-                command.stdout(to.expect("there is room")).stderr(Stdio::null());
-                let begun = Instant::now();
+        for (name, command) in readers {
+            let durations = (0..5).map(|_| {
+                let output_file = std::fs::File::create(cluster.scratch().join("read"));
+                command.stdout(output_file.expect("there is room")).stderr(Stdio::null());
+                let started_at = Instant::now();
                 assert!(command.status().is_ok_and(|status| status.success()), "{name}");
-                begun.elapsed()
+                started_at.elapsed()
             });
-            let best = took.min().unwrap_or_default();
-            println!("read_{name}_{ranks} {:.0} ms", best.as_secs_f64() * 1e3);
+            let fastest = durations.min().unwrap_or_default();
+            println!("read_{name}_{ranks} {:.0} ms", fastest.as_secs_f64() * 1e3);
         }
     }
 }
 
-/// Ranks without a cluster, each with a file.
-fn alone(folder: &Path) {
-    let own = std::env::current_exe().expect("this program has a path");
-    let start = |rank: usize| {
-        let file = std::fs::File::create(folder.join(format!("out{rank}"))).expect("there is room");
-        let mut command = Command::new(&own);
-        command.arg("flood").arg(folder).env("YARD_RANK", rank.to_string());
+/// Runs the ranks without a cluster, each with its stdout redirected to a file.
+fn alone(directory: &Path) {
+    let this_program = std::env::current_exe().expect("this program has a path");
+    let spawn_rank = |rank: usize| {
+        let file =
+            std::fs::File::create(directory.join(format!("out{rank}"))).expect("there is room");
+        let mut command = Command::new(&this_program);
+        command.arg("flood").arg(directory).env("YARD_RANK", rank.to_string());
         command.stdout(Stdio::from(file)).spawn().expect("it starts")
     };
-    let ranks: Vec<_> = (0..RANKS).map(start).collect();
+    let ranks: Vec<_> = (0..RANKS).map(spawn_rank).collect();
     for mut rank in ranks {
         assert!(rank.wait().is_ok_and(|status| status.success()));
     }
     for rank in 0..RANKS {
-        let _ = std::fs::remove_file(folder.join(format!("out{rank}")));
+        let _ = std::fs::remove_file(directory.join(format!("out{rank}")));
     }
 }
 
-/// What a reader got.
+/// Statistics of the client that follows the logs.
 #[derive(Default)]
 struct Got {
     bytes: u64,
     missing: u64,
-    /// From the end of the last rank to the last byte here.
+    /// The time from the last rank's final write until the client has received the whole stream.
     lag: Duration,
 }
 
-/// One job of as many ranks; all of them are followed, or none.
-async fn job(client: &Client, folder: &Path, follow: bool) -> Got {
-    let own = std::env::current_exe().expect("this program has a path");
-    let own = own.display();
-    let at = folder.display();
+/// Runs one job with `RANKS` ranks, and follows the logs of all of them if `follow` is set.
+async fn job(client: &Client, directory: &Path, follow: bool) -> Got {
+    let this_program = std::env::current_exe().expect("this program has a path");
+    let this_program = this_program.display();
+    let directory_arg = directory.display();
     let spec = format!(
-        r#"{{"command":["{own}","flood","{at}"],"ranks_per_node":{RANKS},
+        r#"{{"command":["{this_program}","flood","{directory_arg}"],"ranks_per_node":{RANKS},
             "resources":{{"cpus":1,"memory":"64MiB"}},"logs":{{"max_per_rank":"{KEPT}"}}}}"#
     );
-    let job_id = client.submit(submit(spec, folder)).await.expect("it is taken").job_id;
-    let mut got = Got::default();
-    let mut ended = None;
+    let job_id = client.submit(submit(spec, directory)).await.expect("it is taken").job_id;
+    let mut stats = Got::default();
+    let mut stream_ended_at = None;
     loop {
-        let job = client.job(v1::GetJobRequest { job_id }).await.expect("it is there").job;
+        let job = client.job(v1::GetJobRequest { job_id }).await.expect("the job exists").job;
         let state = job.unwrap_or_default().state;
         if has_ended(state) {
             assert_eq!(state, i32::from(v1::JobState::Succeeded), "job {job_id}");
@@ -146,60 +148,64 @@ async fn job(client: &Client, folder: &Path, follow: bool) -> Got {
         if follow && state == i32::from(v1::JobState::Running) {
             let request = v1::LogsRequest { job_id, follow, ..v1::LogsRequest::default() };
             let mut logs = client.logs(request);
-            while let Some(item) = logs.next().await.expect("it is there") {
+            while let Some(item) = logs.next().await.expect("the logs can be read") {
                 match item {
-                    LogItem::Chunk(chunk) => got.bytes += chunk.data.len() as u64,
-                    LogItem::Gap(gap) => got.missing += gap.len,
+                    LogItem::Chunk(chunk) => stats.bytes += chunk.data.len() as u64,
+                    LogItem::Gap(gap) => stats.missing += gap.len,
                     LogItem::Head(_) | LogItem::End(_) => {}
                 }
             }
-            ended = Some(std::time::SystemTime::now());
+            stream_ended_at = Some(std::time::SystemTime::now());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let written = |rank: usize| {
-        let found = std::fs::metadata(folder.join(rank.to_string()));
-        found.and_then(|found| found.modified()).expect("the rank wrote it")
+    let finished_at = |rank: usize| {
+        let metadata = std::fs::metadata(directory.join(rank.to_string()));
+        metadata.and_then(|metadata| metadata.modified()).expect("the rank wrote its results")
     };
-    if let (Some(ended), Some(last)) = (ended, (0..RANKS).map(written).max()) {
-        got.lag = ended.duration_since(last).unwrap_or_default();
+    if let (Some(stream_ended_at), Some(last_finished_at)) =
+        (stream_ended_at, (0..RANKS).map(finished_at).max())
+    {
+        stats.lag = stream_ended_at.duration_since(last_finished_at).unwrap_or_default();
     }
-    got
+    stats
 }
 
-/// A rank: writes blocks at its pace, and notes how many it wrote and which took longest.
-pub(crate) fn flood(folder: &Path) {
+/// The program of each rank. It writes blocks to stdout at a fixed rate, and then saves its
+/// achieved rate and its longest write in `directory`.
+pub(crate) fn flood(directory: &Path) {
     let rank = std::env::var("YARD_RANK").expect("ranks have a number");
     let block = vec![b'x'; BLOCK_BYTES];
-    let mut out = std::io::stdout().lock();
-    let began = Instant::now();
-    let mut blocks = 0u32;
-    let mut longest = Duration::ZERO;
-    while began.elapsed() < LONG {
-        let due = Duration::from_secs(1) * blocks / BLOCKS_PER_S;
-        std::thread::sleep(due.saturating_sub(began.elapsed()));
-        let before = Instant::now();
-        out.write_all(&block).and_then(|()| out.flush()).expect("there is room");
-        longest = longest.max(before.elapsed());
-        blocks += 1;
+    let mut stdout = std::io::stdout().lock();
+    let started_at = Instant::now();
+    let mut block_count = 0u32;
+    let mut longest_write = Duration::ZERO;
+    while started_at.elapsed() < LONG {
+        let next_block_offset = Duration::from_secs(1) * block_count / BLOCKS_PER_S;
+        std::thread::sleep(next_block_offset.saturating_sub(started_at.elapsed()));
+        let write_started_at = Instant::now();
+        stdout.write_all(&block).and_then(|()| stdout.flush()).expect("there is room");
+        longest_write = longest_write.max(write_started_at.elapsed());
+        block_count += 1;
     }
-    let seconds = began.elapsed().as_secs_f64();
-    let text = format!("{} {}", f64::from(blocks) / seconds, longest.as_secs_f64());
-    std::fs::write(folder.join(rank), text).expect("there is room");
+    let seconds = started_at.elapsed().as_secs_f64();
+    let text = format!("{} {}", f64::from(block_count) / seconds, longest_write.as_secs_f64());
+    std::fs::write(directory.join(rank), text).expect("there is room");
 }
 
-/// Prints what the ranks noted: the slowest of them, and the longest write of all.
-fn print(name: &str, folder: &Path) {
-    let mut slowest = f64::MAX;
-    let mut longest = 0.0f64;
+/// Prints the rate of the slowest rank, and the longest write of any rank.
+fn print(name: &str, directory: &Path) {
+    let mut lowest_block_rate = f64::MAX;
+    let mut longest_write_seconds = 0.0f64;
     for rank in 0..RANKS {
         let mut text = String::new();
-        let file = std::fs::File::open(folder.join(rank.to_string()));
-        file.and_then(|mut file| file.read_to_string(&mut text)).expect("the rank wrote it");
+        let file = std::fs::File::open(directory.join(rank.to_string()));
+        file.and_then(|mut file| file.read_to_string(&mut text))
+            .expect("the rank wrote its results");
         let mut numbers = text.split(' ').map(|number| number.parse::<f64>().expect("a number"));
-        slowest = slowest.min(numbers.next().expect("blocks"));
-        longest = longest.max(numbers.next().expect("seconds"));
+        lowest_block_rate = lowest_block_rate.min(numbers.next().expect("blocks"));
+        longest_write_seconds = longest_write_seconds.max(numbers.next().expect("seconds"));
     }
-    println!("{name}_slowest_rank {:.1} MB/s", slowest * BLOCK_BYTES as f64 / 1e6);
-    println!("{name}_longest_write {:.1} ms", longest * 1e3);
+    println!("{name}_slowest_rank {:.1} MB/s", lowest_block_rate * BLOCK_BYTES as f64 / 1e6);
+    println!("{name}_longest_write {:.1} ms", longest_write_seconds * 1e3);
 }

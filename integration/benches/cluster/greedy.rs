@@ -1,6 +1,7 @@
-//! One user among many: how long somebody waits who submits a job and follows it to its end, alone,
-//! and beside another who submits large jobs, watches, follows and sends bad job files as quickly
-//! as they go; what that does to the memory of coordinators and agents, and whether a node is lost.
+//! Isolation between users. Measures how long a normal user waits to submit a job and follow it
+//! until it finishes: first alone, and then while a greedy user submits large jobs, watches jobs,
+//! follows logs and sends invalid job files as fast as possible. Also reports the memory of
+//! coordinators and agents, and whether a node is lost.
 
 use crate::world::{World, has_ended, percentiles, print, resident_kib, submit};
 use std::path::Path;
@@ -13,25 +14,26 @@ use tokio::time::sleep;
 use yard_client::{Client, ClientError, LogItem, Options, login};
 use yard_proto::v1;
 
-/// Jobs that are measured, alone and beside the other one.
+/// Jobs that are timed in each phase: without and with the greedy user.
 const ROUNDS: usize = 200;
-/// What the other one does.
+/// The greedy user's total number of submits.
 const SUBMITS: usize = 100_000;
+// The greedy user's concurrent calls of each kind.
 const SUBMITTERS: usize = 256;
 const WATCHES: usize = 2_000;
 const FOLLOWERS: usize = 200;
 const BAD_FILES: usize = 64;
 /// Calls that share the connections of one client.
 const CALLS_PER_CLIENT: usize = 100;
-/// Arguments of a large job, and the bytes of each: nearly as long as a file may be.
+/// The number of arguments of a large job. Together they nearly reach the job file size limit.
 const ARGUMENTS: usize = 4;
 const ARGUMENT_BYTES: usize = 60_000;
-/// How long a refused call waits until it is made again.
+/// The delay before a refused call or a poll is repeated.
 const AGAIN: Duration = Duration::from_millis(50);
-/// How long the other one goes on before anything is measured.
+/// How long the greedy user runs before the measurement starts.
 const RISE: Duration = Duration::from_secs(20);
 
-/// What came of the calls of the other one.
+/// The counters and the stop flag that the greedy user's Tokio tasks share.
 #[derive(Default)]
 struct Counts {
     begun: AtomicUsize,
@@ -43,85 +45,93 @@ struct Counts {
     over: AtomicBool,
 }
 
-/// Measures, and prints.
+/// Runs the benchmark and prints its results.
 pub(crate) fn run() {
-    let runtime = |begin: fn()| {
+    let build_runtime = |on_thread_start: fn()| {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        builder.enable_all().on_thread_start(begin).build().expect("a runtime can be made")
+        builder
+            .enable_all()
+            .on_thread_start(on_thread_start)
+            .build()
+            .expect("a runtime can be made")
     };
-    // The other one would have a machine of its own: its threads get what is left of this one.
-    let others = runtime(|| {
-        rustix::process::nice(19).expect("anybody may ask for less");
+    // In reality the greedy user has a separate machine, so its threads get the lowest priority.
+    let greedy_runtime = build_runtime(|| {
+        rustix::process::nice(19).expect("any process may lower its priority");
     });
-    runtime(|| {}).block_on(measure(others.handle()));
-    others.shutdown_background();
+    build_runtime(|| {}).block_on(measure(greedy_runtime.handle()));
+    greedy_runtime.shutdown_background();
 }
 
-async fn measure(others: &Handle) {
-    let world = World::start_with(2, 3);
-    let client = world.client();
-    let scratch = world.scratch();
-    let alone = rounds(&client, &scratch).await;
-    print("alone_submit_to_end", &alone);
-    tell_memory(&world, "alone");
-    let mut greedy = Greedy::new(&world, &client, &scratch, others).await;
-    greedy.begin(others);
+async fn measure(greedy_runtime: &Handle) {
+    let cluster = World::start_with(2, 3);
+    let client = cluster.client();
+    let scratch = cluster.scratch();
+    let latencies_alone = rounds(&client, &scratch).await;
+    print("alone_submit_to_end", &latencies_alone);
+    tell_memory(&cluster, "alone");
+    let mut greedy = Greedy::new(&cluster, &client, &scratch, greedy_runtime).await;
+    greedy.begin(greedy_runtime);
     sleep(RISE).await;
-    let beside = rounds(&client, &scratch).await;
-    print("beside_submit_to_end", &beside);
-    println!("beside_to_alone_p99 {:.2} ratio", percentiles(&beside).1 / percentiles(&alone).1);
-    tell_memory(&world, "beside");
+    let latencies_under_load = rounds(&client, &scratch).await;
+    print("beside_submit_to_end", &latencies_under_load);
+    let (_, p99_under_load) = percentiles(&latencies_under_load);
+    let (_, p99_alone) = percentiles(&latencies_alone);
+    println!("beside_to_alone_p99 {:.2} ratio", p99_under_load / p99_alone);
+    tell_memory(&cluster, "beside");
     greedy.end().await;
     let nodes = client.nodes(v1::ListNodesRequest::default()).await.expect("it answers").nodes;
-    let up = nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
-    println!("nodes_not_up {} count", nodes.len() - up.count());
+    let up_nodes = nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
+    println!("nodes_not_up {} count", nodes.len() - up_nodes.count());
 }
 
-/// What the processes of the cluster hold.
-fn tell_memory(world: &World, when: &str) {
-    for part in world.coordinators().iter().map(String::as_str).chain(["n1", "n2"]) {
-        println!("{when}_memory_{part} {} MiB", resident_kib(world.pid(part)) / 1024);
+/// Prints the resident memory of each coordinator and agent.
+fn tell_memory(cluster: &World, phase: &str) {
+    for daemon in cluster.coordinators().iter().map(String::as_str).chain(["n1", "n2"]) {
+        println!("{phase}_memory_{daemon} {} MiB", resident_kib(cluster.pid(daemon)) / 1024);
     }
 }
 
-/// Submits jobs one after the other, and reads what each says until it has ended.
+/// Submits jobs one at a time, and times each from its submit to the end of its logs.
 async fn rounds(client: &Client, scratch: &Path) -> Vec<Duration> {
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     for _ in 0..ROUNDS {
         let spec = r#"{"command":["echo","done"]}"#.to_string();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let job_id = client.submit(submit(spec, scratch)).await.expect("it is taken").job_id;
-        let read = follow(client, job_id).await;
-        took.push(begun.elapsed());
-        assert_eq!(read, 5, "job {job_id}");
+        let log_bytes = follow(client, job_id).await;
+        latencies.push(started_at.elapsed());
+        assert_eq!(log_bytes, "done\n".len(), "job {job_id}");
     }
-    took
+    latencies
 }
 
-/// How many bytes a job writes until it has ended, from its first attempt on.
+/// Follows a job's logs to their end, and returns their size in bytes.
 async fn follow(client: &Client, job_id: u64) -> usize {
-    let mut read = 0;
+    let mut log_bytes = 0;
     loop {
         let request = v1::LogsRequest { job_id, follow: true, ..v1::LogsRequest::default() };
         let mut logs = client.logs(request);
         loop {
             match logs.next().await {
-                Ok(Some(LogItem::Chunk(chunk))) => read += chunk.data.len(),
+                Ok(Some(LogItem::Chunk(chunk))) => log_bytes += chunk.data.len(),
                 Ok(Some(_)) => {}
-                Ok(None) => return read,
-                Err(ClientError::Refused(why)) if why.code.as_deref() == Some("Y2004") => break,
+                Ok(None) => return log_bytes,
+                Err(ClientError::Refused(refusal)) if refusal.code.as_deref() == Some("Y2004") => {
+                    break;
+                }
                 Err(error) => panic!("job {job_id} cannot be followed: {error}"),
             }
         }
-        // It has not been placed yet.
+        // Error Y2004: the job has no attempt yet.
         sleep(Duration::from_millis(2)).await;
     }
 }
 
-/// A user who wants everything.
+/// The user who generates the load.
 struct Greedy {
     clients: Vec<Client>,
-    /// A job that writes for as long as it is followed.
+    /// The id of a job that writes logs until it is cancelled.
     talks: u64,
     admin: Client,
     large: v1::SubmitRequest,
@@ -130,72 +140,86 @@ struct Greedy {
 }
 
 impl Greedy {
-    async fn new(world: &World, admin: &Client, scratch: &Path, on: &Handle) -> Greedy {
-        world.yard(&["user", "add", "greedy"]);
-        let token = world.yard(&["user", "invite", "greedy"]);
-        let identity =
-            login(&world.addresses()[0], token.trim()).await.expect("it is new").identity;
-        let clients = (WATCHES + FOLLOWERS + SUBMITTERS + BAD_FILES) / CALLS_PER_CLIENT + 1;
-        let client = |at: usize| {
-            let mut addresses = world.addresses().to_vec();
-            addresses.rotate_left(at % world.addresses().len());
+    async fn new(cluster: &World, admin: &Client, scratch: &Path, runtime: &Handle) -> Greedy {
+        cluster.yard(&["user", "add", "greedy"]);
+        let token = cluster.yard(&["user", "invite", "greedy"]);
+        let identity = login(&cluster.addresses()[0], token.trim())
+            .await
+            .expect("the token is unused")
+            .identity;
+        let client_count = (WATCHES + FOLLOWERS + SUBMITTERS + BAD_FILES) / CALLS_PER_CLIENT + 1;
+        let connect = |client_index: usize| {
+            let mut addresses = cluster.addresses().to_vec();
+            addresses.rotate_left(client_index % cluster.addresses().len());
             Client::connect(&Options::new(addresses, identity.clone())).expect("it is legal")
         };
-        let talks = r#"{"command":["sh","-c","while sleep 0.1; do date; done"]}"#.to_string();
-        let talks = admin.submit(submit(talks, scratch)).await.expect("it is taken").job_id;
-        while state_of(admin, talks).await != i32::from(v1::JobState::Running) {
+        let logging_spec =
+            r#"{"command":["sh","-c","while sleep 0.1; do date; done"]}"#.to_string();
+        let logging_job_id =
+            admin.submit(submit(logging_spec, scratch)).await.expect("it is taken").job_id;
+        while state_of(admin, logging_job_id).await != i32::from(v1::JobState::Running) {
             sleep(AGAIN).await;
         }
         let arguments = vec!["x".repeat(ARGUMENT_BYTES); ARGUMENTS].join(r#"",""#);
-        let large = format!(r#"{{"command":["/bin/true","{arguments}"],"hold":true}}"#);
-        // Their connections are served where they are made.
+        let large_spec = format!(r#"{{"command":["/bin/true","{arguments}"],"hold":true}}"#);
+        // A connection runs on the runtime in which it is created.
         let clients = {
-            let _here = on.enter();
-            (0..clients).map(client).collect()
+            let _runtime_guard = runtime.enter();
+            (0..client_count).map(connect).collect()
         };
         Greedy {
             clients,
-            talks,
+            talks: logging_job_id,
             admin: admin.clone(),
-            large: submit(large, scratch),
+            large: submit(large_spec, scratch),
             counts: Arc::default(),
             tasks: JoinSet::new(),
         }
     }
 
-    fn begin(&mut self, on: &Handle) {
-        let counts = &self.counts;
-        let client = |at: usize| self.clients[at / CALLS_PER_CLIENT].clone();
-        let mut nth = 0..;
-        let mut next = || client(nth.next().unwrap_or_default());
+    fn begin(&mut self, runtime: &Handle) {
+        let state = &self.counts;
+        let client_for_call =
+            |call_index: usize| self.clients[call_index / CALLS_PER_CLIENT].clone();
+        let mut call_indexes = 0..;
+        let mut next_client = || client_for_call(call_indexes.next().unwrap_or_default());
         for _ in 0..SUBMITTERS {
-            self.tasks.spawn_on(submits(next(), self.large.clone(), Arc::clone(counts)), on);
+            self.tasks
+                .spawn_on(submits(next_client(), self.large.clone(), Arc::clone(state)), runtime);
         }
         for _ in 0..WATCHES {
-            self.tasks.spawn_on(watches(next(), Arc::clone(counts)), on);
+            self.tasks.spawn_on(watches(next_client(), Arc::clone(state)), runtime);
         }
         for _ in 0..FOLLOWERS {
-            self.tasks.spawn_on(follows(next(), self.talks, Arc::clone(counts)), on);
+            self.tasks.spawn_on(follows(next_client(), self.talks, Arc::clone(state)), runtime);
         }
         for _ in 0..BAD_FILES {
-            self.tasks.spawn_on(sends_bad_files(next(), Arc::clone(counts)), on);
+            self.tasks.spawn_on(sends_bad_files(next_client(), Arc::clone(state)), runtime);
         }
     }
 
+    /// Stops the load, prints its counters, and cancels the logging job.
     async fn end(mut self) {
         self.counts.over.store(true, Ordering::Relaxed);
         self.tasks.shutdown().await;
-        let Counts { taken, refused, watches, followed_bytes, bad_files, .. } = &*self.counts;
-        let tell = |name: &str, count: &AtomicUsize, unit: &str| {
+        let Counts {
+            taken: submits_accepted,
+            refused: submits_refused,
+            watches: watches_opened,
+            followed_bytes,
+            bad_files: bad_files_sent,
+            ..
+        } = &*self.counts;
+        let print_count = |name: &str, count: &AtomicUsize, unit: &str| {
             println!("greedy_{name} {} {unit}", count.load(Ordering::Relaxed));
         };
-        tell("submits_taken", taken, "count");
-        tell("submits_refused", refused, "count");
-        tell("watches", watches, "count");
-        tell("followed", followed_bytes, "bytes");
-        tell("bad_files", bad_files, "count");
+        print_count("submits_taken", submits_accepted, "count");
+        print_count("submits_refused", submits_refused, "count");
+        print_count("watches", watches_opened, "count");
+        print_count("followed", followed_bytes, "bytes");
+        print_count("bad_files", bad_files_sent, "count");
         let cancel = v1::CancelRequest { job_id: self.talks, ..Default::default() };
-        self.admin.cancel(cancel).await.expect("it runs");
+        self.admin.cancel(cancel).await.expect("the job is running");
         while !has_ended(state_of(&self.admin, self.talks).await) {
             sleep(AGAIN).await;
         }
@@ -203,51 +227,51 @@ impl Greedy {
 }
 
 async fn state_of(client: &Client, job_id: u64) -> i32 {
-    let job = client.job(v1::GetJobRequest { job_id }).await.expect("it is there").job;
+    let job = client.job(v1::GetJobRequest { job_id }).await.expect("the job exists").job;
     job.unwrap_or_default().state
 }
 
-async fn submits(client: Client, large: v1::SubmitRequest, counts: Arc<Counts>) {
-    while counts.begun.fetch_add(1, Ordering::Relaxed) < SUBMITS {
-        match client.submit(large.clone()).await {
-            Ok(_) => counts.taken.fetch_add(1, Ordering::Relaxed),
-            Err(_) => counts.refused.fetch_add(1, Ordering::Relaxed),
+async fn submits(client: Client, large_request: v1::SubmitRequest, state: Arc<Counts>) {
+    while state.begun.fetch_add(1, Ordering::Relaxed) < SUBMITS {
+        match client.submit(large_request.clone()).await {
+            Ok(_) => state.taken.fetch_add(1, Ordering::Relaxed),
+            Err(_) => state.refused.fetch_add(1, Ordering::Relaxed),
         };
     }
 }
 
-async fn watches(client: Client, counts: Arc<Counts>) {
-    while !counts.over.load(Ordering::Relaxed) {
+async fn watches(client: Client, state: Arc<Counts>) {
+    while !state.over.load(Ordering::Relaxed) {
         let mut watch = client.watch_jobs(v1::WatchJobsRequest::default());
         if matches!(watch.next().await, Ok(Some(_))) {
-            counts.watches.fetch_add(1, Ordering::Relaxed);
+            state.watches.fetch_add(1, Ordering::Relaxed);
             while let Ok(Some(_)) = watch.next().await {}
         }
         sleep(AGAIN).await;
     }
 }
 
-async fn follows(client: Client, job_id: u64, counts: Arc<Counts>) {
-    while !counts.over.load(Ordering::Relaxed) {
+async fn follows(client: Client, job_id: u64, state: Arc<Counts>) {
+    while !state.over.load(Ordering::Relaxed) {
         let request = v1::LogsRequest { job_id, follow: true, ..v1::LogsRequest::default() };
         let mut logs = client.logs(request);
         while let Ok(Some(item)) = logs.next().await {
             if let LogItem::Chunk(chunk) = item {
-                counts.followed_bytes.fetch_add(chunk.data.len(), Ordering::Relaxed);
+                state.followed_bytes.fetch_add(chunk.data.len(), Ordering::Relaxed);
             }
         }
         sleep(AGAIN).await;
     }
 }
 
-/// Files of the longest kind, of which the last line is wrong.
-async fn sends_bad_files(client: Client, counts: Arc<Counts>) {
+/// Repeatedly submits a very long job file whose last line is a syntax error.
+async fn sends_bad_files(client: Client, state: Arc<Counts>) {
     let mut spec = "- {a: 1, b: [2, 3]}\n".repeat(10_000);
     spec.insert_str(0, "array:\n each:\n");
     spec.push_str("}\n");
-    while !counts.over.load(Ordering::Relaxed) {
+    while !state.over.load(Ordering::Relaxed) {
         let request = v1::SubmitRequest { spec: spec.clone(), ..v1::SubmitRequest::default() };
-        assert!(client.submit(request).await.is_err(), "it makes no sense");
-        counts.bad_files.fetch_add(1, Ordering::Relaxed);
+        assert!(client.submit(request).await.is_err(), "the job file is invalid");
+        state.bad_files.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -1,10 +1,11 @@
-//! What three coordinators cost, and what is seen of the death of their leader.
+//! The write performance of three coordinators, and the outage that clients see when the leader
+//! changes.
 //!
-//! - durable submits per second, and how long each takes, with so many in flight; beside them the
-//!   puts of an etcd of three members on the same machine, over the same TLS, of the same size;
-//! - the leader is killed again and again under a steady load: how long no submit is
-//!   acknowledged, and whether any was lost or doubled;
-//! - leaders are stopped in order, and hand over while they go on.
+//! - Throughput and latency of durable submits at several concurrency levels, compared with puts of
+//!   the same size to a three-member etcd on the same machine, over the same TLS code.
+//! - The leader is killed repeatedly under a steady load: how long no submit is acknowledged, and
+//!   whether any job is lost or duplicated.
+//! - The same for leaders that shut down gracefully, and for leadership transfers.
 
 use crate::etcd::Etcd;
 use crate::fleet::await_exit;
@@ -21,7 +22,7 @@ use tokio::time::{sleep, sleep_until};
 use yard_client::Client;
 use yard_proto::v1;
 
-/// In flight at a time.
+/// The numbers of requests in flight that are measured.
 const DEPTHS: [usize; 4] = [1, 16, 64, 256];
 /// The two systems take turns, because the machine's speed drifts. Each turn starts at the next
 /// server, so that it does not matter which one is the leader.
@@ -29,24 +30,24 @@ const TURNS: usize = 6;
 const TURN: Duration = Duration::from_secs(2);
 /// Lets the background work of one system finish before the other's turn.
 const SETTLE: Duration = Duration::from_millis(300);
-/// Requests that share a connection, here and there.
+/// Concurrent requests that share a connection, for both Trainyard and etcd.
 const PER_CONNECTION: usize = 16;
-/// Submits per second while leaders die.
+/// The steady load during the leader changes.
 const LOAD: u64 = 1_000;
-/// Submits of the load that wait at a time, at most. In an outage all of them soon do.
+/// The steady load's limit on submits in flight. An outage soon reaches it.
 const WAITING: usize = 512;
-/// From the death of a leader to that of the next, unless the cluster needs longer to be whole.
+/// The time between two kills, unless the cluster takes longer to recover.
 const KILL_EVERY: Duration = Duration::from_secs(10);
-/// Leaders that die in the life of one cluster: 5 minutes, and 300,000 jobs.
+/// Kills before the cluster is replaced by a new one: 5 minutes, and 300,000 jobs.
 const KILLS_EACH: usize = 30;
-/// From one planned stop to the next, at least.
+/// The minimum time between two graceful stops or leadership transfers.
 const BETWEEN: Duration = Duration::from_secs(3);
-/// How long a member is away.
+/// The minimum time until a stopped coordinator is restarted.
 const AWAY: Duration = Duration::from_secs(1);
-/// Leaders that stop in order, and that hand over.
+/// The number of graceful stops, and also of leadership transfers.
 const HANDOVERS: usize = 20;
 
-/// Measures, and prints. `YARD_HA_KILLS`: leaders to kill.
+/// Runs the benchmark and prints its results. `YARD_HA_KILLS` sets the number of leader kills.
 pub(crate) fn run() {
     let kills = std::env::var("YARD_HA_KILLS").ok().and_then(|text| text.parse().ok());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -55,51 +56,53 @@ pub(crate) fn run() {
     runtime.block_on(deaths(kills.unwrap_or(4 * KILLS_EACH)));
 }
 
-/// A job that is not run, so that nothing but its submit is measured.
-fn held(world: &World, name: &str) -> v1::SubmitRequest {
+/// A request for a held job. The job never runs, so only its submission is measured.
+fn held(cluster: &World, name: &str) -> v1::SubmitRequest {
     let spec = format!(r#"{{"name":"{name}","command":["/bin/true"],"hold":true}}"#);
-    submit(spec, &world.scratch())
+    submit(spec, &cluster.scratch())
 }
 
 async fn depths() {
-    let world = World::start_with(1, 3);
-    world.raise_job_quota().await;
-    let request = held(&world, "depth");
-    let bytes = request.encoded_len() + 16;
-    println!("request_size {bytes} bytes");
+    let cluster = World::start_with(1, 3);
+    cluster.raise_job_quota().await;
+    let request = held(&cluster, "depth");
+    // The client adds a request id of 16 bytes.
+    let request_bytes = request.encoded_len() + 16;
+    println!("request_size {request_bytes} bytes");
     let etcd = Etcd::start().await;
-    for depth in DEPTHS {
-        let mut submits = Samples::default();
-        let mut puts = Samples::default();
+    for concurrency in DEPTHS {
+        let mut submit_samples = Samples::default();
+        let mut put_samples = Samples::default();
         for turn in 0..TURNS {
-            let clients = connections(depth, |at| world.client_from(turn + at));
-            let submitted = measure(&mut submits, depth, |at| {
-                let client = clients[at % clients.len()].clone();
+            let clients = connections(concurrency, |index| cluster.client_from(turn + index));
+            let submit_turn = measure(&mut submit_samples, concurrency, |index| {
+                let client = clients[index % clients.len()].clone();
                 let request = request.clone();
                 async move { drop(client.submit(request).await.expect("it is taken")) }
             });
-            submitted.await;
+            submit_turn.await;
             let Ok(etcd) = &etcd else { continue };
-            let clients = connections(depth, |at| etcd.client_from(turn + at));
-            let put = measure(&mut puts, depth, |at| {
-                let client = clients[at % clients.len()].clone();
-                async move { client.put(vec![b'x'; bytes]).await }
+            let clients = connections(concurrency, |index| etcd.client_from(turn + index));
+            let put_turn = measure(&mut put_samples, concurrency, |index| {
+                let client = clients[index % clients.len()].clone();
+                async move { client.put(vec![b'x'; request_bytes]).await }
             });
-            put.await;
+            put_turn.await;
         }
-        submits.print("submit", depth);
+        submit_samples.print("submit", concurrency);
         if etcd.is_ok() {
-            puts.print("etcd_put", depth);
+            put_samples.print("etcd_put", concurrency);
         }
     }
     if let Err(error) = etcd {
         println!("# no etcd to compare with: {error}");
     }
-    print("machine_flush", &machine_flushes(&world.dev()));
+    print("machine_flush", &machine_flushes(&cluster.dev()));
 }
 
-fn connections<T>(depth: usize, connect: impl Fn(usize) -> T) -> Vec<T> {
-    (0..depth.div_ceil(PER_CONNECTION)).map(connect).collect()
+/// Opens enough connections for `concurrency` requests.
+fn connections<T>(concurrency: usize, connect: impl Fn(usize) -> T) -> Vec<T> {
+    (0..concurrency.div_ceil(PER_CONNECTION)).map(connect).collect()
 }
 
 #[derive(Default)]
@@ -109,55 +112,56 @@ struct Samples {
 }
 
 impl Samples {
-    fn print(&self, what: &str, depth: usize) {
+    fn print(&self, operation: &str, concurrency: usize) {
         let per_second = self.latencies.len() as f64 / self.elapsed.as_secs_f64();
-        println!("{what}s_{depth}_in_flight {per_second:.0} per_second");
-        print(&format!("{what}_{depth}_in_flight"), &self.latencies);
+        println!("{operation}s_{concurrency}_in_flight {per_second:.0} per_second");
+        print(&format!("{operation}_{concurrency}_in_flight"), &self.latencies);
     }
 }
 
-/// Repeats a request for one turn, with `depth` of them in flight.
-async fn measure<F, W>(samples: &mut Samples, depth: usize, work: F)
+/// Repeats a request for one turn, with `concurrency` requests in flight.
+async fn measure<F, W>(samples: &mut Samples, concurrency: usize, send_request: F)
 where
     F: Fn(usize) -> W,
     W: Future<Output = ()> + Send + 'static,
 {
-    // Connections are made before the clock runs.
-    for at in 0..depth {
-        work(at).await;
+    // Establishes the connections before the timing starts.
+    for slot in 0..concurrency {
+        send_request(slot).await;
     }
-    let began = Instant::now();
-    let mut running = JoinSet::new();
-    let timed = |at| {
-        let work = work(at);
+    let started_at = Instant::now();
+    let mut in_flight = JoinSet::new();
+    let timed_request = |slot| {
+        let request = send_request(slot);
         async move {
-            let began = Instant::now();
-            work.await;
-            (at, began.elapsed())
+            let sent_at = Instant::now();
+            request.await;
+            (slot, sent_at.elapsed())
         }
     };
-    for at in 0..depth {
-        running.spawn(timed(at));
+    for slot in 0..concurrency {
+        in_flight.spawn(timed_request(slot));
     }
-    while let Some(done) = running.join_next().await {
-        let (at, one) = done.expect("it does not panic");
-        samples.latencies.push(one);
-        if began.elapsed() < TURN {
-            running.spawn(timed(at));
+    while let Some(result) = in_flight.join_next().await {
+        let (slot, latency) = result.expect("the request does not panic");
+        samples.latencies.push(latency);
+        if started_at.elapsed() < TURN {
+            in_flight.spawn(timed_request(slot));
         }
     }
-    samples.elapsed += began.elapsed();
+    samples.elapsed += started_at.elapsed();
     sleep(SETTLE).await;
 }
 
 /// A submit that was acknowledged.
 struct Acked {
+    /// The submit's sequence number, which is part of the job's name.
     number: u64,
     job: u64,
     at: Instant,
 }
 
-/// What was seen of the load, and of the ends of leaders.
+/// The results of all leader changes, accumulated over all clusters.
 #[derive(Default)]
 struct Seen {
     killed: Vec<Duration>,
@@ -172,70 +176,80 @@ struct Seen {
 }
 
 async fn deaths(kills: usize) {
-    let mut seen = Seen::default();
-    let mut left = kills;
-    while left > 0 {
-        let now = left.min(KILLS_EACH);
-        left -= now;
-        life(now, left == 0, &mut seen).await;
-        println!("# {} leaders killed so far", seen.killed.len());
+    let mut results = Seen::default();
+    let mut remaining_kills = kills;
+    while remaining_kills > 0 {
+        let cluster_kills = remaining_kills.min(KILLS_EACH);
+        remaining_kills -= cluster_kills;
+        let is_last_cluster = remaining_kills == 0;
+        life(cluster_kills, is_last_cluster, &mut results).await;
+        println!("# {} leaders killed so far", results.killed.len());
     }
-    tell_outages("leader_killed", &mut seen.killed);
-    tell_outages("leader_stopped", &mut seen.stopped);
-    tell_outages("leader_handed_over", &mut seen.handed_over);
-    println!("submits_asked {} count", seen.asked);
-    println!("submits_acknowledged {} count", seen.acked);
-    println!("acknowledged_jobs_lost {} count", seen.lost);
-    println!("jobs_doubled {} count", seen.doubled);
-    println!("running_ranks_untouched {} of_{}", seen.ranks_untouched, seen.ranks);
+    tell_outages("leader_killed", &mut results.killed);
+    tell_outages("leader_stopped", &mut results.stopped);
+    tell_outages("leader_handed_over", &mut results.handed_over);
+    println!("submits_asked {} count", results.asked);
+    println!("submits_acknowledged {} count", results.acked);
+    println!("acknowledged_jobs_lost {} count", results.lost);
+    println!("jobs_doubled {} count", results.doubled);
+    println!("running_ranks_untouched {} of_{}", results.ranks_untouched, results.ranks);
 }
 
-/// A cluster whose leaders are killed so many times, and in the end stop in order and hand over.
-async fn life(kills: usize, in_order_too: bool, seen: &mut Seen) {
-    let world = Arc::new(World::start_with(1, 3));
-    let client = world.client();
+/// Starts a cluster, and kills its leader `kills` times under load. With `include_handovers`, it
+/// then also stops leaders gracefully and transfers the leadership.
+async fn life(kills: usize, include_handovers: bool, results: &mut Seen) {
+    let cluster = Arc::new(World::start_with(1, 3));
+    let client = cluster.client();
     // The load exceeds a user's default quota after 200 seconds.
-    world.raise_job_quota().await;
-    let pid = running_rank(&world, &client).await;
-    let numbers = Arc::new(AtomicU64::new(0));
-    let stop = Arc::new(AtomicBool::new(false));
-    let load = tokio::spawn(load(Arc::clone(&world), Arc::clone(&numbers), Arc::clone(&stop)));
-    let killed = end_leaders(&world, &client, "KILL", kills, KILL_EVERY).await;
-    let mut stopped = Vec::new();
-    let mut handed_over = Vec::new();
-    if in_order_too {
-        stopped = end_leaders(&world, &client, "TERM", HANDOVERS, BETWEEN).await;
+    cluster.raise_job_quota().await;
+    let rank_pid = running_rank(&cluster, &client).await;
+    let next_sequence_number = Arc::new(AtomicU64::new(0));
+    let should_stop = Arc::new(AtomicBool::new(false));
+    let load_task = tokio::spawn(load(
+        Arc::clone(&cluster),
+        Arc::clone(&next_sequence_number),
+        Arc::clone(&should_stop),
+    ));
+    let kill_times = end_leaders(&cluster, &client, "KILL", kills, KILL_EVERY).await;
+    let mut stop_times = Vec::new();
+    let mut transfer_times = Vec::new();
+    if include_handovers {
+        stop_times = end_leaders(&cluster, &client, "TERM", HANDOVERS, BETWEEN).await;
         for _ in 0..HANDOVERS {
-            handed_over.push(Instant::now());
-            let handed = client.transfer_leader(v1::TransferLeaderRequest { member_id: 0 });
-            handed.await.expect("somebody takes over");
+            transfer_times.push(Instant::now());
+            let transfer = client.transfer_leader(v1::TransferLeaderRequest { member_id: 0 });
+            transfer.await.expect("another coordinator takes over");
             sleep(BETWEEN).await;
         }
     }
-    stop.store(true, Ordering::Relaxed);
-    let acked = load.await.expect("the load goes on");
-    seen.asked += numbers.load(Ordering::Relaxed);
-    seen.acked += acked.len();
-    let mut times: Vec<Instant> = acked.iter().map(|acked| acked.at).collect();
-    times.sort_unstable();
-    let outages = |moments: Vec<Instant>| moments.into_iter().map(|at| outage(&times, at));
-    seen.killed.extend(outages(killed));
-    seen.stopped.extend(outages(stopped));
-    seen.handed_over.extend(outages(handed_over));
-    check(&client, &acked, seen).await;
-    seen.ranks += 1;
-    seen.ranks_untouched += usize::from(std::path::Path::new(&format!("/proc/{pid}")).exists());
-    print("machine_flush", &machine_flushes(&world.dev()));
+    should_stop.store(true, Ordering::Relaxed);
+    let acked = load_task.await.expect("the load does not panic");
+    results.asked += next_sequence_number.load(Ordering::Relaxed);
+    results.acked += acked.len();
+    let mut ack_times: Vec<Instant> = acked.iter().map(|submission| submission.at).collect();
+    ack_times.sort_unstable();
+    let outages = |fault_times: Vec<Instant>| {
+        fault_times.into_iter().map(|fault_at| outage(&ack_times, fault_at))
+    };
+    results.killed.extend(outages(kill_times));
+    results.stopped.extend(outages(stop_times));
+    results.handed_over.extend(outages(transfer_times));
+    check(&client, &acked, results).await;
+    results.ranks += 1;
+    results.ranks_untouched +=
+        usize::from(std::path::Path::new(&format!("/proc/{rank_pid}")).exists());
+    print("machine_flush", &machine_flushes(&cluster.dev()));
 }
 
-/// A job that runs all the time. The process of its rank.
-async fn running_rank(world: &World, client: &Client) -> u32 {
-    let file = world.scratch().join("pid");
-    let line = format!("echo $$ > {0}.new; mv {0}.new {0}; exec sleep 100000", file.display());
-    let spec = serde_json::json!({"name": "runs", "command": line}).to_string();
-    client.submit(submit(spec, &world.scratch())).await.expect("it is taken");
+/// Starts a job that outlasts the benchmark, and returns the pid of its rank.
+async fn running_rank(cluster: &World, client: &Client) -> u32 {
+    let pid_file = cluster.scratch().join("pid");
+    let script =
+        format!("echo $$ > {0}.new; mv {0}.new {0}; exec sleep 100000", pid_file.display());
+    let spec = serde_json::json!({"name": "runs", "command": script}).to_string();
+    client.submit(submit(spec, &cluster.scratch())).await.expect("it is taken");
     loop {
-        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        let text = std::fs::read_to_string(&pid_file).unwrap_or_default();
         if let Ok(pid) = text.trim().parse() {
             return pid;
         }
@@ -243,80 +257,90 @@ async fn running_rank(world: &World, client: &Client) -> u32 {
     }
 }
 
-/// Submits a steady number of jobs per second until it is stopped.
-async fn load(world: Arc<World>, numbers: Arc<AtomicU64>, stop: Arc<AtomicBool>) -> Vec<Acked> {
-    let began = tokio::time::Instant::now();
-    let clients = connections(WAITING, |at| world.client_from(at));
+/// Submits jobs at a steady rate until `should_stop` is set.
+async fn load(
+    cluster: Arc<World>,
+    next_sequence_number: Arc<AtomicU64>,
+    should_stop: Arc<AtomicBool>,
+) -> Vec<Acked> {
+    let started_at = tokio::time::Instant::now();
+    let clients = connections(WAITING, |index| cluster.client_from(index));
     let mut workers = JoinSet::new();
-    for at in 0..WAITING {
-        let numbers = Arc::clone(&numbers);
-        let stop = Arc::clone(&stop);
-        let world = Arc::clone(&world);
-        let client = clients[at % clients.len()].clone();
+    for index in 0..WAITING {
+        let next_sequence_number = Arc::clone(&next_sequence_number);
+        let should_stop = Arc::clone(&should_stop);
+        let cluster = Arc::clone(&cluster);
+        let client = clients[index % clients.len()].clone();
         workers.spawn(async move {
             let mut acked = Vec::new();
             loop {
-                let number = numbers.fetch_add(1, Ordering::Relaxed);
-                sleep_until(began + Duration::from_micros(number * 1_000_000 / LOAD)).await;
-                if stop.load(Ordering::Relaxed) {
-                    numbers.fetch_sub(1, Ordering::Relaxed);
+                let sequence_number = next_sequence_number.fetch_add(1, Ordering::Relaxed);
+                sleep_until(started_at + Duration::from_micros(sequence_number * 1_000_000 / LOAD))
+                    .await;
+                if should_stop.load(Ordering::Relaxed) {
+                    next_sequence_number.fetch_sub(1, Ordering::Relaxed);
                     return acked;
                 }
-                let request = held(&world, &format!("n{number}"));
-                let answer = client.submit(request).await.expect("it is taken in the end");
-                acked.push(Acked { number, job: answer.job_id, at: Instant::now() });
+                let request = held(&cluster, &format!("n{sequence_number}"));
+                let response = client.submit(request).await.expect("a retry eventually succeeds");
+                acked.push(Acked {
+                    number: sequence_number,
+                    job: response.job_id,
+                    at: Instant::now(),
+                });
             }
         });
     }
     workers.join_all().await.into_iter().flatten().collect()
 }
 
-/// The process of the member that leads.
-pub(crate) async fn leader(world: &World, client: &Client) -> u32 {
+/// The pid of the current leader. Waits until there is one.
+pub(crate) async fn leader(cluster: &World, client: &Client) -> u32 {
     loop {
         let status = client.status(v1::StatusRequest { brief: true }).await;
         match status.expect("it answers").leader.map(|leader| leader.member_id) {
-            Some(1) => return world.pid("coordinator"),
-            Some(member) => return world.pid(&format!("coordinator-{member}")),
+            Some(1) => return cluster.pid("coordinator"),
+            Some(member_id) => return cluster.pid(&format!("coordinator-{member_id}")),
             None => sleep(Duration::from_millis(20)).await,
         }
     }
 }
 
-/// Ends leaders, one after the other, and starts each of them again. When each was told to.
+/// Sends `signal` to the current leader and restarts it, `count` times. Returns the time of each
+/// signal.
 async fn end_leaders(
-    world: &Arc<World>,
+    cluster: &Arc<World>,
     client: &Client,
     signal: &str,
-    times: usize,
-    every: Duration,
+    count: usize,
+    interval: Duration,
 ) -> Vec<Instant> {
-    let mut moments = Vec::new();
-    let mut next = tokio::time::Instant::now() + every;
-    for _ in 0..times {
-        sleep_until(next).await;
-        let pid = leader(world, client).await;
-        next = tokio::time::Instant::now() + every;
-        moments.push(Instant::now());
-        world.signal(pid, signal);
+    let mut signal_times = Vec::new();
+    let mut next_signal_at = tokio::time::Instant::now() + interval;
+    for _ in 0..count {
+        sleep_until(next_signal_at).await;
+        let pid = leader(cluster, client).await;
+        next_signal_at = tokio::time::Instant::now() + interval;
+        signal_times.push(Instant::now());
+        cluster.signal(pid, signal);
         sleep(AWAY).await;
         await_exit(pid).await;
-        let world = Arc::clone(world);
-        let started = tokio::task::spawn_blocking(move || world.start_again());
-        started.await.expect("the member starts again");
+        let cluster = Arc::clone(cluster);
+        let restart = tokio::task::spawn_blocking(move || cluster.start_again());
+        restart.await.expect("the coordinator restarts");
         await_whole(client).await;
     }
     sleep(BETWEEN).await;
-    moments
+    signal_times
 }
 
-/// Waits until every member has all but what is on its way: two that are away at a time are no
-/// minority.
+/// Waits until all three coordinators have nearly caught up. Stopping the next one any earlier
+/// would leave the cluster without a quorum.
 pub(crate) async fn await_whole(client: &Client) {
     loop {
         let status = client.status(v1::StatusRequest::default()).await.expect("it answers");
-        let is_there = |member: &v1::Member| member.lag_entries.is_some_and(|lag| lag < 1_000);
-        if status.members.len() == 3 && status.members.iter().all(is_there) {
+        let is_caught_up = |member: &v1::Member| member.lag_entries.is_some_and(|lag| lag < 1_000);
+        if status.members.len() == 3 && status.members.iter().all(is_caught_up) {
             return;
         }
         sleep(Duration::from_millis(100)).await;
@@ -336,24 +360,26 @@ fn tell_outages(name: &str, outages: &mut [Duration]) {
     println!("{name}_outage_max {longest:.0} ms");
 }
 
-/// How long no submit was acknowledged after this moment: the longest time between two
-/// acknowledgements of which the second came after it, and the first before the member started
-/// again.
-fn outage(acked: &[Instant], moment: Instant) -> Duration {
-    let first = acked.partition_point(|at| *at < moment).saturating_sub(1);
-    let pairs = acked[first..].windows(2).take_while(|pair| pair[0] < moment + AWAY);
+/// The outage that a fault caused: the longest gap between two consecutive acknowledgements that
+/// ends after `fault_at`, and begins before the coordinator is restarted.
+fn outage(ack_times: &[Instant], fault_at: Instant) -> Duration {
+    let last_before_fault =
+        ack_times.partition_point(|acked_at| *acked_at < fault_at).saturating_sub(1);
+    let pairs =
+        ack_times[last_before_fault..].windows(2).take_while(|pair| pair[0] < fault_at + AWAY);
     pairs.map(|pair| pair[1].duration_since(pair[0])).max().unwrap_or(AWAY)
 }
 
-/// Whether each acknowledged job is there once, and no other.
-async fn check(client: &Client, acked: &[Acked], seen: &mut Seen) {
-    let mut names: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+/// Counts the acknowledged jobs that the cluster has lost, and those that it has more than once.
+async fn check(client: &Client, acked: &[Acked], results: &mut Seen) {
+    let mut ids_by_name: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for job in jobs(client).await {
-        names.entry(job.name).or_default().push(job.id);
+        ids_by_name.entry(job.name).or_default().push(job.id);
     }
-    let is_there = |acked: &&Acked| {
-        names.get(&format!("n{}", acked.number)).is_some_and(|jobs| jobs.contains(&acked.job))
+    let exists = |submission: &&Acked| {
+        let job_ids = ids_by_name.get(&format!("n{}", submission.number));
+        job_ids.is_some_and(|job_ids| job_ids.contains(&submission.job))
     };
-    seen.lost += acked.len() - acked.iter().filter(is_there).count();
-    seen.doubled += names.values().filter(|jobs| jobs.len() > 1).count();
+    results.lost += acked.len() - acked.iter().filter(exists).count();
+    results.doubled += ids_by_name.values().filter(|job_ids| job_ids.len() > 1).count();
 }

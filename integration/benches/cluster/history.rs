@@ -10,7 +10,8 @@ use yard_proto::v1;
 const JOBS: u64 = 1_000_000;
 const JOBS_PER_TRANSACTION: u64 = 10_000;
 
-/// The first command touches no history, and shows what starting `yard` and connecting cost.
+/// Each measurement's name and command line. The first command does not read the history, so it
+/// shows the cost of starting `yard` and connecting.
 const COMMANDS: [(&str, &str); 11] = [
     ("ls_without_history", "ls"),
     ("ls_all", "ls --all -a"),
@@ -26,40 +27,48 @@ const COMMANDS: [(&str, &str); 11] = [
 ];
 
 pub(crate) fn run() {
-    let world = World::start(1);
-    world.yard(&["dev", "stop"]);
-    let directory = world.dev().join("coordinator/history");
-    let database = Database::open(Some(&directory), 1, Quotas::default()).expect("it opens");
-    let began = Instant::now();
+    let cluster = World::start(1);
+    cluster.yard(&["dev", "stop"]);
+    let directory = cluster.dev().join("coordinator/history");
+    let database =
+        Database::open(Some(&directory), 1, Quotas::default()).expect("the database opens");
+    let started_at = Instant::now();
     let now_ms = yard_sdk::now_wall_ms();
-    for first in (0..JOBS).step_by(JOBS_PER_TRANSACTION as usize) {
-        let all: Vec<_> =
-            (first..first + JOBS_PER_TRANSACTION).flat_map(|id| records(id, now_ms)).collect();
-        database.write(|db| db.put(&all)).expect("the disk has space");
+    for first_id in (0..JOBS).step_by(JOBS_PER_TRANSACTION as usize) {
+        let batch: Vec<_> = (first_id..first_id + JOBS_PER_TRANSACTION)
+            .flat_map(|id| records(id, now_ms))
+            .collect();
+        database.write(|db| db.put(&batch)).expect("the disk has space");
     }
-    println!("insert {:.0} jobs/s", world::rate(JOBS as usize, began));
-    println!("database {} MiB", database.read(|db| db.used_bytes()).expect("it is open") >> 20);
+    println!("insert {:.0} jobs/s", world::rate(JOBS as usize, started_at));
+    println!(
+        "database {} MiB",
+        database.read(|db| db.used_bytes()).expect("the database is open") >> 20
+    );
     drop(database);
-    world.start_again();
-    for (name, line) in COMMANDS {
-        let limit = line.starts_with("ls").then_some("--limit=100");
-        let arguments: Vec<&str> = line.split(' ').chain(limit).collect();
-        println!("{name}_rows {} rows", world.yard(&arguments).lines().count() - 1);
-        let time = |_| {
-            let began = Instant::now();
-            world.yard(&arguments);
-            began.elapsed()
+    cluster.start_again();
+    for (name, command_line) in COMMANDS {
+        let limit = command_line.starts_with("ls").then_some("--limit=100");
+        let arguments: Vec<&str> = command_line.split(' ').chain(limit).collect();
+        println!("{name}_rows {} rows", cluster.yard(&arguments).lines().count() - 1);
+        let time_command = |_| {
+            let started_at = Instant::now();
+            cluster.yard(&arguments);
+            started_at.elapsed()
         };
-        world::print(name, &(0..20).map(time).collect::<Vec<Duration>>());
+        world::print(name, &(0..20).map(time_command).collect::<Vec<Duration>>());
     }
-    println!("coordinator_memory {} MiB", world::resident_kib(world.pid("coordinator")) >> 10);
+    println!("coordinator_memory {} MiB", world::resident_kib(cluster.pid("coordinator")) >> 10);
 }
 
-/// 199 owners, 3 GPU models, 5 pools, 23 values of a label, and 10,000 experiments.
+/// The job record and the usage record of one generated job. All jobs together have 199 owners, 3
+/// GPU models, 5 pools, 23 values of a label, and 10,000 experiments.
 fn records(id: u64, now_ms: u64) -> [HistoryRecord; 2] {
     let wall_ms = now_ms - (JOBS - id) * 365 * DAY_MS / JOBS;
-    let [scope, owner, queue, experiment] =
-        ["0/default".into(), format!("u{}", id % 199), "default".into(), format!("e{}", id / 100)];
+    let scope = String::from("0/default");
+    let owner = format!("u{}", id % 199);
+    let queue = String::from("default");
+    let experiment = format!("e{}", id / 100);
     let job = v1::Job {
         id,
         name: format!("train-{}", id % 1_000),
@@ -72,7 +81,7 @@ fn records(id: u64, now_ms: u64) -> [HistoryRecord; 2] {
         ..Default::default()
     };
     let spec = format!("{{\"command\":\"{}\"}}", "x".repeat(500));
-    let job = JobRecord {
+    let job_record = JobRecord {
         scope: scope.clone(),
         details: Some(v1::GetJobResponse { job: Some(job), spec, ..Default::default() }.into()),
         labels: vec![format!("model=m{}", id % 23)],
@@ -84,7 +93,10 @@ fn records(id: u64, now_ms: u64) -> [HistoryRecord; 2] {
         gpu_model: format!("g{}", id % 3),
         amounts: Some(v1::UsageAmounts { gpu_hours: 1.5, cpu_hours: 12.0, ..Default::default() }),
     };
-    let what =
+    let usage =
         Some(What::Usage(UsageRecord { scope, owner, queue, experiment, lines: vec![line] }));
-    [jobs::finished(job), HistoryRecord { key: format!("usage/{id}"), what, ..Default::default() }]
+    [
+        jobs::finished(job_record),
+        HistoryRecord { key: format!("usage/{id}"), what: usage, ..Default::default() },
+    ]
 }

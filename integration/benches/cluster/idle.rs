@@ -1,27 +1,26 @@
-//! What an idle cluster of one node costs: memory and CPU of its processes, and the size of the
-//! program.
+//! The cost of an idle one-node cluster: the memory and CPU use of its processes, and the size of
+//! the `yard` binary.
 //!
-//! Prints figures, one per line: `name value unit`.
+//! Prints one measurement per line: `name value unit`.
 
 use crate::world::{World, cpu_seconds, resident_kib};
 use std::time::Duration;
 
-/// How long the cluster is looked at.
 const LONG: Duration = Duration::from_secs(20);
 
-/// Measures, and prints.
+/// Runs the benchmark and prints its results.
 pub(crate) fn run() {
-    let world = World::start(1);
-    let parts = ["coordinator", "n1"];
-    let before = parts.map(|part| cpu_seconds(world.pid(part)));
+    let cluster = World::start(1);
+    let daemons = ["coordinator", "n1"];
+    let cpu_seconds_before = daemons.map(|daemon| cpu_seconds(cluster.pid(daemon)));
     std::thread::sleep(LONG);
-    for (part, before) in parts.into_iter().zip(before) {
-        let pid = world.pid(part);
-        let share = 100.0 * (cpu_seconds(pid) - before) / LONG.as_secs_f64();
-        println!("idle_cpu_{part} {share:.2} percent_of_a_core");
-        println!("idle_memory_{part} {:.1} MiB", resident_kib(pid) as f64 / 1024.0);
+    for (daemon, cpu_seconds_before) in daemons.into_iter().zip(cpu_seconds_before) {
+        let pid = cluster.pid(daemon);
+        let cpu_percent = 100.0 * (cpu_seconds(pid) - cpu_seconds_before) / LONG.as_secs_f64();
+        println!("idle_cpu_{daemon} {cpu_percent:.2} percent_of_a_core");
+        println!("idle_memory_{daemon} {:.1} MiB", resident_kib(pid) as f64 / 1024.0);
     }
-    let yard = std::env::var_os("YARD_BIN").expect("the cluster was started with it");
-    let bytes = std::fs::metadata(yard).expect("it is there").len();
-    println!("program {:.1} MiB", bytes as f64 / (1024.0 * 1024.0));
+    let binary_path = std::env::var_os("YARD_BIN").expect("YARD_BIN is set");
+    let binary_bytes = std::fs::metadata(binary_path).expect("the binary exists").len();
+    println!("program {:.1} MiB", binary_bytes as f64 / (1024.0 * 1024.0));
 }

@@ -1,9 +1,10 @@
-//! How long a single job takes on an idle cluster of one node: until it is known to be safe, until
-//! its first instruction, until its end is known; beside what the machine itself needs for the
-//! steps of that path: a flush, a process, a call over loopback. Each job is submitted when the
-//! end of the one before is known, while what that one left is still cleared away. The same once
-//! more with pauses, in which the processors fall asleep. Flushes are counted in a run of their
-//! own.
+//! The latency of a single job on an idle one-node cluster: from its submit until it is
+//! acknowledged, until its first instruction runs, and until the client knows of its exit. The
+//! baselines are the machine's times for a flush, a process start and a loopback call.
+//!
+//! In the first run, each job is submitted as soon as the previous one's exit is known, so it
+//! overlaps that job's cleanup. The second run pauses between jobs, which lets the CPUs enter sleep
+//! states. A third run counts flushes.
 
 use crate::flushes::Flushes;
 use crate::world::{World, has_ended, print, submit};
@@ -15,39 +16,40 @@ use yard_client::{Client, Watch, WatchItem};
 use yard_proto::v1;
 use yard_proto::v1::event::What;
 
-/// Jobs that are measured.
+/// Samples in each measurement.
 const JOBS: usize = 200;
-/// Pause after a job: what still goes on after its end is not of the next one.
+/// The pause between jobs, so that the cleanup of one job is not attributed to the next.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Jobs whose flushes are counted.
 const COUNTED: usize = 50;
 
-/// The job: its first instruction, as far as a program sees it.
-pub(crate) fn stamp(now: Duration, folder: &Path) {
-    let job = std::env::var_os("YARD_JOB_ID").unwrap_or("none".into());
-    std::fs::write(folder.join(job), now.as_nanos().to_string()).expect("it can be written");
+/// The program of each job: writes the time at which its `main` started to a file in `directory`.
+pub(crate) fn stamp(start_time: Duration, directory: &Path) {
+    let job_id = std::env::var_os("YARD_JOB_ID").unwrap_or("none".into());
+    std::fs::write(directory.join(job_id), start_time.as_nanos().to_string())
+        .expect("the file can be written");
 }
 
-/// Commands as people type them, whose whole run is measured.
+/// The CLI commands that are timed from start to exit, each with its measurement's name.
 const COMMANDS: &[(&str, &[&str])] = &[
     ("command_version", &["--version"]),
     ("command_ls", &["ls"]),
     ("command_submit_wait", &["submit", "--wait", "--", "true"]),
 ];
 
-/// Measures, and prints.
+/// Runs the benchmark and prints its results.
 pub(crate) fn run() {
-    let world = World::start(1);
+    let cluster = World::start(1);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime can be made").block_on(measure(&world));
+    runtime.expect("a runtime can be made").block_on(measure(&cluster));
 }
 
-/// Time since 1970: the same clock in every process.
+/// The time since the Unix epoch, which is comparable between processes.
 pub(crate) fn wall() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later than 1970")
 }
 
-/// When a job took its steps.
+/// The wall times of one job's milestones.
 struct Steps {
     submitted: Duration,
     acked: Duration,
@@ -55,131 +57,145 @@ struct Steps {
     known: Duration,
 }
 
-async fn measure(world: &World) {
-    let client = world.client();
+async fn measure(cluster: &World) {
+    let client = cluster.client();
     let mut watch = client.events(v1::EventsRequest::default());
-    let scratch = world.scratch();
-    // The first jobs find cold caches, and the watch open.
+    let scratch = cluster.scratch();
+    // Warm-up: the first jobs pay for cold caches and for opening the watch.
     for _ in 0..5 {
         one(&client, &mut watch, &scratch).await;
     }
     for (name, pause) in [("submit", Duration::ZERO), ("after_a_pause_submit", PAUSE)] {
-        let mut steps = Vec::new();
+        let mut timelines = Vec::new();
         for _ in 0..JOBS {
             tokio::time::sleep(pause).await;
-            steps.push(one(&client, &mut watch, &scratch).await);
+            timelines.push(one(&client, &mut watch, &scratch).await);
         }
-        let since = |step: fn(&Steps) -> Duration| -> Vec<Duration> {
-            steps.iter().map(|steps| step(steps).saturating_sub(steps.submitted)).collect()
+        let since_submit = |milestone: fn(&Steps) -> Duration| -> Vec<Duration> {
+            timelines
+                .iter()
+                .map(|timeline| milestone(timeline).saturating_sub(timeline.submitted))
+                .collect()
         };
-        print(&format!("{name}_to_acknowledged"), &since(|steps| steps.acked));
-        print(&format!("{name}_to_first_instruction"), &since(|steps| steps.first));
-        print(&format!("{name}_to_exit_known"), &since(|steps| steps.known));
+        print(&format!("{name}_to_acknowledged"), &since_submit(|timeline| timeline.acked));
+        print(&format!("{name}_to_first_instruction"), &since_submit(|timeline| timeline.first));
+        print(&format!("{name}_to_exit_known"), &since_submit(|timeline| timeline.known));
     }
-    print("machine_flush", &machine_flushes(&world.dev()));
+    print("machine_flush", &machine_flushes(&cluster.dev()));
     print("machine_process", &processes(&scratch));
     print("machine_call", &calls(&client).await);
-    for (name, words) in COMMANDS {
-        print(name, &commands(world, words));
+    for (name, args) in COMMANDS {
+        print(name, &commands(cluster, args));
     }
-    match counted(world, &client, &mut watch, &scratch).await {
-        Ok((before, all)) => {
-            println!("flushes_before_first_instruction {before:.2} per_job");
-            println!("flushes_before_exit_known {all:.2} per_job");
+    match counted(cluster, &client, &mut watch, &scratch).await {
+        Ok((before_start, before_exit)) => {
+            println!("flushes_before_first_instruction {before_start:.2} per_job");
+            println!("flushes_before_exit_known {before_exit:.2} per_job");
         }
         Err(error) => println!("# flushes are not counted: {error}"),
     }
 }
 
-/// Runs one job, and says when it took its steps.
+/// Runs one job, and returns the times of its milestones.
 async fn one(client: &Client, watch: &mut Watch, scratch: &Path) -> Steps {
-    let own = std::env::current_exe().expect("this program has a path");
-    let folder = scratch.display();
-    let spec = format!(r#"{{"command":["{}","stamp","{folder}"]}}"#, own.display());
-    let submitted = wall();
-    let answer = client.submit(submit(spec, scratch)).await.expect("it is taken");
-    let acked = wall();
+    let this_program = std::env::current_exe().expect("this program has a path");
+    let directory = scratch.display();
+    let spec = format!(r#"{{"command":["{}","stamp","{directory}"]}}"#, this_program.display());
+    let submitted_at = wall();
+    let response = client.submit(submit(spec, scratch)).await.expect("it is taken");
+    let acked_at = wall();
     let state = loop {
         let item = watch.next().await.expect("the cluster is there");
-        let Some(WatchItem::Event(v1::Event { what: Some(What::Job(moved)), .. })) = item else {
+        let Some(WatchItem::Event(v1::Event { what: Some(What::Job(job_event)), .. })) = item
+        else {
             continue;
         };
-        if moved.job_id == answer.job_id && has_ended(moved.state) {
-            break moved.state;
+        if job_event.job_id == response.job_id && has_ended(job_event.state) {
+            break job_event.state;
         }
     };
-    let known = wall();
-    assert_eq!(state, i32::from(v1::JobState::Succeeded), "job {}", answer.job_id);
-    let stamp = std::fs::read_to_string(scratch.join(answer.job_id.to_string()));
-    let first = stamp.expect("the job wrote it").parse().expect("a number");
-    Steps { submitted, acked, first: Duration::from_nanos(first), known }
+    let exit_known_at = wall();
+    assert_eq!(state, i32::from(v1::JobState::Succeeded), "job {}", response.job_id);
+    let start_time_text = std::fs::read_to_string(scratch.join(response.job_id.to_string()));
+    let start_nanos =
+        start_time_text.expect("the job wrote its start time").parse().expect("a number");
+    Steps {
+        submitted: submitted_at,
+        acked: acked_at,
+        first: Duration::from_nanos(start_nanos),
+        known: exit_known_at,
+    }
 }
 
-/// Flushes of short records at the end of a file.
-pub(crate) fn machine_flushes(folder: &Path) -> Vec<Duration> {
-    let mut file = std::fs::File::create(folder.join("flush")).expect("there is room");
+/// Times short appends to a file, each followed by a flush.
+pub(crate) fn machine_flushes(directory: &Path) -> Vec<Duration> {
+    let mut file = std::fs::File::create(directory.join("flush")).expect("there is room");
     let flush = |_| {
-        let began = Instant::now();
+        let started_at = Instant::now();
         file.write_all(&[1; 512]).expect("there is room");
         file.sync_data().expect("the disk works");
-        began.elapsed()
+        started_at.elapsed()
     };
     (0..JOBS).map(flush).collect()
 }
 
-/// Starts and ends of the same program, without a cluster.
+/// Times runs of the jobs' program without a cluster.
 fn processes(scratch: &Path) -> Vec<Duration> {
-    let own = std::env::current_exe().expect("this program has a path");
-    let start = |_| {
-        let began = Instant::now();
-        let status = Command::new(&own).arg("stamp").arg(scratch).status();
+    let this_program = std::env::current_exe().expect("this program has a path");
+    let time_run = |_| {
+        let started_at = Instant::now();
+        let status = Command::new(&this_program).arg("stamp").arg(scratch).status();
         assert!(status.expect("it starts").success());
-        began.elapsed()
+        started_at.elapsed()
     };
-    (0..JOBS).map(start).collect()
+    (0..JOBS).map(time_run).collect()
 }
 
-/// Starts and ends of `yard` itself.
-pub(crate) fn commands(world: &World, words: &[&str]) -> Vec<Duration> {
-    let run = |_| {
-        let began = Instant::now();
-        let output = world.command(words).output().expect("it starts");
+/// Times runs of `yard` with `args`.
+pub(crate) fn commands(cluster: &World, args: &[&str]) -> Vec<Duration> {
+    let time_run = |_| {
+        let started_at = Instant::now();
+        let output = cluster.command(args).output().expect("it starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        began.elapsed()
+        started_at.elapsed()
     };
-    (0..JOBS).map(run).collect()
+    (0..JOBS).map(time_run).collect()
 }
 
-/// Calls that change nothing.
+/// Times a read-only RPC.
 async fn calls(client: &Client) -> Vec<Duration> {
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     for _ in 0..JOBS {
-        let began = Instant::now();
+        let started_at = Instant::now();
         client.status(v1::StatusRequest::default()).await.expect("the cluster is there");
-        took.push(began.elapsed());
+        latencies.push(started_at.elapsed());
     }
-    took
+    latencies
 }
 
-/// Flushes of a job before its first instruction, and before its end is known.
+/// The mean number of flushes per job: before its first instruction, and before its exit is known.
 async fn counted(
-    world: &World,
+    cluster: &World,
     client: &Client,
     watch: &mut Watch,
     scratch: &Path,
 ) -> std::io::Result<(f64, f64)> {
-    let flushes = Flushes::count(&[world.pid("coordinator"), world.pid("n1")])?;
-    let mut steps = Vec::new();
+    let tracer = Flushes::count(&[cluster.pid("coordinator"), cluster.pid("n1")])?;
+    let mut timelines = Vec::new();
     for _ in 0..COUNTED {
-        steps.push(one(client, watch, scratch).await);
+        timelines.push(one(client, watch, scratch).await);
         tokio::time::sleep(PAUSE).await;
     }
-    let at = flushes.times()?;
-    let within = |end: fn(&Steps) -> Duration| {
-        let inside = |steps: &Steps| {
-            at.iter().filter(|at| **at >= steps.submitted && **at <= end(steps)).count()
+    let flush_times = tracer.times()?;
+    let mean_flushes_until = |milestone: fn(&Steps) -> Duration| {
+        let count_flushes = |timeline: &Steps| {
+            let period = timeline.submitted..=milestone(timeline);
+            flush_times.iter().filter(|flushed_at| period.contains(*flushed_at)).count()
         };
-        steps.iter().map(inside).sum::<usize>() as f64 / steps.len() as f64
+        timelines.iter().map(count_flushes).sum::<usize>() as f64 / timelines.len() as f64
     };
-    Ok((within(|steps| steps.first), within(|steps| steps.known)))
+    Ok((
+        mean_flushes_until(|timeline| timeline.first),
+        mean_flushes_until(|timeline| timeline.known),
+    ))
 }

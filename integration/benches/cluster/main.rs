@@ -1,6 +1,6 @@
 //! Benchmarks of whole clusters: real processes of a release build, on this machine.
 //!
-//! Prints figures, one per line: `name value unit`. `scripts/bench` runs it.
+//! Prints one measurement per line: `name value unit`. `scripts/bench` runs this program.
 
 #![allow(clippy::disallowed_methods)]
 
@@ -25,10 +25,10 @@ mod throughput;
 mod world;
 
 fn main() {
-    let now = latency::wall();
-    let words: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    match words.as_slice() {
+    let start_time = latency::wall();
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    match args.as_slice() {
         ["code"] => code::run(),
         ["latency"] => latency::run(),
         ["throughput"] => throughput::run(),
@@ -45,11 +45,11 @@ fn main() {
         ["compare", old, new] => compare::run([old.as_ref(), new.as_ref()]),
         ["large", jobs] => large::run(jobs.parse().expect("the number of jobs")),
         ["agents", address, directory] => agents::serve(address, directory.as_ref()),
-        // This very program is what the jobs of `latency`, `follow` and `metrics` run.
-        ["stamp", folder] => latency::stamp(now, folder.as_ref()),
-        ["flood", folder] => follow::flood(folder.as_ref()),
+        // The jobs of `latency`, `follow` and `metrics` run this same program.
+        ["stamp", directory] => latency::stamp(start_time, directory.as_ref()),
+        ["flood", directory] => follow::flood(directory.as_ref()),
         ["report"] => metrics::report(),
-        // Whoever runs all benchmarks of the workspace starts no clusters by that.
+        // A plain `cargo bench` on the workspace must not start clusters.
         _ => {
             println!(
                 "# give one of: code, follow, greedy, ha, history, idle, latency, metrics, node, \

@@ -1,4 +1,5 @@
-//! What a report costs a training loop, how soon it is visible, and 200 tasks that report at once.
+//! Job metrics: the cost of a report to a training loop, the delay until a value is visible, and
+//! the load of 200 tasks that report concurrently.
 
 use crate::world::{self, World};
 use std::io::Write;
@@ -12,7 +13,8 @@ const TASKS: u32 = 200;
 const METRICS: usize = 10;
 const LOAD: Duration = Duration::from_secs(600);
 
-/// The client of docs/metrics.md, compared with appending the same line to a file.
+/// Times the metrics client from docs/metrics.md, compared with appending the same line to a file.
+/// It then kills the agent, whose pid is its argument, and times the client again.
 const LOOP: &str = "import json, os, socket, sys, time
 channel = socket.socket(socket.AF_UNIX)
 channel.connect(os.environ['YARD_METRICS_SOCKET'])
@@ -38,9 +40,9 @@ pub(crate) fn run() {
 }
 
 fn cost() {
-    let world = World::start(1);
-    let agent = world.pid("n1").to_string();
-    let job = world.yard(&[
+    let cluster = World::start(1);
+    let agent_pid = cluster.pid("n1").to_string();
+    let job_id = cluster.yard(&[
         "submit",
         "--set=isolation=tolerant",
         "--cpus=2",
@@ -48,83 +50,106 @@ fn cost() {
         "python3",
         "-c",
         LOOP,
-        &agent,
+        &agent_pid,
     ]);
+    // Restarts the agent once the script has killed it and finished.
     sleep(Duration::from_secs(10));
-    world.start_again();
-    world.yard(&["wait", job.trim()]);
-    print!("{}", world.yard(&["logs", job.trim()]));
+    cluster.start_again();
+    cluster.yard(&["wait", job_id.trim()]);
+    print!("{}", cluster.yard(&["logs", job_id.trim()]));
 }
 
-/// The program of each task.
+/// The program of each task in `measure_load`.
 pub(crate) fn report() {
-    let path = std::env::var("YARD_METRICS_SOCKET").expect("it runs as a job");
+    let path = std::env::var("YARD_METRICS_SOCKET").expect("this program runs as a job");
     let mut socket = UnixStream::connect(path).expect("the shim listens");
-    let began = Instant::now();
+    let started_at = Instant::now();
     for step in 0u32.. {
-        let values: String =
-            (0..METRICS).map(|at| format!(",\"m{at}\":{}", f64::from(step).sin())).collect();
+        let values: String = (0..METRICS)
+            .map(|metric_index| format!(",\"m{metric_index}\":{}", f64::from(step).sin()))
+            .collect();
         socket
             .write_all(format!("{{\"step\":{step}{values}}}\n").as_bytes())
             .expect("the shim reads");
-        sleep((Duration::from_millis(100) * step).saturating_sub(began.elapsed()));
+        sleep((Duration::from_millis(100) * step).saturating_sub(started_at.elapsed()));
     }
 }
 
+/// How far the reporting job and the Raft log have advanced.
+struct Progress {
+    reporting_tasks: usize,
+    /// The sum of the latest steps of all tasks.
+    total_steps: u64,
+    applied_index: u64,
+}
+
 fn load() {
-    let world = World::start_with(2, 3);
+    let cluster = World::start_with(2, 3);
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
-    let client = runtime.block_on(async { world.client() });
-    let program =
-        std::env::current_exe().expect("a process knows its program").display().to_string();
-    let array = format!("--array=0-{}", TASKS - 1);
-    let job =
-        world.yard(&["submit", &array, "--cpus=0.02", "--memory=16MiB", "--", &program, "report"]);
-    let job_id: u64 = job.trim().parse().expect("it is an id");
-    let latest = || {
+    let client = runtime.block_on(async { cluster.client() });
+    let program = std::env::current_exe().expect("this program has a path").display().to_string();
+    let array_flag = format!("--array=0-{}", TASKS - 1);
+    let job = cluster.yard(&[
+        "submit",
+        &array_flag,
+        "--cpus=0.02",
+        "--memory=16MiB",
+        "--",
+        &program,
+        "report",
+    ]);
+    let job_id: u64 = job.trim().parse().expect("the output is a job id");
+    let read_progress = || {
         let request = v1::LatestMetricsRequest { job_ids: vec![job_id], page: None };
-        let answer = runtime.block_on(client.latest_metrics(request)).expect("it answers");
-        let steps: u64 = answer.tasks.iter().map(|task| task.step).sum();
-        (answer.tasks.len(), steps, answer.page.unwrap_or_default().applied_index)
+        let response = runtime.block_on(client.latest_metrics(request)).expect("it answers");
+        Progress {
+            reporting_tasks: response.tasks.len(),
+            total_steps: response.tasks.iter().map(|task| task.step).sum(),
+            applied_index: response.page.unwrap_or_default().applied_index,
+        }
     };
-    let submitted = Instant::now();
-    while latest().0 < TASKS as usize {
-        assert!(submitted.elapsed() < Duration::from_secs(120), "not all tasks report");
+    let submitted_at = Instant::now();
+    while read_progress().reporting_tasks < TASKS as usize {
+        assert!(submitted_at.elapsed() < Duration::from_secs(120), "not all tasks report");
         sleep(Duration::from_secs(1));
     }
-    let parts = [("coordinator", world.pid("coordinator")), ("agent", world.pid("n1"))];
-    let before = latest();
-    let cpu = parts.map(|(_, pid)| world::cpu_seconds(pid));
-    let began = Instant::now();
+    let daemons = [("coordinator", cluster.pid("coordinator")), ("agent", cluster.pid("n1"))];
+    let before = read_progress();
+    let cpu_seconds_before = daemons.map(|(_, pid)| world::cpu_seconds(pid));
+    let started_at = Instant::now();
     let mut ages = Vec::new();
-    let mut memory = [0; 2];
-    for first in (0..TASKS).cycle().take_while(|_| began.elapsed() < LOAD) {
-        let tasks = Some(v1::TaskRange { first, len: 1 });
+    let mut peak_kib = [0; 2];
+    for task_index in (0..TASKS).cycle().take_while(|_| started_at.elapsed() < LOAD) {
+        let tasks = Some(v1::TaskRange { first: task_index, len: 1 });
         let names = vec!["m0".into()];
         let request =
             v1::ReadMetricsRequest { job_id, tasks, names, points_max: 5, ..Default::default() };
-        let answer = runtime.block_on(client.metrics(request)).expect("it answers");
-        let newest = answer.series[0].points.last().expect("a series has points").wall_ms;
-        ages.push(Duration::from_millis(yard_sdk::now_wall_ms().saturating_sub(newest)));
-        memory = [0, 1].map(|at| memory[at].max(world::resident_kib(parts[at].1)));
+        let response = runtime.block_on(client.metrics(request)).expect("it answers");
+        let newest_wall_ms = response.series[0].points.last().expect("a series has points").wall_ms;
+        ages.push(Duration::from_millis(yard_sdk::now_wall_ms().saturating_sub(newest_wall_ms)));
+        for (peak, (_, pid)) in peak_kib.iter_mut().zip(daemons) {
+            *peak = world::resident_kib(pid).max(*peak);
+        }
         sleep(Duration::from_millis(330));
     }
-    let after = latest();
-    println!("values {:.0} 1/s", world::rate((after.1 - before.1) as usize * METRICS, began));
-    println!("raft_entries {} entries", after.2 - before.2);
+    let after = read_progress();
+    let value_count = (after.total_steps - before.total_steps) as usize * METRICS;
+    println!("values {:.0} 1/s", world::rate(value_count, started_at));
+    println!("raft_entries {} entries", after.applied_index - before.applied_index);
     world::print("age_of_newest_visible", &ages);
     println!("age_of_newest_visible_max {} ms", ages.iter().max().map_or(0, Duration::as_millis));
-    for (at, (name, pid)) in parts.into_iter().enumerate() {
+    for (index, (name, pid)) in daemons.into_iter().enumerate() {
         println!(
             "{name}_cpu {:.3} cores",
-            (world::cpu_seconds(pid) - cpu[at]) / LOAD.as_secs_f64()
+            (world::cpu_seconds(pid) - cpu_seconds_before[index]) / LOAD.as_secs_f64()
         );
-        println!("{name}_memory_max {} MiB", memory[at] >> 10);
+        println!("{name}_memory_max {} MiB", peak_kib[index] >> 10);
     }
-    let files =
-        std::fs::read_dir(world.dev().join("coordinator/history")).expect("it exists").flatten();
+    let files = std::fs::read_dir(cluster.dev().join("coordinator/history"))
+        .expect("the directory exists")
+        .flatten();
     println!(
         "disk {} MiB",
-        files.flat_map(|it| it.metadata()).map(|it| it.len()).sum::<u64>() >> 20
+        files.flat_map(|file| file.metadata()).map(|metadata| metadata.len()).sum::<u64>() >> 20
     );
 }

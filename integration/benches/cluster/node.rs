@@ -1,11 +1,13 @@
-//! What the agent of one node withstands, and what it costs.
+//! The robustness and the resource use of one node's agent.
 //!
-//! - it is killed a hundred times while ranks run, start and end: ranks whose process changed, that
-//!   ran more than once, whose end was not told exactly, or whose output has a gap; and the same
-//!   with another file in the place of the program each time;
-//! - 500 ranks of one job: until all of them run;
-//! - memory of agent and shims with 1,000 ranks; CPU of the agent while 100 jobs do nothing;
-//! - tasks of an array that do nothing, as a share of what the machine starts and reaps at best.
+//! - The agent is killed 100 times while ranks start, run and exit. The benchmark counts the ranks
+//!   that die, start more than once, have a wrongly reported exit status, or have a gap in their
+//!   logs. A second run also replaces the `yard` binary after each kill.
+//! - The time until all ranks of one job run, and the memory of the agent and the shim, with 500
+//!   and 1,000 ranks.
+//! - The agent's CPU use while 100 jobs sleep.
+//! - The throughput of an array of no-op tasks, relative to the machine's best rate of starting and
+//!   reaping processes.
 
 use crate::throughput::{array, best_starts};
 use crate::world::{World, cpu_seconds, has_ended, jobs, resident_kib, submit};
@@ -17,19 +19,16 @@ use tokio::time::sleep;
 use yard_client::Client;
 use yard_proto::v1;
 
-/// How often the agent is killed.
+/// How many times the agent is killed.
 const KILLS: u64 = 100;
-/// Ranks that run all the while.
+/// Ranks that run throughout all the kills.
 const RANKS: u64 = 10;
-/// How long the idle agent is looked at.
+/// How long the idle agent's CPU use is measured.
 const LONG: Duration = Duration::from_secs(20);
-/// How often files and states are looked at.
 const LOOK: Duration = Duration::from_millis(5);
-/// What is not there by then is missing.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Tasks of the array.
 const TASKS: u32 = 100_000;
-/// How ranks end: what they do, and what is told of it.
+/// The ways in which ranks exit: the shell command, and the expected kind and code or signal.
 const ENDS: [(&str, v1::ExitKind, i64); 5] = [
     ("exit 0", v1::ExitKind::Exited, 0),
     ("exit 1", v1::ExitKind::Exited, 1),
@@ -38,7 +37,7 @@ const ENDS: [(&str, v1::ExitKind, i64); 5] = [
     ("kill -KILL $$", v1::ExitKind::Signaled, 9),
 ];
 
-/// Measures, and prints.
+/// Runs the benchmark and prints its results.
 pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be made");
@@ -48,198 +47,217 @@ pub(crate) fn run() {
     runtime.block_on(many_ranks(500));
     runtime.block_on(many_ranks(1_000));
     runtime.block_on(idle());
-    let best = best_starts();
-    let world = World::start(1);
-    let (run, _) = runtime.block_on(array(&world, TASKS));
-    println!("array_tasks {run:.0} per_second");
-    println!("array_share {:.1} percent_of_machine_processes", 100.0 * run / best);
+    let best_process_rate = best_starts();
+    let cluster = World::start(1);
+    let (tasks_per_second, _) = runtime.block_on(array(&cluster, TASKS));
+    println!("array_tasks {tasks_per_second:.0} per_second");
+    println!(
+        "array_share {:.1} percent_of_machine_processes",
+        100.0 * tasks_per_second / best_process_rate
+    );
 }
 
-/// How long the program takes until it stands by as a shim: one without an agent then ends.
+/// Times the startup of a standby shim. Its socket to the agent is closed, so it exits as soon as
+/// it is ready.
 fn shim_start() {
     const TIMES: u32 = 20;
     let yard = std::env::var_os("YARD_BIN").expect("YARD_BIN names the program to measure");
-    let began = Instant::now();
+    let started_at = Instant::now();
     for _ in 0..TIMES {
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair().expect("there are sockets");
-        drop(ours);
-        let stdin = Stdio::from(std::os::fd::OwnedFd::from(theirs));
-        let ended = Command::new(&yard).arg("shim").stdin(stdin).stderr(Stdio::null()).status();
-        ended.expect("the program can be run");
+        let (agent_socket, shim_socket) =
+            std::os::unix::net::UnixStream::pair().expect("a socket pair can be created");
+        drop(agent_socket);
+        let stdin = Stdio::from(std::os::fd::OwnedFd::from(shim_socket));
+        let status = Command::new(&yard).arg("shim").stdin(stdin).stderr(Stdio::null()).status();
+        status.expect("the program can be run");
     }
-    println!("shim_start {:.2} ms", began.elapsed().as_secs_f64() * 1e3 / f64::from(TIMES));
+    println!("shim_start {:.2} ms", started_at.elapsed().as_secs_f64() * 1e3 / f64::from(TIMES));
 }
 
-/// A job for a shell, of little.
-fn job(command: &str, ranks: usize, folder: &Path) -> v1::SubmitRequest {
-    let command = serde_json::to_string(command).expect("a text is JSON");
-    let memory = 64 + 4 * ranks;
-    let resources = format!(r#"{{"cpus":0.001,"memory":"{memory}MiB"}}"#);
-    let text =
+/// A request for a job that runs a shell command with minimal resources.
+fn job(command: &str, ranks: usize, directory: &Path) -> v1::SubmitRequest {
+    let command = serde_json::to_string(command).expect("a string can be serialized");
+    let memory_mib = 64 + 4 * ranks;
+    let resources = format!(r#"{{"cpus":0.001,"memory":"{memory_mib}MiB"}}"#);
+    let spec =
         format!(r#"{{"command":{command},"ranks_per_node":{ranks},"resources":{resources}}}"#);
-    submit(text, folder)
+    submit(spec, directory)
 }
 
 async fn start(client: &Client, request: v1::SubmitRequest) -> u64 {
     client.submit(request).await.expect("it is taken").job_id
 }
 
-/// The lines of a file, none yet if it is not there.
+/// The lines of a file, or none if the file does not exist yet.
 fn lines(path: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     text.lines().map(String::from).collect()
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < end, "it never came about: {what}");
+async fn until(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         sleep(LOOK).await;
     }
 }
 
-/// Waits until no job is left that has not ended. All of them by number.
+/// Waits until all jobs have finished, and returns them by id.
 async fn all_ended(client: &Client) -> BTreeMap<u64, v1::Job> {
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + PATIENCE;
     loop {
-        let all = jobs(client).await;
-        if all.iter().all(|job| has_ended(job.state)) {
-            return all.into_iter().map(|job| (job.id, job)).collect();
+        let current_jobs = jobs(client).await;
+        if current_jobs.iter().all(|job| has_ended(job.state)) {
+            return current_jobs.into_iter().map(|job| (job.id, job)).collect();
         }
-        assert!(Instant::now() < end, "some jobs do not end");
+        assert!(Instant::now() < deadline, "some jobs did not finish");
         sleep(LOOK).await;
     }
 }
 
-/// What one of the jobs is to be seen doing.
+/// A submitted job and its expected outcome.
 struct Seen {
     job: u64,
-    /// It writes its process there when it starts.
+    /// The rank appends its pid to this file each time it starts.
     starts: PathBuf,
+    /// The kind of exit, and the exit code or signal number.
     end: (v1::ExitKind, i64),
 }
 
-async fn kills(name: &str, replaces: bool) {
-    let world = World::start(1);
-    let client = world.client();
-    let folder = world.scratch();
-    let gate = folder.join("gate");
-    let mut all = Vec::new();
-    for number in 0..KILLS + RANKS {
-        if number >= RANKS {
-            // At another moment of the start and the end of a job each time.
-            sleep(Duration::from_micros((number - RANKS) * 400)).await;
-            world.signal(world.pid("n1"), "KILL");
-            let agent = world.pid("n1");
-            until("the agent is dead", || !Path::new(&format!("/proc/{agent}/exe")).exists()).await;
-            if replaces {
-                world.replace_program();
+/// Repeatedly kills and restarts the agent, and submits a job after each restart.
+async fn kills(name: &str, should_replace_binary: bool) {
+    let cluster = World::start(1);
+    let client = cluster.client();
+    let directory = cluster.scratch();
+    let gate_file = directory.join("gate");
+    let mut tracked_jobs = Vec::new();
+    for job_index in 0..KILLS + RANKS {
+        if job_index >= RANKS {
+            // The growing delay moves the kill through the previous job's start and exit.
+            sleep(Duration::from_micros((job_index - RANKS) * 400)).await;
+            cluster.signal(cluster.pid("n1"), "KILL");
+            let agent_pid = cluster.pid("n1");
+            until("the agent is dead", || !Path::new(&format!("/proc/{agent_pid}/exe")).exists())
+                .await;
+            if should_replace_binary {
+                cluster.replace_program();
             }
-            world.start_again();
+            cluster.start_again();
         }
-        let (how, kind, code) = ENDS[(number % 5) as usize];
-        let starts = folder.join(format!("starts.{number}"));
-        // The first ones count until the gate is there, the others end at once.
-        let waits = format!(
+        let (exit_command, kind, code) = ENDS[(job_index % 5) as usize];
+        let pid_file = directory.join(format!("starts.{job_index}"));
+        // The long-running ranks print a counter until the gate file exists. The others exit
+        // immediately.
+        let wait_loop = format!(
             "i=0; while [ ! -e {} ]; do echo $i; i=$((i+1)); sleep 0.01; done;",
-            gate.display()
+            gate_file.display()
         );
-        let waits = if number < RANKS { waits.as_str() } else { "" };
-        let command = format!("echo $$ >>{}; {waits} {how}", starts.display());
-        let job = start(&client, job(&command, 1, &folder)).await;
-        if number < RANKS {
-            until("the rank runs", || lines(&starts).len() == 1).await;
+        let wait_loop = if job_index < RANKS { wait_loop.as_str() } else { "" };
+        let command = format!("echo $$ >>{}; {wait_loop} {exit_command}", pid_file.display());
+        let job_id = start(&client, job(&command, 1, &directory)).await;
+        if job_index < RANKS {
+            until("the rank runs", || lines(&pid_file).len() == 1).await;
         }
-        all.push(Seen { job, starts, end: (kind, code) });
+        tracked_jobs.push(Seen { job: job_id, starts: pid_file, end: (kind, code) });
     }
-    let pid = |seen: &Seen| lines(&seen.starts).first().cloned().unwrap_or_default();
-    let lives = |seen: &&Seen| Path::new(&format!("/proc/{}", pid(seen))).exists();
-    let survived = all.iter().take(RANKS as usize).filter(lives).count();
-    std::fs::write(&gate, "").expect("there is room");
-    let ended = all_ended(&client).await;
-    let restarted = all.iter().filter(|seen| lines(&seen.starts).len() != 1).count();
-    let exact = |seen: &&Seen| {
-        let cause = ended[&seen.job].cause.unwrap_or_default();
-        (cause.kind, cause.number) == (seen.end.0.into(), seen.end.1)
+    let first_pid = |tracked: &Seen| lines(&tracked.starts).first().cloned().unwrap_or_default();
+    let is_alive = |tracked: &&Seen| Path::new(&format!("/proc/{}", first_pid(tracked))).exists();
+    let survivor_count = tracked_jobs.iter().take(RANKS as usize).filter(is_alive).count();
+    std::fs::write(&gate_file, "").expect("there is room");
+    let finished_jobs = all_ended(&client).await;
+    let not_started_once =
+        tracked_jobs.iter().filter(|tracked| lines(&tracked.starts).len() != 1).count();
+    let has_expected_exit = |tracked: &&Seen| {
+        let cause = finished_jobs[&tracked.job].cause.unwrap_or_default();
+        let (kind, number) = tracked.end;
+        (cause.kind, cause.number) == (kind.into(), number)
     };
-    let inexact = all.len() - all.iter().filter(exact).count();
-    let gaps = all.iter().take(RANKS as usize).filter(|seen| {
-        let out = world.dev().join(format!("n1/logs/{}/0.1/0.out", seen.job));
-        let found = lines(&out);
-        found.is_empty() || found.iter().enumerate().any(|(at, line)| *line != at.to_string())
+    let wrong_exits = tracked_jobs.len() - tracked_jobs.iter().filter(has_expected_exit).count();
+    let jobs_with_gaps = tracked_jobs.iter().take(RANKS as usize).filter(|tracked| {
+        let log_file = cluster.dev().join(format!("n1/logs/{}/0.1/0.out", tracked.job));
+        let log_lines = lines(&log_file);
+        log_lines.is_empty()
+            || log_lines.iter().enumerate().any(|(index, line)| *line != index.to_string())
     });
     println!("{name} {KILLS} times");
-    println!("{name}_ranks_that_ended {} of_{RANKS}", RANKS as usize - survived);
-    println!("{name}_not_started_once {restarted} of_{}", all.len());
-    println!("{name}_exits_not_exact {inexact} of_{}", all.len());
-    println!("{name}_output_not_exact {} of_{RANKS}", gaps.count());
+    println!("{name}_ranks_that_ended {} of_{RANKS}", RANKS as usize - survivor_count);
+    println!("{name}_not_started_once {not_started_once} of_{}", tracked_jobs.len());
+    println!("{name}_exits_not_exact {wrong_exits} of_{}", tracked_jobs.len());
+    println!("{name}_output_not_exact {} of_{RANKS}", jobs_with_gaps.count());
 }
 
-/// One job with so many ranks: until all run, and what agent and shim hold then.
+/// Runs one job with `ranks` ranks. Prints the time until all run, and the memory use at that
+/// point.
 async fn many_ranks(ranks: usize) {
-    let world = World::start(1);
-    let client = world.client();
-    let folder = world.scratch();
-    let began = Instant::now();
+    let cluster = World::start(1);
+    let client = cluster.client();
+    let directory = cluster.scratch();
+    let started_at = Instant::now();
     let command = r#"echo >"$YARD_JOB_TEMP/$YARD_RANK"; exec sleep 1000"#;
-    let id = start(&client, job(command, ranks, &folder)).await;
-    let at = world.dev().join(format!("n1/jobs/{id}"));
-    let running = || {
-        let inner = std::fs::read_dir(&at).into_iter().flatten().flatten().next();
-        let inner = inner.and_then(|entry| std::fs::read_dir(entry.path()).ok());
-        // The directory of temporary files is one more.
-        inner.into_iter().flatten().count() > ranks
+    let id = start(&client, job(command, ranks, &directory)).await;
+    let job_dir = cluster.dev().join(format!("n1/jobs/{id}"));
+    let all_ranks_run = || {
+        let attempt_dir = std::fs::read_dir(&job_dir).into_iter().flatten().flatten().next();
+        let entries = attempt_dir.and_then(|entry| std::fs::read_dir(entry.path()).ok());
+        // Each rank creates one file. The directory for temporary files is an additional entry.
+        entries.into_iter().flatten().count() > ranks
     };
-    until("all ranks run", running).await;
-    println!("ranks_{ranks}_started {:.0} ms", began.elapsed().as_secs_f64() * 1e3);
-    print_memory(&world, &format!("ranks_{ranks}"));
+    until("all ranks run", all_ranks_run).await;
+    println!("ranks_{ranks}_started {:.0} ms", started_at.elapsed().as_secs_f64() * 1e3);
+    print_memory(&cluster, &format!("ranks_{ranks}"));
 }
 
-/// What the agent holds, and each of its shims.
-fn print_memory(world: &World, name: &str) {
-    let agent = world.pid("n1");
-    println!("{name}_memory_agent {:.1} MiB", resident_kib(agent) as f64 / 1024.0);
-    let shims: Vec<u64> = shims(agent).into_iter().filter_map(own_kib).collect();
-    let each = shims.iter().sum::<u64>() as f64 / shims.len().max(1) as f64;
-    println!("{name}_memory_of_a_shim {:.2} MiB", each / 1024.0);
+/// Prints the agent's resident memory, and the mean private memory of its shims.
+fn print_memory(cluster: &World, name: &str) {
+    let agent_pid = cluster.pid("n1");
+    println!("{name}_memory_agent {:.1} MiB", resident_kib(agent_pid) as f64 / 1024.0);
+    let shim_kib: Vec<u64> = shims(agent_pid).into_iter().filter_map(own_kib).collect();
+    let mean_kib = shim_kib.iter().sum::<u64>() as f64 / shim_kib.len().max(1) as f64;
+    println!("{name}_memory_of_a_shim {:.2} MiB", mean_kib / 1024.0);
 }
 
-fn shims(agent: u32) -> Vec<u32> {
-    let threads = std::fs::read_dir(format!("/proc/{agent}/task")).into_iter().flatten().flatten();
-    let lists = threads.filter_map(|at| std::fs::read_to_string(at.path().join("children")).ok());
-    let pids: Vec<String> = lists.collect();
-    pids.iter().flat_map(|list| list.split_whitespace()).filter_map(|p| p.parse().ok()).collect()
+fn shims(agent_pid: u32) -> Vec<u32> {
+    let threads =
+        std::fs::read_dir(format!("/proc/{agent_pid}/task")).into_iter().flatten().flatten();
+    let child_lists =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
+    let child_lists: Vec<String> = child_lists.collect();
+    child_lists
+        .iter()
+        .flat_map(|list| list.split_whitespace())
+        .filter_map(|pid| pid.parse().ok())
+        .collect()
 }
 
-/// Memory of a process that it shares with nobody, in KiB.
+/// The memory that a process shares with no other process, in KiB.
 fn own_kib(pid: u32) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
-    let of = |name: &str| {
+    let field_kib = |name: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
         line.split_whitespace().next()?.parse::<u64>().ok()
     };
-    Some(of("Private_Clean:")? + of("Private_Dirty:")?)
+    Some(field_kib("Private_Clean:")? + field_kib("Private_Dirty:")?)
 }
 
-/// A hundred jobs that do nothing.
+/// Prints the agent's CPU and memory use while 100 jobs sleep.
 async fn idle() {
     const JOBS: usize = 100;
-    let world = World::start(1);
-    let client = world.client();
-    let folder = world.scratch();
+    let cluster = World::start(1);
+    let client = cluster.client();
+    let directory = cluster.scratch();
     for _ in 0..JOBS {
-        start(&client, job("exec sleep 1000", 1, &folder)).await;
+        start(&client, job("exec sleep 1000", 1, &directory)).await;
     }
     let running: i32 = v1::JobState::Running.into();
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + PATIENCE;
     while jobs(&client).await.iter().filter(|job| job.state == running).count() < JOBS {
-        assert!(Instant::now() < end, "not all of them run");
+        assert!(Instant::now() < deadline, "not all jobs are running");
         sleep(LOOK).await;
     }
-    let agent = world.pid("n1");
-    let before = cpu_seconds(agent);
+    let agent_pid = cluster.pid("n1");
+    let cpu_seconds_before = cpu_seconds(agent_pid);
     sleep(LONG).await;
-    let share = 100.0 * (cpu_seconds(agent) - before) / LONG.as_secs_f64();
-    println!("jobs_{JOBS}_idle_cpu_agent {share:.2} percent_of_a_core");
-    print_memory(&world, &format!("jobs_{JOBS}"));
+    let cpu_percent = 100.0 * (cpu_seconds(agent_pid) - cpu_seconds_before) / LONG.as_secs_f64();
+    println!("jobs_{JOBS}_idle_cpu_agent {cpu_percent:.2} percent_of_a_core");
+    print_memory(&cluster, &format!("jobs_{JOBS}"));
 }

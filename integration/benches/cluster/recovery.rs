@@ -1,9 +1,10 @@
-//! How soon coordinators are there again, and how soon a new one has everything.
+//! How fast coordinators restart and catch up, and how long snapshots stall them.
 //!
-//! - coordinators with many jobs are all killed and started again: until a submit is acknowledged;
-//! - a new member joins coordinators that know many tasks, under a load: until it has everything;
-//! - while a snapshot is written: the longest time between two submits that were acknowledged one
-//!   after the other, beside that of the time in which none was written.
+//! - All coordinators of a cluster with many jobs are killed and restarted: the time until a submit
+//!   is acknowledged.
+//! - A new coordinator joins a loaded cluster with many tasks: the time until it has caught up.
+//! - The longest gap between two acknowledged submits while a snapshot is written, compared with
+//!   the longest gap at other times.
 
 use crate::world::{World, jobs, print, submit};
 use std::collections::BTreeMap;
@@ -15,139 +16,142 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use yard_proto::v1;
 
-/// Jobs that are there when coordinators start.
+/// Jobs in the state when the coordinators restart or a new one joins.
 const JOBS: usize = 100_000;
-/// Jobs whose log is longer than what a snapshot is written for, several times.
+/// Enough jobs for the Raft log to trigger several snapshots.
 const JOBS_OF_SNAPSHOTS: usize = 500_000;
-/// Arrays that are there when a member joins, and the tasks of each.
+/// Arrays in the state when a new coordinator joins.
 const ARRAYS: usize = 10;
 const TASKS: usize = 100_000;
-/// Submits at a time.
 const IN_FLIGHT: usize = 64;
-/// Longest start that is waited for.
 const START_MAX: Duration = Duration::from_secs(60);
-/// How often files are looked for.
 const LOOK: Duration = Duration::from_millis(2);
 
-/// Measures, and prints.
+/// Runs the benchmark and prints its results.
 pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be made");
-    for members in [1, 3] {
-        runtime.block_on(cold_start(members));
+    for coordinator_count in [1, 3] {
+        runtime.block_on(cold_start(coordinator_count));
     }
     runtime.block_on(newcomer());
     runtime.block_on(stalls());
 }
 
-/// A job that is not run.
-fn waiting(world: &World, words: &str) -> v1::SubmitRequest {
-    let spec = format!(r#"{{"command":["/bin/true"],"hold":true{words}}}"#);
-    submit(spec, &world.scratch())
+/// A request for a held job. `extra_fields` is JSON text that is empty or starts with a comma.
+fn waiting(cluster: &World, extra_fields: &str) -> v1::SubmitRequest {
+    let spec = format!(r#"{{"command":["/bin/true"],"hold":true{extra_fields}}}"#);
+    submit(spec, &cluster.scratch())
 }
 
-/// Submits so many. When each was acknowledged.
-async fn submit_many(world: &Arc<World>, count: usize) -> Vec<Instant> {
+/// Submits `count` jobs, and returns the sorted times of their acknowledgements.
+async fn submit_many(cluster: &Arc<World>, count: usize) -> Vec<Instant> {
     let mut workers = JoinSet::new();
-    for at in 0..IN_FLIGHT {
-        let client = world.client_from(at);
-        let request = waiting(world, "");
+    for worker_index in 0..IN_FLIGHT {
+        let client = cluster.client_from(worker_index);
+        let request = waiting(cluster, "");
         workers.spawn(async move {
-            let mut acked = Vec::new();
-            for _ in (at..count).step_by(IN_FLIGHT) {
+            let mut ack_times = Vec::new();
+            for _ in (worker_index..count).step_by(IN_FLIGHT) {
                 client.submit(request.clone()).await.expect("it is taken");
-                acked.push(Instant::now());
+                ack_times.push(Instant::now());
             }
-            acked
+            ack_times
         });
     }
-    let mut acked: Vec<Instant> = workers.join_all().await.into_iter().flatten().collect();
-    acked.sort_unstable();
-    acked
+    let mut ack_times: Vec<Instant> = workers.join_all().await.into_iter().flatten().collect();
+    ack_times.sort_unstable();
+    ack_times
 }
 
-async fn cold_start(members: u16) {
-    let world = Arc::new(World::start_with(1, members));
-    submit_many(&world, JOBS).await;
-    let pids: Vec<u32> = world.coordinators().iter().map(|part| world.pid(part)).collect();
+async fn cold_start(coordinator_count: u16) {
+    let cluster = Arc::new(World::start_with(1, coordinator_count));
+    submit_many(&cluster, JOBS).await;
+    let pids: Vec<u32> = cluster.coordinators().iter().map(|name| cluster.pid(name)).collect();
     for pid in &pids {
-        world.signal(*pid, "KILL");
+        cluster.signal(*pid, "KILL");
     }
     while pids.iter().any(|pid| lives(*pid)) {
         sleep(LOOK).await;
     }
-    let began = Instant::now();
-    let starter = Arc::clone(&world);
-    let starting = tokio::task::spawn_blocking(move || starter.start_again());
-    let client = world.client();
-    while client.submit(waiting(&world, "")).await.is_err() {
-        assert!(began.elapsed() < START_MAX, "no submit is taken");
+    let started_at = Instant::now();
+    let shared_cluster = Arc::clone(&cluster);
+    let restart = tokio::task::spawn_blocking(move || shared_cluster.start_again());
+    let client = cluster.client();
+    while client.submit(waiting(&cluster, "")).await.is_err() {
+        assert!(started_at.elapsed() < START_MAX, "no submit is accepted");
     }
-    println!("cold_start_{JOBS}_jobs_{members}_members {:.2} s", began.elapsed().as_secs_f64());
-    starting.await.expect("the members start again");
+    println!(
+        "cold_start_{JOBS}_jobs_{coordinator_count}_members {:.2} s",
+        started_at.elapsed().as_secs_f64()
+    );
+    restart.await.expect("the coordinators restart");
     println!("cold_start_jobs_there {} count", jobs(&client).await.len());
 }
 
-/// Submits so many jobs that the members write snapshots.
+/// Submits enough jobs to trigger snapshots, and prints the stalls that they cause.
 async fn stalls() {
-    let world = Arc::new(World::start_with(1, 3));
-    world.raise_job_quota().await;
-    let looks = Arc::new(AtomicBool::new(true));
-    let looking = Arc::clone(&looks);
-    let dev = world.dev();
-    let looking = std::thread::spawn(move || look_for_snapshots(&dev, &looking));
-    let acked = submit_many(&world, JOBS_OF_SNAPSHOTS).await;
-    looks.store(false, Ordering::Relaxed);
-    tell_stalls(&acked, &looking.join().expect("it looks"));
+    let cluster = Arc::new(World::start_with(1, 3));
+    cluster.raise_job_quota().await;
+    let should_poll = Arc::new(AtomicBool::new(true));
+    let poller_flag = Arc::clone(&should_poll);
+    let dev_dir = cluster.dev();
+    let poller = std::thread::spawn(move || look_for_snapshots(&dev_dir, &poller_flag));
+    let ack_times = submit_many(&cluster, JOBS_OF_SNAPSHOTS).await;
+    should_poll.store(false, Ordering::Relaxed);
+    tell_stalls(&ack_times, &poller.join().expect("the poller does not panic"));
 }
 
-/// Whether a process is there and has not ended.
+/// Whether a process exists and is not a zombie.
 fn lives(pid: u32) -> bool {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     text.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
 
-/// When snapshots were written: as long as each had no name of its own.
-fn look_for_snapshots(dev: &Path, looks: &AtomicBool) -> Vec<(Instant, Instant)> {
-    let mut seen: BTreeMap<PathBuf, (Instant, Instant)> = BTreeMap::new();
-    while looks.load(Ordering::Relaxed) {
+/// Polls for temporary snapshot files, and returns when each was first and last seen.
+fn look_for_snapshots(dev_dir: &Path, should_poll: &AtomicBool) -> Vec<(Instant, Instant)> {
+    let mut periods: BTreeMap<PathBuf, (Instant, Instant)> = BTreeMap::new();
+    while should_poll.load(Ordering::Relaxed) {
         let now = Instant::now();
-        for file in unfinished_snapshots(dev) {
-            seen.entry(file).or_insert((now, now)).1 = now;
+        for file in unfinished_snapshots(dev_dir) {
+            let (_, last_seen_at) = periods.entry(file).or_insert((now, now));
+            *last_seen_at = now;
         }
         std::thread::sleep(LOOK);
     }
-    seen.into_values().collect()
+    periods.into_values().collect()
 }
 
-fn unfinished_snapshots(dev: &Path) -> Vec<PathBuf> {
-    let inner = |at: PathBuf| std::fs::read_dir(at).into_iter().flatten().flatten();
-    let parts = inner(dev.into()).filter(|part| {
-        let name = part.file_name();
-        name.to_string_lossy().starts_with("coordinator") && part.path().is_dir()
+fn unfinished_snapshots(dev_dir: &Path) -> Vec<PathBuf> {
+    let list_dir = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten();
+    let coordinator_dirs = list_dir(dev_dir.into()).filter(|entry| {
+        let name = entry.file_name();
+        name.to_string_lossy().starts_with("coordinator") && entry.path().is_dir()
     });
-    let files = parts.flat_map(|part| inner(part.path().join("data")));
+    let files = coordinator_dirs.flat_map(|entry| list_dir(entry.path().join("data")));
     let is_unfinished = |name: &str| name.starts_with("snapshot-") && name.ends_with(".tmp");
     let unfinished = files.filter(|file| is_unfinished(&file.file_name().to_string_lossy()));
     unfinished.map(|file| file.path()).collect()
 }
 
-/// The longest time between two acknowledgements, while a snapshot was written and while not.
-fn tell_stalls(acked: &[Instant], snapshots: &[(Instant, Instant)]) {
-    let is_in = |pair: &[Instant]| {
-        snapshots.iter().any(|(from, to)| pair[0] <= *to + LOOK && pair[1] + LOOK >= *from)
+/// Prints the longest gap between two acknowledgements: during snapshots, and at other times.
+fn tell_stalls(ack_times: &[Instant], snapshot_periods: &[(Instant, Instant)]) {
+    let overlaps_snapshot = |pair: &[Instant]| {
+        snapshot_periods.iter().any(|(from, to)| pair[0] <= *to + LOOK && pair[1] + LOOK >= *from)
     };
-    let longest = |within: bool| {
-        let pairs = acked.windows(2).filter(|pair| is_in(pair) == within);
+    let longest_gap = |is_during_snapshot: bool| {
+        let pairs =
+            ack_times.windows(2).filter(|pair| overlaps_snapshot(pair) == is_during_snapshot);
         let mut gaps: Vec<Duration> = pairs.map(|pair| pair[1] - pair[0]).collect();
         gaps.sort_unstable();
         gaps.pop()
     };
-    println!("snapshots_written {} count", snapshots.len());
-    let written: Duration = snapshots.iter().map(|(from, to)| *to - *from).sum();
-    println!("snapshots_took {:.2} s", written.as_secs_f64());
-    for (name, within) in [("while_a_snapshot_was_written", true), ("otherwise", false)] {
-        if let Some(longest) = longest(within) {
+    println!("snapshots_written {} count", snapshot_periods.len());
+    let total_write_time: Duration = snapshot_periods.iter().map(|(from, to)| *to - *from).sum();
+    println!("snapshots_took {:.2} s", total_write_time.as_secs_f64());
+    for (name, is_during_snapshot) in [("while_a_snapshot_was_written", true), ("otherwise", false)]
+    {
+        if let Some(longest) = longest_gap(is_during_snapshot) {
             let ms = longest.as_secs_f64() * 1e3;
             println!("longest_without_acknowledgement_{name} {ms:.1} ms");
         }
@@ -155,44 +159,44 @@ fn tell_stalls(acked: &[Instant], snapshots: &[(Instant, Instant)]) {
 }
 
 async fn newcomer() {
-    let world = Arc::new(World::start_with(1, 3));
-    submit_many(&world, JOBS).await;
-    let client = world.client();
-    let array = format!(r#","array":"0-{}""#, TASKS - 1);
+    let cluster = Arc::new(World::start_with(1, 3));
+    submit_many(&cluster, JOBS).await;
+    let client = cluster.client();
+    let array_field = format!(r#","array":"0-{}""#, TASKS - 1);
     for _ in 0..ARRAYS {
-        client.submit(waiting(&world, &array)).await.expect("it is taken");
+        client.submit(waiting(&cluster, &array_field)).await.expect("it is taken");
     }
-    let stop = Arc::new(AtomicBool::new(false));
-    let filler = Arc::clone(&world);
-    let stops = Arc::clone(&stop);
-    let load = tokio::spawn(async move {
-        let client = filler.client();
-        let mut took = Vec::new();
-        while !stops.load(Ordering::Relaxed) {
-            let began = Instant::now();
-            client.submit(waiting(&filler, "")).await.expect("it is taken");
-            took.push(began.elapsed());
+    let should_stop = Arc::new(AtomicBool::new(false));
+    let load_cluster = Arc::clone(&cluster);
+    let load_should_stop = Arc::clone(&should_stop);
+    let load_task = tokio::spawn(async move {
+        let client = load_cluster.client();
+        let mut latencies = Vec::new();
+        while !load_should_stop.load(Ordering::Relaxed) {
+            let started_at = Instant::now();
+            client.submit(waiting(&load_cluster, "")).await.expect("it is taken");
+            latencies.push(started_at.elapsed());
         }
-        took
+        latencies
     });
-    let joining = Arc::clone(&world);
-    let joined = tokio::task::spawn_blocking(move || joining.join_member());
-    let began = Instant::now();
-    let running = joined.await.expect("it joins");
+    let join_cluster = Arc::clone(&cluster);
+    let join_task = tokio::task::spawn_blocking(move || join_cluster.join_member());
+    let started_at = Instant::now();
+    let new_coordinator = join_task.await.expect("the coordinator joins");
     loop {
         let status = client.status(v1::StatusRequest::default()).await.expect("it answers");
-        let newest = status.members.iter().max_by_key(|member| member.id);
+        let newest_member = status.members.iter().max_by_key(|member| member.id);
         if status.members.len() == 4
-            && newest.and_then(|member| member.lag_entries).is_some_and(|lag| lag < 100)
+            && newest_member.and_then(|member| member.lag_entries).is_some_and(|lag| lag < 100)
         {
             break;
         }
         sleep(Duration::from_millis(20)).await;
     }
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     println!("newcomer_caught_up_on_{}_tasks {seconds:.2} s", ARRAYS * TASKS + JOBS);
-    stop.store(true, Ordering::Relaxed);
-    let took = load.await.expect("the load goes on");
-    print("submit_meanwhile", &took);
-    drop(running);
+    should_stop.store(true, Ordering::Relaxed);
+    let latencies = load_task.await.expect("the load does not panic");
+    print("submit_meanwhile", &latencies);
+    drop(new_coordinator);
 }

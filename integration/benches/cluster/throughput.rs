@@ -1,5 +1,5 @@
-//! How many jobs a second are taken and made durable, and how many tasks a second of an array that
-//! do nothing are run, beside how fast the machine starts and reaps that very program.
+//! Durable submits per second, and no-op array tasks per second, compared with the rate at which
+//! the machine starts and reaps the same program.
 
 use crate::world::{World, cpu_seconds, has_ended, rate, submit};
 use std::path::Path;
@@ -10,77 +10,82 @@ use yard_client::WatchItem;
 use yard_proto::v1;
 use yard_proto::v1::event::What;
 
-/// How long submits are measured.
+/// How long each rate of submits or of process starts is measured.
 const LONG: Duration = Duration::from_secs(5);
-/// What the tasks run.
+/// The program of every job and task.
 const NOTHING: &str = "/bin/true";
 
-/// Measures, and prints.
+/// Runs the benchmark and prints its results.
 pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime can be made");
     for clients in [1, 64] {
-        let world = World::start(1);
-        let submits = runtime.block_on(submits(&world, clients));
-        println!("durable_submits_{clients}_clients {submits:.0} per_second");
+        let cluster = World::start(1);
+        let submits_per_second = runtime.block_on(submits(&cluster, clients));
+        println!("durable_submits_{clients}_clients {submits_per_second:.0} per_second");
     }
-    let best = best_starts();
+    let best_process_rate = best_starts();
     for tasks in [10_000, 100_000] {
-        let world = World::start(1);
-        let (run, used) = runtime.block_on(array(&world, tasks));
-        println!("array_tasks_of_{tasks} {run:.0} per_second");
-        println!("array_share_of_{tasks} {:.1} percent_of_machine_processes", 100.0 * run / best);
-        for (part, seconds) in used {
+        let cluster = World::start(1);
+        let (tasks_per_second, cpu_seconds_by_daemon) = runtime.block_on(array(&cluster, tasks));
+        println!("array_tasks_of_{tasks} {tasks_per_second:.0} per_second");
+        println!(
+            "array_share_of_{tasks} {:.1} percent_of_machine_processes",
+            100.0 * tasks_per_second / best_process_rate
+        );
+        for (daemon, seconds) in cpu_seconds_by_daemon {
             let micros = seconds * 1e6 / f64::from(tasks);
-            println!("array_cpu_of_{tasks}_{part} {micros:.0} us_per_task");
+            println!("array_cpu_of_{tasks}_{daemon} {micros:.0} us_per_task");
         }
     }
 }
 
-/// How fast the machine starts and reaps at best.
+/// Prints how many processes per second the machine starts and reaps with several thread counts,
+/// and returns the best rate.
 pub(crate) fn best_starts() -> f64 {
-    let mut best = 0.0f64;
+    let mut best_rate = 0.0f64;
     for threads in [1, 2, 8] {
-        let starts = starts(threads, None);
-        println!("machine_processes_{threads}_threads {starts:.0} per_second");
-        best = best.max(starts);
+        let per_second = starts(threads, None);
+        println!("machine_processes_{threads}_threads {per_second:.0} per_second");
+        best_rate = best_rate.max(per_second);
     }
     let logs = tempfile::tempdir().expect("there is space");
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     println!("machine_processes_with_logs {:.0} per_second", starts(cores, Some(logs.path())));
-    best
+    best_rate
 }
 
-/// Jobs that are taken and durable, per second. They are held, so that nothing is planned or run.
-pub(crate) async fn submits(world: &World, clients: usize) -> f64 {
-    let folder = world.scratch();
-    let began = Instant::now();
-    let mut tasks = JoinSet::new();
-    for _ in 0..clients {
-        let client = world.client();
-        let folder = folder.clone();
-        tasks.spawn(async move {
+/// Measures durable submits per second. The jobs are held, so none is scheduled or run.
+pub(crate) async fn submits(cluster: &World, client_count: usize) -> f64 {
+    let directory = cluster.scratch();
+    let started_at = Instant::now();
+    let mut submitters = JoinSet::new();
+    for _ in 0..client_count {
+        let client = cluster.client();
+        let directory = directory.clone();
+        submitters.spawn(async move {
             let mut count = 0;
-            while began.elapsed() < LONG {
+            while started_at.elapsed() < LONG {
                 let spec = format!(r#"{{"command":["{NOTHING}"],"hold":true}}"#);
-                client.submit(submit(spec, &folder)).await.expect("it is taken");
+                client.submit(submit(spec, &directory)).await.expect("it is taken");
                 count += 1;
             }
             count
         });
     }
-    let counts = tasks.join_all().await;
-    rate(counts.iter().sum(), began)
+    let counts = submitters.join_all().await;
+    rate(counts.iter().sum(), started_at)
 }
 
-/// Runs of a no-op program per second. With `logs`, each first gets a directory and an empty log
-/// there, as a task does.
-fn starts(threads: usize, logs: Option<&Path>) -> f64 {
-    let began = Instant::now();
-    let start = |thread| {
+/// Measures runs of a no-op program per second. With `logs_dir`, each run first creates a directory
+/// and an empty log file there, as a task does.
+fn starts(thread_count: usize, logs_dir: Option<&Path>) -> f64 {
+    let started_at = Instant::now();
+    let run_repeatedly = |thread| {
         let mut count = 0;
-        while began.elapsed() < LONG {
-            if let Some(directory) = logs.map(|logs| logs.join(format!("{thread}.{count}"))) {
+        while started_at.elapsed() < LONG {
+            if let Some(directory) = logs_dir.map(|parent| parent.join(format!("{thread}.{count}")))
+            {
                 std::fs::create_dir(&directory).expect("there is space");
                 std::fs::write(directory.join("0.out"), "").expect("there is space");
             }
@@ -91,31 +96,32 @@ fn starts(threads: usize, logs: Option<&Path>) -> f64 {
         count
     };
     let count = std::thread::scope(|scope| {
-        let running: Vec<_> = (0..threads).map(|nth| scope.spawn(move || start(nth))).collect();
-        running.into_iter().map(|one| one.join().expect("it counts")).sum()
+        let handles: Vec<_> =
+            (0..thread_count).map(|index| scope.spawn(move || run_repeatedly(index))).collect();
+        handles.into_iter().map(|handle| handle.join().expect("the thread does not panic")).sum()
     });
-    rate(count, began)
+    rate(count, started_at)
 }
 
-/// Tasks of one array per second, from its submit until its end is known; and the seconds of a CPU
-/// that each process of the cluster took meanwhile.
-pub(crate) async fn array(world: &World, tasks: u32) -> (f64, Vec<(&'static str, f64)>) {
-    let client = world.client();
+/// Runs one array of no-op tasks. Returns the tasks per second, from the submit until the client
+/// knows that the job has finished, and the CPU seconds that each daemon used in that time.
+pub(crate) async fn array(cluster: &World, task_count: u32) -> (f64, Vec<(&'static str, f64)>) {
+    let client = cluster.client();
     let mut watch = client.events(v1::EventsRequest::default());
-    let folder = world.scratch();
-    let parts = ["coordinator", "n1"];
-    let before = parts.map(|part| cpu_seconds(world.pid(part)));
-    let began = Instant::now();
-    let last = tasks - 1;
-    let spec = format!(r#"{{"command":["{NOTHING}"],"array":"0-{last}"}}"#);
-    let answer = client.submit(submit(spec, &folder)).await.expect("it is taken");
+    let directory = cluster.scratch();
+    let daemons = ["coordinator", "n1"];
+    let cpu_before = daemons.map(|daemon| cpu_seconds(cluster.pid(daemon)));
+    let started_at = Instant::now();
+    let last_index = task_count - 1;
+    let spec = format!(r#"{{"command":["{NOTHING}"],"array":"0-{last_index}"}}"#);
+    let response = client.submit(submit(spec, &directory)).await.expect("it is taken");
     loop {
         let item = watch.next().await.expect("the cluster is there");
         match item {
-            Some(WatchItem::Event(v1::Event { what: Some(What::Job(moved)), .. }))
-                if moved.job_id == answer.job_id && has_ended(moved.state) =>
+            Some(WatchItem::Event(v1::Event { what: Some(What::Job(job_event)), .. }))
+                if job_event.job_id == response.job_id && has_ended(job_event.state) =>
             {
-                assert_eq!(moved.state, i32::from(v1::JobState::Succeeded));
+                assert_eq!(job_event.state, i32::from(v1::JobState::Succeeded));
                 break;
             }
             Some(WatchItem::Compacted { first_index }) => {
@@ -125,8 +131,9 @@ pub(crate) async fn array(world: &World, tasks: u32) -> (f64, Vec<(&'static str,
             _ => {}
         }
     }
-    let run = rate(tasks as usize, began);
-    let used = parts.iter().zip(before);
-    let used = used.map(|(part, before)| (*part, cpu_seconds(world.pid(part)) - before));
-    (run, used.collect())
+    let tasks_per_second = rate(task_count as usize, started_at);
+    let cpu_used = daemons.iter().zip(cpu_before);
+    let cpu_used = cpu_used
+        .map(|(daemon, cpu_before)| (*daemon, cpu_seconds(cluster.pid(daemon)) - cpu_before));
+    (tasks_per_second, cpu_used.collect())
 }

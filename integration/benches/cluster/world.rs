@@ -1,4 +1,5 @@
-//! A cluster of real processes to measure, made by `yard dev` in a folder of its own.
+//! The cluster under measurement: real processes that `yard dev` starts in a temporary directory.
+//! Also the helpers that all benchmarks share.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -9,100 +10,112 @@ use yard_client::{Client, Options};
 use yard_proto::v1;
 use yard_runtime::identity::Identity;
 
-/// A cluster. Dropping it stops and removes it.
+/// A running cluster. Dropping it stops the processes and deletes their files.
 pub(crate) struct World {
     root: TempDir,
-    /// The program to measure, and the copy that runs.
+    /// The binary to measure.
     program: PathBuf,
+    /// The copy of that binary that the cluster runs.
     yard: PathBuf,
     addresses: Vec<String>,
 }
 
 impl World {
-    /// Starts a cluster with so many nodes. `YARD_BIN` names the program.
+    /// Starts a cluster with one coordinator. `YARD_BIN` names the binary.
     pub(crate) fn start(nodes: u16) -> World {
         World::start_with(nodes, 1)
     }
 
-    /// Starts a cluster with so many nodes and coordinators.
+    /// Starts a cluster with the given numbers of nodes and coordinators.
     pub(crate) fn start_with(nodes: u16, coordinators: u16) -> World {
         let program = std::env::var_os("YARD_BIN").expect("YARD_BIN names the program to measure");
         World::start_program(program.into(), nodes, coordinators)
     }
 
-    /// The same with another program.
+    /// Like `start_with_coordinators`, but runs `program` instead of `YARD_BIN`.
     pub(crate) fn start_program(program: PathBuf, nodes: u16, coordinators: u16) -> World {
         let root = tempfile::tempdir().expect("there is room");
-        // A copy, which can be replaced.
-        let yard = root.path().join("yard");
-        let mut world = World { root, program, yard, addresses: Vec::new() };
-        world.replace_program();
+        // The cluster runs a copy, so that benchmarks can replace the file.
+        let running_binary = root.path().join("yard");
+        let mut cluster = World { root, program, yard: running_binary, addresses: Vec::new() };
+        cluster.replace_program();
         let nodes = nodes.to_string();
-        let count = coordinators.to_string();
-        world.yard(&["dev", "--detach", "--nodes", &nodes, "--coordinators", &count]);
-        let address = |number| {
-            let file = world.dev().join(coordinator(number)).with_extension("toml");
+        let coordinator_count = coordinators.to_string();
+        cluster.yard(&["dev", "--detach", "--nodes", &nodes, "--coordinators", &coordinator_count]);
+        let read_address = |number| {
+            let file = cluster.dev().join(coordinator(number)).with_extension("toml");
             let settings = std::fs::read_to_string(file);
             let settings = settings.expect("`yard dev` wrote it");
             let listen = settings.lines().find_map(|line| line.strip_prefix("listen = "));
-            listen.expect("it listens").trim_matches('"').to_string()
+            listen.expect("the file has a listen address").trim_matches('"').to_string()
         };
-        world.addresses = (1..=coordinators.into()).map(address).collect();
-        world
+        cluster.addresses = (1..=coordinators.into()).map(read_address).collect();
+        cluster
     }
 
-    /// Puts another file in the place of the program: those that run it go on with the old one.
+    /// Replaces the binary with a new copy, as an upgrade does. Running processes keep the old
+    /// file.
     pub(crate) fn replace_program(&self) {
-        let new = self.root.path().join("yard.new");
-        std::fs::copy(&self.program, &new).expect("there is room");
-        std::fs::rename(new, &self.yard).expect("there is room");
+        let new_copy = self.root.path().join("yard.new");
+        std::fs::copy(&self.program, &new_copy).expect("there is room");
+        std::fs::rename(new_copy, &self.yard).expect("there is room");
     }
 
-    /// Starts what does not run.
+    /// Starts every daemon that is not running.
     pub(crate) fn start_again(&self) {
         self.yard(&["dev", "--detach"]);
     }
 
     /// Sends a signal to a process.
-    pub(crate) fn signal(&self, pid: u32, name: &str) {
-        let sent = Command::new("kill").arg(format!("-{name}")).arg(pid.to_string()).status();
-        assert!(sent.is_ok_and(|status| status.success()), "kill -{name} {pid}");
+    pub(crate) fn signal(&self, pid: u32, signal_name: &str) {
+        let sent =
+            Command::new("kill").arg(format!("-{signal_name}")).arg(pid.to_string()).status();
+        assert!(result.is_ok_and(|status| status.success()), "kill -{signal_name} {pid}");
     }
 
-    /// Makes one more coordinator, and starts it.
+    /// Adds a coordinator to the cluster, and starts it.
     pub(crate) fn join_member(&self) -> Member {
         let token = self.yard(&["cluster", "token"]);
-        let folder = self.root.path().join("joined").display().to_string();
-        let free = TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
-        let own = free.expect("there is a free port").to_string();
-        let at = self.addresses[0].as_str();
+        let directory = self.root.path().join("joined").display().to_string();
+        let free_address = TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
+        let new_address = free_address.expect("there is a free port").to_string();
+        let cluster_address = self.addresses[0].as_str();
         let token = token.trim();
-        self.yard(&["coordinator", "join", at, token, "--address", &own, "--folder", &folder]);
-        let run = ["coordinator", "run", "--folder", &folder, "--listen", &own];
-        let child = self.command(&run).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        self.yard(&[
+            "coordinator",
+            "join",
+            cluster_address,
+            token,
+            "--address",
+            &new_address,
+            "--folder",
+            &directory,
+        ]);
+        let run_args = ["coordinator", "run", "--folder", &directory, "--listen", &new_address];
+        let child = self.command(&run_args).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         Member(child.expect("the program can be run"))
     }
 
-    /// The names of the coordinators that began the cluster.
+    /// The names of the initial coordinators.
     pub(crate) fn coordinators(&self) -> Vec<String> {
         (1..=self.addresses.len()).map(coordinator).collect()
     }
 
-    /// The program with these words, for this cluster.
-    pub(crate) fn command(&self, words: &[&str]) -> Command {
+    /// A `yard` command with these arguments, configured for this cluster.
+    pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.yard);
         command
-            .args(words)
+            .args(args)
             .env("XDG_CONFIG_HOME", self.root.path().join("config"))
             .env("XDG_DATA_HOME", self.root.path().join("data"));
         command
     }
 
-    /// Runs the program to its end. What it printed.
-    pub(crate) fn yard(&self, words: &[&str]) -> String {
-        let output = self.command(words).output().expect("the program can be run");
-        let told = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "yard {}: {told}", words.join(" "));
+    /// Runs `yard`, asserts that it succeeds, and returns its stdout.
+    pub(crate) fn yard(&self, args: &[&str]) -> String {
+        let output = self.command(args).output().expect("the program can be run");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "yard {}: {stderr}", args.join(" "));
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
@@ -113,39 +126,39 @@ impl World {
         self.yard(&["user", "set", &name, "--jobs-max", "1000000", "--job-bytes-max", "4GiB"]);
     }
 
-    /// Where the coordinators that began the cluster are.
+    /// The addresses of the initial coordinators.
     pub(crate) fn addresses(&self) -> &[String] {
         &self.addresses
     }
 
-    /// The folder of the cluster.
+    /// The directory in which `yard dev` keeps the cluster's files.
     pub(crate) fn dev(&self) -> PathBuf {
         self.root.path().join("data/yard/dev")
     }
 
-    /// A folder for what jobs write.
+    /// A directory for the files that jobs write.
     pub(crate) fn scratch(&self) -> PathBuf {
         let scratch = self.root.path().join("scratch");
         std::fs::create_dir_all(&scratch).expect("there is room");
         scratch
     }
 
-    /// The process of a part.
-    pub(crate) fn pid(&self, part: &str) -> u32 {
-        let text = std::fs::read_to_string(self.dev().join(format!("{part}.pid")));
-        let text = text.expect("the part runs");
+    /// The pid of a daemon, such as `coordinator` or `n1`.
+    pub(crate) fn pid(&self, daemon: &str) -> u32 {
+        let text = std::fs::read_to_string(self.dev().join(format!("{daemon}.pid")));
+        let text = text.expect("the daemon has a pid file");
         let pid = text.split(' ').next().and_then(|pid| pid.parse().ok());
-        pid.expect("the file begins with the id of a process")
+        pid.expect("the file begins with a pid")
     }
 
-    /// A client with a connection of its own.
+    /// A client with its own connection.
     pub(crate) fn client(&self) -> Client {
         self.client_from(0)
     }
 
-    /// A client that asks this member first, counted from 0 and around.
-    pub(crate) fn client_from(&self, member: usize) -> Client {
-        self.client_as("dev", member)
+    /// A client that first tries the coordinator at `coordinator_index`, modulo their number.
+    pub(crate) fn client_from(&self, coordinator_index: usize) -> Client {
+        self.client_as("dev", coordinator_index)
     }
 
     /// Adds an administrator, whose context becomes the current one.
@@ -156,16 +169,16 @@ impl World {
         self.client_as(name, 0)
     }
 
-    fn client_as(&self, context: &str, member: usize) -> Client {
-        let folder = self.root.path().join("config/yard/contexts").join(context);
-        let identity = Identity::load(&folder).expect("`yard dev` made the administrator");
+    fn client_as(&self, context: &str, coordinator_index: usize) -> Client {
+        let directory = self.root.path().join("config/yard/contexts").join(context);
+        let identity = Identity::load(&directory).expect("`yard dev` created the administrator");
         let mut addresses = self.addresses.clone();
-        addresses.rotate_left(member % self.addresses.len());
+        addresses.rotate_left(coordinator_index % self.addresses.len());
         Client::connect(&Options::new(addresses, identity)).expect("it is legal")
     }
 }
 
-/// What `yard dev` calls a coordinator, counted from 1.
+/// The name that `yard dev` gives to a coordinator. Numbers start at 1.
 fn coordinator(number: usize) -> String {
     match number {
         1 => "coordinator".to_string(),
@@ -173,12 +186,12 @@ fn coordinator(number: usize) -> String {
     }
 }
 
-/// A coordinator that joined. Dropping it kills it.
+/// The process of a coordinator that joined later. Dropping the value kills the process.
 pub(crate) struct Member(Child);
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // Both fail only for one that has ended.
+        // Both calls fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -195,38 +208,38 @@ pub(crate) fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Runtime::new().expect("threads can be started")
 }
 
-/// Prints the time since `began`.
-pub(crate) fn print_seconds(name: &str, began: Instant) {
-    println!("{name} {:.2} s", began.elapsed().as_secs_f64());
+/// Prints the time since `started_at`.
+pub(crate) fn print_seconds(name: &str, started_at: Instant) {
+    println!("{name} {:.2} s", started_at.elapsed().as_secs_f64());
 }
 
-/// A request for a job of this text, which stands in a folder.
-pub(crate) fn submit(spec: String, folder: &Path) -> v1::SubmitRequest {
+/// A request to submit the JSON job file `spec` from `directory`.
+pub(crate) fn submit(spec: String, directory: &Path) -> v1::SubmitRequest {
     v1::SubmitRequest {
         spec,
         format: v1::SpecFormat::Json.into(),
-        submit_dir: folder.display().to_string(),
+        submit_dir: directory.display().to_string(),
         ..v1::SubmitRequest::default()
     }
 }
 
-/// All jobs.
+/// Lists all jobs, page by page.
 pub(crate) async fn jobs(client: &Client) -> Vec<v1::Job> {
-    let mut all = Vec::new();
+    let mut all_jobs = Vec::new();
     let mut page = None;
     loop {
         let request = v1::ListJobsRequest { page, ..Default::default() };
-        let answer = client.jobs(request).await.expect("it answers");
-        all.extend(answer.jobs);
-        let info = answer.page.expect("a list says where it ends");
-        if info.next_key.is_empty() {
-            return all;
+        let response = client.jobs(request).await.expect("it answers");
+        all_jobs.extend(response.jobs);
+        let page_info = response.page.expect("a list response has page information");
+        if page_info.next_key.is_empty() {
+            return all_jobs;
         }
-        page = Some(v1::Page { after_key: info.next_key, ..Default::default() });
+        page = Some(v1::Page { after_key: page_info.next_key, ..Default::default() });
     }
 }
 
-/// Whether a job in this state has ended.
+/// Whether a job in this state has finished.
 pub(crate) fn has_ended(state: i32) -> bool {
     matches!(
         v1::JobState::try_from(state),
@@ -235,47 +248,50 @@ pub(crate) fn has_ended(state: i32) -> bool {
 }
 
 /// Median and 99th percentile in milliseconds.
-pub(crate) fn percentiles(took: &[Duration]) -> (f64, f64) {
-    let mut sorted = took.to_vec();
+pub(crate) fn percentiles(durations: &[Duration]) -> (f64, f64) {
+    let mut sorted = durations.to_vec();
     sorted.sort_unstable();
-    let at = |percent: usize| sorted[(sorted.len() * percent / 100).min(sorted.len() - 1)];
-    (at(50).as_secs_f64() * 1e3, at(99).as_secs_f64() * 1e3)
+    let percentile = |percent: usize| sorted[(sorted.len() * percent / 100).min(sorted.len() - 1)];
+    (percentile(50).as_secs_f64() * 1e3, percentile(99).as_secs_f64() * 1e3)
 }
 
-/// Prints median and 99th percentile of a step.
-pub(crate) fn print(name: &str, took: &[Duration]) {
-    let (p50, p99) = percentiles(took);
+/// Prints the median and the 99th percentile.
+pub(crate) fn print(name: &str, durations: &[Duration]) {
+    let (p50, p99) = percentiles(durations);
     println!("{name}_p50 {p50:.2} ms");
     println!("{name}_p99 {p99:.2} ms");
 }
 
-/// How often something can be done in this time, per second.
-pub(crate) fn rate(count: usize, began: Instant) -> f64 {
-    count as f64 / began.elapsed().as_secs_f64()
+/// The rate per second of `count` events since `started_at`.
+pub(crate) fn rate(count: usize, started_at: Instant) -> f64 {
+    count as f64 / started_at.elapsed().as_secs_f64()
 }
 
-/// CPU time of a process itself, in seconds.
+/// The CPU time that a process has used, in seconds, excluding its children.
 pub(crate) fn cpu_seconds(pid: u32) -> f64 {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
-    let (_, rest) = text.rsplit_once(") ").expect("its name is in parentheses");
-    let ticks = |at: usize| rest.split(' ').nth(at).and_then(|ticks| ticks.parse::<u64>().ok());
-    // The kernel counts a hundred of them a second, wherever this runs.
-    (ticks(11).unwrap_or(0) + ticks(12).unwrap_or(0)) as f64 / 100.0
+    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process exists");
+    let (_, after_name) = text.rsplit_once(") ").expect("the process name is in parentheses");
+    let field =
+        |index: usize| after_name.split(' ').nth(index).and_then(|text| text.parse::<u64>().ok());
+    let user_ticks = field(11).unwrap_or(0);
+    let system_ticks = field(12).unwrap_or(0);
+    // `USER_HZ` is 100 on every supported platform.
+    (user_ticks + system_ticks) as f64 / 100.0
 }
 
-/// Memory that a process holds, in KiB.
+/// The resident memory of a process, in KiB.
 pub(crate) fn resident_kib(pid: u32) -> u64 {
     status_kib(pid, "VmRSS:")
 }
 
-/// The most memory that a process has held, in KiB.
+/// The peak resident memory of a process, in KiB.
 pub(crate) fn peak_kib(pid: u32) -> u64 {
     status_kib(pid, "VmHWM:")
 }
 
 fn status_kib(pid: u32, field: &str) -> u64 {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process exists");
     let line = text.lines().find_map(|line| line.strip_prefix(field));
     let count = line.and_then(|line| line.split_whitespace().next());
-    count.and_then(|count| count.parse().ok()).expect("the kernel says so")
+    count.and_then(|count| count.parse().ok()).expect("the field is a number")
 }

@@ -1,13 +1,12 @@
-//! What it takes until many nodes have the files of a job, over links of a stated rate: for one
-//! node, and for gangs of up to 64 that ask at once. Nodes and coordinator are namespaces of this
-//! machine, and each sends no more than its link carries; so the figures are those of a network,
-//! and not of one processor that does the work of all.
+//! The time to distribute a job's code to gangs of 1 to 64 nodes, which all fetch it concurrently.
+//! The nodes and the coordinator are namespaces on this machine with rate-limited links, so the
+//! results reflect a network rather than the CPU that they share.
 //!
-//! Prints figures, one per line: `name value unit`. `scripts/bench` runs it.
+//! Prints one measurement per line: `name value unit`. `scripts/bench` runs this program.
 
 #![allow(clippy::disallowed_methods)]
 
-// Fixtures of tests, of which this needs a part.
+// Test fixtures. This benchmark uses only some of their items.
 #[allow(dead_code)]
 #[path = "../../tests/shared/calls.rs"]
 mod calls;
@@ -28,67 +27,72 @@ use hosts::{COORDINATOR, Hosts};
 use std::fs;
 use std::time::Instant;
 
-/// What each machine sends at most, and how large the files are: two seconds for one copy.
+/// The egress rate of each host.
 const MBIT: u32 = 40;
+/// The size of the code. Sending one copy takes two seconds.
 const BYTES: usize = 10_000_000;
-/// Nodes of each gang.
+/// The node counts of the gangs.
 const GANGS: [u8; 4] = [1, 8, 16, 64];
-/// How often the coordinator has sent files to a node, to their end or in part.
+/// The metric that counts complete or partial code transfers from the coordinator to a node.
 const SENT: &str = "yard_code_reads_total{from=\"coordinator\"}";
 
 fn main() {
-    // Whoever runs all benchmarks of the workspace starts no hosts by that.
-    if !std::env::args().any(|word| word == "code") {
+    // A plain `cargo bench` on the workspace must not start hosts.
+    if !std::env::args().any(|arg| arg == "code") {
         println!("# give: code");
         return;
     }
     measure("nodes", "", &GANGS);
-    // Without a port, no node reads from another one.
+    // Agents that do not listen cannot serve the code to each other.
     measure("nodes_alone", "listen = \"none\"\n", &GANGS[..2]);
 }
 
-fn measure(name: &str, settings: &str, gangs: &[u8]) {
-    let count = gangs.iter().max().copied().unwrap_or(1);
-    let hosts = Hosts::start_under(1, count, settings);
-    for machine in (1..=count).map(|number| hosts.machine(number)).chain([COORDINATOR]) {
+fn measure(name: &str, agent_settings: &str, gang_sizes: &[u8]) {
+    let host_count = gang_sizes.iter().max().copied().unwrap_or(1);
+    let hosts = Hosts::start_under(1, host_count, agent_settings);
+    for machine in (1..=host_count).map(|number| hosts.machine(number)).chain([COORDINATOR]) {
         hosts.network.limit(machine, MBIT);
     }
     let mut seed = u64::from(std::process::id()) | 1;
-    for nodes in gangs {
-        run(&hosts, *nodes, "");
-        println!("{name}_{nodes}_without_code {:.0} ms", run(&hosts, *nodes, ""));
+    for node_count in gang_sizes {
+        // Warm-up.
+        run(&hosts, *node_count, "");
+        println!("{name}_{node_count}_without_code {:.0} ms", run(&hosts, *node_count, ""));
         seed = write(&hosts, seed);
-        // The upload is no part of it: a job that is held brings the files.
+        // A held job uploads the code, so that the upload is not part of the measurement.
         hosts.yard(&["submit", "--hold", "--code", ".", "--", "true"]).ok();
-        let before = hosts.metric(SENT);
-        println!("{name}_{nodes} {:.0} ms", run(&hosts, *nodes, "code: .\n"));
-        println!("{name}_{nodes}_sent {} copies", hosts.metric(SENT) - before);
-        println!("{name}_{nodes}_again {:.0} ms", run(&hosts, *nodes, "code: .\n"));
+        let transfers_before = hosts.metric(SENT);
+        println!("{name}_{node_count} {:.0} ms", run(&hosts, *node_count, "code: .\n"));
+        println!("{name}_{node_count}_sent {} copies", hosts.metric(SENT) - transfers_before);
+        println!("{name}_{node_count}_again {:.0} ms", run(&hosts, *node_count, "code: .\n"));
     }
 }
 
-/// Runs a gang to its end; how long that took in milliseconds.
-fn run(hosts: &Hosts, nodes: u8, code: &str) -> f64 {
+/// Runs a gang to completion, and returns the duration in milliseconds. `code_field` is the job
+/// file's `code` line, or empty.
+fn run(hosts: &Hosts, node_count: u8, code_field: &str) -> f64 {
     let job = format!(
-        "nodes: {nodes}\nresources: {{cpus: 0.01, memory: 16MiB}}\ncommand: 'true'\n{code}"
+        "nodes: {node_count}\nresources: {{cpus: 0.01, memory: 16MiB}}\n\
+         command: 'true'\n{code_field}"
     );
-    // Beside the files, not among them.
-    let file = hosts.home.path("job.yaml");
-    let code = hosts.home.work().display().to_string();
-    fs::write(&file, job.replace("code: .", &format!("code: {code}"))).expect("there is room");
-    let began = Instant::now();
-    hosts.yard(&["run", &file.display().to_string()]).ok();
-    began.elapsed().as_secs_f64() * 1e3
+    // The job file must be outside the code directory.
+    let job_file = hosts.home.path("job.yaml");
+    let code_dir = hosts.home.work().display().to_string();
+    fs::write(&job_file, job.replace("code: .", &format!("code: {code_dir}")))
+        .expect("there is room");
+    let started_at = Instant::now();
+    hosts.yard(&["run", &job_file.display().to_string()]).ok();
+    started_at.elapsed().as_secs_f64() * 1e3
 }
 
-/// Writes a file that no other run has had.
+/// Writes a pseudo-random file that no node has cached. Returns the seed for the next call.
 fn write(hosts: &Hosts, seed: u64) -> u64 {
-    let mut number = seed;
-    let next = |_| {
-        number = number.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        (number >> 56) as u8
+    let mut rng_state = seed;
+    let next_byte = |_| {
+        rng_state = rng_state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
+        (rng_state >> 56) as u8
     };
-    let bytes: Vec<u8> = (0..BYTES).map(next).collect();
+    let bytes: Vec<u8> = (0..BYTES).map(next_byte).collect();
     fs::write(hosts.home.work().join("data"), bytes).expect("there is room");
-    number
+    rng_state
 }

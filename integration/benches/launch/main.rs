@@ -1,15 +1,15 @@
-//! How long ranks of MPI need to find each other: from when somebody asks for them until the last
-//! has left `MPI_Init`; and until all have ended once one was killed.
+//! MPI launch time: from the launch command until the last rank returns from `MPI_Init`. Also the
+//! time from the kill of one rank until all ranks have exited.
 //!
-//! Four ranks run on four hosts, each in namespaces of its own. Beside Trainyard, `mpirun` over ssh
-//! and Slurm start the same programs on the same hosts. All take turns, so that they see the same
-//! machine.
+//! Four ranks run on four hosts, each with its own namespaces. For comparison, `mpirun` over ssh
+//! and Slurm start the same programs on the same hosts. The launchers alternate, so that noise on
+//! the machine affects them equally.
 //!
-//! Prints figures, one per line: `name value unit`. `scripts/bench` runs it.
+//! Prints one measurement per line: `name value unit`. `scripts/bench` runs this program.
 
 #![allow(clippy::disallowed_methods)]
 
-// Fixtures of tests, of which this needs a part.
+// Test fixtures. This benchmark uses only some of their items.
 #[allow(dead_code)]
 #[path = "../../tests/shared/calls.rs"]
 mod calls;
@@ -35,7 +35,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use world::network::Network;
 use world::process::started_with;
 
-/// Runs of each kind that count, and before them those that find cold caches.
+/// Measured runs of each launcher. They follow `WARM_UPS` unmeasured runs.
 const RUNS: usize = 50;
 const WARM_UPS: usize = 2;
 /// Runs in which a rank is killed.
@@ -44,33 +44,33 @@ const KILLS: usize = 20;
 const HOSTS: u8 = 4;
 
 fn main() {
-    // Whoever runs all benchmarks of the workspace starts no hosts by that.
-    if !std::env::args().any(|word| word == "launch") {
+    // A plain `cargo bench` on the workspace must not start hosts.
+    if !std::env::args().any(|arg| arg == "launch") {
         println!("# give: launch");
         return;
     }
     let bench = Bench::new();
-    let kinds: [(&str, &str, Start); 5] = [
+    let launchers: [(&str, &str, Start); 5] = [
         ("yard_mpich", "mpich", Bench::yard),
         ("yard_openmpi", "openmpi", Bench::yard),
         ("ssh_openmpi", "openmpi", Bench::ssh),
         ("srun_pmi2_mpich", "mpich", |bench, program| bench.srun("pmi2", program)),
         ("srun_pmix_openmpi", "openmpi", |bench, program| bench.srun("pmix", program)),
     ];
-    let mut took = kinds.map(|_| Vec::new());
-    for run in 0..WARM_UPS + RUNS {
-        for ((name, library, start), took) in kinds.iter().zip(&mut took) {
-            let ready = bench.measure(name, &bench.path(library), *start);
-            if run >= WARM_UPS {
-                took.push(ready);
+    let mut times_by_launcher = launchers.map(|_| Vec::new());
+    for run_index in 0..WARM_UPS + RUNS {
+        for ((name, library, launch), times) in launchers.iter().zip(&mut times_by_launcher) {
+            let launch_time = bench.measure(name, &bench.path(library), *launch);
+            if run_index >= WARM_UPS {
+                times.push(launch_time);
             }
         }
     }
-    for ((name, ..), took) in kinds.iter().zip(&mut took) {
-        took.sort_unstable();
-        let at = |percent: usize| took[took.len() * percent / 100].as_secs_f64() * 1e3;
-        println!("{name}_p50 {:.1} ms", at(50));
-        println!("{name}_p99 {:.1} ms", at(99));
+    for ((name, ..), times) in launchers.iter().zip(&mut times_by_launcher) {
+        times.sort_unstable();
+        let percentile_ms = |percent: usize| times[times.len() * percent / 100].as_secs_f64() * 1e3;
+        println!("{name}_p50 {:.1} ms", percentile_ms(50));
+        println!("{name}_p99 {:.1} ms", percentile_ms(99));
     }
     for library in ["mpich", "openmpi"] {
         let longest = (0..KILLS).map(|_| bench.end_after_kill(library)).max();
@@ -81,64 +81,65 @@ fn main() {
     }
 }
 
-/// A way to start a program on all hosts, to its end.
+/// Builds the command that runs a program on all hosts and waits for its exit.
 type Start = fn(&Bench, &Path) -> Command;
 
 struct Bench {
     hosts: Hosts,
-    /// A process of the first host.
+    /// The pid of the first host's agent, whose namespaces `mpirun` and `srun` enter.
     first: i32,
 }
 
 impl Bench {
     fn new() -> Bench {
         let hosts = Hosts::start_with_short_lease(HOSTS);
-        let processes: Vec<i32> = (1..=HOSTS).map(|number| hosts.agent(number).pid).collect();
-        let bench = Bench { hosts, first: processes[0] };
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/launch");
+        let agent_pids: Vec<i32> = (1..=HOSTS).map(|number| hosts.agent(number).pid).collect();
+        let bench = Bench { hosts, first: agent_pids[0] };
+        let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/launch");
         for library in ["mpich", "openmpi"] {
             let mut compiler = Command::new(format!("mpicc.{library}"));
-            compiler.args(["-O2", "-o"]).arg(bench.path(library)).arg(source.join("init.c"));
+            compiler.args(["-O2", "-o"]).arg(bench.path(library)).arg(source_dir.join("init.c"));
             run(&mut compiler);
         }
-        let mut peers = Command::new("bash");
-        peers.arg(source.join("peers.sh")).arg(bench.path("peers"));
-        peers.arg(Network::address(bench.hosts.machine(1)));
-        run(peers.args(processes.iter().map(i32::to_string)));
+        // `peers.sh` sets up ssh and Slurm on the hosts.
+        let mut baseline_setup = Command::new("bash");
+        baseline_setup.arg(source_dir.join("peers.sh")).arg(bench.path("peers"));
+        baseline_setup.arg(Network::address(bench.hosts.machine(1)));
+        run(baseline_setup.args(agent_pids.iter().map(i32::to_string)));
         fs::create_dir(bench.path("ready")).expect("there is room");
         bench
     }
 
-    fn path(&self, part: &str) -> PathBuf {
-        self.hosts.home.path(part)
+    fn path(&self, relative_path: &str) -> PathBuf {
+        self.hosts.home.path(relative_path)
     }
 
-    /// Runs a program once, and says how long its ranks took to find each other.
-    fn measure(&self, name: &str, program: &Path, start: Start) -> Duration {
-        let mut command = start(self, program);
-        let began = now();
+    /// Runs a program once, and returns the time until its last rank returned from `MPI_Init`.
+    fn measure(&self, name: &str, program: &Path, launch: Start) -> Duration {
+        let mut command = launch(self, program);
+        let started_at = now();
         run(&mut command);
-        let ready = |rank| {
+        let take_ready_time = |rank| {
             let path = self.path("ready").join(format!("{rank}"));
             let text = fs::read_to_string(&path);
             let text = text.unwrap_or_else(|error| panic!("{name}, rank {rank}: {error}"));
-            // One of an earlier run would be no proof.
-            fs::remove_file(path).expect("it is there");
+            // Removed so that the next run cannot read a stale time.
+            fs::remove_file(path).expect("the file exists");
             Duration::from_nanos(text.parse().expect("a number"))
         };
-        let last = (0..HOSTS).map(ready).max().expect("there are ranks");
-        last.saturating_sub(began)
+        let last_ready_at = (0..HOSTS).map(take_ready_time).max().expect("there are ranks");
+        last_ready_at.saturating_sub(started_at)
     }
 
-    /// Runs a program of which a rank is killed, and says how long the others outlived it.
+    /// Runs a program in which one rank is killed, and returns how long the other ranks outlive it.
     fn end_after_kill(&self, library: &str) -> Duration {
         let program = self.path(library);
-        let mut job = self.job(&program, &["dies"]);
-        let job = job.stdout(Stdio::null()).stderr(Stdio::null());
-        let mut job = job.spawn().expect("it can be started");
-        let told = self.path("ready/1");
-        let killed = loop {
-            match fs::read_to_string(&told).ok().and_then(|text| text.parse().ok()) {
+        let mut command = self.job(&program, &["dies"]);
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        let mut submit_process = command.spawn().expect("it starts");
+        let kill_time_file = self.path("ready/1");
+        let killed_at = loop {
+            match fs::read_to_string(&kill_time_file).ok().and_then(|text| text.parse().ok()) {
                 Some(nanos) => break Duration::from_nanos(nanos),
                 None => thread::sleep(Duration::from_millis(1)),
             }
@@ -146,35 +147,36 @@ impl Bench {
         while !started_with(&program).is_empty() {
             thread::sleep(Duration::from_millis(1));
         }
-        let took = now().saturating_sub(killed);
-        assert!(!job.wait().expect("it ends").success(), "a rank was killed");
-        fs::remove_file(told).expect("it is there");
-        took
+        let exit_delay = now().saturating_sub(killed_at);
+        assert!(!submit_process.wait().expect("the process exits").success(), "a rank was killed");
+        fs::remove_file(kill_time_file).expect("the file exists");
+        exit_delay
     }
 
     fn yard(&self, program: &Path) -> Command {
         self.job(program, &[])
     }
 
-    /// A job, submitted by a user on a machine of their own.
-    fn job(&self, program: &Path, more: &[&str]) -> Command {
-        let mut words =
+    /// A `yard submit --wait` command for an MPI job. It runs outside the hosts, like a user's
+    /// client.
+    fn job(&self, program: &Path, extra_args: &[&str]) -> Command {
+        let mut argv =
             vec![program.display().to_string(), self.path("ready").display().to_string()];
-        words.extend(more.iter().map(ToString::to_string));
+        argv.extend(extra_args.iter().map(ToString::to_string));
         let job = format!(
             "nodes: {HOSTS}\nresources: {{cpus: 0.1, memory: 256MiB}}\nlaunch: mpi\n\
-             command: {words:?}\n"
+             command: {argv:?}\n"
         );
-        let file = self.path("job.yaml");
-        fs::write(&file, job).expect("there is room");
+        let job_file = self.path("job.yaml");
+        fs::write(&job_file, job).expect("there is room");
         let mut command = Command::new(world::yard::program());
-        command.args(["submit", "--wait"]).arg(file);
+        command.args(["submit", "--wait"]).arg(job_file);
         command.env("HOME", self.path("")).env("XDG_CONFIG_HOME", self.path("config"));
         command.env("XDG_DATA_HOME", self.path("data"));
         command
     }
 
-    /// A program of the first host.
+    /// A command that runs `program` in the first host's namespaces.
     fn on_first(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.arg("-t").arg(self.first.to_string());
@@ -190,31 +192,31 @@ impl Bench {
         let mut command = self.on_first("mpirun.openmpi");
         command.args(["--allow-run-as-root", "--mca", "plm_rsh_args"]);
         command.arg(format!("-i {} {options}", key.display()));
-        for who in ["btl", "oob"] {
-            command.args(["--mca", &format!("{who}_tcp_if_include"), "eth0"]);
+        for mca_framework in ["btl", "oob"] {
+            command.args(["--mca", &format!("{mca_framework}_tcp_if_include"), "eth0"]);
         }
         command.arg("--hostfile").arg(self.path("peers/hostfile"));
         command.args(["-np", &HOSTS.to_string()]).arg(program).arg(self.path("ready"));
         command
     }
 
-    fn srun(&self, kind: &str, program: &Path) -> Command {
+    fn srun(&self, mpi_plugin: &str, program: &Path) -> Command {
         let mut command = self.on_first("srun");
         command.env("SLURM_CONF", self.path("peers/slurm.conf"));
-        command.arg(format!("--mpi={kind}")).arg(format!("--nodes={HOSTS}"));
+        command.arg(format!("--mpi={mpi_plugin}")).arg(format!("--nodes={HOSTS}"));
         command.arg(format!("--ntasks={HOSTS}")).arg(program).arg(self.path("ready"));
         command
     }
 }
 
-/// Time since 1970: the same clock in every process.
+/// The time since the Unix epoch, which is comparable between processes.
 fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later than 1970")
 }
 
-/// Runs a command to its end, which has to be a good one.
+/// Runs a command, and asserts that it succeeds.
 fn run(command: &mut Command) {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let told = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&told));
+    let combined_output = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&combined_output));
 }

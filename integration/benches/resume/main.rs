@@ -1,12 +1,13 @@
-//! How soon jobs go on after a fault, and whether one ever runs twice at once: the trials of
-//! `tests/cluster/multi_host/trials`, many times. docs/benchmarks/resume.md has the method.
+//! How soon jobs resume after a fault, and whether two attempts of a job ever overlap. It repeats
+//! the fault trials in `tests/cluster/multi_host/trials`; docs/benchmarks/resume.md describes the
+//! method.
 //!
-//! Prints figures, one per line: `name value unit`, and each run on standard error.
-//! `scripts/bench` runs it.
+//! Prints one measurement per line: `name value unit`. Each run is also described on stderr.
+//! `scripts/bench` runs this program.
 
 #![allow(clippy::disallowed_methods)]
 
-// Fixtures of tests, of which this needs a part.
+// Test fixtures. This benchmark uses only some of their items.
 #[allow(dead_code)]
 #[path = "../../tests/shared/calls.rs"]
 mod calls;
@@ -41,32 +42,35 @@ const PARTS: [(&str, fn()); 7] = [
     ("noise", noise),
     ("outage", outage),
 ];
+/// The kinds of network partition.
 const CUTS: [Fault; 4] = [Fault::Cut, Fault::Deaf, Fault::Mute, Fault::Unled];
-/// Hosts that are cut at once, each with a job of its own. They are fewer than half of a fleet, and
-/// too few for the eviction limit, under which old attempts would end before new ones begin.
+/// Hosts that are partitioned together, each with its own job. They must be a minority of the
+/// fleet, and too few to trigger the eviction limit, which would delay the new attempts until the
+/// old ones have exited.
 const AT_ONCE: usize = 2;
 const FLEET: u8 = 5;
 
 fn main() {
-    let words: Vec<String> = std::env::args().collect();
-    let is_asked = |name: &str| words.iter().any(|word| word == name || word == "resume");
-    let asked: Vec<fn()> = PARTS.iter().filter(|it| is_asked(it.0)).map(|it| it.1).collect();
-    // Whoever runs all benchmarks of the workspace starts no hosts by that.
-    if asked.is_empty() {
+    let args: Vec<String> = std::env::args().collect();
+    let is_selected = |name: &str| args.iter().any(|arg| arg == name || arg == "resume");
+    let selected: Vec<fn()> =
+        PARTS.iter().filter(|(name, _)| is_selected(name)).map(|(_, scenario)| *scenario).collect();
+    // A plain `cargo bench` on the workspace must not start hosts.
+    if selected.is_empty() {
         println!("# give: resume, or of it {}", PARTS.map(|(name, _)| name).join(", "));
     }
-    for part in asked {
-        // A thread moves into the network of its fleet for good.
-        std::thread::spawn(part).join().expect("it came to its end");
+    for scenario in selected {
+        // Each scenario needs a new thread, which permanently enters its fleet's network namespace.
+        std::thread::spawn(scenario).join().expect("the scenario does not panic");
     }
 }
 
-/// Runs trials, each at another moment between two renewals.
+/// Runs the trials, each with its fault at a random point between two lease renewals.
 fn run(fleet: &mut Fleet, trials: impl Iterator<Item = Trial>) -> Vec<(Trial, Outcome)> {
-    let mut chance = Chance::new(1, "phase");
-    let mut all = Vec::new();
+    let mut rng = Chance::new(1, "phase");
+    let mut results = Vec::new();
     for trial in trials {
-        let trial = Trial { phase_ms: chance.within(0, 500), ..trial };
+        let trial = Trial { phase_ms: rng.within(0, 500), ..trial };
         for outcome in trial.run(fleet) {
             let Trial { fault, also, old, .. } = trial;
             let Outcome { resumed_ms, lingered_ms, overlap_ms, wrongs, .. } = &outcome;
@@ -75,100 +79,123 @@ fn run(fleet: &mut Fleet, trials: impl Iterator<Item = Trial>) -> Vec<(Trial, Ou
                  {lingered_ms:.0} ms, overlap {overlap_ms:.0} ms {}",
                 wrongs.join("; ")
             );
-            all.push((trial, outcome));
+            results.push((trial, outcome));
         }
     }
-    all
+    results
 }
 
 fn spread(name: &str, times_ms: impl Iterator<Item = f64>) {
-    let mut all: Vec<f64> = times_ms.collect();
-    all.sort_by(f64::total_cmp);
-    println!("{name}_least {:.0} ms", all[0]);
-    println!("{name}_median {:.0} ms", all[all.len() / 2]);
-    println!("{name}_most {:.0} ms", all[all.len() - 1]);
+    let mut sorted_ms: Vec<f64> = times_ms.collect();
+    sorted_ms.sort_by(f64::total_cmp);
+    println!("{name}_least {:.0} ms", sorted_ms[0]);
+    println!("{name}_median {:.0} ms", sorted_ms[sorted_ms.len() / 2]);
+    println!("{name}_most {:.0} ms", sorted_ms[sorted_ms.len() - 1]);
 }
 
-/// What is told of all trials with a fault.
-fn tell(name: &str, all: &[(Trial, Outcome)]) {
-    let count = |is: fn(&Outcome) -> bool| all.iter().filter(|(_, outcome)| is(outcome)).count();
-    println!("{name}_runs {} runs", all.len());
-    spread(&format!("{name}_resumed"), all.iter().map(|(_, outcome)| outcome.resumed_ms));
+/// Prints the measurements that all fault scenarios share.
+fn tell(name: &str, results: &[(Trial, Outcome)]) {
+    let count = |predicate: fn(&Outcome) -> bool| {
+        results.iter().filter(|(_, outcome)| predicate(outcome)).count()
+    };
+    println!("{name}_runs {} runs", results.len());
+    spread(&format!("{name}_resumed"), results.iter().map(|(_, outcome)| outcome.resumed_ms));
     println!("{name}_overlaps {} runs", count(|outcome| outcome.overlap_ms > 0.0));
     println!("{name}_wrong_effects {} runs", count(|outcome| !outcome.wrongs.is_empty()));
 }
 
+/// A job's host is powered off. In half of the runs, the leader is killed too.
 fn off() {
-    let deaths = [Also::Nothing, Also::Leader];
-    let trials = deaths.iter().cycle().take(50).map(|also| Trial::of(Fault::Off, *also));
-    let all = run(&mut Fleet::start(3), trials);
-    tell("off", &all);
-    for (name, also) in ["off_alone_resumed", "off_with_leader_resumed"].into_iter().zip(deaths) {
-        spread(name, all.iter().filter(|it| it.0.also == also).map(|it| it.1.resumed_ms));
+    let extra_faults = [Also::Nothing, Also::Leader];
+    let trials =
+        extra_faults.iter().cycle().take(50).map(|extra_fault| Trial::of(Fault::Off, *extra_fault));
+    let results = run(&mut Fleet::start(3), trials);
+    tell("off", &results);
+    for (name, extra_fault) in
+        ["off_alone_resumed", "off_with_leader_resumed"].into_iter().zip(extra_faults)
+    {
+        let matching = results.iter().filter(|(trial, _)| trial.also == extra_fault);
+        spread(name, matching.map(|(_, outcome)| outcome.resumed_ms));
     }
 }
 
+/// Two of a gang's four hosts are powered off.
 fn gang() {
     let trial = Trial { gang: (4, 2), ..Trial::of(Fault::Off, Also::Nothing) };
-    // More hosts than it needs, so that the survivors are not the only choice.
-    let all = run(&mut Fleet::start(8), std::iter::repeat_n(trial, 20));
-    tell("gang", &all);
-    let kept = all.iter().filter(|(_, outcome)| outcome.survivors_kept() == 2);
-    println!("gang_on_both_survivors {} runs", kept.count());
+    // The fleet has more hosts than the gang needs, so the surviving ones are not the only choice.
+    let results = run(&mut Fleet::start(8), std::iter::repeat_n(trial, 20));
+    tell("gang", &results);
+    let runs_on_survivors = results.iter().filter(|(_, outcome)| outcome.survivors_kept() == 2);
+    println!("gang_on_both_survivors {} runs", runs_on_survivors.count());
 }
 
+/// Counts the training steps that planned stops lose.
 fn stops() {
     let fleet = Fleet::start(2);
-    let mut chance = Chance::new(1, "phase");
+    let mut rng = Chance::new(1, "phase");
     for (name, stop) in [("drain", Stop::Drain), ("time_limit", Stop::TimeLimit)] {
-        let run = |_| steps_lost(&fleet, stop, Duration::from_millis(chance.within(0, 500)));
-        let lost: Vec<u64> = (0..20).map(run).collect();
-        println!("{name}_runs {} runs", lost.len());
-        println!("{name}_lost_most {} steps", lost.iter().max().unwrap_or(&0));
+        let run_once = |_| steps_lost(&fleet, stop, Duration::from_millis(rng.within(0, 500)));
+        let lost_steps: Vec<u64> = (0..20).map(run_once).collect();
+        println!("{name}_runs {} runs", lost_steps.len());
+        println!("{name}_lost_most {} steps", lost_steps.iter().max().unwrap_or(&0));
     }
 }
 
+/// Partitions the hosts of jobs with `strict` isolation.
 fn strict() {
-    let deaths = [Also::Nothing, Also::Agent, Also::Shim, Also::Leader, Also::LeaderOff];
-    // Four kinds and five deaths: every pair comes in turn.
-    let trials = CUTS.into_iter().cycle().zip(deaths.into_iter().cycle());
-    let trial =
-        |(fault, also)| Trial { isolation: "strict", jobs: AT_ONCE, ..Trial::of(fault, also) };
-    let all = run(&mut Fleet::start(FLEET), trials.map(trial).take(200 / AT_ONCE));
-    tell("strict", &all);
-    spread("strict_margin", all.iter().map(|(_, it)| it.new[0].first_ms - it.old[0].last_ms));
+    let extra_faults = [Also::Nothing, Also::Agent, Also::Shim, Also::Leader, Also::LeaderOff];
+    // 4 kinds of partition and 5 extra faults are coprime, so the cycles produce every combination.
+    let trials = CUTS.into_iter().cycle().zip(extra_faults.into_iter().cycle());
+    let to_trial = |(fault, extra_fault)| Trial {
+        isolation: "strict",
+        jobs: AT_ONCE,
+        ..Trial::of(fault, extra_fault)
+    };
+    let results = run(&mut Fleet::start(FLEET), trials.map(to_trial).take(200 / AT_ONCE));
+    tell("strict", &results);
+    spread(
+        "strict_margin",
+        results.iter().map(|(_, outcome)| outcome.new[0].first_ms - outcome.old[0].last_ms),
+    );
 }
 
+/// Partitions the hosts of jobs with `fenced` isolation.
 fn fenced() {
-    let olds = [Old::Stays, Old::Exits, Old::Stays, Old::Returns, Old::Stays];
-    let trials = CUTS.into_iter().cycle().zip(olds.into_iter().cycle());
-    let trial = |(fault, old)| Trial { old, jobs: AT_ONCE, ..Trial::of(fault, Also::Nothing) };
+    let old_attempt_fates = [Old::Stays, Old::Exits, Old::Stays, Old::Returns, Old::Stays];
+    let trials = CUTS.into_iter().cycle().zip(old_attempt_fates.into_iter().cycle());
+    let to_trial = |(fault, old)| Trial { old, jobs: AT_ONCE, ..Trial::of(fault, Also::Nothing) };
     let mut fleet = Fleet::start_with_short_fence(FLEET);
-    let all = run(&mut fleet, trials.map(trial).take(100 / AT_ONCE));
-    tell("fenced", &all);
-    let stayed = || all.iter().filter(|it| it.0.old == Old::Stays).map(|it| &it.1);
+    let results = run(&mut fleet, trials.map(to_trial).take(100 / AT_ONCE));
+    tell("fenced", &results);
+    // The outcomes of the runs in which the old attempt kept running until it was fenced.
+    let fenced_outcomes =
+        || results.iter().filter(|(trial, _)| trial.old == Old::Stays).map(|(_, outcome)| outcome);
     println!("fenced_bound {} ms", FENCE_S * 1_000);
-    spread("fenced_old_lingered", stayed().map(|outcome| outcome.lingered_ms));
-    spread("fenced_overlap", stayed().map(|outcome| outcome.overlap_ms));
-    let late = all.iter().filter(|it| it.1.lingered_ms > f64::from(FENCE_S) * 1e3);
-    println!("fenced_beyond_bound {} runs", late.count());
+    spread("fenced_old_lingered", fenced_outcomes().map(|outcome| outcome.lingered_ms));
+    spread("fenced_overlap", fenced_outcomes().map(|outcome| outcome.overlap_ms));
+    let late_runs =
+        results.iter().filter(|(_, outcome)| outcome.lingered_ms > f64::from(FENCE_S) * 1e3);
+    println!("fenced_beyond_bound {} runs", late_runs.count());
 }
 
-fn tell_calm(name: &str, calm: &calm::Calm) {
-    println!("{name}_ranks {} ranks", calm.ranks);
-    println!("{name}_disturbed {} ranks", calm.disturbed);
-    println!("{name}_longest_pause {:.0} ms", calm.pause_ms);
-    println!("{name}_suspected {} times", calm.suspected);
-    println!("{name}_lost {} times", calm.lost);
+/// Prints the results of a scenario in which no job should be disturbed.
+fn tell_calm(name: &str, report: &calm::Calm) {
+    println!("{name}_ranks {} ranks", report.ranks);
+    println!("{name}_disturbed {} ranks", report.disturbed);
+    println!("{name}_longest_pause {:.0} ms", report.pause_ms);
+    println!("{name}_suspected {} times", report.suspected);
+    println!("{name}_lost {} times", report.lost);
 }
 
+/// Hosts are frozen briefly.
 fn noise() {
-    let (calm, freezes) = calm::noise(&Fleet::start(20), 5, 10);
-    println!("noise_freezes {} freezes", freezes.len());
-    spread("noise_freeze", freezes.into_iter());
-    tell_calm("noise", &calm);
+    let (report, freeze_times_ms) = calm::noise(&Fleet::start(20), 5, 10);
+    println!("noise_freezes {} freezes", freeze_times_ms.len());
+    spread("noise_freeze", freeze_times_ms.into_iter());
+    tell_calm("noise", &report);
 }
 
+/// The coordinators are down for 30 minutes.
 fn outage() {
     tell_calm("outage", &calm::outage(&mut Fleet::start(5), Duration::from_secs(30 * 60)));
 }

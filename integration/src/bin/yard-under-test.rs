@@ -5,7 +5,8 @@
 //! tests: it supports one more feature level and one more command. One binary serves as both
 //! versions because linking the program is slow.
 //!
-//! The command sets the setting `next`. The log has it in a form that only this program reads.
+//! The additional command sets the cluster setting `next`. Its encoding in the Raft log is one that
+//! only the later version can decode.
 #![forbid(unsafe_code)]
 
 use minicbor::decode::Error;
@@ -18,11 +19,11 @@ use yard_coordinator::{Build, Commands, Vocabulary};
 use yard_core::command::{Command, Holder};
 use yard_integration::NEXT_VERSION_MARK;
 
-/// A number that no family of commands has.
+/// The new command's tag in the encoded `Command` enum. No real variant uses this number.
 const FAMILY: u32 = 1_000;
 /// The setting that earlier versions cannot set.
 const SETTING: &str = "next";
-/// The level that it needs.
+/// The feature level that the new command requires.
 const LEVEL: FeatureLevel = FeatureLevel(Build::CURRENT.feature_level_max.0 + 1);
 
 fn main() -> ExitCode {
@@ -37,7 +38,7 @@ fn main() -> ExitCode {
     yard_program::main_with_settings(build, &[SETTING])
 }
 
-/// Whether the running executable ends with the mark.
+/// Whether the running executable ends with [`NEXT_VERSION_MARK`].
 fn has_mark() -> io::Result<bool> {
     let mut file = File::open("/proc/self/exe")?;
     let mut tail = [0; NEXT_VERSION_MARK.len()];
@@ -46,7 +47,7 @@ fn has_mark() -> io::Result<bool> {
     Ok(tail == NEXT_VERSION_MARK.as_bytes())
 }
 
-/// The value of the new command, if it is one.
+/// The value that `command` sets, if it is the new command.
 fn value(command: &Command) -> Option<&str> {
     match command {
         Command::Holder(Holder::SetSetting(name, Some(value))) if name == SETTING => Some(value),
@@ -70,6 +71,7 @@ fn write(command: &Command) -> Vec<u8> {
     std::mem::take(encoder.writer_mut())
 }
 
+/// Decodes a log entry's list of envelopes and commands.
 fn read(bytes: &[u8]) -> Result<Commands, Error> {
     let mut decoder = Decoder::new(bytes);
     let count = decoder.array()?.ok_or_else(|| Error::message("a list has a length"))?;
@@ -81,9 +83,9 @@ fn read(bytes: &[u8]) -> Result<Commands, Error> {
 }
 
 fn read_one(decoder: &mut Decoder<'_>) -> Result<Command, Error> {
-    let mut ahead = decoder.probe();
-    ahead.array()?;
-    if ahead.u32()? != FAMILY {
+    let mut lookahead = decoder.probe();
+    lookahead.array()?;
+    if lookahead.u32()? != FAMILY {
         return decoder.decode();
     }
     decoder.array()?;

@@ -1,14 +1,15 @@
-//! A job for tests of faults. Every millisecond it stamps that it runs, into a file of its own in
-//! the folder that it is given, where the cluster never looks. All hosts of a test share one
-//! monotonic clock, so their stamps tell who ran when, and whether two ran at once.
+//! A job for fault tests that records when it runs. Every millisecond it writes a timestamp to its
+//! own file in the given directory, which the cluster never reads. All hosts of a test share one
+//! monotonic clock, so the timestamps show which ranks ran when, and whether two attempts
+//! overlapped.
 //!
-//! The file is called `JOB.ATTEMPT.RANK.NODE.FIRST`, with the time of the first stamp, and is
-//! locked for as long as the witness lives. It holds five numbers of 8 bytes: the latest stamp and
-//! the longest pause between two, in microseconds; the step that it began with, the last one that
-//! it made, and the last one that it saved.
+//! The file is named `JOB.ATTEMPT.RANK.NODE.FIRST`, where `FIRST` is the first timestamp, and is
+//! locked while the process is alive. It holds five little-endian `u64` values: the latest
+//! timestamp and the longest pause between two timestamps, in microseconds; then the initial step,
+//! the latest step, and the last saved step.
 //!
-//! It makes steps as a training does, and its first rank saves a checkpoint when it is asked to. It
-//! obeys `JOB.ATTEMPT.order` in the same folder: `save`, or `exit CODE`.
+//! The program counts steps like a training job, and rank 0 saves a checkpoint on request. A test
+//! controls it by writing `save` or `exit CODE` to `JOB.ATTEMPT.order` in the same directory.
 #![forbid(unsafe_code)]
 
 use rustix::time::{ClockId, clock_gettime};
@@ -21,7 +22,7 @@ use std::time::Duration;
 
 const STAMP: Duration = Duration::from_millis(1);
 const STEP: Duration = Duration::from_millis(100);
-/// Where the numbers stand in the file.
+// Byte offsets of the values in the file.
 const STAMPS_AT: u64 = 0;
 const STEP_AT: u64 = 24;
 const SAVED_AT: u64 = 32;
@@ -29,29 +30,30 @@ const SAVED_AT: u64 = 32;
 type Failure = Box<dyn Error>;
 
 fn main() -> Result<(), Failure> {
-    let first_us = now_us();
-    let folder = PathBuf::from(std::env::args_os().nth(1).ok_or("usage: yard-witness FOLDER")?);
+    let started_at_us = now_us();
+    let directory = PathBuf::from(std::env::args_os().nth(1).ok_or("usage: yard-witness FOLDER")?);
     let attempt = format!("{}.{}", variable("YARD_JOB_ID")?, variable("YARD_ATTEMPT")?);
     let rank = variable("YARD_RANK")?;
     let node = variable("YARD_NODE_NAME")?;
-    let resumed: u64 = match variable("YARD_RESUME_FROM")?.as_str() {
+    let initial_step: u64 = match variable("YARD_RESUME_FROM")?.as_str() {
         "" => 0,
         path => fs::read_to_string(path)?.parse()?,
     };
-    // Whoever finds the file finds it whole, and locked.
-    let name = format!("{attempt}.{rank}.{node}.{first_us}");
-    let part = folder.join(format!("part-{name}"));
-    let file = File::create(&part)?;
+    // The file gets its final name last, so that a reader always finds it complete and locked.
+    let name = format!("{attempt}.{rank}.{node}.{started_at_us}");
+    let temp_path = directory.join(format!("part-{name}"));
+    let file = File::create(&temp_path)?;
     file.lock()?;
-    let numbers = [first_us, 0, resumed, resumed, 0];
-    file.write_all_at(&numbers.map(u64::to_le_bytes).concat(), STAMPS_AT)?;
-    fs::rename(part, folder.join(name))?;
-    let stamps = file.try_clone()?;
+    let initial_values = [started_at_us, 0, initial_step, initial_step, 0];
+    file.write_all_at(&initial_values.map(u64::to_le_bytes).concat(), STAMPS_AT)?;
+    fs::rename(temp_path, directory.join(name))?;
+    let timestamp_file = file.try_clone()?;
     std::thread::spawn(move || {
-        eprintln!("no more stamps: {}", stamp(&stamps, first_us));
+        eprintln!("no more stamps: {}", stamp(&timestamp_file, started_at_us));
         std::process::exit(1);
     });
-    work(&file, resumed, rank == "0", &folder.join(format!("{attempt}.order")))
+    let is_first_rank = rank == "0";
+    work(&file, initial_step, is_first_rank, &directory.join(format!("{attempt}.order")))
 }
 
 fn variable(name: &str) -> Result<String, Failure> {
@@ -64,43 +66,52 @@ fn now_us() -> u64 {
     (now.tv_sec * 1_000_000 + now.tv_nsec / 1_000).cast_unsigned()
 }
 
-fn stamp(file: &File, first_us: u64) -> std::io::Error {
-    let mut last_us = first_us;
-    let mut pause_us = 0;
+/// Writes timestamps until a write fails, and returns that error.
+fn stamp(file: &File, started_at_us: u64) -> std::io::Error {
+    let mut previous_us = started_at_us;
+    let mut longest_pause_us = 0;
     loop {
         let now_us = now_us();
-        (last_us, pause_us) = (now_us, pause_us.max(now_us - last_us));
-        let both = u128::from(pause_us) << 64 | u128::from(last_us);
-        if let Err(failure) = file.write_all_at(&both.to_le_bytes(), STAMPS_AT) {
-            return failure;
+        longest_pause_us = longest_pause_us.max(now_us - previous_us);
+        previous_us = now_us;
+        // A single write updates both values.
+        let packed = u128::from(longest_pause_us) << 64 | u128::from(now_us);
+        if let Err(error) = file.write_all_at(&packed.to_le_bytes(), STAMPS_AT) {
+            return error;
         }
         std::thread::sleep(STAMP);
     }
 }
 
-fn work(file: &File, mut step: u64, saves: bool, order: &Path) -> Result<(), Failure> {
-    let request = PathBuf::from(variable("YARD_CHECKPOINT_REQUEST")?);
+fn work(
+    file: &File,
+    mut step: u64,
+    saves_checkpoints: bool,
+    control_file: &Path,
+) -> Result<(), Failure> {
+    let request_file = PathBuf::from(variable("YARD_CHECKPOINT_REQUEST")?);
     loop {
         std::thread::sleep(STEP);
         step += 1;
         file.write_all_at(&step.to_le_bytes(), STEP_AT)?;
-        let text = fs::read_to_string(order).unwrap_or_default();
-        if let Some(code) = text.strip_prefix("exit ") {
+        let instruction = fs::read_to_string(control_file).unwrap_or_default();
+        if let Some(code) = instruction.strip_prefix("exit ") {
             std::process::exit(code.parse()?);
         }
-        let is_ordered = saves && text == "save" && fs::remove_file(order).is_ok();
-        if (is_ordered || saves && request.exists()) && save(step)? {
+        let is_save_instructed =
+            saves_checkpoints && instruction == "save" && fs::remove_file(control_file).is_ok();
+        if (is_save_instructed || saves_checkpoints && request_file.exists()) && save(step)? {
             file.write_all_at(&step.to_le_bytes(), SAVED_AT)?;
         }
     }
 }
 
-/// Whether its machine took the report.
+/// Saves a checkpoint and reports it. Returns whether the node accepted the report.
 fn save(step: u64) -> Result<bool, Failure> {
     let step = step.to_string();
     let directory = variable("YARD_CHECKPOINT_DIR")?;
     let path = format!("{directory}/step-{step}");
     fs::write(&path, &step)?;
-    let report = ["report", "--checkpoint", &path, "--step", &step];
-    Ok(Command::new("yard").args(report).status()?.success())
+    let report_args = ["report", "--checkpoint", &path, "--step", &step];
+    Ok(Command::new("yard").args(report_args).status()?.success())
 }

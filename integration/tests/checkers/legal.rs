@@ -1,4 +1,4 @@
-//! Histories of a cluster that is right.
+//! Histories of a correct cluster must pass the checkers.
 
 use super::reference::run;
 use yard_integration::linearizability::Bounds;
@@ -9,28 +9,36 @@ const NEEDS: Needs = Needs { answered_min: 60, unknown_max: 30 };
 
 #[test]
 fn what_is_right_passes_both_checkers() {
-    let mut jobs = 0;
-    let mut gpus = 0;
-    let mut unknown = 0;
-    let mut repeated = 0;
+    let mut job_count = 0;
+    let mut gpu_count = 0;
+    let mut unknown_calls = 0;
+    let mut retries = 0;
     for seed in 0..300 {
-        let moves = seed % 2 == 0;
-        let run = run(seed, 400, moves);
-        replay::check(&run.history, &run.log, NEEDS).unwrap_or_else(|w| panic!("seed {seed}: {w}"));
-        let checked = objects::check(&run.history, &run.sights, |_| moves, Bounds::default());
-        let checked = checked.unwrap_or_else(|found| panic!("seed {seed}: {found}"));
-        (jobs, gpus) = (jobs + checked.jobs, gpus + checked.gpus);
-        unknown += run.history.unknown();
-        repeated += repeats(&run.history);
+        let are_jobs_schedulable = seed % 2 == 0;
+        let trace = run(seed, 400, are_jobs_schedulable);
+        replay::check(&trace.history, &trace.log, NEEDS)
+            .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let counts = objects::check(
+            &trace.history,
+            &trace.sights,
+            |_| are_jobs_schedulable,
+            Bounds::default(),
+        );
+        let counts = counts.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+        job_count += counts.jobs;
+        gpu_count += counts.gpus;
+        unknown_calls += trace.history.unknown();
+        retries += repeats(&trace.history);
     }
-    // A generator that avoids what is hard would prove nothing.
-    assert!(jobs > 3_000 && gpus > 200, "{jobs} jobs, {gpus} GPUs");
-    assert!(unknown > 500 && repeated > 1_000, "{unknown} unknown, {repeated} repeated");
+    // The test would prove nothing if the generator avoided the hard cases.
+    assert!(job_count > 3_000 && gpu_count > 200, "{job_count} jobs, {gpu_count} GPUs");
+    assert!(unknown_calls > 500 && retries > 1_000, "{unknown_calls} unknown, {retries} repeated");
 }
 
-/// How many calls repeat a request.
+/// How many calls retry an earlier request.
 fn repeats(history: &History) -> usize {
-    let requests: Vec<_> = history.operations.iter().filter_map(|one| one.request).collect();
-    let different: std::collections::BTreeSet<_> = requests.iter().collect();
-    requests.len() - different.len()
+    let requests: Vec<_> =
+        history.operations.iter().filter_map(|operation| operation.request).collect();
+    let distinct: std::collections::BTreeSet<_> = requests.iter().collect();
+    requests.len() - distinct.len()
 }

@@ -1,5 +1,5 @@
-//! Tests of the checkers: legal histories pass, planted violations do not, and the search agrees
-//! with one that tries all orders.
+//! Tests of the checkers: valid histories pass, injected violations fail, and the linearizability
+//! search agrees with a brute-force search.
 #![allow(clippy::unwrap_used)]
 
 mod legal;

@@ -1,4 +1,4 @@
-//! The search for an order against one that tries them all.
+//! Compares the linearizability search with a brute-force search that tries every order.
 
 use proptest::prelude::*;
 use std::cell::Cell;
@@ -6,75 +6,84 @@ use yard_integration::history::{Answer, Call, Phase, Refusal, Shown};
 use yard_integration::linearizability::{self, Bounds, Interval, NotLinear, Object};
 use yard_integration::objects::{Device, GpuStep, Job, JobStep};
 
-/// Whether some order of all calls that ended, and of any of the others, explains the answers.
-/// An order is legal if no call stands in front of one that ended before it began.
+/// Whether some order of all ended calls, plus any subset of the others, explains the answers.
+/// In a valid order, no call precedes one that ended before it started.
 fn some_order<O: Object>(object: &O, calls: &[Interval<O::Step>]) -> bool {
-    fn go<O: Object>(
-        object: &O,
-        calls: &[Interval<O::Step>],
-        taken: &mut Vec<usize>,
-        state: &O::State,
-    ) -> bool {
-        let left = || (0..calls.len()).filter(|at| !taken.contains(at)).collect::<Vec<_>>();
-        let left = left();
-        if left.iter().all(|at| calls[*at].ended.is_none()) {
-            return true;
-        }
-        for next in &left {
-            let late = |other: &usize| calls[*other].ended.is_some_and(|e| e < calls[*next].began);
-            if left.iter().any(late) {
-                continue;
-            }
-            if let Some(state) = object.step(state, &calls[*next].step) {
-                taken.push(*next);
-                let found = go(object, calls, taken, &state);
-                taken.pop();
-                if found {
-                    return true;
-                }
-            }
-        }
-        false
-    }
-    go(object, calls, &mut Vec::new(), &object.begin())
+    can_complete_order(object, calls, &mut Vec::new(), &object.begin())
 }
 
-/// Places in time for calls: each gets two different ones in order, and some never end.
+/// Whether the calls in `order`, which lead to `state`, can be extended to a valid order.
+fn can_complete_order<O: Object>(
+    object: &O,
+    calls: &[Interval<O::Step>],
+    order: &mut Vec<usize>,
+    state: &O::State,
+) -> bool {
+    let remaining: Vec<usize> = (0..calls.len()).filter(|index| !order.contains(index)).collect();
+    if remaining.iter().all(|index| calls[*index].ended.is_none()) {
+        return true;
+    }
+    for candidate in &remaining {
+        let must_come_first =
+            |other: &usize| calls[*other].ended.is_some_and(|end| end < calls[*candidate].began);
+        if remaining.iter().any(must_come_first) {
+            continue;
+        }
+        if let Some(next_state) = object.step(state, &calls[*candidate].step) {
+            order.push(*candidate);
+            let is_complete = can_complete_order(object, calls, order, &next_state);
+            order.pop();
+            if is_complete {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Generates up to seven calls whose starts and ends have distinct sequence numbers. Some calls
+/// never end.
 fn intervals<S: std::fmt::Debug>(
     steps: impl Strategy<Value = S> + Clone,
 ) -> impl Strategy<Value = Vec<Interval<S>>> {
     let call = (steps, 0u64..12, 1u64..8, prop::bool::weighted(0.85));
     prop::collection::vec(call, 1..8).prop_map(|calls| {
-        let mut moments: Vec<(u64, usize, bool)> = Vec::new();
-        for (at, (_, began, len, _)) in calls.iter().enumerate() {
-            moments.push((*began, at, false));
-            moments.push((began + len, at, true));
+        // Each event is a time, a call's index, and whether this is the call's end.
+        let mut events: Vec<(u64, usize, bool)> = Vec::new();
+        for (call_index, (_, start_time, duration, _)) in calls.iter().enumerate() {
+            events.push((*start_time, call_index, false));
+            events.push((start_time + duration, call_index, true));
         }
-        moments.sort_unstable();
-        let place = |at, ends| {
-            let found = moments.iter().position(|moment| (moment.1, moment.2) == (at, ends));
-            found.unwrap() as u64
+        events.sort_unstable();
+        let sequence_of = |call_index, is_end| {
+            let position = events.iter().position(|&(_, event_call, event_is_end)| {
+                event_call == call_index && event_is_end == is_end
+            });
+            position.unwrap() as u64
         };
-        let interval = |(at, (step, _, _, ends))| {
-            let ended = Some(place(at, true)).filter(|_| ends);
-            Interval { step, began: place(at, false), ended }
+        let start_of = |call_index: usize| sequence_of(call_index, false);
+        let end_of = |call_index: usize| sequence_of(call_index, true);
+        let to_interval = |(call_index, (step, _, _, has_end))| {
+            let end = Some(end_of(call_index)).filter(|_| has_end);
+            Interval { step, began: start_of(call_index), ended: end }
         };
-        calls.into_iter().enumerate().map(interval).collect()
+        calls.into_iter().enumerate().map(to_interval).collect()
     })
 }
 
 fn job_steps() -> impl Strategy<Value = JobStep> + Clone {
     let phases = [Phase::Waiting, Phase::Active, Phase::Stopping, Phase::Cancelled];
-    let shown = (prop::sample::select(phases.to_vec()), any::<bool>());
-    let shown = shown.prop_map(|(phase, held)| Answer::Shown(Shown { phase, held }));
-    let wrong = Answer::Refused(Refusal::WrongState);
-    let counted = prop::sample::select(vec![Answer::Tasks(0), Answer::Tasks(1), wrong]);
+    let statuses = (prop::sample::select(phases.to_vec()), any::<bool>());
+    let statuses =
+        statuses.prop_map(|(phase, is_held)| Answer::Shown(Shown { phase, held: is_held }));
+    let wrong_state = Answer::Refused(Refusal::WrongState);
+    let write_answers = prop::sample::select(vec![Answer::Tasks(0), Answer::Tasks(1), wrong_state]);
     prop_oneof![
         2 => Just((Call::Submit(0), Answer::Job(0))),
-        1 => counted.clone().prop_map(|answer| (Call::Cancel(0), answer)),
-        2 => counted.clone().prop_map(|answer| (Call::Hold(0), answer)),
-        2 => counted.prop_map(|answer| (Call::Release(0), answer)),
-        3 => shown.prop_map(|answer| (Call::Show(0), answer)),
+        1 => write_answers.clone().prop_map(|answer| (Call::Cancel(0), answer)),
+        2 => write_answers.clone().prop_map(|answer| (Call::Hold(0), answer)),
+        2 => write_answers.prop_map(|answer| (Call::Release(0), answer)),
+        3 => statuses.prop_map(|answer| (Call::Show(0), answer)),
     ]
     .prop_flat_map(|(call, answer)| {
         let answer = prop_oneof![6 => Just(Some(answer)), 1 => Just(None)];
@@ -83,52 +92,66 @@ fn job_steps() -> impl Strategy<Value = JobStep> + Clone {
 }
 
 fn gpu_steps() -> impl Strategy<Value = GpuStep> + Clone {
-    (any::<bool>(), 0u64..2).prop_map(|(granted, holder)| {
-        if granted { GpuStep::Granted(holder) } else { GpuStep::Freed(holder) }
+    (any::<bool>(), 0u64..2).prop_map(|(is_grant, attempt_key)| {
+        if is_grant { GpuStep::Granted(attempt_key) } else { GpuStep::Freed(attempt_key) }
     })
 }
 
-/// Both must agree; counts how often there is an order and how often not.
+/// How many generated cases were linearizable, and how many were not.
+#[derive(Default)]
+struct CaseCounts {
+    linearizable: Cell<u32>,
+    not_linearizable: Cell<u32>,
+}
+
+/// Asserts that both searches agree, and counts the case.
 fn agree<O: Object>(
     object: &O,
     calls: &[Interval<O::Step>],
-    seen: &Cell<(u32, u32)>,
+    counts: &CaseCounts,
 ) -> Result<(), TestCaseError> {
-    let expected = some_order(object, calls);
-    let found = linearizability::check(object, calls, Bounds::default());
-    prop_assert_eq!(expected, found.is_ok(), "{:?}", found);
-    let bounded = matches!(found, Err(NotLinear::OutOfBounds(_)));
-    prop_assert!(!bounded, "seven calls fit");
-    let (linear, not) = seen.get();
-    seen.set((linear + u32::from(expected), not + u32::from(!expected)));
+    let is_linearizable = some_order(object, calls);
+    let result = linearizability::check(object, calls, Bounds::default());
+    prop_assert_eq!(is_linearizable, result.is_ok(), "{:?}", result);
+    let exceeds_limit = matches!(result, Err(NotLinear::OutOfBounds(_)));
+    prop_assert!(!exceeds_limit, "seven calls are within the search limits");
+    let counter = if is_linearizable { &counts.linearizable } else { &counts.not_linearizable };
+    counter.set(counter.get() + 1);
     Ok(())
 }
 
-/// Runs a property over both kinds of cases, and wants to have seen enough of either.
+/// Runs a property on generated cases, and asserts that enough of them were linearizable and enough
+/// were not.
 fn over<S: std::fmt::Debug>(
     steps: impl Strategy<Value = S> + Clone,
     cases: u32,
-    property: impl Fn(&[Interval<S>], &Cell<(u32, u32)>) -> Result<(), TestCaseError>,
+    property: impl Fn(&[Interval<S>], &CaseCounts) -> Result<(), TestCaseError>,
 ) {
-    let seen = Cell::new((0, 0));
+    let counts = CaseCounts::default();
     let config = ProptestConfig { cases, failure_persistence: None, ..Default::default() };
     let mut runner = proptest::test_runner::TestRunner::new_with_rng(
         config,
         proptest::test_runner::TestRng::deterministic_rng(Default::default()),
     );
-    runner.run(&intervals(steps), |calls| property(&calls, &seen)).unwrap();
-    let (linear, not) = seen.get();
-    assert!(linear > cases / 50 && not > cases / 50, "{linear} have an order, {not} have none");
+    runner.run(&intervals(steps), |calls| property(&calls, &counts)).unwrap();
+    let linearizable = counts.linearizable.get();
+    let not_linearizable = counts.not_linearizable.get();
+    assert!(
+        linearizable > cases / 50 && not_linearizable > cases / 50,
+        "{linearizable} cases are linearizable, {not_linearizable} are not"
+    );
 }
 
 #[test]
 fn the_search_agrees_with_all_orders_about_jobs() {
-    for moves in [false, true] {
-        over(job_steps(), 3_000, |calls, seen| agree(&Job { moves }, calls, seen));
+    for is_schedulable in [false, true] {
+        over(job_steps(), 3_000, |calls, counts| {
+            agree(&Job { moves: is_schedulable }, calls, counts)
+        });
     }
 }
 
 #[test]
 fn the_search_agrees_with_all_orders_about_gpus() {
-    over(gpu_steps(), 3_000, |calls, seen| agree(&Device, calls, seen));
+    over(gpu_steps(), 3_000, |calls, counts| agree(&Device, calls, counts));
 }

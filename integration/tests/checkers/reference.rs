@@ -1,5 +1,5 @@
-//! A cluster that is right by construction: one thing at a time, no failures. Clients call it at
-//! random, some of their answers get lost, and what they see becomes a history.
+//! A reference cluster that is correct by construction: it is sequential and never fails. Simulated
+//! clients call it at random and lose some answers, which generates a valid history.
 
 use yard_integration::history::{
     Answer, Begun, Call, History, Outcome, Phase, Recorder, Refusal, Shown,
@@ -7,7 +7,7 @@ use yard_integration::history::{
 use yard_integration::model::{End, Gpu, Input, Record};
 use yard_integration::objects::{GpuStep, Sight};
 
-/// Random numbers from a seed (splitmix64).
+/// A seeded random number generator.
 pub(crate) struct Chance(u64);
 
 impl Chance {
@@ -27,12 +27,12 @@ impl Chance {
         self.next() % end
     }
 
-    pub(crate) fn one_in(&mut self, many: u64) -> bool {
-        self.below(many) == 0
+    pub(crate) fn one_in(&mut self, denominator: u64) -> bool {
+        self.below(denominator) == 0
     }
 }
 
-/// What a run left.
+/// Everything that one run of the reference cluster recorded.
 #[derive(Clone)]
 pub(crate) struct Run {
     pub(crate) history: History,
@@ -40,7 +40,7 @@ pub(crate) struct Run {
     pub(crate) sights: Vec<Sight>,
 }
 
-/// A client, and the call that it waits for.
+/// The progress of a client's current call.
 enum Client {
     Idle,
     Asked { begun: Begun, request: Option<u128>, call: Call },
@@ -48,31 +48,33 @@ enum Client {
 }
 
 struct Cluster {
-    /// Phase and hold of each job, and its attempt.
+    /// Each job's status, and the index of its latest attempt.
     jobs: Vec<(Shown, Option<usize>)>,
-    /// Which GPU an attempt has, while it has it.
+    /// The GPU of each attempt, or `None` once the attempt has released it.
     attempts: Vec<Option<u32>>,
     gpus: u32,
     answers: Vec<(u128, Call, Answer)>,
     log: Vec<Record>,
     index: u64,
-    /// The last entry that somebody was told of.
+    /// The highest log index that an answer has revealed.
     seen: u64,
 }
 
 impl Cluster {
-    fn write(&mut self, chance: &mut Chance, input: Input) {
-        // Some share an entry, as long as nobody has seen it; some entries hold nothing.
-        self.index += chance.below(3);
+    fn write(&mut self, rng: &mut Chance, event: Input) {
+        // The index advances by 0 to 2: events may share an entry that no answer has revealed yet,
+        // and some entries have no event.
+        self.index += rng.below(3);
         self.index = self.index.max(self.seen + 1);
-        self.log.push(Record { index: self.index, input });
+        self.log.push(Record { index: self.index, input: event });
     }
 
-    fn ask(&mut self, chance: &mut Chance, request: Option<u128>, call: Call) -> Answer {
+    /// Answers a call, deduplicating writes by request id and logging them.
+    fn ask(&mut self, rng: &mut Chance, request: Option<u128>, call: Call) -> Answer {
         let Some(request) = request else { return self.answer(call) };
-        let known = self.answers.iter().find(|(known, ..)| *known == request);
-        let said = match known {
-            Some((_, first, answer)) if *first == call => *answer,
+        let applied = self.answers.iter().find(|(id, ..)| *id == request);
+        let answer = match applied {
+            Some((_, original_call, answer)) if *original_call == call => *answer,
             Some(_) => Answer::Refused(Refusal::Exists),
             None => {
                 let answer = self.answer(call);
@@ -82,8 +84,8 @@ impl Cluster {
                 answer
             }
         };
-        self.write(chance, Input::Asked { request, call, said });
-        said
+        self.write(rng, Input::Asked { request, call, said: answer });
+        answer
     }
 
     fn answer(&mut self, call: Call) -> Answer {
@@ -94,75 +96,81 @@ impl Cluster {
         let Some((job, _)) = self.jobs.get_mut(number as usize) else {
             return Answer::Refused(Refusal::NotFound);
         };
-        let waits = job.phase == Phase::Waiting;
+        let is_waiting = job.phase == Phase::Waiting;
         match call {
             Call::Show(_) => Answer::Shown(*job),
             _ if job.phase.is_over() => Answer::Refused(Refusal::WrongState),
             Call::Cancel(_) => {
-                job.phase = if waits { Phase::Cancelled } else { Phase::Stopping };
-                job.held &= !waits;
+                job.phase = if is_waiting { Phase::Cancelled } else { Phase::Stopping };
+                job.held &= !is_waiting;
                 Answer::Tasks(1)
             }
             Call::Hold(_) => {
-                let tasks = u32::from(waits && !job.held);
+                let affected_tasks = u32::from(is_waiting && !job.held);
                 job.held = true;
-                Answer::Tasks(tasks)
+                Answer::Tasks(affected_tasks)
             }
             Call::Release(_) if !job.held => Answer::Refused(Refusal::WrongState),
             Call::Release(_) => {
                 job.held = false;
-                Answer::Tasks(u32::from(waits))
+                Answer::Tasks(u32::from(is_waiting))
             }
-            Call::Submit(_) => unreachable!("it names no job"),
+            Call::Submit(_) => unreachable!("a submit refers to no job"),
         }
     }
 
-    /// Whether an attempt, if there was one, has given back what it held.
+    /// Whether the attempt, if there is one, has released its GPU.
     fn is_free(&self, attempt: Option<usize>) -> bool {
         attempt.is_none_or(|attempt| self.attempts[attempt].is_none())
     }
 
-    /// Something happens by itself; what was seen of a GPU.
-    fn happen(&mut self, chance: &mut Chance) -> Option<(Gpu, GpuStep)> {
-        let number = chance.below(self.jobs.len().max(1) as u64) as usize;
+    /// Advances a random job: starts it, ends its attempt, or reaps that attempt. Returns the
+    /// resulting GPU event, if any.
+    fn happen(&mut self, rng: &mut Chance) -> Option<(Gpu, GpuStep)> {
+        let number = rng.below(self.jobs.len().max(1) as u64) as usize;
         let (job, attempt) = *self.jobs.get(number)?;
         let gpu = |device| Gpu { node: 0, device };
         match (job.phase, attempt) {
-            (Phase::Waiting, held) if !job.held && self.is_free(held) => {
-                let free = (0..self.gpus).find(|gpu| !self.attempts.contains(&Some(*gpu)))?;
-                let holder = self.attempts.len();
-                self.attempts.push(Some(free));
-                self.jobs[number] = (Shown { phase: Phase::Active, ..job }, Some(holder));
+            (Phase::Waiting, previous_attempt) if !job.held && self.is_free(previous_attempt) => {
+                let free_device =
+                    (0..self.gpus).find(|device| !self.attempts.contains(&Some(*device)))?;
+                let attempt_key = self.attempts.len();
+                self.attempts.push(Some(free_device));
+                self.jobs[number] = (Shown { phase: Phase::Active, ..job }, Some(attempt_key));
                 let job = number as u64;
-                let holder = holder as u64;
-                self.write(chance, Input::Granted { job, holder, gpus: vec![gpu(free)] });
-                Some((gpu(free), GpuStep::Granted(holder)))
+                let attempt_key = attempt_key as u64;
+                self.write(
+                    rng,
+                    Input::Granted { job, holder: attempt_key, gpus: vec![gpu(free_device)] },
+                );
+                Some((gpu(free_device), GpuStep::Granted(attempt_key)))
             }
-            (Phase::Active | Phase::Stopping, Some(holder)) => {
-                let end = [End::Well, End::Badly, End::Again][chance.below(3) as usize];
-                let phase = match (job.phase, end) {
+            (Phase::Active | Phase::Stopping, Some(attempt_key)) => {
+                let result = [End::Well, End::Badly, End::Again][rng.below(3) as usize];
+                let phase = match (job.phase, result) {
                     (Phase::Stopping, _) => Phase::Cancelled,
                     (_, End::Well) => Phase::Succeeded,
                     (_, End::Badly) => Phase::Failed,
                     (_, End::Again) => Phase::Waiting,
                 };
-                self.jobs[number].0 = Shown { phase, held: job.held && !phase.is_over() };
-                self.write(chance, Input::Exited { holder: holder as u64, end });
+                let status = Shown { phase, held: job.held && !phase.is_over() };
+                self.jobs[number] = (status, attempt);
+                self.write(rng, Input::Exited { holder: attempt_key as u64, end: result });
                 None
             }
-            (_, Some(holder)) => {
-                let device = self.attempts[holder].take()?;
-                self.write(chance, Input::Reaped(holder as u64));
-                Some((gpu(device), GpuStep::Freed(holder as u64)))
+            (_, Some(attempt_key)) => {
+                let device = self.attempts[attempt_key].take()?;
+                self.write(rng, Input::Reaped(attempt_key as u64));
+                Some((gpu(device), GpuStep::Freed(attempt_key as u64)))
             }
             _ => None,
         }
     }
 }
 
-/// A random run. `moves`: jobs start and end by themselves.
-pub(crate) fn run(seed: u64, steps: u64, moves: bool) -> Run {
-    let mut chance = Chance::new(seed);
+/// Generates a random trace. If `are_jobs_schedulable` is set, jobs also start and finish.
+pub(crate) fn run(seed: u64, steps: u64, are_jobs_schedulable: bool) -> Run {
+    let mut rng = Chance::new(seed);
     let recorder = Recorder::default();
     let mut cluster = Cluster {
         jobs: Vec::new(),
@@ -174,69 +182,72 @@ pub(crate) fn run(seed: u64, steps: u64, moves: bool) -> Run {
         seen: 0,
     };
     let mut clients: Vec<Client> = (0..4).map(|_| Client::Idle).collect();
-    let mut numbers: Vec<u32> = (0..4).collect();
-    let mut asked: Vec<(u128, Call)> = Vec::new();
-    let mut sights = Vec::new();
+    let mut client_numbers: Vec<u32> = (0..4).collect();
+    let mut sent_requests: Vec<(u128, Call)> = Vec::new();
+    let mut observations = Vec::new();
     for step in 0..steps {
-        if moves && chance.one_in(4) {
-            let seen = cluster.happen(&mut chance);
-            // It happened between the last moment and the next one.
-            let before = step * 1_000_000;
-            let after = step * 1_000_000 + 1;
-            sights.extend(seen.map(|(gpu, step)| Sight {
+        if are_jobs_schedulable && rng.one_in(4) {
+            let gpu_event = cluster.happen(&mut rng);
+            // GPUs are checked separately, so these sequence numbers only need to be increasing.
+            let start = step * 1_000_000;
+            observations.extend(gpu_event.map(|(gpu, gpu_step)| Sight {
                 gpu,
-                step,
-                began: before,
-                ended: Some(after),
+                step: gpu_step,
+                began: start,
+                ended: Some(start + 1),
             }));
         }
-        let at = chance.below(clients.len() as u64) as usize;
-        clients[at] = match std::mem::replace(&mut clients[at], Client::Idle) {
+        let client_index = rng.below(clients.len() as u64) as usize;
+        clients[client_index] = match std::mem::replace(&mut clients[client_index], Client::Idle) {
             Client::Idle => {
-                let (request, call) = choose(&mut chance, &cluster, &mut asked);
-                let begun = recorder.begin(numbers[at], request, call, step);
-                Client::Asked { begun, request, call }
+                let (request, call) = choose(&mut rng, &cluster, &mut sent_requests);
+                let pending = recorder.begin(client_numbers[client_index], request, call, step);
+                Client::Asked { begun: pending, request, call }
             }
-            Client::Asked { request, call, begun } => {
-                let answer = cluster.ask(&mut chance, request, call);
+            Client::Asked { request, call, begun: pending } => {
+                let answer = cluster.ask(&mut rng, request, call);
                 cluster.seen = cluster.index;
-                if chance.one_in(40) {
-                    // Nobody learns of it, and the client goes on under another number.
-                    numbers[at] = numbers.iter().max().unwrap() + 1;
+                if rng.one_in(40) {
+                    // The answer is lost, so the client continues under a new number.
+                    client_numbers[client_index] = client_numbers.iter().max().unwrap() + 1;
                     Client::Idle
                 } else {
-                    let names_one = !matches!(answer, Answer::Refused(_));
-                    let index = names_one.then_some(cluster.index);
-                    Client::Answered { begun, outcome: Outcome::Answered { answer, index } }
+                    let has_index = !matches!(answer, Answer::Refused(_));
+                    let index = has_index.then_some(cluster.index);
+                    Client::Answered {
+                        begun: pending,
+                        outcome: Outcome::Answered { answer, index },
+                    }
                 }
             }
-            Client::Answered { begun, outcome } => {
-                recorder.end(begun, outcome, step);
+            Client::Answered { begun: pending, outcome } => {
+                recorder.end(pending, outcome, step);
                 Client::Idle
             }
         };
     }
-    Run { history: recorder.history(), log: cluster.log, sights }
+    Run { history: recorder.history(), log: cluster.log, sights: observations }
 }
 
+/// Chooses a random call and its request id. Some calls retry an earlier request.
 fn choose(
-    chance: &mut Chance,
+    rng: &mut Chance,
     cluster: &Cluster,
-    asked: &mut Vec<(u128, Call)>,
+    sent_requests: &mut Vec<(u128, Call)>,
 ) -> (Option<u128>, Call) {
-    if !asked.is_empty() && chance.one_in(10) {
-        let (request, call) = asked[chance.below(asked.len() as u64) as usize];
+    if !sent_requests.is_empty() && rng.one_in(10) {
+        let (request, call) = sent_requests[rng.below(sent_requests.len() as u64) as usize];
         return (Some(request), call);
     }
-    let job = chance.below(cluster.jobs.len() as u64 + 1);
-    let call = match chance.below(10) {
-        0 | 1 => Call::Submit(chance.below(1_000)),
+    let job = rng.below(cluster.jobs.len() as u64 + 1);
+    let call = match rng.below(10) {
+        0 | 1 => Call::Submit(rng.below(1_000)),
         2 => Call::Cancel(job),
         3 | 4 => Call::Hold(job),
         5 => Call::Release(job),
         _ => return (None, Call::Show(job)),
     };
-    let request = asked.len() as u128 + 1;
-    asked.push((request, call));
+    let request = sent_requests.len() as u128 + 1;
+    sent_requests.push((request, call));
     (Some(request), call)
 }
