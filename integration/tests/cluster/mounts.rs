@@ -115,8 +115,7 @@ impl Node<'_> {
     }
 }
 
-/// Whether `path` is a hidden marker file, which the agent keeps next to the entries that it
-/// removes.
+/// Whether `path` is a dot file. Those are the agent's own markers, not leftovers of a job.
 fn is_mark(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
@@ -161,6 +160,7 @@ fn nothing_is_left_of_volumes_whatever_is_killed_as_root() {
         }
         assert!(Instant::now() < deadline, "{}", cluster.yard(&["why", &job.to_string()]).run());
         if kill_count < kills {
+            // Choices 0 to 3 kill the agent, a shim or a volume client. All others kill a rank.
             let victim = node.kill(rng.within(0, 8), &pid_directory, &mut rng);
             println!("killed: {victim}");
             kill_count += 1;
@@ -170,7 +170,7 @@ fn nothing_is_left_of_volumes_whatever_is_killed_as_root() {
         ));
     };
     assert_eq!(code, 0, "{}", cluster.yard(&["why", &job.to_string()]).run());
-    let written_file_count = fs::read_dir(&share).expect("the path is writable").count();
+    let written_file_count = fs::read_dir(&share).expect("the share can be listed").count();
     assert_eq!(written_file_count, tasks as usize);
     node.await_clean();
 }

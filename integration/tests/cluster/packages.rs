@@ -145,7 +145,7 @@ fn a_lock_file_is_installed_as_it_says_and_once_as_root() {
     assert!(uv_lock.status().expect("uv runs").success());
     fs::write(workdir.join("own.py"), "import greet; greet.main()\n").expect("the disk has space");
     let job_yaml = "python: uv.lock\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
-               command: python own.py && echo $VIRTUAL_ENV\n";
+                    command: python own.py && echo $VIRTUAL_ENV\n";
     let run_job = || hosts.run(job_yaml).ok().out;
     let first_stdout = run_job();
     assert!(

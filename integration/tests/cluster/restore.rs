@@ -511,13 +511,13 @@ fn the_drill_of_the_documentation_works() {
     let drill_directory = home.path("drill").display().to_string();
     let script = commands(&page, "## Practice a restore").replace("/tmp/drill", &drill_directory);
     assert!(script.contains("yard coordinator restore"), "the drill restores");
-    let data_directory = home.path("");
+    let home_directory = home.path("");
     let program_directory =
         program().parent().expect("a program is in a directory").display().to_string();
     let path = format!("{program_directory}:{}", std::env::var("PATH").unwrap_or_default());
     let bash = |script: &str| {
         let mut command = Command::new("bash");
-        command.args(["-euc", script]).current_dir(home.work()).env("HOME", &data_directory);
+        command.args(["-euc", script]).current_dir(home.work()).env("HOME", &home_directory);
         command.env("PATH", &path).env_remove("XDG_CONFIG_HOME").env_remove("XDG_DATA_HOME");
         command.env_remove("YARD_CONTEXT").env_remove("YARD_ADDRESS");
         command.output().expect("bash can be started")

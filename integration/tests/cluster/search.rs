@@ -115,7 +115,7 @@ fn searches_do_not_share_checkpoints() {
         let script = "mkdir $YARD_CHECKPOINT_DIR/model && yard report loss=$X";
         let job = start(&cluster, values, "checkpoint: {dir: saved}", script);
         cluster.yard(&["wait", &job]).ok();
-        // A replacement character would mean that `yard show` printed invalid UTF-8.
+        // A replacement character would mean that a shown value has a control character.
         assert!(!cluster.yard(&["show", &job]).ok().out.contains('\u{fffd}'));
     }
 }

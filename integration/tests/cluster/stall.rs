@@ -9,9 +9,9 @@ use std::fs;
 use std::path::PathBuf;
 
 /// Submits a job file with small resources and the given fields.
-fn submit(cluster: &Cluster, job_yaml: &str) -> u64 {
+fn submit(cluster: &Cluster, fields: &str) -> u64 {
     let file = cluster.home.work().join("job.yaml");
-    let job_yaml = format!("resources: {{ cpus: 0.1, memory: 32MiB }}\n{job_yaml}");
+    let job_yaml = format!("resources: {{ cpus: 0.1, memory: 32MiB }}\n{fields}");
     fs::write(&file, job_yaml).expect("a file can be written");
     let result = cluster.yard(&["submit", &file.display().to_string()]).ok();
     result.out.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))

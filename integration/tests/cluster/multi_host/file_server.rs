@@ -46,8 +46,8 @@ fn a_machine_serves_a_directory_to_the_others_and_to_nobody_else() {
 
     // A job on the file server's own node uses the directory directly, without NFS.
     let job_yaml = "resources: {cpus: 0.1, memory: 64MiB}\nplace: {exclude_nodes: [n2]}\n\
-               mounts: [{name: data, path: /mnt/data}]\n\
-               workdir: /mnt/data\ncommand: cat words; echo left > out; read x < end\n";
+                    mounts: [{name: data, path: /mnt/data}]\n\
+                    workdir: /mnt/data\ncommand: cat words; echo left > out; read x < end\n";
     fs::write(hosts.home.work().join("job.yaml"), job_yaml).expect("a file can be written");
     let mkfifo_status =
         Command::new("mkfifo").arg(directory.join("end")).status().expect("mkfifo is installed");

@@ -408,7 +408,7 @@ impl Drop for Hosts {
         if !std::thread::panicking() {
             return;
         }
-        let coordinator_names = self.members().map(|member| format!("m{member}"));
+        let coordinator_names = self.members().map(|coordinator| format!("m{coordinator}"));
         for name in coordinator_names.chain(self.numbers().map(|host| format!("n{host}"))) {
             let log = fs::read_to_string(self.home.path(&format!("{name}.log")));
             let lines: Vec<&str> = log.iter().flat_map(|log| log.lines()).collect();

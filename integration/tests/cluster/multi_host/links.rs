@@ -13,7 +13,7 @@ const JOB: &str = "nodes: 4\nranks_per_node: 1\nresources: {cpus: 0.1, memory: 6
 /// Fails the test with installation advice if `mpirun` is missing, rather than passing silently.
 fn need_mpi() {
     let version_output = Command::new("mpirun").arg("--version").output();
-    let is_installed = version_output.is_ok_and(|version_output| version_output.status.success());
+    let is_installed = version_output.is_ok_and(|output| output.status.success());
     assert!(is_installed, "mpirun is missing, and this test runs it: apt-get install openmpi-bin");
 }
 

@@ -155,7 +155,7 @@ fn queried_names(server: &UdpSocket) -> BTreeSet<String> {
 fn a_rank_that_is_killed_ends_the_gang_and_is_named() {
     let hosts = Hosts::start(4);
     for (job, library) in [(0, "mpich"), (1, "openmpi")] {
-        // Rank 5 kills itself. The exit code is 128 + SIGKILL.
+        // Rank 5 is killed, so the exit code is 128 + SIGKILL.
         hosts.run(&format!("{JOB}{} 5 kill", ring(&hosts, library).display())).exits(137);
         let why = hosts.yard(&["why", &job.to_string()]).ok();
         assert!(why.out.contains("first at rank 5"), "{library}: {why}");

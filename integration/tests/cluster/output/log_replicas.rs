@@ -49,7 +49,7 @@ fn a_range_of_tasks_continues_after_logs_that_were_lost_with_their_node() {
 fn the_last_lines_outlive_their_machine() {
     let cluster = Cluster::start_with_short_lease(2);
     let gate = Gate::new(&cluster, "moved");
-    // The 900,000 lines take 6.9 MB, which is more than the replicated head and tail together.
+    // The 900,000 lines take 6.2 MB, which is more than the replicated head and tail together.
     let script = format!("[ $YARD_ATTEMPT = 1 ] && seq 900000; echo ready; {}", gate.script());
     let job = cluster.submit(&["--", "bash", "-c", &script]);
     gate.starts(0, 1);

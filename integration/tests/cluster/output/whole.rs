@@ -80,8 +80,7 @@ fn messages_stand_beside_their_epoch() {
     let args = [&["run"][..], &SMALL, &["--nodes", "2", "--", "bash", "-c", &script]].concat();
     cluster.yard(&args).ok();
     let logs = cluster.yard(&["logs", "1"]).ok();
-    let numbers: Vec<&str> =
-        logs.out.lines().filter_map(|command_line| command_line.split(' ').nth(1)).collect();
+    let numbers: Vec<&str> = logs.out.lines().filter_map(|line| line.split(' ').nth(1)).collect();
     assert_eq!(numbers, ["0", "1", "2", "3", "4", "5"], "{logs}");
 }
 

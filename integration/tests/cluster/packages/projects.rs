@@ -163,9 +163,9 @@ fn a_locked_project_is_editable_with_its_extras_and_groups_also_under_uv_run_as_
         .arg(&wheel_directory);
     assert!(uv_lock.current_dir(hosts.home.work()).status().expect("uv runs").success());
     let job_yaml = "python: {file: 'uv.lock[train]', groups: [check]}\ncode: .\n\
-               resources: {cpus: 1, memory: 1GiB}\nenv: {UV_OFFLINE: '1'}\n\
-               command: uv run python -c 'import more, lint, mylib; mylib.main()' && \
-               test ! -e .venv && ! python -c 'import other'\n";
+                    resources: {cpus: 1, memory: 1GiB}\nenv: {UV_OFFLINE: '1'}\n\
+                    command: uv run python -c 'import more, lint, mylib; mylib.main()' && \
+                    test ! -e .venv && ! python -c 'import other'\n";
     let result = hosts.run(job_yaml).ok();
     assert!(result.out.starts_with("/src/mylib.py "), "{result}");
 }
@@ -244,7 +244,7 @@ fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
     let mut index = Some(Index::serve(&hosts, "base-1"));
     project(&hosts.home, ".", "base;extra=='train'");
     let job_yaml = "python: pyproject.toml[train]\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
-               command: cd /; base 'import mylib; mylib.main()'";
+                    command: cd /; base 'import mylib; mylib.main()'";
     for readme in ["one", "two"] {
         write(&hosts.home, "README", readme);
         let result = hosts.run(job_yaml).ok();
@@ -260,7 +260,7 @@ fn a_conda_environment_has_its_own_python_its_variables_and_its_pip_list() {
     let fixture = Lab::start();
     fixture.project("mylib", "base");
     let environment_yaml = "name: mine\r\nchannels: [conda-forge]\r\nvariables: {MODE: fast}\r\n\
-                dependencies:\r\n- python=3.12\r\n- pip:\r\n  - -e ../mylib\r\n";
+                            dependencies:\r\n- python=3.12\r\n- pip:\r\n  - -e ../mylib\r\n";
     fixture.write("envs/environment.yml", environment_yaml);
     let path = format!("PATH={}", std::env::var("PATH").unwrap());
     let command = "$CONDA_PREFIX/bin/python -V; echo $MODE; base 'import mylib; mylib.main()'";

@@ -25,7 +25,7 @@ enum Victim {
     Program,
 }
 
-/// One fault. Any 18 consecutive seeds have every combination of call, victim and moment.
+/// One crash. Any 18 consecutive seeds cover each call and victim, before and after the effect.
 #[derive(Clone, Copy, Debug)]
 struct Schedule {
     seed: u64,

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 
-/// The example provider, with its VMs in `HERE/vms`. `HERE` stands for [`Cloud::directory`]. The
+/// The example provider, with its VMs in `HERE/vms`. `HERE` stands for the cloud's directory. The
 /// VMs' agents get the additional settings in `HERE/extra`, and start through `HERE/run`.
 const PROVIDER: &str = r#"import sys
 sys.path.insert(0, "EXAMPLE")
@@ -46,12 +46,12 @@ impl Cloud {
         let directory = tempfile::tempdir().expect("a directory can be created");
         let world_readable = fs::Permissions::from_mode(0o755);
         fs::set_permissions(directory.path(), world_readable).expect("the test owns the path");
-        let here = directory.path().display().to_string();
+        let cloud_directory = directory.path().display().to_string();
         let example = root().join("examples/provider").display().to_string();
         for (name, text) in
             [("cloud.py", PROVIDER), ("run", RUN), ("extra", "")].iter().chain(files)
         {
-            let text = text.replace("HERE", &here).replace("EXAMPLE", &example);
+            let text = text.replace("HERE", &cloud_directory).replace("EXAMPLE", &example);
             fs::write(directory.path().join(name), text).expect("a file can be written");
         }
         add_command_service(&cluster, &directory.path().join("cloud.py"));

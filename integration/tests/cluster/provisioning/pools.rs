@@ -267,7 +267,7 @@ fn a_restore_keeps_known_machines_and_reports_newer_ones() {
     let backup = cluster.home.path("backup").display().to_string();
     cluster.yard(&["cluster", "snapshot", "save", &backup]).ok();
 
-    // After the backup, a job runs and one machine is replaced.
+    // After the backup, two jobs run and one machine is replaced.
     let jobs_after_backup = [run_on_both("seq 10000"), run_on_both("echo later")];
     let kept_machine = &backed_up_machines[0];
     let removed_machine = &backed_up_machines[1];

@@ -32,10 +32,10 @@ pub(super) fn add_command_service(cluster: &Cluster, script: &Path) {
 
 /// Starts an instance of the service `cloud`. A failing test prints its log.
 pub(super) fn start_command_service(cluster: &Cluster) -> Running {
-    let [config, log] =
+    let [config_file, log_file] =
         ["cloud.toml", "cloud.log"].map(|name| cluster.dev(name).display().to_string());
-    let provider = cluster.yard(&["provider", "--config", &config]);
-    provider.within(&["sh", "-c", "exec \"$@\" 2>>\"$0\"", &log]).spawn()
+    let provider = cluster.yard(&["provider", "--config", &config_file]);
+    provider.within(&["sh", "-c", "exec \"$@\" 2>>\"$0\"", &log_file]).spawn()
 }
 
 #[test]
@@ -86,8 +86,8 @@ fn the_example_program_provides_a_pool() {
     let mut provider = start_command_service(&cluster);
     let flags = ["--provider", "cloud", "--shape", "small", "--idle", "1s", "--lease", "1m"];
     cluster.yard(&[&["pool", "create", "p"], &flags[..]].concat()).ok();
-    let run = [&["run", "--pool", "p"], &SMALL[..], &["--", "echo", "hello"]].concat();
-    assert_eq!(cluster.yard(&run).ok().out, "hello\n");
+    let run_args = [&["run", "--pool", "p"], &SMALL[..], &["--", "echo", "hello"]].concat();
+    assert_eq!(cluster.yard(&run_args).ok().out, "hello\n");
     await_true("the pool is empty", || machines(&cluster, "p").is_empty());
     // The example keeps each cluster's VMs in a directory that is named after the cluster's tag.
     let tag_directories = subdirectories(cluster.home.path("vms"));

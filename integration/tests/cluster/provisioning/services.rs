@@ -123,7 +123,7 @@ fn machine(create_request: &Value) -> (&str, &str) {
     (create_request["name"].as_str().expect("a string"), token.split('.').next().expect("an id"))
 }
 
-/// Downloads the `yard` program as a new machine does, and returns what [`DOWNLOAD`] prints.
+/// Downloads `yard` as a new machine does, and returns the stdout of [`DOWNLOAD_SCRIPT`].
 fn download(home: &Home, server: &str, (name, token_id): (&str, &str)) -> String {
     let url = format!("https://{server}/boot/{name}/{token_id}/yard");
     let expected_program = program();

@@ -18,7 +18,7 @@ exec "$@""#;
 /// directory's mode.
 const WHO: &str = "touch ~/file && echo $(id -un) $(id -u) $(id -G) $(stat -c %a ~)";
 
-/// Runs [`WHO`] in a pool, and waits until the job's logs contain `expected`.
+/// Runs [`PRINT_ACCOUNT_SCRIPT`] in a pool, and waits until the job's logs contain `expected`.
 fn run_until(cluster: &Cluster, pool: &str, expected: &str) {
     let job = cluster.submit(&["--pool", pool, "--workdir", "/", "--", "bash", "-c", WHO]);
     let job = job.to_string();

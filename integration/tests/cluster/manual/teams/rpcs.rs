@@ -101,6 +101,7 @@ pub(super) fn cases(target: &Target) -> Vec<Case> {
     denied_cases.chain(other_cases.into_iter().flatten()).collect()
 }
 
+/// Cases that name the target job.
 fn jobs(&Target { job, .. }: &Target) -> Vec<Case> {
     let place = Some(v1::RankPlace { job_id: job, ..Default::default() });
     let exec = v1::ExecStart { place, words: vec!["true".into()], ..Default::default() };

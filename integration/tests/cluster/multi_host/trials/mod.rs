@@ -42,8 +42,8 @@ impl Fleet {
 
     /// Submits a job that runs `yard-witness`, with `extra_fields` in its job file. Returns its id.
     pub(crate) fn submit(&self, extra_fields: &str, ignores_sigterm: bool) -> u64 {
-        let ignore_sigterm = ["sh", "-c", "trap '' TERM; exec \"$0\" \"$1\""].map(String::from);
-        let wrapper = if ignores_sigterm { &ignore_sigterm[..] } else { &[] };
+        let trap_sigterm = ["sh", "-c", "trap '' TERM; exec \"$0\" \"$1\""].map(String::from);
+        let wrapper = if ignores_sigterm { &trap_sigterm[..] } else { &[] };
         let command = [wrapper, &self.witness.words()].concat();
         let job_yaml = format!(
             "resources: {{gpus: 1, cpus: 0.1, memory: 64MiB}}\ncommand: {command:?}\n{extra_fields}\
