@@ -231,7 +231,9 @@ fn views(history: &History, log: &[Record], index_floors: &[u64]) -> BTreeMap<us
     let mut expected_answers = BTreeMap::new();
     for (index, position, job) in reads {
         while next_record < log.len() && log[next_record].index <= index {
-            model.take(&log[next_record].input).expect("it was replayed before");
+            model
+                .take(&log[next_record].input)
+                .expect("the whole log was already replayed without an error");
             next_record += 1;
         }
         expected_answers.insert(position, model.show(job));

@@ -31,7 +31,8 @@ pub(crate) fn run() {
     cluster.yard(&run_args);
     print("run_unchanged", middle(|_| drop(cluster.yard(&run_args))));
     let run_after_change = |round: usize| {
-        std::fs::write(code_dir.join("d1/f1"), format!("round {round}")).expect("there is room");
+        std::fs::write(code_dir.join("d1/f1"), format!("round {round}"))
+            .expect("the disk has free space");
         cluster.yard(&run_args);
     };
     print("run_one_changed", middle(run_after_change));
@@ -51,8 +52,8 @@ pub(crate) fn run() {
 /// Times jobs that need the same packages, which come from pip's configured index.
 fn packages(cluster: &World) {
     let code_dir = cluster.scratch().join("packages");
-    std::fs::create_dir_all(&code_dir).expect("there is room");
-    std::fs::write(code_dir.join("requirements.txt"), PACKAGES).expect("there is room");
+    std::fs::create_dir_all(&code_dir).expect("the disk has free space");
+    std::fs::write(code_dir.join("requirements.txt"), PACKAGES).expect("the disk has free space");
     let code_arg = code_dir.display().to_string();
     let run_args = ["run", "--cpus", "1", "--memory", "2GiB", "--code", &code_arg];
     let python_args = ["--set", "python=requirements.txt", "--", "python", "-c", ""];
@@ -65,12 +66,12 @@ fn packages(cluster: &World) {
 fn input(cluster: &World) {
     let input_path = cluster.scratch().join("data");
     let job_file = cluster.scratch().join("input.yaml");
-    std::fs::write(&input_path, vec![7; INPUT_BYTES]).expect("there is room");
+    std::fs::write(&input_path, vec![7; INPUT_BYTES]).expect("the disk has free space");
     let job = format!(
         "resources: {{cpus: 1, memory: 256MiB}}\n\
          inputs: {{data: {{path: {input_path:?}, cache: true}}}}\ncommand: 'true'\n"
     );
-    std::fs::write(&job_file, job).expect("there is room");
+    std::fs::write(&job_file, job).expect("the disk has free space");
     let job_file = job_file.display().to_string();
     let run_job = || drop(cluster.yard(&["run", &job_file]));
     print("input_first", time(run_job));
@@ -82,13 +83,14 @@ fn write(code_dir: &Path) {
     let mut rng_state = u64::from(std::process::id()) | 1;
     for file_index in 0..FILES {
         let directory = code_dir.join(format!("d{}", file_index % 40));
-        std::fs::create_dir_all(&directory).expect("there is room");
+        std::fs::create_dir_all(&directory).expect("the disk has free space");
         let next_byte = |_| {
             rng_state = rng_state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
             (rng_state >> 56) as u8
         };
         let bytes: Vec<u8> = (0..FILE_BYTES).map(next_byte).collect();
-        std::fs::write(directory.join(format!("f{file_index}")), bytes).expect("there is room");
+        std::fs::write(directory.join(format!("f{file_index}")), bytes)
+            .expect("the disk has free space");
     }
 }
 

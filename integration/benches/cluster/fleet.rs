@@ -81,7 +81,7 @@ impl Fleet {
                 file,
                 format!("longest_lease_ms = {lease_ms}\n{extra_config}\n{settings}"),
             )
-            .expect("there is space");
+            .expect("the disk has free space");
         }
         cluster.start_again();
         cluster.yard(&["pool", "set", "default", "--lease", &format!("{lease_ms}ms")]);

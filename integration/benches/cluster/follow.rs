@@ -34,18 +34,18 @@ pub(crate) fn run() {
     // The first run warms the disk up.
     for (name, should_print) in [("warm", false), ("alone", true)] {
         let directory = scratch.join(name);
-        std::fs::create_dir_all(&directory).expect("there is room");
+        std::fs::create_dir_all(&directory).expect("the disk has free space");
         alone(&directory);
         if should_print {
             print(name, &directory);
         }
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.expect("a runtime can be made");
+    let runtime = runtime.expect("a runtime can be created");
     let client = cluster.client();
     for (name, should_follow) in [("unfollowed", false), ("followed", true)] {
         let directory = scratch.join(name);
-        std::fs::create_dir_all(&directory).expect("there is room");
+        std::fs::create_dir_all(&directory).expect("the disk has free space");
         let stats = runtime.block_on(job(&client, &directory, should_follow));
         print(name, &directory);
         if should_follow {
@@ -66,7 +66,7 @@ fn read(cluster: &World, client: &Client, runtime: &tokio::runtime::Runtime) {
         );
         let id = runtime.block_on(async {
             let response = client.submit(submit(spec, &cluster.scratch())).await;
-            let job_id = response.expect("it is taken").job_id;
+            let job_id = response.expect("the job is accepted").job_id;
             loop {
                 let job =
                     client.job(v1::GetJobRequest { job_id }).await.expect("the job exists").job;
@@ -87,7 +87,7 @@ fn read(cluster: &World, client: &Client, runtime: &tokio::runtime::Runtime) {
         for (name, command) in readers {
             let durations = (0..5).map(|_| {
                 let output_file = std::fs::File::create(cluster.scratch().join("read"));
-                command.stdout(output_file.expect("there is room")).stderr(Stdio::null());
+                command.stdout(output_file.expect("the disk has free space")).stderr(Stdio::null());
                 let started_at = Instant::now();
                 assert!(command.status().is_ok_and(|status| status.success()), "{name}");
                 started_at.elapsed()
@@ -102,11 +102,11 @@ fn read(cluster: &World, client: &Client, runtime: &tokio::runtime::Runtime) {
 fn alone(directory: &Path) {
     let this_program = std::env::current_exe().expect("this program has a path");
     let spawn_rank = |rank: usize| {
-        let file =
-            std::fs::File::create(directory.join(format!("out{rank}"))).expect("there is room");
+        let file = std::fs::File::create(directory.join(format!("out{rank}")))
+            .expect("the disk has free space");
         let mut command = Command::new(&this_program);
         command.arg("flood").arg(directory).env("YARD_RANK", rank.to_string());
-        command.stdout(Stdio::from(file)).spawn().expect("it starts")
+        command.stdout(Stdio::from(file)).spawn().expect("the process starts")
     };
     let ranks: Vec<_> = (0..RANKS).map(spawn_rank).collect();
     for mut rank in ranks {
@@ -135,7 +135,7 @@ async fn job(client: &Client, directory: &Path, follow: bool) -> Got {
         r#"{{"command":["{this_program}","flood","{directory_arg}"],"ranks_per_node":{RANKS},
             "resources":{{"cpus":1,"memory":"64MiB"}},"logs":{{"max_per_rank":"{KEPT}"}}}}"#
     );
-    let job_id = client.submit(submit(spec, directory)).await.expect("it is taken").job_id;
+    let job_id = client.submit(submit(spec, directory)).await.expect("the job is accepted").job_id;
     let mut stats = Got::default();
     let mut stream_ended_at = None;
     loop {
@@ -184,13 +184,13 @@ pub(crate) fn flood(directory: &Path) {
         let next_block_offset = Duration::from_secs(1) * block_count / BLOCKS_PER_S;
         std::thread::sleep(next_block_offset.saturating_sub(started_at.elapsed()));
         let write_started_at = Instant::now();
-        stdout.write_all(&block).and_then(|()| stdout.flush()).expect("there is room");
+        stdout.write_all(&block).and_then(|()| stdout.flush()).expect("the disk has free space");
         longest_write = longest_write.max(write_started_at.elapsed());
         block_count += 1;
     }
     let seconds = started_at.elapsed().as_secs_f64();
     let text = format!("{} {}", f64::from(block_count) / seconds, longest_write.as_secs_f64());
-    std::fs::write(directory.join(rank), text).expect("there is room");
+    std::fs::write(directory.join(rank), text).expect("the disk has free space");
 }
 
 /// Prints the rate of the slowest rank, and the longest write of any rank.

@@ -53,7 +53,7 @@ pub(crate) fn run() {
             .enable_all()
             .on_thread_start(on_thread_start)
             .build()
-            .expect("a runtime can be made")
+            .expect("a runtime can be created")
     };
     // In reality the greedy user has a separate machine, so its threads get the lowest priority.
     let greedy_runtime = build_runtime(|| {
@@ -80,7 +80,11 @@ async fn measure(greedy_runtime: &Handle) {
     println!("beside_to_alone_p99 {:.2} ratio", p99_under_load / p99_alone);
     tell_memory(&cluster, "beside");
     greedy.end().await;
-    let nodes = client.nodes(v1::ListNodesRequest::default()).await.expect("it answers").nodes;
+    let nodes = client
+        .nodes(v1::ListNodesRequest::default())
+        .await
+        .expect("the coordinator responds")
+        .nodes;
     let up_nodes = nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
     println!("nodes_not_up {} count", nodes.len() - up_nodes.count());
 }
@@ -98,7 +102,8 @@ async fn rounds(client: &Client, scratch: &Path) -> Vec<Duration> {
     for _ in 0..ROUNDS {
         let spec = r#"{"command":["echo","done"]}"#.to_string();
         let started_at = Instant::now();
-        let job_id = client.submit(submit(spec, scratch)).await.expect("it is taken").job_id;
+        let job_id =
+            client.submit(submit(spec, scratch)).await.expect("the job is accepted").job_id;
         let log_bytes = follow(client, job_id).await;
         latencies.push(started_at.elapsed());
         assert_eq!(log_bytes, "done\n".len(), "job {job_id}");
@@ -151,12 +156,13 @@ impl Greedy {
         let connect = |client_index: usize| {
             let mut addresses = cluster.addresses().to_vec();
             addresses.rotate_left(client_index % cluster.addresses().len());
-            Client::connect(&Options::new(addresses, identity.clone())).expect("it is legal")
+            Client::connect(&Options::new(addresses, identity.clone()))
+                .expect("the client options are valid")
         };
         let logging_spec =
             r#"{"command":["sh","-c","while sleep 0.1; do date; done"]}"#.to_string();
         let logging_job_id =
-            admin.submit(submit(logging_spec, scratch)).await.expect("it is taken").job_id;
+            admin.submit(submit(logging_spec, scratch)).await.expect("the job is accepted").job_id;
         while state_of(admin, logging_job_id).await != i32::from(v1::JobState::Running) {
             sleep(AGAIN).await;
         }

@@ -51,7 +51,7 @@ const HANDOVERS: usize = 20;
 pub(crate) fn run() {
     let kills = std::env::var("YARD_HA_KILLS").ok().and_then(|text| text.parse().ok());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.expect("a runtime can be made");
+    let runtime = runtime.expect("a runtime can be created");
     runtime.block_on(depths());
     runtime.block_on(deaths(kills.unwrap_or(4 * KILLS_EACH)));
 }
@@ -78,7 +78,7 @@ async fn depths() {
             let submit_turn = measure(&mut submit_samples, concurrency, |index| {
                 let client = clients[index % clients.len()].clone();
                 let request = request.clone();
-                async move { drop(client.submit(request).await.expect("it is taken")) }
+                async move { drop(client.submit(request).await.expect("the job is accepted")) }
             });
             submit_turn.await;
             let Ok(etcd) = &etcd else { continue };
@@ -247,7 +247,7 @@ async fn running_rank(cluster: &World, client: &Client) -> u32 {
     let script =
         format!("echo $$ > {0}.new; mv {0}.new {0}; exec sleep 100000", pid_file.display());
     let spec = serde_json::json!({"name": "runs", "command": script}).to_string();
-    client.submit(submit(spec, &cluster.scratch())).await.expect("it is taken");
+    client.submit(submit(spec, &cluster.scratch())).await.expect("the job is accepted");
     loop {
         let text = std::fs::read_to_string(&pid_file).unwrap_or_default();
         if let Ok(pid) = text.trim().parse() {
@@ -298,7 +298,7 @@ async fn load(
 pub(crate) async fn leader(cluster: &World, client: &Client) -> u32 {
     loop {
         let status = client.status(v1::StatusRequest { brief: true }).await;
-        match status.expect("it answers").leader.map(|leader| leader.member_id) {
+        match status.expect("the coordinator responds").leader.map(|leader| leader.member_id) {
             Some(1) => return cluster.pid("coordinator"),
             Some(member_id) => return cluster.pid(&format!("coordinator-{member_id}")),
             None => sleep(Duration::from_millis(20)).await,
@@ -338,7 +338,8 @@ async fn end_leaders(
 /// would leave the cluster without a quorum.
 pub(crate) async fn await_whole(client: &Client) {
     loop {
-        let status = client.status(v1::StatusRequest::default()).await.expect("it answers");
+        let status =
+            client.status(v1::StatusRequest::default()).await.expect("the coordinator responds");
         let is_caught_up = |member: &v1::Member| member.lag_entries.is_some_and(|lag| lag < 1_000);
         if status.members.len() == 3 && status.members.iter().all(is_caught_up) {
             return;

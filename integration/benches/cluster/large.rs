@@ -35,7 +35,7 @@ fn follow(name: &str, node_count: u16, arguments: &str, expected_bytes: u64) {
     let started_at = Instant::now();
     cluster.yard(&["submit"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>());
     let mut command = cluster.command(&["logs", "last", "--follow", "--raw", "--rank", "all"]);
-    let mut reader = command.stdout(Stdio::piped()).spawn().expect("it starts");
+    let mut reader = command.stdout(Stdio::piped()).spawn().expect("the process starts");
     let received_bytes =
         std::io::copy(reader.stdout.as_mut().expect("a pipe"), &mut std::io::sink());
     assert!(reader.wait().is_ok_and(|status| status.success()));
@@ -70,7 +70,7 @@ async fn many_jobs(job_count: usize) {
             .map(|_| client.submit(request.clone()));
         submissions
             .buffer_unordered(128)
-            .for_each(async |response| drop(response.expect("it is taken")))
+            .for_each(async |response| drop(response.expect("the job is accepted")))
             .await;
     }
     println!("jobs_submitted {:.0} per_second", rate(job_count, started_at));
@@ -90,8 +90,11 @@ async fn many_jobs(job_count: usize) {
     let client = cluster.client();
     let _new_coordinator = cluster.join_member();
     until("the new coordinator has caught up", async || {
-        let members =
-            client.status(v1::StatusRequest::default()).await.expect("it answers").members;
+        let members = client
+            .status(v1::StatusRequest::default())
+            .await
+            .expect("the coordinator responds")
+            .members;
         members.get(1).and_then(|new_member| new_member.lag_entries).is_some_and(|lag| lag < 10)
     })
     .await;
@@ -105,7 +108,7 @@ async fn many_jobs(job_count: usize) {
 async fn probe(client: Client, request: v1::SubmitRequest, longest_submit_ms: Arc<AtomicU64>) {
     loop {
         let started_at = Instant::now();
-        client.submit(request.clone()).await.expect("it is taken");
+        client.submit(request.clone()).await.expect("the job is accepted");
         longest_submit_ms.fetch_max(started_at.elapsed().as_millis() as u64, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

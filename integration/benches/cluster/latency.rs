@@ -41,12 +41,12 @@ const COMMANDS: &[(&str, &[&str])] = &[
 pub(crate) fn run() {
     let cluster = World::start(1);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime can be made").block_on(measure(&cluster));
+    runtime.expect("a runtime can be created").block_on(measure(&cluster));
 }
 
 /// The time since the Unix epoch, which is comparable between processes.
 pub(crate) fn wall() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later than 1970")
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970")
 }
 
 /// The wall times of one job's milestones.
@@ -102,10 +102,10 @@ async fn one(client: &Client, watch: &mut Watch, scratch: &Path) -> Steps {
     let directory = scratch.display();
     let spec = format!(r#"{{"command":["{}","stamp","{directory}"]}}"#, this_program.display());
     let submitted_at = wall();
-    let response = client.submit(submit(spec, scratch)).await.expect("it is taken");
+    let response = client.submit(submit(spec, scratch)).await.expect("the job is accepted");
     let acked_at = wall();
     let state = loop {
-        let item = watch.next().await.expect("the cluster is there");
+        let item = watch.next().await.expect("the cluster responds");
         let Some(WatchItem::Event(v1::Event { what: Some(What::Job(job_event)), .. })) = item
         else {
             continue;
@@ -129,10 +129,10 @@ async fn one(client: &Client, watch: &mut Watch, scratch: &Path) -> Steps {
 
 /// Times short appends to a file, each followed by a flush.
 pub(crate) fn machine_flushes(directory: &Path) -> Vec<Duration> {
-    let mut file = std::fs::File::create(directory.join("flush")).expect("there is room");
+    let mut file = std::fs::File::create(directory.join("flush")).expect("the disk has free space");
     let flush = |_| {
         let started_at = Instant::now();
-        file.write_all(&[1; 512]).expect("there is room");
+        file.write_all(&[1; 512]).expect("the disk has free space");
         file.sync_data().expect("the disk works");
         started_at.elapsed()
     };
@@ -145,7 +145,7 @@ fn processes(scratch: &Path) -> Vec<Duration> {
     let time_run = |_| {
         let started_at = Instant::now();
         let status = Command::new(&this_program).arg("stamp").arg(scratch).status();
-        assert!(status.expect("it starts").success());
+        assert!(status.expect("the process starts").success());
         started_at.elapsed()
     };
     (0..JOBS).map(time_run).collect()
@@ -155,7 +155,7 @@ fn processes(scratch: &Path) -> Vec<Duration> {
 pub(crate) fn commands(cluster: &World, args: &[&str]) -> Vec<Duration> {
     let time_run = |_| {
         let started_at = Instant::now();
-        let output = cluster.command(args).output().expect("it starts");
+        let output = cluster.command(args).output().expect("the process starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         started_at.elapsed()
     };
@@ -167,7 +167,7 @@ async fn calls(client: &Client) -> Vec<Duration> {
     let mut latencies = Vec::new();
     for _ in 0..JOBS {
         let started_at = Instant::now();
-        client.status(v1::StatusRequest::default()).await.expect("the cluster is there");
+        client.status(v1::StatusRequest::default()).await.expect("the cluster responds");
         latencies.push(started_at.elapsed());
     }
     latencies

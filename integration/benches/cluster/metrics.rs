@@ -101,7 +101,8 @@ fn load() {
     let job_id: u64 = job.trim().parse().expect("the output is a job id");
     let read_progress = || {
         let request = v1::LatestMetricsRequest { job_ids: vec![job_id], page: None };
-        let response = runtime.block_on(client.latest_metrics(request)).expect("it answers");
+        let response =
+            runtime.block_on(client.latest_metrics(request)).expect("the coordinator responds");
         Progress {
             reporting_tasks: response.tasks.len(),
             total_steps: response.tasks.iter().map(|task| task.step).sum(),
@@ -124,7 +125,7 @@ fn load() {
         let names = vec!["m0".into()];
         let request =
             v1::ReadMetricsRequest { job_id, tasks, names, points_max: 5, ..Default::default() };
-        let response = runtime.block_on(client.metrics(request)).expect("it answers");
+        let response = runtime.block_on(client.metrics(request)).expect("the coordinator responds");
         let newest_wall_ms = response.series[0].points.last().expect("a series has points").wall_ms;
         ages.push(Duration::from_millis(yard_sdk::now_wall_ms().saturating_sub(newest_wall_ms)));
         for (peak, (_, pid)) in peak_kib.iter_mut().zip(daemons) {

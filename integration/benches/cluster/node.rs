@@ -40,7 +40,7 @@ const ENDS: [(&str, v1::ExitKind, i64); 5] = [
 /// Runs the benchmark and prints its results.
 pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.expect("a runtime can be made");
+    let runtime = runtime.expect("a runtime can be created");
     shim_start();
     runtime.block_on(kills("agent_kills", false));
     runtime.block_on(kills("agent_replaced", true));
@@ -85,7 +85,7 @@ fn job(command: &str, ranks: usize, directory: &Path) -> v1::SubmitRequest {
 }
 
 async fn start(client: &Client, request: v1::SubmitRequest) -> u64 {
-    client.submit(request).await.expect("it is taken").job_id
+    client.submit(request).await.expect("the job is accepted").job_id
 }
 
 /// The lines of a file, or none if the file does not exist yet.
@@ -163,7 +163,7 @@ async fn kills(name: &str, should_replace_binary: bool) {
     let first_pid = |tracked: &Seen| lines(&tracked.starts).first().cloned().unwrap_or_default();
     let is_alive = |tracked: &&Seen| Path::new(&format!("/proc/{}", first_pid(tracked))).exists();
     let survivor_count = tracked_jobs.iter().take(RANKS as usize).filter(is_alive).count();
-    std::fs::write(&gate_file, "").expect("there is room");
+    std::fs::write(&gate_file, "").expect("the disk has free space");
     let finished_jobs = all_ended(&client).await;
     let not_started_once =
         tracked_jobs.iter().filter(|tracked| lines(&tracked.starts).len() != 1).count();

@@ -30,7 +30,7 @@ const LOOK: Duration = Duration::from_millis(2);
 /// Runs the benchmark and prints its results.
 pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.expect("a runtime can be made");
+    let runtime = runtime.expect("a runtime can be created");
     for coordinator_count in [1, 3] {
         runtime.block_on(cold_start(coordinator_count));
     }
@@ -53,7 +53,7 @@ async fn submit_many(cluster: &Arc<World>, count: usize) -> Vec<Instant> {
         workers.spawn(async move {
             let mut ack_times = Vec::new();
             for _ in (worker_index..count).step_by(IN_FLIGHT) {
-                client.submit(request.clone()).await.expect("it is taken");
+                client.submit(request.clone()).await.expect("the job is accepted");
                 ack_times.push(Instant::now());
             }
             ack_times
@@ -164,7 +164,7 @@ async fn newcomer() {
     let client = cluster.client();
     let array_field = format!(r#","array":"0-{}""#, TASKS - 1);
     for _ in 0..ARRAYS {
-        client.submit(waiting(&cluster, &array_field)).await.expect("it is taken");
+        client.submit(waiting(&cluster, &array_field)).await.expect("the job is accepted");
     }
     let should_stop = Arc::new(AtomicBool::new(false));
     let load_cluster = Arc::clone(&cluster);
@@ -174,7 +174,7 @@ async fn newcomer() {
         let mut latencies = Vec::new();
         while !load_should_stop.load(Ordering::Relaxed) {
             let started_at = Instant::now();
-            client.submit(waiting(&load_cluster, "")).await.expect("it is taken");
+            client.submit(waiting(&load_cluster, "")).await.expect("the job is accepted");
             latencies.push(started_at.elapsed());
         }
         latencies
@@ -184,7 +184,8 @@ async fn newcomer() {
     let started_at = Instant::now();
     let new_coordinator = join_task.await.expect("the coordinator joins");
     loop {
-        let status = client.status(v1::StatusRequest::default()).await.expect("it answers");
+        let status =
+            client.status(v1::StatusRequest::default()).await.expect("the coordinator responds");
         let newest_member = status.members.iter().max_by_key(|member| member.id);
         if status.members.len() == 4
             && newest_member.and_then(|member| member.lag_entries).is_some_and(|lag| lag < 100)

@@ -18,7 +18,7 @@ const NOTHING: &str = "/bin/true";
 /// Runs the benchmark and prints its results.
 pub(crate) fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.expect("a runtime can be made");
+    let runtime = runtime.expect("a runtime can be created");
     for clients in [1, 64] {
         let cluster = World::start(1);
         let submits_per_second = runtime.block_on(submits(&cluster, clients));
@@ -49,7 +49,7 @@ pub(crate) fn best_starts() -> f64 {
         println!("machine_processes_{threads}_threads {per_second:.0} per_second");
         best_rate = best_rate.max(per_second);
     }
-    let logs = tempfile::tempdir().expect("there is space");
+    let logs = tempfile::tempdir().expect("the disk has free space");
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     println!("machine_processes_with_logs {:.0} per_second", starts(cores, Some(logs.path())));
     best_rate
@@ -67,7 +67,7 @@ pub(crate) async fn submits(cluster: &World, client_count: usize) -> f64 {
             let mut count = 0;
             while started_at.elapsed() < LONG {
                 let spec = format!(r#"{{"command":["{NOTHING}"],"hold":true}}"#);
-                client.submit(submit(spec, &directory)).await.expect("it is taken");
+                client.submit(submit(spec, &directory)).await.expect("the job is accepted");
                 count += 1;
             }
             count
@@ -86,11 +86,11 @@ fn starts(thread_count: usize, logs_dir: Option<&Path>) -> f64 {
         while started_at.elapsed() < LONG {
             if let Some(directory) = logs_dir.map(|parent| parent.join(format!("{thread}.{count}")))
             {
-                std::fs::create_dir(&directory).expect("there is space");
-                std::fs::write(directory.join("0.out"), "").expect("there is space");
+                std::fs::create_dir(&directory).expect("the disk has free space");
+                std::fs::write(directory.join("0.out"), "").expect("the disk has free space");
             }
             let status = Command::new(NOTHING).stdin(Stdio::null()).status();
-            assert!(status.expect("it starts").success());
+            assert!(status.expect("the process starts").success());
             count += 1;
         }
         count
@@ -114,9 +114,9 @@ pub(crate) async fn array(cluster: &World, task_count: u32) -> (f64, Vec<(&'stat
     let started_at = Instant::now();
     let last_index = task_count - 1;
     let spec = format!(r#"{{"command":["{NOTHING}"],"array":"0-{last_index}"}}"#);
-    let response = client.submit(submit(spec, &directory)).await.expect("it is taken");
+    let response = client.submit(submit(spec, &directory)).await.expect("the job is accepted");
     loop {
-        let item = watch.next().await.expect("the cluster is there");
+        let item = watch.next().await.expect("the cluster responds");
         match item {
             Some(WatchItem::Event(v1::Event { what: Some(What::Job(job_event)), .. }))
                 if job_event.job_id == response.job_id && has_ended(job_event.state) =>

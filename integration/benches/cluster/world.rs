@@ -34,7 +34,7 @@ impl World {
 
     /// Like `start_with_coordinators`, but runs `program` instead of `YARD_BIN`.
     pub(crate) fn start_program(program: PathBuf, nodes: u16, coordinators: u16) -> World {
-        let root = tempfile::tempdir().expect("there is room");
+        let root = tempfile::tempdir().expect("the disk has free space");
         // The cluster runs a copy, so that benchmarks can replace the file.
         let running_binary = root.path().join("yard");
         let mut cluster = World { root, program, yard: running_binary, addresses: Vec::new() };
@@ -57,8 +57,8 @@ impl World {
     /// file.
     pub(crate) fn replace_program(&self) {
         let new_copy = self.root.path().join("yard.new");
-        std::fs::copy(&self.program, &new_copy).expect("there is room");
-        std::fs::rename(new_copy, &self.yard).expect("there is room");
+        std::fs::copy(&self.program, &new_copy).expect("the disk has free space");
+        std::fs::rename(new_copy, &self.yard).expect("the disk has free space");
     }
 
     /// Starts every daemon that is not running.
@@ -68,7 +68,7 @@ impl World {
 
     /// Sends a signal to a process.
     pub(crate) fn signal(&self, pid: u32, signal_name: &str) {
-        let sent =
+        let result =
             Command::new("kill").arg(format!("-{signal_name}")).arg(pid.to_string()).status();
         assert!(result.is_ok_and(|status| status.success()), "kill -{signal_name} {pid}");
     }
@@ -121,7 +121,12 @@ impl World {
 
     /// Allows the user a million jobs.
     pub(crate) async fn raise_job_quota(&self) {
-        let user = self.client().who_am_i(v1::WhoAmIRequest {}).await.expect("it answers").user;
+        let user = self
+            .client()
+            .who_am_i(v1::WhoAmIRequest {})
+            .await
+            .expect("the coordinator responds")
+            .user;
         let name = user.unwrap_or_default().name;
         self.yard(&["user", "set", &name, "--jobs-max", "1000000", "--job-bytes-max", "4GiB"]);
     }
@@ -139,7 +144,7 @@ impl World {
     /// A directory for the files that jobs write.
     pub(crate) fn scratch(&self) -> PathBuf {
         let scratch = self.root.path().join("scratch");
-        std::fs::create_dir_all(&scratch).expect("there is room");
+        std::fs::create_dir_all(&scratch).expect("the disk has free space");
         scratch
     }
 
@@ -174,7 +179,7 @@ impl World {
         let identity = Identity::load(&directory).expect("`yard dev` created the administrator");
         let mut addresses = self.addresses.clone();
         addresses.rotate_left(coordinator_index % self.addresses.len());
-        Client::connect(&Options::new(addresses, identity)).expect("it is legal")
+        Client::connect(&Options::new(addresses, identity)).expect("the client options are valid")
     }
 }
 
@@ -229,7 +234,7 @@ pub(crate) async fn jobs(client: &Client) -> Vec<v1::Job> {
     let mut page = None;
     loop {
         let request = v1::ListJobsRequest { page, ..Default::default() };
-        let response = client.jobs(request).await.expect("it answers");
+        let response = client.jobs(request).await.expect("the coordinator responds");
         all_jobs.extend(response.jobs);
         let page_info = response.page.expect("a list response has page information");
         if page_info.next_key.is_empty() {

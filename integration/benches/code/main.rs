@@ -79,7 +79,7 @@ fn run(hosts: &Hosts, node_count: u8, code_field: &str) -> f64 {
     let job_file = hosts.home.path("job.yaml");
     let code_dir = hosts.home.work().display().to_string();
     fs::write(&job_file, job.replace("code: .", &format!("code: {code_dir}")))
-        .expect("there is room");
+        .expect("the disk has free space");
     let started_at = Instant::now();
     hosts.yard(&["run", &job_file.display().to_string()]).ok();
     started_at.elapsed().as_secs_f64() * 1e3
@@ -93,6 +93,6 @@ fn write(hosts: &Hosts, seed: u64) -> u64 {
         (rng_state >> 56) as u8
     };
     let bytes: Vec<u8> = (0..BYTES).map(next_byte).collect();
-    fs::write(hosts.home.work().join("data"), bytes).expect("there is room");
+    fs::write(hosts.home.work().join("data"), bytes).expect("the disk has free space");
     rng_state
 }

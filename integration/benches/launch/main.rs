@@ -106,7 +106,7 @@ impl Bench {
         baseline_setup.arg(source_dir.join("peers.sh")).arg(bench.path("peers"));
         baseline_setup.arg(Network::address(bench.hosts.machine(1)));
         run(baseline_setup.args(agent_pids.iter().map(i32::to_string)));
-        fs::create_dir(bench.path("ready")).expect("there is room");
+        fs::create_dir(bench.path("ready")).expect("the disk has free space");
         bench
     }
 
@@ -136,7 +136,7 @@ impl Bench {
         let program = self.path(library);
         let mut command = self.job(&program, &["dies"]);
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        let mut submit_process = command.spawn().expect("it starts");
+        let mut submit_process = command.spawn().expect("the process starts");
         let kill_time_file = self.path("ready/1");
         let killed_at = loop {
             match fs::read_to_string(&kill_time_file).ok().and_then(|text| text.parse().ok()) {
@@ -168,7 +168,7 @@ impl Bench {
              command: {argv:?}\n"
         );
         let job_file = self.path("job.yaml");
-        fs::write(&job_file, job).expect("there is room");
+        fs::write(&job_file, job).expect("the disk has free space");
         let mut command = Command::new(world::yard::program());
         command.args(["submit", "--wait"]).arg(job_file);
         command.env("HOME", self.path("")).env("XDG_CONFIG_HOME", self.path("config"));
@@ -211,7 +211,7 @@ impl Bench {
 
 /// The time since the Unix epoch, which is comparable between processes.
 fn now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later than 1970")
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970")
 }
 
 /// Runs a command, and asserts that it succeeds.

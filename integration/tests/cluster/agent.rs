@@ -1,74 +1,86 @@
-//! Agents that die: their ranks do not notice, and no exit code is lost.
+//! Agent crashes: the ranks keep running, and no exit code is lost.
 
 use crate::world::gate::Gate;
 use crate::world::{COORDINATOR, Cluster, await_true};
 use std::time::{Duration, Instant};
 
-/// Half the lease: an agent that returns does not wait for its old lease to expire.
+/// Half the lease, which shows that a restarted agent does not wait for its old lease to expire.
 const BACK: Duration = Duration::from_secs(30);
 
 #[test]
 fn a_killed_agent_costs_no_rank_and_no_exit_code() {
     let cluster = Cluster::start(2);
-    let long = Gate::new(&cluster, "long");
-    let job = long.submit(&cluster, &["--nodes", "2"]);
-    let ranks = [0, 1].map(|rank| long.only_process(rank));
-    for (node, code) in [("n1", 21), ("n2", 22)] {
+    let long_gate = Gate::new(&cluster, "long");
+    let long_job = long_gate.submit(&cluster, &["--nodes", "2"]);
+    let long_ranks = [0, 1].map(|rank| long_gate.only_process(rank));
+    for (node, exit_code) in [("n1", 21), ("n2", 22)] {
         let gate = Gate::new(&cluster, node);
-        let only = format!("place.only_nodes=[{node}]");
-        let short = gate.submit(&cluster, &["--set", &only]);
+        let placement = format!("place.only_nodes=[{node}]");
+        let short_job = gate.submit(&cluster, &["--set", &placement]);
         let rank = gate.only_process(0);
         cluster.kill(node);
-        gate.open(code);
+        gate.open(exit_code);
         rank.await_end();
-        assert_eq!(cluster.job(short)["cause"], serde_json::Value::Null, "nobody can know yet");
+        assert_eq!(
+            cluster.job(short_job)["cause"],
+            serde_json::Value::Null,
+            "the exit is not reported yet"
+        );
 
-        let since = Instant::now();
+        let restarted_at = Instant::now();
         cluster.start_again();
-        assert_eq!(cluster.wait(short), i32::from(code), "exact, though nobody was there");
-        let back = since.elapsed();
-        eprintln!("{node} is back after {back:?}");
-        assert!(back < BACK, "{node} is back after {back:?}");
-        assert_eq!(gate.starts(0, 1).len(), 1, "it was started again");
+        assert_eq!(cluster.wait(short_job), i32::from(exit_code), "the exit code survives");
+        let recovery_time = restarted_at.elapsed();
+        eprintln!("{node} is back after {recovery_time:?}");
+        assert!(recovery_time < BACK, "{node} is back after {recovery_time:?}");
+        assert_eq!(gate.starts(0, 1).len(), 1, "the rank was restarted");
         await_true(&format!("{node} is up"), || {
             cluster.json(&["node", "show", node])["state"] == "Up"
         });
-        assert_eq!([0, 1].map(|rank| long.only_process(rank)), ranks, "other processes");
+        assert_eq!(
+            [0, 1].map(|rank| long_gate.only_process(rank)),
+            long_ranks,
+            "the long job's ranks were replaced"
+        );
     }
-    // Both take work.
-    let words = ["run", "--nodes", "2", "--cpus", "0.1", "--memory", "32MiB", "--", "true"];
-    cluster.yard(&words).ok();
-    assert_eq!(cluster.job(job)["state"], "Running");
-    long.open(33);
-    assert_eq!(cluster.wait(job), 33);
-    assert_eq!(cluster.job(job)["attempt"], 1);
+    // Both nodes accept new work.
+    let args = ["run", "--nodes", "2", "--cpus", "0.1", "--memory", "32MiB", "--", "true"];
+    cluster.yard(&args).ok();
+    assert_eq!(cluster.job(long_job)["state"], "Running");
+    long_gate.open(33);
+    assert_eq!(cluster.wait(long_job), 33);
+    assert_eq!(cluster.job(long_job)["attempt"], 1);
 }
 
 #[test]
 fn everything_but_the_ranks_may_die_at_once() {
     let cluster = Cluster::start(2);
-    let long = Gate::new(&cluster, "long");
-    let job = long.submit(&cluster, &["--nodes", "2"]);
-    let ranks = [0, 1].map(|rank| long.only_process(rank));
-    let short = Gate::new(&cluster, "short");
-    let short_job = short.submit(&cluster, &[]);
-    let short_rank = short.only_process(0);
-    let parts = [COORDINATOR, "n1", "n2"].map(|part| cluster.part(part));
-    for part in parts {
-        part.kill();
+    let long_gate = Gate::new(&cluster, "long");
+    let long_job = long_gate.submit(&cluster, &["--nodes", "2"]);
+    let long_ranks = [0, 1].map(|rank| long_gate.only_process(rank));
+    let short_gate = Gate::new(&cluster, "short");
+    let short_job = short_gate.submit(&cluster, &[]);
+    let short_rank = short_gate.only_process(0);
+    let daemons = [COORDINATOR, "n1", "n2"].map(|daemon| cluster.part(daemon));
+    for daemon in daemons {
+        daemon.kill();
     }
-    for part in parts {
-        part.await_end();
+    for daemon in daemons {
+        daemon.await_end();
     }
-    short.open(19);
+    short_gate.open(19);
     short_rank.await_end();
     cluster.start_again();
     assert_eq!(cluster.wait(short_job), 19);
-    assert_eq!(short.starts(0, 1).len(), 1, "it was started again");
-    assert_eq!([0, 1].map(|rank| long.only_process(rank)), ranks, "other processes");
-    long.open(0);
-    assert_eq!(cluster.wait(job), 0);
-    assert_eq!(cluster.job(job)["attempt"], 1);
+    assert_eq!(short_gate.starts(0, 1).len(), 1, "the rank was restarted");
+    assert_eq!(
+        [0, 1].map(|rank| long_gate.only_process(rank)),
+        long_ranks,
+        "the long job's ranks were replaced"
+    );
+    long_gate.open(0);
+    assert_eq!(cluster.wait(long_job), 0);
+    assert_eq!(cluster.job(long_job)["attempt"], 1);
 }
 
 #[test]
@@ -79,18 +91,20 @@ fn a_node_that_stays_away_is_given_up() {
     let rank = gate.only_process(0);
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
     cluster.kill(&node);
-    // After its lease the job is tried elsewhere. Its old rank runs on: nobody can tell it.
+    // When the lease expires, the job is retried on the other node. The old rank keeps running,
+    // because its node has no agent to stop it.
     gate.starts(0, 2);
-    assert!(rank.lives(), "one coordinator alone is no reason to kill a rank");
-    let found = cluster.json(&["node", "show", &node]);
-    assert_eq!(found["state"], "Lost", "{found}");
-    // It hears so when its agent is back.
+    assert!(rank.lives(), "losing the only coordinator does not fence a rank");
+    let node_json = cluster.json(&["node", "show", &node]);
+    assert_eq!(node_json["state"], "Lost", "{node_json}");
+    // The restarted agent learns that the attempt was replaced, and kills the old rank.
     cluster.start_again();
     rank.await_end();
     await_true("the node is up", || cluster.json(&["node", "show", &node])["state"] == "Up");
     gate.open(6);
     assert_eq!(cluster.wait(job), 6);
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
-    let first = attempts["items"].as_array().and_then(|items| items.last()).expect("attempts");
-    assert_eq!(first["cause"]["kind"], "NodeLost", "{attempts}");
+    let first_attempt =
+        attempts["items"].as_array().and_then(|items| items.last()).expect("attempts");
+    assert_eq!(first_attempt["cause"]["kind"], "NodeLost", "{attempts}");
 }

@@ -1,5 +1,5 @@
-//! Agents that come back: from a leave, from a machine that went down, from a directory that was
-//! put back to an earlier time.
+//! Agents that restart: after a graceful stop, after a power-off, and from an old backup of their
+//! data directory.
 
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
@@ -8,20 +8,21 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-/// Flags of a job that runs on one node alone.
+/// The flags that restrict a job to `node`.
 fn only_on(node: &str) -> [String; 2] {
     ["--set".into(), format!("place.only_nodes=[{node}]")]
 }
 
-/// The attempts of a job, the first one first: how each ended.
+/// The cause with which each attempt of a job ended, oldest first.
 pub(crate) fn causes(cluster: &Cluster, job: u64) -> Vec<String> {
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
     let items = attempts["items"].as_array().cloned().unwrap_or_default();
-    let kind = |item: &serde_json::Value| item["cause"]["kind"].as_str().unwrap_or("").to_string();
-    items.iter().rev().map(kind).collect()
+    let cause_kind =
+        |item: &serde_json::Value| item["cause"]["kind"].as_str().unwrap_or("").to_string();
+    items.iter().rev().map(cause_kind).collect()
 }
 
-/// Stops an agent as a service manager does, and waits until it has ended.
+/// Stops an agent with `SIGTERM`, as a service manager does, and waits for its exit.
 pub(crate) fn stop(cluster: &Cluster, node: &str) {
     let agent = cluster.part(node);
     agent.terminate();
@@ -33,11 +34,11 @@ fn the_first_job_after_a_leave_is_not_lost() {
     let cluster = Cluster::start_with_short_lease(1);
     for _ in 0..2 {
         stop(&cluster, "n1");
-        // For longer than its lease: the members have promised it away.
-        await_true("the node is silent", || {
+        // The outage must exceed the lease, so that the coordinators have promised not to renew it.
+        await_true("the node's lease has expired", || {
             cluster.json(&["node", "show", "n1"])["silent_ms"].as_u64() > Some(4_500)
         });
-        // Placed the moment at which the node takes work again.
+        // The job is placed as soon as the node accepts work again.
         let job = cluster.submit(&["--", "sleep", "1.5"]);
         cluster.start_again();
         assert_eq!(cluster.wait(job), 0);
@@ -45,16 +46,15 @@ fn the_first_job_after_a_leave_is_not_lost() {
     }
 }
 
-/// Puts a `systemctl` in front of the machine's, which tests have no systemd for: it answers as
-/// that of a machine that is switched off.
+/// Puts a fake `systemctl` first on `PATH`, which reports that the machine is powering off.
 pub(crate) fn switch_off(cluster: &Cluster) {
-    let folder = cluster.home.programs();
-    fs::create_dir_all(&folder).expect("a folder can be made");
-    let jobs = "20 shutdown.target start waiting\n17 poweroff.target start waiting";
-    let file = folder.join("systemctl");
-    fs::write(&file, format!("#!/bin/sh\necho '{jobs}'\n")).expect("a file can be written");
+    let directory = cluster.home.programs();
+    fs::create_dir_all(&directory).expect("a directory can be created");
+    let systemd_jobs = "20 shutdown.target start waiting\n17 poweroff.target start waiting";
+    let file = directory.join("systemctl");
+    fs::write(&file, format!("#!/bin/sh\necho '{systemd_jobs}'\n")).expect("a file can be written");
     let mode = fs::Permissions::from_mode(0o755);
-    fs::set_permissions(&file, mode).expect("it can be made a program");
+    fs::set_permissions(&file, mode).expect("the file can be made executable");
 }
 
 #[test]
@@ -67,23 +67,24 @@ fn what_runs_on_a_machine_that_is_switched_off_runs_elsewhere_at_once() {
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
     switch_off(&cluster);
     stop(&cluster, &node);
-    // It has waited for its ranks, and their whole gang goes on without it.
+    // The agent waited for its ranks to exit. The whole gang restarts without that node.
     gate.starts(0, 2);
     gate.starts(1, 2);
-    let held = cluster.job(job)["nodes_held"].clone();
-    assert!(!held.as_array().expect("nodes").contains(&node.clone().into()), "{held}");
+    let nodes_held = cluster.job(job)["nodes_held"].clone();
+    assert!(!nodes_held.as_array().expect("nodes").contains(&node.clone().into()), "{nodes_held}");
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(causes(&cluster, job), ["PlannedEvent", "Exited"]);
-    // After the boot it is as any other.
-    fs::remove_dir_all(cluster.home.programs()).expect("a folder can be removed");
+    // After the next boot, the node accepts jobs again.
+    fs::remove_dir_all(cluster.home.programs()).expect("a directory can be removed");
     cluster.start_again();
     let flags = only_on(&node);
     let job = cluster.submit(&[&flags[0], &flags[1], "--", "true"]);
     assert_eq!(cluster.wait(job), 0);
 }
 
-/// Copies a running agent's directory. A try fails if the agent removes a file meanwhile.
+/// Copies a running agent's directory. `cp` fails if the agent removes a file meanwhile, so the
+/// copy is retried.
 fn copy(from: &Path, to: &Path) {
     await_true("the directory is copied", || {
         let _ = fs::remove_dir_all(to);
@@ -95,38 +96,38 @@ fn copy(from: &Path, to: &Path) {
 fn a_directory_of_an_earlier_time_runs_nothing_again_and_holds_up_no_gang() {
     let cluster = Cluster::start(2);
     let flags = only_on("n1");
-    // The backup is of a moment at which an array was on its way.
-    let log = cluster.home.path("ran");
-    let task = format!("echo $YARD_TASK_INDEX >>{}; sleep 0.1", log.display());
-    let words = [&flags[0], &flags[1], "--array", "0-19", "--", "bash", "-c", &task];
-    let array = cluster.submit(&words);
-    let ran = || fs::read_to_string(&log).unwrap_or_default().lines().count();
-    await_true("the first task has run", || ran() > 0);
+    // The backup is taken while an array is running.
+    let task_log = cluster.home.path("ran");
+    let script = format!("echo $YARD_TASK_INDEX >>{}; sleep 0.1", task_log.display());
+    let args = [&flags[0], &flags[1], "--array", "0-19", "--", "bash", "-c", &script];
+    let array = cluster.submit(&args);
+    let tasks_run = || fs::read_to_string(&task_log).unwrap_or_default().lines().count();
+    await_true("the first task has run", || tasks_run() > 0);
     let directory = cluster.dev("n1");
     let backup = cluster.dev("n1.backup");
     copy(&directory, &backup);
     assert_eq!(cluster.wait(array), 0);
-    assert_eq!(ran(), 20);
-    // Something runs when it is put back, of which the backup knows nothing.
+    assert_eq!(tasks_run(), 20);
+    // A job that the backup does not know is running during the restore.
     let gate = Gate::new(&cluster, "unknown");
-    let unknown = gate.submit(&cluster, &[&flags[0], &flags[1]]);
+    let newer_job = gate.submit(&cluster, &[&flags[0], &flags[1]]);
     let rank = gate.only_process(0);
     // Without cgroups, only a report that the backup lacks reveals the restore.
-    await_true("the start is reported", || cluster.job(unknown)["state"] == "Running");
+    await_true("the start is reported", || cluster.job(newer_job)["state"] == "Running");
     stop(&cluster, "n1");
     fs::remove_dir_all(&directory).expect("a directory can be removed");
     fs::rename(&backup, &directory).expect("a directory can be renamed");
     cluster.start_again();
-    // It is ended, and tried again.
+    // The agent kills that job's rank, and the job is retried.
     rank.await_end();
     gate.starts(0, 2);
     gate.open(0);
-    assert_eq!(cluster.wait(unknown), 0);
-    assert_eq!(causes(&cluster, unknown), ["NodeLost", "Exited"]);
+    assert_eq!(cluster.wait(newer_job), 0);
+    assert_eq!(causes(&cluster, newer_job), ["NodeLost", "Exited"]);
     let gang = cluster.submit(&["--nodes", "2", "--", "true"]);
     assert_eq!(cluster.wait(gang), 0);
-    assert_eq!(ran(), 20, "tasks that had ended ran again");
-    // Once found out, it is as any other: another start of the agent harms nothing.
+    assert_eq!(tasks_run(), 20, "finished tasks ran again");
+    // The restore is detected only once: another restart of the agent disturbs no job.
     let gate = Gate::new(&cluster, "after");
     let job = gate.submit(&cluster, &[&flags[0], &flags[1]]);
     let rank = gate.only_process(0);

@@ -26,18 +26,22 @@ fn bash(cluster: &Cluster, script: &str) -> Yard {
 fn the_python_client_submits_watches_pages_and_reads_logs() {
     let cluster = Cluster::start(1);
     let script = script_of("docs/api.md");
-    let ran = bash(&cluster, &script).directory(root()).ok();
-    assert!(ran.out.ends_with("job 0 is SUCCEEDED\nhello\n0\tapi-example\tSUCCEEDED\n"), "{ran}");
+    let result = bash(&cluster, &script).directory(root()).ok();
+    assert!(
+        result.out.ends_with("job 0 is SUCCEEDED\nhello\n0\tapi-example\tSUCCEEDED\n"),
+        "{result}"
+    );
 
     // The job outlives the client's first read, so its failure arrives through the watch. With
     // one job per page, the listing needs two pages.
-    let failing = script.replace("echo hello", "--page-size 1 sh -c 'sleep 1; echo oops; exit 3'");
-    let ran = bash(&cluster, &failing).directory(root()).exits(1);
-    let end = "job 1 is FAILED\noops\n0\tapi-example\tSUCCEEDED\n1\tapi-example\tFAILED\n";
-    assert!(ran.out.ends_with(end), "{ran}");
+    let failing_script =
+        script.replace("echo hello", "--page-size 1 sh -c 'sleep 1; echo oops; exit 3'");
+    let result = bash(&cluster, &failing_script).directory(root()).exits(1);
+    let expected_end = "job 1 is FAILED\noops\n0\tapi-example\tSUCCEEDED\n1\tapi-example\tFAILED\n";
+    assert!(result.out.ends_with(expected_end), "{result}");
 
-    let no_command = script.replace("echo hello", "");
-    bash(&cluster, &no_command).directory(root()).exits(2).says(&["INVALID_ARGUMENT"]);
+    let script_without_command = script.replace("echo hello", "");
+    bash(&cluster, &script_without_command).directory(root()).exits(2).says(&["INVALID_ARGUMENT"]);
 }
 
 #[test]
@@ -49,6 +53,6 @@ fn the_commands_for_queues_and_quotas_work() {
 
     // The first job waits for a GPU, so it uses up a quota of one unfinished job.
     cluster.yard(&["workspace", "set", "vision", "--jobs-max", "1"]).ok();
-    let ran = cluster.yard(&["submit", "--set", "workspace=vision", "--", "true"]).run();
-    ran.says(&["Y2005"]);
+    let result = cluster.yard(&["submit", "--set", "workspace=vision", "--", "true"]).run();
+    result.says(&["Y2005"]);
 }

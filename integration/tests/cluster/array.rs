@@ -1,19 +1,19 @@
-//! Arrays, parts of them, and jobs that wait for others.
+//! Arrays, operations on ranges of their tasks, and dependencies between jobs.
 
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
 use serde_json::Value;
 
-/// State and exit code of each task.
+/// The state and the exit code of each task.
 fn results(cluster: &Cluster, job: u64) -> Vec<(String, Option<i64>)> {
     let list = cluster.json(&["results", &job.to_string()]);
     let rows = list["items"].as_array().expect("a list").iter().enumerate();
-    let row = |(at, row): (usize, &Value)| {
-        assert_eq!(row["task"], at, "a row for each task, in order: {list}");
+    let to_result = |(task_index, row): (usize, &Value)| {
+        assert_eq!(row["task"], task_index, "a row for each task, in order: {list}");
         let state = row["state"].as_str().expect("a state").to_string();
         (state, row["cause"]["number"].as_i64().filter(|_| row["cause"]["kind"] == "Exited"))
     };
-    rows.map(row).collect()
+    rows.map(to_result).collect()
 }
 
 fn succeeded() -> (String, Option<i64>) {
@@ -23,12 +23,12 @@ fn succeeded() -> (String, Option<i64>) {
 #[test]
 fn every_task_has_its_row_and_its_code() {
     let cluster = Cluster::start(2);
-    let marks = cluster.home.path("marks");
-    std::fs::create_dir(&marks).expect("a folder can be made");
+    let start_records = cluster.home.path("marks");
+    std::fs::create_dir(&start_records).expect("a directory can be created");
     let script = format!(
         "echo $$ >> {}/$YARD_TASK_INDEX; \
          [ $((YARD_TASK_INDEX % 5)) != 2 ] || exit $YARD_TASK_INDEX",
-        marks.display()
+        start_records.display()
     );
     let job = cluster.submit(&["--array", "0-19%4", "--", "bash", "-c", &script]);
     assert_eq!(cluster.wait(job), 2, "the first failure gives the code");
@@ -38,20 +38,22 @@ fn every_task_has_its_row_and_its_code() {
     });
     assert_eq!(results(&cluster, job), expected.collect::<Vec<_>>());
     for task in 0..20 {
-        let text = std::fs::read_to_string(marks.join(task.to_string())).unwrap_or_default();
+        let text =
+            std::fs::read_to_string(start_records.join(task.to_string())).unwrap_or_default();
         assert_eq!(text.lines().count(), 1, "task {task} ran once");
     }
-    let found = cluster.job(job);
-    assert_eq!(found["state"], "Failed");
-    assert_eq!(found["counts"]["succeeded"], 16, "{found}");
-    assert_eq!(found["counts"]["failed"], 4, "{found}");
+    let job_json = cluster.job(job);
+    assert_eq!(job_json["state"], "Failed");
+    assert_eq!(job_json["counts"]["succeeded"], 16, "{job_json}");
+    assert_eq!(job_json["counts"]["failed"], 4, "{job_json}");
 
-    // As files of job arrays in other forms: the same rows.
+    // The CSV output has the same rows, after a header.
     let csv = cluster.yard(&["results", &job.to_string(), "-o", "csv"]).ok();
     let lines: Vec<&str> = csv.out.lines().collect();
     assert_eq!(lines.len(), 21, "{csv}");
-    assert!(lines[8].starts_with("7,Failed,Exited(7),1,"), "{csv}");
-    assert!(lines[8].ends_with(&format!(",yard logs {job}[7]")), "{csv}");
+    let task_7_row = lines[8];
+    assert!(task_7_row.starts_with("7,Failed,Exited(7),1,"), "{csv}");
+    assert!(task_7_row.ends_with(&format!(",yard logs {job}[7]")), "{csv}");
 }
 
 #[test]
@@ -59,11 +61,11 @@ fn no_more_tasks_run_at_once_than_may() {
     let cluster = Cluster::start(2);
     let gate = Gate::new(&cluster, "four");
     let job = gate.submit(&cluster, &["--array", "0-9%3"]);
-    let running = |cluster: &Cluster| cluster.job(job)["counts"]["running"].clone();
-    await_true("3 tasks run", || running(&cluster) == 3);
-    // A job that is placed after them shows that the scheduler has looked since.
+    let running_count = |cluster: &Cluster| cluster.job(job)["counts"]["running"].clone();
+    await_true("3 tasks run", || running_count(&cluster) == 3);
+    // Running a later job proves that the scheduler has had another round.
     cluster.yard(&["run", "--cpus", "0.1", "--", "true"]).ok();
-    assert_eq!(running(&cluster), 3);
+    assert_eq!(running_count(&cluster), 3);
     assert_eq!(gate.starts(0, 3).len(), 3);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
@@ -75,12 +77,12 @@ fn a_part_of_an_array_can_be_cancelled() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "part");
     let job = gate.submit(&cluster, &["--array", "0-9%5"]);
-    // Some of those that are cancelled run, others wait.
+    // The cancelled range has both running and queued tasks.
     assert_eq!(gate.starts(0, 5).len(), 5);
-    let ran = cluster.yard(&["cancel", &format!("{job}[3-7]")]).ok();
-    ran.says(&["5 tasks"]);
+    let result = cluster.yard(&["cancel", &format!("{job}[3-7]")]).ok();
+    result.says(&["5 tasks"]);
     gate.open(0);
-    assert_eq!(cluster.wait(job), 125, "a part has no exit status");
+    assert_eq!(cluster.wait(job), 125, "cancelled tasks have no exit status");
     let expected = (0..10).map(|task| match task {
         3..=7 => ("Cancelled".to_string(), None),
         _ => succeeded(),
@@ -96,25 +98,29 @@ fn an_array_need_not_begin_with_0() {
     let job = cluster.submit(&["--array", "1-3", "--", "bash", "-c", &script]);
     gate.starts(0, 3);
     let id = job.to_string();
-    let yard = |words: &[&str]| cluster.yard(words);
-    let following = yard(&["logs", &id, "-f"]).spawn();
+    let yard = |args: &[&str]| cluster.yard(args);
+    let log_follower = yard(&["logs", &id, "-f"]).spawn();
     assert_eq!(yard(&["logs", &id]).ok().out, "task 1\n");
     assert_eq!(yard(&["logs", &format!("{id}[2]")]).ok().out, "task 2\n");
     assert_eq!(yard(&["files", "cat", &id, "logs/0.out"]).ok().out, "task 1\n");
-    let index = ["exec", &id, "--", "sh", "-c", "echo $YARD_TASK_INDEX"];
-    assert_eq!(yard(&index).ok().out, "1\n");
-    // Its machine answers, and no other one is looked for.
+    let print_index = ["exec", &id, "--", "sh", "-c", "echo $YARD_TASK_INDEX"];
+    assert_eq!(yard(&print_index).ok().out, "1\n");
+    // The request reaches the first task's node, which refuses it because the job has no
+    // checkpoints.
     yard(&["checkpoint", &id]).exits(1).says(&["on n1: the job has no checkpoints"]);
-    // Who names a task that does not exist gets no other one.
-    let none = format!("{id}[0]");
-    for words in [&["logs", &none][..], &["exec", &none, "--", "true"], &["forward", &none, "0:1"]]
-    {
-        yard(words).exits(66).says(&["there is no task \"0\""]);
+    // Naming a task that does not exist is an error, with no fallback to the first task.
+    let missing_task = format!("{id}[0]");
+    for args in [
+        &["logs", &missing_task][..],
+        &["exec", &missing_task, "--", "true"],
+        &["forward", &missing_task, "0:1"],
+    ] {
+        yard(args).exits(66).says(&["there is no task \"0\""]);
     }
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
-    let ran = following.end();
-    assert_eq!((ran.code, ran.out.as_str()), (0, "task 1\n"), "{ran}");
+    let result = log_follower.end();
+    assert_eq!((result.code, result.out.as_str()), (0, "task 1\n"), "{result}");
 }
 
 #[test]
@@ -125,9 +131,9 @@ fn a_sweep_shows_its_parameters() {
     let job = cluster.submit(&["--set", sweep, "--", "bash", "-c", script]);
     assert_eq!(cluster.wait(job), 1);
     let csv = cluster.yard(&["results", &job.to_string(), "-o", "csv"]).ok();
-    // How long each took, and where its output is, come after that.
-    let shown = |line: &str| line.split(',').take(6).collect::<Vec<_>>().join(",");
-    let lines: Vec<String> = csv.out.lines().map(shown).collect();
+    // The remaining columns have each task's duration and its logs command.
+    let stable_columns = |line: &str| line.split(',').take(6).collect::<Vec<_>>().join(",");
+    let lines: Vec<String> = csv.out.lines().map(stable_columns).collect();
     assert_eq!(
         lines,
         [
@@ -148,33 +154,35 @@ fn jobs_wait_for_others() {
     let cluster = Cluster::start(1);
     cluster.submit(&["--", "true"]);
     let gate = Gate::new(&cluster, "first");
-    let first = gate.submit(&cluster, &[]);
-    let after = |kind: &str, job: u64| {
+    let first_job = gate.submit(&cluster, &[]);
+    let submit_after = |kind: &str, job: u64| {
         cluster.submit(&["--set", &format!("after.{kind}=[{job}]"), "--", "true"])
     };
-    let ok = after("ok", first);
-    let any = after("any", first);
-    let failed = after("failed", first);
-    let behind = after("ok", ok);
-    let why = cluster.json(&["why", &ok.to_string()]);
+    let after_ok = submit_after("ok", first_job);
+    let after_any = submit_after("any", first_job);
+    let after_failed = submit_after("failed", first_job);
+    let transitive_dependent = submit_after("ok", after_ok);
+    let why = cluster.json(&["why", &after_ok.to_string()]);
     assert_eq!(why["reason"], "Dependency", "{why}");
     gate.open(6);
-    assert_eq!(cluster.wait(first), 6);
-    assert_eq!(cluster.wait(any), 0);
-    assert_eq!(cluster.wait(failed), 0);
-    for (job, state) in [(ok, "Failed"), (behind, "Failed")] {
+    assert_eq!(cluster.wait(first_job), 6);
+    assert_eq!(cluster.wait(after_any), 0);
+    assert_eq!(cluster.wait(after_failed), 0);
+    for (job, state) in [(after_ok, "Failed"), (transitive_dependent, "Failed")] {
         assert_eq!(cluster.wait(job), 125);
-        let found = cluster.job(job);
-        assert_eq!(found["state"], state, "{found}");
-        assert_eq!(found["cause"]["kind"], "DependencyFailed", "{found}");
+        let job_json = cluster.job(job);
+        assert_eq!(job_json["state"], state, "{job_json}");
+        assert_eq!(job_json["cause"]["kind"], "DependencyFailed", "{job_json}");
     }
 
     let gate = Gate::new(&cluster, "second");
-    let second = gate.submit(&cluster, &[]);
-    let ok = after("ok", second);
+    let second_job = gate.submit(&cluster, &[]);
+    let after_ok = submit_after("ok", second_job);
     gate.open(0);
-    assert_eq!(cluster.wait(ok), 0);
-    // `wait` for several: the first that did not succeed, in the order of the list.
-    let several = ["wait", &ok.to_string(), &first.to_string(), &behind.to_string()];
-    cluster.yard(&several).exits(6);
+    assert_eq!(cluster.wait(after_ok), 0);
+    // With several jobs, `yard wait` exits with the code of the first listed one that did not
+    // succeed.
+    let wait_args =
+        ["wait", &after_ok.to_string(), &first_job.to_string(), &transitive_dependent.to_string()];
+    cluster.yard(&wait_args).exits(6);
 }

@@ -1,4 +1,5 @@
-//! The page for the bad day, as somebody would type it: the page and the program must not part.
+//! Runs the commands of the recovery runbook, docs/operating/bad-day.md, so that the page stays
+//! consistent with the program.
 
 use crate::addresses::set;
 use crate::members::{Trio, part};
@@ -10,7 +11,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-/// Starts and stops the two services of a machine.
+/// A fake `systemctl` that starts, stops and restarts the coordinator and the agent.
 const SYSTEMCTL: &str = r#"#!/bin/bash
 set -eu
 case "$2" in
@@ -28,39 +29,44 @@ if [ "$1" != stop ]; then
 fi
 "#;
 
-/// The page, and the machine on which it is typed.
+/// The runbook's text, and the cluster on which its commands run.
 struct Page<'a> {
     cluster: &'a Cluster,
     text: String,
-    /// Words of the page, and what they are here.
+    /// Paths, addresses and commands of the runbook, each with its replacement in this test.
     here: Vec<(String, String)>,
 }
 
 impl Page<'_> {
     fn new<'a>(cluster: &'a Cluster, ports: &[Port; 3]) -> Page<'a> {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate lies somewhere");
-        let text = fs::read_to_string(root.join("docs/operating/bad-day.md")).expect("it is there");
-        let file = |part: &str| cluster.dev(part).display().to_string();
-        let config = file("coordinator.toml");
-        let mut here = vec![
-            ("/etc/yard/agent.toml".into(), file("n1.toml")),
-            ("/var/lib/yard/coordinator".into(), file(COORDINATOR)),
-            ("/var/lib/yard/left".into(), file("left")),
+        let root =
+            Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the repository");
+        let text =
+            fs::read_to_string(root.join("docs/operating/bad-day.md")).expect("the page exists");
+        let dev_path = |name: &str| cluster.dev(name).display().to_string();
+        let config = dev_path("coordinator.toml");
+        let mut replacements = vec![
+            ("/etc/yard/agent.toml".into(), dev_path("n1.toml")),
+            ("/var/lib/yard/coordinator".into(), dev_path(COORDINATOR)),
+            ("/var/lib/yard/left".into(), dev_path("left")),
             ("coordinator login".into(), format!("coordinator login --config {config}")),
             ("coordinator address".into(), format!("coordinator address --config {config}")),
             ("coordinator restore".into(), format!("coordinator restore --yes --config {config}")),
         ];
-        let pages = ["10.0.0.11:7100", "10.0.0.12:7100", "10.0.0.13:7100"];
-        here.extend(pages.map(String::from).into_iter().zip(ports.iter().map(Port::address)));
+        let example_addresses = ["10.0.0.11:7100", "10.0.0.12:7100", "10.0.0.13:7100"];
+        replacements.extend(
+            example_addresses.map(String::from).into_iter().zip(ports.iter().map(Port::address)),
+        );
         let programs = cluster.home.programs();
-        fs::create_dir_all(&programs).expect("a folder can be made");
+        fs::create_dir_all(&programs).expect("a directory can be created");
         let systemctl = programs.join("systemctl");
         fs::write(&systemctl, SYSTEMCTL).expect("a file can be written");
-        fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755)).expect("it is ours");
-        Page { cluster, text, here }
+        fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755))
+            .expect("the file is writable");
+        Page { cluster, text, here: replacements }
     }
 
-    /// The blocks of commands below a heading.
+    /// The code blocks in the section with this heading.
     fn blocks(&self, heading: &str) -> Vec<String> {
         let (_, section) = self.text.split_once(&format!("\n## {heading}\n")).expect(heading);
         let section = section.split("\n## ").next().unwrap_or_default();
@@ -70,24 +76,25 @@ impl Page<'_> {
         blocks
     }
 
-    /// Types a block; what it said.
+    /// Runs a block, asserts that it succeeds, and returns its stdout and stderr.
     fn types(&self, block: &str) -> String {
-        let (is_well, said) = self.tries(block);
-        assert!(is_well, "{block}\n{said}");
-        said
+        let (has_succeeded, printed) = self.tries(block);
+        assert!(has_succeeded, "{block}\n{printed}");
+        printed
     }
 
-    /// Types a block; whether all is well, and what it said.
+    /// Runs a block. Returns whether it succeeded, and its stdout and stderr.
     fn tries(&self, block: &str) -> (bool, String) {
         let mut script = block.to_string();
-        for (there, here) in &self.here {
-            script = script.replace(there, here);
+        for (original, replacement) in &self.here {
+            script = script.replace(original, replacement);
         }
         let home = &self.cluster.home;
-        let programs = program().parent().expect("a program lies in a folder").to_path_buf();
+        let yard_dir =
+            program().parent().expect("the program has a parent directory").to_path_buf();
         let path = std::env::var("PATH").unwrap_or_default();
-        let path = format!("{}:{}:{path}", home.programs().display(), programs.display());
-        let ran = Command::new("bash")
+        let path = format!("{}:{}:{path}", home.programs().display(), yard_dir.display());
+        let result = Command::new("bash")
             .args(["-euc", &script])
             .current_dir(home.work())
             .env("PATH", path)
@@ -99,71 +106,79 @@ impl Page<'_> {
             .env_remove("YARD_ADDR")
             .output()
             .expect("bash can be started");
-        let said = [ran.stdout, ran.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
-        // A doctor who finds something says so with 1.
-        (ran.status.success() || block.trim() == "yard doctor", said.concat())
+        let printed =
+            [result.stdout, result.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
+        // `yard doctor` exits with 1 when it finds a problem, which is acceptable here.
+        (result.status.success() || block.trim() == "yard doctor", printed.concat())
     }
 }
 
 #[test]
 fn the_commands_of_the_bad_day_work() {
-    let trio = Trio::around(Cluster::start(1), "longest_lease_ms = 60000\n");
-    let cluster = &trio.cluster;
+    let replicated = Trio::around(Cluster::start(1), "longest_lease_ms = 60000\n");
+    let cluster = &replicated.cluster;
     let ports = [(); 3].map(|()| Port::reserve());
-    let page = Page::new(cluster, &ports);
+    let runbook = Page::new(cluster, &ports);
     let gate = Gate::new(cluster, "bad-day");
     let job = gate.submit(cluster, &[]);
     let rank = gate.only_process(0);
     cluster.yard(&["user", "add", "ann"]).ok();
 
-    // The login of the only administrator is gone.
-    fs::remove_dir_all(cluster.home.path("config/yard")).expect("it was there");
+    // The only administrator loses their credentials.
+    fs::remove_dir_all(cluster.home.path("config/yard")).expect("the directory exists");
     cluster.yard(&["ls"]).exits(69);
-    let said = page.types(&page.blocks("No administrator can log in")[0]);
-    assert!(said.contains("yard-login-"), "{said}");
+    let printed = runbook.types(&runbook.blocks("No administrator can log in")[0]);
+    assert!(printed.contains("yard-login-"), "{printed}");
 
-    // All machines get new addresses, and this one is switched off last.
+    // All coordinators get new addresses. Coordinator 1 keeps running until the runbook restarts
+    // it.
     [2, 3].iter().for_each(|id| cluster.kill(&part(*id)));
     for (id, port) in (1..=3).zip(&ports) {
         set(cluster, &part(id), "listen", &format!("{:?}", port.address()));
     }
-    let run = |id| {
+    let spawn_coordinator = |id| {
         let file = cluster.dev(&format!("{}.toml", part(id))).display().to_string();
         cluster.yard(&["coordinator", "run", "--config", &file]).spawn()
     };
-    let others = [2, 3].map(run);
+    let other_coordinators = [2, 3].map(spawn_coordinator);
     set(cluster, "n1", "coordinators", "[]");
-    let text = fs::read_to_string(cluster.dev("n1.toml")).expect("it is there");
-    fs::write(cluster.dev("n1.toml"), text.replace("coordinators = []\n", "")).expect("it is ours");
-    let [moved, agents, users] = &page.blocks("The coordinators have new addresses")[..] else {
-        panic!("for coordinators, agents and users");
+    let text = fs::read_to_string(cluster.dev("n1.toml")).expect("the file exists");
+    fs::write(cluster.dev("n1.toml"), text.replace("coordinators = []\n", ""))
+        .expect("the file is writable");
+    let [coordinator_block, agent_block, user_block] =
+        &runbook.blocks("The coordinators have new addresses")[..]
+    else {
+        panic!("expected blocks for coordinators, agents and users");
     };
-    page.types(moved);
-    page.types(agents);
-    await_true("a leader is found", || page.tries(users).1.contains("Leader"));
+    runbook.types(coordinator_block);
+    runbook.types(agent_block);
+    await_true("a leader is found", || {
+        let (_, printed) = runbook.tries(user_block);
+        printed.contains("Leader")
+    });
     await_true("the node is up", || cluster.json(&["node", "show", "n1"])["state"] == "Up");
-    assert!(rank.lives(), "jobs run on");
+    assert!(rank.lives(), "the job keeps running");
 
-    // Two machines burn down.
-    await_true("all have everything", || {
+    // Two coordinators are lost permanently.
+    await_true("all coordinators are up to date", || {
         let status = cluster.json(&["cluster", "status"]);
         let members = status["members"].as_array().cloned().unwrap_or_default();
         members.iter().all(|member| member["lag_entries"] == 0)
     });
-    drop(others);
+    drop(other_coordinators);
     for id in [2, 3] {
-        fs::remove_dir_all(cluster.dev(&part(id))).expect("it was there");
+        fs::remove_dir_all(cluster.dev(&part(id))).expect("the directory exists");
     }
     let doctor = cluster.yard(&["doctor"]).exits(1);
     assert!(doctor.out.contains("no quorum") && doctor.out.contains("bad-day.md"), "{doctor}");
     let status = cluster.json(&["cluster", "status"]);
     assert!(status["leader"].is_null() && status["alarms"][0]["code"] == "Y3013", "{status}");
-    page.types(&page.blocks("Quorum is permanently lost")[0]);
+    runbook.types(&runbook.blocks("Quorum is permanently lost")[0]);
     gate.starts(0, 2);
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
     assert!(cluster.yard(&["user", "ls", "-o", "name"]).ok().out.contains("ann"));
 
-    page.types(&page.blocks("A clock was wrong")[0]);
-    page.types(&page.blocks("A disk is full")[0]);
+    runbook.types(&runbook.blocks("A clock was wrong")[0]);
+    runbook.types(&runbook.blocks("A disk is full")[0]);
 }

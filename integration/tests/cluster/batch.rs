@@ -1,4 +1,4 @@
-//! Batch scoring.
+//! Batch scoring jobs: their results, failed items, and interrupted workers.
 #![allow(clippy::unwrap_used)]
 
 use crate::metrics::submit;
@@ -6,7 +6,8 @@ use crate::world::{Cluster, await_true};
 use serde_json::Value;
 use std::fs;
 
-/// Starts workers that double the numbers below 100, after running `hook` for each batch.
+/// Submits a job that doubles the numbers below 100, and returns its id. Workers run the Python
+/// code `hook` before they reply to each batch.
 fn start(cluster: &Cluster, settings: &str, hook: &str) -> String {
     let program = format!(
         "import json, os, sys, time
@@ -34,14 +35,13 @@ fn lines(cluster: &Cluster, name: &str) -> Vec<Value> {
     text.lines().map(|line| line.parse().unwrap()).collect()
 }
 
-fn assert_results(cluster: &Cluster, failed: &[u64]) {
+/// Asserts that every item has its result, except for `failed_items`.
+fn assert_results(cluster: &Cluster, failed_items: &[u64]) {
     let results = lines(cluster, "out/results.jsonl");
-    let found = results.iter().map(|it| (it["item"].as_u64().unwrap(), it["result"].as_u64()));
-    assert!(
-        found.eq((0..100).map(|it| (it, (!failed.contains(&it)).then_some(2 * it)))),
-        "{results:?}"
-    );
-    assert_eq!(lines(cluster, "out/failed.jsonl"), failed);
+    let actual = results.iter().map(|row| (row["item"].as_u64().unwrap(), row["result"].as_u64()));
+    let expected = (0..100).map(|item| (item, (!failed_items.contains(&item)).then_some(2 * item)));
+    assert!(actual.eq(expected), "{results:?}");
+    assert_eq!(lines(cluster, "out/failed.jsonl"), failed_items);
     assert_eq!(fs::read_dir(cluster.home.work().join("out")).unwrap().count(), 2);
 }
 
@@ -69,29 +69,31 @@ fn a_broken_program_fails_the_job_and_blames_no_item() {
 #[test]
 fn an_interrupted_worker_repeats_only_its_unfinished_batch() {
     let cluster = Cluster::start(1);
+    // The worker blocks at items 30 and 60, until a file with that name exists.
     let job = start(
         &cluster,
         "size: 10",
         "while items[0] in (30, 60) and not os.path.exists(str(items[0])): time.sleep(0.02)",
     );
-    let reach = |item: u64| {
+    let await_batch_at = |first_item: u64| {
         await_true("the worker is at the batch", || {
-            lines(&cluster, "requests").contains(&item.into())
+            lines(&cluster, "requests").contains(&first_item.into())
         });
-        await_true("the earlier ones count", || {
-            cluster.json(&["show", &job])["batch"]["done"] == item
+        await_true("the earlier batches are counted", || {
+            cluster.json(&["show", &job])["batch"]["done"] == first_item
         });
     };
-    reach(30);
+    await_batch_at(30);
     assert!(cluster.json(&["show", &job])["batch"]["remaining_ms"].is_u64());
-    ["n1", "coordinator"].iter().for_each(|part| cluster.kill(part));
+    ["n1", "coordinator"].iter().for_each(|daemon| cluster.kill(daemon));
     fs::write(cluster.home.work().join("30"), "").unwrap();
     cluster.start_again();
-    reach(60);
+    await_batch_at(60);
     cluster.yard(&["requeue", &job]).ok();
     await_true("the worker has restarted", || lines(&cluster, "starts").len() == 2);
     fs::write(cluster.home.work().join("60"), "").unwrap();
     cluster.yard(&["wait", &job]).ok();
     assert_results(&cluster, &[]);
-    assert_eq!((lines(&cluster, "requests").len(), lines(&cluster, "starts").len()), (11, 2));
+    assert_eq!(lines(&cluster, "requests").len(), 11, "one of the ten batches is repeated");
+    assert_eq!(lines(&cluster, "starts").len(), 2);
 }

@@ -1,16 +1,17 @@
-//! Jobs that are asked for a checkpoint: who hears the signal, and who finds the file.
+//! `yard checkpoint`: which processes receive the signal, and the request file that comes with it.
 
 use crate::world::process::await_pids;
 use crate::world::{Cluster, await_true};
 use std::fs;
 
-/// Two lines for a shell. The first is a program that handles the signal, and then exits.
+/// A two-line shell script. Its first command handles the signal and exits; the outer shell must
+/// survive to run the second.
 const LINES: &str = "sh -c 'trap \"echo worker; exit\" USR1; echo $$ > $AT/bash; \
                      while :; do sleep 0.05; done'\n\
                      echo after";
 
-/// A program with two workers, which would end by the signal. It saves something when asked, and
-/// goes on until it was asked twice.
+/// A program with two worker processes, which the signal would kill. On each of two requests, it
+/// saves the request file's contents.
 const WORKERS: &str = r#"
 import os, signal, sys
 at, request = os.environ["AT"], os.environ["YARD_CHECKPOINT_REQUEST"]
@@ -37,34 +38,41 @@ for pid in pids:
 #[test]
 fn a_checkpoint_is_asked_of_main_processes_and_of_whoever_looks_for_the_file() {
     let cluster = Cluster::start(1);
-    let at = cluster.home.path("at");
-    fs::create_dir(&at).expect("there is room");
-    let place = format!("AT={}", at.display());
-    let submit = |words: &[&str]| {
-        let head = ["--set", "checkpoint.dir=/c", "--set", "checkpoint.signal=USR1"];
-        cluster.submit(&[&head, &["--env", &place, "--"][..], words].concat())
+    let shared_dir = cluster.home.path("at");
+    fs::create_dir(&shared_dir).expect("the disk has free space");
+    let shared_dir_env = format!("AT={}", shared_dir.display());
+    let submit = |args: &[&str]| {
+        let checkpoint_flags = ["--set", "checkpoint.dir=/c", "--set", "checkpoint.signal=USR1"];
+        cluster.submit(&[&checkpoint_flags, &["--env", &shared_dir_env, "--"][..], args].concat())
     };
-    let lines = submit(&["bash", "-c", LINES]);
-    let program = submit(&["python3", "-c", WORKERS]);
-    await_pids(&at.join("bash"), 1);
-    await_pids(&at.join("python"), 1);
-    for (step, job) in ["saved0", "saved1"].iter().zip([program, program]) {
-        let ran = cluster.yard(&["checkpoint", &job.to_string()]).ok();
-        assert!(ran.err.contains("requested a checkpoint from 1 rank on 1 node"), "{ran}");
-        await_true("it is saved", || {
-            fs::read_to_string(at.join(step)).is_ok_and(|text| text == "user\n")
+    let shell_job = submit(&["bash", "-c", LINES]);
+    let python_job = submit(&["python3", "-c", WORKERS]);
+    await_pids(&shared_dir.join("bash"), 1);
+    await_pids(&shared_dir.join("python"), 1);
+    for (saved_file, job) in ["saved0", "saved1"].iter().zip([python_job, python_job]) {
+        let result = cluster.yard(&["checkpoint", &job.to_string()]).ok();
+        assert!(result.err.contains("requested a checkpoint from 1 rank on 1 node"), "{result}");
+        await_true("the request is saved", || {
+            fs::read_to_string(shared_dir.join(saved_file)).is_ok_and(|text| text == "user\n")
         });
     }
-    assert_eq!(cluster.wait(program), 0);
-    cluster.yard(&["checkpoint", &lines.to_string()]).ok();
-    assert_eq!(cluster.wait(lines), 0);
-    assert_eq!(cluster.yard(&["logs", &lines.to_string()]).ok().out, "worker\nafter\n");
-    // What has ended, and what has no checkpoints.
-    cluster.yard(&["checkpoint", &lines.to_string()]).exits(1);
-    let none = cluster.submit(&["--env", &place, "--", "sh", "-c", "echo $$ > $AT/n; sleep 1000"]);
-    await_pids(&at.join("n"), 1);
-    let ran = cluster.yard(&["checkpoint", &none.to_string()]).exits(1);
+    assert_eq!(cluster.wait(python_job), 0);
+    cluster.yard(&["checkpoint", &shell_job.to_string()]).ok();
+    assert_eq!(cluster.wait(shell_job), 0);
+    assert_eq!(cluster.yard(&["logs", &shell_job.to_string()]).ok().out, "worker\nafter\n");
+    // A request fails for a finished job, and for a job without a `checkpoint` field.
+    cluster.yard(&["checkpoint", &shell_job.to_string()]).exits(1);
+    let job_without_checkpoints = cluster.submit(&[
+        "--env",
+        &shared_dir_env,
+        "--",
+        "sh",
+        "-c",
+        "echo $$ > $AT/n; sleep 1000",
+    ]);
+    await_pids(&shared_dir.join("n"), 1);
+    let result = cluster.yard(&["checkpoint", &job_without_checkpoints.to_string()]).exits(1);
     assert!(
-        ran.says(&["checkpoint: { dir: /path }"]).err.contains("cannot request a checkpoint on")
+        result.says(&["checkpoint: { dir: /path }"]).err.contains("cannot request a checkpoint on")
     );
 }

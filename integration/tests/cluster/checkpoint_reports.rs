@@ -1,4 +1,5 @@
-//! Jobs that report their checkpoints: stops wait for them, and the next attempt goes on from them.
+//! Jobs that report their checkpoints: planned stops wait for a report, and the next attempt
+//! resumes from the reported checkpoint.
 
 use crate::documents::{blocks, root};
 use crate::world::process::{Process, await_pids};
@@ -7,64 +8,71 @@ use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
 
-/// Where the jobs of a test keep checkpoints, and what else they tell it.
+/// The directory for the jobs' checkpoints, and for the files that they exchange with the test.
+/// Scripts get it as `$AT`.
 fn place(cluster: &Cluster) -> PathBuf {
-    let at = cluster.home.path("at");
-    fs::create_dir_all(&at).expect("there is room");
-    at
+    let shared_dir = cluster.home.path("at");
+    fs::create_dir_all(&shared_dir).expect("the disk has free space");
+    shared_dir
 }
 
-/// Submits a job file with these fields beside those in it.
-fn submit(cluster: &Cluster, file: &str, fields: &[&str]) -> u64 {
-    let at = place(cluster);
-    fs::write(cluster.home.work().join("job.yaml"), file).expect("there is room");
-    let dir = format!("checkpoint.dir={}", at.display());
-    let variable = format!("AT={}", at.display());
-    let sets = fields.iter().flat_map(|field| ["--set", field]);
-    let words = ["job.yaml", "--set", &dir, "--env", &variable].into_iter().chain(sets);
-    cluster.submit(&words.collect::<Vec<_>>())
+/// Submits the job file `job_file`, with each of `overrides` as a `--set` flag.
+fn submit(cluster: &Cluster, job_file: &str, overrides: &[&str]) -> u64 {
+    let shared_dir = place(cluster);
+    fs::write(cluster.home.work().join("job.yaml"), job_file).expect("the disk has free space");
+    let checkpoint_dir_field = format!("checkpoint.dir={}", shared_dir.display());
+    let shared_dir_env = format!("AT={}", shared_dir.display());
+    let set_flags = overrides.iter().flat_map(|field| ["--set", field]);
+    let args = ["job.yaml", "--set", &checkpoint_dir_field, "--env", &shared_dir_env]
+        .into_iter()
+        .chain(set_flags);
+    cluster.submit(&args.collect::<Vec<_>>())
 }
 
-/// A job of these lines for a shell, which publishes its checkpoints.
+/// A job file that runs this shell script, with `checkpoint.mode: published`.
 fn script(lines: &str) -> String {
     let lines: String = lines.lines().map(|line| format!("  {}\n", line.trim())).collect();
     format!("checkpoint: {{ dir: /c, mode: published }}\ncommand: |\n{lines}")
 }
 
-/// The jobs of the manual that count steps: in the shell, and in Python.
+/// The manual's two example jobs that count steps: one in the shell, and one in Python.
 fn examples() -> [String; 2] {
-    let page = fs::read_to_string(root().join("docs/checkpoints.md")).expect("it is there");
-    let mut all =
+    let page = fs::read_to_string(root().join("docs/checkpoints.md")).expect("the page exists");
+    let mut job_files =
         blocks(&page).into_iter().map(|(_, block)| block).filter(|block| block.contains("--step"));
-    [(); 2].map(|()| all.next().expect("the page has two"))
+    [(); 2].map(|()| job_files.next().expect("the page has two examples"))
 }
 
-/// The steps that an attempt has made.
+/// The steps that an attempt has logged.
 fn steps(cluster: &Cluster, job: u64, attempt: u32) -> Vec<u64> {
-    let ran = cluster.yard(&["logs", &job.to_string(), "--attempt", &attempt.to_string()]).run();
-    ran.out.lines().filter_map(|line| line.strip_prefix("step ")?.parse().ok()).collect()
+    let result = cluster.yard(&["logs", &job.to_string(), "--attempt", &attempt.to_string()]).run();
+    result.out.lines().filter_map(|line| line.strip_prefix("step ")?.parse().ok()).collect()
 }
 
+/// Waits until an attempt has logged at least three steps, and returns its steps.
 fn await_steps(cluster: &Cluster, job: u64, attempt: u32) -> Vec<u64> {
-    await_some("it makes steps", || Some(steps(cluster, job, attempt)).filter(|all| all.len() > 2))
+    await_some("the attempt logs steps", || {
+        Some(steps(cluster, job, attempt)).filter(|logged| logged.len() > 2)
+    })
 }
 
-/// The second attempt has made the very step that follows the last one of the first.
+/// Asserts that the second attempt continues exactly after the first attempt's last step.
 fn assert_nothing_lost(cluster: &Cluster, job: u64) {
-    let second = await_steps(cluster, job, 2);
-    let first = steps(cluster, job, 1);
-    assert!(!first.is_empty());
-    let all = [first, second].concat();
-    assert_eq!(all, (1..=all.len() as u64).collect::<Vec<_>>(), "job {job}");
+    let second_steps = await_steps(cluster, job, 2);
+    let first_steps = steps(cluster, job, 1);
+    assert!(!first_steps.is_empty());
+    let all_steps = [first_steps, second_steps].concat();
+    assert_eq!(all_steps, (1..=all_steps.len() as u64).collect::<Vec<_>>(), "job {job}");
 }
 
 fn drain(cluster: &Cluster, node: &str) {
     cluster.yard(&["node", "drain", node, "--deadline", "0s"]).ok();
 }
 
+/// Waits until a file ends with a newline, and returns its contents.
 fn await_text(path: &std::path::Path) -> String {
-    let whole = || fs::read_to_string(path).ok().filter(|text| text.ends_with('\n'));
-    await_some(&path.display().to_string(), whole)
+    let read_if_complete = || fs::read_to_string(path).ok().filter(|text| text.ends_with('\n'));
+    await_some(&path.display().to_string(), read_if_complete)
 }
 
 fn why(cluster: &Cluster, job: u64) -> Value {
@@ -74,40 +82,41 @@ fn why(cluster: &Cluster, job: u64) -> Value {
 #[test]
 fn jobs_that_are_drained_or_reach_their_limit_lose_no_step() {
     let cluster = Cluster::start(1);
-    let limit = [
+    let time_limit_fields = [
         "time_limit=5s",
         "checkpoint.notice=4900ms",
         "retry.on.timed_out=1",
         "retry.backoff=0s..0s",
     ];
-    let limited = examples().map(|job| submit(&cluster, &job, &limit));
-    // Without any try to spend.
-    let drained = examples().map(|job| submit(&cluster, &job, &["retry.infra=0"]));
-    for job in limited {
+    let limited_jobs = examples().map(|job_file| submit(&cluster, &job_file, &time_limit_fields));
+    // A drain must not need any retry budget.
+    let drained_jobs = examples().map(|job_file| submit(&cluster, &job_file, &["retry.infra=0"]));
+    for job in limited_jobs {
         assert_nothing_lost(&cluster, job);
         cluster.yard(&["cancel", &job.to_string()]).run();
     }
-    drained.iter().for_each(|job| drop(await_steps(&cluster, *job, 1)));
+    drained_jobs.iter().for_each(|job| drop(await_steps(&cluster, *job, 1)));
     drain(&cluster, "n1");
-    for job in drained {
-        await_true("it waits again", || cluster.job(job)["state"] == "Queued");
-        let shown = cluster.job(job);
-        let last = steps(&cluster, job, 1).pop().expect("it ran");
-        assert_eq!(shown["checkpoint"]["step"], last, "{shown}");
-        let told = cluster.yard(&["why", &job.to_string()]).ok().out;
+    for job in drained_jobs {
+        await_true("the job is requeued", || cluster.job(job)["state"] == "Queued");
+        let job_json = cluster.job(job);
+        let last_step = steps(&cluster, job, 1).pop().expect("the attempt logged steps");
+        assert_eq!(job_json["checkpoint"]["step"], last_step, "{job_json}");
+        let printed = cluster.yard(&["why", &job.to_string()]).ok().out;
         assert!(
-            told.contains("Drained") && told.contains(&format!("checkpoint: step {last}, ")),
-            "{told}"
+            printed.contains("Drained")
+                && printed.contains(&format!("checkpoint: step {last_step}, ")),
+            "{printed}"
         );
-        let told = cluster.yard(&["show", &job.to_string()]).ok().out;
-        assert!(told.contains(&format!("/at/{job}/attempt-1/step-{last}")), "{told}");
+        let printed = cluster.yard(&["show", &job.to_string()]).ok().out;
+        assert!(printed.contains(&format!("/at/{job}/attempt-1/step-{last_step}")), "{printed}");
     }
     cluster.yard(&["node", "undrain", "n1"]).ok();
-    drained.iter().for_each(|job| assert_nothing_lost(&cluster, *job));
+    drained_jobs.iter().for_each(|job| assert_nothing_lost(&cluster, *job));
 }
 
-/// The first rank takes longer than the notice, and says that it gets on. The other one would be
-/// ended by the signal, and tells what it finds then.
+/// Rank 0 takes longer to save than the notice period, and reports progress meanwhile. On
+/// `SIGTERM`, each rank records the contents of the checkpoint directory and exits.
 const SLOW_GANG: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP $(cat $YARD_RESUME_FROM); exit; fi
     trap 'ls $YARD_CHECKPOINT_DIR > $AT/found$YARD_RANK; exit 0' TERM
@@ -126,39 +135,41 @@ const SLOW_GANG: &str = r#"
 fn a_gang_gets_its_signal_when_one_rank_has_reported_however_long_that_takes() {
     let cluster = Cluster::start(2);
     let job = submit(&cluster, &script(SLOW_GANG), &["nodes=2", "checkpoint.notice=3s"]);
-    let at = place(&cluster);
-    await_pids(&at.join("ranks"), 2);
-    await_true("all run", || {
+    let shared_dir = place(&cluster);
+    await_pids(&shared_dir.join("ranks"), 2);
+    await_true("the attempt and both assignments are running", || {
         let attempts = cluster.yard(&["show", &job.to_string(), "--attempts", "-o", "json"]).ok();
         attempts.out.matches("\"Running\"").count() >= 3
     });
     drain(&cluster, "n2");
-    assert_eq!(["asked0", "asked1"].map(|name| await_text(&at.join(name))), ["drain\n"; 2]);
-    let told = cluster.yard(&["why", &job.to_string()]).ok().out;
-    assert!(told.contains("Drained: a checkpoint is awaited for"), "{told}");
-    fs::write(at.join("go"), "").expect("there is room");
-    assert_eq!(["found0", "found1"].map(|name| await_text(&at.join(name))), ["whole\n"; 2]);
+    assert_eq!(["asked0", "asked1"].map(|name| await_text(&shared_dir.join(name))), ["drain\n"; 2]);
+    let printed = cluster.yard(&["why", &job.to_string()]).ok().out;
+    assert!(printed.contains("Drained: a checkpoint is awaited for"), "{printed}");
+    fs::write(shared_dir.join("go"), "").expect("the disk has free space");
+    assert_eq!(["found0", "found1"].map(|name| await_text(&shared_dir.join(name))), ["whole\n"; 2]);
     cluster.yard(&["node", "undrain", "n2"]).ok();
     assert_eq!(cluster.wait(job), 0);
-    let out = cluster.yard(&["logs", &job.to_string()]).ok().out;
-    assert_eq!(out.matches("7 weights").count(), 2, "{out}");
+    let logs = cluster.yard(&["logs", &job.to_string()]).ok().out;
+    assert_eq!(logs.matches("7 weights").count(), 2, "{logs}");
 }
 
 #[test]
 fn an_exit_on_request_is_no_success_and_a_cancel_waits_for_nothing() {
     let cluster = Cluster::start(1);
-    let leaves = script("until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done");
-    let jobs =
-        [leaves, script("sleep 1000")].map(|job| submit(&cluster, &job, &["checkpoint.notice=1h"]));
-    jobs.iter().for_each(|job| await_true("it runs", || cluster.job(*job)["state"] == "Running"));
+    let exits_on_request = script("until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done");
+    let [exiting_job, sleeping_job] = [exits_on_request, script("sleep 1000")]
+        .map(|job_file| submit(&cluster, &job_file, &["checkpoint.notice=1h"]));
+    for job in [exiting_job, sleeping_job] {
+        await_true("the job runs", || cluster.job(job)["state"] == "Running");
+    }
     drain(&cluster, "n1");
-    await_true("it waits again", || cluster.job(jobs[0])["state"] == "Queued");
-    assert!(why(&cluster, jobs[1])["progress"]["checkpoint_until_cluster_ms"].is_u64());
-    cluster.yard(&["cancel", &jobs[1].to_string()]).ok();
-    await_true("it has ended", || cluster.job(jobs[1])["state"] == "Cancelled");
+    await_true("the job is requeued", || cluster.job(exiting_job)["state"] == "Queued");
+    assert!(why(&cluster, sleeping_job)["progress"]["checkpoint_until_cluster_ms"].is_u64());
+    cluster.yard(&["cancel", &sleeping_job.to_string()]).ok();
+    await_true("the job is cancelled", || cluster.job(sleeping_job)["state"] == "Cancelled");
 }
 
-/// Reports many checkpoints while nobody listens, and fails.
+/// Reports many checkpoints while the agent and the coordinator are down, and then fails.
 const UNHEARD: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP $YARD_RESUME_FROM; exit; fi
     echo $$ >> $AT/ranks
@@ -172,18 +183,23 @@ const UNHEARD: &str = r#"
 fn reports_outlive_agent_and_coordinator() {
     let cluster = Cluster::start(1);
     let job = submit(&cluster, &script(UNHEARD), &["retry.user=1", "retry.backoff=0s..0s"]);
-    let at = place(&cluster);
-    let rank = Process::find(await_pids(&at.join("ranks"), 1)[0]).expect("it waits");
-    [COORDINATOR, "n1"].iter().for_each(|part| cluster.kill(part));
-    fs::write(at.join("go"), "").expect("there is room");
+    let shared_dir = place(&cluster);
+    let rank =
+        Process::find(await_pids(&shared_dir.join("ranks"), 1)[0]).expect("the rank is running");
+    [COORDINATOR, "n1"].iter().for_each(|daemon| cluster.kill(daemon));
+    fs::write(shared_dir.join("go"), "").expect("the disk has free space");
     rank.await_end();
-    assert_eq!(await_text(&at.join("waited")), "124\n", "nothing is published without a cluster");
+    assert_eq!(
+        await_text(&shared_dir.join("waited")),
+        "124\n",
+        "nothing is published without a cluster"
+    );
     cluster.start_again();
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(cluster.yard(&["logs", &job.to_string()]).ok().out, "21 s3://b/21\n");
 }
 
-/// Each task saves its index when the clock asks, makes mistakes, and fails once.
+/// Each task saves its index on a periodic request, makes three invalid reports, and fails once.
 const TASKS: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $(cat $YARD_RESUME_FROM) $YARD_RESUME_STEP; exit; fi
     until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done
@@ -205,26 +221,28 @@ fn each_task_of_an_array_resumes_from_its_own_and_mistakes_are_told() {
         assert_eq!(cluster.yard(&["logs", &task]).ok().out, format!("every {index} 1{index}\n"));
         let uri = cluster.json(&["why", &task])["checkpoint"]["uri"].to_string();
         assert!(uri.contains(&format!("/at/{job}/task-{index}/attempt-1/a")), "{uri}");
-        let first = cluster.yard(&["logs", &task, "--attempt", "1"]).ok();
-        assert_eq!(first.out, "1\n1\n66\n");
-        first.says(&[
+        let first_attempt_logs = cluster.yard(&["logs", &task, "--attempt", "1"]).ok();
+        assert_eq!(first_attempt_logs.out, "1\n1\n66\n");
+        first_attempt_logs.says(&[
             "--step 1 is below",
             "not in the directory of this attempt",
             "does not exist",
         ]);
     }
-    let nowhere = ["--set", "checkpoint={dir: /proc/none, mode: published}", "--", "true"];
-    let ran = cluster.yard(&[&["run"][..], &nowhere].concat()).exits(125);
-    ran.says(&["checkpoint.dir must be", "PrepareFailed(Setup)"]);
+    let unusable_dir_args =
+        ["--set", "checkpoint={dir: /proc/none, mode: published}", "--", "true"];
+    let result = cluster.yard(&[&["run"][..], &unusable_dir_args].concat()).exits(125);
+    result.says(&["checkpoint.dir must be", "PrepareFailed(Setup)"]);
     cluster.yard(&["report", "--progress"]).exits(64).says(&["checkpoint: { dir: /path }"]);
-    let noted = |mode: &str| {
-        let words = ["submit", "--hold", "--set", "checkpoint.dir=/c", "--set", mode, "--", "true"];
-        cluster.yard(&words).ok().err.contains("all attempts write to /c")
+    let warns_of_shared_dir = |mode: &str| {
+        let args = ["submit", "--hold", "--set", "checkpoint.dir=/c", "--set", mode, "--", "true"];
+        cluster.yard(&args).ok().err.contains("all attempts write to /c")
     };
-    assert_eq!(["checkpoint.mode=simple", "checkpoint.mode=published"].map(noted), [true, false]);
+    assert!(warns_of_shared_dir("checkpoint.mode=simple"));
+    assert!(!warns_of_shared_dir("checkpoint.mode=published"));
 }
 
-/// The first attempt publishes one checkpoint, and tries another when it is told.
+/// The first attempt publishes one checkpoint, and reports another once the file `go` exists.
 const ZOMBIE: &str = r#"
     if [ $YARD_ATTEMPT = 2 ]; then echo $(cat $YARD_RESUME_FROM) > $AT/resumed; sleep 1000; fi
     echo good > $YARD_CHECKPOINT_DIR/a; yard report --checkpoint a --step 1 --wait
@@ -238,37 +256,48 @@ const ZOMBIE: &str = r#"
 fn an_attempt_that_lives_on_beside_the_next_publishes_nothing() {
     let cluster = Cluster::start_with_short_lease(3);
     let job = submit(&cluster, &script(ZOMBIE), &[]);
-    let at = place(&cluster);
-    let old = Process::find(await_pids(&at.join("ranks"), 1)[0]).expect("it waits");
-    let node = await_text(&at.join("node")).trim().to_string();
+    let shared_dir = place(&cluster);
+    let old_rank =
+        Process::find(await_pids(&shared_dir.join("ranks"), 1)[0]).expect("the rank is running");
+    let node = await_text(&shared_dir.join("node")).trim().to_string();
     let agent = cluster.part(&node);
-    // To the cluster that is a machine that is cut off.
+    // For the coordinator, a frozen agent is the same as a partitioned node.
     agent.freeze();
-    assert_eq!(await_text(&at.join("resumed")), "good\n");
-    fs::write(at.join("go"), "").expect("there is room");
-    assert_eq!(await_text(&at.join("taken")), "0\n", "its node cannot know");
+    assert_eq!(await_text(&shared_dir.join("resumed")), "good\n");
+    fs::write(shared_dir.join("go"), "").expect("the disk has free space");
+    assert_eq!(
+        await_text(&shared_dir.join("taken")),
+        "0\n",
+        "the shim cannot know that it was replaced"
+    );
     agent.thaw();
-    old.await_end();
-    // By a job there, all that the node had to report has been heard.
-    let only = format!("place.only_nodes=[{node}]");
-    assert_eq!(cluster.wait(cluster.submit(&["--set", &only, "--", "true"])), 0);
-    let last = &cluster.job(job)["checkpoint"];
-    assert_eq!((&last["attempt"], &last["step"]), (&1.into(), &1.into()), "{last}");
-    assert!(!at.join("published").exists());
+    old_rank.await_end();
+    // Once a new job has finished on that node, all of the node's earlier reports have arrived.
+    let placement = format!("place.only_nodes=[{node}]");
+    assert_eq!(cluster.wait(cluster.submit(&["--set", &placement, "--", "true"])), 0);
+    let checkpoint = &cluster.job(job)["checkpoint"];
+    assert_eq!(
+        (&checkpoint["attempt"], &checkpoint["step"]),
+        (&1.into(), &1.into()),
+        "{checkpoint}"
+    );
+    assert!(!shared_dir.join("published").exists());
 }
 
 #[test]
 fn a_report_outlives_its_shim() {
     let cluster = Cluster::start(1);
-    let lines = "if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP; exit; fi
+    let shell_script = "if [ $YARD_ATTEMPT = 2 ]; then echo $YARD_RESUME_STEP; exit; fi
         echo $$ >> $AT/ranks; until [ -e $AT/go ]; do sleep 0.1; done
         yard report --checkpoint s3://b/5 --step 5; echo $? > $AT/taken; sleep 1000";
-    let job = submit(&cluster, &script(lines), &["retry.backoff=0s..0s"]);
-    let at = place(&cluster);
-    let shim = Process::find(await_pids(&at.join("ranks"), 1)[0]).expect("it waits").shim();
+    let job = submit(&cluster, &script(shell_script), &["retry.backoff=0s..0s"]);
+    let shared_dir = place(&cluster);
+    let shim = Process::find(await_pids(&shared_dir.join("ranks"), 1)[0])
+        .expect("the rank is running")
+        .shim();
     cluster.kill("n1");
-    fs::write(at.join("go"), "").expect("there is room");
-    assert_eq!(await_text(&at.join("taken")), "0\n");
+    fs::write(shared_dir.join("go"), "").expect("the disk has free space");
+    assert_eq!(await_text(&shared_dir.join("taken")), "0\n");
     shim.kill();
     shim.await_end();
     cluster.start_again();

@@ -5,23 +5,24 @@ use crate::world::{Cluster, await_true};
 use std::fs;
 use std::path::Path;
 
-/// A job that is retried once after it fails.
-fn job(dir: &Path, checkpoint: &str, rest: &str, script: &str) -> String {
+/// The file of a job that is retried once after it fails.
+fn job(dir: &Path, checkpoint_fields: &str, extra_fields: &str, script: &str) -> String {
     let lines: String = script.lines().map(|line| format!("  {}\n", line.trim())).collect();
     format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}\nretry: {{user: 1, backoff: 0s..0s}}\n\
-         checkpoint: {{dir: {}, {checkpoint}}}\n{rest}\ncommand: |\n{lines}",
+         checkpoint: {{dir: {}, {checkpoint_fields}}}\n{extra_fields}\ncommand: |\n{lines}",
         dir.display()
     )
 }
 
 fn submit(cluster: &Cluster, file: &str) -> u64 {
-    fs::write(cluster.home.work().join("job.yaml"), file).expect("there is room");
+    fs::write(cluster.home.work().join("job.yaml"), file).expect("the disk has free space");
     cluster.submit(&["job.yaml"])
 }
 
-fn output(cluster: &Cluster, verb: &str, job: u64) -> String {
-    cluster.yard(&[verb, &job.to_string()]).ok().out
+/// The stdout of `yard SUBCOMMAND JOB`.
+fn output(cluster: &Cluster, subcommand: &str, job: u64) -> String {
+    cluster.yard(&[subcommand, &job.to_string()]).ok().out
 }
 
 #[test]
@@ -38,11 +39,13 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
         exec sleep 1000"#;
     let fields = "format: s-*/done.json, resume_flag: --from";
     let id = submit(&cluster, &job(&dir, fields, "nodes: 2", script));
-    await_true("the node reports it", || cluster.job(id)["checkpoint"]["step"] == 2);
+    await_true("the node reports the checkpoint", || cluster.job(id)["checkpoint"]["step"] == 2);
     assert!(output(&cluster, "logs", id).contains("0  previous=0"), "no flag without a path");
-    // The default notice is longer than a test waits.
+    // A suspend must not wait for the default notice period, which exceeds the test's timeout.
     cluster.yard(&["suspend", &id.to_string()]).ok();
-    await_true("it has stopped", || cluster.json(&["why", &id.to_string()])["progress"].is_null());
+    await_true("the job has stopped", || {
+        cluster.json(&["why", &id.to_string()])["progress"].is_null()
+    });
     cluster.yard(&["resume", &id.to_string()]).ok();
     assert_eq!(cluster.wait(id), 0);
     let logs = cluster.yard(&["logs", &id.to_string()]).ok();
@@ -58,17 +61,18 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
 fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
     let cluster = Cluster::start(1);
     let dir = cluster.home.path("ck");
-    let published = |script: &str| submit(&cluster, &job(&dir, "mode: published", "", script));
-    let corrupt = published(
+    let submit_published =
+        |script: &str| submit(&cluster, &job(&dir, "mode: published", "", script));
+    let corrupt_job = submit_published(
         "if [ $YARD_ATTEMPT = 2 ]; then exec cat $YARD_RESUME_FROM $YARD_RESUME_PREVIOUS; fi
         cd $YARD_CHECKPOINT_DIR
         echo good > s1; yard report --checkpoint s1 --step 1 --wait
         echo bad > s2; yard report --checkpoint s2 --step 2 --wait; exit 1",
     );
-    let unreported = published("touch $YARD_CHECKPOINT_DIR/s1\n[ $YARD_ATTEMPT = 2 ]");
-    assert_eq!([corrupt, unreported].map(|id| cluster.wait(id)), [0, 0]);
-    assert_eq!(output(&cluster, "logs", corrupt), "bad\ngood\n");
-    let why = output(&cluster, "why", unreported);
+    let unreported_job = submit_published("touch $YARD_CHECKPOINT_DIR/s1\n[ $YARD_ATTEMPT = 2 ]");
+    assert_eq!([corrupt_job, unreported_job].map(|id| cluster.wait(id)), [0, 0]);
+    assert_eq!(output(&cluster, "logs", corrupt_job), "bad\ngood\n");
+    let why = output(&cluster, "why", unreported_job);
     assert!(why.contains("attempt 2 starts from the beginning: attempt 1 wrote files"), "{why}");
 }
 
@@ -90,7 +94,7 @@ fn tasks_of_a_sweep_share_a_directory_only_on_request() {
 #[test]
 fn a_directory_that_nodes_do_not_share_is_detected_at_the_first_start_as_root() {
     let mut hosts = Hosts::start_with_short_lease(2);
-    // Each host has its own.
+    // Each host has its own `/dev/shm`.
     let dir = Path::new("/dev/shm/ck");
     let problem = "/dev/shm/ck is not shared: node n";
     let refused = hosts.run(&job(dir, "format: huggingface", "nodes: 2", "sleep 1000"));
@@ -100,15 +104,16 @@ fn a_directory_that_nodes_do_not_share_is_detected_at_the_first_start_as_root() 
     let script = "cd $YARD_CHECKPOINT_DIR; echo $YARD_NODE_NAME > $YARD_NODE_NAME
         yard report --checkpoint $YARD_NODE_NAME --step 1; sleep 1000";
     let file = job(dir, "mode: published", "", script);
-    fs::write(hosts.home.work().join("job.yaml"), file).expect("there is room");
+    fs::write(hosts.home.work().join("job.yaml"), file).expect("the disk has free space");
     let id = hosts.yard(&["submit", "job.yaml"]).ok().out.trim().to_string();
-    let shown = |hosts: &Hosts| hosts.yard(&["show", &id, "-o", "json"]).ok().json();
-    await_true("it has reported", || shown(&hosts)["checkpoint"]["step"] == 1);
-    let is_on_n1 = shown(&hosts)["checkpoint"]["uri"].as_str().is_some_and(|it| it.ends_with("n1"));
-    let (first, second) = if is_on_n1 { (1, 2) } else { (2, 1) };
-    hosts.switch_off(first);
-    await_true("it has failed", || shown(&hosts)["state"] == "Failed");
+    let job_json = |hosts: &Hosts| hosts.yard(&["show", &id, "-o", "json"]).ok().json();
+    await_true("the job has reported a checkpoint", || job_json(&hosts)["checkpoint"]["step"] == 1);
+    let is_on_n1 =
+        job_json(&hosts)["checkpoint"]["uri"].as_str().is_some_and(|uri| uri.ends_with("n1"));
+    let (saving_host, other_host) = if is_on_n1 { (1, 2) } else { (2, 1) };
+    hosts.switch_off(saving_host);
+    await_true("the job has failed", || job_json(&hosts)["state"] == "Failed");
     let why = hosts.yard(&["why", &id]).ok().out;
-    let problem = format!("saved on node n{first}), does not exist on node n{second}");
+    let problem = format!("saved on node n{saving_host}), does not exist on node n{other_host}");
     assert!(why.contains(&problem), "{why}");
 }

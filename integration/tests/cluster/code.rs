@@ -1,4 +1,4 @@
-//! Files that travel with a job, and those that come back.
+//! Code that is uploaded with a job, and outputs that are downloaded from it.
 
 use crate::members::{Trio, part};
 use crate::world::{Cluster, SMALL, await_true};
@@ -8,13 +8,15 @@ use std::fs;
 fn write(cluster: &Cluster, files: &[(&str, &str)]) {
     for (name, text) in files {
         let path = cluster.home.work().join(name);
-        fs::create_dir_all(path.parent().expect("it is in a directory")).expect("there is room");
-        fs::write(path, text).expect("there is room");
+        fs::create_dir_all(path.parent().expect("the path has a parent"))
+            .expect("the disk has free space");
+        fs::write(path, text).expect("the disk has free space");
     }
 }
 
-fn run(cluster: &Cluster, words: &[&str]) -> String {
-    cluster.yard(&[&["run"][..], &SMALL, words].concat()).ok().out
+/// Runs a small job, and returns its stdout.
+fn run(cluster: &Cluster, args: &[&str]) -> String {
+    cluster.yard(&[&["run"][..], &SMALL, args].concat()).ok().out
 }
 
 #[test]
@@ -28,71 +30,74 @@ fn a_job_runs_the_files_as_they_were_when_it_was_submitted() {
         ("data/x", ""),
     ];
     write(&cluster, &files);
-    let there = "one .gitignore __pycache__ lib.py\n";
-    assert_eq!(run(&cluster, &["train.py", "--code", "."]), there);
+    let original_logs = "one .gitignore __pycache__ lib.py\n";
+    assert_eq!(run(&cluster, &["train.py", "--code", "."]), original_logs);
 
-    let held = cluster.submit(&["train.py", "--code", ".", "--hold"]);
+    let held_job = cluster.submit(&["train.py", "--code", ".", "--hold"]);
     write(&cluster, &[("lib.py", "word = 'two'")]);
-    cluster.yard(&["release", &held.to_string()]).ok();
-    assert_eq!(cluster.wait(held), 0);
-    let old = |job: &str| cluster.yard(&["logs", job]).ok().out;
-    assert_eq!(old(&held.to_string()), there);
+    cluster.yard(&["release", &held_job.to_string()]).ok();
+    assert_eq!(cluster.wait(held_job), 0);
+    let logs_of = |job: &str| cluster.yard(&["logs", job]).ok().out;
+    assert_eq!(logs_of(&held_job.to_string()), original_logs);
     assert!(run(&cluster, &["train.py", "--code", "."]).starts_with("two "));
 
-    // Once more, from a directory that has none of them.
-    let retried = cluster.yard(&["retry", &held.to_string()]).within(&["env", "-C", "/"]).ok();
-    let again = retried.out.trim();
-    assert_eq!(cluster.wait(again.parse().expect("an id")), 0);
-    assert_eq!(old(again), there);
+    // A retry uses the uploaded code, even from a directory without these files.
+    let retried = cluster.yard(&["retry", &held_job.to_string()]).within(&["env", "-C", "/"]).ok();
+    let retry_job = retried.out.trim();
+    assert_eq!(cluster.wait(retry_job.parse().expect("an id")), 0);
+    assert_eq!(logs_of(retry_job), original_logs);
 
-    // Beside a script in a directory of its own, and from a job file that lies elsewhere.
+    // A script in a subdirectory imports its sibling. In a job file, `code` is relative to that
+    // file.
     write(&cluster, &[("src/a.py", "import b"), ("src/b.py", "print('b')")]);
     assert_eq!(run(&cluster, &["src/a.py", "--code", "."]), "b\n");
-    let job = "command: ls\ncode: ../src\nresources: {cpus: 0.1, memory: 32MiB}\n";
-    write(&cluster, &[("jobs/job.yaml", job)]);
+    let job_file = "command: ls\ncode: ../src\nresources: {cpus: 0.1, memory: 32MiB}\n";
+    write(&cluster, &[("jobs/job.yaml", job_file)]);
     assert_eq!(cluster.yard(&["run", "jobs/job.yaml"]).ok().out, "a.py\nb.py\n");
 }
 
 #[test]
 fn files_outlive_the_coordinator_that_took_them() {
     let cluster = Cluster::start_with_short_lease(1);
-    let held = |cluster: &Cluster, text: &str| {
+    let submit_held = |cluster: &Cluster, text: &str| {
         write(cluster, &[("a", text)]);
         cluster.submit(&["--code", ".", "--hold", "--", "cat", "a"])
     };
-    let runs = |cluster: &Cluster, job: u64, text: &str| {
+    let release_and_check = |cluster: &Cluster, job: u64, text: &str| {
         cluster.yard(&["release", &job.to_string()]).ok();
         assert_eq!(cluster.wait(job), 0);
         assert_eq!(cluster.yard(&["logs", &job.to_string()]).ok().out, text);
     };
-    // Those that join have them before they vote.
-    let first = held(&cluster, "1");
-    let trio = Trio::around(cluster, "");
-    let cluster = &trio.cluster;
+    // Coordinators that join copy the code before they become voters.
+    let first_job = submit_held(&cluster, "1");
+    let replicated = Trio::around(cluster, "");
+    let cluster = &replicated.cluster;
     cluster.kill(&part(1));
-    trio.leader();
-    runs(cluster, first, "1");
-    // With one of three away, a job is taken all the same.
-    let second = held(cluster, "2");
+    replicated.leader();
+    release_and_check(cluster, first_job, "1");
+    // An upload succeeds even if one of three coordinators is down.
+    let second_job = submit_held(cluster, "2");
     cluster.start_again();
-    cluster.kill(&part(trio.leader()));
-    trio.leader();
-    runs(cluster, second, "2");
+    cluster.kill(&part(replicated.leader()));
+    replicated.leader();
+    release_and_check(cluster, second_job, "2");
 }
 
 #[test]
 fn what_a_job_leaves_comes_home_also_without_its_node() {
     let cluster = Cluster::start_with_short_lease(1);
-    let job = "outputs: [model]\nresources: {cpus: 0.1, memory: 32MiB}\n\
+    let job_file = "outputs: [model]\nresources: {cpus: 0.1, memory: 32MiB}\n\
                command: cd $YARD_OUTPUT_MODEL && mkdir a && echo weights > a/w && echo $PWD\n";
-    write(&cluster, &[("job.yaml", job)]);
+    write(&cluster, &[("job.yaml", job_file)]);
     cluster.yard(&["run", "job.yaml", "--fetch=home"]).ok();
     let read = |path: &str| fs::read_to_string(cluster.home.work().join(path)).unwrap_or_default();
     assert_eq!(read("home/model/a/w"), "weights\n");
-    // Until the node is given up, it is asked.
+    // Downloads try the node, and fail, until it is marked `Lost`.
     cluster.kill("n1");
-    let get = ["files", "get", "last", "model", "again"];
-    await_true("its copy is read", || cluster.yard(&get).run().code == 0);
+    let download_args = ["files", "get", "last", "model", "again"];
+    await_true("the coordinator's copy is downloaded", || {
+        cluster.yard(&download_args).run().code == 0
+    });
     assert_eq!(read("again/a/w"), "weights\n");
 }
 
@@ -100,16 +105,16 @@ fn what_a_job_leaves_comes_home_also_without_its_node() {
 fn excluded_files_are_listed_and_explain_a_failure() {
     let cluster = Cluster::start(1);
     write(&cluster, &[(".gitignore", "data/\n"), ("data/a.csv", "1"), ("t.py", "")]);
-    let dry = ["submit", "--dry-run", "--code", ".", "--", "true"];
-    let listing = cluster.yard(&dry).ok().out;
+    let dry_run_args = ["submit", "--dry-run", "--code", ".", "--", "true"];
+    let listing = cluster.yard(&dry_run_args).ok().out;
     assert!(
         listing.ends_with("#   t.py (0B)\n# left out:\n#   data/ (.gitignore:1)\n"),
         "{listing}"
     );
 
-    let words = [&["run"][..], &SMALL, &["--code", ".", "--", "cat", "data/a.csv"]].concat();
+    let args = [&["run"][..], &SMALL, &["--code", ".", "--", "cat", "data/a.csv"]].concat();
     let cause = "data/a.csv was not uploaded: .gitignore:1 excludes data/";
-    cluster.yard(&words).exits(1).says(&["left out of the code: data/ (.gitignore:1)", cause]);
+    cluster.yard(&args).exits(1).says(&["left out of the code: data/ (.gitignore:1)", cause]);
     let why = cluster.yard(&["why", "last"]).ok().out;
     assert!(why.contains(cause) && why.contains("add the line !/data/a.csv"), "{why}");
 
@@ -117,8 +122,8 @@ fn excluded_files_are_listed_and_explain_a_failure() {
     let retried = cluster.yard(&["retry", "last", "--failed", "--code", "."]).ok();
     assert_eq!(cluster.wait(retried.out.trim().parse().expect("an id")), 0);
 
-    let why_held = |words: &[&str]| {
-        let job = cluster.submit(&[words, &["--hold", "--", "true"]].concat());
+    let why_held = |args: &[&str]| {
+        let job = cluster.submit(&[args, &["--hold", "--", "true"]].concat());
         cluster.yard(&["why", &job.to_string()]).ok().out
     };
     assert!(why_held(&["--code", "."]).ends_with("the code that was uploaded at submission\n"));
@@ -130,8 +135,8 @@ fn rows_beyond_the_size_of_a_spec_reach_their_tasks_in_groups() {
     let cluster = Cluster::start(1);
     let rows: String = (0..6_000).map(|row| format!("/data/{row:070}.jpg\n")).collect();
     write(&cluster, &[("paths.csv", &format!("path\n{rows}"))]);
-    let line = "cp $YARD_INPUT_ROWS/$YARD_TASK_INDEX.txt .";
-    run(&cluster, &["--each", "paths.csv", "--rows-per-task", "2500", "--", line]);
+    let script = "cp $YARD_INPUT_ROWS/$YARD_TASK_INDEX.txt .";
+    run(&cluster, &["--each", "paths.csv", "--rows-per-task", "2500", "--", script]);
     let read = |task| fs::read_to_string(cluster.home.work().join(format!("{task}.txt")));
     assert!((0..3).map(|task| read(task).expect("the task ran")).collect::<String>() == rows);
 }
@@ -141,38 +146,40 @@ fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_at_once() {
     let cluster = Cluster::start(1);
     let submit = || cluster.submit(&["--code", ".", "--hold", "--", "cat", "a"]);
     let damage = |text: &str| {
-        for pack in fs::read_dir(cluster.dev("coordinator/packs")).expect("code was stored") {
-            let path = pack.expect("it can be listed").path();
-            let mut bytes = fs::read(&path).expect("it can be read");
-            if let Some(at) = bytes.windows(text.len()).position(|part| part == text.as_bytes()) {
-                bytes[at] ^= 1;
-                fs::write(path, bytes).expect("it can be written");
+        for bundle in fs::read_dir(cluster.dev("coordinator/packs")).expect("code was stored") {
+            let path = bundle.expect("the directory can be listed").path();
+            let mut bytes = fs::read(&path).expect("the file can be read");
+            if let Some(offset) =
+                bytes.windows(text.len()).position(|window| window == text.as_bytes())
+            {
+                bytes[offset] ^= 1;
+                fs::write(path, bytes).expect("the file can be written");
             }
         }
     };
-    let release = |job: u64| {
+    let release_and_wait = |job: u64| {
         cluster.yard(&["release", &job.to_string()]).ok();
         cluster.wait(job)
     };
     write(&cluster, &[("a", "first version")]);
-    let repaired = submit();
+    let repaired_job = submit();
     damage("first version");
     submit();
-    assert_eq!(release(repaired), 0);
+    assert_eq!(release_and_wait(repaired_job), 0);
 
     write(&cluster, &[("a", "second version")]);
-    let lost = submit();
+    let failing_job = submit();
     damage("second version");
-    assert_ne!(release(lost), 0);
-    let why = cluster.yard(&["why", &lost.to_string()]).ok().out;
-    for part in ["PrepareFailed(CodeLost)", "the cluster's", "submit the job again"] {
-        assert!(why.contains(part), "{part}: {why}");
+    assert_ne!(release_and_wait(failing_job), 0);
+    let why = cluster.yard(&["why", &failing_job.to_string()]).ok().out;
+    for expected in ["PrepareFailed(CodeLost)", "the cluster's", "submit the job again"] {
+        assert!(why.contains(expected), "{expected}: {why}");
     }
-    cluster.yard(&["logs", &lost.to_string(), "--attempt", "2"]).run().says(&["no attempt"]);
+    cluster.yard(&["logs", &failing_job.to_string(), "--attempt", "2"]).run().says(&["no attempt"]);
 
-    // A download of an empty output says so.
-    let empty = cluster.submit(&["--set", "outputs=[model]", "--", "true"]);
-    assert_eq!(cluster.wait(empty), 0);
-    let got = cluster.yard(&["files", "get", &format!("{empty}:model")]).ok();
-    got.says(&["no files were downloaded"]);
+    // Downloading an empty output prints a note.
+    let empty_output_job = cluster.submit(&["--set", "outputs=[model]", "--", "true"]);
+    assert_eq!(cluster.wait(empty_output_job), 0);
+    let download = cluster.yard(&["files", "get", &format!("{empty_output_job}:model")]).ok();
+    download.says(&["no files were downloaded"]);
 }

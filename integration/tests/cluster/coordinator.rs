@@ -1,4 +1,4 @@
-//! A coordinator that dies at any moment, and comes back.
+//! The only coordinator is killed at random moments, and restarted.
 
 use crate::world::gate::Gate;
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
@@ -10,12 +10,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-/// How often it is killed.
+/// How many times the coordinator is killed.
 const KILLS: u8 = 6;
-/// A kill comes at most so long after a submission was acknowledged, in microseconds.
+/// The maximum delay from an acknowledged submission to the next kill.
 const MOMENT_US: u64 = 200_000;
 
-/// The moments of the kills follow from it. `YARD_TEST_SEED` gives the same ones again.
+/// The seed of the kill delays. Set `YARD_TEST_SEED` to repeat a run.
 fn seed() -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     match std::env::var("YARD_TEST_SEED") {
@@ -33,31 +33,39 @@ fn next(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The code with which a submission of this number ends.
+/// The exit code of the job with this sequence number.
 fn code(number: usize) -> i64 {
     (number % 5) as i64
 }
 
-/// A client that submits one job after another, and remembers the ids that it was given.
-fn submit_on(cluster: &Cluster, marks: &Path, stop: &AtomicBool, acked: &Mutex<Vec<(u64, usize)>>) {
+/// Submits jobs one after another, and records the id and the sequence number of each that is
+/// acknowledged.
+fn submit_on(
+    cluster: &Cluster,
+    start_records: &Path,
+    should_stop: &AtomicBool,
+    acked: &Mutex<Vec<(u64, usize)>>,
+) {
     let mut number = 0;
-    while !stop.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         let name = format!("s{number}");
-        let script = format!("echo $$ >> {}/{name}; exit {}", marks.display(), code(number));
-        let words = ["submit", "--cpus", "0.05", "--memory", "8MiB", "--name", &name, "--"];
-        let words = [&words[..], &["bash", "-c", &script]].concat();
-        let ran = cluster.yard(&words).run();
-        // Away for longer than the client's patience is legal; a refusal is not.
-        assert!([0, 69].contains(&ran.code), "{ran}");
-        if ran.code == 0 {
-            let id = ran.out.trim().parse().expect("an id");
-            acked.lock().expect("nobody panicked").push((id, number));
+        let script =
+            format!("echo $$ >> {}/{name}; exit {}", start_records.display(), code(number));
+        let args = ["submit", "--cpus", "0.05", "--memory", "8MiB", "--name", &name, "--"];
+        let args = [&args[..], &["bash", "-c", &script]].concat();
+        let result = cluster.yard(&args).run();
+        // The client may time out while the coordinator is down (exit code 69), but must not be
+        // refused.
+        assert!([0, 69].contains(&result.code), "{result}");
+        if result.code == 0 {
+            let id = result.out.trim().parse().expect("an id");
+            acked.lock().expect("the lock is not poisoned").push((id, number));
         }
         number += 1;
     }
 }
 
-/// Ends the client when the kills are over, and when the test fails before.
+/// Stops the submitting thread after the last kill, or if the test fails earlier.
 struct Stops<'a>(&'a AtomicBool);
 
 impl Drop for Stops<'_> {
@@ -66,89 +74,100 @@ impl Drop for Stops<'_> {
     }
 }
 
-/// All jobs by name. No name may be there twice: each was submitted once.
+/// All jobs by name. Each name was submitted once, so a duplicate fails the test.
 fn jobs(cluster: &Cluster) -> BTreeMap<String, Value> {
     let list = cluster.json(&["ls", "--all"]);
-    let mut found = BTreeMap::new();
+    let mut by_name = BTreeMap::new();
     for job in list["items"].as_array().expect("a list") {
         let name = job["name"].as_str().expect("a name").to_string();
-        let before = found.insert(name.clone(), job.clone());
-        assert!(before.is_none(), "{name} is there twice: {before:?} and {job}");
+        let duplicate = by_name.insert(name.clone(), job.clone());
+        assert!(duplicate.is_none(), "{name} exists twice: {duplicate:?} and {job}");
     }
-    found
+    by_name
 }
 
 fn has_ended(job: &Value) -> bool {
     ["Succeeded", "Failed", "Cancelled"].contains(&job["state"].as_str().unwrap_or_default())
 }
 
+fn assert_first_attempt_exited(job: &Value, exit_code: i64) {
+    assert_eq!(job["attempt"], 1, "{job}");
+    assert_eq!(job["cause"]["kind"], "Exited", "{job}");
+    assert_eq!(job["cause"]["number"], exit_code, "{job}");
+}
+
 #[test]
 fn nothing_acknowledged_is_lost_whenever_it_dies() {
     let seed = seed();
     eprintln!("YARD_TEST_SEED={seed}");
-    let mut random = seed;
+    let mut rng_state = seed;
     let cluster = Cluster::start_with_short_lease(2);
-    let marks = cluster.home.path("marks");
-    fs::create_dir(&marks).expect("a folder can be made");
+    let start_records = cluster.home.path("marks");
+    fs::create_dir(&start_records).expect("a directory can be created");
 
-    let long = Gate::new(&cluster, "long");
-    let long_job = long.submit(&cluster, &["--name", "long", "--nodes", "2"]);
-    let long_ranks = [0, 1].map(|rank| long.only_process(rank));
-    // Each of these ends while there is no coordinator.
+    let long_gate = Gate::new(&cluster, "long");
+    let long_job = long_gate.submit(&cluster, &["--name", "long", "--nodes", "2"]);
+    let long_ranks = [0, 1].map(|rank| long_gate.only_process(rank));
+    // Each of these jobs exits while the coordinator is down.
     let gates: Vec<(Gate, u64)> = (0..KILLS)
-        .map(|kill| {
-            let gate = Gate::new(&cluster, &kill.to_string());
-            let job = gate.submit(&cluster, &["--name", &format!("gate-{kill}")]);
+        .map(|kill_index| {
+            let gate = Gate::new(&cluster, &kill_index.to_string());
+            let job = gate.submit(&cluster, &["--name", &format!("gate-{kill_index}")]);
             (gate, job)
         })
         .collect();
     let ranks: Vec<_> = gates.iter().map(|(gate, _)| gate.only_process(0)).collect();
 
-    let stop = AtomicBool::new(false);
+    let should_stop = AtomicBool::new(false);
     let acked = Mutex::new(Vec::new());
-    let count = || acked.lock().expect("nobody panicked").len();
+    let acked_count = || acked.lock().expect("the lock is not poisoned").len();
     std::thread::scope(|scope| {
-        let _stops = Stops(&stop);
-        let client = scope.spawn(|| submit_on(&cluster, &marks, &stop, &acked));
-        for (kill, (gate, _)) in gates.iter().enumerate() {
-            let before = count();
-            await_true("a submission is acknowledged", || count() > before || client.is_finished());
-            // No synchronisation: any moment will do.
-            std::thread::sleep(Duration::from_micros(next(&mut random) % MOMENT_US));
+        let _stop_guard = Stops(&should_stop);
+        let client = scope.spawn(|| submit_on(&cluster, &start_records, &should_stop, &acked));
+        for (kill_index, (gate, _)) in gates.iter().enumerate() {
+            let acked_before = acked_count();
+            await_true("a submission is acknowledged", || {
+                acked_count() > acked_before || client.is_finished()
+            });
+            // The delay is deliberately random: the kill must be harmless at any moment.
+            std::thread::sleep(Duration::from_micros(next(&mut rng_state) % MOMENT_US));
             cluster.kill(COORDINATOR);
-            gate.open(40 + kill as u8);
-            ranks[kill].await_end();
+            gate.open(40 + kill_index as u8);
+            ranks[kill_index].await_end();
             cluster.start_again();
         }
     });
 
-    let acked = acked.into_inner().expect("nobody panicked");
+    let acked = acked.into_inner().expect("the lock is not poisoned");
     assert!(acked.len() >= usize::from(KILLS), "{acked:?}");
-    let jobs = await_some("all jobs but the long one have ended", || {
+    let jobs = await_some("all jobs but the long one have finished", || {
         let jobs = jobs(&cluster);
-        let rest = jobs.iter().filter(|(name, _)| *name != "long");
-        rest.map(|(_, job)| job).all(has_ended).then_some(jobs)
+        let other_jobs = jobs.iter().filter(|(name, _)| *name != "long");
+        other_jobs.map(|(_, job)| job).all(has_ended).then_some(jobs)
     });
     for (id, number) in acked {
         let name = format!("s{number}");
         let job = jobs.get(&name).unwrap_or_else(|| panic!("{name} was acknowledged as {id}"));
         assert_eq!(job["id"], id, "{job}");
-        assert_eq!(job["attempt"], 1, "{job}");
-        assert_eq!(
-            (&job["cause"]["kind"], &job["cause"]["number"]),
-            (&"Exited".into(), &code(number).into()),
-            "{job}"
-        );
-        let starts = fs::read_to_string(marks.join(&name)).unwrap_or_default();
+        assert_first_attempt_exited(job, code(number));
+        let starts = fs::read_to_string(start_records.join(&name)).unwrap_or_default();
         assert_eq!(starts.lines().count(), 1, "{name} ran once");
     }
-    for (kill, (gate, job)) in gates.iter().enumerate() {
+    for (kill_index, (gate, job)) in gates.iter().enumerate() {
         assert_eq!(gate.starts(0, 1).len(), 1, "job {job} was started again");
-        assert_eq!(cluster.wait(*job), 40 + kill as i32, "the exit of the meantime is exact");
+        assert_eq!(
+            cluster.wait(*job),
+            40 + kill_index as i32,
+            "an exit during the outage is preserved"
+        );
     }
-    assert_eq!([0, 1].map(|rank| long.only_process(rank)), long_ranks, "other processes");
+    assert_eq!(
+        [0, 1].map(|rank| long_gate.only_process(rank)),
+        long_ranks,
+        "the long job's ranks were replaced"
+    );
     assert_eq!(cluster.job(long_job)["state"], "Running");
-    long.open(7);
+    long_gate.open(7);
     assert_eq!(cluster.wait(long_job), 7);
     assert_eq!(cluster.job(long_job)["attempt"], 1);
 }
@@ -158,15 +177,15 @@ fn a_client_that_watches_goes_on_after_a_restart() {
     let cluster = Cluster::start_with_short_lease(1);
     let gate = Gate::new(&cluster, "watched");
     let script = format!("echo before; {}", gate.script());
-    let words = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
-    let watching = cluster.yard(&words).spawn();
+    let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
+    let client = cluster.yard(&args).spawn();
     let rank =
         await_some("the job runs", || (gate.starts(0, 1).len() == 1).then(|| gate.only_process(0)));
     cluster.kill(COORDINATOR);
     cluster.start_again();
     assert!(rank.lives());
     gate.open(3);
-    let ran = watching.end();
-    assert_eq!(ran.code, 3, "{ran}");
-    assert_eq!(ran.out, "before\n", "nothing is lost, and nothing comes twice: {ran}");
+    let result = client.end();
+    assert_eq!(result.code, 3, "{result}");
+    assert_eq!(result.out, "before\n", "no log line is lost or repeated: {result}");
 }

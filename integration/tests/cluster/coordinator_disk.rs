@@ -1,4 +1,4 @@
-//! The disk of a coordinator: full, damaged, and wanted by two.
+//! A coordinator's data directory: on a full disk, with damaged files, and opened by two processes.
 
 use crate::world::yard::Running;
 use crate::world::{Home, Port, await_some, await_true, need_root};
@@ -8,24 +8,25 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// A coordinator without machines: jobs wait in it, and that is all that this needs.
+/// A single coordinator without nodes. Its jobs stay queued, which suffices for these tests.
 struct Lone {
     home: Home,
     port: Port,
 }
 
 impl Lone {
-    /// With its settings written, and nothing else.
+    /// Writes the configuration file, but does not initialize or start the coordinator.
     fn new() -> Lone {
-        let lone = Lone { home: Home::new(), port: Port::reserve() };
-        let folder = lone.folder();
-        let listen = lone.port.address();
+        let coordinator = Lone { home: Home::new(), port: Port::reserve() };
+        let directory = coordinator.folder();
+        let listen = coordinator.port.address();
         let text = format!(
-            "folder = {folder:?}\nlisten = {listen:?}\ndisk_floor_mib = 2\ndisk_reserve_mib = 2\n"
+            "folder = {directory:?}\nlisten = {listen:?}\n\
+             disk_floor_mib = 2\ndisk_reserve_mib = 2\n"
         );
-        fs::create_dir(lone.home.path("disk")).expect("a folder can be made");
-        fs::write(lone.settings(), text).expect("a file can be written");
-        lone
+        fs::create_dir(coordinator.home.path("disk")).expect("a directory can be created");
+        fs::write(coordinator.settings(), text).expect("a file can be written");
+        coordinator
     }
 
     fn settings(&self) -> PathBuf {
@@ -40,43 +41,44 @@ impl Lone {
         self.folder().join("data").join(name)
     }
 
-    fn words<'a>(&self, words: &[&'a str], settings: &'a str) -> Vec<&'a str> {
-        [words, &["--config", settings]].concat()
+    fn words<'a>(&self, args: &[&'a str], config_file: &'a str) -> Vec<&'a str> {
+        [args, &["--config", config_file]].concat()
     }
 
     fn init(&self) {
-        let settings = self.settings().display().to_string();
+        let config_file = self.settings().display().to_string();
         let address = self.port.address();
-        let words = ["coordinator", "init", &address, "--name", "lone"];
-        self.home.yard(&[&words[..], &["--config", &settings]].concat()).ok();
+        let args = ["coordinator", "init", &address, "--name", "lone"];
+        self.home.yard(&[&args[..], &["--config", &config_file]].concat()).ok();
     }
 
-    /// Starts it, and waits until it serves.
+    /// Starts the coordinator, and waits until it serves requests.
     fn run(&self) -> Running {
-        let settings = self.settings().display().to_string();
-        let running = self.home.yard(&self.words(&["coordinator", "run"], &settings)).spawn();
+        let config_file = self.settings().display().to_string();
+        let running = self.home.yard(&self.words(&["coordinator", "run"], &config_file)).spawn();
         self.await_served();
         running
     }
 
     fn await_served(&self) {
-        await_true("it serves", || self.home.yard(&["ls"]).run().code == 0);
+        await_true("the coordinator serves requests", || self.home.yard(&["ls"]).run().code == 0);
     }
 
-    /// Runs it; it must end by itself, with this code, and say so.
-    fn refuses(&self, code: i32, says: &[&str]) {
-        let settings = self.settings().display().to_string();
-        let words = self.words(&["coordinator", "run"], &settings);
-        self.home.yard(&words).exits(code).says(says);
+    /// Asserts that the coordinator refuses to start, with this exit code and these texts on
+    /// stderr.
+    fn refuses(&self, exit_code: i32, messages: &[&str]) {
+        let config_file = self.settings().display().to_string();
+        let args = self.words(&["coordinator", "run"], &config_file);
+        self.home.yard(&args).exits(exit_code).says(messages);
     }
 
-    /// Submits a job that waits for a machine; its id, or what it was refused with.
+    /// Submits a job, which stays queued. Returns its id, or the failed command's output.
     fn submit(&self, name: &str) -> Result<u64, String> {
-        let words = ["submit", "--name", name, "--cpus", "1", "--", "true"];
-        let ran = self.home.yard(&words).run();
-        match ran.code {
-            0 => Ok(ran.out.trim().parse().expect("an id")),
-            _ => Err(ran.to_string()),
+        let args = ["submit", "--name", name, "--cpus", "1", "--", "true"];
+        let result = self.home.yard(&args).run();
+        match result.code {
+            0 => Ok(result.out.trim().parse().expect("an id")),
+            _ => Err(result.to_string()),
         }
     }
 
@@ -88,55 +90,57 @@ impl Lone {
 
 #[test]
 fn a_second_process_keeps_out() {
-    let lone = Lone::new();
-    lone.init();
-    let _first = lone.run();
-    let settings = lone.settings().display().to_string();
-    let other = Port::reserve();
-    let words = ["coordinator", "run", "--listen", &other.address(), "--config", &settings];
-    lone.home.yard(&words).exits(1).says(&["another process uses this data directory"]);
-    assert_eq!(lone.submit("after"), Ok(0), "the first one serves on");
+    let coordinator = Lone::new();
+    coordinator.init();
+    let _first_process = coordinator.run();
+    let config_file = coordinator.settings().display().to_string();
+    let other_port = Port::reserve();
+    let args = ["coordinator", "run", "--listen", &other_port.address(), "--config", &config_file];
+    coordinator.home.yard(&args).exits(1).says(&["another process uses this data directory"]);
+    assert_eq!(coordinator.submit("after"), Ok(0), "the first process keeps serving");
 }
 
 #[test]
 fn what_is_damaged_or_not_its_own_is_refused_and_left_alone() {
-    let lone = Lone::new();
-    lone.init();
-    let running = lone.run();
-    for nth in 0..5 {
-        lone.submit(&format!("job-{nth}")).expect("there is room");
+    let coordinator = Lone::new();
+    coordinator.init();
+    let running = coordinator.run();
+    for index in 0..5 {
+        coordinator.submit(&format!("job-{index}")).expect("the job is accepted");
     }
     drop(running);
-    let log = lone.file("log-00000000000000000001");
+    let log = coordinator.file("log-00000000000000000001");
     let bytes = fs::read(&log).expect("the log can be read");
-    let middle = bytes.iter().rposition(|byte| *byte != 0).expect("there is something") / 2;
+    let middle = bytes.iter().rposition(|byte| *byte != 0).expect("the log has entries") / 2;
     write_at(&log, middle as u64, &[!bytes[middle]]);
-    lone.refuses(65, &["[Y3002]", "log-00000000000000000001", "byte", "yard coordinator reset"]);
-    assert_ne!(fs::read(&log).expect("it is there"), bytes, "nothing was repaired");
+    coordinator
+        .refuses(65, &["[Y3002]", "log-00000000000000000001", "byte", "yard coordinator reset"]);
+    assert_ne!(fs::read(&log).expect("the log exists"), bytes, "nothing was repaired");
     write_at(&log, middle as u64, &[bytes[middle]]);
-    // Cut, as a disk that was copied in part.
+    // A truncated log, as after an incomplete copy of the disk.
     fs::write(&log, &bytes[..middle]).expect("the log can be written");
-    lone.refuses(65, &["[Y3002]", "log-00000000000000000001"]);
+    coordinator.refuses(65, &["[Y3002]", "log-00000000000000000001"]);
     fs::write(&log, &bytes).expect("the log can be written");
-    // Of another cluster.
-    let other = Lone::new();
-    other.init();
-    let meta = fs::read(lone.file("meta")).expect("it can be read");
-    fs::copy(other.file("meta"), lone.file("meta")).expect("it can be copied");
-    lone.refuses(65, &["[Y3003]", "belongs to member 1 of cluster"]);
-    fs::write(lone.file("meta"), meta).expect("it can be written");
-    let _running = lone.run();
-    let jobs = lone.home.yard(&["ls", "--all", "-o", "name"]).ok().out;
+    // A metadata file from another cluster.
+    let other_coordinator = Lone::new();
+    other_coordinator.init();
+    let original_meta = fs::read(coordinator.file("meta")).expect("the file can be read");
+    fs::copy(other_coordinator.file("meta"), coordinator.file("meta"))
+        .expect("the file can be copied");
+    coordinator.refuses(65, &["[Y3003]", "belongs to member 1 of cluster"]);
+    fs::write(coordinator.file("meta"), original_meta).expect("the file can be written");
+    let _running = coordinator.run();
+    let jobs = coordinator.home.yard(&["ls", "--all", "-o", "name"]).ok().out;
     assert_eq!(jobs.lines().count(), 5, "{jobs}");
 }
 
-fn write_at(path: &Path, at: u64, bytes: &[u8]) {
+fn write_at(path: &Path, offset: u64, bytes: &[u8]) {
     let file = OpenOptions::new().write(true).open(path).expect("the file can be opened");
-    file.write_all_at(bytes, at).expect("the file can be written");
+    file.write_all_at(bytes, offset).expect("the file can be written");
 }
 
-/// Mounts a small disk in a mount namespace of its own, makes a cluster there if there is none,
-/// and runs what follows.
+/// Mounts a small tmpfs, initializes a cluster on it, and then runs the script's arguments. The
+/// caller provides a private mount namespace.
 const ON_A_SMALL_DISK: &str = r#"
 set -e
 mount -t tmpfs -o size=16m,mode=0700 tmpfs "$DISK"
@@ -144,9 +148,9 @@ mount -t tmpfs -o size=16m,mode=0700 tmpfs "$DISK"
 exec "$0" "$@"
 "#;
 
-/// Writes until nothing more fits.
+/// Writes to `path` until its disk is full.
 fn fill(path: &Path) {
-    let mut file = File::create(path).expect("a file can be made");
+    let mut file = File::create(path).expect("a file can be created");
     let zeros = vec![0; 64 << 10];
     while file.write_all(&zeros).is_ok() {}
     while file.write_all(&zeros[..512]).is_ok() {}
@@ -155,52 +159,53 @@ fn fill(path: &Path) {
 #[test]
 fn a_full_disk_takes_nothing_new_loses_nothing_and_passes_as_root() {
     need_root();
-    let lone = Lone::new();
-    let settings = lone.settings();
-    let words = ["coordinator", "run", "--config"].map(std::ffi::OsString::from);
-    let words = [&words[..], &[settings.clone().into_os_string()]].concat();
-    let process = lone
+    let coordinator = Lone::new();
+    let config_file = coordinator.settings();
+    let args = ["coordinator", "run", "--config"].map(std::ffi::OsString::from);
+    let args = [&args[..], &[config_file.clone().into_os_string()]].concat();
+    let process = coordinator
         .home
-        .yard(&words)
-        .env("DISK", &lone.home.path("disk"))
-        .env("ADDRESS", Path::new(&lone.port.address()))
-        .env("SETTINGS", &settings)
+        .yard(&args)
+        .env("DISK", &coordinator.home.path("disk"))
+        .env("ADDRESS", Path::new(&coordinator.port.address()))
+        .env("SETTINGS", &config_file)
         .within(&["unshare", "--mount", "--propagation", "private", "sh", "-c", ON_A_SMALL_DISK])
         .spawn();
-    lone.await_served();
-    let first = lone.submit("first").expect("there is room");
-    // The disk as that process sees it.
+    coordinator.await_served();
+    let first_job = coordinator.submit("first").expect("the job is accepted");
+    // The disk's path through the coordinator's mount namespace.
     let root = PathBuf::from(format!("/proc/{}/root", process.id()));
-    let disk = root.join(lone.home.path("disk").strip_prefix("/").expect("it is absolute"));
+    let disk =
+        root.join(coordinator.home.path("disk").strip_prefix("/").expect("the path is absolute"));
     let reserve = disk.join("coordinator/data/reserve");
-    await_true("the reserve is there", || reserve.exists());
-    assert_eq!(lone.alarms(), [] as [Value; 0]);
+    await_true("the reserve file exists", || reserve.exists());
+    assert_eq!(coordinator.alarms(), [] as [Value; 0]);
     let filler = disk.join("filler");
     fill(&filler);
-    let mut acked = vec![first];
-    let refused = await_some("new work is refused", || match lone.submit("more") {
+    let mut acked_jobs = vec![first_job];
+    let refused = await_some("new work is refused", || match coordinator.submit("more") {
         Ok(id) => {
-            acked.push(id);
+            acked_jobs.push(id);
             None
         }
         Err(refused) => Some(refused),
     });
     assert!(refused.contains("[Y3001]") && refused.contains("disk is full"), "{refused}");
-    let alarms = lone.alarms();
+    let alarms = coordinator.alarms();
     assert_eq!((&alarms[0]["code"], &alarms[0]["member"]), (&"Y3001".into(), &1.into()));
-    let status = lone.home.yard(&["cluster", "status"]).ok();
+    let status = coordinator.home.yard(&["cluster", "status"]).ok();
     assert!(status.out.contains("alarm[Y3001]: member 1"), "{status}");
-    // What ends something is taken, many times over.
+    // Commands that stop work are still accepted, even many of them.
     for _ in 0..20 {
-        lone.home.yard(&["hold", &first.to_string()]).ok();
+        coordinator.home.yard(&["hold", &first_job.to_string()]).ok();
     }
-    lone.home.yard(&["cancel", &first.to_string()]).ok();
-    assert!(lone.submit("still").is_err());
-    fs::remove_file(&filler).expect("it can be removed");
-    let after = await_some("new work is taken again", || lone.submit("after").ok());
-    await_true("the alarm is over", || lone.alarms().is_empty());
-    acked.push(after);
-    let jobs = lone.home.yard(&["ls", "--all", "-o", "name"]).ok().out;
+    coordinator.home.yard(&["cancel", &first_job.to_string()]).ok();
+    assert!(coordinator.submit("still").is_err());
+    fs::remove_file(&filler).expect("the file can be removed");
+    let later_job = await_some("new work is accepted again", || coordinator.submit("after").ok());
+    await_true("the alarm is cleared", || coordinator.alarms().is_empty());
+    acked_jobs.push(later_job);
+    let jobs = coordinator.home.yard(&["ls", "--all", "-o", "name"]).ok().out;
     let jobs: Vec<u64> = jobs.lines().map(|id| id.parse().expect("an id")).collect();
-    assert!(acked.iter().all(|id| jobs.contains(id)), "{acked:?} {jobs:?}");
+    assert!(acked_jobs.iter().all(|id| jobs.contains(id)), "{acked_jobs:?} {jobs:?}");
 }

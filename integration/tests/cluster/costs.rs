@@ -1,5 +1,5 @@
-//! What a task and an idle node cost, in counts. A busy machine adds wakeups, so each test checks
-//! the cheapest of many repetitions.
+//! The overhead of a task and of an idle node, counted in system calls and bytes. A busy machine
+//! adds wakeups, so each test checks the cheapest of many repetitions.
 
 use crate::world::{Cluster, await_some, await_true, need_root};
 use std::collections::BTreeSet;
@@ -9,10 +9,10 @@ use std::process::{Child, Command};
 use yard_agent::simulated::SimulatedAgent;
 use yard_agent_base::process::descendants;
 
-/// Calls that repeat with each wakeup, and the second line of an interrupted call.
+/// System calls that repeat with each wakeup, and strace's second line for an interrupted call.
 const UNCOUNTED: [&str; 6] = ["poll(", "read(", "recvfrom(", "sendto(", "waitid(", "resumed>"];
 
-/// The system calls of the agent and its shims.
+/// A running `strace` of the agent and its shims.
 struct Trace {
     strace: Child,
     file: PathBuf,
@@ -38,32 +38,47 @@ impl Trace {
 
 impl Drop for Trace {
     fn drop(&mut self) {
-        // Both fail only if it has exited.
+        // Both calls fail only if `strace` has already exited.
         let _ = self.strace.kill();
         let _ = self.strace.wait();
     }
 }
 
 fn result(call: &str) -> Option<usize> {
-    call.rsplit_once("= ")?.1.parse().ok()
+    let (_, value) = call.rsplit_once("= ")?;
+    value.parse().ok()
 }
 
-/// The flushes, system calls and journal bytes of the cheapest task that its shim followed with
-/// another.
-fn cheapest_task(text: &str) -> Option<(usize, usize, usize)> {
-    let calls: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(' ')).collect();
+/// The overhead of one task in its shim. Costs are ordered by their fields, from first to last.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TaskCost {
+    flushes: usize,
+    system_calls: usize,
+    journal_bytes: usize,
+}
+
+/// The cost of the cheapest task in a trace. A task's calls extend to the start of its shim's next
+/// task, so each shim's last task is not counted.
+fn cheapest_task(trace: &str) -> Option<TaskCost> {
+    // Each line is a pid and a system call.
+    let lines: Vec<(&str, &str)> = trace.lines().filter_map(|line| line.split_once(' ')).collect();
     // The shim opens this file once for each task.
-    let is_start = |call: &str| call.contains("/0.out\", O_WRONLY|O_CREAT");
-    let shims: BTreeSet<&str> = calls.iter().filter(|it| is_start(it.1)).map(|it| it.0).collect();
+    let is_task_start = |call: &str| call.contains("/0.out\", O_WRONLY|O_CREAT");
+    let shim_pids: BTreeSet<&str> =
+        lines.iter().filter(|(_, call)| is_task_start(call)).map(|(pid, _)| *pid).collect();
     let mut costs = Vec::new();
-    for shim in shims {
-        let own: Vec<&str> = calls.iter().filter(|it| it.0 == shim).map(|it| it.1).collect();
-        let tasks: Vec<&[&str]> = own.split(|call| is_start(call)).collect();
-        costs.extend(tasks[1..tasks.len() - 1].iter().map(|task| {
-            let named = |name| task.iter().filter(move |call| call.contains(name));
-            let bytes: usize = named("pwrite64").filter_map(|call| result(call)).sum();
+    for shim_pid in shim_pids {
+        let shim_calls: Vec<&str> =
+            lines.iter().filter(|(pid, _)| *pid == shim_pid).map(|(_, call)| *call).collect();
+        let calls_by_task: Vec<&[&str]> = shim_calls.split(|call| is_task_start(call)).collect();
+        costs.extend(calls_by_task[1..calls_by_task.len() - 1].iter().map(|task_calls| {
+            let calls_matching = |name| task_calls.iter().filter(move |call| call.contains(name));
             let is_counted = |call: &str| !UNCOUNTED.iter().any(|name| call.contains(name));
-            (named("sync(").count(), task.iter().filter(|call| is_counted(call)).count(), bytes)
+            TaskCost {
+                flushes: calls_matching("sync(").count(),
+                system_calls: task_calls.iter().filter(|call| is_counted(call)).count(),
+                journal_bytes: calls_matching("pwrite64").filter_map(|call| result(call)).sum(),
+            }
         }));
     }
     costs.into_iter().min()
@@ -73,13 +88,16 @@ fn cheapest_task(text: &str) -> Option<(usize, usize, usize)> {
 fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
     let cluster = Cluster::start(1);
     let trace = Trace::start(&cluster, &[]);
-    let tasks = format!("1-{}", 50 * std::thread::available_parallelism().unwrap().get());
-    // A busy machine gets smaller batches, which may have no task without start-up work.
+    let task_range = format!("1-{}", 50 * std::thread::available_parallelism().unwrap().get());
+    // On a busy machine a shim runs shorter chains, which may have no task without start-up work.
     let is_cheap = (0..4).any(|_| {
-        assert_eq!(cluster.wait(cluster.submit(&["--array", &tasks, "--", "/bin/true"])), 0);
-        matches!(cheapest_task(&trace.text()), Some((0, ..=66, ..=100)))
+        assert_eq!(cluster.wait(cluster.submit(&["--array", &task_range, "--", "/bin/true"])), 0);
+        matches!(
+            cheapest_task(&trace.text()),
+            Some(TaskCost { flushes: 0, system_calls: ..=66, journal_bytes: ..=100 })
+        )
     });
-    assert!(is_cheap, "flushes, calls and bytes: {:?}", cheapest_task(&trace.text()));
+    assert!(is_cheap, "the cheapest task: {:?}", cheapest_task(&trace.text()));
 }
 
 #[test]
@@ -87,9 +105,9 @@ fn waiting_for_a_job_costs_its_node_no_connection() {
     let cluster = Cluster::start(1);
     let trace = Trace::start(&cluster, &["-e", "trace=writev,connect"]);
     await_true("a job causes no connection", || {
-        let before = trace.text().len();
+        let trace_len_before = trace.text().len();
         cluster.yard(&["submit", "--wait", "--", "true"]).ok();
-        !trace.text()[before..].contains("AF_INET")
+        !trace.text()[trace_len_before..].contains("AF_INET")
     });
 }
 
@@ -119,8 +137,8 @@ fn simulated_agents_run_a_large_gang_and_an_array() {
         let agent = runtime.block_on(SimulatedAgent::join(&address, &token, &name, &directory));
         runtime.spawn(agent.unwrap().run());
     }
-    for size in ["--nodes=32", "--array=1-100"] {
-        let job = cluster.submit(&[size, "--name", "short-1", "--gpus", "8", "--", "true"]);
-        assert_eq!(cluster.wait(job), 0, "{size}");
+    for size_flag in ["--nodes=32", "--array=1-100"] {
+        let job = cluster.submit(&[size_flag, "--name", "short-1", "--gpus", "8", "--", "true"]);
+        assert_eq!(cluster.wait(job), 0, "{size_flag}");
     }
 }

@@ -1,4 +1,4 @@
-//! Three coordinators on three machines, and every way in which links between them can be cut.
+//! Three coordinators on three hosts, under every possible partition of the links between them.
 
 use crate::world::await_some;
 use crate::world::trio::{Setup, Trio};
@@ -7,21 +7,21 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long nothing may be acknowledged where no majority is connected.
+/// How long the test checks that no submit is acknowledged without a connected majority.
 const SILENCE: Duration = Duration::from_millis(800);
-/// How soon somebody writes again, whatever was cut.
+/// The time within which a connected majority must accept writes again.
 const HEALED: Duration = Duration::from_secs(10);
-/// The links between three machines, in one direction each.
+/// The directed links between the three hosts.
 const LINKS: [(u8, u8); 6] = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)];
 
-/// Links that are cut, as bits of [`LINKS`].
+/// A set of blocked links, as a bit mask over [`LINKS`].
 type Pattern = u8;
 
-/// Three coordinators whose links can be cut.
+/// Three coordinators whose links can be blocked.
 struct Net {
     trio: Trio,
     cut: Pattern,
-    /// What was acknowledged: name and number.
+    /// The id of each acknowledged job, by name.
     acked: BTreeMap<String, u64>,
     asked: u32,
 }
@@ -32,19 +32,19 @@ impl Net {
         Net { trio, cut: 0, acked: BTreeMap::new(), asked: 0 }
     }
 
-    /// Cuts these links, and no others.
-    fn cut(&mut self, pattern: Pattern) {
+    /// Blocks exactly the links in `partition`.
+    fn cut(&mut self, partition: Pattern) {
         for (bit, (from, to)) in LINKS.into_iter().enumerate() {
-            match (self.cut >> bit & 1, pattern >> bit & 1) {
+            match (self.cut >> bit & 1, partition >> bit & 1) {
                 (0, 1) => self.trio.network.cut(from, to),
                 (1, 0) => self.trio.network.heal(from, to),
                 _ => {}
             }
         }
-        self.cut = pattern;
+        self.cut = partition;
     }
 
-    /// Begins to submit a job with a name of its own.
+    /// Starts the submission of a job with a unique name.
     fn submit(&mut self) -> (String, Running) {
         self.asked += 1;
         let name = format!("j{}", self.asked);
@@ -52,94 +52,105 @@ impl Net {
         (name, running)
     }
 
-    /// Submits until one is acknowledged. How long that took.
-    fn must_ack(&mut self, when: &str) -> Duration {
-        let began = Instant::now();
-        let (name, number) = await_some(&format!("a submit is acknowledged {when}"), || {
+    /// Submits jobs until one is acknowledged, and returns how long that took.
+    fn must_ack(&mut self, context: &str) -> Duration {
+        let started_at = Instant::now();
+        let (name, job_id) = await_some(&format!("a submit is acknowledged {context}"), || {
             let (name, running) = self.submit();
-            let ran = running.end();
-            (ran.code == 0).then(|| (name, ran.out.trim().parse().expect("its number")))
+            let result = running.end();
+            (result.code == 0).then(|| (name, result.out.trim().parse().expect("a job id")))
         });
-        self.acked.insert(name, number);
-        began.elapsed()
+        self.acked.insert(name, job_id);
+        started_at.elapsed()
     }
 
-    /// Makes sure that nothing is acknowledged.
-    fn must_not_ack(&mut self, when: &str) {
+    /// Asserts that a submit is not acknowledged.
+    fn must_not_ack(&mut self, context: &str) {
         let (_, mut running) = self.submit();
-        let until = Instant::now() + SILENCE;
-        while Instant::now() < until {
-            let ended = running.has_ended();
-            assert_ne!(ended, Some(0), "a submit was acknowledged {when}");
+        let deadline = Instant::now() + SILENCE;
+        while Instant::now() < deadline {
+            let exit_code = running.has_ended();
+            assert_ne!(exit_code, Some(0), "a submit was acknowledged {context}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 }
 
-/// The bit of a link.
+/// The position of a link's bit in a [`Partition`].
 fn bit(link: (u8, u8)) -> usize {
-    LINKS.iter().position(|known| *known == link).expect("a link")
+    LINKS.iter().position(|candidate| *candidate == link).expect("a link")
 }
 
-/// Whether two members hear each other.
-fn has_majority(pattern: Pattern) -> bool {
-    let cut = |link: (u8, u8)| pattern >> bit(link) & 1 == 1;
-    [(1, 2), (1, 3), (2, 3)].into_iter().any(|(a, b)| !cut((a, b)) && !cut((b, a)))
+/// Whether some two coordinators are connected in both directions.
+fn has_majority(partition: Pattern) -> bool {
+    let is_blocked = |link: (u8, u8)| partition >> bit(link) & 1 == 1;
+    [(1, 2), (1, 3), (2, 3)].into_iter().any(|(a, b)| !is_blocked((a, b)) && !is_blocked((b, a)))
 }
 
-/// The same pattern with other numbers for the machines.
-fn renamed(pattern: Pattern, names: [u8; 3]) -> Pattern {
-    let name = |machine: u8| names[usize::from(machine) - 1];
-    let cut = LINKS.into_iter().enumerate().filter(|(bit, _)| pattern >> bit & 1 == 1);
-    cut.fold(0, |renamed, (_, (from, to))| renamed | 1 << bit((name(from), name(to))))
+/// The same partition with the hosts renumbered.
+fn renamed(partition: Pattern, permutation: [u8; 3]) -> Pattern {
+    let renumber = |host: u8| permutation[usize::from(host) - 1];
+    let blocked_links = LINKS.into_iter().enumerate().filter(|(bit, _)| partition >> bit & 1 == 1);
+    blocked_links
+        .fold(0, |permuted, (_, (from, to))| permuted | 1 << bit((renumber(from), renumber(to))))
 }
 
-/// One pattern of each kind: machines have no names of their own.
+/// One representative of each class of partitions that differ only in the numbering of the hosts.
 fn kinds() -> Vec<Pattern> {
-    let orders = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
-    let least = |pattern| orders.map(|names| renamed(pattern, names)).into_iter().min();
-    (0..64).filter(|pattern| least(*pattern) == Some(*pattern)).collect()
+    let permutations = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
+    let canonical_form = |partition| {
+        permutations.map(|permutation| renamed(partition, permutation)).into_iter().min()
+    };
+    (0..64).filter(|partition| canonical_form(*partition) == Some(*partition)).collect()
 }
 
 #[test]
 fn there_are_sixteen_kinds_of_cuts() {
     assert_eq!(kinds().len(), 16);
     assert!(has_majority(0) && !has_majority(63));
-    assert_eq!((0..64).filter(|pattern| !has_majority(*pattern)).count(), 27);
+    assert_eq!((0..64).filter(|partition| !has_majority(*partition)).count(), 27);
 }
 
-/// `YARD_ALL_CUTS=1`: all 64 instead of one of each kind.
+/// `YARD_ALL_CUTS=1` tests all 64 partitions instead of the 16 distinct ones.
 #[test]
 fn whatever_is_cut_a_connected_majority_goes_on_and_nobody_else_as_root() {
-    let all = std::env::var_os("YARD_ALL_CUTS").is_some();
-    let patterns = if all { (0..64).collect() } else { kinds() };
-    let mut net = Net::start();
-    let mut longest = Duration::ZERO;
-    let mut healed = Duration::ZERO;
-    for pattern in patterns {
-        let leader = net.trio.leader();
-        let cut = LINKS.iter().enumerate().filter(|(bit, _)| pattern >> bit & 1 == 1);
-        let cut: Vec<String> = cut.map(|(_, (from, to))| format!("{from}>{to}")).collect();
-        let what = format!("with {} cut, when {leader} led", cut.join(" "));
-        net.cut(pattern);
-        if has_majority(pattern) {
-            let took = net.must_ack(&what);
-            println!("{what}: {took:?}");
-            longest = longest.max(took);
+    let should_test_all = std::env::var_os("YARD_ALL_CUTS").is_some();
+    let partitions = if should_test_all { (0..64).collect() } else { kinds() };
+    let mut cluster = Net::start();
+    let mut longest_with_majority = Duration::ZERO;
+    let mut longest_after_healing = Duration::ZERO;
+    for partition in partitions {
+        let leader = cluster.trio.leader();
+        let blocked_links = LINKS.iter().enumerate().filter(|(bit, _)| partition >> bit & 1 == 1);
+        let blocked_links: Vec<String> =
+            blocked_links.map(|(_, (from, to))| format!("{from}>{to}")).collect();
+        let context = format!("with {} cut, when {leader} led", blocked_links.join(" "));
+        cluster.cut(partition);
+        if has_majority(partition) {
+            let elapsed = cluster.must_ack(&context);
+            println!("{context}: {elapsed:?}");
+            longest_with_majority = longest_with_majority.max(elapsed);
         } else {
-            net.must_not_ack(&what)
+            cluster.must_not_ack(&context)
         }
-        net.cut(0);
-        healed = healed.max(net.must_ack(&format!("after it healed, {what}")));
-        net.trio.await_whole();
+        cluster.cut(0);
+        longest_after_healing =
+            longest_after_healing.max(cluster.must_ack(&format!("after it healed, {context}")));
+        cluster.trio.await_whole();
     }
-    println!("longest with a majority {longest:?}, longest after healing {healed:?}");
-    assert!(longest.max(healed) < HEALED, "{longest:?} with a majority, {healed:?} after");
-    let jobs = net.trio.yard(&["ls", "--all", "-o", "json"]).ok().json();
+    println!(
+        "longest with a majority {longest_with_majority:?}, \
+         longest after healing {longest_after_healing:?}"
+    );
+    assert!(
+        longest_with_majority.max(longest_after_healing) < HEALED,
+        "{longest_with_majority:?} with a majority, {longest_after_healing:?} after"
+    );
+    let jobs = cluster.trio.yard(&["ls", "--all", "-o", "json"]).ok().json();
     let jobs = jobs["items"].as_array().cloned().unwrap_or_default();
-    for (name, number) in &net.acked {
-        let same: Vec<&Value> = jobs.iter().filter(|job| job["name"] == **name).collect();
-        assert_eq!(same.len(), 1, "{name} was acknowledged once");
-        assert_eq!(same[0]["id"], *number);
+    for (name, job_id) in &cluster.acked {
+        let jobs_with_name: Vec<&Value> = jobs.iter().filter(|job| job["name"] == **name).collect();
+        assert_eq!(jobs_with_name.len(), 1, "{name} was acknowledged once");
+        assert_eq!(jobs_with_name[0]["id"], *job_id);
     }
 }

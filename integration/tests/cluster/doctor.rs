@@ -9,12 +9,15 @@ fn a_lease_that_the_coordinator_shortens_is_reported() {
     let job = cluster.submit(&["--hold", "--", "true"]).to_string();
     assert!(!cluster.yard(&["why", &job]).ok().out.contains("longest_lease_ms"));
     let file = cluster.dev("coordinator.toml");
-    let settings = fs::read_to_string(&file).expect("it exists");
+    let settings = fs::read_to_string(&file).expect("the file exists");
     fs::write(&file, settings.replace("= 60000", "= 30000")).expect("a file can be written");
     cluster.kill(COORDINATOR);
     cluster.start_again();
     let problem = "pool default has a lease of 1m, but coordinator 1 grants at most 30s";
-    for ran in [cluster.yard(&["doctor"]).exits(1), cluster.yard(&["why", &job]).ok()] {
-        assert!(ran.out.contains(problem) && ran.out.contains("longest_lease_ms"), "{ran}");
+    for result in [cluster.yard(&["doctor"]).exits(1), cluster.yard(&["why", &job]).ok()] {
+        assert!(
+            result.out.contains(problem) && result.out.contains("longest_lease_ms"),
+            "{result}"
+        );
     }
 }

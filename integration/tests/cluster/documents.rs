@@ -1,37 +1,37 @@
-//! Job files in the documentation: they must be right.
+//! Checks that the job files in the documentation and the examples are valid.
 
 use crate::world::Home;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// How a block begins that is a job file.
+/// The start of a YAML block that is a complete job file.
 const MARK: &str = "# job";
-/// As many as there were when this was written; a search that finds none proves nothing.
+/// A lower limit on the job files found, so that a broken search cannot pass by finding none.
 const LEAST: usize = 12;
 
 /// The root of the repository.
 pub(crate) fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate lies in the repository")
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the repository")
 }
 
-/// Pages for users.
+/// The README, and the Markdown pages directly in `docs/`.
 fn pages() -> Vec<PathBuf> {
     let entries = fs::read_dir(root().join("docs")).expect("there is documentation");
     let mut pages: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-    pages.retain(|path| path.extension().is_some_and(|end| end == "md"));
+    pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
     pages.push(root().join("README.md"));
     pages.sort();
     pages
 }
 
-/// Blocks of YAML, each with the number of its first line.
+/// The YAML blocks of a page, each with the line number of its first line.
 pub(crate) fn blocks(text: &str) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
-    let mut open: Option<(usize, String)> = None;
-    for (at, line) in text.lines().enumerate() {
-        match (&mut open, line.trim()) {
-            (None, "```yaml") => open = Some((at + 2, String::new())),
-            (Some(_), "```") => found.extend(open.take()),
+    let mut complete_blocks = Vec::new();
+    let mut open_block: Option<(usize, String)> = None;
+    for (line_index, line) in text.lines().enumerate() {
+        match (&mut open_block, line.trim()) {
+            (None, "```yaml") => open_block = Some((line_index + 2, String::new())),
+            (Some(_), "```") => complete_blocks.extend(open_block.take()),
             (Some((_, block)), _) => {
                 block.push_str(line);
                 block.push('\n');
@@ -39,7 +39,7 @@ pub(crate) fn blocks(text: &str) -> Vec<(usize, String)> {
             (None, _) => {}
         }
     }
-    found
+    complete_blocks
 }
 
 #[test]
@@ -58,30 +58,31 @@ fn the_jobs_of_the_example_are_right() {
 #[test]
 fn every_job_file_in_the_documentation_is_right() {
     let home = Home::new();
-    let mut wrong = Vec::new();
-    let mut count = 0;
+    let mut failures = Vec::new();
+    let mut job_file_count = 0;
     for page in pages() {
         let text = fs::read_to_string(&page).expect("a page can be read");
         for (line, block) in blocks(&text).into_iter().filter(|(_, block)| block.starts_with(MARK))
         {
-            count += 1;
+            job_file_count += 1;
             fs::write(home.work().join("job.yaml"), &block).expect("a file can be written");
-            let ran = home.yard(&["submit", "--dry-run", "job.yaml"]).run();
-            if ran.code != 0 {
-                wrong.push(format!("{}:{line}: {ran}", page.display()));
+            let result = home.yard(&["submit", "--dry-run", "job.yaml"]).run();
+            if result.code != 0 {
+                failures.push(format!("{}:{line}: {result}", page.display()));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(count >= LEAST, "only {count} job files were found");
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(job_file_count >= LEAST, "only {job_file_count} job files were found");
 }
 
 #[test]
 fn a_wrong_block_would_be_found() {
     let text = "a\n```yaml\n# job: x\nndoes: 1\n```\n```\n# job\n```\n```yaml\nb: 1\n```\n";
-    let found = blocks(text);
-    assert_eq!(found, [(3, "# job: x\nndoes: 1\n".to_string()), (10, "b: 1\n".to_string())]);
+    let extracted = blocks(text);
+    assert_eq!(extracted, [(3, "# job: x\nndoes: 1\n".to_string()), (10, "b: 1\n".to_string())]);
     let home = Home::new();
-    fs::write(home.work().join("job.yaml"), &found[0].1).expect("a file can be written");
+    let (_, invalid_job_file) = &extracted[0];
+    fs::write(home.work().join("job.yaml"), invalid_job_file).expect("a file can be written");
     home.yard(&["submit", "--dry-run", "job.yaml"]).exits(64);
 }

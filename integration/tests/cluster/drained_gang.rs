@@ -1,5 +1,6 @@
-//! A gang whose first rank decides, and which saves and exits with 0 when any of its nodes is
-//! drained, is never reported as `Succeeded`. `YARD_ALL_MOMENTS=1` drains it 200 times.
+//! A gang that saves its state and exits with 0 because one of its nodes is drained must never be
+//! reported as `Succeeded`, even if its chief, whose exit code decides the result, is on another
+//! node. `YARD_ALL_MOMENTS=1` drains the gang 200 times.
 
 use crate::world::{Cluster, await_some, await_true};
 use std::fs;
@@ -19,36 +20,45 @@ touch $AT/exited.$YARD_ROLE.$YARD_ATTEMPT
 fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
     let drains = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 200 } else { 4 };
     let cluster = Cluster::start(2);
-    let at = cluster.home.work();
-    fs::write(at.join("rank.sh"), RANK).expect("a file can be written");
-    let role = "command: exec bash rank.sh, resources: {cpus: 0.1, memory: 32MiB}";
-    let job = format!(
-        "env: {{AT: {at:?}}}\ncheckpoint: {{dir: {at:?}}}\nroles:\n\
-         - {{name: chief, {role}}}\n- {{name: worker, nodes: 2, decides: false, {role}}}\n"
+    let shared_dir = cluster.home.work();
+    fs::write(shared_dir.join("rank.sh"), RANK).expect("a file can be written");
+    let role_fields = "command: exec bash rank.sh, resources: {cpus: 0.1, memory: 32MiB}";
+    let job_file = format!(
+        "env: {{AT: {shared_dir:?}}}\ncheckpoint: {{dir: {shared_dir:?}}}\nroles:\n\
+         - {{name: chief, {role_fields}}}\n\
+         - {{name: worker, nodes: 2, decides: false, {role_fields}}}\n"
     );
-    fs::write(at.join("job.yaml"), job).expect("a file can be written");
+    fs::write(shared_dir.join("job.yaml"), job_file).expect("a file can be written");
     let job = cluster.yard(&["submit", "job.yaml"]).ok().out.trim().parse().expect("a job id");
-    // Returns the node of the chief and the other one, once all ranks of an attempt run.
-    let started = |attempt: u32| {
+    // Waits until all ranks of an attempt run, and returns the chief's node and the other node.
+    let await_attempt = |attempt: u32| {
         await_some("the next attempt runs", || {
             assert_ne!(cluster.job(job)["state"], "Succeeded", "before attempt {attempt}");
-            let runs = |role, node| at.join(format!("{role}.{attempt}.{node}")).exists();
-            let mut orders = [("n1", "n2"), ("n2", "n1")].into_iter();
-            orders.find(|(a, b)| runs("chief", *a) && runs("worker", *a) && runs("worker", *b))
+            let is_running =
+                |role, node| shared_dir.join(format!("{role}.{attempt}.{node}")).exists();
+            let mut node_orders = [("n1", "n2"), ("n2", "n1")].into_iter();
+            node_orders.find(|(chief_node, other_node)| {
+                is_running("chief", *chief_node)
+                    && is_running("worker", *chief_node)
+                    && is_running("worker", *other_node)
+            })
         })
     };
     for attempt in 1..=drains {
-        let (of_chief, other) = started(attempt);
-        // Every other time, the stop cannot reach the chief first; otherwise the two race.
-        let frozen = (attempt % 2 == 1).then(|| cluster.part(of_chief));
-        frozen.iter().for_each(|agent| agent.freeze());
-        cluster.yard(&["node", "drain", other, "--evict"]).ok();
-        await_true("the chief exits", || at.join(format!("exited.chief.{attempt}")).exists());
-        frozen.iter().for_each(|agent| agent.thaw());
-        cluster.yard(&["node", "undrain", other]).ok();
+        let (chief_node, other_node) = await_attempt(attempt);
+        // In every other round, the chief's agent is frozen, so that the stop reaches the worker
+        // first. In the remaining rounds, the two race.
+        let frozen_agent = (attempt % 2 == 1).then(|| cluster.part(chief_node));
+        frozen_agent.iter().for_each(|agent| agent.freeze());
+        cluster.yard(&["node", "drain", other_node, "--evict"]).ok();
+        await_true("the chief exits", || {
+            shared_dir.join(format!("exited.chief.{attempt}")).exists()
+        });
+        frozen_agent.iter().for_each(|agent| agent.thaw());
+        cluster.yard(&["node", "undrain", other_node]).ok();
     }
-    started(drains + 1);
-    fs::write(at.join("done"), "").expect("a file can be written");
+    await_attempt(drains + 1);
+    fs::write(shared_dir.join("done"), "").expect("a file can be written");
     assert_eq!(cluster.wait(job), 0);
 }
 

@@ -1,5 +1,5 @@
-//! GPUs through a stand-in of NVIDIA's library, loaded as the real one is: what a job sees, and
-//! what happens when GPUs fail, hang, vanish, or are used by others.
+//! GPUs through a fake NVML library, which the agent loads like the real one: which GPUs a job
+//! sees, and what happens when GPUs fail, hang, disappear, or are used by foreign processes.
 
 use crate::world::gate::Gate;
 use crate::world::process::await_pids;
@@ -11,84 +11,89 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use yard_fake_nvml::{Gpu, Script};
 
-/// Small jobs: all of a test run at once.
+/// Resource flags small enough for all jobs of a test to run concurrently.
 const SMALL: [&str; 5] = ["--cpus", "0.1", "--memory", "32MiB", "--"];
-/// Frequent checks keep tests quick. The timeout is one that only a hanging call reaches.
+/// Frequent checks keep the tests fast. Only a hanging call reaches this timeout.
 const HEALTH: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 5000\n";
 
-/// A cluster of one node on a machine with GPUs that a script makes up.
+/// A one-node cluster with fake GPUs.
 struct Lab {
     cluster: Cluster,
+    /// Controls what the fake library reports.
     script: Script,
     library: PathBuf,
 }
 
-/// The fake library. As a dependency of these tests, it is rebuilt with them, in their directory.
+/// The path of the fake library. It is a dependency of these tests, so Cargo builds it into the
+/// test binary's directory.
 fn library() -> PathBuf {
-    let tests = std::env::current_exe().expect("a process knows its program");
-    let library = tests.with_file_name("libyard_fake_nvml.so");
+    let test_binary = std::env::current_exe().expect("the test binary has a path");
+    let library = test_binary.with_file_name("libyard_fake_nvml.so");
     assert!(library.exists(), "cargo has not built {}", library.display());
     library
 }
 
 impl Lab {
-    fn new(gpus: u32, settings: &str) -> Lab {
-        Lab::with(gpus, settings, |_| {})
+    fn new(gpu_count: u32, health_settings: &str) -> Lab {
+        Lab::with(gpu_count, health_settings, |_| {})
     }
 
-    /// With GPUs that are changed before anybody sees them.
-    fn with(gpus: u32, settings: &str, change: impl FnOnce(&mut Vec<Gpu>)) -> Lab {
-        let count = |gpu: &Gpu| gpu.mig.len().max(1);
-        let lab = Lab::of(gpus, settings, |script| change(&mut script.gpus));
-        let devices: usize = lab.script.gpus.iter().map(count).sum();
-        await_true("the node has its GPUs", || lab.gpus().len() == devices);
-        await_true("errors are listened to", || lab.script.is_listened_to());
-        lab
+    /// Like `new`, but `configure` modifies the GPUs before the agent first probes them.
+    fn with(gpu_count: u32, health_settings: &str, configure: impl FnOnce(&mut Vec<Gpu>)) -> Lab {
+        let devices_per_gpu = |gpu: &Gpu| gpu.mig.len().max(1);
+        let fixture = Lab::of(gpu_count, health_settings, |script| configure(&mut script.gpus));
+        let device_count: usize = fixture.script.gpus.iter().map(devices_per_gpu).sum();
+        await_true("the node has its GPUs", || fixture.gpus().len() == device_count);
+        await_true("the agent listens for GPU errors", || fixture.script.is_listened_to());
+        fixture
     }
 
-    /// On a machine that is changed before anybody looks at it.
-    fn of(gpus: u32, settings: &str, change: impl FnOnce(&mut Script)) -> Lab {
+    /// Lets `configure` modify the whole fake library's state, and does not wait for the agent's
+    /// probe.
+    fn of(gpu_count: u32, health_settings: &str, configure: impl FnOnce(&mut Script)) -> Lab {
         let cluster = Cluster::start(1);
-        let folder = cluster.home.path("nvml");
-        fs::create_dir(&folder).expect("a folder can be made");
-        std::os::unix::fs::symlink(library(), folder.join("libnvidia-ml.so.1"))
-            .expect("a link can be made");
-        let mut script = Script::new(&folder.join("gpus"), gpus).expect("a file can be written");
-        change(&mut script);
+        let library_dir = cluster.home.path("nvml");
+        fs::create_dir(&library_dir).expect("a directory can be created");
+        std::os::unix::fs::symlink(library(), library_dir.join("libnvidia-ml.so.1"))
+            .expect("a link can be created");
+        let mut script =
+            Script::new(&library_dir.join("gpus"), gpu_count).expect("a file can be written");
+        configure(&mut script);
         script.write().expect("a file can be written");
-        let file = cluster.dev("n1.toml");
-        let mut text = fs::read_to_string(&file).expect("there are settings");
+        let config_file = cluster.dev("n1.toml");
+        let mut text = fs::read_to_string(&config_file).expect("the configuration file exists");
         text.push_str(HEALTH);
-        text.push_str(settings);
-        fs::write(&file, text).expect("a file can be written");
-        let lab = Lab { cluster, script, library: folder };
-        lab.restart();
-        lab
+        text.push_str(health_settings);
+        fs::write(&config_file, text).expect("a file can be written");
+        let fixture = Lab { cluster, script, library: library_dir };
+        fixture.restart();
+        fixture
     }
 
-    /// Goes on with a library that lacks functions, as that of an earlier driver.
+    /// Restarts the agent with a library that lacks `functions`, like that of an older driver.
     fn downgrade(&self, functions: &[&str]) {
-        let at = self.library.join("libnvidia-ml.so.1");
-        fs::remove_file(&at).expect("the library is there");
-        yard_fake_nvml::copy_without(&library(), functions, &at).expect("it can be copied");
+        let library_path = self.library.join("libnvidia-ml.so.1");
+        fs::remove_file(&library_path).expect("the library exists");
+        yard_fake_nvml::copy_without(&library(), functions, &library_path)
+            .expect("the file can be copied");
         self.restart();
     }
 
-    /// Why a condition holds.
+    /// The reason that the node reports for its health condition of this kind.
     fn why(&self, kind: &str) -> String {
-        let all = self.node()["health"].as_array().cloned().unwrap_or_default();
-        all.iter().find(|one| one["kind"] == kind).map(|one| text(&one["why"])).unwrap_or_default()
+        let health = self.node()["health"].as_array().cloned().unwrap_or_default();
+        let condition = health.iter().find(|condition| condition["kind"] == kind);
+        condition.map(|condition| text(&condition["why"])).unwrap_or_default()
     }
 
-    /// Kills the agent and starts it again.
     fn restart(&self) {
         self.cluster.kill("n1");
         self.start();
     }
 
     fn start(&self) {
-        let words = ["dev", "--detach"];
-        let yard = self.cluster.yard(&words).env("LD_LIBRARY_PATH", &self.library);
+        let args = ["dev", "--detach"];
+        let yard = self.cluster.yard(&args).env("LD_LIBRARY_PATH", &self.library);
         yard.env("YARD_FAKE_NVML", &self.library.join("gpus")).ok();
     }
 
@@ -104,28 +109,31 @@ impl Lab {
         self.script.change(change).expect("a file can be written");
     }
 
-    /// Conditions of the node: kind, and the GPU's number.
+    /// The node's health conditions: each one's kind, and the index of its GPU, if any.
     fn conditions(&self) -> BTreeSet<(String, Option<usize>)> {
         let node = self.node();
         let gpus = node["gpus"].as_array().cloned().unwrap_or_default();
-        let all = node["health"].as_array().cloned().unwrap_or_default();
-        let number = |uuid: &Value| gpus.iter().position(|gpu| gpu["uuid"] == *uuid);
-        all.iter().map(|one| (text(&one["kind"]), number(&one["gpu"]))).collect()
+        let health = node["health"].as_array().cloned().unwrap_or_default();
+        let gpu_index = |uuid: &Value| gpus.iter().position(|gpu| gpu["uuid"] == *uuid);
+        health
+            .iter()
+            .map(|condition| (text(&condition["kind"]), gpu_index(&condition["gpu"])))
+            .collect()
     }
 
-    fn await_condition(&self, kind: &str, gpu: Option<usize>) {
-        let what = format!("{kind} of {gpu:?}");
-        await_true(&what, || self.conditions().contains(&(kind.to_string(), gpu)));
+    fn await_condition(&self, kind: &str, gpu_index: Option<usize>) {
+        let description = format!("{kind} of {gpu_index:?}");
+        await_true(&description, || self.conditions().contains(&(kind.to_string(), gpu_index)));
     }
 
     fn await_well(&self) {
-        await_true("the node is well", || self.conditions().is_empty());
+        await_true("the node is healthy", || self.conditions().is_empty());
     }
 
-    /// Runs a line of the shell on GPUs; what it wrote.
-    fn run(&self, flags: &[&str], line: &str) -> String {
-        let words = [&["run"][..], flags, &SMALL, &["bash", "-c", line]].concat();
-        self.cluster.yard(&words).ok().out
+    /// Runs a shell command as a job, and returns its stdout.
+    fn run(&self, flags: &[&str], script: &str) -> String {
+        let args = [&["run"][..], flags, &SMALL, &["bash", "-c", script]].concat();
+        self.cluster.yard(&args).ok().out
     }
 }
 
@@ -133,296 +141,334 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_string()
 }
 
-fn uuid(number: u32) -> String {
-    Gpu::new(number).uuid
+fn uuid(gpu_index: u32) -> String {
+    Gpu::new(gpu_index).uuid
 }
 
 #[test]
 fn a_job_sees_its_gpus_and_no_others() {
-    let lab = Lab::new(4, "");
-    let all: Vec<String> = (0..4).map(uuid).collect();
-    // As torch does it: each rank indexes what it sees by its local rank.
-    let line = "cut -d, -f$((LOCAL_RANK + 1)) <<<\"$CUDA_VISIBLE_DEVICES\"";
+    let fixture = Lab::new(4, "");
+    let all_uuids: Vec<String> = (0..4).map(uuid).collect();
+    // Like PyTorch, each rank indexes the visible GPUs by its local rank.
+    let script = "cut -d, -f$((LOCAL_RANK + 1)) <<<\"$CUDA_VISIBLE_DEVICES\"";
     let flags = ["--gpus", "4", "--ranks-per-node", "4", "--launch", "torch"];
-    let out = lab.run(&flags, line);
-    let found: BTreeSet<&str> =
+    let out = fixture.run(&flags, script);
+    let visible_uuids: BTreeSet<&str> =
         out.lines().filter_map(|line| line.split_once("] ")).map(|(_, uuid)| uuid).collect();
-    assert_eq!(found, all.iter().map(String::as_str).collect(), "{out}");
-    assert_eq!(lab.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"), format!("{}\n", all[0]));
+    assert_eq!(visible_uuids, all_uuids.iter().map(String::as_str).collect(), "{out}");
+    assert_eq!(
+        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", all_uuids[0])
+    );
 
-    // Four at once have four different ones, and a fifth waits.
-    let gate = Gate::new(&lab.cluster, "gate");
-    let jobs: Vec<u64> = (0..4).map(|_| gate.submit(&lab.cluster, &["--gpus", "1"])).collect();
+    // Four concurrent jobs get four different GPUs, and a fifth job waits. A whole GPU has 10,000
+    // parts.
+    let gate = Gate::new(&fixture.cluster, "gate");
+    let jobs: Vec<u64> = (0..4).map(|_| gate.submit(&fixture.cluster, &["--gpus", "1"])).collect();
     gate.starts(0, 4);
-    assert!(lab.gpus().iter().all(|gpu| gpu["parts_used"] == 10_000));
-    let fifth = gate.submit(&lab.cluster, &["--gpus", "1"]);
-    assert_eq!(lab.cluster.job(fifth)["state"], "Queued");
+    assert!(fixture.gpus().iter().all(|gpu| gpu["parts_used"] == 10_000));
+    let fifth_job = gate.submit(&fixture.cluster, &["--gpus", "1"]);
+    assert_eq!(fixture.cluster.job(fifth_job)["state"], "Queued");
     gate.open(0);
-    for job in jobs.into_iter().chain([fifth]) {
-        assert_eq!(lab.cluster.wait(job), 0);
+    for job in jobs.into_iter().chain([fifth_job]) {
+        assert_eq!(fixture.cluster.wait(job), 0);
     }
 
-    // Halves of one are accounted, and nothing keeps them apart.
-    let gate = Gate::new(&lab.cluster, "halves");
-    let halves = [0, 1].map(|_| gate.submit(&lab.cluster, &["--gpus", "0.5"]));
+    // Two half-GPU jobs share one GPU. Fractions are only accounted, not isolated.
+    let gate = Gate::new(&fixture.cluster, "halves");
+    let half_gpu_jobs = [0, 1].map(|_| gate.submit(&fixture.cluster, &["--gpus", "0.5"]));
     gate.starts(0, 2);
-    let parts: Vec<u64> =
-        lab.gpus().iter().map(|gpu| gpu["parts_used"].as_u64().unwrap_or(0)).collect();
-    assert_eq!(parts, [10_000, 0, 0, 0]);
+    let parts_used: Vec<u64> =
+        fixture.gpus().iter().map(|gpu| gpu["parts_used"].as_u64().unwrap_or(0)).collect();
+    assert_eq!(parts_used, [10_000, 0, 0, 0]);
     gate.open(0);
-    for job in halves {
-        assert_eq!(lab.cluster.wait(job), 0);
+    for job in half_gpu_jobs {
+        assert_eq!(fixture.cluster.wait(job), 0);
     }
 }
 
 #[test]
 fn parts_of_a_gpu_that_is_split_are_shown_and_granted() {
-    let split = |gpus: &mut Vec<Gpu>| gpus[1].mig = vec!["1g.10gb".into(), "2g.20gb".into()];
-    let lab = Lab::with(2, "", split);
-    let told = |gpu: &Value| (text(&gpu["mig_profile"]), gpu["memory_bytes"].as_u64().unwrap_or(0));
-    let shown: Vec<_> = lab.gpus().iter().map(told).collect();
+    let enable_mig = |gpus: &mut Vec<Gpu>| gpus[1].mig = vec!["1g.10gb".into(), "2g.20gb".into()];
+    let fixture = Lab::with(2, "", enable_mig);
+    let profile_and_memory =
+        |gpu: &Value| (text(&gpu["mig_profile"]), gpu["memory_bytes"].as_u64().unwrap_or(0));
+    let listed: Vec<_> = fixture.gpus().iter().map(profile_and_memory).collect();
     let small = ("1g.10gb".to_string(), 10 << 30);
     let large = ("2g.20gb".to_string(), 20 << 30);
-    assert_eq!(shown, [(String::new(), 80 << 30), small, large]);
-    let facts = lab.node()["facts"]["gpus"].clone();
-    assert_eq!(facts[2]["parent_uuid"], uuid(1), "{facts}");
-    // Whole GPUs are asked for, so none of the parts is given.
-    assert_eq!(lab.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"), format!("{}\n", uuid(0)));
-    let seen = lab.run(&["--set", "resources.mig=2g.20gb:1"], "echo $CUDA_VISIBLE_DEVICES");
-    assert_eq!(seen.trim_end(), text(&lab.gpus()[2]["uuid"]));
+    assert_eq!(listed, [(String::new(), 80 << 30), small, large]);
+    let inventory_gpus = fixture.node()["facts"]["gpus"].clone();
+    assert_eq!(inventory_gpus[2]["parent_uuid"], uuid(1), "{inventory_gpus}");
+    // A job that requests a whole GPU gets no MIG instance.
+    assert_eq!(
+        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", uuid(0))
+    );
+    let visible = fixture.run(&["--set", "resources.mig=2g.20gb:1"], "echo $CUDA_VISIBLE_DEVICES");
+    assert_eq!(visible.trim_end(), text(&fixture.gpus()[2]["uuid"]));
 }
 
 #[test]
 fn ranks_see_their_own_gpus_by_number_if_the_job_says_so() {
-    let lab = Lab::new(3, "");
-    let seen = |ranks: &str| {
-        let gpus = "resources.gpus={count: 3, visible: rank, ids: index}";
-        let flags = ["--set", gpus, "--ranks-per-node", ranks];
-        let out = lab.run(&flags, "echo =$YARD_RANK:$CUDA_VISIBLE_DEVICES");
+    let fixture = Lab::new(3, "");
+    let visible_gpus_by_rank = |rank_count: &str| {
+        let gpus_field = "resources.gpus={count: 3, visible: rank, ids: index}";
+        let flags = ["--set", gpus_field, "--ranks-per-node", rank_count];
+        let out = fixture.run(&flags, "echo =$YARD_RANK:$CUDA_VISIBLE_DEVICES");
         let mut lines: Vec<_> = out.lines().filter_map(|line| line.split('=').nth(1)).collect();
         lines.sort_unstable();
         lines.join(" ")
     };
-    assert_eq!(seen("2"), "0:0 1:1,2");
-    assert_eq!(seen("4"), "0:0 1:0 2:1 3:2");
+    assert_eq!(visible_gpus_by_rank("2"), "0:0 1:1,2");
+    assert_eq!(visible_gpus_by_rank("4"), "0:0 1:0 2:1 3:2");
 }
 
 #[test]
 fn a_gpu_that_falls_off_the_bus_costs_its_job_an_attempt_and_no_other_job_anything() {
-    let mut lab = Lab::new(2, "");
-    let hit = Gate::new(&lab.cluster, "hit");
-    let other = Gate::new(&lab.cluster, "other");
-    let job = hit.submit(&lab.cluster, &["--gpus", "1", "--set", "retry.backoff=1s..2s"]);
-    let first = hit.only_process(0);
-    let neighbour = other.submit(&lab.cluster, &["--gpus", "1"]);
-    let beside = other.only_process(0);
-    // The driver's code for what the job did itself changes nothing.
-    lab.script.raise(0, 13).expect("a file can be written");
-    lab.script.raise(0, 79).expect("a file can be written");
-    first.await_end();
-    lab.await_condition("GpuFault", Some(0));
-    assert!(beside.lives(), "the job beside it goes on");
-    let node = lab.node();
+    let mut fixture = Lab::new(2, "");
+    let affected_gate = Gate::new(&fixture.cluster, "hit");
+    let neighbor_gate = Gate::new(&fixture.cluster, "other");
+    let affected_job =
+        affected_gate.submit(&fixture.cluster, &["--gpus", "1", "--set", "retry.backoff=1s..2s"]);
+    let affected_rank = affected_gate.only_process(0);
+    let neighbor_job = neighbor_gate.submit(&fixture.cluster, &["--gpus", "1"]);
+    let neighbor_rank = neighbor_gate.only_process(0);
+    // XID 13 is an application error, and has no effect. XID 79 means that the GPU fell off the
+    // bus.
+    fixture.script.raise(0, 13).expect("a file can be written");
+    fixture.script.raise(0, 79).expect("a file can be written");
+    affected_rank.await_end();
+    fixture.await_condition("GpuFault", Some(0));
+    assert!(neighbor_rank.lives(), "the job on the other GPU keeps running");
+    let node = fixture.node();
     assert_eq!(node["health"][0]["until_boot"], true);
     assert!(text(&node["health"][0]["why"]).contains("XID 79"), "{node}");
     assert_eq!(node["gpus"][0]["healthy"], false);
     assert_eq!(node["gpus"][1]["healthy"], true);
-    let shown = await_some("the attempt has ended", || {
-        let shown = lab.cluster.job(job);
-        text(&shown["cause"]["text"]).contains("GpuFault(79)").then_some(shown)
+    let job_json = await_some("the attempt has ended", || {
+        let job_json = fixture.cluster.job(affected_job);
+        text(&job_json["cause"]["text"]).contains("GpuFault(79)").then_some(job_json)
     });
-    assert_eq!(shown["cause"]["fault"], "Infra", "{shown}");
-    // It runs again once the other GPU is free; an agent that restarts has not forgotten.
-    lab.restart();
-    other.open(0);
-    assert_eq!(lab.cluster.wait(neighbour), 0);
-    hit.starts(0, 2);
-    hit.open(0);
-    assert_eq!(lab.cluster.wait(job), 0);
-    assert_eq!(lab.conditions(), [("GpuFault".to_string(), Some(0))].into());
-    // A check does not bring back what only a boot does.
-    lab.cluster.yard(&["node", "check", "n1"]).ok();
-    await_true("the check is done", || lab.node()["check_done"] == 1);
-    assert_eq!(lab.conditions(), [("GpuFault".to_string(), Some(0))].into());
+    assert_eq!(job_json["cause"]["fault"], "Infra", "{job_json}");
+    // The job runs again once the other GPU is free. The fault survives a restart of the agent.
+    fixture.restart();
+    neighbor_gate.open(0);
+    assert_eq!(fixture.cluster.wait(neighbor_job), 0);
+    affected_gate.starts(0, 2);
+    affected_gate.open(0);
+    assert_eq!(fixture.cluster.wait(affected_job), 0);
+    assert_eq!(fixture.conditions(), [("GpuFault".to_string(), Some(0))].into());
+    // A health check does not clear a fault that requires a reboot.
+    fixture.cluster.yard(&["node", "check", "n1"]).ok();
+    await_true("the check is done", || fixture.node()["check_done"] == 1);
+    assert_eq!(fixture.conditions(), [("GpuFault".to_string(), Some(0))].into());
 }
 
 #[test]
 fn a_failure_by_a_contained_error_is_the_machines_and_a_reset_ends_a_fault() {
-    let mut lab = Lab::new(1, "");
-    let gate = Gate::new(&lab.cluster, "gate");
-    let job = gate.submit(&lab.cluster, &["--gpus", "1", "--set", "retry.infra=0"]);
+    let mut fixture = Lab::new(1, "");
+    let gate = Gate::new(&fixture.cluster, "gate");
+    let job = gate.submit(&fixture.cluster, &["--gpus", "1", "--set", "retry.infra=0"]);
     gate.only_process(0);
-    lab.script.raise(0, 94).expect("a file can be written");
-    lab.await_condition("GpuResetDue", Some(0));
+    // XID 94 is a contained ECC error.
+    fixture.script.raise(0, 94).expect("a file can be written");
+    fixture.await_condition("GpuResetDue", Some(0));
     gate.open(7);
-    lab.cluster.wait(job);
-    let shown = lab.cluster.job(job);
-    assert_eq!(text(&shown["cause"]["text"]), "GpuFault(94)", "{shown}");
-    assert_eq!(lab.gpus()[0]["healthy"], true, "it may be used until it is reset");
+    fixture.cluster.wait(job);
+    let job_json = fixture.cluster.job(job);
+    assert_eq!(text(&job_json["cause"]["text"]), "GpuFault(94)", "{job_json}");
+    assert_eq!(fixture.gpus()[0]["healthy"], true, "the GPU stays usable until its reset");
 
-    lab.script.raise(0, 119).expect("a file can be written");
-    lab.await_condition("GpuFault", Some(0));
-    lab.cluster.yard(&["node", "undrain", "n1", "--gpu", &uuid(0)]).ok();
-    lab.await_well();
-    lab.run(&["--gpus", "1"], "true");
+    // XID 119 is a timeout of the GPU's firmware.
+    fixture.script.raise(0, 119).expect("a file can be written");
+    fixture.await_condition("GpuFault", Some(0));
+    fixture.cluster.yard(&["node", "undrain", "n1", "--gpu", &uuid(0)]).ok();
+    fixture.await_well();
+    fixture.run(&["--gpus", "1"], "true");
 }
 
 #[test]
 fn what_the_driver_asks_for_is_told_until_it_is_done() {
-    let mut lab = Lab::new(2, "");
-    lab.change(|gpus| (gpus[0].remap, gpus[1].recovery) = (1, 1));
-    lab.await_condition("GpuResetDue", Some(0));
-    lab.await_condition("GpuFault", Some(1));
-    assert_eq!(lab.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"), format!("{}\n", uuid(0)));
-    lab.change(|gpus| (gpus[0].remap, gpus[1].recovery) = (0, 0));
-    lab.await_well();
-    lab.change(|gpus| gpus[0].remap = 2);
-    lab.await_condition("GpuFault", Some(0));
-    assert_eq!(lab.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"), format!("{}\n", uuid(1)));
+    let mut fixture = Lab::new(2, "");
+    // GPU 0 has a pending row remapping, and GPU 1 needs a reset.
+    fixture.change(|gpus| (gpus[0].remap, gpus[1].recovery) = (1, 1));
+    fixture.await_condition("GpuResetDue", Some(0));
+    fixture.await_condition("GpuFault", Some(1));
+    assert_eq!(
+        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", uuid(0))
+    );
+    fixture.change(|gpus| (gpus[0].remap, gpus[1].recovery) = (0, 0));
+    fixture.await_well();
+    // The row remapping has failed.
+    fixture.change(|gpus| gpus[0].remap = 2);
+    fixture.await_condition("GpuFault", Some(0));
+    assert_eq!(
+        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", uuid(1))
+    );
 }
 
 #[test]
 fn a_gpu_that_waits_for_a_reset_can_be_reset_beside_the_agent() {
-    let mut lab = Lab::new(2, "");
-    let refused = lab.script.reset(0).expect_err("the agent looks at it");
+    let mut fixture = Lab::new(2, "");
+    let refused = fixture.script.reset(0).expect_err("the agent has the GPU open");
     assert!(refused.to_string().contains("in use"), "{refused}");
-    // "Drain and reset": nothing new there.
-    lab.change(|gpus| gpus[0].recovery = 4);
-    lab.await_condition("GpuFault", Some(0));
-    assert_eq!(lab.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"), format!("{}\n", uuid(1)));
-    await_true("it can be reset", || lab.script.reset(0).is_ok());
-    lab.cluster.yard(&["node", "check", "n1"]).ok();
-    lab.await_well();
-    lab.run(&["--gpus", "2"], "true");
-    await_true("the agent looks at it again", || lab.script.reset(0).is_err());
+    // Recovery action 4 is "drain and reset": the GPU gets no new jobs.
+    fixture.change(|gpus| gpus[0].recovery = 4);
+    fixture.await_condition("GpuFault", Some(0));
+    assert_eq!(
+        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", uuid(1))
+    );
+    await_true("the GPU can be reset", || fixture.script.reset(0).is_ok());
+    fixture.cluster.yard(&["node", "check", "n1"]).ok();
+    fixture.await_well();
+    fixture.run(&["--gpus", "2"], "true");
+    await_true("the agent has reopened the GPU", || fixture.script.reset(0).is_err());
 }
 
 #[test]
 fn errors_that_nvml_does_not_hand_out_are_heard_from_the_kernel_and_each_counts_once() {
-    let mut lab = Lab::new(2, "");
-    let kmsg = lab.cluster.home.path("kmsg");
+    let mut fixture = Lab::new(2, "");
+    let kmsg = fixture.cluster.home.path("kmsg");
     fs::write(&kmsg, "4,1,1,-;NVRM: Xid (PCI:0000:10:00): 48, before the agent\n").expect("a file");
-    append(&lab.cluster.dev("n1.toml"), &format!("kmsg = {:?}\n", kmsg.display().to_string()));
-    fs::remove_file(lab.library.join("gpus.listening")).expect("it was listened to");
-    lab.restart();
-    await_true("errors are listened to", || lab.script.is_listened_to());
-    let say = |bus: u32, xid: u32| {
-        let line = format!("4,2,1,-;NVRM: Xid (PCI:0000:{bus}:00): {xid}, pid=1, name=a, b\n");
+    append(&fixture.cluster.dev("n1.toml"), &format!("kmsg = {:?}\n", kmsg.display().to_string()));
+    fs::remove_file(fixture.library.join("gpus.listening"))
+        .expect("the previous agent was listening");
+    fixture.restart();
+    await_true("the agent listens for GPU errors", || fixture.script.is_listened_to());
+    let log_kernel_xid = |pci_bus: u32, xid: u32| {
+        let line = format!("4,2,1,-;NVRM: Xid (PCI:0000:{pci_bus}:00): {xid}, pid=1, name=a, b\n");
         let file = fs::OpenOptions::new().append(true).open(&kmsg);
-        std::io::Write::write_all(&mut file.expect("it is there"), line.as_bytes())
+        std::io::Write::write_all(&mut file.expect("the file exists"), line.as_bytes())
             .expect("a line");
     };
-    // Told by both: a second one within a day would take the GPU out of use.
-    say(10, 74);
-    lab.script.raise(0, 74).expect("a file can be written");
-    lab.script.raise(0, 94).expect("a file can be written");
-    lab.await_condition("GpuResetDue", Some(0));
-    assert_eq!(lab.conditions(), [("GpuResetDue".to_string(), Some(0))].into());
-    // One that is lost ends the wait for events: its last error is none.
-    lab.change(|gpus| gpus[1].lost = true);
-    say(11, 79);
-    lab.await_condition("GpuFault", Some(1));
-    assert!(lab.why("GpuFault").contains("XID 79"), "{}", lab.node());
-    // And what came while there was no agent.
-    lab.cluster.kill("n1");
-    say(10, 48);
-    lab.start();
-    lab.await_condition("GpuFault", Some(0));
+    // Both sources report the same XID 74. Counting it twice within a day would disable the GPU.
+    log_kernel_xid(10, 74);
+    fixture.script.raise(0, 74).expect("a file can be written");
+    fixture.script.raise(0, 94).expect("a file can be written");
+    fixture.await_condition("GpuResetDue", Some(0));
+    assert_eq!(fixture.conditions(), [("GpuResetDue".to_string(), Some(0))].into());
+    // NVML stops delivering events when a GPU is lost, so only the kernel log has its last error.
+    fixture.change(|gpus| gpus[1].lost = true);
+    log_kernel_xid(11, 79);
+    fixture.await_condition("GpuFault", Some(1));
+    assert!(fixture.why("GpuFault").contains("XID 79"), "{}", fixture.node());
+    // The agent also reads the errors that were logged while it was down.
+    fixture.cluster.kill("n1");
+    log_kernel_xid(10, 48);
+    fixture.start();
+    fixture.await_condition("GpuFault", Some(0));
 }
 
 #[test]
 fn drivers_from_before_510_have_their_gpus_and_what_cannot_be_used_is_told() {
-    let mut lab = Lab::new(1, "");
-    let newer = [
+    let mut fixture = Lab::new(1, "");
+    let newer_functions = [
         "nvmlDeviceGetMemoryInfo_v2",
         "nvmlDeviceGetComputeRunningProcesses_v3",
         "nvmlDeviceGetGraphicsRunningProcesses_v3",
     ];
-    lab.downgrade(&newer);
-    let stranger = Stranger::start();
-    lab.change(|gpus| (gpus[0].pids, gpus[0].used) = (vec![stranger.0.id()], 40 << 30));
-    lab.await_condition("GpuForeign", Some(0));
-    lab.change(|gpus| (gpus[0].pids, gpus[0].used) = (Vec::new(), 0));
-    lab.await_well();
-    assert_eq!(lab.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"), format!("{}\n", uuid(0)));
-    lab.downgrade(&["nvmlDeviceGetMemoryInfo_v2", "nvmlDeviceGetMemoryInfo"]);
-    lab.await_condition("Driver", None);
-    assert!(lab.why("Driver").contains("install 450 or later"), "{}", lab.node());
+    fixture.downgrade(&newer_functions);
+    let foreign_process = Stranger::start();
+    fixture.change(|gpus| (gpus[0].pids, gpus[0].used) = (vec![foreign_process.pid()], 40 << 30));
+    fixture.await_condition("GpuForeign", Some(0));
+    fixture.change(|gpus| (gpus[0].pids, gpus[0].used) = (Vec::new(), 0));
+    fixture.await_well();
+    assert_eq!(
+        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", uuid(0))
+    );
+    fixture.downgrade(&["nvmlDeviceGetMemoryInfo_v2", "nvmlDeviceGetMemoryInfo"]);
+    fixture.await_condition("Driver", None);
+    assert!(fixture.why("Driver").contains("install 450 or later"), "{}", fixture.node());
 }
 
 /// The devices are regular files, and `nvidia-modprobe` is a script.
 #[test]
 fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
-    let dev = Home::new();
-    let directory = dev.path("");
-    let modprobe = dev.path("nvidia-modprobe");
-    fs::write(dev.path("nvidiactl"), "").expect("a file can be written");
+    let fake_dev = Home::new();
+    let directory = fake_dev.path("");
+    let modprobe = fake_dev.path("nvidia-modprobe");
+    fs::write(fake_dev.path("nvidiactl"), "").expect("a file can be written");
     let settings = format!("dev_dir = {directory:?}\nnvidia_modprobe = {modprobe:?}\n");
-    let lab = Lab::new(1, &settings);
-    lab.await_condition("Driver", None);
-    assert!(lab.why("Driver").contains("nvidia-uvm"), "{}", lab.why("Driver"));
-    let device = dev.path("nvidia-uvm").display().to_string();
-    let words = [&["submit", "--gpus", "1"][..], &SMALL, &["test", "-e", &device]].concat();
-    let job = lab.cluster.yard(&words).ok().out;
-    assert_eq!(lab.run(&[], "echo no GPU"), "no GPU\n");
+    let fixture = Lab::new(1, &settings);
+    fixture.await_condition("Driver", None);
+    assert!(fixture.why("Driver").contains("nvidia-uvm"), "{}", fixture.why("Driver"));
+    let device = fake_dev.path("nvidia-uvm").display().to_string();
+    let args = [&["submit", "--gpus", "1"][..], &SMALL, &["test", "-e", &device]].concat();
+    let job = fixture.cluster.yard(&args).ok().out;
+    assert_eq!(fixture.run(&[], "echo no GPU"), "no GPU\n");
 
-    let script = dev.path("script");
+    let script = fake_dev.path("script");
     fs::write(&script, format!("#!/bin/sh\n[ \"$*\" = '-u -c 0' ] && : >{device}\n"))
         .expect("a file can be written");
     let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    fs::set_permissions(&script, executable).expect("it is ours");
-    fs::rename(script, modprobe).expect("it is ours");
-    lab.cluster.yard(&["wait", job.trim()]).ok();
-    lab.await_well();
+    fs::set_permissions(&script, executable).expect("the script can be made executable");
+    fs::rename(script, modprobe).expect("the script can be renamed");
+    fixture.cluster.yard(&["wait", job.trim()]).ok();
+    fixture.await_well();
 }
 
 #[test]
 fn a_library_without_a_driver_makes_a_node_without_gpus() {
-    let lab = Lab::of(0, "", |script| script.driver = false);
+    let fixture = Lab::of(0, "", |script| script.driver = false);
     let source = "NVML without a driver: no GPUs";
-    await_true("it was looked for GPUs", || lab.node()["facts"]["gpu_source"] == source);
-    assert_eq!(lab.conditions(), BTreeSet::new());
-    assert_eq!(lab.run(&[], "echo well"), "well\n");
+    await_true("the agent has probed for GPUs", || fixture.node()["facts"]["gpu_source"] == source);
+    assert_eq!(fixture.conditions(), BTreeSet::new());
+    assert_eq!(fixture.run(&[], "echo well"), "well\n");
 }
 
 #[test]
 fn memory_that_the_kernel_hands_out_stays_after_a_process() {
-    let lab = Lab::with(2, "", |gpus| {
-        // As on Grace, and as on any other machine.
+    let fixture = Lab::with(2, "", |gpus| {
+        // GPU 0's memory is a NUMA node, as on Grace, so it can stay in use after a process exits.
+        // GPU 1 is an ordinary GPU.
         (gpus[0].numa, gpus[0].used, gpus[1].used) = (Some(999), 40 << 30, 40 << 30);
     });
-    lab.await_condition("GpuDirty", Some(1));
-    assert_eq!(lab.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"), format!("{}\n", uuid(0)));
-    assert_eq!(lab.conditions(), [("GpuDirty".to_string(), Some(1))].into());
+    fixture.await_condition("GpuDirty", Some(1));
+    assert_eq!(
+        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", uuid(0))
+    );
+    assert_eq!(fixture.conditions(), [("GpuDirty".to_string(), Some(1))].into());
 }
 
 #[test]
 fn gpus_hang_vanish_come_back_and_appear() {
-    let mut lab = Lab::new(2, "");
-    lab.change(|gpus| gpus[1].hang = true);
-    lab.await_condition("GpuUnresponsive", Some(1));
-    // The agent does not hang with it: jobs run beside, and calls about the node are answered.
-    assert_eq!(lab.run(&[], "echo here"), "here\n");
-    lab.change(|gpus| gpus[1].hang = false);
-    lab.await_well();
-    let gone = lab.script.gpus[1].clone();
-    lab.change(|gpus| drop(gpus.pop()));
-    lab.await_condition("GpuGone", Some(1));
-    assert_eq!(lab.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"), format!("{}\n", uuid(0)));
-    lab.change(|gpus| gpus.extend([gone, Gpu::new(7)]));
-    lab.await_well();
-    await_true("there is a third one", || lab.gpus().len() == 3);
-    lab.change(|gpus| gpus[0].lost = true);
-    lab.await_condition("GpuUnresponsive", Some(0));
-    assert_eq!(lab.run(&["--gpus", "2"], "echo $YARD_NUM_GPUS"), "2\n");
+    let mut fixture = Lab::new(2, "");
+    fixture.change(|gpus| gpus[1].hang = true);
+    fixture.await_condition("GpuUnresponsive", Some(1));
+    // The agent does not hang with the GPU: it still runs jobs and answers requests.
+    assert_eq!(fixture.run(&[], "echo here"), "here\n");
+    fixture.change(|gpus| gpus[1].hang = false);
+    fixture.await_well();
+    let removed_gpu = fixture.script.gpus[1].clone();
+    fixture.change(|gpus| drop(gpus.pop()));
+    fixture.await_condition("GpuGone", Some(1));
+    assert_eq!(
+        fixture.run(&["--gpus", "1"], "echo $CUDA_VISIBLE_DEVICES"),
+        format!("{}\n", uuid(0))
+    );
+    fixture.change(|gpus| gpus.extend([removed_gpu, Gpu::new(7)]));
+    fixture.await_well();
+    await_true("the node has a third GPU", || fixture.gpus().len() == 3);
+    fixture.change(|gpus| gpus[0].lost = true);
+    fixture.await_condition("GpuUnresponsive", Some(0));
+    assert_eq!(fixture.run(&["--gpus", "2"], "echo $YARD_NUM_GPUS"), "2\n");
 }
 
-/// A process of no job, for as long as this lives.
+/// A process that belongs to no job. Dropping the value kills it.
 struct Stranger(Child);
 
 impl Stranger {
     fn start() -> Stranger {
-        Stranger(Command::new("sleep").arg("600").spawn().expect("it can be started"))
+        Stranger(Command::new("sleep").arg("600").spawn().expect("the process starts"))
+    }
+
+    fn pid(&self) -> u32 {
+        self.0.id()
     }
 }
 
@@ -435,116 +481,118 @@ impl Drop for Stranger {
 
 #[test]
 fn a_gpu_that_others_use_is_not_granted_and_our_own_processes_are_no_others() {
-    let mut lab = Lab::new(1, "");
-    let gate = Gate::new(&lab.cluster, "gate");
-    let job = gate.submit(&lab.cluster, &["--gpus", "1"]);
-    let rank = gate.starts(0, 1)[0];
-    lab.change(|gpus| gpus[0].pids = vec![u32::try_from(rank).expect("it is positive")]);
-    await_true("its process is seen", || lab.node()["facts"]["gpus"][0]["processes"] == 1);
-    assert_eq!(lab.node()["facts"]["gpus"][0]["foreign_pids"], Value::Array(Vec::new()));
-    let stranger = Stranger::start();
-    lab.change(|gpus| gpus[0].pids.push(stranger.0.id()));
-    lab.await_condition("GpuForeign", Some(0));
+    let mut fixture = Lab::new(1, "");
+    let gate = Gate::new(&fixture.cluster, "gate");
+    let job = gate.submit(&fixture.cluster, &["--gpus", "1"]);
+    let rank_pid = gate.starts(0, 1)[0];
+    fixture.change(|gpus| gpus[0].pids = vec![u32::try_from(rank_pid).expect("a pid is positive")]);
+    await_true("the agent sees the rank on the GPU", || {
+        fixture.node()["facts"]["gpus"][0]["processes"] == 1
+    });
+    assert_eq!(fixture.node()["facts"]["gpus"][0]["foreign_pids"], Value::Array(Vec::new()));
+    let foreign_process = Stranger::start();
+    fixture.change(|gpus| gpus[0].pids.push(foreign_process.pid()));
+    fixture.await_condition("GpuForeign", Some(0));
     gate.open(0);
-    assert_eq!(lab.cluster.wait(job), 0, "what runs goes on");
-    let next = lab.cluster.submit(&["--gpus", "1", "--", "true"]);
-    assert_eq!(lab.cluster.job(next)["state"], "Queued");
-    drop(stranger);
-    lab.change(|gpus| gpus[0].pids.clear());
-    assert_eq!(lab.cluster.wait(next), 0);
-    lab.await_well();
+    assert_eq!(fixture.cluster.wait(job), 0, "the running job is not affected");
+    let next_job = fixture.cluster.submit(&["--gpus", "1", "--", "true"]);
+    assert_eq!(fixture.cluster.job(next_job)["state"], "Queued");
+    drop(foreign_process);
+    fixture.change(|gpus| gpus[0].pids.clear());
+    assert_eq!(fixture.cluster.wait(next_job), 0);
+    fixture.await_well();
 }
 
-/// A check that fails while a file is there.
+/// A node check that fails while a file exists. Returns that file's path, and the check's setting.
 fn check(home: &Home) -> (PathBuf, String) {
-    let file = home.path("sick");
-    let script = format!("[ ! -e {0} ] || {{ echo bad fan; exit 1; }}", file.display());
-    (file, format!("command = [\"/bin/sh\", \"-c\", {script:?}]\n"))
+    let failure_file = home.path("sick");
+    let script = format!("[ ! -e {0} ] || {{ echo bad fan; exit 1; }}", failure_file.display());
+    (failure_file, format!("command = [\"/bin/sh\", \"-c\", {script:?}]\n"))
 }
 
 #[test]
 fn a_check_before_the_job_keeps_it_from_a_sick_machine() {
-    let lab = Lab::new(1, "");
-    let (file, settings) = check(&lab.cluster.home);
-    append(&lab.cluster.dev("n1.toml"), &settings);
-    lab.restart();
-    assert_eq!(lab.run(&[], "echo well"), "well\n");
-    fs::write(&file, "").expect("a file can be written");
-    // A good answer counts for a moment.
+    let fixture = Lab::new(1, "");
+    let (failure_file, settings) = check(&fixture.cluster.home);
+    append(&fixture.cluster.dev("n1.toml"), &settings);
+    fixture.restart();
+    assert_eq!(fixture.run(&[], "echo well"), "well\n");
+    fs::write(&failure_file, "").expect("a file can be written");
+    // A passing result is cached briefly, so the first jobs may still start.
     let job = await_some("a job is refused", || {
-        let job = lab.cluster.submit(&["--set", "retry.infra=0", "--", "sleep", "0.2"]);
-        (lab.cluster.wait(job) != 0).then_some(job)
+        let job = fixture.cluster.submit(&["--set", "retry.infra=0", "--", "sleep", "0.2"]);
+        (fixture.cluster.wait(job) != 0).then_some(job)
     });
-    let shown = lab.cluster.job(job);
-    assert_eq!(text(&shown["cause"]["text"]), "PrepareFailed(NodeCheck)", "{shown}");
-    lab.await_condition("CheckFailed", None);
-    let node = lab.node();
+    let job_json = fixture.cluster.job(job);
+    assert_eq!(text(&job_json["cause"]["text"]), "PrepareFailed(NodeCheck)", "{job_json}");
+    fixture.await_condition("CheckFailed", None);
+    let node = fixture.node();
     assert!(text(&node["health"][0]["why"]).ends_with("bad fan"), "{node}");
     assert_eq!(node["conditions"][0], "Unwell");
-    fs::remove_file(&file).expect("a file can be removed");
-    lab.cluster.yard(&["node", "check", "n1"]).ok();
-    lab.await_well();
-    assert_eq!(lab.run(&[], "echo well"), "well\n");
+    fs::remove_file(&failure_file).expect("a file can be removed");
+    fixture.cluster.yard(&["node", "check", "n1"]).ok();
+    fixture.await_well();
+    assert_eq!(fixture.run(&[], "echo well"), "well\n");
 }
 
 #[test]
 fn a_check_after_a_failure_finds_what_the_job_met() {
-    let lab = Lab::new(1, "");
-    let (file, settings) = check(&lab.cluster.home);
-    append(&lab.cluster.dev("n1.toml"), &settings);
-    lab.restart();
-    let line = format!("touch {}; exit 1", file.display());
-    let job = lab.cluster.submit(&["--set", "retry.user=0", "--", "bash", "-c", &line]);
-    assert_ne!(lab.cluster.wait(job), 0);
-    // No other job is needed to see it.
-    lab.await_condition("CheckFailed", None);
-    fs::remove_file(&file).expect("a file can be removed");
-    lab.cluster.yard(&["node", "check", "n1"]).ok();
-    lab.await_well();
+    let fixture = Lab::new(1, "");
+    let (failure_file, settings) = check(&fixture.cluster.home);
+    append(&fixture.cluster.dev("n1.toml"), &settings);
+    fixture.restart();
+    let script = format!("touch {}; exit 1", failure_file.display());
+    let job = fixture.cluster.submit(&["--set", "retry.user=0", "--", "bash", "-c", &script]);
+    assert_ne!(fixture.cluster.wait(job), 0);
+    // The failure itself triggers the check, without another job.
+    fixture.await_condition("CheckFailed", None);
+    fs::remove_file(&failure_file).expect("a file can be removed");
+    fixture.cluster.yard(&["node", "check", "n1"]).ok();
+    fixture.await_well();
 }
 
 fn append(file: &Path, settings: &str) {
-    let text = fs::read_to_string(file).expect("there are settings");
+    let text = fs::read_to_string(file).expect("the configuration file exists");
     fs::write(file, text + settings).expect("a file can be written");
 }
 
 #[test]
 fn a_gpu_that_is_dirty_fails_the_check_before_a_job() {
-    let mut lab = Lab::new(2, "");
-    lab.change(|gpus| gpus[0].used = 40 << 30);
-    // The job is refused there after its patience, and runs on the other one.
+    let mut fixture = Lab::new(2, "");
+    fixture.change(|gpus| gpus[0].used = 40 << 30);
+    // The check on GPU 0 times out waiting for its memory to be freed, and the retry gets GPU 1.
     let flags = ["--gpus", "1", "--set", "retry.backoff=1s..2s"];
-    let out = lab.run(&flags, "echo $CUDA_VISIBLE_DEVICES");
+    let out = fixture.run(&flags, "echo $CUDA_VISIBLE_DEVICES");
     assert_eq!(out, format!("{}\n", uuid(1)));
-    lab.await_condition("GpuDirty", Some(0));
+    fixture.await_condition("GpuDirty", Some(0));
 }
 
 #[test]
 fn a_gpu_that_works_is_a_sign_of_life() {
-    let mut lab = Lab::new(1, "");
-    let file = lab.cluster.home.work().join("job.yaml");
-    let own = lab.cluster.home.path("rank");
-    // It waits for its GPU, and does nothing else.
-    let script = format!("echo $$ > {}; exec sleep 1000", own.display());
+    let mut fixture = Lab::new(1, "");
+    let file = fixture.cluster.home.work().join("job.yaml");
+    let pid_file = fixture.cluster.home.path("rank");
+    // The rank shows no activity except on its GPU.
+    let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
     let text = format!(
         "resources: {{ cpus: 0.1, memory: 32MiB, gpus: 1 }}\nstall: {{ warn: 2s }}\n\
          command: [bash, -c, {script:?}]\n"
     );
     fs::write(&file, text).expect("a file can be written");
-    let ran = lab.cluster.yard(&["submit", &file.display().to_string()]).ok();
-    let job: u64 = ran.out.trim().parse().expect("the number of the job");
-    let pid = await_pids(&own, 1)[0].unsigned_abs();
-    lab.change(|gpus| (gpus[0].pids, gpus[0].used) = (vec![pid], 3 << 30));
-    let used = await_some("the load of its GPU is told", || {
-        let items = lab.cluster.json(&["top"])["items"].clone();
+    let result = fixture.cluster.yard(&["submit", &file.display().to_string()]).ok();
+    let job: u64 = result.out.trim().parse().expect("a job id");
+    let pid = await_pids(&pid_file, 1)[0].unsigned_abs();
+    fixture.change(|gpus| (gpus[0].pids, gpus[0].used) = (vec![pid], 3 << 30));
+    let top_row = await_some("the GPU's load is reported", || {
+        let items = fixture.cluster.json(&["top"])["items"].clone();
         items.as_array()?.iter().find(|item| item["gpu_busy_percent"] == 90).cloned()
     });
-    assert_eq!((&used["gpus"], &used["gpu_memory_bytes"]), (&1.into(), &(3u64 << 30).into()));
-    await_true("it does something", || lab.cluster.job(job)["silent_attempts"] == 0);
-    lab.change(|gpus| gpus[0].pids.clear());
-    await_true("it does nothing", || lab.cluster.job(job)["silent_attempts"] == 1);
-    lab.cluster.yard(&["cancel", &job.to_string()]).ok();
-    assert_eq!(lab.cluster.wait(job), 125);
+    assert_eq!((&top_row["gpus"], &top_row["gpu_memory_bytes"]), (&1.into(), &(3u64 << 30).into()));
+    await_true("the job counts as active", || fixture.cluster.job(job)["silent_attempts"] == 0);
+    fixture.change(|gpus| gpus[0].pids.clear());
+    await_true("the job counts as stalled", || fixture.cluster.job(job)["silent_attempts"] == 1);
+    fixture.cluster.yard(&["cancel", &job.to_string()]).ok();
+    assert_eq!(fixture.cluster.wait(job), 125);
 }
 
 /// A mock `libcuda` whose GPUs are those of `CUDA_VISIBLE_DEVICES`.
@@ -570,17 +618,21 @@ int cuCtxSynchronize() { return 0; }
 #[ignore = "slow: jobs hold their GPUs for several seconds; needs cc and python3"]
 fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
     let home = Home::new();
-    std::os::unix::fs::symlink(library(), home.path("libnvidia-ml.so.1")).expect("it is ours");
-    Script::new(&home.path("gpus"), 2).and_then(|it| it.write()).expect("it can be written");
+    std::os::unix::fs::symlink(library(), home.path("libnvidia-ml.so.1"))
+        .expect("a link can be created");
+    Script::new(&home.path("gpus"), 2)
+        .and_then(|script| script.write())
+        .expect("the file can be written");
     fs::write(home.path("cuda.c"), MOCK_CUDA).expect("a file can be written");
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o", "libcuda.so.1", "cuda.c"]).current_dir(home.path(""));
     assert!(cc.status().expect("install cc").success());
-    let mut check =
+    let mut gpu_check =
         Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/gpu-check"));
-    check.env("YARD_BIN", crate::world::yard::program()).env("LD_LIBRARY_PATH", home.path(""));
-    let ran = check.env("YARD_FAKE_NVML", home.path("gpus")).output().expect("it can be run");
-    let out = String::from_utf8_lossy(&ran.stdout);
+    gpu_check.env("YARD_BIN", crate::world::yard::program()).env("LD_LIBRARY_PATH", home.path(""));
+    let result =
+        gpu_check.env("YARD_FAKE_NVML", home.path("gpus")).output().expect("the script can be run");
+    let out = String::from_utf8_lossy(&result.stdout);
     for line in [
         "passed   inventory on n1",
         "FAILED   devices on n1: a rank cannot open /dev/nvidiactl (",
@@ -592,12 +644,12 @@ fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
         "skipped  compat on n1: needs --image",
         "skipped  nccl: needs --cluster and two nodes",
     ] {
-        assert!(out.contains(line), "{line}: {out}{}", String::from_utf8_lossy(&ran.stderr));
+        assert!(out.contains(line), "{line}: {out}{}", String::from_utf8_lossy(&result.stderr));
     }
-    assert_eq!(ran.status.code(), Some(1));
-    let ran = check.args(["--only", "compat"]).output().expect("it can be run");
-    assert!(String::from_utf8_lossy(&ran.stderr).contains("nothing was verified"), "{ran:?}");
-    assert_eq!(ran.status.code(), Some(1));
+    assert_eq!(result.status.code(), Some(1));
+    let result = gpu_check.args(["--only", "compat"]).output().expect("the script can be run");
+    assert!(String::from_utf8_lossy(&result.stderr).contains("nothing was verified"), "{result:?}");
+    assert_eq!(result.status.code(), Some(1));
 }
 
 #[test]
@@ -607,15 +659,16 @@ fn idle_gpus_show_in_the_series_and_in_the_usage() {
     let job = cluster.submit(&["--gpus=2", "--set=stall.warn=9s", "--", "sleep", "1000"]);
     let row = await_some("idle time is recorded", || {
         Some(cluster.json(&["usage"])["items"][0].take())
-            .filter(|it| it["idle_gpu_hours"].as_f64() > Some(0.0))
+            .filter(|usage| usage["idle_gpu_hours"].as_f64() > Some(0.0))
     });
     let hours = |key: &str| row[key].as_f64().unwrap();
     assert!(row["gpu_model"] != "" && hours("idle_gpu_hours") < hours("gpu_hours"), "{row}");
     assert!((hours("gpu_hours") / hours("cpu_hours") - 20.0).abs() < 1e-6, "{row}");
-    let names = cluster.yard(&["metrics", &job.to_string(), "--system", "-o", "name"]).ok().out;
+    let metric_names =
+        cluster.yard(&["metrics", &job.to_string(), "--system", "-o", "name"]).ok().out;
     assert!(
-        names.starts_with("system/cpus\nsystem/gpu_memory_bytes\nsystem/gpu_percent\n"),
-        "{names}"
+        metric_names.starts_with("system/cpus\nsystem/gpu_memory_bytes\nsystem/gpu_percent\n"),
+        "{metric_names}"
     );
 }
 
@@ -641,10 +694,11 @@ fn a_job_with_idle_gpus_is_warned_and_then_held() {
 
 #[test]
 fn a_job_runs_with_the_alternative_that_fits_its_nvlink_domain() {
-    let lab = Lab::new(2, "");
-    let job = "resources: {gpus: 8}\nany_of: [{resources: {gpus: 2, cpus: 0.1, memory: 32MiB}}]\n\
-               place: {within: nvlink}\ncommand: echo $CUDA_VISIBLE_DEVICES\n";
-    fs::write(lab.cluster.home.work().join("job.yaml"), job).unwrap();
-    let out = lab.cluster.yard(&["run", "job.yaml"]).ok().out;
+    let fixture = Lab::new(2, "");
+    let job_file = "resources: {gpus: 8}\n\
+                    any_of: [{resources: {gpus: 2, cpus: 0.1, memory: 32MiB}}]\n\
+                    place: {within: nvlink}\ncommand: echo $CUDA_VISIBLE_DEVICES\n";
+    fs::write(fixture.cluster.home.work().join("job.yaml"), job_file).unwrap();
+    let out = fixture.cluster.yard(&["run", "job.yaml"]).ok().out;
     assert_eq!(out.trim(), format!("{},{}", uuid(0), uuid(1)));
 }

@@ -1,8 +1,8 @@
-//! What goes wrong with real processes, disks and links, under a load whose history is checked.
+//! Faults of real processes, disks and links, under a load whose history is checked.
 //!
-//! Each test disturbs three members while clients call them, and ends with both checkers: what
-//! clients saw must be what the log says, and must fit some order without looking at the log. A
-//! history with too little in it is a failure.
+//! Each test injects faults into three coordinators while clients call them, and then runs both
+//! checkers: the history must match the Raft log, and must be linearizable. A history with too few
+//! answered calls fails the test.
 
 mod deaths;
 mod disks;
@@ -13,22 +13,22 @@ use crate::world::clients::Load;
 use std::time::{Duration, Instant};
 use yard_integration::replay::Needs;
 
-/// The seed of tests that have a plan of their own.
+/// The seed of the tests that have a fixed fault schedule.
 const SEED: u64 = 1;
-/// What a history must have in it to prove anything. What nobody knows comes of clients that gave
-/// up: seldom, but all at once.
+/// Calls with an unknown outcome come from client timeouts. These are rare, but affect all clients
+/// at the same time.
 const NEEDS: Needs = Needs { answered_min: 200, unknown_max: 40 };
-/// How soon all is as before once nothing is wrong any more.
+/// The time within which the cluster must recover after a fault.
 const HEALED: Duration = Duration::from_secs(20);
 
-/// Goes on for a while, in which something is wrong.
-fn last(time: Duration) {
-    std::thread::sleep(time);
+/// Keeps the current conditions for `duration`, while the load continues.
+fn last(duration: Duration) {
+    std::thread::sleep(duration);
 }
 
-/// Waits until clients are served again; how long it took.
+/// Waits until clients get answers again, and returns how long that took.
 fn served(load: &Load) -> Duration {
-    let began = Instant::now();
+    let started_at = Instant::now();
     load.await_more(20);
-    began.elapsed()
+    started_at.elapsed()
 }

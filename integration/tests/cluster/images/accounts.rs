@@ -1,4 +1,4 @@
-//! Jobs of an account that is not root: in an image it may do what it may outside, and no more.
+//! Jobs of a non-root account have the same privileges in an image as outside of one.
 
 use super::inside::{NONE, PRIVILEGES};
 use super::{Jobs, REFUSED, set_mode};
@@ -11,27 +11,29 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::PathBuf;
 
-/// User and group of ann.
+/// The uid and gid of the test account `ann`.
 const ANN: u32 = 4_242;
 
-/// A host on which jobs run as ann, who is known nowhere else; and her home.
+/// Starts a host whose jobs run as `ann`, an account that exists only there. Also returns her home
+/// directory.
 fn start(settings: &str) -> (Hosts, PathBuf) {
     let hosts = Hosts::start_with(1, settings);
     let home = hosts.home.path("ann");
-    for (name, own) in
+    for (name, entry_tail) in
         [("passwd", format!("{ANN}::{}:/bin/sh", home.display())), ("group", "".into())]
     {
-        let list = format!("/etc/{name}");
+        let system_file = format!("/etc/{name}");
         let copy = hosts.home.path(name);
-        let known = fs::read_to_string(&list).expect("the machine has accounts");
-        fs::write(&copy, format!("{known}ann:x:{ANN}:{own}\n")).expect("a file can be written");
-        hosts.cover(1, &list, &copy);
+        let existing_entries = fs::read_to_string(&system_file).expect("the machine has accounts");
+        fs::write(&copy, format!("{existing_entries}ann:x:{ANN}:{entry_tail}\n"))
+            .expect("a file can be written");
+        hosts.cover(1, &system_file, &copy);
     }
-    fs::create_dir(&home).expect("a folder can be made");
-    for own in [&home, &hosts.home.work()] {
-        chown(own, Some(ANN), Some(ANN)).expect("the tests run as root");
+    fs::create_dir(&home).expect("a directory can be created");
+    for directory in [&home, &hosts.home.work()] {
+        chown(directory, Some(ANN), Some(ANN)).expect("the tests run as root");
     }
-    ["", "n1"].iter().for_each(|part| set_mode(&hosts.home.path(part), 0o711));
+    ["", "n1"].iter().for_each(|relative_path| set_mode(&hosts.home.path(relative_path), 0o711));
     Jobs(&hosts.home).run_as("ann");
     (hosts, home)
 }
@@ -43,28 +45,31 @@ fn a_user_is_herself_in_an_image_and_by_choice_root_there_alone() {
     let program = fs::read("/bin/busybox").expect("install busybox-static");
     let layer = Layer::new().file("root/own", 0o600, "root's\n").file("setuid/id", 0o4755, program);
     let reference = Image::busybox().with(layer).write_layout(&hosts.home.path("layout"));
-    let with = |part: &str| format!("image: {{ref: '{reference}', {part}}}");
+    let image_field = |option: &str| format!("image: {{ref: '{reference}', {option}}}");
     let script = format!(
         "echo $(id -un) $(id -gn) $(/setuid/id -u) $HOME; {PRIVILEGES}; \
          cat ~root/own || echo closed; touch /bin/new || echo closed; touch made-by-$USER"
     );
-    let told = jobs.output(&with(""), &script);
-    assert_eq!(told, format!("ann ann {ANN} {}\n{NONE}\nclosed\nclosed\n", home.display()));
-    let told = jobs.output(&with("root: true"), &script);
-    assert_eq!(told, format!("root root 0 /root\n{NONE}\nroot's\n"));
+    let stdout = jobs.output(&image_field(""), &script);
+    assert_eq!(stdout, format!("ann ann {ANN} {}\n{NONE}\nclosed\nclosed\n", home.display()));
+    let stdout = jobs.output(&image_field("root: true"), &script);
+    assert_eq!(stdout, format!("root root 0 /root\n{NONE}\nroot's\n"));
     for name in ["made-by-ann", "made-by-root"] {
-        assert_eq!(hosts.home.work().join(name).metadata().expect("it was made").uid(), ANN);
+        assert_eq!(
+            hosts.home.work().join(name).metadata().expect("the job created the file").uid(),
+            ANN
+        );
     }
-    let closed = hosts.home.work().join("closed");
-    fs::write(&closed, "of the node's root\n").expect("a file can be written");
-    set_mode(&closed, 0o600);
-    assert_eq!(jobs.output(&with("root: true"), "cat closed || echo closed"), "closed\n");
+    let root_only_file = hosts.home.work().join("closed");
+    fs::write(&root_only_file, "of the node's root\n").expect("a file can be written");
+    set_mode(&root_only_file, 0o600);
+    assert_eq!(jobs.output(&image_field("root: true"), "cat closed || echo closed"), "closed\n");
 
     fs::write(home.join("notes"), "").expect("a file can be written");
     let script = "touch ~/new && ls ~";
-    assert_eq!(jobs.output(&with(""), script), "new\n");
+    assert_eq!(jobs.output(&image_field(""), script), "new\n");
     assert!(!home.join("new").exists());
-    assert_eq!(jobs.output(&with("home: true"), script), "new\nnotes\n");
+    assert_eq!(jobs.output(&image_field("home: true"), script), "new\nnotes\n");
     assert!(home.join("new").exists());
     let job = jobs.submit(&format!("image: '{reference}'\nworkdir: {}", home.display()), "ls");
     assert_eq!(jobs.end(&job), "new\nnotes\n");
@@ -78,15 +83,19 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
     registry.start();
     let jobs = Jobs(&hosts.home);
     let layout = hosts.home.path("layout");
-    let squashed = hosts.home.path("app.sqsh");
-    let files = hosts.home.path("files").display().to_string();
-    tar::Archive::new(&*Layer::busybox().tar()).unpack(&files).expect("there is room");
-    let sqsh = squashed.display().to_string();
-    tool("mksquashfs", &[&files, &sqsh, "-quiet", "-no-progress"]);
-    for (reference, path) in [(Image::busybox().write_layout(&layout), layout), (sqsh, squashed)] {
+    let squashfs_path = hosts.home.path("app.sqsh");
+    let files_dir = hosts.home.path("files").display().to_string();
+    tar::Archive::new(&*Layer::busybox().tar())
+        .unpack(&files_dir)
+        .expect("the disk has free space");
+    let squashfs_reference = squashfs_path.display().to_string();
+    tool("mksquashfs", &[&files_dir, &squashfs_reference, "-quiet", "-no-progress"]);
+    for (reference, path) in
+        [(Image::busybox().write_layout(&layout), layout), (squashfs_reference, squashfs_path)]
+    {
         let field = format!("image: '{reference}'");
         assert_eq!(jobs.output(&field, "id -un"), "ann\n");
-        // Also though the node has it by now.
+        // The permissions are checked even though the node has cached the image by now.
         set_mode(&path, 0o700);
         jobs.fails(&jobs.submit(&field, "true"), REFUSED, "is not readable");
     }
@@ -96,7 +105,7 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
     let config = home.join(".docker/config.json");
     let login =
         json!({"auths": {&registry.host: {"username": USER, "password": registry.password}}});
-    fs::create_dir(home.join(".docker")).expect("a folder can be made");
+    fs::create_dir(home.join(".docker")).expect("a directory can be created");
     fs::write(&config, login.to_string()).expect("a file can be written");
     set_mode(&config, 0o600);
     jobs.fails(&jobs.submit(&field, "true"), REFUSED, "is not readable");
@@ -107,7 +116,7 @@ fn the_files_that_a_job_names_are_read_as_its_user() {
 #[test]
 fn a_closed_directory_of_another_user_of_the_image_is_not_in_the_way() {
     let (hosts, _) = start("");
-    // As Ubuntu has it.
+    // Ubuntu images have such a home directory.
     let layer = Layer::new().directory_of(1_000, "mnt/ubuntu", 0o750);
     let image = Image::busybox().with(layer).configured(json!({"Env": ["HOME=/mnt/ubuntu"]}));
     let reference = image.write_layout(&hosts.home.path("layout"));
@@ -139,19 +148,22 @@ fn a_job_owns_the_files_of_the_user_of_its_image() {
     let as_root = format!("image: {{ref: '{reference}', root: true}}");
     assert_eq!(jobs.output(&as_root, "touch new && cat /closed && ./tool"), "0\n");
 
-    // The owners change in the image only.
-    let of_node = hosts.home.work().join("of-node");
-    fs::write(&of_node, "").expect("a file can be written");
-    chown(&of_node, Some(1_234), Some(1_234)).expect("the tests run as root");
-    set_mode(&of_node, 0o600);
-    let here = format!("image: {{ref: '{reference}', use_workdir: false}}");
-    assert_eq!(jobs.output(&here, "ls of-node; cat of-node || echo closed"), "of-node\nclosed\n");
+    // Ownership is remapped only inside the image, not for the node's files.
+    let node_file = hosts.home.work().join("of-node");
+    fs::write(&node_file, "").expect("a file can be written");
+    chown(&node_file, Some(1_234), Some(1_234)).expect("the tests run as root");
+    set_mode(&node_file, 0o600);
+    let node_workdir_field = format!("image: {{ref: '{reference}', use_workdir: false}}");
+    assert_eq!(
+        jobs.output(&node_workdir_field, "ls of-node; cat of-node || echo closed"),
+        "of-node\nclosed\n"
+    );
 }
 
 #[test]
 fn the_file_of_an_image_may_lie_on_a_volume() {
-    let folder = tempfile::tempdir().expect("a folder can be made");
-    let at = |name: &str| folder.path().join(name).display().to_string();
+    let temp_dir = tempfile::tempdir().expect("a directory can be created");
+    let temp_path = |name: &str| temp_dir.path().join(name).display().to_string();
     // Jobs start as soon as the mount appears, so the files are copied before that.
     let program = r#"#!/bin/sh -e
 staged="$(dirname "$0")/staged"
@@ -161,21 +173,27 @@ cp -r "$YARD_VOLUME_SOURCE" "$staged"
 mount --bind "$staged" "$1"
 umount "$staged"
 "#;
-    fs::write(at("copy"), program).expect("a file can be written");
-    set_mode(at("copy").as_ref(), 0o755);
-    Image::named("layout").write_layout(at("images/layout").as_ref());
+    fs::write(temp_path("copy"), program).expect("a file can be written");
+    set_mode(temp_path("copy").as_ref(), 0o755);
+    Image::named("layout").write_layout(temp_path("images/layout").as_ref());
     let files = Layer::busybox().text("name", "squashed\n").tar();
-    tar::Archive::new(&*files).unpack(at("files")).expect("there is room");
-    tool("mksquashfs", &[&at("files"), &at("images/app.sqsh"), "-quiet", "-no-progress"]);
-    let (hosts, _) = start(&format!("volume_programs = [\"copy={}\"]\n", at("copy")));
-    hosts.yard(&["mount", "create", "all", "custom", &at("images"), "-O", "program=copy"]).ok();
+    tar::Archive::new(&*files).unpack(temp_path("files")).expect("the disk has free space");
+    tool(
+        "mksquashfs",
+        &[&temp_path("files"), &temp_path("images/app.sqsh"), "-quiet", "-no-progress"],
+    );
+    let (hosts, _) = start(&format!("volume_programs = [\"copy={}\"]\n", temp_path("copy")));
+    hosts
+        .yard(&["mount", "create", "all", "custom", &temp_path("images"), "-O", "program=copy"])
+        .ok();
     let jobs = Jobs(&hosts.home);
-    let on =
-        |it: &str| format!("image: '{it}'\nmounts: [{{name: all, sub: images, path: /mnt/i}}]");
-    assert_eq!(jobs.output(&on("oci:/mnt/i/layout"), "cat /name"), "layout\n");
-    assert_eq!(jobs.output(&on("/mnt/i/app.sqsh"), "cat /name"), "squashed\n");
+    let image_on_volume = |reference: &str| {
+        format!("image: '{reference}'\nmounts: [{{name: all, sub: images, path: /mnt/i}}]")
+    };
+    assert_eq!(jobs.output(&image_on_volume("oci:/mnt/i/layout"), "cat /name"), "layout\n");
+    assert_eq!(jobs.output(&image_on_volume("/mnt/i/app.sqsh"), "cat /name"), "squashed\n");
     jobs.fails(
-        &jobs.submit(&on("/mnt/i/no.sqsh"), "true"),
+        &jobs.submit(&image_on_volume("/mnt/i/no.sqsh"), "true"),
         REFUSED,
         "/mnt/i/no.sqsh does not exist",
     );
@@ -187,19 +205,22 @@ fn files_in_the_working_directory_are_collected_as_the_user() {
     let jobs = Jobs(&hosts.home);
     let image = Image::busybox().configured(json!({"WorkingDir": "/workspace"}));
     let reference = image.write_layout(&hosts.home.path("layout"));
-    let cat = |place: &str| hosts.home.yard(&["files", "cat", place]).ok().out;
-    let plain = format!("image: '{reference}'");
+    let cat = |location: &str| hosts.home.yard(&["files", "cat", location]).ok().out;
+    let as_user = format!("image: '{reference}'");
     let as_root = format!("image: {{ref: '{reference}', root: true}}");
-    for fields in ["code: .", &plain, &as_root] {
+    for fields in ["code: .", &as_user, &as_root] {
         let fields = format!("{fields}\noutputs: {{model: {{path: out}}}}");
         jobs.output(&fields, "mkdir out logs; echo w > out/w; echo l > logs/l");
         assert_eq!(cat("last:model/w") + &cat("last:workdir/logs/l"), "w\nl\n", "{fields}");
     }
-    // A link gives the job no file that its user cannot read.
-    let closed = hosts.home.path("closed");
-    fs::write(&closed, "root's\n").expect("a file can be written");
-    set_mode(&closed, 0o600);
-    jobs.output("outputs: {model: {path: link}}", &format!("ln -s {} link", closed.display()));
+    // A symlink gives the job no access to a file that its user cannot read.
+    let root_only_file = hosts.home.path("closed");
+    fs::write(&root_only_file, "root's\n").expect("a file can be written");
+    set_mode(&root_only_file, 0o600);
+    jobs.output(
+        "outputs: {model: {path: link}}",
+        &format!("ln -s {} link", root_only_file.display()),
+    );
     let shown = hosts.home.yard(&["show", "last"]).ok();
     assert!(shown.out.contains("Permission denied"), "{shown}");
 }

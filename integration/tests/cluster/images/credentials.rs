@@ -18,20 +18,22 @@ fn jobs_outlive_their_registry_password_and_helpers_serve_their_own_workspaces()
 
     let jobs = Jobs(&cluster.home);
     let image = Image::named("helped");
-    let field = |name: &str| format!("image: {}", registry.put(name, &image));
-    assert_eq!(jobs.output(&field("ours/app:1"), "cat /name"), "helped\n");
+    let push_image = |name: &str| format!("image: {}", registry.put(name, &image));
+    assert_eq!(jobs.output(&push_image("ours/app:1"), "cat /name"), "helped\n");
     cluster.yard(&["workspace", "create", "other"]).ok();
-    let cached = format!("image: {{ref: '{}/ours/app:1', pull: never}}", registry.host);
-    let of_other_team = jobs.submit(&format!("workspace: other\n{cached}"), "true");
-    jobs.fails(&of_other_team, REFUSED, "image.pull is never");
-    jobs.fails(&jobs.submit(&field("theirs/app:1"), "true"), REFUSED, "set image.login");
-    let why = "images.helpers.broken failed (exit status: 1) with \"no such role\"";
-    jobs.fails(&jobs.submit(&field("broken/app:1"), "true"), FAILED, why);
+    let cached_image_field = format!("image: {{ref: '{}/ours/app:1', pull: never}}", registry.host);
+    let other_workspace_job =
+        jobs.submit(&format!("workspace: other\n{cached_image_field}"), "true");
+    jobs.fails(&other_workspace_job, REFUSED, "image.pull is never");
+    jobs.fails(&jobs.submit(&push_image("theirs/app:1"), "true"), REFUSED, "set image.login");
+    let expected_error = "images.helpers.broken failed (exit status: 1) with \"no such role\"";
+    jobs.fails(&jobs.submit(&push_image("broken/app:1"), "true"), FAILED, expected_error);
     let calls = fs::read_to_string(cluster.home.path("calls")).expect("the helper has run");
     assert_eq!(calls, format!("get {} ours\n", registry.host));
 }
 
-/// Settings with three helpers, each for the repositories below its name.
+/// Writes a fake credential helper, and returns the agent settings that use it three times: each
+/// entry covers the repositories under its name.
 fn helpers(cluster: &Cluster, registry: &Registry) -> String {
     let program = cluster.home.path("helper");
     let calls = cluster.home.path("calls");
@@ -42,39 +44,41 @@ fn helpers(cluster: &Cluster, registry: &Registry) -> String {
     );
     fs::write(&program, script).expect("a file can be written");
     set_mode(&program, 0o700);
-    let table = |(name, workspace): (&str, &str)| {
+    let toml_table = |(name, workspace): (&str, &str)| {
         format!(
             "[images.helpers.{name}]\nregistry = '{}/{name}'\nprogram = {program:?}\n\
              workspaces = ['{workspace}']\nenv = ['PROFILE={name}']\n",
             registry.host
         )
     };
-    [("ours", "default"), ("theirs", "other"), ("broken", "*")].map(table).concat()
+    [("ours", "default"), ("theirs", "other"), ("broken", "*")].map(toml_table).concat()
 }
 
+/// Checks that a job can be restarted after its registry password has expired.
 fn restart_with_expired_password(cluster: &Cluster, registry: &mut Registry) {
     let jobs = Jobs(&cluster.home);
-    let work = cluster.home.work();
+    let work_dir = cluster.home.work();
     jobs.log_in(registry);
     let reference = registry.put("app:1", &Image::named("first"));
     let file = format!(
-        "{}\nworkdir: {work:?}\nshell: [/bin/sh, -c]\nretry: {{infra: 0, backoff: 1s}}\n\
+        "{}\nworkdir: {work_dir:?}\nshell: [/bin/sh, -c]\nretry: {{infra: 0, backoff: 1s}}\n\
          command: cat /name >>ran; [ $YARD_ATTEMPT -gt 2 ] || exec sleep 600\n",
         private(&reference)
     );
-    fs::write(work.join("long.yaml"), file).expect("a file can be written");
+    fs::write(work_dir.join("long.yaml"), file).expect("a file can be written");
     let job = cluster.yard(&[&["submit", "long.yaml"][..], &SMALL].concat()).ok().out;
     let job = job.trim();
-    let ran = || fs::read_to_string(work.join("ran")).unwrap_or_default();
-    await_true("the job runs", || ran() == "first\n");
+    let images_run = || fs::read_to_string(work_dir.join("ran")).unwrap_or_default();
+    await_true("the job runs", || images_run() == "first\n");
 
-    // The password expires, and the tag moves. The node has the image.
+    // The password expires, and the tag moves. The node still has the pinned image, so it needs
+    // neither.
     cluster.yard(&["secret", "set", SECRET]).input(&format!("{USER}:expired")).ok();
     registry.put("app:1", &Image::named("second"));
     cluster.yard(&["requeue", job]).ok();
-    await_true("the job runs again", || ran() == "first\nfirst\n");
+    await_true("the job runs again", || images_run() == "first\nfirst\n");
 
-    // Without the image, the node is like a new one.
+    // Without the cached image, the node must pull it again, as a new node would.
     cluster.yard(&["suspend", job]).ok();
     let remove = || cluster.yard(&["image", "rm", &reference, "--node", "n1"]).run();
     await_true("the image is removed", || remove().code == 0);
@@ -82,9 +86,9 @@ fn restart_with_expired_password(cluster: &Cluster, registry: &mut Registry) {
     await_true("the job waits for credentials", || {
         cluster.yard(&["why", job]).ok().out.contains("PrepareFailed(ImageCredentials)")
     });
-    // Another job has no access that it could keep.
+    // A new job fails instead of waiting, because it never had access to the image.
     jobs.fails(&jobs.submit(&private(&reference), "true"), REFUSED, "rejected the credentials");
     jobs.log_in(registry);
     jobs.end(job);
-    assert_eq!(ran(), "first\n".repeat(3));
+    assert_eq!(images_run(), "first\n".repeat(3));
 }

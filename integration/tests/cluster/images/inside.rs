@@ -1,4 +1,5 @@
-//! What ranks find in an image: no privilege, and all that they have without one.
+//! The environment of ranks in an image: they have no privileges, and all job features work as they
+//! do without an image.
 
 use super::{Jobs, entries};
 use crate::world::gate::Gate;
@@ -6,13 +7,13 @@ use crate::world::image::Image;
 use crate::world::{Cluster, await_true, private_folder};
 use std::fs;
 
-/// Prints what a process may do beyond its files.
+/// A shell command that prints a process's capability sets and its `NoNewPrivs` flag.
 pub(super) const PRIVILEGES: &str =
     "grep -E '^(Cap(Prm|Eff|Amb)|NoNewPrivs)' /proc/self/status | cut -f 2 | tr -s 0 | xargs";
-/// What that prints without any capability, and without a way to get one.
+/// The output of that command for a process that has no capabilities and cannot gain any.
 pub(super) const NONE: &str = "0 0 0 1";
 
-/// A cluster, and the reference of an image in a file.
+/// Starts a cluster, and writes an image as an OCI layout. Also returns the image's reference.
 fn start() -> (Cluster, String) {
     let cluster = Cluster::start(1);
     let reference = Image::named("inside").write_layout(&cluster.home.path("layout"));
@@ -23,26 +24,35 @@ fn start() -> (Cluster, String) {
 fn ranks_have_no_privilege_and_see_of_the_node_what_programs_count_on() {
     let (cluster, reference) = start();
     let jobs = Jobs(&cluster.home);
-    let image = format!("image: '{reference}'");
-    assert_eq!(jobs.output(&image, &format!("id -u; {PRIVILEGES}")), format!("0\n{NONE}\n"));
+    let image_field = format!("image: '{reference}'");
+    assert_eq!(jobs.output(&image_field, &format!("id -u; {PRIVILEGES}")), format!("0\n{NONE}\n"));
     let devices = "fd full null ptmx pts random shm stderr stdin stdout tty urandom zero\n";
-    assert_eq!(jobs.output(&image, "ls /dev | xargs; head -c 1 /dev/zero >/dev/null"), devices);
-    let options = "for at in /sys /proc/sys; do grep \" $at \" /proc/mounts | tail -n 1; done";
-    assert_eq!(jobs.output(&image, options).matches(" ro,").count(), 2);
+    assert_eq!(
+        jobs.output(&image_field, "ls /dev | xargs; head -c 1 /dev/zero >/dev/null"),
+        devices
+    );
+    let print_mount_options =
+        "for at in /sys /proc/sys; do grep \" $at \" /proc/mounts | tail -n 1; done";
+    assert_eq!(jobs.output(&image_field, print_mount_options).matches(" ro,").count(), 2);
     let layout = cluster.home.path("layout");
-    let keys = cluster.dev("coordinator");
-    for hidden in [layout, keys, "/usr/bin/env".into()] {
-        jobs.output(&image, &format!("test ! -e {}", hidden.display()));
+    let coordinator_dir = cluster.dev("coordinator");
+    for hidden_path in [layout, coordinator_dir, "/usr/bin/env".into()] {
+        jobs.output(&image_field, &format!("test ! -e {}", hidden_path.display()));
     }
-    let network = fs::read_link("/proc/self/ns/net").expect("it has one");
-    let names = fs::read_to_string("/etc/hosts").expect("the machine has names");
-    let told = jobs.output(&image, "readlink /proc/self/ns/net; cat /etc/hosts");
-    assert_eq!(told.trim(), format!("{}\n{names}", network.display()).trim());
+    let network_namespace =
+        fs::read_link("/proc/self/ns/net").expect("this process has a network namespace");
+    let hosts_file = fs::read_to_string("/etc/hosts").expect("/etc/hosts exists");
+    let stdout = jobs.output(&image_field, "readlink /proc/self/ns/net; cat /etc/hosts");
+    assert_eq!(stdout.trim(), format!("{}\n{hosts_file}", network_namespace.display()).trim());
 
-    let shm = "touch /dev/shm/a /tmp/a && df -m /dev/shm | awk 'NR == 2 { print $2 }'";
-    assert_eq!(jobs.output(&image, shm), "32\n", "as much as its memory");
-    let sized = format!("image: {{ref: '{reference}', shm_size: 8MiB}}");
-    assert_eq!(jobs.output(&sized, shm), "8\n");
+    let print_shm_size = "touch /dev/shm/a /tmp/a && df -m /dev/shm | awk 'NR == 2 { print $2 }'";
+    assert_eq!(
+        jobs.output(&image_field, print_shm_size),
+        "32\n",
+        "the default size is the job's memory"
+    );
+    let with_shm_size = format!("image: {{ref: '{reference}', shm_size: 8MiB}}");
+    assert_eq!(jobs.output(&with_shm_size, print_shm_size), "8\n");
 }
 
 #[test]
@@ -76,7 +86,7 @@ fn volumes_are_where_the_job_wants_them_in_an_image() {
     let (cluster, reference) = start();
     let jobs = Jobs(&cluster.home);
     let [disk, runs, sets] = ["disk", "runs", "sets"].map(|name| cluster.home.path(name));
-    [&disk, &runs, &sets].into_iter().for_each(|folder| private_folder(folder));
+    [&disk, &runs, &sets].into_iter().for_each(|directory| private_folder(directory));
     let source = disk.display().to_string();
     cluster.yard(&["mount", "create", "runs", "local", &source]).ok();
     cluster.yard(&["mount", "create", "sets", "local", &source, "--read-only"]).ok();
@@ -88,7 +98,7 @@ fn volumes_are_where_the_job_wants_them_in_an_image() {
     assert_eq!(jobs.output(&fields, script), "inside\nclosed\n");
     assert_eq!(entries(&disk), [disk.join("a")]);
 
-    // The image itself may lie on one.
+    // The image itself may be stored on a volume.
     Image::named("shared").write_layout(&disk.join("layout"));
     let fields = fields.replace(&reference, &format!("oci:{}/layout", sets.display()));
     assert_eq!(jobs.output(&fields, "cat /name"), "shared\n");
@@ -99,22 +109,22 @@ fn exec_reports_and_the_limit_of_the_disk_work_in_an_image() {
     let (cluster, reference) = start();
     let jobs = Jobs(&cluster.home);
     let gate = Gate::new(&cluster, "held");
-    let saved = cluster.home.path("saved");
-    fs::create_dir(&saved).expect("a folder can be made");
+    let checkpoint_dir = cluster.home.path("saved");
+    fs::create_dir(&checkpoint_dir).expect("a directory can be created");
     let fields = format!(
         "image: '{reference}'\nworkdir: {}\ncheckpoint: {{dir: {}, mode: published}}",
         gate.folder().display(),
-        saved.display()
+        checkpoint_dir.display()
     );
     let script = "echo written >/new; cp /name $YARD_CHECKPOINT_DIR/a; \
                   yard report --checkpoint a --step 7 --wait || exit 9";
     let job = jobs.submit(&fields, &format!("{script}; {}", gate.script()));
     gate.only_process(0);
     assert_eq!(jobs.show(&job)["checkpoint"]["step"], 7);
-    let beside = format!("cat /name /new; {PRIVILEGES}; exit 3");
-    let ran = cluster.yard(&["exec", &job, "--", "sh", "-c", &beside]).exits(3);
-    assert_eq!(ran.out, format!("inside\nwritten\n{NONE}\n"));
-    // Without a command it is the shell that the image has.
+    let exec_script = format!("cat /name /new; {PRIVILEGES}; exit 3");
+    let result = cluster.yard(&["exec", &job, "--", "sh", "-c", &exec_script]).exits(3);
+    assert_eq!(result.out, format!("inside\nwritten\n{NONE}\n"));
+    // Without a command, `yard exec` runs the image's shell.
     assert_eq!(cluster.yard(&["exec", &job]).input("cat /name\n").ok().out, "inside\n");
     gate.open(0);
     jobs.end(&job);
@@ -123,7 +133,7 @@ fn exec_reports_and_the_limit_of_the_disk_work_in_an_image() {
     let job = jobs.submit(&fields, "head -c 8000000 /dev/zero >/large; sleep 1000");
     jobs.wait(&job);
     assert_eq!(jobs.show(&job)["cause"]["kind"], "DiskFull");
-    await_true("what it wrote is gone", || {
+    await_true("the writable layer is removed", || {
         entries(&cluster.dev("n1/shims")).iter().all(|shim| !shim.join("top").exists())
     });
 }
@@ -133,22 +143,23 @@ fn what_people_stumble_over_in_an_image_is_explained_or_works() {
     let cluster = Cluster::start(1);
     let image = Image::busybox().configured(serde_json::json!({"WorkingDir": "/app"}));
     let reference = image.write_layout(&cluster.home.path("layout"));
-    let yard =
-        |verb, words: &[&str]| cluster.yard(&[&[verb, "--image", &reference], words].concat());
-    for failing in [&["--", "sh", "train.sh"][..], &["--", "false"]] {
-        let ran = yard("run", failing).run();
-        assert_eq!(ran.err.matches("ranks start in /app").count(), 1, "{ran}");
+    let yard_with_image = |subcommand, args: &[&str]| {
+        cluster.yard(&[&[subcommand, "--image", &reference], args].concat())
+    };
+    for failing_command in [&["--", "sh", "train.sh"][..], &["--", "false"]] {
+        let result = yard_with_image("run", failing_command).run();
+        assert_eq!(result.err.matches("ranks start in /app").count(), 1, "{result}");
     }
-    let prepared = ["--set", "prepare=echo a", "--", "true"];
-    yard("run", &prepared).exits(125).says(&["the image has no bash"]);
-    yard("run", &[&["--set", "shell=[/bin/sh, -c]"], &prepared[..]].concat()).ok();
+    let prepare_args = ["--set", "prepare=echo a", "--", "true"];
+    yard_with_image("run", &prepare_args).exits(125).says(&["the image has no bash"]);
+    yard_with_image("run", &[&["--set", "shell=[/bin/sh, -c]"], &prepare_args[..]].concat()).ok();
 
-    let job = yard("submit", &["--", "sleep", "1000"]).ok().out.trim().to_string();
-    let exec = |words: &[&str]| cluster.yard(&[&["exec", &job], words].concat()).run();
-    await_true("it runs", || exec(&["--", "true"]).code == 0);
+    let job = yard_with_image("submit", &["--", "sleep", "1000"]).ok().out.trim().to_string();
+    let exec = |args: &[&str]| cluster.yard(&[&["exec", &job], args].concat()).run();
+    await_true("the job runs", || exec(&["--", "true"]).code == 0);
     assert_eq!(exec(&["--", "echo a | cat"]).out, "a\n");
-    let ran = exec(&["--pty", "--", "tty && : <>/dev/ptmx"]);
-    assert!(ran.code == 0 && ran.out.starts_with("/dev/pts/"), "{ran}");
+    let result = exec(&["--pty", "--", "tty && : <>/dev/ptmx"]);
+    assert!(result.code == 0 && result.out.starts_with("/dev/pts/"), "{result}");
     cluster.yard(&["cancel", &job]).ok();
 }
 

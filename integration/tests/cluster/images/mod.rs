@@ -18,30 +18,33 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The secret that has the login of the registry.
+/// The name of the secret that holds the registry credentials.
 const SECRET: &str = "hub";
-/// The causes of an image that is the job's fault, and of one that is not.
+/// The failure cause for an image problem that is the user's fault.
 pub(crate) const REFUSED: &str = "PrepareFailed(ImageRefused)";
+/// The failure cause for an image problem that is the cluster's fault.
 pub(crate) const FAILED: &str = "PrepareFailed(Image)";
 
-/// The user of a home, with small jobs that are tried once and have the shell of BusyBox. Each is
-/// made of lines of a job file and a script.
+/// Runs small jobs as the user of a [`Home`], without retries and with `/bin/sh` as their shell.
+/// Each job is given as `fields`, which are lines of its job file, and a `script`.
 #[derive(Clone, Copy)]
 pub(crate) struct Jobs<'a>(pub(crate) &'a Home);
 
 impl Jobs<'_> {
-    fn yard(self, verb: &str, fields: &str, script: &str) -> Yard {
+    /// Writes the job file, and returns the `yard` command that runs or submits it.
+    fn yard(self, subcommand: &str, fields: &str, script: &str) -> Yard {
         let command = Value::from(script);
         let file = format!("shell: [/bin/sh, -c]\nretry: none\ncommand: {command}\n{fields}\n");
         fs::write(self.0.work().join("job.yaml"), file).expect("a file can be written");
-        self.0.yard(&[&[verb, "job.yaml"][..], &SMALL].concat())
+        self.0.yard(&[&[subcommand, "job.yaml"][..], &SMALL].concat())
     }
 
-    /// What one prints, which must succeed.
+    /// Runs a job, asserts that it succeeds, and returns its stdout.
     pub(crate) fn output(self, fields: &str, script: &str) -> String {
         self.yard("run", fields, script).ok().out
     }
 
+    /// Submits a job, and returns its id.
     pub(crate) fn submit(self, fields: &str, script: &str) -> String {
         self.yard("submit", fields, script).ok().out.trim().to_string()
     }
@@ -54,54 +57,58 @@ impl Jobs<'_> {
         self.0.yard(&["show", job, "-o", "json"]).ok().json()
     }
 
-    /// What one has printed that must succeed.
+    /// Waits for a job, asserts that it succeeded, and returns its stdout.
     pub(crate) fn end(self, job: &str) -> String {
-        let ended = self.wait(job);
+        let wait_result = self.wait(job);
         let logs = self.0.yard(&["logs", job]).run();
-        assert_eq!(ended.code, 0, "{ended}\n{logs}\n{}", self.notes(job));
+        assert_eq!(wait_result.code, 0, "{wait_result}\n{logs}\n{}", self.notes(job));
         logs.out
     }
 
-    /// What was said before its ranks started.
+    /// The log of the job's prepare steps.
     fn notes(self, job: &str) -> String {
         self.0.yard(&["logs", job, "--prepare"]).run().err
     }
 
-    /// It ends with this cause, and with one line that has these words.
-    pub(crate) fn fails(self, job: &str, cause: &str, words: &str) {
-        let ended = self.wait(job);
-        let shown = self.show(job);
-        let notes = self.notes(job);
-        assert_eq!(shown["cause"]["text"], cause, "{ended}\n{notes}");
-        let fault = shown["cause"]["fault"].as_str().unwrap_or_default().to_lowercase();
-        assert_eq!(fault == "user", cause == REFUSED, "{shown}");
-        assert!(notes.lines().count() == 1 && notes.contains(words), "{words:?}: {notes}");
+    /// Asserts that the job fails with `cause` and the matching fault, and that its prepare log is
+    /// one line that contains `message`.
+    pub(crate) fn fails(self, job: &str, cause: &str, message: &str) {
+        let wait_result = self.wait(job);
+        let job_json = self.show(job);
+        let prepare_log = self.notes(job);
+        assert_eq!(job_json["cause"]["text"], cause, "{wait_result}\n{prepare_log}");
+        let fault = job_json["cause"]["fault"].as_str().unwrap_or_default().to_lowercase();
+        assert_eq!(fault == "user", cause == REFUSED, "{job_json}");
+        assert!(
+            prepare_log.lines().count() == 1 && prepare_log.contains(message),
+            "{message:?}: {prepare_log}"
+        );
     }
 
-    /// Sets the secret of [`private`].
+    /// Stores the registry's credentials in the secret that [`private_image_field`] refers to.
     pub(crate) fn log_in(self, registry: &Registry) {
         self.0.yard(&["secret", "set", SECRET]).input(&registry.login()).ok();
     }
 
-    /// From now on they run as this account.
+    /// Makes the user's later jobs run as this Unix account.
     fn run_as(self, account: &str) {
         let user = self.0.yard(&["user", "show", "-o", "json"]).ok().json();
-        let user = user["name"].as_str().expect("it has a name");
+        let user = user["name"].as_str().expect("the user has a name");
         self.0.yard(&["user", "set", user, "--unix", account]).ok();
     }
 }
 
-/// The field of a job for an image of the registry.
+/// A job's `image` field for an image that needs the registry credentials.
 pub(crate) fn private(reference: &str) -> String {
     private_with(reference, "")
 }
 
-/// The same with a further part of that field.
-fn private_with(reference: &str, part: &str) -> String {
-    format!("image: {{ref: '{reference}', login: {SECRET}, {part}}}")
+/// The same field, with an additional `key: value` option.
+fn private_with(reference: &str, option: &str) -> String {
+    format!("image: {{ref: '{reference}', login: {SECRET}, {option}}}")
 }
 
-/// A cluster of one node that trusts a registry, and has its login as a secret.
+/// Starts a registry, and a one-node cluster that trusts it and has its credentials in a secret.
 fn with_registry() -> (Cluster, Registry) {
     let cluster = Cluster::start(1);
     let mut registry = Registry::at("127.0.0.1");
@@ -111,11 +118,11 @@ fn with_registry() -> (Cluster, Registry) {
     (cluster, registry)
 }
 
-/// Starts the agent of `n1` again with other settings.
-fn configure(cluster: &Cluster, change: impl FnOnce(String) -> String) {
+/// Restarts the agent of `n1`, after passing its settings through `edit`.
+fn configure(cluster: &Cluster, edit: impl FnOnce(String) -> String) {
     let file = cluster.dev("n1.toml");
-    let settings = fs::read_to_string(&file).expect("there are settings");
-    fs::write(&file, change(settings)).expect("a file can be written");
+    let settings = fs::read_to_string(&file).expect("the configuration file exists");
+    fs::write(&file, edit(settings)).expect("a file can be written");
     cluster.kill("n1");
     cluster.start_again();
     await_true("the new agent answers", || {
@@ -124,10 +131,10 @@ fn configure(cluster: &Cluster, change: impl FnOnce(String) -> String) {
 }
 
 fn set_mode(path: &Path, mode: u32) {
-    fs::set_permissions(path, Permissions::from_mode(mode)).expect("it is ours");
+    fs::set_permissions(path, Permissions::from_mode(mode)).expect("the mode can be changed");
 }
 
-/// What is in a folder; nothing if there is none.
-pub(crate) fn entries(folder: &Path) -> Vec<PathBuf> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+/// The paths in a directory, or none if the directory does not exist.
+pub(crate) fn entries(directory: &Path) -> Vec<PathBuf> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }

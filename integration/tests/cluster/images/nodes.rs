@@ -1,4 +1,5 @@
-//! Nodes that are unlike others: with GPUs, with a small disk, with an agent that is not root.
+//! Images on special nodes: with GPUs, with a small disk, or with an agent that does not run as
+//! root.
 
 use super::inside::{NONE, PRIVILEGES};
 use super::{FAILED, Jobs, configure, entries, set_mode};
@@ -11,31 +12,33 @@ use std::fs;
 use std::os::unix::fs::chown;
 use std::path::Path;
 
-/// What makes a job run on the node of [`join`].
+/// The job field that selects the node that [`join_other_node`] starts.
 const THERE: &str = "place: {only_nodes: [other]}";
 const ONE_GPU: &str = "resources: {gpus: 1}";
 const NOBODY: u32 = 65_534;
 
-/// Starts a further node, whose agent has its directory in `folder` and is run by `within`. `gpus`
-/// is the end of its settings.
-fn join(cluster: &Cluster, folder: &Path, within: &[&str], gpus: &str) -> Running {
+/// Starts a second node, named `other`, with its files in `directory`. The agent runs under the
+/// command `wrapper`, and `gpu_settings` is appended to its settings.
+fn join(cluster: &Cluster, directory: &Path, wrapper: &[&str], gpu_settings: &str) -> Running {
     let text = format!(
         "directory = {:?}\naddress = \"127.0.0.1\"\ncgroup = \"none\"\n\
-         jobs_as_agent = true\nlisten = \"none\"\n{gpus}\n",
-        folder.join("agent")
+         jobs_as_agent = true\nlisten = \"none\"\n{gpu_settings}\n",
+        directory.join("agent")
     );
-    let settings = folder.join("agent.toml").display().to_string();
-    fs::write(&settings, text).expect("a file can be written");
-    // The one that was built may lie where root alone gets.
+    let config_file = directory.join("agent.toml").display().to_string();
+    fs::write(&config_file, text).expect("a file can be written");
+    // The built program may be in a directory that only root can enter, so the agent runs a copy.
     cluster.home.install(&yard::program());
-    ["", "bin", "work"].iter().for_each(|part| set_mode(&cluster.home.path(part), 0o755));
-    let agent = |words: &[&str]| {
-        let words = [&["agent"], words, &["--config", &settings]].concat();
-        cluster.home.yard_of(&cluster.home.path("bin/yard"), &words).within(within)
+    ["", "bin", "work"]
+        .iter()
+        .for_each(|relative_path| set_mode(&cluster.home.path(relative_path), 0o755));
+    let agent_command = |args: &[&str]| {
+        let args = [&["agent"], args, &["--config", &config_file]].concat();
+        cluster.home.yard_of(&cluster.home.path("bin/yard"), &args).within(wrapper)
     };
     let token = cluster.yard(&["node", "invite"]).ok().out;
-    agent(&["join", &cluster.port.address(), "-", "--name", "other"]).input(&token).ok();
-    let running = agent(&["run"]).spawn();
+    agent_command(&["join", &cluster.port.address(), "-", "--name", "other"]).input(&token).ok();
+    let running = agent_command(&["run"]).spawn();
     await_true("the node is up", || cluster.json(&["node", "show", "other"])["state"] == "Up");
     running
 }
@@ -44,15 +47,20 @@ fn join(cluster: &Cluster, folder: &Path, within: &[&str], gpus: &str) -> Runnin
 fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
     let cluster = Cluster::start(1);
     let jobs = Jobs(&cluster.home);
-    let folder = cluster.home.path("other");
-    fs::create_dir(&folder).expect("a folder can be made");
-    chown(&folder, Some(NOBODY), Some(NOBODY)).expect("the tests run as root");
-    let user = format!("--reuid={NOBODY}");
-    let group = format!("--regid={NOBODY}");
-    let cdi = cluster.home.path("cdi");
-    describe_gpus(&cdi, "other");
-    let gpus = format!("gpus_fake = 1\n[images]\ncdi_dirs = [{cdi:?}]");
-    let _agent = join(&cluster, &folder, &["setpriv", &user, &group, "--clear-groups"], &gpus);
+    let node_dir = cluster.home.path("other");
+    fs::create_dir(&node_dir).expect("a directory can be created");
+    chown(&node_dir, Some(NOBODY), Some(NOBODY)).expect("the tests run as root");
+    let user_flag = format!("--reuid={NOBODY}");
+    let group_flag = format!("--regid={NOBODY}");
+    let cdi_dir = cluster.home.path("cdi");
+    describe_gpus(&cdi_dir, "other");
+    let gpu_settings = format!("gpus_fake = 1\n[images]\ncdi_dirs = [{cdi_dir:?}]");
+    let _agent = join(
+        &cluster,
+        &node_dir,
+        &["setpriv", &user_flag, &group_flag, "--clear-groups"],
+        &gpu_settings,
+    );
     jobs.run_as("nobody");
     let lower = Layer::new().text("a/gone", "").text("a/emptied/old", "");
     // Even its owner cannot write to such a directory.
@@ -61,26 +69,26 @@ fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
     let image = Image::busybox().with(lower).with(upper);
     let reference = image.write_layout(&cluster.home.path("layout"));
     let script = format!("id -u; {PRIVILEGES}; touch /a/new; find /a -type f | sort; cat /hooked");
-    for (as_root, user) in [(false, NOBODY), (true, 0)] {
+    for (as_root, uid) in [(false, NOBODY), (true, 0)] {
         let fields = format!("image: {{ref: '{reference}', root: {as_root}}}\n{THERE}\n{ONE_GPU}");
-        let told = jobs.output(&fields, &script);
-        assert_eq!(told, format!("{user}\n{NONE}\n/a/new\n/a/sealed/kept\nran\n"));
+        let stdout = jobs.output(&fields, &script);
+        assert_eq!(stdout, format!("{uid}\n{NONE}\n/a/new\n/a/sealed/kept\nran\n"));
     }
-    await_true("what they wrote is gone", || {
-        entries(&folder.join("agent/shims")).iter().all(|shim| !shim.join("top").exists())
+    await_true("the writable layers are removed", || {
+        entries(&node_dir.join("agent/shims")).iter().all(|shim| !shim.join("top").exists())
     });
     cluster.yard(&["image", "rm", &reference, "--node", "other"]).ok();
-    await_true("the layers are gone", || {
-        entries(&folder.join("agent/cache/images")).iter().all(|store| entries(store).is_empty())
+    await_true("the cached layers are removed", || {
+        entries(&node_dir.join("agent/cache/images")).iter().all(|store| entries(store).is_empty())
     });
 }
 
-/// A small file system in memory.
+/// The mount point of a small tmpfs. Dropping the value unmounts it.
 struct Disk(String);
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // A second panic would hide the first.
+        // The result is ignored: a panic here would hide the test's own failure.
         let _ = std::process::Command::new("umount").args(["-l", &self.0]).status();
     }
 }
@@ -91,20 +99,22 @@ fn an_image_that_is_larger_than_the_disk_fails_alone() {
     let jobs = Jobs(&cluster.home);
     let disks = cluster.home.path("disks");
     let _guard = Guard::of_mounts(disks.as_os_str());
-    let disk = Disk(disks.join("small").display().to_string());
-    fs::create_dir_all(&disk.0).expect("a folder can be made");
-    tool("mount", &["-t", "tmpfs", "-o", "size=48m,mode=755", "tmpfs", &disk.0]);
-    let _agent = join(&cluster, disk.0.as_ref(), &["env"], "gpus = false");
-    let field = |name: &str, image: Image| {
+    let mount_point = disks.join("small").display().to_string();
+    let _tmpfs = Disk(mount_point.clone());
+    fs::create_dir_all(&mount_point).expect("a directory can be created");
+    tool("mount", &["-t", "tmpfs", "-o", "size=48m,mode=755", "tmpfs", &mount_point]);
+    let _agent = join(&cluster, mount_point.as_ref(), &["env"], "gpus = false");
+    let image_field = |name: &str, image: Image| {
         format!("image: '{}'\n{THERE}", image.write_layout(&cluster.home.path(name)))
     };
     let large = Image::busybox().with(Layer::new().file("large", 0o644, vec![1; 50 << 20]));
-    jobs.fails(&jobs.submit(&field("large", large), "true"), FAILED, "not enough disk space");
-    assert_eq!(jobs.output(&field("small", Image::named("small")), "cat /name"), "small\n");
+    jobs.fails(&jobs.submit(&image_field("large", large), "true"), FAILED, "not enough disk space");
+    assert_eq!(jobs.output(&image_field("small", Image::named("small")), "cat /name"), "small\n");
 }
 
-/// Leaves its variables in the image. Like NVIDIA's `update-ldcache`, it finds the image through
-/// the bundle, creates five namespaces, and mounts `/proc` there.
+/// A CDI hook that appends its argument and environment to `/hooked` in the image. Like NVIDIA's
+/// `update-ldcache`, it finds the image through the OCI bundle, creates five namespaces, and mounts
+/// `/proc` there.
 const HOOK: &str = r#"#!/bin/sh
 bundle=$(sed 's/.*"bundle": *"\([^"]*\)".*/\1/')
 root=$(sed 's/.*"path": *"\([^"]*\)".*/\1/' "$bundle/config.json")
@@ -112,17 +122,18 @@ unshare --uts --ipc --net --pid --fork --mount-proc="$root/proc" true || exit
 echo "$1" $(tr '\0' ' ' </proc/$$/environ) >>"$root/hooked"
 "#;
 
-/// A file of the Container Device Interface in a folder, with a driver and a hook beside it.
-fn describe_gpus(folder: &Path, node_name: &str) {
-    let driver = folder.join("driver");
-    let hook = folder.join("hook");
-    fs::create_dir(folder).expect("a folder can be made");
+/// Writes a Container Device Interface (CDI) file for three GPUs to `directory`, with a fake driver
+/// library and a hook.
+fn describe_gpus(directory: &Path, node_name: &str) {
+    let driver = directory.join("driver");
+    let hook = directory.join("hook");
+    fs::create_dir(directory).expect("a directory can be created");
     fs::write(&driver, "driver\n").expect("a file can be written");
     fs::write(&hook, HOOK).expect("a file can be written");
     set_mode(&hook, 0o755);
-    let node = |name: &str| json!({"path": format!("/dev/{name}"), "hostPath": "/dev/zero"});
+    let device_node = |name: &str| json!({"path": format!("/dev/{name}"), "hostPath": "/dev/zero"});
     let gpu = |number: u8| {
-        let edits = json!({"deviceNodes": [node(&format!("nvidia{number}"))]});
+        let edits = json!({"deviceNodes": [device_node(&format!("nvidia{number}"))]});
         json!({"name": format!("GPU-fake-{node_name}-{number}"), "containerEdits": edits})
     };
     let library = "/usr/lib/libcuda.so.1";
@@ -132,74 +143,89 @@ fn describe_gpus(folder: &Path, node_name: &str) {
         "devices": [gpu(0), gpu(1), gpu(2)],
         "containerEdits": {
             "env": ["OF_CDI=yes"],
-            "deviceNodes": [node("nvidiactl")],
+            "deviceNodes": [device_node("nvidiactl")],
             "mounts": [
                 {"hostPath": driver, "containerPath": library, "options": ["ro", "bind"]},
-                {"hostPath": folder, "containerPath": "/tmp/nvidia-mps"},
+                {"hostPath": directory, "containerPath": "/tmp/nvidia-mps"},
             ],
             "hooks": [{"hookName": "createContainer", "path": hook, "args": ["hook", "ran"]}],
         },
     });
-    fs::write(folder.join("nvidia.json"), spec.to_string()).expect("a file can be written");
+    fs::write(directory.join("nvidia.json"), spec.to_string()).expect("a file can be written");
 }
 
-/// The FUSE device is a mock of those for IMEX, GDRCopy and GDS.
+/// The FUSE device substitutes for the devices of IMEX, GDRCopy and GPUDirect Storage.
 const DEVICES: &str = "devices = ['/dev/fus*', '/dev/absent']\n";
 
 /// A cluster whose node has three fake GPUs and a CDI file, and the `image` field for its jobs.
 fn with_gpus() -> (Cluster, String) {
     let cluster = Cluster::start(1);
-    let cdi = cluster.home.path("cdi");
-    describe_gpus(&cdi, "n1");
-    configure(&cluster, |old| {
-        let kept: Vec<&str> = old.lines().filter(|line| !line.starts_with("gpus")).collect();
-        format!("gpus_fake = 3\n{}\n[images]\ncdi_dirs = [{cdi:?}]\n{DEVICES}", kept.join("\n"))
+    let cdi_dir = cluster.home.path("cdi");
+    describe_gpus(&cdi_dir, "n1");
+    configure(&cluster, |settings| {
+        let other_lines: Vec<&str> =
+            settings.lines().filter(|line| !line.starts_with("gpus")).collect();
+        format!(
+            "gpus_fake = 3\n{}\n[images]\ncdi_dirs = [{cdi_dir:?}]\n{DEVICES}",
+            other_lines.join("\n")
+        )
     });
     let image = Image::busybox().configured(json!({"Env": ["OF_IMAGE=yes"]}));
-    let image = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
-    (cluster, image)
+    let image_field = format!("image: '{}'", image.write_layout(&cluster.home.path("layout")));
+    (cluster, image_field)
 }
 
 #[test]
 fn an_image_gets_the_devices_and_the_driver_of_its_gpus_and_of_no_others() {
-    let (cluster, image) = with_gpus();
+    let (cluster, image_field) = with_gpus();
     let jobs = Jobs(&cluster.home);
-    let cdi = cluster.home.path("cdi");
+    let cdi_dir = cluster.home.path("cdi");
     let script = "echo $CUDA_VISIBLE_DEVICES; ls /dev | grep nvidia | xargs; echo $OF_CDI; \
                   cat /usr/lib/libcuda.so.1 /hooked; head -c 3 /dev/nvidiactl | wc -c; \
                   test -w /usr/lib/libcuda.so.1 && echo >>/usr/lib/libcuda.so.1; true";
-    for count in [1, 2] {
-        let told = jobs.output(&format!("{image}\nresources: {{gpus: {count}}}"), script);
-        let (granted, rest) = told.split_once('\n').expect("it has lines");
-        let mut own: Vec<_> = granted.split(',').map(|it| it.replace("GPU-fake-n1-", "")).collect();
-        own.sort();
-        assert_eq!(own.len(), count, "{told}");
-        let devices = own.join(" nvidia");
-        assert_eq!(rest, format!("nvidia{devices} nvidiactl\nyes\ndriver\nran\n3\n"), "{told}");
+    for gpu_count in [1, 2] {
+        let stdout =
+            jobs.output(&format!("{image_field}\nresources: {{gpus: {gpu_count}}}"), script);
+        let (visible_gpus, remaining_lines) =
+            stdout.split_once('\n').expect("the job printed several lines");
+        let mut gpu_numbers: Vec<_> =
+            visible_gpus.split(',').map(|uuid| uuid.replace("GPU-fake-n1-", "")).collect();
+        gpu_numbers.sort();
+        assert_eq!(gpu_numbers.len(), gpu_count, "{stdout}");
+        let devices = gpu_numbers.join(" nvidia");
+        assert_eq!(
+            remaining_lines,
+            format!("nvidia{devices} nvidiactl\nyes\ndriver\nran\n3\n"),
+            "{stdout}"
+        );
     }
-    assert_eq!(fs::read_to_string(cdi.join("driver")).expect("it is there"), "driver\n");
+    assert_eq!(fs::read_to_string(cdi_dir.join("driver")).expect("the driver exists"), "driver\n");
     let script = "ls /dev /usr/lib / | grep -E 'nvidia|cuda|hooked'; echo \"[$OF_CDI]\"; \
                   test -c /dev/fuse";
-    assert_eq!(jobs.output(&image, script), "[]\n", "it has no GPU");
+    assert_eq!(jobs.output(&image_field, script), "[]\n", "a job without GPUs sees no driver");
 }
 
 #[test]
 fn a_volume_replaces_no_file_that_root_reads_or_executes_for_an_image() {
-    let (cluster, image) = with_gpus();
+    let (cluster, image_field) = with_gpus();
     let jobs = Jobs(&cluster.home);
-    let empty = cluster.home.path("empty");
-    fs::create_dir(&empty).expect("a directory can be created");
-    cluster.yard(&["mount", "create", "empty", "local", &empty.to_string_lossy()]).ok();
-    let over = |path: &Path| {
-        format!("{image}\nresources: {{gpus: 1}}\nmounts: [{{name: empty, path: {path:?}}}]")
+    let empty_dir = cluster.home.path("empty");
+    fs::create_dir(&empty_dir).expect("a directory can be created");
+    cluster.yard(&["mount", "create", "empty", "local", &empty_dir.to_string_lossy()]).ok();
+    let with_volume_at = |path: &Path| {
+        format!("{image_field}\nresources: {{gpus: 1}}\nmounts: [{{name: empty, path: {path:?}}}]")
     };
     // The volume hides the CDI file, the driver and the hook from the job, but not from root.
     let script = "cat /usr/lib/libcuda.so.1 /hooked /tmp/nvidia-mps/driver";
-    assert_eq!(jobs.output(&over(&cluster.home.path("cdi")), script), "driver\nran\ndriver\n");
-    let usual = "mounts=[{name: empty, path: /var/lib/yard/agent/shims}]";
-    let refused = cluster.yard(&["submit", "--dry-run", "--set", usual, "--", "true"]).run();
+    assert_eq!(
+        jobs.output(&with_volume_at(&cluster.home.path("cdi")), script),
+        "driver\nran\ndriver\n"
+    );
+    let default_shims_mount = "mounts=[{name: empty, path: /var/lib/yard/agent/shims}]";
+    let refused =
+        cluster.yard(&["submit", "--dry-run", "--set", default_shims_mount, "--", "true"]).run();
     assert!(refused.code != 0 && refused.err.contains("the agent's own files"), "{refused}");
-    let job = jobs.submit(&over(&cluster.dev("n1").join("shims")), "true");
+    let job = jobs.submit(&with_volume_at(&cluster.dev("n1").join("shims")), "true");
     jobs.wait(&job);
     assert!(jobs.notes(&job).contains("would hide the agent's own files"));
 }

@@ -1,5 +1,6 @@
-//! A registry that wants tokens, as the large ones do, behind a proxy. A few lines stand in for
-//! both: they send whoever has the token on to a real registry, as those do to their storage.
+//! A registry with bearer token authentication, behind an HTTP proxy. One small fake server acts as
+//! both. It redirects authorized requests to a real registry, as large registries redirect to their
+//! storage.
 
 use super::{Jobs, REFUSED, configure, private};
 use crate::world::Cluster;
@@ -10,61 +11,72 @@ use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Known to the proxy alone.
+/// A host name that only the proxy can resolve.
 const HOST: &str = "registry.invalid";
-/// `ann:secret`, as HTTP has it.
+/// The HTTP Basic header for `ann:secret`.
 const LOGIN: &str = "authorization: Basic YW5uOnNlY3JldA==";
 
-/// What is wrong with it.
+/// The fault that the fake server currently simulates.
 #[derive(Clone, Copy, PartialEq)]
 enum Trouble {
     None,
-    /// The service of tokens does not answer.
+    /// The token service responds with 503.
     Away,
-    /// As Docker Hub beyond its limit, it says what a tag names and gives no manifest.
+    /// Like Docker Hub over its rate limit, the registry resolves tags but serves no manifests.
     Limited,
-    /// It takes longer for a token than a coordinator waits at a time.
+    /// Issuing a token takes longer than a coordinator waits in one call.
     Slow,
 }
 
-/// The status, a header and the body for the lines of a request.
-fn answer(lines: &[String], behind: &str, trouble: Trouble) -> (u16, String, &'static str) {
-    let path = lines[0].split(' ').nth(1).and_then(|url| url.split_once(HOST));
-    let (_, path) = path.expect("it is asked as a proxy");
-    let has = |header: &str| lines.iter().any(|line| line == header);
-    let plain = "content-type: text/plain".to_string();
-    if trouble == Trouble::Slow && path.starts_with("/token") {
+/// The status code, one header and the body of the response to a request.
+fn answer(
+    request_lines: &[String],
+    backend_address: &str,
+    fault: Trouble,
+) -> (u16, String, &'static str) {
+    let path = request_lines[0].split(' ').nth(1).and_then(|url| url.split_once(HOST));
+    let (_, path) = path.expect("a proxy request has an absolute URL");
+    let has_header = |header: &str| request_lines.iter().any(|line| line == header);
+    let text_plain = "content-type: text/plain".to_string();
+    if fault == Trouble::Slow && path.starts_with("/token") {
         std::thread::sleep(Duration::from_secs(6));
     }
-    let is_counted = lines[0].starts_with("GET") && path.contains("/manifests/");
-    match path.starts_with("/token") {
-        false if is_counted && trouble == Trouble::Limited => (429, plain, "too many requests"),
-        true if trouble == Trouble::Away => (503, plain, "no healthy upstream"),
-        true if has(LOGIN) => (200, plain, r#"{"token": "good"}"#),
-        true => (401, plain, r#"{"details": "incorrect username or password"}"#),
-        false if has("authorization: Bearer good") => {
-            (307, format!("location: http://{behind}{path}"), "")
-        }
-        false => (401, format!("www-authenticate: Bearer realm=\"http://{HOST}/token\""), ""),
+    if path.starts_with("/token") {
+        return if fault == Trouble::Away {
+            (503, text_plain, "no healthy upstream")
+        } else if has_header(LOGIN) {
+            (200, text_plain, r#"{"token": "good"}"#)
+        } else {
+            (401, text_plain, r#"{"details": "incorrect username or password"}"#)
+        };
+    }
+    let is_manifest_download = request_lines[0].starts_with("GET") && path.contains("/manifests/");
+    if is_manifest_download && fault == Trouble::Limited {
+        (429, text_plain, "too many requests")
+    } else if has_header("authorization: Bearer good") {
+        (307, format!("location: http://{backend_address}{path}"), "")
+    } else {
+        (401, format!("www-authenticate: Bearer realm=\"http://{HOST}/token\""), "")
     }
 }
 
-/// Starts it, for as long as the test runs. Returns its address.
-fn start(behind: String, trouble: Arc<Mutex<Trouble>>) -> String {
+/// Starts the fake server, which runs until the test exits. Returns its address.
+fn start(backend_address: String, fault: Arc<Mutex<Trouble>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("there is a port");
-    let address = listener.local_addr().expect("it listens").to_string();
+    let address = listener.local_addr().expect("the socket is bound").to_string();
     std::thread::spawn(move || {
-        for mut caller in listener.incoming().flatten() {
-            let lines = BufReader::new(&caller).lines().map_while(Result::ok);
+        for mut connection in listener.incoming().flatten() {
+            let lines = BufReader::new(&connection).lines().map_while(Result::ok);
             let lines: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             if lines.is_empty() {
                 continue;
             }
-            let trouble = *trouble.lock().expect("nobody has panicked");
-            let (status, header, body) = answer(&lines, &behind, trouble);
-            let end = format!("connection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-            // The caller may have given up.
-            let _ = write!(caller, "HTTP/1.1 {status} So\r\n{header}\r\n{end}");
+            let fault = *fault.lock().expect("the lock is not poisoned");
+            let (status, header, body) = answer(&lines, &backend_address, fault);
+            let response_tail =
+                format!("connection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            // The client may have timed out and disconnected.
+            let _ = write!(connection, "HTTP/1.1 {status} So\r\n{header}\r\n{response_tail}");
         }
     });
     address
@@ -76,9 +88,9 @@ fn tokens_are_fetched_through_a_proxy_and_their_service_refuses_nobody_by_being_
     let mut registry = Registry::open_at("127.0.0.1");
     registry.start();
     registry.put("app:1", &Image::named("ours"));
-    let trouble = Arc::new(Mutex::new(Trouble::None));
-    let have = |now| *trouble.lock().expect("nobody has panicked") = now;
-    let proxy = start(registry.host.clone(), Arc::clone(&trouble));
+    let fault = Arc::new(Mutex::new(Trouble::None));
+    let set_fault = |new_fault| *fault.lock().expect("the lock is not poisoned") = new_fault;
+    let proxy = start(registry.host.clone(), Arc::clone(&fault));
     configure(&cluster, |settings| {
         format!(
             "{settings}\n[images]\nproxy = 'http://{proxy}'\nno_proxy = '127.0.0.1'\n\
@@ -93,20 +105,21 @@ fn tokens_are_fetched_through_a_proxy_and_their_service_refuses_nobody_by_being_
     log_in("ann:secret");
     assert_eq!(jobs.output(&field, "cat /name"), "ours\n");
 
-    // A new agent has no token.
+    // A restarted agent has no cached token.
     configure(&cluster, |settings| settings);
-    have(Trouble::Slow);
+    set_fault(Trouble::Slow);
+    // Discards the requests recorded so far.
     registry.requests();
     jobs.end(&jobs.submit(&format!("{field}\narray: 0-1"), "true"));
-    assert_eq!(registry.asked(), ["HEAD 1"], "one task asks for both");
+    assert_eq!(registry.asked(), ["HEAD 1"], "one request serves both tasks");
 
-    have(Trouble::Limited);
+    set_fault(Trouble::Limited);
     registry.put("app:1", &Image::named("newer"));
     let job = jobs.submit(&field, "cat /name");
     assert_eq!(jobs.end(&job), "ours\n");
     assert!(jobs.notes(&job).contains("the node's copy"), "{}", jobs.notes(&job));
 
-    have(Trouble::Away);
+    set_fault(Trouble::Away);
     configure(&cluster, |settings| settings);
     let job = jobs.submit(&field, "cat /name");
     assert_eq!(jobs.end(&job), "ours\n");
